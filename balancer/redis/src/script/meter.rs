@@ -17,26 +17,18 @@ pub(super) struct Budget {
     pub(super) time: Duration,
     /// Includes garbage that is not collected yet.
     pub(super) memory_bytes: usize,
-    /// Largest estimated cost of matching a string pattern, which cannot be interrupted.
-    pub(super) pattern_steps: u64,
 }
 
 impl Budget {
     /// For a thread that also serves connections.
-    pub(super) const INLINE: Self = Self {
-        steps: 300_000,
-        speculative_steps: 100_000,
-        time: Duration::from_millis(10),
-        memory_bytes: 8 << 20,
-        pattern_steps: 4_000_000,
-    };
+    pub(super) const INLINE: Self =
+        Self { steps: 300_000, speculative_steps: 100_000, time: Duration::from_millis(10), memory_bytes: 8 << 20 };
     /// For a blocking thread. The time leaves room for the commit within [`crate::COMMAND_TIMEOUT`].
     pub(super) const LARGE: Self = Self {
         steps: 500_000_000,
         speculative_steps: 2_000_000,
         time: Duration::from_secs(2),
         memory_bytes: 256 << 20,
-        pattern_steps: u64::MAX,
     };
 }
 
@@ -86,10 +78,6 @@ impl Meter {
         self.stop.set(None);
     }
 
-    pub(super) fn budget(&self) -> Budget {
-        self.budget.get()
-    }
-
     pub(super) fn stopped(&self) -> Option<Stop> {
         self.stop.get()
     }
@@ -102,7 +90,7 @@ impl Meter {
 
     /// Shortens the evaluation, because its result will be discarded.
     pub(super) fn speculate(&self) {
-        self.steps.set(self.steps.get().min(self.budget().speculative_steps));
+        self.steps.set(self.steps.get().min(self.budget.get().speculative_steps));
     }
 
     /// Counts work.

@@ -9,6 +9,7 @@ mod json;
 mod library;
 mod meter;
 mod native;
+mod pattern;
 mod sandbox;
 #[cfg(test)]
 mod sandbox_tests;

@@ -14,8 +14,10 @@ local charge, is_stopped, random, seed_random = native.charge, native.is_stopped
 local GSUB_DEPTH_MAX = 16
 -- Bound of the indexes of `unpack`.
 local INDEX_MAX = 2^29
--- Steps for a coroutine. Lua counts the instructions of each from zero, so short ones would never reach the hook.
-local COROUTINE_STEPS = native.hook_steps
+-- Length of the longest list without holes that fits into the memory of a script.
+local LIST_LENGTH_MAX = 2^24
+-- Number of instructions between two calls of the hook, which checks the budget.
+local HOOK_STEPS = native.hook_steps
 local READONLY = 'Attempt to modify a readonly table'
 
 local run_command, is_resp3, json_settings, gsub_depth, error_line
@@ -77,8 +79,9 @@ function globals.xpcall(body, handler)
   return handled(caught(pcall(body)))
 end
 
+-- Lua counts the instructions of each coroutine from zero, so short ones would never reach the hook.
 function coroutine.create(body)
-  charge(COROUTINE_STEPS)
+  charge(HOOK_STEPS)
   return create(body)
 end
 
@@ -153,23 +156,56 @@ local function library(functions, has_several_results)
   return wrapped
 end
 
--- String patterns
+-- Functions of `table` that loop in C, where the hook does not run
 
-local check_pattern = library(native.string).check_pattern
+local insert, remove, foreachi, sort = table.insert, table.remove, table.foreachi, table.sort
+
+-- Counts a loop from `position` to the end of a list. A list with a few elements can have any length, if it has holes.
+local function charge_loop(list, position)
+  position = tonumber(position)
+  if not position or type(list) ~= 'table' then return end -- Lua reports the wrong type
+  local count = #list - position
+  if not (count <= LIST_LENGTH_MAX and position < 2^31) then error('position out of bounds, or table too sparse', 3) end
+  if count > HOOK_STEPS then charge(count) end
+end
+
+function table.insert(list, ...)
+  if select('#', ...) == 2 then charge_loop(list, (...)) end
+  return insert(list, ...)
+end
+
+function table.remove(list, position)
+  if position ~= nil then charge_loop(list, position) end
+  return remove(list, position)
+end
+
+function table.foreachi(list, visit)
+  charge_loop(list, 1)
+  return foreachi(list, visit)
+end
+
+-- The hook runs during a sort only if each comparison calls Lua code.
+local function ascending(a, b) return a < b end
+function table.sort(list, is_less)
+  if is_less == nil then return sort(list, ascending) end
+  return sort(list, function(a, b) return is_less(a, b) end)
+end
+
+-- String patterns. See `pattern.rs`.
+
+local dry_run = library(native.string)
 local find, match, gmatch, gsub = string.find, string.match, string.gmatch, string.gsub
 
 function string.find(text, pattern, start, is_plain)
-  check_pattern(text, pattern, is_plain)
-  return find(text, pattern, start, is_plain)
+  return find(text, pattern, dry_run.find(text, pattern, start, is_plain), is_plain)
 end
 
 function string.match(text, pattern, start)
-  check_pattern(text, pattern)
-  return match(text, pattern, start)
+  return match(text, pattern, dry_run.match(text, pattern, start))
 end
 
 function string.gmatch(text, pattern)
-  check_pattern(text, pattern)
+  dry_run.gmatch(text, pattern)
   return gmatch(text, pattern)
 end
 string.gfind = string.gmatch
@@ -180,7 +216,7 @@ local function leave_gsub(...)
 end
 
 function string.gsub(text, pattern, replacement, count)
-  check_pattern(text, pattern)
+  count = dry_run.gsub(text, pattern, replacement, count)
   if type(replacement) == 'string' then return gsub(text, pattern, replacement, count) end
   if gsub_depth >= GSUB_DEPTH_MAX then error('C stack overflow', 2) end
   gsub_depth = gsub_depth + 1

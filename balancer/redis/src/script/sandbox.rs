@@ -4,7 +4,7 @@ use super::convert::{Converter, command_words};
 use super::meter::{Budget, Meter, Stop};
 use super::native::{Call, Native};
 use super::source::{Digest, Script};
-use super::{binary, json, library};
+use super::{binary, json, library, pattern};
 use crate::reply::Reply;
 use bytes::Bytes;
 use mlua::{ChunkMode, Error, Function, HookTriggers, Lua, LuaOptions, Result, StdLib, Table, Value, VmState};
@@ -20,8 +20,6 @@ const COMMAND_STEPS: u64 = 50;
 const COMPILED_MAX: usize = 256;
 /// Maximum memory that an idle interpreter keeps.
 const IDLE_BYTES_MAX: usize = 8 << 20;
-/// Maximum length of a string pattern. Lua matches recursively, and does not check the depth.
-const PATTERN_BYTES_MAX: usize = 1024;
 /// Maximum length of the text of a script's error.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 /// Number of stack frames that are searched for the line of an error.
@@ -207,7 +205,7 @@ fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Cell<u64>>) -> Result<Table
         ("cjson", &json::FUNCTIONS),
         ("cmsgpack", &binary::CMSGPACK),
         ("struct", &binary::STRUCT),
-        ("string", &[("check_pattern", check_pattern)]),
+        ("string", &pattern::FUNCTIONS),
     ];
     for (library, functions) in libraries {
         let table = lua.create_table()?;
@@ -258,49 +256,4 @@ fn next_random(state: &Cell<u64>) -> f64 {
     let bits = (state.get() ^ state.get() >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     ((bits ^ bits >> 31) >> 11) as f64 / (1_u64 << 53) as f64
-}
-
-/// Checks a search before Lua starts it. The arguments are the text, the pattern, and whether the pattern is plain text.
-///
-/// A search cannot be interrupted, so one that may take long must not start on a thread that serves connections.
-fn check_pattern(call: &Call<'_>) -> Result<Value> {
-    // Lua reports arguments of other types.
-    let (Ok(text), Ok(pattern)) = (call.string(1), call.string(2)) else { return Ok(Value::Nil) };
-    let (length, pattern) = (text.as_bytes().len() as u64 + 1, pattern.as_bytes());
-    let mut steps = length.saturating_mul(pattern.len() as u64);
-    if !call.arguments.raw_get::<bool>(3)? {
-        if pattern.len() > PATTERN_BYTES_MAX && pattern.iter().any(|byte| b"*+-?".contains(byte)) {
-            let bytes = pattern.len();
-            return Err(Error::runtime(format_args!("the pattern is {bytes} bytes; the limit is {PATTERN_BYTES_MAX}")));
-        }
-        steps = steps.saturating_mul(pattern_choices(&pattern, length));
-    }
-    if steps > call.meter.budget().pattern_steps {
-        return Err(call.meter.stop(Stop::Time));
-    }
-    Ok(Value::Nil)
-}
-
-/// Returns an upper bound of the number of ways in which a pattern can be tried at one position of a text.
-fn pattern_choices(mut pattern: &[u8], text_bytes: u64) -> u64 {
-    let (mut choices, mut is_in_set) = (1_u64, false);
-    while let Some(byte) = pattern.split_off_first() {
-        match byte {
-            b'%' if pattern.split_off_first() == Some(&b'b') && !is_in_set => {
-                pattern = pattern.get(2..).unwrap_or_default();
-                choices = choices.saturating_mul(text_bytes);
-            }
-            b'[' if !is_in_set => {
-                // The first member of a set may be `]`.
-                pattern = pattern.strip_prefix(b"^").unwrap_or(pattern);
-                pattern = pattern.strip_prefix(b"]").unwrap_or(pattern);
-                is_in_set = true;
-            }
-            b']' => is_in_set = false,
-            b'*' | b'+' | b'-' if !is_in_set => choices = choices.saturating_mul(text_bytes),
-            b'?' if !is_in_set => choices = choices.saturating_mul(2),
-            _ => {}
-        }
-    }
-    choices
 }

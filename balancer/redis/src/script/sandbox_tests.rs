@@ -144,6 +144,54 @@ fn stopped_script_cannot_continue() {
 }
 
 #[test]
+fn loops_of_library_functions_are_stopped() {
+    let holes = "local t = {1, 2, 3, 4, [5] = 1, [10] = 1, [20] = 1, [40] = 1, [80] = 1, [160] = 1, [320] = 1, [640] = 1, [1280] = 1, \
+        [2560] = 1, [5120] = 1, [10240] = 1, [20480] = 1, [40960] = 1, [81920] = 1, [163840] = 1, [327680] = 1, [655360] = 1, \
+        [1310720] = 1, [2621440] = 1, [5242880] = 1}";
+    check(&format!(
+        "('a'):rep(100):match('.-.-.-.-.-.-.-.-b', 1e300) => _
+        ('a'):rep(100):match('.*.*.*.*.*.*.*.*b', -1e300) => Time
+        for _ in ('b' .. ('a'):rep(100)):gmatch('a-a-a-a-a-a-a-a-b') do end => Time
+        ('a'):rep(60):gsub(('a?'):rep(60) .. 'b', '', 2^32) => Time
+        ('a'):rep(1e5):gsub('', ('%1'):rep(1e5)) => Time
+        ('a'):rep(1e6):find(('a'):rep(5e5) .. 'b', 1, true) => Time
+        ('('):rep(1e5):find('%b()') => Time
+        table.insert({{}}, -2^31, 1) => -ERR user_script:1: position out of bounds…
+        table.insert({{}}, 2^31, 1) => -ERR user_script:1: position out of bounds…
+        {holes} table.insert(t, 1, 1) => Time
+        {holes} table.remove(t, 1) => Time
+        {holes} table.foreachi(t, math.randomseed) => Time
+        local t = {{}} for i = 1, 1e5 do t[i] = -i end table.sort(t) => Time
+        local t = {{}} for i = 1, 1e5 do t[i] = -i end table.sort(t, rawequal) => Time"
+    ));
+}
+
+#[test]
+fn metered_library_functions_keep_their_results() {
+    check(
+        r"return {('a.b.c'):find('.', 3, true)} => *2 :4 :4
+        return {('k=v'):find('(%w)=(%w)', -3)} => *4 :1 :3 k v
+        return {('abc'):find('', 10)} => *2 :4 :3
+        return {string.match(123, '%d', '2')} => *1 2
+        return {('aaa'):gsub('a', 'b', 2)} => *2 bba :2
+        return {('aaa'):gsub('a', 'b', -1)} => *2 aaa :0
+        return {('ab'):gsub('', '-')} => *2 -a-b- :3
+        ('a'):gsub('[a', '') => -ERR …malformed pattern…
+        string.find(nil, 'a') => -ERR …bad argument #1 to 'find'…
+        local t = {3, 1} table.insert(t, 2) table.insert(t, 1, 9) table.sort(t) return {table.remove(t, 1), table.remove(t), t} => *3 :1 :9 *2 :2 :3
+        local t = {1, 3, 2} table.sort(t, function(a, b) return a > b end) return t => *3 :3 :2 :1",
+    );
+}
+
+#[test]
+fn search_costs_only_the_text_that_it_reads() {
+    check(
+        "local s, at, n = ('123456789,'):rep(1e4), 0, 0 while at do n, at = n + 1, s:find(',', at + 1, true) end return n => :10001
+        return #('x'):rep(5000):match('^(.-)(%d*)$') => :5000",
+    );
+}
+
+#[test]
 fn deep_recursion_is_an_error() {
     check(
         "local function f() return 1 + f() end f() => -ERR …stack overflow…
