@@ -1,7 +1,7 @@
-//! The `bit` library, and the small functions of the `redis` library.
+//! The `bit` library, the small functions of the `redis` library, and the check of `loadstring`.
 
 use super::native::{Call, Native};
-use super::source::Digest;
+use super::source::{Digest, check_jumps};
 use mlua::{Error, Result, Value};
 
 /// The functions of `bit`. They compute with 32 bits, and return signed numbers.
@@ -21,6 +21,9 @@ pub(super) const BIT: [(&str, Native); 12] = [
 ];
 /// The functions of `redis` that `sandbox.lua` does not define.
 pub(super) const REDIS: [(&str, Native); 2] = [("sha1hex", sha1_hex), ("log", log)];
+/// The check of the code that `loadstring` compiles.
+pub(super) const COMPILER: [(&str, Native); 1] =
+    [("check", |call| check_jumps(&call.string(1)?.as_bytes()).map(|()| Value::Nil).map_err(Error::RuntimeError))];
 
 /// Maximum length of a message in the log.
 const LOG_BYTES_MAX: usize = 1024;

@@ -98,6 +98,8 @@ end
 function globals.loadstring(text, name)
   if byte(text) == 27 then return nil, 'attempt to load a binary chunk' end
   charge(10 * #text)
+  local _, refusal = native.compiler.check({text}, 1)
+  if refusal then return nil, refusal end
   local compiled, failure = loadstring(text, name)
   if compiled then return compiled end
   caught(false, failure)

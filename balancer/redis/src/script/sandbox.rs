@@ -3,7 +3,7 @@
 use super::convert::{Converter, command_words};
 use super::meter::{Budget, Meter, Stop};
 use super::native::{Call, Native};
-use super::source::{Digest, Script};
+use super::source::{Digest, Script, check_jumps};
 use super::{binary, json, library, pattern};
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -130,6 +130,7 @@ impl Sandbox {
         if let Some(function) = self.compiled.get(&script.digest) {
             return Ok(function.clone());
         }
+        check_jumps(&script.code).map_err(|message| Error::SyntaxError { message, incomplete_input: false })?;
         if self.compiled.len() >= COMPILED_MAX {
             self.compiled.clear();
         }
@@ -199,13 +200,14 @@ fn error_text(lua: &Lua, error: Value) -> Result<String> {
 /// Returns the functions and constants that `sandbox.lua` builds on.
 fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Cell<u64>>) -> Result<Table> {
     let natives = lua.create_table()?;
-    let libraries: [(&str, &[(&'static str, Native)]); 6] = [
+    let libraries: [(&str, &[(&'static str, Native)]); 7] = [
         ("redis", &library::REDIS),
         ("bit", &library::BIT),
         ("cjson", &json::FUNCTIONS),
         ("cmsgpack", &binary::CMSGPACK),
         ("struct", &binary::STRUCT),
         ("string", &pattern::FUNCTIONS),
+        ("compiler", &library::COMPILER),
     ];
     for (library, functions) in libraries {
         let table = lua.create_table()?;

@@ -167,6 +167,12 @@ fn loops_of_library_functions_are_stopped() {
 }
 
 #[test]
+fn code_that_compiles_slowly_is_refused() {
+    check(&format!("local a return a{} => -ERR Error compiling …has 10001 of the words…", " or a".repeat(10_001)));
+    check("return select(2, loadstring(('break '):rep(10001))) => the script has 10001 of the words…");
+}
+
+#[test]
 fn metered_library_functions_keep_their_results() {
     check(
         r"return {('a.b.c'):find('.', 3, true)} => *2 :4 :4

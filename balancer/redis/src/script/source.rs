@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// Maximum size of a script. The compiler cannot be interrupted.
 const SCRIPT_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of the words `and`, `or`, `elseif` and `break` in a script. The compiler's time grows with the square of their number.
+const JUMPS_MAX: usize = 10_000;
 /// Maximum number of scripts in the cache.
 const CACHED_SCRIPTS_MAX: usize = 10_000;
 /// Maximum size of all scripts in the cache.
@@ -70,6 +72,20 @@ impl Script {
             code = &text[end..];
         }
         Ok(Self { digest: Digest::of(text), code: Bytes::copy_from_slice(code), no_writes })
+    }
+}
+
+/// Checks that code compiles in a fraction of a second.
+///
+/// # Errors
+/// The code has too many jumps. Words in comments and strings count too.
+pub(super) fn check_jumps(code: &[u8]) -> Result<(), String> {
+    let words = code.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+    match words.filter(|word| matches!(*word, b"and" | b"or" | b"elseif" | b"break")).count() {
+        0..=JUMPS_MAX => Ok(()),
+        count => {
+            Err(format!("the script has {count} of the words and, or, elseif and break; the limit is {JUMPS_MAX}"))
+        }
     }
 }
 
