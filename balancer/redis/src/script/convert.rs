@@ -132,6 +132,10 @@ pub(super) fn command_words(call: &Call<'_>) -> Result<std::result::Result<Vec<B
         let value = call.value(position)?;
         let word = match (&value, as_number(&value)) {
             (Value::String(string), _) => Bytes::copy_from_slice(&string.as_bytes()),
+            // Commands that expect an integer would refuse `-0` and `1e+18`.
+            (_, Some(number)) if number.fract() == 0.0 && number.abs() < i64::MAX as f64 => {
+                (number as i64).to_string().into()
+            }
             (_, Some(number)) => format_float(number).into(),
             _ => return Ok(Err(Reply::error("Lua redis lib command arguments must be strings or integers"))),
         };

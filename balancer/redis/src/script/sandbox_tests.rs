@@ -71,6 +71,7 @@ fn values_are_converted_as_in_redis() {
         redis.setresp(3) return true => #t
         return true => :1
         return redis.call('echo', 2^53, 0.1, -3) => *4 echo 9007199254740992 0.1 -3
+        return redis.call('echo', -tonumber('0'), 17e17, 1e30) => *4 echo 0 1700000000000000000 1e+30
         local a = {} a[1] = a return a => *1 *1 … -ERR reached lua stack limit
         local a = {} for i = 1, 7999 do a[i] = 'x' .. i end return #redis.call('echo', unpack(a)) => :8000",
     );
