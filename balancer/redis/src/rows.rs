@@ -75,6 +75,8 @@ pub(crate) struct RowSet {
     pub(crate) messages: Vec<Message>,
     /// Bytes of rows that commands have processed.
     pub(crate) processed_bytes: usize,
+    /// Bytes by which writes have enlarged values. A short command such as SETRANGE can add 16 MiB.
+    pub(crate) added_bytes: usize,
     /// Set by a command that needs more time than a task of the runtime may take. The evaluation is repeated on a separate thread.
     pub(crate) needs_own_thread: bool,
     /// Set by a command to fail its whole transaction without any effect. The text is the reply, without the code `ERR`.
@@ -109,7 +111,7 @@ impl RowSet {
         self.listings.retain(|(_, reply)| reply.is_some());
         self.messages.clear();
         self.decoded.clear();
-        (self.processed_bytes, self.seeds_drawn, self.abort) = (0, 0, None);
+        (self.processed_bytes, self.added_bytes, self.seeds_drawn, self.abort) = (0, 0, 0, None);
         (self.needs_own_thread, self.lacks_rows, self.is_encoded) = (false, false, false);
     }
 
@@ -167,6 +169,7 @@ impl RowSet {
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, expires: u64) {
         self.decoded.remove(key);
         let state = self.states.entry(key.clone()).or_default();
+        self.added_bytes += value.len().saturating_sub(state.row.as_ref().map_or(0, |row| row.value.len()));
         (state.row, state.is_written, state.items) =
             ((expires > self.now).then_some(Row { value, expires }), true, None);
     }

@@ -29,9 +29,9 @@ use tokio::time::Instant;
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 /// Maximum delay before a retry.
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// Maximum size of the replies of one transaction, in bytes.
+/// Maximum size of the replies and the new values of one transaction, in bytes.
 const REPLY_BYTES_MAX: usize = 64 << 20;
-/// Size of the replies from which a round takes no further transaction.
+/// Size of the replies and the new values from which a round takes no further transaction.
 const ROUND_REPLY_BYTES_MAX: usize = 16 << 20;
 /// Bytes that an evaluation may process on a thread of the runtime. They take a few milliseconds.
 const INLINE_BYTES_MAX: usize = 8 << 20;
@@ -197,7 +197,7 @@ impl Group {
         rows: &mut RowSet,
     ) -> Result<Vec<Option<Committed>>, RoundError> {
         let outcomes = loop {
-            let outcomes = self.evaluate(count, rows).await?;
+            let outcomes = self.evaluate(count, rows, access.deadline()).await?;
             if rows.needs_own_thread && !rows.is_on_own_thread {
                 rows.is_on_own_thread = true;
             } else if !rows.is_incomplete() {
@@ -242,17 +242,23 @@ impl Group {
     }
 
     /// Evaluates up to `count` requests, on a separate thread if `rows.is_on_own_thread` is set.
-    async fn evaluate(&self, count: usize, rows: &mut RowSet) -> Result<Vec<Option<Committed>>, Failure> {
+    async fn evaluate(
+        &self,
+        count: usize,
+        rows: &mut RowSet,
+        deadline: Instant,
+    ) -> Result<Vec<Option<Committed>>, Failure> {
         let transactions = self.requests.iter().take(count).map(|request| &request.transaction);
         if !rows.is_on_own_thread || platform::is_simulated() {
-            return Ok(evaluate(transactions, rows));
+            return evaluate(transactions, rows, deadline);
         }
         let (transactions, mut moved): (Vec<Transaction>, _) = (transactions.cloned().collect(), std::mem::take(rows));
         let _permit = self.executor.threads.acquire().await;
-        let evaluated = tokio::task::spawn_blocking(move || (evaluate(transactions.iter(), &mut moved), moved)).await;
+        let evaluated =
+            tokio::task::spawn_blocking(move || (evaluate(transactions.iter(), &mut moved, deadline), moved)).await;
         let outcomes;
         (outcomes, *rows) = evaluated.map_err(|error| Failure::Busy { retry_after_ms: 0, text: error.to_string() })?;
-        Ok(outcomes)
+        outcomes
     }
 }
 
@@ -277,8 +283,12 @@ fn ignores_time(request: &Request) -> bool {
 }
 
 /// Evaluates transactions in order, and encodes the changed collections. Returns the outcomes of the first ones: it stops when the replies
-/// are large, or before a transaction that has set `abort` or `needs_own_thread`.
-fn evaluate<'a>(transactions: impl Iterator<Item = &'a Transaction>, rows: &mut RowSet) -> Vec<Option<Committed>> {
+/// are large, or before a transaction that has set `abort` or `needs_own_thread`. Fails after the deadline.
+fn evaluate<'a>(
+    transactions: impl Iterator<Item = &'a Transaction>,
+    rows: &mut RowSet,
+    deadline: Instant,
+) -> Result<Vec<Option<Committed>>, Failure> {
     let (mut outcomes, mut round_bytes) = (Vec::new(), 0);
     for Transaction { commands, watched, .. } in transactions {
         let is_changed = |rows: &mut RowSet, key, version| {
@@ -292,15 +302,19 @@ fn evaluate<'a>(transactions: impl Iterator<Item = &'a Transaction>, rows: &mut 
         let (mut committed, mut bytes) =
             (Committed { replies: Vec::with_capacity(commands.len()), messages: vec![] }, 0);
         for command in commands {
-            let reply = rows.run(command);
-            bytes += reply.bytes();
+            // Without this, a MULTI block of slow commands would occupy its thread for hours.
+            if rows.is_on_own_thread && Instant::now() > deadline {
+                return Err(Failure::Busy { retry_after_ms: 0, text: "the commands took too long".into() });
+            }
+            let (added_before, reply) = (rows.added_bytes, rows.run(command));
+            bytes += reply.bytes() + (rows.added_bytes - added_before);
             if bytes > REPLY_BYTES_MAX {
-                rows.abort = Some(format!("the replies are more than {REPLY_BYTES_MAX} bytes"));
+                rows.abort = Some(format!("the replies and the new values are more than {REPLY_BYTES_MAX} bytes"));
             }
             rows.needs_own_thread |=
                 !rows.is_on_own_thread && rows.processed_bytes + rows.pages.accessed_bytes() > INLINE_BYTES_MAX;
             if rows.abort.is_some() || (rows.needs_own_thread && !rows.is_on_own_thread) {
-                return outcomes;
+                return Ok(outcomes);
             }
             let index = matches!(command, Command::Publish(_)).then_some(committed.replies.len());
             committed.messages.extend(rows.messages.drain(..).map(|message| (message, index)));
@@ -315,5 +329,5 @@ fn evaluate<'a>(transactions: impl Iterator<Item = &'a Transaction>, rows: &mut 
     if !rows.is_incomplete() {
         rows.write_back_all();
     }
-    outcomes
+    Ok(outcomes)
 }

@@ -9,6 +9,7 @@ use crate::arguments::Arguments;
 use crate::reply::Reply;
 use crate::rows::RowSet;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 /// Bits of a hash that select the register.
 const INDEX_BITS: u32 = 14;
@@ -52,6 +53,7 @@ pub(super) fn merge(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Reply
 
 /// Returns the maximum of each register in the values of some keys.
 fn union(rows: &mut RowSet, keys: &[Bytes]) -> Result<Vec<u8>, Reply> {
+    let keys: BTreeSet<&Bytes> = keys.iter().collect(); // the limit on read bytes counts a repeated key once
     reserve_work(rows, keys.len() * REGISTERS)?;
     let mut registers = vec![0; REGISTERS];
     for key in keys {

@@ -70,6 +70,7 @@ fn hyperloglog_has_the_format_of_redis() {
     run(&mut rows, "PFADD", &words);
     assert_eq!(run(&mut rows, "STRLEN", &[b"d"]), Reply::Int(12_304));
     assert_eq!(run(&mut rows, "PFCOUNT", &[b"d"]), Reply::Int(19_988));
+    assert_eq!(run(&mut rows, "PFCOUNT", &[&b"d"[..]; 1_000]), Reply::Int(19_988), "a repeated key is no more work");
 }
 
 #[test]

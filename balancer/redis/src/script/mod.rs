@@ -25,6 +25,7 @@ use meter::{Budget, Stop};
 pub(crate) use source::ScriptCache;
 use source::{Digest, Script};
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Parses and evaluates one command, given as words. The flag says whether it may write.
 type RunCommand = fn(&mut RowSet, &[Bytes], bool) -> Reply;
@@ -146,11 +147,16 @@ impl ScriptCall {
     ///
     /// A script that exceeds [`Budget::INLINE`] sets `rows.needs_own_thread`, and one that exceeds [`Budget::LARGE`] sets `rows.abort`. It
     /// sets neither while `rows.is_incomplete()`: absent rows may be the reason why it does not end.
+    #[expect(clippy::disallowed_methods, reason = "reads the clock: counts the work of the script")]
     pub(crate) fn run(&self, rows: &mut RowSet, run_command: RunCommand) -> Reply {
         let (keys, arguments) = self.words.split_at(self.key_count);
         let budget = if rows.is_on_own_thread { Budget::LARGE } else { Budget::INLINE };
         let input = sandbox::Input { script: &self.script, keys, arguments, seed: rows.next_seed(), budget };
-        let stop = match sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes }) {
+        let began = Instant::now();
+        let result = sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes });
+        // A nanosecond counts as a byte, so that many short scripts together also move to a separate thread.
+        rows.processed_bytes += began.elapsed().as_nanos() as usize;
+        let stop = match result {
             Ok(reply) => return reply,
             Err(stop) => stop,
         };
@@ -185,6 +191,10 @@ impl sandbox::Host for Commands<'_> {
         }
     }
 
+    fn added_bytes(&self) -> usize {
+        self.rows.added_bytes
+    }
+
     fn is_speculative(&self) -> bool {
         self.rows.is_incomplete()
     }
@@ -215,6 +225,20 @@ mod tests {
         rows.reset();
         run(&words, &mut rows);
         assert!(rows.needs_own_thread && rows.abort.is_none());
+    }
+
+    #[test]
+    fn time_of_a_script_counts_as_work() {
+        let mut rows = RowSet::default();
+        run(&["EVAL", "for i = 1, 2e5 do end", "0"], &mut rows);
+        assert!(rows.processed_bytes > 20_000, "{}", rows.processed_bytes);
+    }
+
+    #[test]
+    fn values_that_commands_create_count_as_memory() {
+        let mut rows = RowSet::default();
+        run(&["EVAL", "for i = 1, 9 do redis.call('SETBIT', i, 2^27 - 1, 1) end", "0"], &mut rows);
+        assert_eq!(rows.added_bytes, 16 << 20);
     }
 
     #[test]

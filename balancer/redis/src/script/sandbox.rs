@@ -36,6 +36,8 @@ thread_local! {
 pub(super) trait Host {
     /// Executes a command. There is at least one word.
     fn run(&mut self, words: &[Bytes]) -> Reply;
+    /// Returns the number of bytes by which commands have enlarged values so far.
+    fn added_bytes(&self) -> usize;
     /// Returns whether a command has missed a row, so that the result of the evaluation will be discarded.
     fn is_speculative(&self) -> bool;
 }
@@ -179,7 +181,9 @@ impl Sandbox {
 
 fn run_command(call: &Call<'_>, host: &mut dyn Host, is_resp3: bool) -> Result<Value> {
     call.meter.charge(call.lua, COMMAND_STEPS)?;
+    let added_before = host.added_bytes();
     let reply = command_words(call)?.map_or_else(|error| error, |words| host.run(&words));
+    call.meter.retain(call.lua, host.added_bytes() - added_before)?;
     if host.is_speculative() {
         call.meter.speculate();
     }

@@ -22,6 +22,10 @@ impl Host for Echo {
         if words[0] == "fail" { Reply::Error("WRONGTYPE no".into()) } else { Reply::bulks(words.iter().cloned()) }
     }
 
+    fn added_bytes(&self) -> usize {
+        0
+    }
+
     fn is_speculative(&self) -> bool {
         self.has_missed
     }

@@ -90,3 +90,20 @@ fn stopped_script_writes_nothing() {
     let long = "for i = 1, 1e6 do end return redis.call('EXISTS', 'a')";
     assert_eq!(reply_to(&mut redis, &[&["EVAL", long, "0"]]), "0");
 }
+
+#[test]
+fn transaction_has_limits_on_time_and_memory() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let mut redis = Redis::connect(&cluster);
+    let mut commands = vec![vec!["MULTI"]];
+    commands.extend(["a", "b", "c", "d", "e"].map(|key| vec!["SETBIT", key, "134217727", "1"]));
+    commands.push(vec!["EXEC"]);
+    let reply = reply_to(&mut redis, &commands.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    assert!(reply.starts_with("ERR the replies and the new values are more than"), "{reply}");
+
+    // Each script is far below its own limit. Together they would take minutes.
+    redis.command(&["MULTI"]);
+    (0..2_000).for_each(|_| assert_eq!(redis.command(&["EVAL", "for i = 1, 1e7 do end", "0"]), "QUEUED"));
+    assert_eq!(redis.command(&["EXEC"]), "TRYAGAIN it was not executed: busy: the commands took too long");
+}
