@@ -34,9 +34,9 @@ impl Changes {
             return None;
         }
         let (mut ops, mut values) = (Vec::new(), Vec::new());
-        if commands.iter().any(needs_string) {
-            ops.push(ChangeOp::RefusePrefix { value_bytes: MARK.len() as u32 });
-            values.push(Bytes::from_static(&MARK));
+        if let Some(prefix) = refused_prefix(commands) {
+            ops.push(ChangeOp::RefusePrefix { value_bytes: prefix.len() as u32 });
+            values.push(prefix);
         }
         for command in commands {
             push_ops(command, &mut ops, &mut values)?;
@@ -76,6 +76,16 @@ impl Changes {
 /// Returns whether the reply of a command contains the value of the row.
 fn returns_value(command: &Command) -> bool {
     matches!(command, Command::Get { .. } | Command::Set(Set { returns: SetReply::OldValue, .. }))
+}
+
+/// Returns the start of the values to which the shard must not apply the commands.
+fn refused_prefix(commands: &[Command]) -> Option<Bytes> {
+    if commands.iter().any(needs_string) {
+        return Some(Bytes::from_static(&MARK));
+    }
+    // The row of a hash in a tree may have the expiry of its last field instead of that of its key.
+    let changes_expiry = |command: &Command| matches!(command, Command::Expire { .. } | Command::Persist { .. });
+    commands.iter().any(changes_expiry).then(|| CollectionType::Hash.tree_prefix().freeze())
 }
 
 /// Returns whether the shard must check that the row is a string, because the operations of the command would also change a collection.
@@ -140,7 +150,7 @@ fn push_ops(command: &Command, ops: &mut Vec<ChangeOp>, values: &mut Vec<Bytes>)
 
 /// Computes the replies from the results of the operations and the values that were read. Returns `None` if the response is incomplete.
 pub(super) fn replies(commands: &[Command], results: &[i64], mut values: Bytes) -> Option<Vec<Reply>> {
-    let mut results = results.iter().skip(usize::from(commands.iter().any(needs_string))).copied();
+    let mut results = results.iter().skip(usize::from(refused_prefix(commands).is_some())).copied();
     let mut read = |length: i64| match usize::try_from(length) {
         Err(_) => Some(Reply::Null),
         Ok(length) if length <= values.remaining() => {
@@ -218,7 +228,7 @@ mod tests {
                 length
             }
             ChangeOp::RefusePrefix { value_bytes } => {
-                assert_eq!(values.split_to(value_bytes as usize), &MARK[..]);
+                assert!(values.split_to(value_bytes as usize).starts_with(&MARK));
                 0
             }
             ChangeOp::Splice { .. } => panic!("no command is translated to a splice"),

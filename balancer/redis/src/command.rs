@@ -2,6 +2,7 @@
 
 use super::arguments::{Arguments, syntax_error, wrong_argument_count};
 use super::collections::CollectionCommand;
+use super::collections::field_expiry::FieldExpiryOp;
 use super::extra::ExtraCommand;
 use super::key_listing::KeyListing;
 use super::reply::Reply;
@@ -57,6 +58,8 @@ pub(super) enum Command {
     Persist { key: Bytes },
     /// Commands on hashes, sets, sorted sets and lists.
     Collection(CollectionCommand),
+    /// Commands on the expiry of the fields of a hash. Unlike other commands on collections, they always depend on the time.
+    FieldExpiry { key: Bytes, op: FieldExpiryOp },
     /// Commands on bitmaps, HyperLogLogs and geospatial indexes; SORT, LCS, OBJECT, DUMP, RESTORE.
     Extra(ExtraCommand),
     /// Commands on streams.
@@ -146,6 +149,7 @@ impl Command {
             | Self::RemoveIf { key, .. }
             | Self::Expire { key, .. }
             | Self::TimeLeft { key, .. }
+            | Self::FieldExpiry { key, .. }
             | Self::Export { key }
             | Self::Import { key, .. }
             | Self::Persist { key } => visit(key),
@@ -179,6 +183,7 @@ impl Command {
             | Self::RemoveIf { key, .. }
             | Self::Expire { key, .. }
             | Self::TimeLeft { key, .. }
+            | Self::FieldExpiry { key, .. }
             | Self::Export { key }
             | Self::Import { key, .. }
             | Self::Persist { key } => Some(key),
@@ -208,6 +213,7 @@ impl Command {
         match self {
             Self::Get { then, .. } => *then != AfterGet::Keep,
             Self::Collection(command) => command.writes(),
+            Self::FieldExpiry { op, .. } => op.writes(),
             Self::Extra(command) => command.writes(),
             Self::Stream(command) => command.writes(),
             Self::Script(script) => script.writes,
@@ -327,6 +333,9 @@ impl Command {
             }
             "PERSIST" => Self::Persist { key: rest.key()? },
             "PUBLISH" | "SPUBLISH" => return Ok(Some(Self::Publish(Message::parse(name, arguments)?))),
+            _ if let Some((key, op)) = FieldExpiryOp::parse(name, arguments)? => {
+                return Ok(Some(Self::FieldExpiry { key, op }));
+            }
             _ if let Some(command) = ExtraCommand::parse(name, arguments)? => return Ok(Some(Self::Extra(command))),
             _ if let Some(command) = StreamCommand::parse(name, arguments)? => {
                 return Ok((!command.blocks()).then_some(Self::Stream(command))); // see `BlockingCommand`
@@ -400,8 +409,14 @@ fn expire(rest: &mut Arguments<'_>) -> Result<Command, Reply> {
         ms if ms > i64::MAX / 2 => return Err(invalid_expiry()),
         ms => Expiry::After { ms: ms as u64 },
     };
+    let (only, requires_expiry) = expire_condition(std::iter::from_fn(|| rest.option()))?;
+    Ok(Command::Expire { key, expiry, only, requires_expiry })
+}
+
+/// Parses the options NX, XX, GT and LT. Returns the condition, and whether an expiry must exist in addition.
+pub(super) fn expire_condition(options: impl Iterator<Item = String>) -> Result<(ExpireIf, bool), Reply> {
     let (mut only, mut requires_expiry) = (ExpireIf::Always, false);
-    while let Some(option) = rest.option() {
+    for option in options {
         let next = match &option[..] {
             "NX" => ExpireIf::Unset,
             "XX" => ExpireIf::Set,
@@ -422,7 +437,7 @@ fn expire(rest: &mut Arguments<'_>) -> Result<Command, Reply> {
             _ => return Err(Reply::error("GT and LT options at the same time are not compatible")),
         };
     }
-    Ok(Command::Expire { key, expiry, only, requires_expiry })
+    Ok((only, requires_expiry))
 }
 
 /// Returns the error for a value that would exceed the maximum size.

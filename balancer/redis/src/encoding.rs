@@ -4,8 +4,8 @@
 //! A small collection is *flat*: the items follow, each prefixed with its length, an LEB128 varint. A hash alternates names and values. In
 //! a sorted set, each member is preceded by its score, a big-endian IEEE 754 double; members are sorted by score, then by bytes.
 //!
-//! From feature level 3 on, a larger collection and every stream is a *tree*: the type byte is 16 higher, and the root of the tree
-//! follows. Its format is described in `tree/page.rs`.
+//! From feature level 3 on, a larger collection, every stream and every hash with expiring fields is a *tree*: the type byte is 16 higher,
+//! and the root of the tree follows. Its format is described in `tree/page.rs` and `collections/expiring.rs`.
 
 use crate::reply::Reply;
 use bytes::{Buf, BufMut, Bytes, BytesMut};

@@ -53,6 +53,7 @@ impl RowSet {
     fn evaluate(&mut self, command: &Command) -> Result<Reply, Reply> {
         Ok(match command {
             Command::Collection(command) => command.run(self)?,
+            Command::FieldExpiry { key, op } => op.run(key, self)?,
             Command::Extra(command) => command.run(self)?,
             Command::Stream(command) => command.run(self)?,
             Command::Script(script) => script.run(self, run_nested),

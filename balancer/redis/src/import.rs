@@ -1,8 +1,11 @@
 //! Converts a collection or a stream of another server to rows. Pure, except for the random numbers of pages.
 
 use crate::collections::contents::Contents;
+pub use crate::collections::expiring::Field;
+use crate::collections::expiring::{HashFields, stored_row};
 use crate::encoding::{CollectionType, FLAT_BYTES_MAX};
 use crate::reply::Reply;
+use crate::rows::Row;
 pub use crate::stream::dump::{GroupDump, PendingEntry, StreamDump};
 pub use crate::stream::id::EntryId;
 use crate::tree::Pages;
@@ -37,14 +40,34 @@ pub fn rows_of(key: &Bytes, value: Imported) -> Result<ImportedRows, String> {
         Imported::Flat(root) if root.len() <= FLAT_BYTES_MAX => return Ok(ImportedRows { hidden: vec![], root }),
         Imported::Flat(value) => {
             let kind = CollectionType::of(&value).ok_or("the value is not a collection")?;
-            Contents::of(key, Some(&value), kind, &pages).map_err(|reply| match reply {
-                Reply::Error(text) => text,
-                other => format!("{other:?}"),
-            })?
+            Contents::of(key, Some(&value), kind, &pages, 0).map_err(error_text)?
         }
         Imported::Stream(stream) => Contents::Stream(stream.into_tree(&pages)?),
     };
-    let root = contents.store(key, &pages, true)?;
+    store(key, contents, &pages)
+}
+
+/// Returns the rows of a hash with expiring fields, and the expiry that the key's own row must get. `expires` is that of the key.
+///
+/// # Errors
+/// The hash exceeds a limit.
+pub fn rows_of_hash(key: &Bytes, fields: Vec<(Bytes, Field)>, expires: u64) -> Result<(ImportedRows, u64), String> {
+    let pages = Pages::default();
+    let hash = HashFields::new(fields, &pages, 0).map_err(error_text)?;
+    let ImportedRows { hidden, root } = store(key, Contents::Hash(hash), &pages)?;
+    let Row { value: root, expires } = stored_row(Row { value: root, expires });
+    Ok((ImportedRows { hidden, root }, expires))
+}
+
+fn error_text(reply: Reply) -> String {
+    match reply {
+        Reply::Error(text) => text,
+        other => format!("{other:?}"),
+    }
+}
+
+fn store(key: &Bytes, contents: Contents, pages: &Pages) -> Result<ImportedRows, String> {
+    let root = contents.store(key, pages, true)?;
     // The key of the owner's row is less than the keys of the pages.
     let hidden = pages.take_writes().into_iter().rev().filter_map(|(key, value)| Some((key, value?))).collect();
     Ok(ImportedRows { hidden, root })

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 /// Accepts clients until the balancer stops. Cancelling `kill` closes the connections that are still open.
 pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: CancellationToken) {
     let process = server.store.process();
-    let store = server.store.clone();
+    let executor = server.executor.clone();
     process.tasks.spawn(
-        process.stop.clone().run_until_cancelled_owned(async move { Box::pin(super::sweep::run(&store)).await }),
+        process.stop.clone().run_until_cancelled_owned(async move { Box::pin(super::sweep::run(&executor)).await }),
     );
     let mut id = 0;
     loop {

@@ -1,6 +1,7 @@
 //! The rows that an evaluation reads and changes. Pure.
 
 use super::collections::contents::{Contents, OpResult};
+use super::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
 use super::collections::fields::Fields;
 use super::collections::scores::Sorted;
 use super::encoding::{CollectionType, FLAT_BYTES_MAX, tree_in};
@@ -20,6 +21,13 @@ pub(crate) struct Row {
     pub(crate) expires: u64,
 }
 
+impl Row {
+    /// Returns whether the row or one of its fields has an expiry.
+    pub(crate) fn depends_on_time(&self) -> bool {
+        self.expires != NEVER || first_field_expiry(&self.value).is_some()
+    }
+}
+
 /// A row before and after the commands.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct RowState {
@@ -29,7 +37,7 @@ pub(crate) struct RowState {
     pub(crate) version: Option<u64>,
     /// The row when it was read.
     pub(crate) before: Option<Row>,
-    /// The current row.
+    /// The current row. It has the expiry of its key until [`RowSet::write_back_all`] converts it to its stored form.
     pub(crate) row: Option<Row>,
     /// Whether a result depends on `before`, so that the commit requires that the row has not changed.
     pub(crate) is_read: bool,
@@ -97,15 +105,17 @@ impl RowSet {
 
     /// Adds a row that was read from its shard.
     pub(crate) fn load(&mut self, key: Bytes, stored: Option<(u64, Row)>) {
-        let (version, row) = stored.unzip();
-        self.states.insert(key, RowState { is_loaded: true, version, before: row.clone(), row, ..RowState::default() });
+        let (version, before) = stored.unzip();
+        let row = before.clone().map(visible_row);
+        self.states.insert(key, RowState { is_loaded: true, version, before, row, ..RowState::default() });
     }
 
     /// Discards the results of an evaluation, and keeps what was loaded.
     pub(crate) fn reset(&mut self) {
         self.states.retain(|_, state| state.is_loaded);
         for state in self.states.values_mut() {
-            (state.row, state.is_read, state.is_written, state.items) = (state.before.clone(), false, false, None);
+            state.row = state.before.clone().map(visible_row);
+            (state.is_read, state.is_written, state.items) = (false, false, None);
         }
         self.pages.reset();
         self.listings.retain(|(_, reply)| reply.is_some());
@@ -211,7 +221,7 @@ impl RowSet {
             None => {
                 let value = self.encoded_value(key);
                 self.processed_bytes += value.as_ref().map_or(0, Bytes::len);
-                (Contents::of(key, value.as_ref(), kind, &self.pages)?, false)
+                (Contents::of(key, value.as_ref(), kind, &self.pages, self.now)?, false)
             }
         };
         let result = operation(&mut contents);
@@ -231,11 +241,15 @@ impl RowSet {
     pub(crate) fn with_hash<T>(
         &mut self,
         key: &Bytes,
-        operation: impl FnOnce(&mut Fields) -> Result<OpResult<T>, Reply>,
+        operation: impl FnOnce(&mut HashFields) -> Result<OpResult<T>, Reply>,
     ) -> Result<T, Reply> {
-        self.with_contents(key, CollectionType::Hash, |contents| match contents {
-            Contents::Hash(hash) => operation(hash),
-            _ => Err(wrong_type()),
+        self.with_contents(key, CollectionType::Hash, |contents| {
+            let Contents::Hash(hash) = contents else { return Err(wrong_type()) };
+            let result = operation(hash)?;
+            if result.is_changed {
+                hash.finish()?;
+            }
+            Ok(result)
         })
     }
 
@@ -300,7 +314,7 @@ impl RowSet {
     pub(crate) fn import(&mut self, key: &Bytes, Row { value, expires }: Row) -> Result<(), Reply> {
         match CollectionType::of(&value) {
             Some(kind) if value.len() > FLAT_BYTES_MAX || tree_in(&value).is_some() => {
-                let mut contents = Contents::of(key, Some(&value), kind, &self.pages)?;
+                let mut contents = Contents::of(key, Some(&value), kind, &self.pages, self.now)?;
                 if contents.tree().is_some_and(|tree| tree.has_pages()) {
                     return Err(Reply::error("the value refers to the pages of a collection"));
                 }
@@ -342,10 +356,13 @@ impl RowSet {
         }
     }
 
-    /// Encodes all changed collections into their rows.
+    /// Encodes all changed collections into their rows, for the commit.
     pub(crate) fn write_back_all(&mut self) {
         while let Some(key) = self.decoded.keys().next().cloned() {
             self.write_back(&key);
+        }
+        for state in self.states.values_mut().filter(|state| state.is_written) {
+            state.row = state.row.take().map(stored_row);
         }
         self.is_encoded = true;
     }

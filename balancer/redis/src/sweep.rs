@@ -1,20 +1,27 @@
 //! Deletes the pages of collections that no longer exist. A collection's row can expire, or be deleted or overwritten through any protocol,
 //! without a read of its value. So each tree has a hidden row that names its owner, and every balancer checks these rows periodically.
+//! It also removes the expired fields of the hashes that it finds this way.
 
 #![expect(clippy::disallowed_methods, reason = "waits between two sweeps")]
 
 use super::DATABASES;
+use super::collections::expiring::first_field_expiry;
+use super::collections::field_expiry::FieldExpiryOp;
+use super::command::Command;
 use super::encoding::tree_in;
+use super::executor::{Executor, Transaction};
+use super::reply::Reply;
 use super::tree::{Tree, page};
 use bytes::Bytes;
 use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
-use shkv_net::platform::jitter;
+use shkv_net::platform::{self, jitter};
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Condition, Failure, Scan};
 use shkv_proto::{KeyspaceId, keys};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between two sweeps.
@@ -27,16 +34,21 @@ const PAGE_ROWS: u32 = 200;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of trees that one sweep finds unused.
 const UNUSED_MAX: usize = 100_000;
+/// Maximum number of expired fields that one transaction removes. Each may be in another page.
+const RECLAIMED_FIELDS_MAX: usize = 256;
+/// Maximum number of transactions on one hash in a sweep.
+const RECLAIM_TRANSACTIONS_MAX: usize = 4_000;
 
 /// Sweeps the databases until the future is dropped.
-pub(super) async fn run(store: &Store) {
-    let mut suspects = BTreeSet::new();
+pub(super) async fn run(executor: &Arc<Executor>) {
+    let (store, mut suspects) = (&executor.store, BTreeSet::new());
     loop {
         tokio::time::sleep(jitter(SWEEP_PAUSE)).await;
-        let mut sweep = Sweep { store, suspects: std::mem::take(&mut suspects), unused: &mut suspects };
+        let mut sweep = Sweep { store, executor, suspects: std::mem::take(&mut suspects), unused: &mut suspects };
         let routes = store.routes();
-        for keyspace in DATABASES.iter().filter_map(|name| routes.map().keyspace(name)) {
-            if let Err(failure) = sweep.keyspace(keyspace.id).await {
+        for (database, name) in DATABASES.iter().enumerate() {
+            let Some(keyspace) = routes.map().keyspace(name) else { continue };
+            if let Err(failure) = sweep.keyspace(keyspace.id, database).await {
                 tracing::debug!(%failure, keyspace = keyspace.name, "cannot delete unused pages");
             }
         }
@@ -45,6 +57,7 @@ pub(super) async fn run(store: &Store) {
 
 struct Sweep<'a> {
     store: &'a Store,
+    executor: &'a Arc<Executor>,
     /// The trees that were unused in the last sweep. A tree is deleted when it is found unused twice, because `shkv load` may write the rows
     /// of a collection in any order.
     suspects: BTreeSet<(KeyspaceId, u64)>,
@@ -56,15 +69,19 @@ fn options() -> RequestOptions {
 }
 
 impl Sweep<'_> {
-    async fn keyspace(&mut self, keyspace: KeyspaceId) -> Result<(), Failure> {
+    async fn keyspace(&mut self, keyspace: KeyspaceId, database: usize) -> Result<(), Failure> {
         let prefix = page::owners_prefix();
         let mut scan = Scan { rows_max: PAGE_ROWS, ..Scan::range(keyspace, prefix.clone(), keys::prefix_end(&prefix)) };
         loop {
             let found = self.store.scan(&scan, None, &options()).await?;
             let owners: Vec<Bytes> = found.rows.iter().map(|row| row.value.clone()).collect();
-            let mut used = vec![None; owners.len()];
+            let (mut used, mut expired) = (vec![None; owners.len()], Vec::new());
+            let now = platform::unix_time().as_millis() as u64;
             self.store
                 .get_many(keyspace, &owners, false, &options(), &mut |index, read| {
+                    if read.row.as_ref().and_then(|row| first_field_expiry(&row.value)).is_some_and(|at| at <= now) {
+                        expired.push(index);
+                    }
                     used[index] = read.row.and_then(|row| Tree::id_in(&tree_in(&row.value)?));
                     Ok(())
                 })
@@ -84,9 +101,26 @@ impl Sweep<'_> {
                     }
                 }
             }
+            for index in expired {
+                self.reclaim(database, &owners[index]).await;
+            }
             let Some(next) = found.next else { return Ok(()) };
             scan = scan.resumed(next);
             tokio::time::sleep(PAGE_PAUSE).await;
+        }
+    }
+
+    /// Removes the expired fields of a hash. After a failure, the next sweep continues.
+    async fn reclaim(&self, database: usize, key: &Bytes) {
+        let mut count_max = RECLAIMED_FIELDS_MAX;
+        for _ in 0..RECLAIM_TRANSACTIONS_MAX {
+            let command = Command::FieldExpiry { key: key.clone(), op: FieldExpiryOp::Reclaim { count_max } };
+            match self.executor.execute(Transaction::of(database, command), options()).await {
+                Ok(Some(committed)) if committed.replies == [Reply::Int(count_max as i64)] => {}
+                Ok(_) => return,
+                Err(Failure::Refusal { .. }) if count_max > 1 => count_max /= 2, // large values exceed the limits of a transaction
+                Err(failure) => return tracing::debug!(%failure, "cannot remove expired fields"),
+            }
         }
     }
 

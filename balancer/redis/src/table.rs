@@ -97,19 +97,31 @@ const COMMANDS: &[CommandSpec] = &[
     spec("hdel", -3, REMOVE, ONE),
     spec("hello", -1, OTHER, NO_KEYS),
     spec("hexists", 3, READ, ONE),
+    spec("hexpire", -6, REMOVE, ONE),
+    spec("hexpireat", -6, REMOVE, ONE),
+    spec("hexpiretime", -5, READ, ONE),
     spec("hget", 3, READ, ONE),
     spec("hgetall", 2, SLOW_READ, ONE),
+    spec("hgetdel", -5, REMOVE, ONE),
+    spec("hgetex", -5, REMOVE, ONE),
     spec("hincrby", 4, WRITE, ONE),
     spec("hincrbyfloat", 4, WRITE, ONE),
     spec("hkeys", 2, SLOW_READ, ONE),
     spec("hlen", 2, READ, ONE),
     spec("hmget", -3, READ, ONE),
     spec("hmset", -4, WRITE, ONE),
+    spec("hpersist", -5, REMOVE, ONE),
+    spec("hpexpire", -6, REMOVE, ONE),
+    spec("hpexpireat", -6, REMOVE, ONE),
+    spec("hpexpiretime", -5, READ, ONE),
+    spec("hpttl", -5, READ, ONE),
     spec("hrandfield", -2, SLOW_READ, ONE),
     spec("hscan", -3, SLOW_READ, ONE),
     spec("hset", -4, WRITE, ONE),
+    spec("hsetex", -6, WRITE, ONE),
     spec("hsetnx", 4, WRITE, ONE),
     spec("hstrlen", 3, READ, ONE),
+    spec("httl", -5, READ, ONE),
     spec("hvals", 2, SLOW_READ, ONE),
     spec("incr", 2, WRITE, ONE),
     spec("incrby", 3, WRITE, ONE),
@@ -263,13 +275,6 @@ const COMMANDS: &[CommandSpec] = &[
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("FUNCTION", "functions; use EVAL"),
     ("FCALL", "functions; use EVAL"),
-    ("HEXPIRE", "expiry of single fields"),
-    ("HPEXPIRE", "expiry of single fields"),
-    ("HTTL", "expiry of single fields"),
-    ("HPTTL", "expiry of single fields"),
-    ("HPERSIST", "expiry of single fields"),
-    ("HGETEX", "expiry of single fields"),
-    ("HSETEX", "expiry of single fields"),
     ("SWAPDB", "atomic exchange of databases"),
 ];
 
@@ -395,7 +400,7 @@ mod tests {
             Reply::Error(text) => text,
             other => panic!("{other:?}"),
         };
-        for (name, feature) in [("hexpire", "expiry of single fields"), ("FCALL", "functions; use EVAL")] {
+        for (name, feature) in [("function", "functions; use EVAL"), ("FCALL", "functions; use EVAL")] {
             assert_eq!(text(name, &[]), format!("ERR unknown command '{name}': shkv has no {feature}"));
         }
         let arguments = [Bytes::from_static(b"bar"), Bytes::from(vec![0; 10_000])];

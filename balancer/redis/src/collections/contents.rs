@@ -1,5 +1,6 @@
 //! A decoded collection of any type, and its conversion from and to the value of its row. Pure.
 
+use super::expiring::HashFields;
 use super::fields::Fields;
 use super::list;
 use super::scores::Sorted;
@@ -36,7 +37,7 @@ impl OpResult {
 /// The items of a collection.
 #[derive(Clone, Debug)]
 pub(crate) enum Contents {
-    Hash(Fields),
+    Hash(HashFields),
     Set(Fields),
     Sorted(Sorted),
     List(Tree),
@@ -45,13 +46,19 @@ pub(crate) enum Contents {
 }
 
 impl Contents {
-    /// Decodes the value of the row `key`. An absent row is an empty collection of type `kind`.
-    pub(crate) fn of(key: &[u8], value: Option<&Bytes>, kind: CollectionType, pages: &Pages) -> Result<Self, Reply> {
+    /// Decodes the value of the row `key` at the time `now`. An absent row is an empty collection of type `kind`.
+    pub(crate) fn of(
+        key: &[u8],
+        value: Option<&Bytes>,
+        kind: CollectionType,
+        pages: &Pages,
+        now: u64,
+    ) -> Result<Self, Reply> {
         let kind = value.map_or(Ok(kind), |value| CollectionType::of(value).ok_or_else(wrong_type))?;
         if let Some(root) = value.and_then(tree_in) {
             let tree = Tree::decode(key, root, pages)?;
             return Ok(match kind {
-                CollectionType::Hash => Self::Hash(Fields::Paged(tree)),
+                CollectionType::Hash => Self::Hash(HashFields::decode(Fields::Paged(tree), pages, now)?),
                 CollectionType::Set => Self::Set(Fields::Paged(tree)),
                 CollectionType::SortedSet => Self::Sorted(Sorted(tree)),
                 CollectionType::List => Self::List(tree),
@@ -60,7 +67,7 @@ impl Contents {
         }
         let items = value.map(Items::of);
         Ok(match kind {
-            CollectionType::Hash => Self::Hash(Fields::read(items, true)?),
+            CollectionType::Hash => Self::Hash(HashFields::decode(Fields::read(items, true)?, pages, now)?),
             CollectionType::Set => Self::Set(Fields::read(items, false)?),
             CollectionType::SortedSet => Self::Sorted(Sorted::read(items, pages)?),
             CollectionType::List => Self::List(list::read(items, pages)?),
@@ -78,10 +85,10 @@ impl Contents {
         }
     }
 
-    /// Returns the number of items. For a stream, this includes the items of its consumer groups.
+    /// Returns the number of items. For a stream, this includes the items of its consumer groups; for a hash, those of its expiries.
     pub(crate) fn len(&self) -> usize {
         match self {
-            Self::Hash(fields) | Self::Set(fields) => fields.len(),
+            Self::Hash(HashFields { fields, .. }) | Self::Set(fields) => fields.len(),
             Self::Sorted(sorted) => sorted.len(),
             Self::List(tree) | Self::Stream(tree) => tree.len(),
         }
@@ -89,14 +96,18 @@ impl Contents {
 
     /// Returns whether the collection has a row.
     pub(crate) fn exists(&self) -> bool {
-        if let Self::Stream(tree) = self { !tree.header.is_empty() } else { self.len() > 0 }
+        match self {
+            Self::Hash(hash) => hash.exists(),
+            Self::Stream(tree) => !tree.header.is_empty(),
+            Self::Set(_) | Self::Sorted(_) | Self::List(_) => self.len() > 0,
+        }
     }
 
     /// Returns the tree, unless the collection is a flat hash or set.
     pub(crate) fn tree(&mut self) -> Option<&mut Tree> {
         match self {
-            Self::Hash(Fields::Flat(_)) | Self::Set(Fields::Flat(_)) => None,
-            Self::Hash(Fields::Paged(tree))
+            Self::Hash(HashFields { fields: Fields::Flat(_), .. }) | Self::Set(Fields::Flat(_)) => None,
+            Self::Hash(HashFields { fields: Fields::Paged(tree), .. })
             | Self::Set(Fields::Paged(tree))
             | Self::Sorted(Sorted(tree))
             | Self::List(tree)
@@ -104,12 +115,19 @@ impl Contents {
         }
     }
 
-    /// Returns a value with all items, however large: a flat collection, or a stream without pages. It is valid in any row.
+    /// Returns a value with all items, however large: a flat collection, or a tree without pages. It is valid in any row.
     pub(crate) fn whole_value(&self) -> Result<Bytes, Reply> {
         let mut value = Collection::new(self.kind(), 0);
         match self {
-            Self::Hash(fields) => {
-                for (name, field_value) in fields.all()? {
+            Self::Hash(hash) if hash.has_expiries() => {
+                let copy = hash.copy()?;
+                return match &copy.fields {
+                    Fields::Paged(tree) if copy.has_expiries() => whole_tree(CollectionType::Hash, tree),
+                    _ => Self::Hash(copy).whole_value(),
+                };
+            }
+            Self::Hash(hash) => {
+                for (name, field_value) in hash.fields.all()? {
                     value.item(&name);
                     value.item(&field_value);
                 }
@@ -119,11 +137,7 @@ impl Contents {
                 sorted.all()?.iter().for_each(|(member, score)| value.scored(score.number(), member));
             }
             Self::List(list) => list.items(0..usize::MAX)?.iter().for_each(|item| value.item(&item.value)),
-            Self::Stream(tree) => {
-                let mut value = CollectionType::Stream.tree_prefix();
-                tree.encode_whole(&mut value)?;
-                return Ok(value.freeze());
-            }
+            Self::Stream(tree) => return whole_tree(CollectionType::Stream, tree),
         }
         Ok(value.into_value())
     }
@@ -134,7 +148,8 @@ impl Contents {
     /// The collection needs a tree, and `allows_trees` is not set.
     pub(crate) fn store(mut self, key: &Bytes, pages: &Pages, allows_trees: bool) -> Result<Bytes, String> {
         let kind = self.kind();
-        let may_be_flat = kind != CollectionType::Stream && (!allows_trees || self.len() <= FLAT_BYTES_MAX);
+        let needs_tree = kind == CollectionType::Stream || matches!(&self, Self::Hash(hash) if hash.has_expiries());
+        let may_be_flat = !needs_tree && (!allows_trees || self.len() <= FLAT_BYTES_MAX);
         if may_be_flat && self.tree().is_none_or(Tree::is_in_memory) {
             match self.whole_value() {
                 Ok(value) if value.len() <= if allows_trees { FLAT_BYTES_MAX } else { COLLECTION_BYTES_MAX } => {
@@ -145,15 +160,21 @@ impl Contents {
         }
         if !allows_trees && !self.tree().is_some_and(|tree| tree.has_pages()) {
             return Err(format!(
-                "streams, and collections of more than {COLLECTION_BYTES_MAX} bytes, need feature level 3: complete the upgrade of the cluster"
+                "streams, expiring fields, and collections of more than {COLLECTION_BYTES_MAX} bytes, need feature level 3: complete the upgrade of the cluster"
             ));
         }
         let tree = match &mut self {
-            Self::Hash(fields) | Self::Set(fields) => fields.make_tree(pages),
+            Self::Hash(HashFields { fields, .. }) | Self::Set(fields) => fields.make_tree(pages),
             Self::Sorted(Sorted(tree)) | Self::List(tree) | Self::Stream(tree) => tree,
         };
         let mut value = kind.tree_prefix();
         tree.store(key, &mut value);
         Ok(value.freeze())
     }
+}
+
+fn whole_tree(kind: CollectionType, tree: &Tree) -> Result<Bytes, Reply> {
+    let mut value = kind.tree_prefix();
+    tree.encode_whole(&mut value)?;
+    Ok(value.freeze())
 }

@@ -37,29 +37,31 @@ pub(super) fn hashed(name: &[u8]) -> Bytes {
     key.into()
 }
 
-/// Returns the name and the value of an item whose key is [`hashed`].
-pub(super) fn unhashed(Item { key, value }: Item) -> (Bytes, Bytes) {
-    (key.slice(HASH_BYTES.min(key.len())..), value)
+/// Returns the name and the value of an item whose key is [`hashed`] after a prefix.
+pub(super) fn unhashed(Item { key, value }: Item, prefix_bytes: usize) -> (Bytes, Bytes) {
+    (key.slice((prefix_bytes + HASH_BYTES).min(key.len())..), value)
 }
 
-/// Returns about `count` items from `cursor` on, and the next cursor, or 0 at the end. The first `length` items of the tree are scanned.
+/// Returns about `count` items from `cursor` on, and the next cursor, or 0 at the end. It scans the keys that are [`hashed`] after `prefix`,
+/// among the first `length` items of the tree.
 pub(super) fn scan_tree(
     tree: &Tree,
+    prefix: &[u8],
     length: usize,
     (cursor, count): (u64, usize),
 ) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
     let rank = |cursor: u64| match cursor >> (8 * HASH_BYTES) {
-        0 => tree.rank(&key_at(cursor)).map(|rank| rank.min(length)),
+        0 => tree.rank(&[prefix, &key_at(cursor)].concat()).map(|rank| rank.min(length)),
         _ => Ok(length),
     };
     let start = rank(cursor)?;
     let mut items = tree.items(start..start.saturating_add(count).min(length))?;
-    let next = items.last().map_or(0, |last| cursor_of(&unhashed(last.clone()).0) + 1);
+    let next = items.last().map_or(0, |last| cursor_of(&unhashed(last.clone(), prefix.len()).0) + 1);
     if start + items.len() < length {
         items.extend(tree.items(start + items.len()..rank(next)?)?); // names with the same hash as the last one
     }
     let next = if start + items.len() < length { next } else { 0 };
-    Ok((items.into_iter().map(unhashed).collect(), next))
+    Ok((items.into_iter().map(|item| unhashed(item, prefix.len())).collect(), next))
 }
 
 impl Fields {
@@ -138,7 +140,7 @@ impl Fields {
     pub(crate) fn all(&self) -> Result<Vec<(Bytes, Bytes)>, Reply> {
         match self {
             Self::Flat(fields) => Ok(fields.iter().map(|(name, value)| (name.clone(), value.clone())).collect()),
-            Self::Paged(tree) => Ok(tree.items(0..usize::MAX)?.into_iter().map(unhashed).collect()),
+            Self::Paged(tree) => Ok(tree.items(0..usize::MAX)?.into_iter().map(|item| unhashed(item, 0)).collect()),
         }
     }
 
@@ -146,7 +148,7 @@ impl Fields {
     pub(super) fn at(&self, indexes: Vec<usize>) -> Result<Vec<(Bytes, Bytes)>, Reply> {
         let found = tree::all(indexes.into_iter().map(|at| match self {
             Self::Flat(fields) => Ok(fields.get_index(at).map(|(name, value)| (name.clone(), value.clone()))),
-            Self::Paged(tree) => Ok(tree.item(at)?.map(unhashed)),
+            Self::Paged(tree) => Ok(tree.item(at)?.map(|item| unhashed(item, 0))),
         }))?;
         Ok(found.into_iter().flatten().collect())
     }
@@ -155,7 +157,7 @@ impl Fields {
     pub(super) fn scan(&self, (cursor, count): (u64, usize)) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
         match self {
             Self::Flat(_) => Ok((self.all()?.into_iter().filter(|(name, _)| cursor_of(name) >= cursor).collect(), 0)),
-            Self::Paged(tree) => scan_tree(tree, tree.len(), (cursor, count)),
+            Self::Paged(tree) => scan_tree(tree, &[], tree.len(), (cursor, count)),
         }
     }
 }

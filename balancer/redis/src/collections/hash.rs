@@ -1,11 +1,13 @@
 //! Commands on hashes. Pure, except for HRANDFIELD.
 
-use super::fields::Fields;
+use super::expiring::{Field, HashFields};
 use super::{OpResult, Scan, parse_random_count, random_indexes};
 use crate::arguments::Arguments;
 use crate::numbers::{self, SumError, integer};
 use crate::reply::Reply;
+use crate::tree;
 use bytes::Bytes;
+use shkv_proto::message::NEVER;
 
 /// An operation on a hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,38 +89,41 @@ impl HashOp {
         }
     }
 
-    pub(super) fn run(&self, hash: &mut Fields, seed: u64) -> Result<OpResult, Reply> {
+    pub(super) fn run(&self, hash: &mut HashFields, seed: u64) -> Result<OpResult, Reply> {
         let value = |value: Option<Bytes>| value.map_or(Reply::Null, Reply::Bulk);
-        let pair = |(name, value)| (Reply::Bulk(name), Reply::Bulk(value));
+        let pair = |(name, field): (Bytes, Field)| (Reply::Bulk(name), Reply::Bulk(field.value));
+        let lasting = |value: &Bytes| Field { value: value.clone(), expires: NEVER };
+        let number = |field: Option<Field>| field.unwrap_or_else(|| lasting(&Bytes::from_static(b"0")));
         Ok(match self {
             Self::Set { fields, is_counted } => {
-                let before = hash.len();
-                let changed = crate::tree::all(fields.iter().map(|(name, value)| hash.set(name, value.clone())))?;
-                let reply = if *is_counted { Reply::Int((hash.len() - before) as i64) } else { Reply::OK };
-                OpResult::changed(reply, changed.contains(&true))
+                let before = tree::all(fields.iter().map(|(name, value)| hash.set(name, lasting(value))))?;
+                let added = before.iter().filter(|field| field.is_none()).count();
+                let is_changed =
+                    before.into_iter().zip(fields).any(|(field, (_, value))| field != Some(lasting(value)));
+                OpResult::changed(if *is_counted { Reply::Int(added as i64) } else { Reply::OK }, is_changed)
             }
             Self::SetNew { name, value } => {
-                OpResult::count((hash.get(name)?.is_none() && hash.set(name, value.clone())?).into())
+                OpResult::count((hash.get(name)?.is_none() && hash.set(name, lasting(value))?.is_none()).into())
             }
             Self::Get { name } => OpResult::unchanged(value(hash.get(name)?)),
             Self::GetMany { names } => {
-                OpResult::unchanged(Reply::Array(hash.get_many(names)?.into_iter().map(value).collect()))
+                OpResult::unchanged(Reply::Array(tree::all(names.iter().map(|name| hash.get(name).map(value)))?))
             }
             Self::All => OpResult::unchanged(Reply::Map(hash.all()?.into_iter().map(pair).collect())),
             Self::Names => OpResult::unchanged(Reply::bulks(hash.all()?.into_iter().map(|(name, _)| name))),
-            Self::Values => OpResult::unchanged(Reply::bulks(hash.all()?.into_iter().map(|(_, value)| value))),
-            Self::Count => OpResult::unchanged(Reply::Int(hash.len() as i64)),
+            Self::Values => OpResult::unchanged(Reply::bulks(hash.all()?.into_iter().map(|(_, field)| field.value))),
+            Self::Count => OpResult::unchanged(Reply::Int(hash.count()? as i64)),
             Self::Length { name } => {
                 OpResult::unchanged(Reply::Int(hash.get(name)?.map_or(0, |value| value.len()) as i64))
             }
             Self::Has { name } => OpResult::unchanged(Reply::from_bool(hash.get(name)?.is_some())),
             Self::Remove { names } => OpResult::count(hash.remove(names)?),
             Self::Add { name, by } => {
-                let before = hash.get(name)?.map_or(Some(0), |value| integer(&value));
-                let before = before.ok_or_else(|| Reply::error("hash value is not an integer"))?;
+                let Field { value: before, expires } = number(hash.field(name)?);
+                let before = integer(&before).ok_or_else(|| Reply::error("hash value is not an integer"))?;
                 let sum = before.checked_add(*by);
                 let sum = sum.ok_or_else(|| Reply::error("increment or decrement would overflow"))?;
-                hash.set(name, sum.to_string().into())?;
+                hash.set(name, Field { value: sum.to_string().into(), expires })?;
                 OpResult::changed(Reply::Int(sum), true)
             }
             Self::AddFloat { name, by } => {
@@ -127,7 +132,7 @@ impl HashOp {
                     Some(number) if !number.is_finite() => return Err(Reply::error("value is NaN or Infinity")),
                     Some(_) => {}
                 }
-                let before = hash.get(name)?.unwrap_or(Bytes::from_static(b"0"));
+                let Field { value: before, expires } = number(hash.field(name)?);
                 let sum = numbers::sum(&before, by).map_err(|error| {
                     Reply::error(match error {
                         SumError::NotANumber => "hash value is not a float",
@@ -135,18 +140,18 @@ impl HashOp {
                     })
                 })?;
                 let sum = Bytes::from(sum);
-                hash.set(name, sum.clone())?;
+                hash.set(name, Field { value: sum.clone(), expires })?;
                 OpResult::changed(Reply::Bulk(sum), true)
             }
             Self::Random { count, with_values } => {
-                let mut chosen = hash.at(random_indexes(hash.len(), count.unwrap_or(1), seed)?)?.into_iter();
+                let mut chosen = hash.at(random_indexes(hash.count()?, count.unwrap_or(1), seed)?)?.into_iter();
                 OpResult::unchanged(match count {
                     None => value(chosen.next().map(|(name, _)| name)),
                     Some(_) if *with_values => Reply::Pairs(chosen.map(pair).collect()),
                     Some(_) => Reply::bulks(chosen.map(|(name, _)| name)),
                 })
             }
-            Self::Scan(scan) => scan.reply(hash.scan(scan.page)?, |value| scan.has_values.then_some(value))?,
+            Self::Scan(scan) => scan.reply(hash.scan(scan.page)?, |field| scan.has_values.then_some(field.value))?,
         })
     }
 }

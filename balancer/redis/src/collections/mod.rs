@@ -3,6 +3,8 @@
 
 mod combine;
 pub(crate) mod contents;
+pub(crate) mod expiring;
+pub(crate) mod field_expiry;
 pub(crate) mod fields;
 mod hash;
 mod list;

@@ -19,7 +19,7 @@ use rand::RngExt;
 use shkv_client::connection::RequestOptions;
 use shkv_net::platform::{self, jitter};
 use shkv_proto::KeyspaceId;
-use shkv_proto::message::{Failure, NEVER, RefusalCode};
+use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -184,7 +184,7 @@ impl Group {
             && let Some((key, state)) = rows.states.pop_first()
         {
             self.last_written =
-                state.row.filter(|row| row.expires == NEVER).map(|row| WrittenRow { keyspace, key, version, row });
+                state.row.filter(|row| !row.depends_on_time()).map(|row| WrittenRow { keyspace, key, version, row });
         }
         Ok(())
     }

@@ -91,6 +91,14 @@ impl Tree {
         Some(u64::from_be_bytes(*encoded.get(8..)?.first_chunk()?))
     }
 
+    /// Returns the position of the header in an encoded tree.
+    pub(crate) fn header_in(encoded: &Bytes) -> Option<Range<usize>> {
+        let mut rest = encoded.slice(encoded.len().min(16)..);
+        let header = take_item(&mut rest).ok()?;
+        let end = encoded.len() - rest.len();
+        Some(end - header.len()..end)
+    }
+
     /// Returns the number of items.
     pub(crate) fn len(&self) -> usize {
         self.root.count()

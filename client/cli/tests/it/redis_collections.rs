@@ -122,6 +122,51 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
     }
 }
 
+/// Sets 1,000 fields of a hash, which expire after `ms`.
+fn fill_hash(redis: &mut Redis, key: &str, ms: u64) {
+    let fields: Vec<String> = (0..1_000).map(|number| format!("{number} {}", job(number))).collect();
+    assert_eq!(executed(redis, &format!("HSETEX {key} PX {ms} FIELDS 1000 {}", fields.join(" "))), "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn key_expires_with_the_last_field_of_its_hash() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let (mut redis, client) = (Redis::connect(&cluster), cluster.client().await);
+    fill_hash(&mut redis, "large", 600_000);
+    redis.check_replies(
+        r#"
+        HSETEX small EX 600 FIELDS 2 a 1 b 2 => 1
+        PERSIST small => 0
+        EXPIREAT small 9000000000 NX => 1
+        MOVE small 1 => 1
+        SELECT 1 => OK
+        HPERSIST small FIELDS 1 a => [1]
+        HPEXPIRE small 1 FIELDS 1 b => [1]
+        SELECT 0 => OK
+        EXPIRE large 9000 => 1
+        PERSIST large => 1
+        "#,
+    );
+    let names: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
+    assert!(executed(&mut redis, &format!("HPEXPIRE large 200 FIELDS 1000 {}", names.join(" "))).starts_with("[1 1"));
+    let started = Instant::now();
+    while client.get("large").await.unwrap().is_some() {
+        assert!(started.elapsed() < TIMEOUT, "the row remains");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    redis.check_replies(
+        r#"
+        EXISTS large => 0
+        KEYS * => []
+        SET large 1 NX => OK
+        SELECT 1 => OK
+        HGETALL small => ["a" "1"]
+        EXPIRETIME small => 9000000000
+        "#,
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for two sweeps, up to a minute; .ci/run runs it"]
 async fn pages_of_deleted_collections_are_swept() {
@@ -141,4 +186,22 @@ async fn pages_of_deleted_collections_are_swept() {
     }
     assert_eq!(hidden_rows(&client).await, kept);
     assert_eq!(executed(&mut redis, "LINDEX kept 2500"), format!("\"{}\"", job(2_500)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a sweep, up to a minute; .ci/run runs it"]
+async fn expired_fields_are_swept() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let (mut redis, client) = (Redis::connect(&cluster), cluster.client().await);
+    assert_eq!(executed(&mut redis, "HSET fields kept 1"), "1");
+    fill_hash(&mut redis, "fields", 3_000);
+    assert!(hidden_rows(&client).await > 70);
+    let started = Instant::now();
+    // The page of the last field and the row that names the owner may remain.
+    while hidden_rows(&client).await > 2 {
+        assert!(started.elapsed() < 3 * TIMEOUT, "expired fields remain");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    redis.check_replies(r#"HGETALL fields => ["kept" "1"]"#);
 }
