@@ -187,6 +187,7 @@ fn serve_redis_mock(mut stream: TcpStream) -> std::io::Result<()> {
             ["GET", "big"] => bulk(&"x".repeat(17 << 20)),
             ["GET", _] => bulk("a\r\nb"),
             ["HGETALL", _] => list(&["name", "Ana", "city", "Graz"]),
+            ["HPTTL", ..] => "-ERR unknown command 'HPTTL'\r\n".into(),
             ["SMEMBERS", _] => list(&["b", "a"]),
             ["ZRANGE", ..] => list(&["low", "1.5", "high", "2"]),
             ["LRANGE", "long", ..] => list(&vec![&long_item()[..]; LONG_ITEMS]),
@@ -247,4 +248,33 @@ async fn redis_import_keeps_expiries() {
     assert!(error.contains("Redis: ") && !error.contains("geheim"), "{error}");
     assert!(run_refused(&cluster, &["load", "rediss://127.0.0.1:1"]).contains("without TLS"));
     assert!(!Path::new("redis:").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_import_keeps_expiries_of_fields() {
+    let [(_from, source), (_to, target)] = [(); 2].map(|()| start(&["--nodes", "1", "--redis", "127.0.0.1:0"]));
+    let address = format!("redis://{}", source.ready()["redis"].as_str().unwrap());
+    let fields: Vec<String> = (0..12_000).map(|number| format!("{number} v")).collect();
+    Redis::connect(&source).check_replies(&format!(
+        "HSET large {} => 12000
+        HEXPIRE large 1000 FIELDS 1 7 => [1]
+        HSETEX small EX 1000 FIELDS 1 a 1 => 1
+        HSET plain a 1 => 1",
+        fields.join(" ")
+    ));
+    let error = run_refused(&target, &["import", "--json", &address]);
+    assert!(error.contains("left out \"small\": it has expiring fields") && error.contains("2 rows were"), "{error}");
+    run_json(&target, &["import", &address]);
+    Redis::connect(&target).check_replies(
+        r#"
+        HLEN large => 12000
+        HEXPIRE large 900 GT FIELDS 1 7 => [0]
+        HEXPIRE large 1000 GT FIELDS 2 7 8 => [1 0]
+        HGETALL small => ["a" "1"]
+        TTL small => -1
+        HTTL plain FIELDS 1 a => [-1]
+        "#,
+    );
+    let ttl = run_json(&target, &["get", "--ttl", "small"])["expires_in_ms"].as_u64().unwrap();
+    assert!((900_000..=1_000_000).contains(&ttl), "{ttl}");
 }
