@@ -275,7 +275,11 @@ const COMMANDS: &[CommandSpec] = &[
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("FUNCTION", "functions; use EVAL"),
     ("FCALL", "functions; use EVAL"),
-    ("SWAPDB", "atomic exchange of databases"),
+    (
+        "SWAPDB",
+        "atomic exchange of databases, because each is a separate keyspace; store the number of the current database in a key and \
+         SELECT it, or RENAME keys between MULTI and EXEC",
+    ),
 ];
 
 /// The number of words that a command accepts, including its name.
