@@ -18,8 +18,8 @@ use std::process::Command;
 
 /// Expected failures. Each line has the name of a suite and of a test. A line with `#` gives the reason for the lines below it.
 const EXPECTED_FAILURES: &str = include_str!("clients.exceptions");
-/// Test files of Redis. `list-2` is omitted, because it has only slow tests.
-const UNITS: [&str; 14] = [
+/// Test files of Redis.
+const UNITS: [&str; 15] = [
     "unit/type/string",
     "unit/type/incr",
     "unit/type/hash",
@@ -34,6 +34,16 @@ const UNITS: [&str; 14] = [
     "unit/type/stream-cgroups",
     "unit/scripting",
     "unit/pubsub",
+    "unit/type/list-2",
+];
+/// Changes to test files of Redis: the file, a text, and its replacement.
+const EDITS: [(&str, &str, &str); 4] = [
+    // FCALL is not supported.
+    ("unit/scripting", "foreach is_eval {0 1}", "foreach is_eval {1}"),
+    // The file has only slow tests, which write about 40,000 times, one after the other. They run with fewer rounds.
+    ("unit/type/list-2", "$i < 1000", "$i < 50"),
+    ("unit/type/list-2", "tags {\"slow\"}", "tags {}"),
+    ("unit/type/list-2", "LTRIM stress testing", "LTRIM of random ranges"),
 ];
 /// Number of test files that run concurrently.
 const CONCURRENT_UNITS: usize = 3;
@@ -87,6 +97,25 @@ fn check_failures(part: &str, passed: usize, failed: &BTreeSet<String>, output: 
     ))
 }
 
+/// Checks that a test file of Redis has run to its end. The suite prints no summary after an exception or if it is killed, but it does after
+/// its own timeout.
+fn check_complete(unit: &str, output: &str) -> Result<(), String> {
+    let lines: Vec<&str> = output.lines().map(str::trim).collect();
+    if lines.contains(&"The End") && !lines.iter().any(|line| line.ends_with("clients state report follows.")) {
+        return Ok(());
+    }
+    Err(format!("{unit} did not run to its end:\n{}", lines[lines.len().saturating_sub(40)..].join("\n")))
+}
+
+#[test]
+fn truncated_run_is_an_error() {
+    let (start, end) = ("[ok]: ZADD (1 ms)\n", "\n                   The End\n");
+    assert_eq!(check_complete("zset", &[start, end].concat()), Ok(()));
+    for rest in ["", "[exception]: I/O error\n", &format!("[TIMEOUT]: clients state report follows.\n{end}")] {
+        assert!(check_complete("zset", &[start, rest].concat()).unwrap_err().contains("ZADD"), "{rest}");
+    }
+}
+
 fn check_all(results: Vec<Result<(), String>>) {
     let wrong: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
@@ -106,10 +135,12 @@ fn redis_test_suite_passes() {
         let copied =
             Command::new("cp").arg("-r").arg(clients.join("redis-7.0.15")).arg(data.path().join("redis")).status();
         assert!(copied.unwrap().success());
-        // The file runs its tests with FCALL, too, which is not supported.
-        let scripting = data.path().join("redis/tests/unit/scripting.tcl");
-        let text = std::fs::read_to_string(&scripting).unwrap();
-        std::fs::write(&scripting, text.replace("foreach is_eval {0 1}", "foreach is_eval {1}")).unwrap();
+        for (file, old, new) in EDITS {
+            let path = data.path().join(format!("redis/tests/{file}.tcl"));
+            let text = std::fs::read_to_string(&path).unwrap();
+            assert!(text.contains(old), "{file} does not contain {old}");
+            std::fs::write(&path, text.replace(old, new)).unwrap();
+        }
         let own_port = (22_000 + number * 100).to_string();
         let mut tests = Command::new("timeout");
         tests.current_dir(data.path().join("redis")).args([
@@ -134,6 +165,7 @@ fn redis_test_suite_passes() {
             SLOW_TESTS,
         ]);
         let output = output_of(&mut tests);
+        check_complete(unit, &output)?;
         let line = |line: &str, kind: &str| {
             let plain = line.replace("\u{1b}[0m", "");
             let at = plain.find(kind)?;
