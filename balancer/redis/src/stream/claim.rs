@@ -1,7 +1,7 @@
 //! XCLAIM and XAUTOCLAIM, which move pending entries to another consumer. Pure.
 
 use super::id::EntryId;
-use super::storage::{self, DELIVERIES_MAX, Entry, PendingEntry, Stream, first_of};
+use super::storage::{self, Entry, PendingEntry, Stream, deliveries_max, first_of};
 use crate::arguments::{Arguments, syntax_error};
 use crate::numbers::integer;
 use crate::reply::Reply;
@@ -155,7 +155,7 @@ impl AutoClaim {
             match &option[..] {
                 "JUSTID" => claimant.is_ids_only = true,
                 "COUNT" if !rest.is_empty() => match rest.count_or("COUNT must be > 0")? {
-                    number @ 1..=COUNT_MAX => count = number.min(DELIVERIES_MAX),
+                    number @ 1..=COUNT_MAX => count = number.min(deliveries_max(&claimant.group, &claimant.consumer)),
                     _ => return Err(Reply::error("COUNT must be > 0")),
                 },
                 _ => return Err(syntax_error()),
@@ -170,15 +170,18 @@ impl AutoClaim {
         stream.existing_group(group, "")?;
         let indexes = stream.pending_indexes(group, None, self.first..=EntryId::MAX)?;
         let scanned = stream.pending_at(first_of(indexes, self.count * SCAN_FACTOR + 1))?;
+        // Only trimming and XDEL remove entries. Looking up the others would read all their fields.
+        let (first_id, deleted_id_max) = (stream.first_entry()?.map(|entry| entry.id), stream.header.deleted_id_max);
+        let is_removed = |id| {
+            // After a missing page the scan continues, to find the other missing pages.
+            first_id.is_none_or(|first| id < first) || (id <= deleted_id_max && matches!(stream.entry(id), Ok(None)))
+        };
         let (mut selected, mut examined) = (Vec::new(), 0);
         while examined < scanned.len().min(self.count * SCAN_FACTOR) && selected.len() < self.count {
             let pending = &scanned[examined];
             examined += 1;
-            // After a missing page the scan continues, to find the other missing pages.
-            match stream.entry(pending.id) {
-                Ok(Some(_)) | Err(_) if pending.idle_ms(now) >= *idle_ms_min => selected.push(pending),
-                Ok(None) => selected.push(pending),
-                Ok(Some(_)) | Err(_) => {}
+            if pending.idle_ms(now) >= *idle_ms_min || is_removed(pending.id) {
+                selected.push(pending);
             }
         }
         let (mut claimed, mut removed) = (Vec::new(), Vec::new());

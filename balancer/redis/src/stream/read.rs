@@ -2,7 +2,7 @@
 
 use super::id::EntryId;
 use super::info::Progress;
-use super::storage::{self, DELIVERIES_MAX, Entry, PendingEntry, Stream, first_of, with_stream};
+use super::storage::{self, Entry, PendingEntry, Stream, deliveries_max, first_of, with_stream};
 use crate::arguments::{Arguments, syntax_error};
 use crate::numbers::integer;
 use crate::reply::{Reply, wrong_type};
@@ -90,6 +90,7 @@ impl Read {
         }
         let keys = (0..rest.count() / 2).map(|_| rest.key()).collect::<Result<Vec<_>, _>>()?;
         let streams = keys.into_iter().map(|key| Ok((key, Start::parse(&rest.next()?, is_group)?)));
+        let count = names.as_ref().map_or(count, |(group, consumer)| count.min(deliveries_max(group, consumer)));
         let member = names.map(|(group, consumer)| Member { group, consumer, needs_ack });
         Ok(Self { streams: streams.collect::<Result<_, Reply>>()?, member, count, timeout, phase: Phase::Once })
     }
@@ -148,11 +149,9 @@ impl Read {
             (None, Start::After(id)) => stream.entries_after(id, self.count)?,
             (None, Start::New) => vec![],
             (None, Start::LastEntry) => stream.last_entry()?.into_iter().collect(),
-            (Some(member), Start::After(id)) => {
-                return member.redeliver(stream, id, self.count.min(DELIVERIES_MAX)).map(Some);
-            }
+            (Some(member), Start::After(id)) => return member.redeliver(stream, id, self.count).map(Some),
             (Some(member), Start::New | Start::LastEntry) => {
-                let entries = member.deliver(stream, self.count.min(DELIVERIES_MAX))?;
+                let entries = member.deliver(stream, self.count)?;
                 if !entries.is_empty() || self.phase != Phase::Blocked {
                     stream.touch_consumer(&member.group, &member.consumer, !entries.is_empty() && member.needs_ack)?;
                 }

@@ -26,8 +26,12 @@ use std::ops::{Range, RangeInclusive};
 
 /// Maximum length of the name of a group or a consumer. Each pending entry repeats both names.
 pub(super) const NAME_BYTES_MAX: usize = 1 << 10;
-/// Maximum number of entries of a stream that one call of XREADGROUP or XAUTOCLAIM delivers, so that its writes fit into one commit.
-pub(super) const DELIVERIES_MAX: usize = 10_000;
+/// Maximum number of entries of a stream that one call of XREADGROUP or XAUTOCLAIM delivers.
+const DELIVERIES_MAX: usize = 10_000;
+/// Maximum size of the pending entries that such a call writes. With long names, their pages are twice as large.
+const DELIVERY_BYTES_MAX: usize = 3 << 20;
+/// Size of both items of a pending entry, without the names.
+const PENDING_BYTES: usize = 64;
 /// Age from which a command that delivers nothing updates the time of a consumer's last command. Otherwise each poll would be a write.
 const SEEN_PRECISION_MS: u64 = 1_000;
 /// All ids.
@@ -112,6 +116,11 @@ pub(super) fn name(rest: &mut Arguments<'_>) -> Result<Bytes, Reply> {
         0..=NAME_BYTES_MAX => Ok(name),
         bytes => Err(Reply::error(format_args!("the name is {bytes} bytes; the limit is {NAME_BYTES_MAX}"))),
     }
+}
+
+/// Returns the maximum number of entries that one call delivers to a consumer, so that its writes fit into one commit.
+pub(super) fn deliveries_max(group: &[u8], consumer: &[u8]) -> usize {
+    DELIVERIES_MAX.min(DELIVERY_BYTES_MAX / (PENDING_BYTES + 2 * group.len() + 3 * consumer.len()))
 }
 
 /// Runs an operation on a stream. An absent row is an empty stream. The operation must return its own errors before its first change.

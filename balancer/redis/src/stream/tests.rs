@@ -197,3 +197,33 @@ fn commands_on_a_long_stream_load_few_pages() {
     let summary = stored.execute(&["XPENDING s g".into()]).0;
     assert_eq!(shown(&summary), r#"[3900 "2-0" "4001-0" [["ana" "2900"] ["bo" "1"] ["cy" "999"]]]"#);
 }
+
+#[test]
+fn autoclaim_reads_no_entries_that_are_not_idle() {
+    let mut stored = Stored::default();
+    let mut lines: Vec<String> = (1..=200).map(|ms| format!("XADD s {ms} f {ms:04000}")).collect();
+    lines.extend(
+        ["XGROUP CREATE s g 0", "XREADGROUP GROUP g ana STREAMS s >", "XTRIM s MINID 2", "XDEL s 4"].map(String::from),
+    );
+    stored.execute(&lines);
+    let (reply, _, loaded) = stored.execute(&["XAUTOCLAIM s g bo 1000 -".into()]);
+    assert_eq!(shown(&reply), r#"["0-0" [] ["1-0" "4-0"]]"#);
+    assert!(loaded < 20, "{loaded} pages");
+}
+
+#[test]
+fn delivery_with_long_names_fits_into_a_commit() {
+    let (mut stored, [group, ana, bo]) = (Stored::default(), ["g", "a", "b"].map(|letter| letter.repeat(1_024)));
+    let mut lines: Vec<String> = (1..=2_000).map(|ms| format!("XADD s {ms} f v")).collect();
+    lines.push(format!("XGROUP CREATE s {group} 0"));
+    stored.execute(&lines);
+    let (read, claim) =
+        (format!("XREADGROUP GROUP {group} {ana} STREAMS s >"), format!("XAUTOCLAIM s {group} {bo} 0 - COUNT 2000"));
+    for line in [&read, &read, &read, &claim] {
+        let before = stored.pages.clone();
+        stored.execute(std::slice::from_ref(line));
+        let written = stored.pages.iter().filter(|(key, page)| before.get(*key) != Some(page));
+        let bytes: usize = written.map(|(_, page)| page.as_ref().map_or(0, Bytes::len)).sum();
+        assert!((1 << 20..shkv_proto::limits::BATCH_BYTES_MAX).contains(&bytes), "{bytes}");
+    }
+}
