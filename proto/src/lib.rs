@@ -20,4 +20,4 @@ pub mod token;
 pub use frame::{Frame, Header, Kind};
 pub use ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 pub use routing::map::Map;
-pub use routing::{hashing, map, merge, repartition, ring, route};
+pub use routing::{hashing, map, merge, partition, repartition, ring, route};

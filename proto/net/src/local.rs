@@ -8,8 +8,9 @@ use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::{KeyspaceId, NodeId, ReplicaId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
-    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, ReshardStatus,
+    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, PartitionRule, ReshardStatus,
 };
+use shkv_proto::partition::Separator;
 use shkv_proto::route::Routes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -50,8 +51,8 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Subscribes to changes of the map and of the nodes' health.
     fn subscribe(&self) -> Subscription<'_>;
 
-    /// Executes an admin command with a single attempt.
-    fn admin(&self, command: Admin, options: AdminOptions) -> LocalCall<'_, AdminDone>;
+    /// Executes an admin command with a single attempt. `rule` is only for [`Admin::CreateKeyspace`].
+    fn admin(&self, command: Admin, options: AdminOptions, rule: Option<PartitionRule>) -> LocalCall<'_, AdminDone>;
 
     /// Applies several changes to the latest map atomically. Nothing is changed if `edit` fails.
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()>;
@@ -194,6 +195,8 @@ pub struct ClusterStatus {
     pub clocks_ahead_ms: BTreeMap<NodeId, i64>,
     /// The reshards in progress, by keyspace.
     pub reshards: BTreeMap<KeyspaceId, ReshardStatus>,
+    /// The separators of the partitioned keyspaces.
+    pub separators: BTreeMap<KeyspaceId, Separator>,
     /// Keyspaces that are being restored, each with the moment of its backup.
     pub restores: BTreeSet<(KeyspaceId, String)>,
     /// Members of other clusters that have tried to register.

@@ -89,6 +89,19 @@ pub fn check_changes_supported(cluster_level: u32) -> Result<(), Failure> {
     Err(Failure::refusal(RefusalCode::Unsupported, text))
 }
 
+/// Checks that a cluster with this feature level supports partitioned keyspaces.
+///
+/// # Errors
+/// A refusal that names the required level.
+pub fn check_partitions_supported(cluster_level: u32) -> Result<(), Failure> {
+    if cluster_level >= 3 {
+        return Ok(());
+    }
+    let text =
+        format!("partitioned keyspaces need feature level 3; the cluster has {cluster_level} (see shkv cluster level)");
+    Err(Failure::refusal(RefusalCode::Unsupported, text))
+}
+
 /// Tail of a [`Kind::Heartbeat`](crate::Kind::Heartbeat). More data may follow it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeartbeatLevel {

@@ -3,6 +3,7 @@
 use super::NodeLoad;
 use crate::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use crate::map::{Map, Part};
+use crate::partition::Separator;
 use serde::{Deserialize, Serialize};
 
 // ---------------------------------------------------------------------------------------------- map and heartbeat
@@ -194,6 +195,15 @@ pub struct AdminOptions {
     pub fewer_copies: bool,
 }
 
+/// Makes the keyspace of an [`Admin::CreateKeyspace`] a partitioned one. Follows the [`AdminOptions`], as an `Option`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PartitionRule {
+    /// The text that ends the partition key.
+    pub separator: Separator,
+    /// Whether the balancer splits shards that are too large or busy.
+    pub auto: bool,
+}
+
 /// Requested shard of a keyspace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewShard {
@@ -339,6 +349,13 @@ impl StatusNotices {
     pub fn new(foreign: Vec<ForeignMember>, restores: Vec<(KeyspaceId, String)>) -> Self {
         Self { foreign, restores }
     }
+}
+
+/// The partitioned keyspaces; follows the [`StatusNotices`]. May be missing if there are none.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StatusSeparators {
+    /// Each keyspace with its separator.
+    pub all: Vec<(KeyspaceId, Separator)>,
 }
 
 /// A member of another cluster.

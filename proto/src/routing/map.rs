@@ -190,7 +190,7 @@ impl Part {
     }
 }
 
-fn check_count(shards: usize) -> Result<(), String> {
+pub(crate) fn check_count(shards: usize) -> Result<(), String> {
     if (1..=MAP_SHARDS_MAX).contains(&shards) {
         return Ok(());
     }

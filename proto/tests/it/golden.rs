@@ -8,6 +8,7 @@ use shkv_proto::append_entries::Append;
 use shkv_proto::codec;
 use shkv_proto::limits::{FRAME_BYTES_MAX, Limits};
 use shkv_proto::map::{KeyspaceInfo, NodeInfo, Part, ShardInfo};
+use shkv_proto::message::{AdminOptions, PartitionRule, StatusSeparators};
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Change, ChangeDone, ChangeHead, ChangeOp, ChangeReplicas, Changes, ChangesDone,
     Condition, Consistency, EntryHead, ExpireIf, Expiry, Failure, Finish, FinishDone, Get, GetDone, GetMany,
@@ -15,6 +16,7 @@ use shkv_proto::message::{
     Resolve, ResolveDone, Role, RowHead, RowRead, Scan, ScanDone, SnapshotChunk, TxnId, Welcome, Write, WriteDone,
     WriteId,
 };
+use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, Map, NodeId, ReplicaId, ShardId};
 use shkv_proto::{KeyspaceId, message::MAGIC};
 use std::fmt::{Debug, Write as _};
@@ -362,4 +364,15 @@ fn splice_and_refuse_prefix_encode_as_documented() {
     let splice = ChangeOp::Splice { at: 1, replaced_bytes: 2, value_bytes: 3 };
     let ops = vec![splice, ChangeOp::RefusePrefix { value_bytes: 5 }];
     assert_eq!(codec::encode(&ops).unwrap(), [2, 6, 1, 2, 3, 7, 5]);
+}
+
+#[test]
+fn partition_rule_and_separators_encode_as_documented() {
+    let separator = Separator::try_from("::".to_owned()).unwrap();
+    let rule = PartitionRule { separator: separator.clone(), auto: true };
+    assert_eq!(codec::encode(&(AdminOptions::default(), Some(rule))).unwrap(), [0, 1, 2, b':', b':', 1]);
+    assert_eq!(
+        codec::encode(&StatusSeparators { all: vec![(KeyspaceId(5), separator)] }).unwrap(),
+        [1, 5, 2, b':', b':']
+    );
 }

@@ -3,4 +3,5 @@
 mod document;
 mod golden;
 mod hostile;
+mod partition;
 mod values;
