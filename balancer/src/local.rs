@@ -14,7 +14,7 @@ use shkv_net::local::{
     Process,
 };
 use shkv_net::platform::notify::Subscription;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, PartitionRule};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
@@ -69,8 +69,8 @@ impl LocalBalancer for Local {
         self.cluster.subscribe()
     }
 
-    fn admin(&self, command: Admin, options: AdminOptions) -> LocalCall<'_, AdminDone> {
-        Box::pin(control::execute_admin_command(&self.cluster, command, options))
+    fn admin(&self, command: Admin, options: AdminOptions, rule: Option<PartitionRule>) -> LocalCall<'_, AdminDone> {
+        Box::pin(control::execute_admin_command(&self.cluster, command, options, rule))
     }
 
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()> {
@@ -117,6 +117,7 @@ impl LocalBalancer for Local {
             shards: cluster.health(|health, _| health.shards()),
             clocks_ahead_ms: cluster.health(|health, now| health.clocks_ahead(now)),
             reshards: reshards.map(|reshard| (reshard.keyspace, reshard.status())).collect(),
+            separators: state.as_ref().map(|state| state.separators.clone()).unwrap_or_default(),
             restores: cluster.health(|health, now| health.restores(now)),
             foreign_members: cluster.foreign_members.all(Instant::now()),
             start_errors: pending.filter_map(|(name, pending)| Some((name.clone(), pending.error.clone()?))).collect(),

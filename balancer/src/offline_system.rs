@@ -3,7 +3,9 @@
 use crate::access_tokens;
 use crate::system_rows::{SystemRow, state_of};
 use shkv_proto::access::Grant;
+use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, KeyspaceId, Map};
+use std::collections::BTreeMap;
 
 /// The last state of a stopped cluster.
 #[derive(Debug)]
@@ -12,6 +14,8 @@ pub struct OfflineState {
     pub map: Map,
     /// Keyspaces with automatic sharding.
     pub auto: Vec<KeyspaceId>,
+    /// The separators of the partitioned keyspaces.
+    pub separators: BTreeMap<KeyspaceId, Separator>,
     /// Access tokens that are not revoked.
     pub grants: Vec<Grant>,
 }
@@ -27,5 +31,5 @@ pub fn decode(
     let rows: Vec<SystemRow> = rows.map(|(key, version, value)| SystemRow { key, version, value }).collect();
     let Some(state) = state_of(cluster, &rows).map_err(|error| error.to_string())? else { return Ok(None) };
     let auto = state.autos.iter().map(|auto| auto.keyspace).collect();
-    Ok(Some(OfflineState { map: state.map, auto, grants: access_tokens::grants(&rows) }))
+    Ok(Some(OfflineState { map: state.map, auto, separators: state.separators, grants: access_tokens::grants(&rows) }))
 }

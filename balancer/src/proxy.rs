@@ -23,8 +23,9 @@ use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LevelRequest, MapDone, RefusalCode, Role,
-    StatusClocks, StatusDone, StatusLoads, StatusNotices, StatusReshards, Welcome, level,
+    AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LevelRequest, MapDone,
+    PartitionRule, RefusalCode, Role, StatusClocks, StatusDone, StatusLoads, StatusNotices, StatusReshards,
+    StatusSeparators, Welcome, level,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Header, Kind};
@@ -238,8 +239,12 @@ impl ProxyConnection {
                 let loads = StatusLoads { auto: autos.collect(), nodes };
                 let restores = self.cluster.health(|health, now| health.restores(now)).into_iter().collect();
                 let notices = StatusNotices::new(self.cluster.foreign_members.all(now), restores);
-                let tail = codec::encode(&clocks).and_then(|tail| {
-                    Ok([tail, codec::encode(&reshards)?, codec::encode(&loads)?, codec::encode(&notices)?].concat())
+                let all: Vec<_> = state.iter().flat_map(|state| state.separators.clone()).collect();
+                let tail = codec::encode(&(clocks, reshards, loads, notices)).and_then(|mut tail| {
+                    if !all.is_empty() {
+                        codec::encode_into(&StatusSeparators { all }, &mut tail)?;
+                    }
+                    Ok(tail)
                 });
                 answer.tail = tail.unwrap_or_default().into();
             }
@@ -285,13 +290,12 @@ impl ProxyConnection {
             Kind::Map => return done(header, &map_done(routes)).map(Some),
             Kind::Admin => {
                 let command: Admin = codec::decode(&frame.head).map_err(malformed)?;
-                let options = codec::decode_prefix(&frame.tail).map(|(options, _)| options).unwrap_or_default();
+                let (options, rule) = admin_tail(&frame.tail).map_err(malformed)?;
                 let cluster = self.cluster.clone();
-                tracing::info!(target: "shkv::audit", by = self.caller.name(), ?command, "an operator changes the cluster");
-                self.answer_later(
-                    header,
-                    async move { control::execute_admin_command(&cluster, command, options).await },
-                );
+                tracing::info!(target: "shkv::audit", by = self.caller.name(), ?command, ?rule, "an operator changes the cluster");
+                self.answer_later(header, async move {
+                    control::execute_admin_command(&cluster, command, options, rule).await
+                });
                 return Ok(None);
             }
             Kind::Access => {
@@ -449,6 +453,13 @@ impl Completion for ForwardedRequest {
     fn complete(self, result: Result<Frame, Failure>) {
         self.connection.finish(self.header, result);
     }
+}
+
+/// Decodes the tail of an admin command. Earlier releases send none.
+fn admin_tail(tail: &[u8]) -> Result<(AdminOptions, Option<PartitionRule>), CodecError> {
+    let Ok((options, used)) = codec::decode_prefix(tail) else { return Ok((AdminOptions::default(), None)) };
+    let rule = if used < tail.len() { codec::decode_prefix(&tail[used..])?.0 } else { None };
+    Ok((options, rule))
 }
 
 fn map_done(routes: &Routes) -> MapDone {

@@ -13,6 +13,7 @@
 //! | `gone/<id>`     | [`RemovedNode`]: a node that was removed from the cluster                   | no  |
 //! | `lease`         | rewritten by each renewal of the lease                                      | no  |
 //! | `level`         | `Level` as JSON, if it is above 1 or held; the first release ignores it     | no  |
+//! | `partition/<id>`| `PartitionedKeyspace` as JSON: the separator of a keyspace; from level 3    | no  |
 //! | `reshard/<id>`  | `Reshard` as JSON: a keyspace whose shards are being replaced               | no  |
 //! | `wanted/<name>` | [`PendingNode`]: a node that the provisioner is to start                    | no  |
 //!
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{MAP_NODES_MAX, MAP_SHARDS_MAX};
 use shkv_proto::message::{Batch, BatchOp, Condition, Controller, Event, RemovedNode};
+use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ShardId};
 use std::collections::BTreeMap;
 
@@ -94,6 +96,13 @@ impl Default for Level {
     }
 }
 
+/// The row of a partitioned keyspace. Later releases may add fields.
+#[derive(Debug, Serialize, Deserialize)]
+struct PartitionedKeyspace {
+    keyspace: KeyspaceId,
+    separator: Separator,
+}
+
 /// A row as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SystemRow {
@@ -114,6 +123,8 @@ pub struct SystemState {
     pub(crate) reshards: Vec<Reshard>,
     /// Keyspaces with automatic sharding, sorted by id.
     pub(crate) autos: Vec<AutoSharding>,
+    /// The separators of the partitioned keyspaces. An entry is added and removed together with its keyspace, and never changes.
+    pub(crate) separators: BTreeMap<KeyspaceId, Separator>,
     /// Nodes that the provisioner is to start, by name.
     pub pending_nodes: BTreeMap<String, PendingNode>,
     /// Removed nodes, the oldest first.
@@ -159,6 +170,7 @@ impl SystemState {
             level,
             reshards: vec![],
             autos: vec![],
+            separators: BTreeMap::new(),
             pending_nodes,
             removed_nodes: vec![],
             events: vec![],
@@ -215,6 +227,10 @@ impl SystemState {
         }
         for auto in &self.autos {
             rows.insert(format!("auto/{}", auto.keyspace).into_bytes(), json_of(auto)?);
+        }
+        for (keyspace, separator) in &self.separators {
+            let row = PartitionedKeyspace { keyspace: *keyspace, separator: separator.clone() };
+            rows.insert(format!("partition/{keyspace}").into_bytes(), json_of(&row)?);
         }
         Ok(rows)
     }
@@ -313,6 +329,10 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
             Some(LEVEL) => state.level = json_in(row)?,
             Some(b"reshard") => state.reshards.push(json_in(row)?),
             Some(b"auto") => state.autos.push(json_in(row)?),
+            Some(b"partition") => {
+                let PartitionedKeyspace { keyspace, separator } = json_in(row)?;
+                state.separators.insert(keyspace, separator);
+            }
             Some(b"event") => state.events.push(value_of(row)?),
             Some(_) | None => {}
         }

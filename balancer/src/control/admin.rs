@@ -12,8 +12,11 @@ use shkv_proto::limits::{
     CAPACITY_MAX, MAP_KEYSPACES_MAX, MAP_NODES_MAX, MAP_SHARDS_MAX, NAME_BYTES_MAX, REPLICAS_MAX, SHARDS_DEFAULT,
 };
 use shkv_proto::map::{DEFAULT_KEYSPACE, KeyspaceInfo, NodeInfo, NodeState, Part, ReplicaInfo, ShardInfo};
-use shkv_proto::message::{Failure, Join, NewShard, NodeHealth, RefusalCode};
+use shkv_proto::message::{
+    Failure, Join, NewShard, NodeHealth, PartitionRule, RefusalCode, check_partitions_supported,
+};
 use shkv_proto::names::check_name;
+use shkv_proto::partition::Separator;
 use shkv_proto::{KeyspaceId, Map, NodeId, ShardId};
 
 /// Delay after which a node retries its registration if it would replace a node that may still be alive, in milliseconds.
@@ -172,6 +175,38 @@ pub(crate) fn create_keyspace(
     Ok(vec![name.to_owned()])
 }
 
+/// Creates a partitioned keyspace. If `shards` is empty, it gets one shard.
+///
+/// # Errors
+/// A refusal, without any change.
+pub(crate) fn create_partitioned(
+    state: &mut SystemState,
+    observed: &Observations,
+    name: &str,
+    replicas: u32,
+    shards: &[NewShard],
+    rule: &PartitionRule,
+) -> Result<Vec<String>, Failure> {
+    check_partitions_supported(state.level.level)?;
+    let one_shard = [NewShard { part: Part::all(), pinned: vec![] }];
+    let shards = if shards.is_empty() { &one_shard[..] } else { shards };
+    check_partitions(name, Some(&rule.separator), shards)?;
+    let id = state.map.next_keyspace;
+    let names = create_keyspace(state, observed, name, replicas, shards)?;
+    state.separators.insert(id, rule.separator.clone());
+    if rule.auto {
+        auto_sharding::enable(state, id)?;
+    }
+    Ok(names)
+}
+
+/// Checks that new shards contain only whole partitions, if the keyspace has a separator.
+fn check_partitions(name: &str, separator: Option<&Separator>, shards: &[NewShard]) -> Result<(), Failure> {
+    let Some(separator) = separator else { return Ok(()) };
+    let checked = shards.iter().try_for_each(|new| separator.check_part(&new.part));
+    checked.or_else(|error| refuse(RefusalCode::Malformed, format!("keyspace {name:?}: {error}")))
+}
+
 /// Returns the initial shards of a keyspace with automatic sharding.
 fn first_shards() -> Vec<NewShard> {
     Part::hash_split(SHARDS_DEFAULT).into_iter().map(|part| NewShard { part, pinned: vec![] }).collect()
@@ -242,6 +277,7 @@ pub fn replace_shards(
         return refuse(RefusalCode::NotFound, format!("there is no keyspace {name:?}"));
     };
     check_no_reshard(state, &keyspace)?;
+    check_partitions(name, state.separators.get(&keyspace.id), shards)?;
     let mut after = state.map.clone();
     for shard in remove {
         if after.shard(*shard).is_none_or(|info| info.keyspace != keyspace.id) {
@@ -295,6 +331,21 @@ pub(crate) fn reshard_manually(
     Ok(vec![name.to_owned()])
 }
 
+/// Starts a reshard for automatic sharding, and records it or its refusal as an event.
+pub(super) fn reshard_automatically(
+    state: &mut SystemState,
+    observed: &Observations,
+    name: &str,
+    new_shards: &[NewShard],
+) {
+    let count = new_shards.len();
+    let text = match reshard(state, observed, name, new_shards) {
+        Ok(_) => format!("keyspace {name} is resharded to {count} shards, because of its load and size"),
+        Err(failure) => format!("keyspace {name} needs {count} shards, but cannot be resharded: {failure}"),
+    };
+    state.note(observed.unix_s, text);
+}
+
 /// Starts a reshard of a keyspace into the `new_shards` parts. A shard whose part is in `new_shards` is kept; the rows of the other shards
 /// move to new shards.
 ///
@@ -315,6 +366,7 @@ pub(crate) fn reshard(
         return refuse(RefusalCode::Unsupported, text);
     }
     check_no_reshard(state, &keyspace)?;
+    check_partitions(name, state.separators.get(&keyspace.id), new_shards)?;
     let (map, id) = (&state.map, keyspace.id);
     let stays = |info: &ShardInfo| new_shards.iter().any(|new| new.part == info.part);
     let old: Vec<ShardId> = map.shards_of(id).filter(|info| !stays(info)).map(|info| info.id).collect();
@@ -404,6 +456,7 @@ pub(crate) fn drop_keyspace(state: &mut SystemState, name: &str) -> Result<Vec<S
         reshard.abort(&mut state.map);
     }
     state.autos.retain(|auto| auto.keyspace != id);
+    state.separators.remove(&id);
     retire(&mut state.map, |shard| shard.keyspace == id);
     Ok(vec![name.to_owned()])
 }

@@ -2,9 +2,10 @@
 //!
 //! Shards spread load over threads and nodes, but each one costs throughput. The number therefore doubles only when the rows exceed the
 //! limit per shard or when one shard alone saturates a thread, and it is halved only when half as many shards would have sufficed for a
-//! day.
+//! day. Partitioned keyspaces are split shard by shard instead, and never merged: see [`super::partition_splits`].
 
 use super::admin;
+use super::partition_splits::PartitionSplits;
 use super::plan::{NodeReport, Observations};
 use crate::reshards::AutoSharding;
 use crate::system_rows::SystemState;
@@ -12,6 +13,7 @@ use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::{KeyspaceInfo, Part};
 use shkv_proto::message::{Failure, NewShard, NodeHealth, NodeLoad, RefusalCode};
 use shkv_proto::{KeyspaceId, NodeId, ShardId};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Seconds between two checks.
@@ -33,15 +35,16 @@ const SHARDS_PER_THREAD_MAX: usize = 4;
 /// Enables automatic sharding for a keyspace.
 ///
 /// # Errors
-/// A refusal, without any change: the feature level is too low, or the keyspace is partitioned by key ranges.
+/// A refusal, without any change: the feature level is too low, or the keyspace has key ranges but no separator.
 pub(crate) fn enable(state: &mut SystemState, keyspace: KeyspaceId) -> Result<(), Failure> {
     let refuse = |code, text: &str| Err(Failure::refusal(code, text));
     if state.level.level < 2 {
         let text = "automatic sharding needs feature level 2; the cluster has 1 (see shkv cluster level)";
         return refuse(RefusalCode::Unsupported, text);
     }
-    if state.map.shards_of(keyspace).any(|info| matches!(info.part, Part::Range { .. })) {
-        let text = "automatic sharding needs a keyspace that is partitioned by hash: key ranges are split at keys that you choose";
+    let has_ranges = state.map.shards_of(keyspace).any(|info| matches!(info.part, Part::Range { .. }));
+    if has_ranges && !state.separators.contains_key(&keyspace) {
+        let text = "automatic sharding needs a keyspace that is partitioned by hash or by a separator: other key ranges are split at keys that you choose";
         return refuse(RefusalCode::Malformed, text);
     }
     if state.autos.iter().all(|auto| auto.keyspace != keyspace) {
@@ -63,6 +66,8 @@ pub(crate) struct LoadSamples {
     busy: BTreeMap<ShardId, u32>,
     /// Whether all threads were idle.
     is_idle: bool,
+    /// Where the shards of partitioned keyspaces can be split.
+    pub(super) splits: PartitionSplits,
 }
 
 impl LoadSamples {
@@ -104,8 +109,22 @@ impl LoadSamples {
         if !is_continuous {
             current.busy = BTreeMap::new();
         }
+        current.splits = std::mem::take(&mut self.splits);
         *self = current;
         is_continuous
+    }
+
+    fn is_busy(&self, shard: ShardId) -> bool {
+        self.busy.get(&shard).is_some_and(|checks| *checks >= BUSY_CHECKS_MIN)
+    }
+
+    /// Returns the shards that are too large or busy, the largest first.
+    fn overloaded(&self, shards: &[ShardId], observed: &Observations, shard_bytes: u64) -> Vec<ShardId> {
+        let bytes = |shard: &ShardId| observed.bytes_of(*shard).unwrap_or_default();
+        let mut found: Vec<ShardId> =
+            shards.iter().copied().filter(|shard| bytes(shard) > shard_bytes || self.is_busy(*shard)).collect();
+        found.sort_by_cached_key(|shard| Reverse(bytes(shard)));
+        found
     }
 
     /// Starts a reshard in `state` for a keyspace that needs more or fewer shards: one at a time, and only while all nodes are up and no
@@ -114,6 +133,7 @@ impl LoadSamples {
         if state.autos.is_empty() || !self.sample(observed) {
             return;
         }
+        self.splits.expire(state, observed);
         let is_up = |node: NodeId| observed.nodes.get(&node).is_some_and(|report| report.health == NodeHealth::Up);
         let is_stable = state.reshards.iter().all(|reshard| reshard.opened_unix_s.is_some())
             && state.map.nodes.iter().all(|node| node.stays() && is_up(node.id));
@@ -129,16 +149,25 @@ impl LoadSamples {
                 continue;
             };
             let shards: Vec<ShardId> = state.map.shards_of(keyspace.id).map(|info| info.id).collect();
+            let may_change = is_stable && observed.unix_s >= auto.changed_unix_s + CHANGE_PAUSE_S;
+            if state.separators.contains_key(&keyspace.id) {
+                let overloaded = self.overloaded(&shards, observed, shard_bytes);
+                let splits_max = shards_max.saturating_sub(shards.len());
+                if may_change && self.splits.split(state, observed, &keyspace, &overloaded, splits_max) {
+                    state.autos[at].changed_unix_s = observed.unix_s;
+                    return;
+                }
+                continue;
+            }
             let bytes: u64 = shards.iter().filter_map(|shard| observed.bytes_of(*shard)).sum();
             let is_small = shards.len() > SHARDS_DEFAULT as usize
                 && self.is_idle
                 && bytes < shards.len() as u64 * (shard_bytes / 4);
             state.autos[at].small_since_unix_s = is_small.then(|| auto.small_since_unix_s.unwrap_or(observed.unix_s));
-            if !is_stable || observed.unix_s < auto.changed_unix_s + CHANGE_PAUSE_S {
+            if !may_change {
                 continue;
             }
-            let is_busy =
-                shards.iter().any(|shard| self.busy.get(shard).is_some_and(|checks| *checks >= BUSY_CHECKS_MIN));
+            let is_busy = shards.iter().any(|shard| self.is_busy(*shard));
             let mut count = if is_busy { shards.len() * 2 } else { shards.len() };
             while bytes > count as u64 * shard_bytes {
                 count *= 2;
@@ -161,12 +190,7 @@ impl LoadSamples {
 fn start_reshard(state: &mut SystemState, observed: &Observations, keyspace: &KeyspaceInfo, count: usize) {
     let parts = Part::hash_split(u32::try_from(count).unwrap_or(u32::MAX)).into_iter();
     let new_shards: Vec<NewShard> = parts.map(|part| NewShard { part, pinned: vec![] }).collect();
-    let name = &keyspace.name;
-    let text = match admin::reshard(state, observed, name, &new_shards) {
-        Ok(_) => format!("keyspace {name} is resharded to {count} shards, because of its load and size"),
-        Err(failure) => format!("keyspace {name} needs {count} shards, but cannot be resharded: {failure}"),
-    };
-    state.note(observed.unix_s, text);
+    admin::reshard_automatically(state, observed, &keyspace.name, &new_shards);
 }
 
 /// Returns the load and the revisions that a node has reported; `None` unless it is up.

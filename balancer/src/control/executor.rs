@@ -3,6 +3,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and starts tasks")]
 
+use super::key_scan;
+use super::partition_splits::{KeyScan, Middle};
 use super::plan::Step;
 use crate::cluster::Cluster;
 use crate::provision::InstanceSpec;
@@ -44,6 +46,7 @@ enum StepKey {
     Target(ShardId),
     Instance(String),
     Listing,
+    KeyScans,
 }
 
 /// Steps in progress and their results.
@@ -64,6 +67,8 @@ pub(super) struct Executor {
     start_pauses: BTreeMap<String, Instant>,
     /// The last reported progress of target shards, and when it was received.
     copy_progress: Arc<Mutex<BTreeMap<ShardId, (Instant, CopyShardsDone)>>>,
+    /// Results of key scans that `take_middles` has not returned yet.
+    middles: Arc<Mutex<Vec<(ShardId, Middle)>>>,
 }
 
 impl Executor {
@@ -80,6 +85,7 @@ impl Executor {
             failed: Arc::default(),
             start_pauses: BTreeMap::new(),
             copy_progress: Arc::default(),
+            middles: Arc::default(),
         }
     }
 
@@ -103,6 +109,33 @@ impl Executor {
         let mut reports = self.copy_progress.lock();
         reports.retain(|_, (at, _)| at.elapsed() <= PROGRESS_AGE_MAX);
         reports.iter().map(|(shard, (_, progress))| (*shard, progress.clone())).collect()
+    }
+
+    /// Starts to scan the keys of shards, one shard at a time. Does nothing while earlier scans are in progress.
+    pub(super) fn start_key_scans(&self, requests: Vec<KeyScan>) {
+        if requests.is_empty() {
+            return;
+        }
+        let (cluster, middles) = (self.cluster.clone(), self.middles.clone());
+        self.spawn(StepKey::KeyScans, async move {
+            // The results are published together, so that one reshard splits all these shards.
+            let mut results = Vec::new();
+            for request in requests {
+                let shard = request.shard.id;
+                let middle = Box::pin(key_scan::find_middle(&cluster, request)).await.unwrap_or_else(|error| {
+                    tracing::warn!(%shard, %error, "cannot scan the keys of a shard to split it");
+                    Middle::Failed
+                });
+                results.push((shard, middle));
+            }
+            middles.lock().extend(results);
+            Ok(())
+        });
+    }
+
+    /// Returns the results of the key scans that have ended since the last call.
+    pub(super) fn take_middles(&self) -> Vec<(ShardId, Middle)> {
+        std::mem::take(&mut *self.middles.lock())
     }
 
     /// Returns whether the last request for the provisioner's instances has succeeded.

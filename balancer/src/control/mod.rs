@@ -8,8 +8,10 @@ pub(crate) mod auto_sharding;
 mod capacity;
 mod executor;
 pub(crate) mod feature_level;
+mod key_scan;
 pub(crate) mod lease;
 mod outages;
+mod partition_splits;
 mod pins;
 pub(crate) mod placement;
 pub(crate) mod plan;
@@ -32,7 +34,8 @@ use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_proto::message::{
-    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, NodeHealth, RefusalCode, Role,
+    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, NodeHealth, PartitionRule,
+    RefusalCode, Role,
 };
 use shkv_proto::{NodeId, ShardId, codec};
 use std::collections::BTreeMap;
@@ -143,7 +146,11 @@ async fn run_iteration(
         let supported = cluster.health(|health, now| (feature_level::supported_level(health, &state.map, now), now));
         level_raise.update(&mut after, &supported.0, supported.1, observed.unix_s);
     }
+    for (shard, middle) in executor.take_middles() {
+        load_samples.splits.record(&mut after, &observed, shard, middle);
+    }
     load_samples.reshard(&mut after, &observed, cluster.setup.shard_bytes);
+    executor.start_key_scans(std::mem::take(&mut load_samples.splits.requests));
     outages.note(&mut after, &observed);
     if after != *state {
         match system::write(cluster, &state, &after, lease.version()).await {
@@ -238,7 +245,11 @@ pub(crate) async fn execute_admin_command(
     cluster: &Arc<Cluster>,
     command: Admin,
     options: AdminOptions,
+    rule: Option<PartitionRule>,
 ) -> Result<AdminDone, Failure> {
+    if rule.is_some() && !matches!(command, Admin::CreateKeyspace { .. }) {
+        return admin::refuse(RefusalCode::Malformed, "a separator can be set only when a keyspace is created");
+    }
     let instances = match &command {
         Admin::AddNodes { .. } => {
             let listed = cluster.setup.provisioner.list(cluster.id).await;
@@ -260,8 +271,11 @@ pub(crate) async fn execute_admin_command(
         }
         Admin::Transfer { shard, node } => transfer(cluster, *shard, node).await?,
         Admin::CreateKeyspace { name, replicas, shards } => {
-            update_state(cluster, |state| admin::create_keyspace(state, &observed(state), name, *replicas, shards))
-                .await?
+            let create = |state: &mut SystemState| match &rule {
+                Some(rule) => admin::create_partitioned(state, &observed(state), name, *replicas, shards, rule),
+                None => admin::create_keyspace(state, &observed(state), name, *replicas, shards),
+            };
+            update_state(cluster, create).await?
         }
         Admin::DropKeyspace { name } => update_state(cluster, |state| admin::drop_keyspace(state, name)).await?,
         Admin::Pin { shard, nodes } => update_state(cluster, |state| admin::pin(state, *shard, nodes)).await?,

@@ -114,8 +114,10 @@ mod tests {
     use super::super::simulation::{Model, node};
     use crate::control::admin;
     use crate::control::auto_sharding::LoadSamples;
+    use crate::control::partition_splits::Middle;
     use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
-    use shkv_proto::message::{NewShard, NodeLoad, ReplicaStatus, ShardLoad};
+    use shkv_proto::message::{NewShard, NodeLoad, PartitionRule, ReplicaStatus, ShardLoad};
+    use shkv_proto::partition::{KeySample, Separator};
     use std::sync::Arc;
 
     fn by_hash(shards: u32) -> Vec<NewShard> {
@@ -210,6 +212,81 @@ mod tests {
             model.state.events.iter().filter(|(_, event)| event.text.contains("because of its load and size"));
         let times: Vec<u64> = changes.map(|(_, event)| event.at_unix_s).collect();
         assert!(times.len() == 5 && times.windows(2).all(|two| two[1] - two[0] >= 600), "{times:?}");
+    }
+
+    /// Returns a cluster in which only a partitioned keyspace with one shard has automatic sharding.
+    fn partitioned_model() -> Model {
+        let mut model = Model::new(3, 1, 3);
+        let rule = PartitionRule { separator: Separator::try_from("/".to_owned()).unwrap(), auto: true };
+        let create = |state: &mut _, observed: &_| admin::create_partitioned(state, observed, "orders", 3, &[], &rule);
+        model.settle();
+        model.state.level.level = 2;
+        assert!(model.command(create).unwrap_err().to_string().contains("feature level 3"));
+        model.state.level.level = 3;
+        model.command(create).unwrap();
+        model.settle();
+        model
+    }
+
+    /// Runs automatic sharding with a limit of 1,000 bytes, and answers each scan with `middle`. Returns the number of scans.
+    fn count_scans(model: &mut Model, samples: &mut LoadSamples, seconds: u64, bytes: u64, middle: &Middle) -> usize {
+        let mut scans = 0;
+        for _ in 0..seconds / 20 {
+            let observed = with_loads(model, bytes, 50);
+            samples.reshard(&mut model.state, &observed, 1_000);
+            for request in std::mem::take(&mut samples.splits.requests) {
+                samples.splits.record(&mut model.state, &observed, request.shard.id, middle.clone());
+                scans += 1;
+            }
+            model.unix_s += 20;
+        }
+        scans
+    }
+
+    #[test]
+    fn huge_partition_is_scanned_again_only_when_doubled() {
+        let (mut model, mut samples) = (partitioned_model(), LoadSamples::default());
+        let mut run = |seconds, bytes, middle: Middle| count_scans(&mut model, &mut samples, seconds, bytes, &middle);
+        assert_eq!(run(2_000, 1_000, Middle::Indivisible), 0, "the shard is not too large");
+        assert_eq!(run(1_100, 1_500, Middle::Failed), 2, "a failed scan is repeated after ten minutes");
+        assert_eq!(run(50_000, 1_500, Middle::Indivisible), 1);
+        assert_eq!(run(50_000, 3_000, Middle::Indivisible), 0);
+        assert_eq!(run(100, 3_001, Middle::At(b"m/".to_vec())), 1);
+        model.settle();
+        let id = model.state.map.keyspace("orders").unwrap().id;
+        let parts: Vec<Part> = model.state.map.shards_of(id).map(|info| info.part.clone()).collect();
+        assert_eq!(Ok(parts), Part::by_ranges(&[b"m/".to_vec()]));
+    }
+
+    #[test]
+    fn busy_shard_of_a_partitioned_keyspace_is_scanned() {
+        let (mut model, mut samples) = (partitioned_model(), LoadSamples::default());
+        let id = model.state.map.keyspace("orders").unwrap().id;
+        let shard = model.state.map.shards_of(id).next().unwrap().id;
+        for _ in 0..10 {
+            let mut observed = with_loads(&model, 1, 95);
+            // Moves all shards to the busy thread, and all writes to the partitioned keyspace.
+            for report in observed.nodes.values_mut() {
+                Arc::make_mut(report.load.as_mut().unwrap()).shards.iter_mut().for_each(|load| load.thread = 1);
+                for replica in &mut report.status.as_mut().unwrap().replicas {
+                    replica.revision = model.unix_s * u64::from(replica.shard == shard);
+                }
+            }
+            samples.reshard(&mut model.state, &observed, 1_000);
+            model.unix_s += 20;
+        }
+        assert_eq!(samples.splits.requests.first().map(|request| request.shard.id), Some(shard));
+    }
+
+    #[test]
+    fn shard_is_not_split_for_a_few_rows() {
+        let middle = |other_rows: u32| {
+            let mut sample = KeySample::new(Separator::try_from("/".to_owned()).unwrap(), 2).unwrap();
+            (0..150).for_each(|n| sample.add(format!("a/{n:03}").as_bytes()));
+            (0..other_rows).for_each(|n| sample.add(format!("b/{n:03}").as_bytes()));
+            Middle::of(&sample)
+        };
+        assert_eq!([0, 9, 10].map(middle), [Middle::Indivisible, Middle::Indivisible, Middle::At(b"b/".to_vec())]);
     }
 
     #[test]
