@@ -8,7 +8,8 @@ use crate::point::Call;
 use crate::table::Shards;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, NewShard, RefusalCode};
+use shkv_proto::message::{Admin, NewShard, PartitionRule, RefusalCode};
+use shkv_proto::partition::Separator;
 use std::future::IntoFuture;
 
 /// Options of a new keyspace; see [`Client::create_keyspace`]. Awaiting it creates the keyspace and returns the [`Keyspace`].
@@ -26,7 +27,9 @@ pub struct NewKeyspace {
     client: Client,
     name: String,
     replicas: u32,
-    partitioning: Partitioning,
+    /// `None` for the default, which depends on `separator`.
+    partitioning: Option<Partitioning>,
+    separator: Option<String>,
 }
 
 /// How the keys are divided into shards.
@@ -48,7 +51,7 @@ impl NewKeyspace {
     /// # }
     /// ```
     pub fn shards(mut self, count: u32) -> Self {
-        self.partitioning = Partitioning::Hash(count);
+        self.partitioning = Some(Partitioning::Hash(count));
         self
     }
 
@@ -62,7 +65,7 @@ impl NewKeyspace {
     /// # }
     /// ```
     pub fn auto_shards(mut self) -> Self {
-        self.partitioning = Partitioning::Auto;
+        self.partitioning = Some(Partitioning::Auto);
         self
     }
 
@@ -79,7 +82,7 @@ impl NewKeyspace {
     /// # }
     /// ```
     pub fn ranges(mut self, shards: &Shards) -> Self {
-        self.partitioning = Partitioning::Ranges(shards.clone());
+        self.partitioning = Some(Partitioning::Ranges(shards.clone()));
         self
     }
 
@@ -93,7 +96,25 @@ impl NewKeyspace {
     /// # }
     /// ```
     pub fn split_at<K: AsRef<[u8]>>(mut self, keys: impl IntoIterator<Item = K>) -> Self {
-        self.partitioning = Partitioning::At(keys.into_iter().map(|key| key.as_ref().to_vec()).collect());
+        self.partitioning = Some(Partitioning::At(keys.into_iter().map(|key| key.as_ref().to_vec()).collect()));
+        self
+    }
+
+    /// Keeps each partition in one shard. A key's partition is its prefix up to and including the first `separator`, which has 1 to 16
+    /// bytes; a key without it is its own partition. Transactions and scans within a partition then involve only one shard.
+    ///
+    /// The keyspace starts with one shard, or with the ranges of [`NewKeyspace::split_at`], and shards that get too large or busy are
+    /// split between partitions. It cannot be combined with [`NewKeyspace::shards`], and needs feature level 3.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let orders = client.create_keyspace("orders").partition_by("/").await?;
+    /// orders.batch().put("ada/2026-07-01", "tea").put("ada/total", "1").await?; // one shard
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn partition_by(mut self, separator: impl Into<String>) -> Self {
+        self.separator = Some(separator.into());
         self
     }
 
@@ -113,15 +134,22 @@ impl NewKeyspace {
 
     async fn create(self) -> Result<Keyspace, Error> {
         let parts = match &self.partitioning {
-            Partitioning::Hash(count) => Part::by_hash(*count),
-            Partitioning::At(keys) => Part::by_ranges(keys),
-            Partitioning::Auto => Ok(vec![]),
-            Partitioning::Ranges(shards) => Ok(shards.parts().into_iter().map(|(part, _)| part).collect()),
+            None if self.separator.is_none() => Part::by_hash(SHARDS_DEFAULT),
+            None | Some(Partitioning::Auto) => Ok(vec![]),
+            Some(Partitioning::Hash(count)) => Part::by_hash(*count),
+            Some(Partitioning::At(keys)) => Part::by_ranges(keys),
+            Some(Partitioning::Ranges(shards)) => Ok(shards.parts().into_iter().map(|(part, _)| part).collect()),
         };
-        let parts = parts.map_err(|text| Error::refused(RefusalCode::Malformed, text))?;
+        let malformed = |text: String| Error::refused(RefusalCode::Malformed, text);
+        let parts = parts.map_err(malformed)?;
         let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
         let command = Admin::CreateKeyspace { name: self.name.clone(), replicas: self.replicas, shards };
-        self.client.admin(&command).await?;
+        match self.separator.map(Separator::try_from).transpose().map_err(malformed)? {
+            Some(separator) => {
+                self.client.create_partitioned(&command, PartitionRule { separator, auto: true }).await?
+            }
+            None => self.client.admin(&command).await?,
+        };
         let inner = self.client.inner();
         let deadline = span_of(inner.config.deadline).deadline;
         // The cached map can contain a dropped keyspace with the same name.
@@ -155,8 +183,13 @@ impl Client {
     /// # }
     /// ```
     pub fn create_keyspace(&self, name: &str) -> NewKeyspace {
-        let partitioning = Partitioning::Hash(SHARDS_DEFAULT);
-        NewKeyspace { client: self.clone(), name: name.to_owned(), replicas: REPLICAS_DEFAULT, partitioning }
+        NewKeyspace {
+            client: self.clone(),
+            name: name.to_owned(),
+            replicas: REPLICAS_DEFAULT,
+            partitioning: None,
+            separator: None,
+        }
     }
 
     /// Drops a keyspace with all its rows. The keyspace `default` cannot be dropped.

@@ -12,6 +12,7 @@
 //! * Conditional writes: [`Put::if_version`] and similar methods
 //! * Atomic writes to several rows, in any shards: [`Client::batch`], and with conditions and reads [`Client::txn`]
 //! * Expiry: [`Put::ttl`]; counters and appends on the server: [`Client::change`]
+//! * Rows with a common prefix in one shard: [`NewKeyspace::partition_by`]
 //! * Rows with typed columns: [`table::Table`]
 //! * Notifications of changes: [`Client::watch`]
 //!
@@ -53,6 +54,7 @@ mod inner;
 mod keyspace;
 mod operate;
 mod operations;
+mod partitions;
 mod point;
 mod range;
 mod reshard;

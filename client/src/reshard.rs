@@ -33,7 +33,8 @@ pub struct Reshard {
 
 impl Reshard {
     /// Sets the number of shards, with keys divided by hash. For a keyspace that is divided into ranges, `count` must be 1; use
-    /// [`Reshard::split_at`] for more shards.
+    /// [`Reshard::split_at`] for more shards. For a keyspace that is [partitioned by a separator](crate::NewKeyspace::partition_by), the
+    /// call first scans all keys, and chooses boundaries that give the shards similar numbers of rows.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -91,7 +92,11 @@ impl Reshard {
         let deadline = span_of(inner.config.deadline).deadline;
         inner.fetch_map(inner.view().routes.map().epoch, deadline).await?; // the new shards are computed from the current ones
         let id = inner.find_keyspace(&self.name, deadline).await?;
-        let parts = self.partitioning.parts(inner.view().routes.map(), id);
+        let balanced = match &self.partitioning {
+            Repartition::Shards(count) => self.client.balanced_parts(id, *count).await?,
+            Repartition::SplitAt(_) | Repartition::AddSplits(_) | Repartition::Auto => None,
+        };
+        let parts = balanced.map_or_else(|| self.partitioning.parts(inner.view().routes.map(), id), Ok);
         let parts = parts.map_err(|text| Error::refused(RefusalCode::Malformed, text))?;
         let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
         self.client.admin(&Admin::Reshard { keyspace: self.name, shards }).await.map(drop)

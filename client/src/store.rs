@@ -7,7 +7,7 @@ use shkv_net::local::{LocalBalancer, Process};
 use shkv_net::write_ids::WriteTicket;
 use shkv_proto::KeyspaceId;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, PartitionRule, RefusalCode};
 use shkv_proto::route::Routes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +119,7 @@ impl Store {
     /// Executes an admin command with a single attempt. The caller must check the right to do so.
     pub async fn admin(&self, command: Admin, options: AdminOptions) -> Result<AdminDone, Failure> {
         self.local.routes()?;
-        self.balancer().admin(command, options).await
+        self.balancer().admin(command, options, None).await
     }
 
     /// Like [`Store::admin`], but retries until the deadline while the system shard is unavailable.
@@ -129,8 +129,23 @@ impl Store {
         options: AdminOptions,
         deadline: Instant,
     ) -> Result<AdminDone, Failure> {
+        self.admin_with_rule(command, options, None, deadline).await
+    }
+
+    /// Like [`Store::admin_until`], with the rule of a partitioned keyspace that the command creates.
+    pub async fn admin_with_rule(
+        &self,
+        command: Admin,
+        options: AdminOptions,
+        rule: Option<PartitionRule>,
+        deadline: Instant,
+    ) -> Result<AdminDone, Failure> {
         loop {
-            match self.admin(command.clone(), options).await {
+            let attempt = async {
+                self.local.routes()?;
+                self.balancer().admin(command.clone(), options, rule.clone()).await
+            };
+            match attempt.await {
                 Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < deadline => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "waits for nodes, shards and replicas")]
 
+use crate::serve::extract::DEADLINE;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_proto::map::{NodeInfo, NodeState, ReplicaRole, ShardInfo};
@@ -41,8 +42,24 @@ pub(crate) async fn start_reshard(
 ) -> Result<(), Failure> {
     store.catch_up(options).await?;
     let id = store.keyspace(name, options).await?;
-    let parts = repartition.parts(store.routes().map(), id);
-    let parts = parts.map_err(|text| Failure::refusal(RefusalCode::Malformed, text))?;
+    let separator = store.balancer().status().separators.remove(&id);
+    let parts = match (repartition, separator) {
+        (Repartition::Shards(count), Some(separator)) if *count != 1 => {
+            let scanned = Box::pin(store.balanced_parts(id, separator, *count, || options.clone())).await;
+            scanned.map_err(|failure| match failure {
+                Failure::Refusal { .. } => failure,
+                _ => {
+                    let text =
+                        format!("cannot scan all keys of {name}: {failure}; the header {DEADLINE} allows more time");
+                    Failure::Busy { retry_after_ms: 1_000, text }
+                }
+            })?
+        }
+        _ => {
+            let parts = repartition.parts(store.routes().map(), id);
+            parts.map_err(|text| Failure::refusal(RefusalCode::Malformed, text))?
+        }
+    };
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
     store
         .admin_until(Admin::Reshard { keyspace: name.to_owned(), shards }, AdminOptions::default(), options.deadline)

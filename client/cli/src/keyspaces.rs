@@ -4,12 +4,15 @@ mod reshard;
 
 use crate::args::{Global, KeyspaceCommand, Output, ShardCount};
 use crate::connection::connect_to_cluster;
-use crate::outcome::{CliError, Outcome};
+use crate::outcome::{self, CliError, Outcome};
 use crate::output::{Out, after_write, print_result};
 use serde_json::json;
-use shkv_client::{Error, StatusLoads};
+use shkv_client::{Client, Error, StatusLoads};
+use shkv_proto::KeyspaceId;
 use shkv_proto::limits::SHARDS_DEFAULT;
-use shkv_proto::map::{KeyspaceInfo, Map};
+use shkv_proto::map::{KeyspaceInfo, Map, Part};
+use shkv_proto::partition::Separator;
+use std::collections::BTreeMap;
 
 /// Runs the command `keyspace create NAME`, `keyspace reshard NAME`, `keyspace drop NAME --yes` or `keyspace list`.
 pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliError> {
@@ -17,15 +20,22 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
     match args {
         KeyspaceCommand::Create(args) => {
             let new = client.create_keyspace(&args.name).replicas(args.replicas);
-            let (new, shards) = match (&args.split[..], args.shards) {
-                ([], ShardCount::Of(count)) => (new.shards(count), count as usize),
-                ([], ShardCount::Auto) => (new.auto_shards(), SHARDS_DEFAULT as usize),
-                (keys, _) => (new.split_at(keys), keys.len() + 1),
+            let (new, shards) = match (&args.split[..], args.shards, &args.partition_by) {
+                (keys, _, Some(separator)) => (new.split_at(keys).partition_by(separator.as_str()), keys.len() + 1),
+                ([], ShardCount::Of(count), None) => (new.shards(count), count as usize),
+                ([], ShardCount::Auto, None) => (new.auto_shards(), SHARDS_DEFAULT as usize),
+                (keys, _, None) => (new.split_at(keys), keys.len() + 1),
             };
             new.await?;
             let mut json = json!({ "keyspace": args.name, "shards": shards, "replicas": args.replicas });
             let mut text = format!("keyspace {} has {shards} shards", args.name);
-            if args.split.is_empty() && args.shards == ShardCount::Auto {
+            if let Some(separator) = &args.partition_by {
+                json["partition_by"] = separator.as_str().into();
+                let noun = if shards == 1 { "shard" } else { "shards" };
+                text =
+                    format!("keyspace {} is partitioned by {:?}, has {shards} {noun}", args.name, separator.as_str());
+            }
+            if args.partition_by.is_some() || (args.split.is_empty() && args.shards == ShardCount::Auto) {
                 json["auto"] = true.into();
                 text += ", and gets as many as it needs";
             }
@@ -38,13 +48,34 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
             after_write(&text, print_result(global.output, &text, &json!({ "dropped": args.name })))
         }
         KeyspaceCommand::List => match client.status().await?.map {
-            Some(map) => list(global.output, &map, &client.loads().await?),
+            Some(map) => {
+                let separators = separators(&client, &map).await.unwrap_or_else(|error| {
+                    outcome::warn(
+                        global.output,
+                        &format!("the separators of partitioned keyspaces are not shown: {error}"),
+                    );
+                    BTreeMap::new()
+                });
+                list(global.output, &map, &client.loads().await?, &separators)
+            }
             None => Err(CliError::Client(Error::Unavailable { text: "there is no cluster yet".into() })),
         },
     }
 }
 
-fn list(format: Output, map: &Map, loads: &StatusLoads) -> Result<Outcome, CliError> {
+/// Returns the separators of the partitioned keyspaces. Needs a balancer only if `map` has a keyspace of key ranges.
+pub async fn separators(client: &Client, map: &Map) -> Result<BTreeMap<KeyspaceId, Separator>, Error> {
+    let mut shards = map.keyspaces.iter().flat_map(|keyspace| map.shards_of(keyspace.id));
+    let has_ranges = shards.any(|info| matches!(info.part, Part::Range { .. }));
+    if has_ranges { client.separators().await } else { Ok(BTreeMap::new()) }
+}
+
+fn list(
+    format: Output,
+    map: &Map,
+    loads: &StatusLoads,
+    separators: &BTreeMap<KeyspaceId, Separator>,
+) -> Result<Outcome, CliError> {
     let mut out = Out::new();
     let all = map.keyspaces.iter().map(|keyspace| {
         let is_auto = loads.auto.contains(&keyspace.id);
@@ -52,9 +83,11 @@ fn list(format: Output, map: &Map, loads: &StatusLoads) -> Result<Outcome, CliEr
     });
     match format {
         Output::Text => {
-            out.line(&format!("{:<24} {:>6} {:>8}", "keyspace", "shards", "replicas"))?;
+            let heading = if separators.is_empty() { "" } else { " partition-by" };
+            out.line(&format!("{:<24} {:>6} {:>8}{heading}", "keyspace", "shards", "replicas"))?;
             for (keyspace, shards, ..) in all {
-                out.line(&format!("{:<24} {shards:>6} {:>8}", keyspace.name, keyspace.replicas))?;
+                let rule = separators.get(&keyspace.id).map_or_else(String::new, |it| format!(" {:?}", it.as_str()));
+                out.line(&format!("{:<24} {shards:>6} {:>8}{rule}", keyspace.name, keyspace.replicas))?;
             }
         }
         Output::Json | Output::Jsonl => {
@@ -62,7 +95,7 @@ fn list(format: Output, map: &Map, loads: &StatusLoads) -> Result<Outcome, CliEr
                 .map(|(keyspace, shards, is_auto, bytes)| {
                     json!({
                         "keyspace": keyspace.name, "shards": shards, "replicas": keyspace.replicas, "auto": is_auto,
-                        "bytes": bytes,
+                        "bytes": bytes, "partition_by": separators.get(&keyspace.id),
                     })
                 })
                 .collect();

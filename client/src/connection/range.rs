@@ -7,8 +7,10 @@ use crate::change_stream::{ChangesPage, Origin, Source, Span, Watch};
 use crate::token::Consistency;
 use shkv_proto::codec;
 use shkv_proto::limits::REMOVED_ROWS_MAX;
+use shkv_proto::map::Part;
 use shkv_proto::merge::Page;
-use shkv_proto::message::{Changes, CountDone, Failure, Scan};
+use shkv_proto::message::{Changes, CountDone, Failure, RefusalCode, Scan};
+use shkv_proto::partition::{KeySample, Separator};
 use shkv_proto::{Frame, KeyspaceId, Kind, ShardId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -68,6 +70,26 @@ impl Connection {
             check_progress(&scan, head.next.as_ref())?;
             rows += head.rows;
             let Some(next) = head.next else { return Ok(rows) };
+            scan = scan.resumed(next);
+        }
+    }
+
+    /// Scans all keys of a partitioned keyspace, and returns the parts of `count` shards with similar numbers of rows. `options` is called
+    /// for each page.
+    pub async fn balanced_parts(
+        &self,
+        keyspace: KeyspaceId,
+        separator: Separator,
+        count: u32,
+        options: impl Fn() -> RequestOptions,
+    ) -> Result<Vec<Part>, Failure> {
+        let refusal = |text: String| Failure::refusal(RefusalCode::Malformed, text);
+        let mut sample = KeySample::new(separator, count).map_err(refusal)?;
+        let mut scan = Scan { keys_only: true, ..Scan::range(keyspace, vec![], None) };
+        loop {
+            let page = self.scan(&scan, None, &options()).await?;
+            page.rows.iter().for_each(|row| sample.add(&row.key));
+            let Some(next) = page.next else { return sample.parts().map_err(refusal) };
             scan = scan.resumed(next);
         }
     }

@@ -11,12 +11,14 @@ use axum::http::{StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shkv_client::connection::RequestOptions;
-use shkv_proto::Map;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
 use shkv_proto::message::AdminOptions;
-use shkv_proto::message::{Admin, NewShard};
+use shkv_proto::message::{Admin, NewShard, PartitionRule};
+use shkv_proto::partition::Separator;
 use shkv_proto::repartition::Repartition;
+use shkv_proto::{KeyspaceId, Map};
+use std::collections::BTreeMap;
 
 /// Progress of a reshard.
 const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
@@ -24,15 +26,16 @@ const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/v1/keyspaces", Token, list)
         .doc("Lists the keyspaces", &[200, 400, 503])
-        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8}]}"#),
+        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/"}]}"#),
     route!(Native, POST, "/v1/keyspaces", Admin, create)
         .doc(
-            "Creates a keyspace. It is partitioned by hash, or into key ranges if `split` lists their boundaries",
-            &[201, 400, 408, 409, 413, 503, 507],
+            "Creates a keyspace. It is partitioned by hash, or into key ranges if `split` lists their boundaries. With \
+             `partition_by`, keys with the same prefix up to this separator are always in one shard",
+            &[201, 400, 408, 409, 413, 501, 503, 507],
         )
         .headers(&[DEADLINE])
-        .body(r#"{"name":"users","shards?":16,"split??":["m"],"auto?":false,"replicas?":3}"#)
-        .response(r#"{"name":"users","replicas":3,"shards":16}"#),
+        .body(r#"{"name":"users","shards?":16,"split??":["m"],"partition_by??":"/","auto?":false,"replicas?":3}"#)
+        .response(r#"{"name":"users","replicas":3,"shards":16,"partition_by??":"/"}"#),
     route!(Native, DELETE, "/v1/keyspaces/{keyspace}", Admin, remove)
         .doc("Drops a keyspace with all its rows", &[200, 400, 404, 409, 503, 507])
         .headers(&[DEADLINE])
@@ -56,40 +59,55 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// Returns the keyspaces of a map as JSON.
-pub(crate) fn keyspaces_json(map: &Map) -> Vec<Value> {
+pub(crate) fn keyspaces_json(map: &Map, separators: &BTreeMap<KeyspaceId, Separator>) -> Vec<Value> {
     let keyspaces = map.keyspaces.iter();
     let list = keyspaces.map(|keyspace| {
         let shards = map.shards_of(keyspace.id).count();
-        json!({"name": keyspace.name, "replicas": keyspace.replicas, "shards": shards})
+        keyspace_json(&keyspace.name, keyspace.replicas, shards, separators.get(&keyspace.id))
     });
     list.collect()
 }
 
-async fn list(State(front): State<Front>, options: RequestOptions) -> ApiResult {
-    front.store.catch_up(&options).await?;
-    Ok(json_answer(StatusCode::OK, &json!({"keyspaces": keyspaces_json(front.store.routes().map())})))
+fn keyspace_json(name: &str, replicas: u32, shards: usize, separator: Option<&Separator>) -> Value {
+    let mut json = json!({"name": name, "replicas": replicas, "shards": shards});
+    if let Some(separator) = separator {
+        json["partition_by"] = separator.as_str().into();
+    }
+    json
 }
 
-/// Request body for creating a keyspace. `shards`, `auto` and `split` exclude each other.
+async fn list(State(front): State<Front>, options: RequestOptions) -> ApiResult {
+    front.store.catch_up(&options).await?;
+    let (routes, status) = (front.store.routes(), front.store.balancer().status());
+    Ok(json_answer(StatusCode::OK, &json!({"keyspaces": keyspaces_json(routes.map(), &status.separators)})))
+}
+
+/// Request body for creating a keyspace. `shards`, `auto` and `split` exclude each other; `partition_by` excludes only `shards`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CreateBody {
     name: String,
     /// Number of hash-partitioned shards.
     shards: Option<u32>,
-    /// Whether the balancer chooses and adjusts the number of shards.
-    #[serde(default)]
-    auto: bool,
+    /// Whether the balancer chooses and adjusts the number of shards. The default is `true` only with `partition_by`.
+    auto: Option<bool>,
     /// Partitions by key ranges, with these keys as boundaries.
     split: Option<Vec<String>>,
+    /// Keeps keys with the same prefix up to this separator in one shard.
+    partition_by: Option<Separator>,
     replicas: Option<u32>,
 }
 
 impl CreateBody {
     fn parts(&self) -> Result<Vec<Part>, String> {
+        let (is_auto, is_partitioned) = (self.auto == Some(true), self.partition_by.is_some());
         match (self.shards, &self.split) {
-            (None, None) if self.auto => Ok(vec![]),
-            _ if self.auto => Err("auto cannot be combined with shards or split".into()),
+            (None, None) if is_auto || is_partitioned => Ok(vec![]),
+            (Some(_), _) if is_partitioned => {
+                Err("shards cannot be combined with partition_by: use split, or reshard the keyspace when it has rows"
+                    .into())
+            }
+            _ if is_auto && !is_partitioned => Err("auto cannot be combined with shards or split".into()),
             (Some(_), Some(_)) => {
                 Err("shards cannot be combined with split, which creates one shard more than it has keys".into())
             }
@@ -108,10 +126,11 @@ async fn create(
     let replicas = body.replicas.unwrap_or(REPLICAS_DEFAULT);
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
     let command = Admin::CreateKeyspace { name: body.name.clone(), replicas, shards };
-    front.store.admin_until(command, AdminOptions::default(), options.deadline).await?;
+    let rule = body.partition_by.clone().map(|separator| PartitionRule { separator, auto: body.auto.unwrap_or(true) });
+    front.store.admin_with_rule(command, AdminOptions::default(), rule, options.deadline).await?;
     let id = front.store.keyspace(&body.name, &options).await?; // waits until this balancer has the keyspace in its map
     let shards = front.store.routes().map().shards_of(id).count();
-    Ok(json_answer(StatusCode::CREATED, &json!({"name": body.name, "replicas": replicas, "shards": shards})))
+    Ok(json_answer(StatusCode::CREATED, &keyspace_json(&body.name, replicas, shards, body.partition_by.as_ref())))
 }
 
 /// Request body for resharding a keyspace. Exactly one field is set.

@@ -131,7 +131,7 @@ async fn status(State(front): State<Front>) -> Response {
             let keyspace = map.keyspaces.iter().find(|info| info.id == *keyspace)?;
             Some(json!({"keyspace": keyspace.name, "moment": moment}))
         }).collect::<Vec<_>>(),
-        "keyspaces": keyspaces::keyspaces_json(map),
+        "keyspaces": keyspaces::keyspaces_json(map, &status.separators),
         "resharding": keyspaces::reshards_json(&front),
         "nodes": map.nodes.len(),
         "shards": map.shards.iter().filter(|shard| !map.is_retired(shard)).count(),

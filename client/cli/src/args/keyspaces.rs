@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use shkv_proto::limits::{MAP_SHARDS_MAX, REPLICAS_DEFAULT, REPLICAS_MAX, SHARDS_DEFAULT};
+use shkv_proto::partition::Separator;
 
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
@@ -26,6 +27,10 @@ pub struct CreateKeyspace {
     /// keys are written to the same shard
     #[arg(long, value_delimiter = ',', conflicts_with = "shards", value_name = "KEYS")]
     pub split: Vec<String>,
+    /// Keep keys in one shard if they are equal up to the first occurrence of this separator, such as `/`. Shards are split
+    /// automatically between these partitions
+    #[arg(long, conflicts_with = "shards", value_parser = separator, value_name = "SEPARATOR")]
+    pub partition_by: Option<Separator>,
     /// Replicas of each shard
     #[arg(long, default_value_t = REPLICAS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
     pub replicas: u32,
@@ -49,6 +54,10 @@ impl std::fmt::Display for ShardCount {
     }
 }
 
+fn separator(text: &str) -> Result<Separator, String> {
+    Separator::try_from(text.to_owned())
+}
+
 fn count(text: &str) -> Result<ShardCount, String> {
     match text.parse::<u32>() {
         _ if text.eq_ignore_ascii_case("auto") => Ok(ShardCount::Auto),
@@ -63,7 +72,8 @@ fn count(text: &str) -> Result<ShardCount, String> {
 pub struct ReshardKeyspace {
     /// Name of the keyspace
     pub name: String,
-    /// New number of shards; `auto` lets the cluster choose and adjust it
+    /// New number of shards; `auto` lets the cluster choose and adjust it. With a number, a keyspace that was created with
+    /// --partition-by gets boundaries that divide its rows evenly
     #[arg(long, group = "what", value_parser = count, value_name = "COUNT")]
     pub shards: Option<ShardCount>,
     /// Add boundaries between shards at these keys, separated by commas

@@ -216,6 +216,13 @@ async fn add_restore_point(
         }
         bar.finish_and_clear();
         let auto = client.loads().await?.auto;
+        let mut separators = match crate::keyspaces::separators(client, &moment.map).await {
+            Err(Error::Refused { text, .. }) => {
+                outcome::warn(output, &format!("the separators of partitioned keyspaces are not saved: {text}"));
+                BTreeMap::new()
+            }
+            separators => separators?,
+        };
         let mut keyspaces = Vec::new();
         for info in moment.map.keyspaces.iter().filter(|info| info.id != KeyspaceId::SYSTEM) {
             let mut shards = Vec::new();
@@ -225,8 +232,8 @@ async fn add_restore_point(
                 let (revision, copy) = (moment.revisions[&shard.id], shard_copy.writer.name.clone());
                 shards.push(Shard { part: shard.part.clone(), revision, copy, pages: shard_copy.writer.next });
             }
-            let (name, replicas) = (info.name.clone(), info.replicas);
-            keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), shards });
+            let (name, replicas, partition_by) = (info.name.clone(), info.replicas, separators.remove(&info.id));
+            keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), partition_by, shards });
         }
         let restore_point = RestorePoint::new(moment.unix_ms, keyspaces, access_tokens(client).await?);
         folder.add(&restore_point)?;

@@ -24,6 +24,7 @@ use shkv_proto::hashing::key_hash;
 use shkv_proto::limits::FRAME_BYTES_MAX;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
 use shkv_proto::message::FetchRowsDone;
+use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
 use std::fs::{self, File};
 use std::io::Read;
@@ -79,6 +80,9 @@ pub struct Keyspace {
     pub replicas: u32,
     /// Whether the cluster adjusts the number of shards.
     pub auto: bool,
+    /// Separator of a partitioned keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition_by: Option<Separator>,
     pub shards: Vec<Shard>,
 }
 
@@ -513,7 +517,8 @@ mod tests {
 
     fn restore_point(copy: &Writer, unix_ms: u64, revision: u64) -> RestorePoint {
         let shard = Shard { part: Part::all(), revision, copy: copy.name.clone(), pages: copy.next };
-        let keyspace = Keyspace { name: "default".into(), replicas: 3, auto: false, shards: vec![shard] };
+        let keyspace =
+            Keyspace { name: "default".into(), replicas: 3, auto: false, partition_by: None, shards: vec![shard] };
         RestorePoint::new(unix_ms, vec![keyspace], vec![])
     }
 

@@ -12,6 +12,7 @@ use shkv_node::DataDirInfo;
 use shkv_node::offline::{OfflineCluster, ShardCopy};
 use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
 use shkv_proto::message::{CopyProgress, FetchRowsDone};
+use shkv_proto::partition::Separator;
 use shkv_proto::{KeyspaceId, ShardId};
 use shkv_server::offline_system::{OfflineState, decode};
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ struct RecoveredKeyspace {
     name: String,
     replicas: u32,
     auto: bool,
+    partition_by: Option<Separator>,
     /// Its parts, each with the shard that had it, or `None` if no replica of that shard is left.
     parts: Vec<(Part, Option<ShardId>)>,
 }
@@ -79,7 +81,13 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             shards.push(write(writer, &offline, part, copy, &mut rows)?);
         }
         let RecoveredKeyspace { name, replicas, auto, .. } = keyspace;
-        keyspaces.push(Keyspace { name: name.clone(), replicas: *replicas, auto: *auto, shards });
+        keyspaces.push(Keyspace {
+            name: name.clone(),
+            replicas: *replicas,
+            auto: *auto,
+            partition_by: keyspace.partition_by.clone(),
+            shards,
+        });
     }
     let restore_point = RestorePoint::new(platform::unix_time().as_millis() as u64, keyspaces, access_tokens);
     folder.check(&restore_point)?;
@@ -127,13 +135,14 @@ fn keyspaces_to_recover(
         }
         Ok(())
     })?;
-    let Some(OfflineState { map, auto, grants }) = decode(offline.cluster, rows.into_iter())? else {
+    let Some(OfflineState { map, auto, separators, grants }) = decode(offline.cluster, rows.into_iter())? else {
         return Ok(RecoverableData { keyspaces: derive_keyspaces(copies), access_tokens: vec![], is_complete: false });
     };
     let recovered_keyspace = |info: &shkv_proto::map::KeyspaceInfo| RecoveredKeyspace {
         name: info.name.clone(),
         replicas: info.replicas,
         auto: auto.contains(&info.id),
+        partition_by: separators.get(&info.id).cloned(),
         parts: map
             .shards_of(info.id)
             .map(|shard| (shard.part.clone(), Some(shard.id).filter(|id| copies.contains_key(id))))
@@ -157,7 +166,7 @@ fn derive_keyspaces(copies: &BTreeMap<ShardId, ShardCopy>) -> Vec<RecoveredKeysp
         let gaps = gaps(parts.iter().map(|(part, _)| part).collect());
         parts.extend(gaps.into_iter().map(|gap| (gap, None)));
         let name = if id == KeyspaceId(1) { DEFAULT_KEYSPACE.to_owned() } else { format!("keyspace-{id}") };
-        RecoveredKeyspace { name, replicas: REPLICAS, auto: false, parts }
+        RecoveredKeyspace { name, replicas: REPLICAS, auto: false, partition_by: None, parts }
     };
     all.into_iter().map(recovered_keyspace).collect()
 }

@@ -15,7 +15,7 @@ use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_proto::ShardId;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, NewShard, RestoreStep};
+use shkv_proto::message::{Admin, NewShard, PartitionRule, RestoreStep};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stderr};
 use std::time::{Instant, UNIX_EPOCH};
@@ -53,6 +53,17 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         .map(|keyspace| (keyspace, args.into.clone().unwrap_or_else(|| keyspace.name.clone())))
         .collect();
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
+    for (backup, name) in &targets {
+        if let Some(separator) = &backup.partition_by
+            && client.separator(name).await.is_ok_and(|found| found.as_deref() != Some(separator.as_str()))
+        {
+            let text = format!(
+                "keyspace {name} already exists, and is not partitioned by {:?} as in the backup",
+                separator.as_str()
+            );
+            outcome::warn(global.output, &text);
+        }
+    }
     let is_closed = closed.iter().all(|(_, keyspace)| keyspace.is_closed);
     if !is_closed {
         let text = "below feature level 3, keyspaces stay open during a restore: stop the programs that write to them";
@@ -145,16 +156,22 @@ async fn close_all<'a>(
     Ok(closed)
 }
 
-/// Creates a keyspace with the shards and replicas of the backup, unless it exists.
+/// Creates a keyspace with the shards, replicas and separator of the backup, unless it exists.
 async fn create_keyspace(client: &Client, keyspace: &Keyspace, name: &str) -> Result<(), CliError> {
     let part = |shard: &Shard| NewShard { part: shard.part.clone(), pinned: vec![] };
-    let mut shards: Vec<NewShard> = if keyspace.auto { vec![] } else { keyspace.shards.iter().map(part).collect() };
+    let rule = keyspace.partition_by.clone().map(|separator| PartitionRule { separator, auto: keyspace.auto });
+    let mut shards: Vec<NewShard> =
+        if keyspace.auto && rule.is_none() { vec![] } else { keyspace.shards.iter().map(part).collect() };
     shards.sort_by_key(|shard| match &shard.part {
         Part::Hash { low, .. } => (*low, vec![]),
         Part::Range { start, .. } => (0, start.clone()),
     });
     let command = Admin::CreateKeyspace { name: name.to_owned(), replicas: keyspace.replicas, shards };
-    match client.admin(&command).await {
+    let created = match rule {
+        Some(rule) => client.create_partitioned(&command, rule).await,
+        None => client.admin(&command).await,
+    };
+    match created {
         Ok(_) | Err(Error::Refused { code: RefusalCode::Exists, .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -45,7 +45,14 @@ pub async fn run(global: &Global, client: &Client, args: ReshardKeyspace) -> Res
         (None, keys) => Repartition::AddSplits(keys.into_iter().map(String::into_bytes).collect()),
     };
     let before = client.newest_map().await?;
-    let (current, target) = parts(&before, &name, &repartition)?;
+    let balanced = match (&repartition, before.keyspace(&name)) {
+        (Repartition::Shards(count), Some(keyspace)) => client.balanced_parts(keyspace.id, *count).await?,
+        _ => None,
+    };
+    let (current, target) = match balanced {
+        Some(target) => (current_parts(&before, &name), target),
+        None => parts(&before, &name, &repartition)?,
+    };
     let new = target.iter().filter(|part| !current.contains(part)).count();
     let json = json!({ "keyspace": name, "before": current.len(), "shards": target.len(), "new": new });
     let text = match new {

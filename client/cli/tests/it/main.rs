@@ -19,6 +19,7 @@ mod membership;
 mod metrics;
 mod openapi_client;
 mod pages;
+mod partitions;
 mod processes;
 mod prompt;
 mod recover;
