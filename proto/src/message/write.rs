@@ -162,7 +162,7 @@ pub struct WriteDone {
 pub struct BatchDone {
     /// Number of rows that its deletes removed.
     pub removed: u32,
-    /// Revision of each shard that it touched, which is the version of the rows written there.
+    /// Revision of each shard that it touched, which is the version of the last row written there.
     pub revisions: Vec<(ShardId, u64)>,
     /// Results of the [`BatchOp::Read`] operations, in order; `None` for a row that does not exist.
     pub rows: Vec<Option<RowRead>>,

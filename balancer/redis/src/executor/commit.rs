@@ -260,8 +260,8 @@ impl<'a> Access<'a> {
         Ok(())
     }
 
-    /// Writes the changed rows and pages, if no row has changed since it was read. Returns the new version of the written rows, unless they
-    /// are in several shards.
+    /// Writes the changed rows and pages, if no row has changed since it was read. Returns the new version of the row that is written
+    /// last, unless the batch spans several shards.
     pub(super) async fn commit(&mut self, rows: &RowSet) -> Result<Option<u64>, Failure> {
         let is_written = rows.states.values().any(|state| state.is_written);
         if self.keyspace.is_none() && !is_written {
@@ -289,6 +289,7 @@ impl<'a> Access<'a> {
         }
         let (mut ops, mut deletes, routes) =
             (Vec::with_capacity(states.len() + hidden.len()), Vec::new(), store.routes());
+        let row_count = states.len();
         for (key, state) in states {
             self.options.caller.check_key(routes.map(), keyspace, key, state.is_written)?;
             let (key, condition) = (key.clone(), condition(state));
@@ -311,6 +312,7 @@ impl<'a> Access<'a> {
         }
         ops.extend(deletes.drain(..deletes.len().min(DELETED_PAGES_MAX)));
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
+        ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
         let done = store.batch(keyspace, &ops, &self.trusted()).await.map_err(|failure| match failure {
             Failure::Refusal { code: code @ RefusalCode::BatchLimits, text } => {
                 Failure::refusal(code, format!("the command changes too many keys or pages at once; split it: {text}"))

@@ -4,6 +4,7 @@
 
 use super::redis::Redis;
 use shkv_client::Client;
+use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, TIMEOUT};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -44,6 +45,31 @@ fn fill(redis: &mut Redis, key: &str) {
 
 async fn hidden_rows(client: &Client) -> u64 {
     client.count(shkv_client::KeyRange::prefix(HIDDEN)).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_pushes_to_a_large_list_have_no_conflicts() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster =
+        Cluster::start(Path::new(SHKV), folder.path(), &["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"]);
+    fill(&mut Redis::connect(&cluster), "queue");
+    let refused = async || {
+        let metrics = Http::new(cluster.http()).get("/metrics").await.text();
+        assert!(metrics.contains(r#"shkv_balancer_requests_total{kind="batch",outcome="done"}"#), "{metrics}");
+        let count = |line: &str| {
+            line.strip_prefix(r#"shkv_balancer_requests_total{kind="batch",outcome="refused"} "#)?.parse().ok()
+        };
+        metrics.lines().find_map(count).unwrap_or(0_u64)
+    };
+    let before = refused().await;
+    std::thread::scope(|scope| {
+        for mut redis in [(); 8].map(|()| Redis::connect(&cluster)) {
+            scope
+                .spawn(move || (0..50).for_each(|number| drop(executed(&mut redis, &format!("RPUSH queue {number}")))));
+        }
+    });
+    assert_eq!(refused().await, before);
+    assert_eq!(executed(&mut Redis::connect(&cluster), "LLEN queue"), "5400");
 }
 
 #[tokio::test(flavor = "multi_thread")]
