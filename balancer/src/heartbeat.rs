@@ -37,8 +37,9 @@ const SILENT_MAX: Duration = Duration::from_secs(3);
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut last = Instant::now();
     let (mut down, mut skewed) = (BTreeSet::new(), BTreeSet::new());
+    let mut disconnected_at = BTreeMap::new();
     loop {
-        send_heartbeats(&cluster);
+        send_heartbeats(&cluster, &mut disconnected_at);
         cluster.note_links();
         log_lost_nodes(&cluster, &mut down);
         log_clock_skew(&cluster, &mut skewed);
@@ -94,7 +95,8 @@ fn log_clock_skew(cluster: &Cluster, skewed: &mut BTreeSet<NodeId>) {
     }
 }
 
-fn send_heartbeats(cluster: &Arc<Cluster>) {
+/// `disconnected_at` holds the last time at which a node had no connection.
+fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId, Instant>) {
     let routes = cluster.routes();
     let epoch = routes.map().epoch;
     let encode_heartbeat =
@@ -119,10 +121,16 @@ fn send_heartbeats(cluster: &Arc<Cluster>) {
     let (now, sent_ms) = (Instant::now(), unix_ms());
     let links_by_node = cluster.pool.nodes();
     cluster.note_heartbeats_sent(links_by_node.keys().copied());
+    disconnected_at.retain(|node, _| links_by_node.contains_key(node));
     for (&node, links) in links_by_node.iter() {
+        if links.links_up() == 0 {
+            disconnected_at.insert(node, now);
+        }
+        // A node that has restarted must get the time to answer on its new connections.
+        let opened = disconnected_at.get(&node).map_or(links.opened, |at| links.opened.max(*at));
         let (node_epoch, silent) = cluster.health(|health, now| {
             let member = health.status(node).filter(|status| status.cluster.is_some());
-            (member.map(|status| status.epoch), is_silent(health, node, links.opened, now))
+            (member.map(|status| status.epoch), is_silent(health, node, opened, now))
         });
         if let Some(reason) = removed.get(&node) {
             notify_removed(cluster, node, links, reason, now);
