@@ -373,12 +373,6 @@ impl Log {
         Ok(())
     }
 
-    /// Returns whether `bytes` can be appended without creating a segment, which is slow.
-    pub fn has_room(&self, bytes: usize) -> bool {
-        let cursor = self.cursor.lock();
-        cursor.offset + bytes as u64 <= cursor.capacity || !self.index.lock().spares.is_empty()
-    }
-
     fn current_file(&self, segment: u64) -> Arc<dyn DiskFile> {
         self.index.lock().segments.get(&segment).expect("the current segment is open").file.clone()
     }

@@ -1,5 +1,7 @@
 //! The thread that writes the log: it takes all waiting writes, writes and syncs them together, notifies their owners, and repeats.
 //! Writes that arrive during a sync form the next batch, so the batch size adapts to the disk.
+//!
+//! No other thread syncs the log, not even for a single small write: an owner must keep sending heartbeats while a sync hangs.
 
 #![expect(
     clippy::disallowed_methods,
@@ -21,10 +23,6 @@ use tokio::sync::oneshot;
 /// Interval at which a write is retried while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
-/// A write is synced on the caller's thread only if recent writes took at most this long.
-const QUICK_MAX: Duration = Duration::from_millis(1);
-/// Largest write in bytes that is synced on the caller's thread.
-const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of buffers kept for reuse, and the maximum capacity of each in bytes.
 const SPARES_MAX: usize = 4;
 const SPARE_BYTES_MAX: usize = 256 << 10;
@@ -72,27 +70,17 @@ struct Queue {
     no_space: AtomicBool,
     /// Buffers for reuse.
     spare_records: Mutex<Vec<RecordBatch>>,
-    /// Recent latency of a write with its sync, in nanoseconds. A slower write raises it at once; faster writes lower it gradually.
-    recent_write_ns: AtomicU64,
     /// Wakes the task that replaces the threads in a simulation.
     #[cfg(debug_assertions)]
     notify: tokio::sync::Notify,
 }
 
-/// Queued writes and the state of the writer.
-///
-/// # Invariants
-/// * At most one thread writes at a time: it sets `writing` before and clears it afterwards.
-/// * After a failure nothing is written.
+/// Queued writes.
 #[derive(Default)]
 struct Jobs {
     waiting: Vec<QueuedWrite>,
     /// Whether to stop when the queue is empty.
     stops: bool,
-    /// Whether a write is in progress, on the log's thread or in [`LogWriter::write_inline`]. This keeps writes in order.
-    writing: bool,
-    /// The error after which nothing is written.
-    failure: Option<String>,
 }
 
 impl LogWriter {
@@ -155,38 +143,6 @@ impl LogWriter {
         written.await.ok()
     }
 
-    /// Writes and syncs on the caller's thread if possible, and returns whether the records are durable. Doing so saves two thread switches
-    /// but blocks the caller, so it is done only for small writes, if no other write is queued or in progress, and if the disk has been
-    /// fast recently. Otherwise the records are queued as by [`LogWriter::submit`].
-    pub fn write_inline(&self, records: RecordBatch, ticket: LogWriteId) -> bool {
-        let bytes = records.bytes().len();
-        let mut job = QueuedWrite { records, ticket: Some(ticket), done: None };
-        if bytes > INLINE_BYTES_MAX || !self.queue.try_begin_inline() {
-            self.push(job);
-            return false;
-        }
-        let ending = InlineWrite(&self.queue);
-        if !self.log.has_room(bytes) {
-            drop(ending);
-            self.push(job);
-            return false;
-        }
-        let written = self.queue.write(&self.log, &mut job.records);
-        let mut jobs = self.queue.jobs.lock();
-        let is_done = written.is_ok();
-        match written {
-            Ok(()) => self.queue.keep(job.records),
-            Err(LogError::NoSpace(_)) => jobs.waiting.insert(0, job), // the log's thread retries it before later writes
-            Err(error) => jobs.failure = Some(error.to_string()),
-        }
-        drop(jobs);
-        drop(ending);
-        if is_done && self.log.needs_spare() {
-            self.queue.request_spare();
-        }
-        is_done
-    }
-
     fn push(&self, job: QueuedWrite) {
         let mut jobs = self.queue.jobs.lock();
         let was_empty = jobs.waiting.is_empty();
@@ -232,17 +188,6 @@ impl Queue {
         self.notify.notify_one();
     }
 
-    /// Returns whether the caller may write now. If so, the caller must hold an [`InlineWrite`] until it has finished.
-    fn try_begin_inline(&self) -> bool {
-        if platform::is_simulated() || self.recent_write_ns.load(Ordering::Relaxed) > QUICK_MAX.as_nanos() as u64 {
-            return false; // a simulated disk takes simulated time, for which only a task can wait
-        }
-        let mut jobs = self.jobs.lock();
-        let can_write = !jobs.writing && !jobs.stops && jobs.waiting.is_empty() && jobs.failure.is_none();
-        jobs.writing |= can_write;
-        can_write
-    }
-
     /// Writes and syncs a batch, and records the latency.
     fn write(&self, log: &Log, records: &mut RecordBatch) -> Result<(), LogError> {
         let began = Instant::now();
@@ -256,9 +201,6 @@ impl Queue {
                 let bucket = LATENCY_BOUNDS_US.iter().position(|bound| us <= *bound).unwrap_or(LATENCY_BOUNDS_US.len());
                 self.latency_counts[bucket].fetch_add(1, Ordering::Relaxed);
                 self.latency_sum_us.fetch_add(us, Ordering::Relaxed);
-                let (write_ns, recent) =
-                    (began.elapsed().as_nanos() as u64, self.recent_write_ns.load(Ordering::Relaxed));
-                self.recent_write_ns.store(write_ns.max(recent - recent / 8), Ordering::Relaxed);
             }
             Err(error @ LogError::NoSpace(_)) => {
                 if !self.no_space.swap(true, Ordering::Relaxed) {
@@ -282,25 +224,6 @@ impl Queue {
     fn request_spare(&self) {
         self.spares.lock().0 = true;
         self.spares_wanted.notify_one();
-    }
-}
-
-/// Guard of a write on the caller's thread. When it is dropped, even by a panic, the log's thread may write again.
-struct InlineWrite<'a>(&'a Queue);
-
-impl Drop for InlineWrite<'_> {
-    fn drop(&mut self) {
-        let mut jobs = self.0.jobs.lock();
-        debug_assert!(jobs.writing, "only one thread writes at a time");
-        jobs.writing = false;
-        if std::thread::panicking() {
-            jobs.failure.get_or_insert_with(|| "a write to the log panicked; see the message above".into());
-        }
-        let has_work = !jobs.waiting.is_empty() || jobs.failure.is_some() || jobs.stops;
-        drop(jobs);
-        if has_work {
-            self.0.wake();
-        }
     }
 }
 
@@ -330,20 +253,12 @@ fn run(log: &Log, queue: &Queue, on_synced: &OnSynced, on_fatal: &OnFatal) {
         }
         let jobs = {
             let mut jobs = queue.jobs.lock();
-            loop {
-                match jobs.failure.clone() {
-                    Some(failure) => {
-                        drop(jobs);
-                        return on_fatal(failure);
-                    }
-                    None if jobs.writing => {}
-                    None if !jobs.waiting.is_empty() => break,
-                    None if jobs.stops => return,
-                    None => {}
+            while jobs.waiting.is_empty() {
+                if jobs.stops {
+                    return;
                 }
                 queue.filled.wait(&mut jobs);
             }
-            jobs.writing = true;
             std::mem::take(&mut jobs.waiting)
         };
         let mut batch = WriteBatch::of(jobs);
@@ -351,7 +266,6 @@ fn run(log: &Log, queue: &Queue, on_synced: &OnSynced, on_fatal: &OnFatal) {
         while let Err(error) = queue.write(log, &mut batch.records) {
             if !matches!(error, LogError::NoSpace(_)) {
                 // After a failed sync the content of the disk is unknown, and a second sync would not reveal it; only recovery can.
-                // `writing` stays set, so that no other thread writes either.
                 return on_fatal(error.to_string());
             }
             if queue.jobs.lock().stops {
@@ -359,8 +273,6 @@ fn run(log: &Log, queue: &Queue, on_synced: &OnSynced, on_fatal: &OnFatal) {
             }
             std::thread::sleep(NO_SPACE_RETRY);
         }
-        let was_writing = std::mem::replace(&mut queue.jobs.lock().writing, false);
-        debug_assert!(was_writing, "only one thread writes at a time");
         if log.needs_spare() {
             queue.request_spare();
         }

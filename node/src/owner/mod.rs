@@ -1,13 +1,13 @@
 //! An owner: the task that drives some of the node's shards. All other tasks send it messages.
 //!
 //! Each round takes all queued messages, advances every shard that has work, and then passes one write to the log and one frame to each
-//! peer for all shards together. The log writer and the flusher run on separate threads and respond with messages. An owner syncs the log
-//! itself only for a small write for which at most one client waits.
+//! peer for all shards together. The log writer and the flusher run on separate threads and respond with messages.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: snapshots are streamed concurrently")]
 
 mod batching;
 mod change;
+mod election_timeout;
 mod expiry;
 mod flush;
 pub mod message;
@@ -123,8 +123,6 @@ pub struct Owner {
     throttle: WriteThrottle,
     /// Shards that need a flush, because a follower needs a newer snapshot than redb has.
     flush_wanted: BTreeSet<u32>,
-    /// Number of client frames at the time of the last log write.
-    frames_seen: u64,
     /// Log writes that are not durable yet.
     pending_syncs: PendingSyncs,
     /// Initial state of the next round.
@@ -160,7 +158,6 @@ impl Owner {
             memory: MemoryState::default(),
             throttle: WriteThrottle::default(),
             flush_wanted: BTreeSet::new(),
-            frames_seen: 0,
             pending_syncs: PendingSyncs::default(),
             round: Round::default(),
             last_batch: ProposalBatch::default(),
@@ -192,8 +189,10 @@ impl Owner {
                     if count == 0 {
                         return;
                     }
-                    // Sessions that are about to send writes run first, so that their writes join this round.
-                    for _ in 0..GATHER_YIELDS_MAX {
+                    // Sessions that are about to send writes run first, so that their writes join this round. Each yield polls the sockets,
+                    // which an idle owner, with only heartbeats and status requests, can save.
+                    let is_idle = messages.iter().all(|message| matches!(message, Message::Raft(..) | Message::Status(_)));
+                    for _ in 0..if is_idle { 0 } else { GATHER_YIELDS_MAX } {
                         tokio::task::yield_now().await;
                         let before = messages.len();
                         while messages.len() < ROUND_MAX && let Ok(message) = mailbox.try_recv() {
@@ -213,9 +212,7 @@ impl Owner {
                     self.handle(message);
                 }
             }
-            if self.round(mailbox.is_empty()) {
-                self.round(false);
-            }
+            self.round();
             if self.shards.is_empty() {
                 self.stop_ticks();
             }
@@ -331,7 +328,7 @@ impl Owner {
         }
         shard.learn_node(message.from, from);
         if let Some((from, stamp)) = shard.replica.step(message, data, now) {
-            shard.acknowledged(message.term, from, stamp, now);
+            self.ticks.election_timeout.record(shard.acknowledged(message.term, from, stamp, now));
         }
         shard.mark_dirty(number, &mut self.dirty);
     }
@@ -360,7 +357,7 @@ impl Owner {
                 shard.learn_node(append.from, from);
                 shard.write_entry(&mut self.round)
             } else if shard.replica.leads() {
-                shard.acknowledged(append.term, append.from, append.stamp, now);
+                self.ticks.election_timeout.record(shard.acknowledged(append.term, append.from, append.stamp, now));
                 shard.replica.has_ready()
             } else {
                 shard.replica.has_unapplied_commits() // the round checks whether these entries are durable
@@ -369,14 +366,6 @@ impl Owner {
                 shard.mark_dirty(number, &mut self.dirty);
             }
         }
-    }
-
-    /// Returns whether at most one client waits for this log write, so that syncing it on this thread delays no other client. That
-    /// is assumed if its records belong to one shard, and at most one client frame has arrived since the last log write.
-    fn is_lone_write(&mut self, records: &RecordBatch) -> bool {
-        let frames = self.shared.client_frames();
-        let before = std::mem::replace(&mut self.frames_seen, frames);
-        records.is_of_one_shard() && frames - before <= 1
     }
 
     /// Prepares the state of the next round. Records that are added from now on belong to its log write.
@@ -393,9 +382,8 @@ impl Owner {
         }
     }
 
-    /// Advances every shard that has work, as far as possible without waiting. With `may_sync`, a write may be synced on this thread.
-    /// Returns whether a write was synced, in which case shards may be able to advance further.
-    fn round(&mut self, may_sync: bool) -> bool {
+    /// Advances every shard that has work, as far as possible without waiting.
+    fn round(&mut self) {
         let now = self.shared.clock.now();
         let shards = &self.shards;
         let is_over = self.last_batch.is_over(now, |number| shards.get(number).is_some_and(Shard::has_in_flight));
@@ -415,8 +403,7 @@ impl Owner {
             debug_assert!(shard.dirty, "a shard is listed exactly if its flag is set");
             shard.dirty = false;
             if let Err(error) = shard.advance(&mut self.tokens, &mut round) {
-                self.shared.fail(&format!("shard {number}: {error}"));
-                return false;
+                return self.shared.fail(&format!("shard {number}: {error}"));
             }
             if shard.replica.wants_flush() {
                 self.flush_wanted.insert(number);
@@ -445,7 +432,7 @@ impl Owner {
         // depends on it.
         self.send(round.messages);
         self.send_appends();
-        let is_synced = self.write(round.records, round.answers, round.log_waits, may_sync);
+        self.write(round.records, round.answers, round.log_waits);
         for (number, output) in round.installs {
             self.install(number, output);
         }
@@ -457,31 +444,15 @@ impl Owner {
         }
         self.flush_if_due();
         self.update_memory_low();
-        is_synced
     }
 
-    /// Passes the records of a round to the log. Returns whether they were synced on this thread, which requires `may_sync`.
-    fn write(
-        &mut self,
-        records: RecordBatch,
-        answers: Vec<(NodeId, Append)>,
-        log_waits: Vec<(u64, u32)>,
-        may_sync: bool,
-    ) -> bool {
+    /// Passes the records of a round to the log.
+    fn write(&mut self, records: RecordBatch, answers: Vec<(NodeId, Append)>, log_waits: Vec<(u64, u32)>) {
         let write = (!records.is_empty()).then(|| self.pending_syncs.start_write(answers, self.shared.clock.now()));
         log_waits.into_iter().for_each(|(write, shard)| self.pending_syncs.wait_for(write, shard));
-        let Some(write) = write else { return false };
-        let ticket = LogWriteId { owner: self.me, write };
-        let is_synced = if self.is_lone_write(&records) && may_sync {
-            self.shared.log.write_inline(records, ticket)
-        } else {
-            self.shared.log.submit(records, ticket);
-            false
-        };
-        if is_synced {
-            self.synced(write);
+        if let Some(write) = write {
+            self.shared.log.submit(records, LogWriteId { owner: self.me, write });
         }
-        is_synced
     }
 
     /// Prefetches the rows that the committed entries of all shards write. Cache misses are half of the cost of applying a write,

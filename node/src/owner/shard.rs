@@ -347,13 +347,15 @@ impl Shard {
     }
 
     /// Records that a follower has received a message that was sent at `stamp` in `term`. Ignores responses of other terms: they do not
-    /// count for the lease, and recording them would clear the timestamps of the current term.
-    pub fn acknowledged(&mut self, term: u64, from: ReplicaId, stamp: u64, now: u64) {
-        if stamp <= now && term == self.replica.term() {
-            #[cfg(debug_assertions)]
-            let stamp = faults::lease_stamp(stamp, now);
-            self.lease.acknowledged(term, from, stamp);
+    /// count for the lease, and recording them would clear the timestamps of the current term. Returns the time of the round trip if no
+    /// other follower was faster, otherwise 0.
+    pub fn acknowledged(&mut self, term: u64, from: ReplicaId, stamp: u64, now: u64) -> u64 {
+        if stamp > now || term != self.replica.term() {
+            return 0;
         }
+        #[cfg(debug_assertions)]
+        let stamp = faults::lease_stamp(stamp, now);
+        if self.lease.acknowledged(term, from, stamp) { now.saturating_sub(stamp) } else { 0 }
     }
 
     /// Publishes the state that sessions read, if it may have changed.

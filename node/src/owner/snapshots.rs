@@ -59,7 +59,7 @@ impl Owner {
             self.staged.insert(number, (Box::new(meta), shard_state, guard));
             shard.replica.step(&message, vec![], self.shared.clock.now());
             self.mark_dirty(number);
-            self.round(false); // raft-rs accepts the snapshot in this round or never
+            self.round(); // raft-rs accepts the snapshot in this round or never
             self.staged.remove(&number);
         }
     }

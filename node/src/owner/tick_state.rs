@@ -1,5 +1,7 @@
 //! What an owner remembers from one tick to the next, and when its disk counts as hanging.
 
+use super::election_timeout::ElectionTimeout;
+use crate::replica::{TICK, Tick};
 use shkv_proto::NodeId;
 use smallvec::SmallVec;
 
@@ -10,7 +12,10 @@ const OUTPACED_TICKS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct TickState {
     /// Number of ticks so far.
-    pub(super) number: usize,
+    number: usize,
+    /// Time of the last tick, in nanoseconds.
+    last: u64,
+    pub(super) election_timeout: ElectionTimeout,
     /// The nodes that were disconnected at the last tick.
     pub(super) disconnected: SmallVec<[NodeId; 4]>,
     /// Whether any replica has lost its leader and may campaign early.
@@ -22,6 +27,14 @@ pub(super) struct TickState {
 }
 
 impl TickState {
+    /// Returns the next tick, and records how late it is.
+    pub(super) fn next(&mut self, now: u64) -> Tick {
+        let due = std::mem::replace(&mut self.last, now) + TICK.as_nanos() as u64;
+        self.election_timeout.record(now.saturating_sub(due));
+        self.number += 1;
+        Tick { now, number: self.number, counts: self.election_timeout.tick(now) }
+    }
+
     /// Returns whether a sync hangs here while the disks of other nodes work. If all disks are slow, other leaders would not be faster.
     /// Called at each tick with the last durable log write, and whether a quorum has stored entries that are not durable here.
     pub(super) fn has_hanging_disk(&mut self, synced: u64, is_outpaced: bool) -> bool {

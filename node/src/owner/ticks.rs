@@ -1,14 +1,12 @@
 //! An owner's timers: the ticks of Raft, early elections, and the check for a disk that hangs.
 
 use super::Owner;
-use crate::replica::Tick;
 use std::sync::atomic::Ordering;
 
 impl Owner {
     /// Advances all shards by one tick. Most have no work then and are not added to the next round.
     pub(super) fn tick(&mut self) {
-        self.ticks.number += 1;
-        let tick = Tick { now: self.shared.clock.now(), number: self.ticks.number };
+        let tick = self.ticks.next(self.shared.clock.now());
         self.share_memory(tick.now);
         let level = self.shared.levels.cluster();
         let disconnected = self.shared.peers.disconnected();

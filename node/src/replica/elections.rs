@@ -38,6 +38,8 @@ pub struct Tick {
     pub now: u64,
     /// Counts the ticks of an owner, so that all its leaders send their heartbeats together, in one frame for each peer.
     pub number: usize,
+    /// Whether the tick counts towards election timeouts. Some do not while the machine or the network is slow.
+    pub counts: bool,
 }
 
 /// A follower's promise to vote for no other candidate, on which the lease of its leader relies.
@@ -122,7 +124,10 @@ impl Replica {
         if matches!(self.promise.since, PromiseStart::FirstTick) {
             self.promise.since = PromiseStart::At(tick.now);
         }
-        self.promise.silent_ticks = self.promise.silent_ticks.saturating_add(1);
+        self.promise.silent_ticks = self.promise.silent_ticks.saturating_add(usize::from(tick.counts));
+        if !tick.counts {
+            self.raft.raft.election_elapsed = self.raft.raft.election_elapsed.saturating_sub(1); // raft-rs adds 1 below
+        }
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {
             // raft-rs draws the election timeout from the operating system; in a simulation it must depend only on the seed.

@@ -21,12 +21,13 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Records that a follower has received a message that was sent at `stamp`.
-    pub fn acknowledged(&mut self, term: u64, from: ReplicaId, stamp: u64) {
+    /// Records that a follower has received a message that was sent at `stamp`. Returns whether it is the first one.
+    pub fn acknowledged(&mut self, term: u64, from: ReplicaId, stamp: u64) -> bool {
         if term != self.term {
             self.term = term;
             self.stamps.clear();
         }
+        let is_first = self.stamps.iter().all(|(_, newest)| *newest < stamp);
         match self.stamps.iter_mut().find(|(id, _)| *id == from) {
             Some((_, newest)) => *newest = stamp.max(*newest),
             None => self.stamps.push((from, stamp)),
@@ -36,6 +37,7 @@ impl Lease {
             1,
             "each follower has one timestamp"
         );
+        is_first
     }
 
     /// Returns the end of the lease in `term`: [`LEASE`] after the latest timestamp that a majority of the voters has acknowledged. A joint

@@ -43,7 +43,7 @@ struct Net {
 }
 
 fn tick_at(now: u64) -> Tick {
-    Tick { now, number: (now / TICK.as_nanos() as u64) as usize }
+    Tick { now, number: (now / TICK.as_nanos() as u64) as usize, counts: true }
 }
 
 fn ids(ids: &[u64]) -> Vec<ReplicaId> {

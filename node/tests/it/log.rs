@@ -575,49 +575,38 @@ fn ticket(write: u64) -> LogWriteId {
 }
 
 #[test]
-fn writes_of_two_threads_stay_in_order_and_are_durable() {
+fn writer_reports_writes_in_order_once_they_are_durable() {
     let disk = TestDisk::default();
     let (writer, notified) = writer(&disk);
-    let (mut on_this_thread, mut on_writer_thread) = (0, 0);
-    for index in 1..=400 {
-        let records = records(&write(1, 1, vec![entry(index, 1, 100)]));
-        if index % 3 == 0 {
-            writer.submit(records, ticket(index));
-        } else if writer.write_inline(records, ticket(index)) {
-            on_this_thread += 1;
-            // The entry survives a crash from here on.
-            let (_, found) = open(&disk.after_crash(|| false)).unwrap();
-            assert_eq!(found[&1].terms.len() as u64, index);
-        }
-        if index % 50 == 0 {
-            while on_this_thread + on_writer_thread < index {
-                notified.recv().unwrap().unwrap();
-                on_writer_thread += 1;
-            }
-        }
+    for last in (50..=400).step_by(50) {
+        let indexes = last - 49..=last;
+        indexes
+            .clone()
+            .for_each(|index| writer.submit(records(&write(1, 1, vec![entry(index, 1, 100)])), ticket(index)));
+        indexes.for_each(|index| assert_eq!(notified.recv().unwrap(), Ok(index)));
+        let (_, found) = open(&disk.after_crash(|| false)).unwrap();
+        assert_eq!(found[&1].terms.len() as u64, last);
     }
     writer.stop();
-    assert!(on_this_thread > 0 && on_writer_thread >= 133, "{on_this_thread} and {on_writer_thread}");
 }
 
 #[test]
-fn failed_sync_on_the_callers_thread_is_fatal() {
+fn writer_stops_after_a_failed_sync() {
     let disk = TestDisk::default();
     let (writer, notified) = writer(&disk);
     writer.submit(records(&write(1, 1, vec![entry(1, 1, 10)])), ticket(1));
     assert_eq!(notified.recv().unwrap(), Ok(1));
     disk.0.lock().unwrap().fail_sync = true;
-    assert!(!writer.write_inline(records(&write(1, 1, vec![entry(2, 1, 10)])), ticket(2)));
+    writer.submit(records(&write(1, 1, vec![entry(2, 1, 10)])), ticket(2));
     assert!(notified.recv().unwrap().unwrap_err().contains("fdatasync"));
     disk.0.lock().unwrap().fail_sync = false;
-    assert!(!writer.write_inline(records(&write(1, 1, vec![entry(2, 1, 10)])), ticket(2)), "the writer stays failed");
     writer.submit(records(&write(1, 1, vec![entry(2, 1, 10)])), ticket(2));
     writer.stop();
     assert!(notified.try_recv().is_err(), "there are no more notifications");
 }
 
 #[test]
-fn write_without_space_is_left_to_the_writer_thread() {
+fn write_without_space_waits_until_there_is_space() {
     let disk = TestDisk::default();
     let (writer, notified) = writer(&disk);
     disk.0.lock().unwrap().free = Some(2 * SEGMENT);
@@ -625,9 +614,7 @@ fn write_without_space_is_left_to_the_writer_thread() {
     'full: loop {
         index += 1;
         assert!(index < 1_000, "the disk never becomes full");
-        if writer.write_inline(records(&write(1, 1, vec![entry(index, 1, 1_000)])), ticket(index)) {
-            continue;
-        }
+        writer.submit(records(&write(1, 1, vec![entry(index, 1, 1_000)])), ticket(index));
         loop {
             if writer.no_space() {
                 break 'full;

@@ -35,6 +35,9 @@ const HANG_MS_MAX: u64 = 12_000;
 const SLOW_MS_MAX: u64 = 300;
 /// Longest time until a node with a slow disk leads no shard, in milliseconds.
 const SLOW_LEADER_MS_MAX: u64 = 8_000;
+/// Length of the recurring pauses on busy machines, and of the one longer pause, in milliseconds.
+const BUSY_PAUSE_MS: u64 = 400;
+const LONG_PAUSE_MS: u64 = 950;
 
 /// How a leader fails.
 #[derive(Clone, Copy, Debug)]
@@ -55,10 +58,12 @@ enum Fault {
     DiskHangs,
     /// Its syncs are slow.
     SlowDisk,
+    /// All machines are so busy that their processes pause again and again. A longer pause of the leader must then cause no election.
+    Overload,
 }
 
 /// The faults, each with the longest time that a write may wait, in milliseconds.
-const FAULTS: [(Fault, u64); 8] = [
+const FAULTS: [(Fault, u64); 9] = [
     (Fault::Kill, 600),
     (Fault::KillTwice, 600),
     (Fault::KillInTransfer, 600),
@@ -67,6 +72,7 @@ const FAULTS: [(Fault, u64); 8] = [
     (Fault::LinksCut, 1_500),
     (Fault::DiskHangs, 1_500),
     (Fault::SlowDisk, 1_500),
+    (Fault::Overload, 1_500),
 ];
 
 /// Number of consecutive seeds that cover all faults.
@@ -161,6 +167,25 @@ impl Run {
         });
     }
 
+    /// Pauses all nodes repeatedly, then one of them for longer than the shortest election timeout.
+    fn overload(&mut self, at: usize) {
+        let pause = |run: &mut Self, hosts: &[_], ms| {
+            for (is_paused, ms) in [(true, ms), (false, 1_000)] {
+                hosts.iter().for_each(|host| run.sim.pause(*host, is_paused));
+                (0..ms).for_each(|_| run.step());
+            }
+        };
+        let terms =
+            |run: &Self| -> u64 { replica_states(&run.sim, &run.cluster).iter().map(|(_, state)| state.term).sum() };
+        let hosts: Vec<_> = self.cluster.nodes.iter().map(|node| node.host).collect();
+        (0..4).for_each(|_| pause(self, &hosts, BUSY_PAUSE_MS));
+        let before = terms(self);
+        pause(self, &hosts[at..=at], LONG_PAUSE_MS);
+        if terms(self) != before {
+            self.violations.push(format!("a pause on a busy machine has caused an election: {}", self.describe()));
+        }
+    }
+
     /// Makes a node fail for a while, and repairs it.
     fn inject(&mut self, fault: Fault, at: usize) {
         let host = self.cluster.nodes[at].host;
@@ -185,6 +210,7 @@ impl Run {
             Fault::LinksCut => self.sim.hosts.iter().for_each(|to| self.sim.net.cut(self.sim.hosts[host].ip, to.ip)),
             Fault::DiskHangs => set_disk_delay(self, HANG_MS_MAX),
             Fault::SlowDisk => set_disk_delay(self, SLOW_MS_MAX),
+            Fault::Overload => return self.overload(at),
         }
         (0..FAULT_MS).for_each(|_| self.step());
         let leads =
@@ -199,6 +225,7 @@ impl Run {
             Fault::Freeze => self.sim.pause(host, false),
             Fault::LinksCut => self.sim.net.heal_all(),
             Fault::DiskHangs | Fault::SlowDisk => set_disk_delay(self, 0),
+            Fault::Overload => {}
         }
         (0..FAULT_MS / 2).for_each(|_| self.step()); // the node's return must not delay writes either
     }
