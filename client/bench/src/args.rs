@@ -71,9 +71,9 @@ pub struct Args {
     /// Number of threads of the client
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub threads: u32,
-    /// Also measure another system: redis://HOST:PORT, or several servers that share the keys, separated by commas. ?wait=1 adds a WAIT
-    /// after the puts of each pipeline, and ?conns=3 sets the number of clients. If built with the feature `etcd`, also
-    /// etcd://HOST:PORT,HOST:PORT
+    /// Also measure another system: redis://HOST:PORT or valkey://HOST:PORT, or several servers that share the keys, separated by commas.
+    /// ?wait=1 adds a WAIT after the puts of each pipeline, ?waitaof=1 a WAITAOF 1 1, and ?conns=3 sets the number of clients. If built with
+    /// the feature `etcd`, also etcd://HOST:PORT,HOST:PORT
     #[arg(long, visible_alias = "target", value_parser = peer::parse)]
     pub peer: Vec<Peer>,
     /// HTTP listener of a balancer: also measure its /v1/kv or, with `analysis`, its /home; required by `web`

@@ -175,6 +175,8 @@ pub struct Outcome {
     log_syncs: u64,
     wire_bytes: u64,
     usage_at_end: Usage,
+    /// All rounds in the order of their measurement, if this one is the median of several.
+    pub rounds: Vec<Self>,
 }
 
 /// Measures for the planned time while the workers run, then collects their counts. `usage` reads the resource usage of the servers. If no
@@ -231,6 +233,7 @@ pub async fn measure(
         usage_at_end: after,
         nanos,
         pauses,
+        rounds: vec![],
     })
 }
 
@@ -306,6 +309,7 @@ impl Outcome {
             log_syncs: 0,
             wire_bytes: 0,
             usage_at_end: Usage::default(),
+            rounds: vec![],
         }
     }
 
@@ -343,7 +347,23 @@ impl Outcome {
             "rows_per_sec": tenths(self.rows as f64 / self.secs.max(f64::MIN_POSITIVE)),
             "series": self.series.iter().map(|second| json!([second.ops, second.nanos_max / 1_000])).collect::<Vec<_>>(),
             "secs": thousandths(self.secs),
+            "rounds": self.rounds.iter().map(Self::round_json).collect::<Vec<_>>(),
         })
+    }
+
+    fn round_json(&self) -> Value {
+        let all = self.json();
+        let names = ["ops_per_sec", "p50_us", "p99_us", "p999_us", "errors", "server_cpu_us_per_op"];
+        names.into_iter().map(|name| (name, all[name].clone())).collect()
+    }
+
+    /// Returns the lowest and the highest throughput of the rounds as text; empty for a single round.
+    fn spread(&self) -> String {
+        let rates = || self.rounds.iter().map(Self::ops_per_sec);
+        match (rates().reduce(f64::min), rates().reduce(f64::max)) {
+            (Some(lowest), Some(highest)) => format!(" ({lowest:.0} to {highest:.0})"),
+            _ => String::new(),
+        }
     }
 
     /// Formats the result as text.
@@ -353,8 +373,9 @@ impl Outcome {
             rows => format!("   {:.0} rows/s", rows as f64 / self.secs.max(f64::MIN_POSITIVE)),
         };
         format!(
-            "{:.0} op/s{rows}   p50 {:.0} us   p99 {:.0} us   p99.9 {:.0} us   max {:.0} us   this machine's pauses p99.9 {:.0} us   {} errors   CPU per operation: servers {:.2} us, client {:.2} us   {:.3} log syncs per operation",
+            "{:.0} op/s{}{rows}   p50 {:.0} us   p99 {:.0} us   p99.9 {:.0} us   max {:.0} us   this machine's pauses p99.9 {:.0} us   {} errors   CPU per operation: servers {:.2} us, client {:.2} us   {:.3} log syncs per operation",
             self.ops_per_sec(),
+            self.spread(),
             self.latency_us(0.5),
             self.latency_us(0.99),
             self.latency_us(0.999),

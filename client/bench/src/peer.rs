@@ -23,6 +23,10 @@ pub struct Redis {
     pub addrs: Vec<String>,
     /// Number of replicas that must have a write before it counts.
     pub wait: Option<NonZeroU32>,
+    /// Whether the master and these replicas must have synced the write, too.
+    pub waits_for_disks: bool,
+    /// Whether the servers are Valkey. Only their name differs.
+    pub is_valkey: bool,
     /// Number of clients that share all requests in flight, each with a connection to every server. `None` means the plan's number.
     pub conns: Option<NonZeroU32>,
 }
@@ -36,16 +40,17 @@ impl Redis {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             let count = value.parse().map_err(|_| format!("invalid {name} {value:?}: expected a number from 1"));
             match name {
-                "wait" => redis.wait = Some(count?),
+                "wait" | "waitaof" => (redis.wait, redis.waits_for_disks) = (Some(count?), name == "waitaof"),
                 "conns" => redis.conns = Some(count?),
-                _ => return Err(format!("unknown option {name:?}: expected wait or conns")),
+                _ => return Err(format!("unknown option {name:?}: expected wait, waitaof or conns")),
             }
         }
         Ok(redis)
     }
 
     fn options(&self) -> impl Iterator<Item = (&'static str, NonZeroU32)> {
-        [("wait", self.wait), ("conns", self.conns)].into_iter().filter_map(|(name, count)| Some((name, count?)))
+        let wait = if self.waits_for_disks { "waitaof" } else { "wait" };
+        [(wait, self.wait), ("conns", self.conns)].into_iter().filter_map(|(name, count)| Some((name, count?)))
     }
 }
 
@@ -57,12 +62,15 @@ pub fn parse(text: &str) -> Result<Peer, String> {
     if let Some(rest) = text.strip_prefix("redis://") {
         return Redis::parse(rest).map(Peer::Redis);
     }
+    if let Some(rest) = text.strip_prefix("valkey://") {
+        return Redis::parse(rest).map(|redis| Peer::Redis(Redis { is_valkey: true, ..redis }));
+    }
     #[cfg(feature = "etcd")]
     if let Some(rest) = text.strip_prefix("etcd://") {
         return Ok(Peer::Etcd(rest.split(',').map(str::to_owned).collect()));
     }
     let etcd = if cfg!(feature = "etcd") { "or etcd://" } else { "(this build lacks the feature `etcd`)" };
-    Err(format!("a peer begins with redis:// {etcd}"))
+    Err(format!("a peer begins with redis:// or valkey:// {etcd}"))
 }
 
 impl Peer {
@@ -99,13 +107,14 @@ impl Peer {
     fn kind(&self) -> String {
         match self {
             Self::Redis(redis) => {
-                let wait = redis.wait.map_or_else(String::new, |replicas| format!(", WAIT {replicas}"));
+                let command = if redis.waits_for_disks { "WAITAOF 1" } else { "WAIT" };
+                let wait = redis.wait.map_or_else(String::new, |replicas| format!(", {command} {replicas}"));
                 let conns = redis.conns.map_or_else(String::new, |conns| format!(", {conns} connections"));
                 let masters = match redis.addrs.len() {
                     0 | 1 => String::new(),
                     masters => format!(", {masters} masters"),
                 };
-                format!("Redis{masters}{wait}{conns}")
+                format!("{}{masters}{wait}{conns}", if redis.is_valkey { "Valkey" } else { "Redis" })
             }
             #[cfg(feature = "etcd")]
             Self::Etcd(_) => "etcd".into(),
@@ -117,7 +126,7 @@ impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Redis(redis) => {
-                write!(f, "redis://{}", redis.addrs.join(","))?;
+                write!(f, "{}://{}", if redis.is_valkey { "valkey" } else { "redis" }, redis.addrs.join(","))?;
                 redis.options().zip(['?', '&']).try_for_each(|((name, count), mark)| write!(f, "{mark}{name}={count}"))
             }
             #[cfg(feature = "etcd")]
@@ -136,7 +145,7 @@ mod tests {
             assert_eq!(parse(name).unwrap().to_string(), name);
         }
         let three = NonZeroU32::new(3);
-        let redis = Redis { addrs: vec!["h:1".into()], wait: None, conns: three };
+        let redis = Redis { addrs: vec!["h:1".into()], conns: three, ..Redis::default() };
         assert_eq!(parse("redis://h:1?conns=3"), Ok(Peer::Redis(redis)));
         for (bad, expected) in [("wait=x", "\"x\""), ("conns=0", "from 1"), ("depth=2", "\"depth\"")] {
             assert!(parse(&format!("redis://h:1?{bad}")).unwrap_err().contains(expected), "{bad}");
@@ -147,6 +156,8 @@ mod tests {
         assert_eq!(waits.name_among(&[a.clone(), waits.clone()]), "Redis, WAIT 1, 3 connections");
         assert_eq!(a.name_among(&[a.clone(), b]), "redis://a:1", "two peers of the same kind");
         assert_eq!(parse("redis://a:1,b:2").unwrap().name_among(&[]), "Redis, 2 masters");
+        let valkey = parse("valkey://a:1?waitaof=2").unwrap();
+        assert_eq!([valkey.to_string(), valkey.name_among(&[])], ["valkey://a:1?waitaof=2", "Valkey, WAITAOF 1 2"]);
         assert!(parse("mysql://h:1").unwrap_err().contains("redis://"));
         #[cfg(feature = "etcd")]
         assert_eq!(parse("etcd://a:1,b:2"), Ok(Peer::Etcd(vec!["a:1".into(), "b:2".into()])));

@@ -1,7 +1,7 @@
 //! The benchmark loop against Redis, for comparison: `SET`, `MSET` and `GET` in RESP2, with the same number of requests in flight, in
 //! pipelines.
 //!
-//! If writes must be replicated, they count once `WAIT` has confirmed their replication. `WAIT` blocks all later commands on its
+//! If writes must be replicated, they count once `WAIT` or `WAITAOF` has confirmed their replication. It blocks all later commands on its
 //! connection, so one `WAIT` is sent per pipeline instead of one per write.
 //!
 //! Several servers share the keys like the masters of a Redis cluster. Each client has a connection to every server.
@@ -41,8 +41,10 @@ enum SentCommand {
     /// A read that is followed by a write of the same key.
     GetFirst([u8; KEY_BYTES]),
     Set,
-    /// A `WAIT` for all writes that were sent before it.
+    /// A `WAIT` for all writes that were sent before it, or the last element of the reply to `WAITAOF`.
     Wait,
+    /// An earlier element of that reply: the length of the array, or the number of local syncs.
+    WaitAof,
 }
 
 /// Runs the plan.
@@ -73,6 +75,7 @@ pub async fn run(redis: &Redis, plan: &Plan) -> anyhow::Result<Outcome> {
             pace: Pace::new(plan.rate, seed.into(), clients.into()),
             depth: (all / clients + u32::from(seed < all % clients)) as usize,
             replicas: redis.wait,
+            waits_for_disks: redis.waits_for_disks,
             in_flight: 0,
             window: window.clone(),
             tally: Tally::default(),
@@ -93,6 +96,7 @@ struct RedisWorker {
     in_flight: usize,
     /// Number of replicas that must have a write before it counts. `None` if it counts when the master has it.
     replicas: Option<NonZeroU32>,
+    waits_for_disks: bool,
     window: Arc<Window>,
     tally: Tally,
 }
@@ -127,9 +131,14 @@ impl Pipeline {
     }
 
     /// Appends a `WAIT` if there are writes after the last `WAIT`.
-    fn wait_for_replicas(&mut self, replicas: NonZeroU32) {
+    fn wait_for_replicas(&mut self, replicas: NonZeroU32, waits_for_disks: bool) {
         if self.has_new_writes {
-            self.connection.add(&[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS_MAX]);
+            if waits_for_disks {
+                self.connection.add(&[b"WAITAOF", b"1", replicas.to_string().as_bytes(), WAIT_MS_MAX]);
+                self.sent.extend([(Instant::now(), SentCommand::WaitAof); 2]);
+            } else {
+                self.connection.add(&[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS_MAX]);
+            }
             self.sent.push_back((Instant::now(), SentCommand::Wait));
             (self.has_new_writes, self.is_wait_in_flight) = (false, true);
         }
@@ -155,7 +164,7 @@ impl RedisWorker {
                 .filter(|pipeline| !pipeline.connection.output.is_empty() && !pipeline.is_wait_in_flight)
             {
                 if let Some(replicas) = self.replicas {
-                    pipeline.wait_for_replicas(replicas);
+                    pipeline.wait_for_replicas(replicas, self.waits_for_disks);
                 }
                 pipeline.connection.flush().await?;
             }
@@ -211,6 +220,8 @@ impl RedisWorker {
         let pipeline = &mut self.pipelines[at];
         let (began, command) = pipeline.sent.pop_front().context("a reply without a command in flight")?;
         let failure = match (&reply, command) {
+            (Element::Array(2) | Element::Integer(1), SentCommand::WaitAof) => return Ok(()),
+            (_, SentCommand::WaitAof) => bail!("WAITAOF failed; it needs Redis 7.2 with `appendonly yes`: {reply:?}"),
             (Element::Null, SentCommand::Get | SentCommand::GetFirst(_)) => {
                 Some("a key that was loaded is not there".into())
             }
@@ -416,7 +427,8 @@ mod tests {
                             let set = words.len() == 3 && words[0] == "SET";
                             let mset = words.len() == 5 && words[0] == "MSET";
                             let wait = words.len() == 3 && words[0] == "WAIT";
-                            if !(get || info || set || mset || wait) {
+                            let wait_aof = words.len() == 4 && words[0] == "WAITAOF";
+                            if !(get || info || set || mset || wait || wait_aof) {
                                 continue;
                             }
                             commands += 1;
@@ -425,6 +437,7 @@ mod tests {
                             let reply: &[u8] = match () {
                                 () if commands.is_multiple_of(refused) => b"-ERR no\r\n",
                                 () if wait => b":1\r\n",
+                                () if wait_aof => b"*2\r\n:1\r\n:1\r\n",
                                 () if info => b"$38\r\nused_cpu_sys:1.5\r\nused_cpu_user:0.25\r\n\r\n",
                                 () if get && keys.lock().unwrap().contains(&key) => b"$1\r\nv\r\n",
                                 () if get => b"$-1\r\n",
@@ -490,7 +503,7 @@ mod tests {
     #[tokio::test]
     async fn keys_are_distributed_over_servers() {
         let addrs = vec![fake_server(u64::MAX).await, fake_server(u64::MAX).await, fake_server(u64::MAX).await];
-        let redis = Redis { addrs, wait: NonZeroU32::new(1), conns: None };
+        let redis = Redis { addrs, wait: NonZeroU32::new(1), ..Redis::default() };
         for letter in ['a', 'c', 'f'] {
             let outcome = run(&redis, &plan(letter, None)).await.unwrap();
             assert!(outcome.ops > 0 && outcome.errors == 0, "{letter}: {}", outcome.text());
@@ -506,8 +519,8 @@ mod tests {
     async fn write_counts_after_wait_confirms_replicas() {
         let addr = fake_server(u64::MAX).await;
         for (replicas, conns, is_confirmed) in [(1, None, true), (1, NonZeroU32::new(3), true), (2, None, false)] {
-            let redis = Redis { wait: NonZeroU32::new(replicas), conns, ..server(&addr) };
-            for letter in ['a', 'f'] {
+            for (letter, waits_for_disks) in [('a', false), ('f', false), ('a', true)] {
+                let redis = Redis { wait: NonZeroU32::new(replicas), conns, waits_for_disks, ..server(&addr) };
                 let mut plan = plan(letter, None);
                 if !is_confirmed {
                     plan.workload.mix = Mix { put: 1.0, ..Mix::default() };

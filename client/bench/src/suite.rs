@@ -88,11 +88,15 @@ pub async fn measure_systems(
     Ok(WorkloadResult { name: name.to_owned(), outcomes })
 }
 
-/// Returns the round with the median throughput.
-fn median_round(mut rounds: Vec<Outcome>) -> Option<Outcome> {
-    rounds.sort_by(|a, b| a.ops_per_sec().total_cmp(&b.ops_per_sec()));
-    let at = rounds.len() / 2;
-    rounds.into_iter().nth(at)
+/// Returns the round with the median throughput, with all rounds if there are several.
+fn median_round(rounds: Vec<Outcome>) -> Option<Outcome> {
+    let mut sorted: Vec<&Outcome> = rounds.iter().collect();
+    sorted.sort_by(|a, b| a.ops_per_sec().total_cmp(&b.ops_per_sec()));
+    let mut median = Outcome::clone(sorted.get(rounds.len() / 2)?);
+    if rounds.len() > 1 {
+        median.rounds = rounds;
+    }
+    Some(median)
 }
 
 /// Runs all workloads. `plan` sets the durations, the number of keys, and the number of groups and tasks.
@@ -214,6 +218,14 @@ mod tests {
             warmup: Duration::ZERO,
             duration: Duration::from_secs(1),
         }
+    }
+
+    #[test]
+    fn median_round_reports_all_rounds() {
+        let median = median_round([30, 10, 20].map(Outcome::example).into()).unwrap();
+        assert!(median.text().starts_with("20 op/s (10 to 30) "), "{}", median.text());
+        assert_eq!(median.json()["rounds"][1]["ops_per_sec"], 10.0);
+        assert!(median_round(vec![Outcome::example(5)]).unwrap().text().starts_with("5 op/s   p50"));
     }
 
     #[test]
