@@ -133,6 +133,11 @@ impl Peers {
         self.pool.nodes().iter().filter(|(_, links)| links.link(0).is_lost()).map(|(node, _)| *node).collect()
     }
 
+    /// Ends the backoff of all connections that are down.
+    pub fn retry_now(&self) {
+        self.pool.nodes().values().filter(|links| links.links_up() == 0).for_each(|links| links.retry_now());
+    }
+
     /// Returns the connection to a node; opens one if necessary. `None` if the node's address is unknown.
     pub fn link(&self, node: NodeId) -> Option<Link> {
         let inner = self.inner.lock();

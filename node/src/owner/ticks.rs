@@ -13,6 +13,10 @@ impl Owner {
         // Followers that have lost the connection to their leader soon start an election. To prevent it, leaders send a heartbeat as soon
         // as a connection is restored.
         let has_reconnected = self.ticks.disconnected.iter().any(|node| !disconnected.contains(node));
+        // An election may need the vote of a node that has just returned, and whose connection waits for its backoff of up to a second.
+        if disconnected.len() > 1 && disconnected.iter().any(|node| !self.ticks.disconnected.contains(node)) {
+            self.shared.peers.retry_now();
+        }
         self.ticks.is_electing = false;
         for (number, shard) in self.shards.iter_mut() {
             shard.drop_old_changes(self.history);

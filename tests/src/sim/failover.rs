@@ -28,6 +28,8 @@ const FAULT_MS: u64 = 4_000;
 const RESTART_MS: Range<u64> = 60..300;
 /// Time from that restart to the second kill, in milliseconds. Earlier, the shard would not have recovered from the first.
 const SECOND_KILL_MS: Range<u64> = 1_000..4_000;
+/// Time from the return of one node to the kill of the next, in milliseconds. Shorter than the longest backoff of a connection.
+const NEXT_KILL_MS: Range<u64> = 300..500;
 /// Time within which a requested transfer usually ends, in milliseconds.
 const TRANSFER_MS_MAX: u64 = 60;
 /// Upper bound of the random delay of a sync that hangs, and of one on a slow disk, in milliseconds.
@@ -46,6 +48,8 @@ enum Fault {
     Kill,
     /// Its process is killed and restarted at once, and killed again while it takes its leaderships back.
     KillTwice,
+    /// Its process is killed just after another node has returned from a long outage, as in a hasty rolling restart.
+    KillNext,
     /// Its process is killed while the leadership of another shard is transferred to it.
     KillInTransfer,
     /// Its machine loses power.
@@ -63,7 +67,7 @@ enum Fault {
 }
 
 /// The faults, each with the longest time that a write may wait, in milliseconds.
-const FAULTS: [(Fault, u64); 9] = [
+const FAULTS: [(Fault, u64); 10] = [
     (Fault::Kill, 600),
     (Fault::KillTwice, 600),
     (Fault::KillInTransfer, 600),
@@ -73,6 +77,7 @@ const FAULTS: [(Fault, u64); 9] = [
     (Fault::DiskHangs, 1_500),
     (Fault::SlowDisk, 1_500),
     (Fault::Overload, 1_500),
+    (Fault::KillNext, 900), // the node that has returned must catch up first, possibly by a snapshot
 ];
 
 /// Number of consecutive seeds that cover all faults.
@@ -167,6 +172,16 @@ impl Run {
         });
     }
 
+    /// Stops a node other than `at` that has replicas, and returns shortly after it has started again.
+    fn restart_another_node(&mut self, at: usize) {
+        let states = replica_states(&self.sim, &self.cluster);
+        let other = states.iter().map(|(on, _)| *on).find(|on| *on != at).expect("shards have several replicas");
+        self.cluster.end_node(&mut self.sim, other, ConnectionLoss::Reset);
+        (0..FAULT_MS).for_each(|_| self.step());
+        self.cluster.start_node(&mut self.sim, other);
+        (0..self.sim.rng.random_range(NEXT_KILL_MS)).for_each(|_| self.step());
+    }
+
     /// Pauses all nodes repeatedly, then one of them for longer than the shortest election timeout.
     fn overload(&mut self, at: usize) {
         let pause = |run: &mut Self, hosts: &[_], ms| {
@@ -201,6 +216,10 @@ impl Run {
                 (0..self.sim.rng.random_range(SECOND_KILL_MS)).for_each(|_| self.step());
                 self.cluster.end_node(&mut self.sim, at, ConnectionLoss::Reset);
             }
+            Fault::KillNext => {
+                self.restart_another_node(at);
+                self.cluster.end_node(&mut self.sim, at, ConnectionLoss::Reset);
+            }
             Fault::KillInTransfer => {
                 self.start_transfer_to(at);
                 self.cluster.end_node(&mut self.sim, at, ConnectionLoss::Reset);
@@ -219,7 +238,7 @@ impl Run {
             self.violations.push(format!("a node with a slow disk still leads: {}", self.describe()));
         }
         match fault {
-            Fault::Kill | Fault::KillTwice | Fault::KillInTransfer | Fault::PowerLoss => {
+            Fault::Kill | Fault::KillTwice | Fault::KillNext | Fault::KillInTransfer | Fault::PowerLoss => {
                 self.cluster.start_node(&mut self.sim, at);
             }
             Fault::Freeze => self.sim.pause(host, false),
