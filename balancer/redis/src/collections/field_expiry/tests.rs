@@ -281,7 +281,7 @@ proptest! {
         steps in prop::collection::vec((0..15_u8, 0..NAMES, 0..30_u64), 1..80),
         value_bytes in prop::sample::select(vec![1_usize, 1_500]),
     ) {
-        let (mut model, mut shard) = (Model::default(), Shard::default());
+        let (mut model, mut shard) = (Model::default(), Shard { now: 1_000, ..Shard::default() });
         for (number, (kind, name, ms)) in steps.into_iter().enumerate() {
             model.step(&mut shard, (kind, &name.to_string(), ms), format!("{number:0value_bytes$}"));
             model.check(&mut shard);
