@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 /// Names of the processes that are counted. The name is checked because the process id of a remote server may belong to an unrelated
 /// process on this machine.
-const SERVERS: [&str; 3] = ["shkv", "redis-server", "etcd"];
+const SERVERS: [&str; 4] = ["shkv", "redis-server", "valkey-server", "etcd"];
 
 /// Returns whether a process of this machine is a server.
 fn is_server(process: u32) -> bool {
