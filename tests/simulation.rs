@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use shkv_node::inspect::Bug;
 use shkv_tests::sim::backup_workload::BACKUPS_FROM;
 use shkv_tests::sim::cluster::RAFT_ONLY_FROM;
-use shkv_tests::sim::failover::{FAULT_KINDS, leader_failure_under_writes};
+use shkv_tests::sim::failover::{FAULT_KINDS, leader_failure_under_writes, leader_failure_with_bug};
 use shkv_tests::sim::lost_history::{RESHARD_COMPLETED, reshard_after_node_and_history_loss};
 use shkv_tests::sim::lost_responses::{OUTCOME_INHERITED, retry_after_reshard};
 use shkv_tests::sim::redis_workload::REDIS_FROM;
@@ -316,6 +316,8 @@ fn restarted_voter_waits_for_lease_to_expire() {
 #[test]
 fn failed_leader_delays_writes_only_briefly() {
     (0..FAULT_KINDS).for_each(|seed| assert_valid(&leader_failure_under_writes(seed)));
+    let all_disks_stall = leader_failure_with_bug(FAULT_KINDS - 1, Bug::HeartbeatAfterSync);
+    assert!(!all_disks_stall.violations.is_empty(), "HeartbeatAfterSync is not found");
 }
 
 #[test]

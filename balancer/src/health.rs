@@ -33,6 +33,8 @@ pub struct Health {
     clocks: ClockSkew,
     /// The last notices of each node.
     notices: BTreeMap<NodeId, NodeNotice>,
+    /// The time of a sync in each node's notice before the last one, in microseconds.
+    earlier_sync_us: BTreeMap<NodeId, u32>,
     /// Nodes without an open connection when this was last checked.
     disconnected: BTreeSet<NodeId>,
     /// When the first heartbeat was sent to each node. Its silence is counted from then on.
@@ -64,6 +66,7 @@ impl Health {
             loads: BTreeMap::new(),
             clocks: ClockSkew::default(),
             notices: BTreeMap::new(),
+            earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
             first_sent: BTreeMap::new(),
             leaders: BTreeMap::new(),
@@ -153,7 +156,8 @@ impl Health {
 
     /// Records the notices that a node reported. After a restart, the node's first answer replaces them.
     pub(crate) fn record_notice(&mut self, node: NodeId, notice: NodeNotice) {
-        self.notices.insert(node, notice);
+        let earlier = self.notices.insert(node, notice);
+        self.earlier_sync_us.insert(node, earlier.map_or(0, |notice| notice.sync_us));
     }
 
     /// Returns whether a node has announced that it is about to stop.
@@ -167,14 +171,16 @@ impl Health {
         live.flat_map(|(_, notice)| notice.restores.iter().cloned()).collect()
     }
 
-    /// Returns the live nodes whose syncs take [`SLOW_DISK_FACTOR`] times as long as the median of all live nodes.
+    /// Returns the live nodes whose syncs take [`SLOW_DISK_FACTOR`] times as long as the median of all live nodes, in their last two
+    /// notices. One is not enough: when a shared disk stalls, some node reports that first.
     pub(crate) fn slow_disks(&self, now: Instant) -> BTreeSet<NodeId> {
         let live = || self.notices.iter().filter(|(node, notice)| notice.sync_us > 0 && self.is_live(**node, now));
         let mut times: Vec<u32> = live().map(|(_, notice)| notice.sync_us).collect();
         times.sort_unstable();
         let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
         let slow_us = median.saturating_mul(SLOW_DISK_FACTOR).max(SLOW_DISK_US_MIN);
-        live().filter(|(_, notice)| notice.sync_us >= slow_us).map(|(node, _)| *node).collect()
+        let was_slow = |node: &NodeId| self.earlier_sync_us.get(node).is_some_and(|earlier| *earlier >= slow_us);
+        live().filter(|(_, notice)| notice.sync_us >= slow_us).map(|(node, _)| *node).filter(was_slow).collect()
     }
 
     /// Records the nodes without an open connection.

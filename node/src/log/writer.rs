@@ -305,6 +305,9 @@ async fn run_simulated(
             tokio::time::sleep(host.disk_pause(3)).await;
             continue;
         }
+        while host.log_stalls.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         let mut batch = WriteBatch::of(jobs);
         yielding::count_requests(if batch.records.is_of_one_shard() { 1 } else { 2 }, 0);
         while let Err(error) = queue.write(&log, &mut batch.records) {

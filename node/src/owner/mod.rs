@@ -189,10 +189,8 @@ impl Owner {
                     if count == 0 {
                         return;
                     }
-                    // Sessions that are about to send writes run first, so that their writes join this round. Each yield polls the sockets,
-                    // which an idle owner, with only heartbeats and status requests, can save.
-                    let is_idle = messages.iter().all(|message| matches!(message, Message::Raft(..) | Message::Status(_)));
-                    for _ in 0..if is_idle { 0 } else { GATHER_YIELDS_MAX } {
+                    // Sessions that are about to send writes run first, so that their writes join this round.
+                    for _ in 0..GATHER_YIELDS_MAX {
                         tokio::task::yield_now().await;
                         let before = messages.len();
                         while messages.len() < ROUND_MAX && let Ok(message) = mailbox.try_recv() {
@@ -329,6 +327,7 @@ impl Owner {
         shard.learn_node(message.from, from);
         if let Some((from, stamp)) = shard.replica.step(message, data, now) {
             self.ticks.election_timeout.record(shard.acknowledged(message.term, from, stamp, now));
+            shard.record_sync_wait(message);
         }
         shard.mark_dirty(number, &mut self.dirty);
     }
@@ -373,6 +372,7 @@ impl Owner {
         self.round.now = now;
         self.round.synced = self.pending_syncs.synced();
         self.round.write = self.pending_syncs.next();
+        self.round.sync_wait_ms = self.pending_syncs.oldest_ms(now);
         self.round.applied_bytes = self.applied_bytes;
         self.round.history = self.history;
         self.round.level = self.shared.levels.cluster();
@@ -593,6 +593,8 @@ pub struct Round {
     pub synced: u64,
     /// Number of the log write of this round, if it has any records.
     pub write: u64,
+    /// Age of the owner's oldest log write that is not durable, in milliseconds.
+    pub sync_wait_ms: u64,
     /// The cluster's feature level.
     pub level: u32,
     /// Whether entries may be proposed: the previous batch is durable, and there is memory for more rows.

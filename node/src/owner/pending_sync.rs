@@ -81,11 +81,18 @@ impl PendingSyncs {
         !self.pending.is_empty()
     }
 
+    /// Returns the age of the oldest write that is not durable yet, in milliseconds; 0 without one.
+    pub fn oldest_ms(&self, now: u64) -> u64 {
+        self.pending.front().map_or(0, |write| (now - write.started) / 1_000_000)
+    }
+
     /// Returns how long a write takes until it is durable, in microseconds: the median of the last ones, so that a single slow sync does
-    /// not count, or the age of one that hangs.
-    pub fn sync_us(&self, now: u64) -> u32 {
-        let hanging = self.pending.front().map(|write| now - write.started).filter(|age| *age >= HANGING_AFTER);
-        let mut durations = self.syncs.map(|(ended, duration)| if now - ended < RECENT_TIME { duration } else { 0 });
+    /// not count, or the age of one that hangs. Ages are measured at `last_tick`: right after a pause of the process a write is old, although
+    /// the disk works.
+    pub fn sync_us(&self, last_tick: u64) -> u32 {
+        let age = |time: u64| last_tick.saturating_sub(time);
+        let hanging = self.pending.front().map(|write| age(write.started)).filter(|age| *age >= HANGING_AFTER);
+        let mut durations = self.syncs.map(|(ended, duration)| if age(ended) < RECENT_TIME { duration } else { 0 });
         durations.sort_unstable();
         let duration = hanging.unwrap_or(durations[(RECENT_SYNCS - 1) / 2]);
         u32::try_from(duration / 1_000).unwrap_or(u32::MAX)

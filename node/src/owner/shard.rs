@@ -1,6 +1,7 @@
 //! The state of one shard in its owner: the replica, queued writes, entries in flight and waiting reads.
 
 mod log_output;
+mod stalls;
 mod waiters;
 
 use super::change::PendingChange;
@@ -104,6 +105,10 @@ pub struct Shard {
     pub(super) unsynced_messages: VecDeque<(u64, Vec<Outgoing>)>,
     /// The last log write with records of this shard.
     pub(super) written: u64,
+    /// The last log write that responses to heartbeats wait for.
+    urgent_write: u64,
+    /// Voters whose last response to a heartbeat has reported a stalled sync.
+    stalled_voters: Vec<ReplicaId>,
     /// The last log write that the shard was registered to wait for.
     pub(super) waits_for: u64,
     /// The term in which this replica last started a leadership transfer. It has no lease in that term, because the new leader does
@@ -175,6 +180,8 @@ impl Shard {
             lease: Lease::default(),
             unsynced_messages: VecDeque::new(),
             written: 0,
+            urgent_write: 0,
+            stalled_voters: Vec::new(),
             waits_for: 0,
             snapshot_index: None,
             no_lease_term: 0,

@@ -14,7 +14,7 @@ pub(super) struct TickState {
     /// Number of ticks so far.
     number: usize,
     /// Time of the last tick, in nanoseconds.
-    last: u64,
+    pub(super) last: u64,
     pub(super) election_timeout: ElectionTimeout,
     /// The nodes that were disconnected at the last tick.
     pub(super) disconnected: SmallVec<[NodeId; 4]>,
@@ -43,7 +43,7 @@ impl TickState {
         } else if is_outpaced {
             self.outpaced_ticks += 1;
             if self.outpaced_ticks == OUTPACED_TICKS_MAX {
-                tracing::warn!("a sync of the log hangs; other nodes take over the leaderships");
+                tracing::warn!("a sync of the log hangs; nodes with working disks take over the leaderships");
             }
         }
         self.outpaced_ticks >= OUTPACED_TICKS_MAX

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 impl Owner {
     /// Advances all shards by one tick. Most have no work then and are not added to the next round.
     pub(super) fn tick(&mut self) {
+        self.shared.sync_us[self.me].store(self.pending_syncs.sync_us(self.ticks.last), Ordering::Relaxed);
         let tick = self.ticks.next(self.shared.clock.now());
         self.share_memory(tick.now);
         let level = self.shared.levels.cluster();
@@ -31,7 +32,6 @@ impl Owner {
             self.ticks.is_electing |= shard.replica.is_electing();
         }
         self.ticks.disconnected = disconnected;
-        self.shared.sync_us[self.me].store(self.pending_syncs.sync_us(tick.now), Ordering::Relaxed);
         let is_outpaced =
             self.pending_syncs.has_pending() && self.shards.iter().any(|(_, shard)| shard.replica.is_outpaced());
         if self.ticks.has_hanging_disk(self.pending_syncs.synced(), is_outpaced) {
@@ -55,13 +55,14 @@ impl Owner {
         }
     }
 
-    /// Transfers the leadership of all shards with three or more voters. Writes in flight cannot be applied here until the sync
+    /// Transfers the leadership of all shards that can commit without this node. Writes in flight cannot be applied here until the sync
     /// ends, so their clients are told to send them again.
     fn hand_over_leaderships(&mut self) {
         for (number, shard) in self.shards.iter_mut().filter(|(_, shard)| shard.meta.state.voters.len() > 2) {
             let replica = &shard.replica;
-            if let Some(to) =
-                replica.transfer_target().filter(|_| replica.leads() && !replica.is_transferring_leadership())
+            if replica.leads()
+                && !replica.is_transferring_leadership()
+                && let Some(to) = shard.successor_with_working_disk()
             {
                 shard.transfer_to(to);
                 shard.mark_dirty(number, &mut self.dirty);

@@ -170,7 +170,9 @@ impl Replica {
         self.transfer_target_except(&[])
     }
 
-    fn transfer_target_except(&self, excluded: &[ReplicaId]) -> Option<ReplicaId> {
+    /// Like [`Replica::transfer_target`], but never returns one of `excluded`.
+    #[must_use]
+    pub fn transfer_target_except(&self, excluded: &[ReplicaId]) -> Option<ReplicaId> {
         let prs = self.raft.raft.prs();
         let voters = prs.conf().to_conf_state().voters;
         let ids = voters.into_iter().map(ReplicaId).filter(|id| *id != self.id && !excluded.contains(id));

@@ -71,6 +71,8 @@ const APPEND_RESPONSE: u8 = 4;
 const SNAPSHOT: u8 = 7;
 const HEARTBEAT: u8 = 8;
 const PRE_VOTE_RESPONSE: u8 = 18;
+/// The kind of a follower's response to a heartbeat.
+pub const HEARTBEAT_RESPONSE: u8 = 9;
 
 /// A Raft message to be sent.
 #[derive(Debug)]
@@ -86,6 +88,9 @@ pub struct Outgoing {
 pub struct Output {
     /// Whether records were added that must be written to the log.
     pub writes: bool,
+    /// Whether the records include a new term, a vote, or the commit index of a configuration change. Responses to heartbeats depend only on
+    /// such records, and on snapshots.
+    pub is_urgent: bool,
     /// Messages to send when this output and all earlier ones are durable: a vote that is lost in a crash could elect two leaders.
     pub after_write: Vec<Outgoing>,
     /// An acknowledgement of the fast path, to be sent under the same condition as `after_write`.
@@ -473,7 +478,7 @@ impl Replica {
             }
             records.push_hard_state(self.shard.0, hard_state);
         }
-        output.writes = is_urgent || last.is_some();
+        (output.writes, output.is_urgent) = (is_urgent || last.is_some(), is_urgent);
         if output.writes {
             debug_assert!(
                 self.pending_writes.back().is_none_or(|last| last.write <= write),

@@ -256,6 +256,8 @@ pub enum Bug {
     EarlierAnswers,
     /// A write pause reports a revision while a transaction is unfinished.
     MomentInBatch,
+    /// A follower answers a heartbeat only when its entries are durable.
+    HeartbeatAfterSync,
     /// The cluster's feature level rises although a member is missing.
     LevelAlone = platform::FAULT_LEVEL_RAISED_EARLY,
     /// The source shards are removed before the targets have taken over.
@@ -266,7 +268,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 47] = [
+    pub const ALL: [Self; 48] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -311,6 +313,7 @@ impl Bug {
         Self::OpenTooEarly,
         Self::EarlierAnswers,
         Self::MomentInBatch,
+        Self::HeartbeatAfterSync,
         Self::LevelAlone,
         Self::EarlierRemoved,
         Self::ExecUnchecked,

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_client::{Client, ClientConfig};
 use shkv_net::platform::sim::{self, ConnectionLoss};
+use shkv_node::inspect::Bug;
 use shkv_proto::ShardId;
 use shkv_proto::message::Admin;
 use std::ops::Range;
@@ -40,6 +41,9 @@ const SLOW_LEADER_MS_MAX: u64 = 8_000;
 /// Length of the recurring pauses on busy machines, and of the one longer pause, in milliseconds.
 const BUSY_PAUSE_MS: u64 = 400;
 const LONG_PAUSE_MS: u64 = 950;
+/// How long all disks stall, and how much earlier the leader's does, in milliseconds.
+const STALL_MS: u64 = 2_000;
+const STALL_LEAD_MS: Range<u64> = 0..10;
 
 /// How a leader fails.
 #[derive(Clone, Copy, Debug)]
@@ -64,10 +68,12 @@ enum Fault {
     SlowDisk,
     /// All machines are so busy that their processes pause again and again. A longer pause of the leader must then cause no election.
     Overload,
+    /// The syncs of all nodes stall, some a moment earlier, as on a shared disk. That must cause no election.
+    AllDisksStall,
 }
 
 /// The faults, each with the longest time that a write may wait, in milliseconds.
-const FAULTS: [(Fault, u64); 10] = [
+const FAULTS: [(Fault, u64); 11] = [
     (Fault::Kill, 600),
     (Fault::KillTwice, 600),
     (Fault::KillInTransfer, 600),
@@ -78,6 +84,7 @@ const FAULTS: [(Fault, u64); 10] = [
     (Fault::SlowDisk, 1_500),
     (Fault::Overload, 1_500),
     (Fault::KillNext, 900), // the node that has returned must catch up first, possibly by a snapshot
+    (Fault::AllDisksStall, STALL_MS + 300),
 ];
 
 /// Number of consecutive seeds that cover all faults.
@@ -87,6 +94,12 @@ pub const FAULT_KINDS: u64 = FAULTS.len() as u64;
 #[must_use]
 pub fn leader_failure_under_writes(seed: u64) -> SeedReport {
     run_scenario(seed, None, Run::run_leader_failure)
+}
+
+/// Like [`leader_failure_under_writes`], with a planted bug.
+#[must_use]
+pub fn leader_failure_with_bug(seed: u64, bug: Bug) -> SeedReport {
+    run_scenario(seed, Some(bug), Run::run_leader_failure)
 }
 
 /// What the writers and the scenario share.
@@ -190,15 +203,40 @@ impl Run {
                 (0..ms).for_each(|_| run.step());
             }
         };
-        let terms =
-            |run: &Self| -> u64 { replica_states(&run.sim, &run.cluster).iter().map(|(_, state)| state.term).sum() };
         let hosts: Vec<_> = self.cluster.nodes.iter().map(|node| node.host).collect();
         (0..4).for_each(|_| pause(self, &hosts, BUSY_PAUSE_MS));
-        let before = terms(self);
+        let before = self.sum_of_terms();
         pause(self, &hosts[at..=at], LONG_PAUSE_MS);
-        if terms(self) != before {
+        if self.sum_of_terms() != before {
             self.violations.push(format!("a pause on a busy machine has caused an election: {}", self.describe()));
         }
+    }
+
+    /// Stalls the logs of some nodes, and then those of all.
+    fn stall_all_disks(&mut self, at: usize) {
+        let stall = |run: &mut Self, hosts: &[_], stalls, ms| {
+            let contexts = hosts.iter().filter_map(|host| run.sim.context(*host));
+            contexts.for_each(|context| context.log_stalls.store(stalls, Ordering::Relaxed));
+            (0..ms).for_each(|_| run.step());
+        };
+        let hosts: Vec<_> = self.cluster.nodes.iter().map(|node| node.host).collect();
+        let (before, lead_ms) = (self.sum_of_terms(), self.sim.rng.random_range(STALL_LEAD_MS));
+        // If no other node leads, no other disk gets a write after this one has stalled. That looks like a single disk that hangs.
+        let states = replica_states(&self.sim, &self.cluster);
+        if states.iter().any(|(on, state)| *on != at && state.leads && state.shard != 0) {
+            stall(self, &hosts[at..=at], true, lead_ms);
+        } else {
+            stall(self, &[&hosts[..at], &hosts[at + 1..]].concat(), true, 5 * STALL_LEAD_MS.end);
+        }
+        stall(self, &hosts, true, STALL_MS);
+        stall(self, &hosts, false, STALL_MS);
+        if self.sum_of_terms() != before {
+            self.violations.push(format!("a stall of all disks has caused an election: {}", self.describe()));
+        }
+    }
+
+    fn sum_of_terms(&self) -> u64 {
+        replica_states(&self.sim, &self.cluster).iter().map(|(_, state)| state.term).sum()
     }
 
     /// Makes a node fail for a while, and repairs it.
@@ -230,6 +268,7 @@ impl Run {
             Fault::DiskHangs => set_disk_delay(self, HANG_MS_MAX),
             Fault::SlowDisk => set_disk_delay(self, SLOW_MS_MAX),
             Fault::Overload => return self.overload(at),
+            Fault::AllDisksStall => return self.stall_all_disks(at),
         }
         (0..FAULT_MS).for_each(|_| self.step());
         let leads =
@@ -244,7 +283,7 @@ impl Run {
             Fault::Freeze => self.sim.pause(host, false),
             Fault::LinksCut => self.sim.net.heal_all(),
             Fault::DiskHangs | Fault::SlowDisk => set_disk_delay(self, 0),
-            Fault::Overload => {}
+            Fault::Overload | Fault::AllDisksStall => {}
         }
         (0..FAULT_MS / 2).for_each(|_| self.step()); // the node's return must not delay writes either
     }

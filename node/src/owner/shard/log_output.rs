@@ -55,7 +55,7 @@ impl Shard {
     }
 
     /// Adds a replica's records to the round, and keeps messages that must not be sent before they are durable.
-    pub fn write_out(&mut self, output: Output, round: &mut Round) {
+    pub fn write_out(&mut self, mut output: Output, round: &mut Round) {
         if let Some(snapshot) = &output.snapshot {
             self.snapshot_index = Some(snapshot.head.index);
             self.replica.written(round.write, &snapshot.write);
@@ -65,6 +65,10 @@ impl Shard {
             debug_assert!(self.written <= round.write, "log writes are numbered in order");
             self.written = round.write;
         }
+        if output.is_urgent || output.snapshot.is_some() {
+            self.urgent_write = round.write;
+        }
+        self.answer_heartbeats(&mut output.after_write, round);
         if let Some(answer) = output.answer
             && let Some(node) = self.node_of(answer.to)
         {

@@ -37,6 +37,8 @@ pub struct Host {
     pub level: u32,
     /// Additional latency of its disk, in milliseconds.
     pub disk_delay_ms: AtomicU64,
+    /// Whether writes to its log do not end.
+    pub log_stalls: AtomicBool,
     /// Whether it has lost the change history of its shards, as after a restart.
     pub history_lost: AtomicBool,
     /// Crash point at which the process ends, a number defined by the simulated code; 0 for none.
@@ -63,6 +65,7 @@ impl Host {
             bug,
             level,
             disk_delay_ms: AtomicU64::new(0),
+            log_stalls: AtomicBool::new(false),
             history_lost: AtomicBool::new(false),
             crash_at: AtomicU64::new(0),
             crashed_at: AtomicU64::new(0),
