@@ -2,6 +2,8 @@
 //! arrival.
 //!
 //! The queue needs no explicit limit: each owner has at most one flush, and each shard at most one snapshot, in the queue.
+//!
+//! The thread yields often, but has the usual priority. With a lower one, scans that use all cores would stop the flushes, and so the writes.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: a thread of its own, because redb blocks")]
 
@@ -33,10 +35,6 @@ const UNSYNCED_ROWS_BYTES_MAX: u64 = 64 << 20;
 /// threads can use the disk. A new job ends the wait.
 const REST_FACTOR: u32 = 3;
 const REST_MIN: Duration = Duration::from_millis(20);
-
-/// Nice value of the thread; on Linux it is set per thread. The idle scheduling class would be too low a priority, because the thread holds
-/// locks on pages that readers wait for.
-const NICE: i32 = 19;
 
 /// The channel on which the result of a job is sent.
 pub type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
@@ -132,8 +130,6 @@ impl Flusher {
             return Ok(Self { jobs: Mutex::new(Some(sender)), thread: Mutex::new(None), notify });
         }
         let run = move || {
-            // Threads that serve requests have priority. An error is ignored: flushes then only slow those threads down.
-            let _ = rustix::process::setpriority_process(None, NICE);
             let mut is_running = true;
             while is_running {
                 let job = match worker.store.is_swept() {

@@ -193,6 +193,9 @@ impl Memtable {
 
     /// Sorts a limited number of rows. Returns whether more are unsorted.
     pub fn sort_some(&self) -> bool {
+        if self.order.read().rows.len() == self.len() {
+            return false; // the flusher holds the read lock for a whole batch, and a waiting writer would block all other readers
+        }
         let mut order = self.order.write();
         self.sort_next(&mut order, SORTED_PER_CALL);
         debug_assert!(order.rows.len() <= self.len(), "{} of {} rows are sorted", order.rows.len(), self.len());
@@ -468,6 +471,21 @@ mod tests {
             assert_eq!(table.get(&key(number)).map(live_row), Some(value));
         }
         assert_eq!(table.sorted().part(0..2_000).count(), 2_000);
+    }
+
+    #[test]
+    fn scan_does_not_wait_for_the_flusher() {
+        let mut table = Memtable::default();
+        for number in (0..1_000_u32).rev() {
+            table.put(&number.to_be_bytes(), 1, b"", || unreachable!("the value is small"));
+        }
+        std::thread::scope(|scope| {
+            let (batch, (done, is_done)) = (table.sorted(), std::sync::mpsc::channel());
+            let table = &table;
+            scope.spawn(move || done.send(table.sort_some()));
+            assert_eq!(is_done.recv_timeout(std::time::Duration::from_secs(30)), Ok(false));
+            drop(batch);
+        });
     }
 
     #[test]
