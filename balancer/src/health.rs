@@ -171,16 +171,17 @@ impl Health {
         live.flat_map(|(_, notice)| notice.restores.iter().cloned()).collect()
     }
 
-    /// Returns the live nodes whose syncs take [`SLOW_DISK_FACTOR`] times as long as the median of all live nodes, in their last two
-    /// notices. One is not enough: when a shared disk stalls, some node reports that first.
+    /// Returns the live nodes whose syncs take [`SLOW_DISK_FACTOR`] times as long as the median of all live nodes. The faster of a node's
+    /// last two reports is compared with the slower ones of all nodes: when a shared disk stalls, some node reports that first, and some last.
     pub(crate) fn slow_disks(&self, now: Instant) -> BTreeSet<NodeId> {
-        let live = || self.notices.iter().filter(|(node, notice)| notice.sync_us > 0 && self.is_live(**node, now));
-        let mut times: Vec<u32> = live().map(|(_, notice)| notice.sync_us).collect();
+        let live = self.notices.iter().filter(|(node, notice)| notice.sync_us > 0 && self.is_live(**node, now));
+        let earlier = |node| self.earlier_sync_us.get(node).copied().unwrap_or(0);
+        let reports: Vec<_> = live.map(|(node, notice)| (*node, notice.sync_us, earlier(node))).collect();
+        let mut times: Vec<u32> = reports.iter().map(|(_, last, earlier)| *last.max(earlier)).collect();
         times.sort_unstable();
         let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
         let slow_us = median.saturating_mul(SLOW_DISK_FACTOR).max(SLOW_DISK_US_MIN);
-        let was_slow = |node: &NodeId| self.earlier_sync_us.get(node).is_some_and(|earlier| *earlier >= slow_us);
-        live().filter(|(_, notice)| notice.sync_us >= slow_us).map(|(node, _)| *node).filter(was_slow).collect()
+        reports.into_iter().filter(|(_, last, earlier)| *last.min(earlier) >= slow_us).map(|(node, ..)| node).collect()
     }
 
     /// Records the nodes without an open connection.
