@@ -444,12 +444,13 @@ fn wording_only_improves() {
 // ---------------------------------------------------------------------------------------------- pages
 
 /// Maximum number of lines of each page.
-const PAGES: [(&str, usize); 15] = [
+const PAGES: [(&str, usize); 16] = [
     ("README.md", 120),
     ("client/README.md", 150),
     ("client/LOADING.md", 80),
     ("client/PARTITIONS.md", 30),
     ("client/bench/README.md", 120),
+    ("client/bench/SCALE.md", 50),
     ("balancer/README.md", 200),
     ("balancer/HTTP.md", 150),
     ("balancer/BACKUP.md", 100),
