@@ -444,7 +444,7 @@ fn wording_only_improves() {
 // ---------------------------------------------------------------------------------------------- pages
 
 /// Maximum number of lines of each page.
-const PAGES: [(&str, usize); 16] = [
+const PAGES: [(&str, usize); 17] = [
     ("README.md", 120),
     ("client/README.md", 150),
     ("client/LOADING.md", 80),
@@ -458,6 +458,7 @@ const PAGES: [(&str, usize); 16] = [
     ("balancer/REDIS.md", 100),
     ("balancer/redis/COMMANDS.md", 100),
     ("balancer/redis/CHANNELS.md", 60),
+    ("balancer/redis/DATABASES.md", 40),
     ("balancer/redis/SCRIPTS.md", 60),
     ("node/README.md", 170),
     ("tests/README.md", 60),

@@ -15,13 +15,14 @@ use shkv_tests::sim::redis_workload::REDIS_FROM;
 use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
 use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program};
-use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_TXNS, SeedReport, Setup, run};
+use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, SeedReport, Setup, run};
 use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
 };
 use shkv_tests::sim::seeds::{Summary, repeat_command, run_many, saved_seeds};
 use shkv_tests::sim::stale_map::{READ_FROM_STALE_REPLICA, causal_read_with_stale_map};
+use shkv_tests::sim::swap_workload::SWAPS_FROM;
 use shkv_tests::sim::upgrade::rolling_upgrade;
 
 #[global_allocator]
@@ -39,6 +40,8 @@ const RESHARD_SEEDS_LONG: u64 = 40;
 const BACKUP_SEEDS: u64 = 6;
 /// Number of seeds with Redis clients.
 const REDIS_SEEDS: u64 = 6;
+/// Number of seeds with swaps of Redis databases.
+const SWAP_SEEDS: u64 = 4;
 /// Number of seeds in which nodes replicate all entries through raft-rs.
 const RAFT_ONLY_SEEDS: u64 = 40;
 /// Number of threads that run seeds. Each seed runs on a single thread.
@@ -97,6 +100,9 @@ const PLANTED_IN_BACKUPS: [(Bug, u64); 1] = [(Bug::MomentInBatch, 30)];
 
 /// Like `PLANTED`, for seeds with Redis clients.
 const PLANTED_IN_REDIS: [(Bug, u64); 1] = [(Bug::ExecUnchecked, 5)];
+
+/// Like `PLANTED`, for seeds with swaps of Redis databases.
+const PLANTED_IN_SWAPS: [(Bug, u64); 2] = [(Bug::ReadsIgnoreFence, 10), (Bug::WritesIgnoreFence, 10)];
 
 /// Number of seeds within which `VoteAtOnce` must be found. This bug lets a restarted voter vote before the lease has expired.
 const VOTE_AT_ONCE_SEEDS: u64 = 10;
@@ -169,6 +175,18 @@ fn redis_transactions_are_strictly_serializable() {
     for (bug, within) in PLANTED_IN_REDIS {
         let summary =
             run_many(REDIS_FROM..REDIS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());
+        assert!(!summary.failed.is_empty(), "{bug:?} is not found within {within} seeds: {summary:?}");
+    }
+}
+
+#[test]
+fn swap_of_databases_is_linearizable() {
+    let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
+    assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
+    assert!(summary.reached.get(REDIS_SWAPS).is_some_and(|count| *count > 2 * SWAP_SEEDS), "{:#?}", summary.reached);
+    for (bug, within) in PLANTED_IN_SWAPS {
+        let summary =
+            run_many(SWAPS_FROM..SWAPS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());
         assert!(!summary.failed.is_empty(), "{bug:?} is not found within {within} seeds: {summary:?}");
     }
 }

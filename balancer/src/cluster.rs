@@ -235,7 +235,7 @@ impl Cluster {
 
     /// Installs the content of the system shard, unless the installed map has a higher epoch.
     pub(crate) fn install(&self, state: SystemState) {
-        let map = state.map.clone();
+        let (map, swaps) = (state.map.clone(), state.swaps.clone());
         {
             let mut current = self.state.write();
             if current.as_ref().is_some_and(|current| current.map.epoch > map.epoch) {
@@ -251,7 +251,7 @@ impl Cluster {
             if map.epoch <= routes.map().epoch {
                 return;
             }
-            *routes = Arc::new(Routes::new(map, Some(&routes)));
+            *routes = Arc::new(Routes::new(map, Some(&routes)).with_swaps(swaps));
             routes.clone()
         };
         for node in &nodes {

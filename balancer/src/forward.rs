@@ -46,6 +46,8 @@ pub(crate) struct Request {
     pub(crate) deadline: Instant,
     /// Selects one of the links to a node.
     pub(crate) link_index: usize,
+    /// The epoch of the map in which a front end has looked up the keyspace, if the request relies on its name.
+    pub(crate) resolved_at: Option<Epoch>,
 }
 
 /// The destination of one attempt.
@@ -61,7 +63,15 @@ struct Destination {
 impl Request {
     /// Creates the request of a client, whose shard is selected by its key.
     pub(crate) fn new(frame: Frame, received: Instant, deadline: Instant, link_index: usize) -> Self {
-        Self { frame, selector: ShardSelector::Key, is_internal: false, received, deadline, link_index }
+        Self {
+            frame,
+            selector: ShardSelector::Key,
+            is_internal: false,
+            received,
+            deadline,
+            link_index,
+            resolved_at: None,
+        }
     }
 
     /// Returns whether the request may modify rows.
@@ -83,6 +93,8 @@ impl Request {
                 (routes.map().shard(shard).ok_or(Failure::WrongShard { epoch })?, &id[..], consistency)
             }
         };
+        // The attempt gets the epoch of `routes`, with which it would pass the shard's fence.
+        routes.check_name(shard.keyspace, self.resolved_at)?;
         if self.writes() && !self.is_internal && shard.id == ShardId::SYSTEM {
             let text = "the system keyspace is written by balancers only";
             return Err(Failure::refusal(RefusalCode::NotAllowed, text));
@@ -245,6 +257,11 @@ async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: Call
             }
             _ if next.needs_new_map => cluster.map_read_requested.notify_one(),
             _ => {}
+        }
+        if request.resolved_at.is_some()
+            && let Err(swapped @ Failure::Aborted { .. }) = request.target(&cluster.routes(), next.number)
+        {
+            return Err(AttemptError::Final(swapped));
         }
         cluster.metrics.retries.inc();
         // If the write was already a retry when it was received, an earlier attempt of the client may have been applied.

@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::cluster::Cluster;
-use crate::control::{self, admin, removal};
+use crate::control::{self, admin, removal, swap};
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
@@ -50,10 +50,11 @@ impl LocalBalancer for Local {
     }
 
     fn send(&self, request: LocalRequest, on_response: OnResponse) {
-        let (cluster, LocalRequest { frame, received, deadline, link_index, counted_as }) = (&self.cluster, request);
+        let (cluster, LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at }) =
+            (&self.cluster, request);
         cluster.metrics.in_flight.inc();
         let completion = LocalCompletion { cluster: cluster.clone(), counted_as, on_response };
-        let request = Request::new(frame, received, deadline, link_index);
+        let request = Request { resolved_at, ..Request::new(frame, received, deadline, link_index) };
         dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, completion);
     }
 
@@ -71,6 +72,10 @@ impl LocalBalancer for Local {
 
     fn admin(&self, command: Admin, options: AdminOptions, rule: Option<PartitionRule>) -> LocalCall<'_, AdminDone> {
         Box::pin(control::execute_admin_command(&self.cluster, command, options, rule))
+    }
+
+    fn swap_keyspaces(&self, names: [String; 2], deadline: Instant) -> LocalCall<'_, ()> {
+        Box::pin(swap::run(&self.cluster, names, deadline))
     }
 
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()> {

@@ -352,6 +352,7 @@ impl ProxyConnection {
             | Kind::CreateReplica
             | Kind::CopyShards
             | Kind::FetchRows
+            | Kind::Fence
             | Kind::FindOutcome
             | Kind::TransferLeader
             | Kind::ChangeReplicas

@@ -248,6 +248,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         is_internal: false,
         deadline: read.deadline,
         link_index: read.link_index,
+        resolved_at: None,
     })
 }
 

@@ -239,6 +239,7 @@ async fn request(cluster: &Arc<Cluster>, kind: Kind, head: Vec<u8>, tail: Vec<u8
         received: Instant::now(),
         deadline: Instant::now() + SYSTEM_TIME_MAX,
         link_index: 0,
+        resolved_at: None,
     };
     forward::forward(cluster, &cluster.routes(), request).await
 }

@@ -7,6 +7,7 @@
 //! | `meta`          | `Meta`; missing if the creation of the cluster was interrupted              | yes |
 //! | `node/<id>`     | [`NodeInfo`], the id in hexadecimal                                         | yes |
 //! | `shard/<id>`    | [`ShardInfo`], the system shard included                                    | yes |
+//! | `swap/<id>`     | `SwappedKeyspace` as JSON: the last swap of a keyspace; from level 3        | yes |
 //! | `auto/<id>`     | `AutoSharding` as JSON: a keyspace with automatic sharding                  | no  |
 //! | `controller`    | [`Controller`]: the holder of the controller lease                          | no  |
 //! | `event/<n>`     | an action of the controller, in a ring of `EVENTS_MAX` rows                 | no  |
@@ -26,6 +27,7 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{MAP_NODES_MAX, MAP_SHARDS_MAX};
 use shkv_proto::message::{Batch, BatchOp, Condition, Controller, Event, RemovedNode};
 use shkv_proto::partition::Separator;
+use shkv_proto::route::Swap;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ShardId};
 use std::collections::BTreeMap;
 
@@ -103,6 +105,14 @@ struct PartitionedKeyspace {
     separator: Separator,
 }
 
+/// The row of a [`Swap`]. Later releases may add fields.
+#[derive(Debug, Serialize, Deserialize)]
+struct SwappedKeyspace {
+    keyspace: KeyspaceId,
+    fence: Epoch,
+    is_pending: bool,
+}
+
 /// A row as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SystemRow {
@@ -125,6 +135,8 @@ pub struct SystemState {
     pub(crate) autos: Vec<AutoSharding>,
     /// The separators of the partitioned keyspaces. An entry is added and removed together with its keyspace, and never changes.
     pub(crate) separators: BTreeMap<KeyspaceId, Separator>,
+    /// The last swap of each keyspace that had one. Each change gives the map a new epoch.
+    pub(crate) swaps: BTreeMap<KeyspaceId, Swap>,
     /// Nodes that the provisioner is to start, by name.
     pub pending_nodes: BTreeMap<String, PendingNode>,
     /// Removed nodes, the oldest first.
@@ -171,6 +183,7 @@ impl SystemState {
             reshards: vec![],
             autos: vec![],
             separators: BTreeMap::new(),
+            swaps: BTreeMap::new(),
             pending_nodes,
             removed_nodes: vec![],
             events: vec![],
@@ -203,6 +216,10 @@ impl SystemState {
         }
         for shard in &self.map.shards {
             rows.insert(format!("shard/{}", shard.id).into_bytes(), codec::encode(shard)?);
+        }
+        for (&keyspace, &Swap { fence, is_pending }) in &self.swaps {
+            let row = SwappedKeyspace { keyspace, fence, is_pending };
+            rows.insert(format!("swap/{keyspace}").into_bytes(), json_of(&row)?);
         }
         Ok(rows)
     }
@@ -332,6 +349,10 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
             Some(b"partition") => {
                 let PartitionedKeyspace { keyspace, separator } = json_in(row)?;
                 state.separators.insert(keyspace, separator);
+            }
+            Some(b"swap") => {
+                let SwappedKeyspace { keyspace, fence, is_pending } = json_in(row)?;
+                state.swaps.insert(keyspace, Swap { fence, is_pending });
             }
             Some(b"event") => state.events.push(value_of(row)?),
             Some(_) | None => {}

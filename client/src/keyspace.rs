@@ -10,6 +10,8 @@ use tokio::time::Instant;
 
 /// A keyspace of a cluster: a named, ordered map of bytes to bytes. Cloning it is cheap.
 ///
+/// The name is looked up once. If a Redis client's `SWAPDB` later gives the keyspace another name, this value keeps referring to its rows.
+///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
 /// let users = client.keyspace("users").await?;

@@ -11,7 +11,7 @@ use crate::testing::faults;
 use parking_lot::RwLock;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Failure, GetManyDone, GetManyRow, NEVER, RefusalCode};
+use shkv_proto::message::{Failure, Fence, GetManyDone, GetManyRow, NEVER, RefusalCode};
 use shkv_proto::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
@@ -62,6 +62,8 @@ pub struct ReplicaView {
     closed: AtomicBool,
     /// Whether rows are still being copied to the shard, by a reshard or a restore. It serves no clients then.
     is_filling: AtomicBool,
+    /// [`ShardState::fence`].
+    fence: AtomicU64,
     /// The term in which the replica leads and has applied an entry; 0 if it does not.
     term: AtomicU64,
     /// Notified when locks or decisions were removed.
@@ -105,6 +107,7 @@ impl ReplicaView {
             part,
             closed: AtomicBool::new(is_closed),
             is_filling: AtomicBool::new(is_filling),
+            fence: AtomicU64::new(view.state.fence.0),
             view: RwLock::new(view),
             lease_until,
             leader,
@@ -164,11 +167,31 @@ impl ReplicaView {
         KeyspaceId(self.keyspace.load(Ordering::Relaxed))
     }
 
-    /// Updates the shard's keyspace, and whether it serves clients.
-    pub fn set_reshard_state(&self, shard_state: &ShardState, keyspace: KeyspaceId) {
+    /// Updates the shard's keyspace, and which requests it serves.
+    pub fn set_serving_state(&self, shard_state: &ShardState, keyspace: KeyspaceId) {
         self.keyspace.store(keyspace.0, Ordering::Relaxed);
         self.closed.store(shard_state.is_closed, Ordering::Relaxed);
         self.is_filling.store(shard_state.is_filling(), Ordering::Relaxed);
+        self.fence.store(shard_state.fence.0, Ordering::Release);
+    }
+
+    /// Returns the lowest epoch by which clients' gets and writes may be routed.
+    #[must_use]
+    pub fn fence(&self) -> Epoch {
+        Epoch(self.fence.load(Ordering::Acquire))
+    }
+
+    /// Checks the epoch in the header of a get. Must be called *after* the rows were read and found fresh: until then the replica may not
+    /// have applied the fence.
+    ///
+    /// # Errors
+    /// [`Failure::WrongShard`].
+    pub fn check_fence(&self, routed_by: Epoch) -> Result<(), Failure> {
+        #[cfg(debug_assertions)]
+        if faults::planted(faults::Bug::ReadsIgnoreFence) {
+            return Ok(());
+        }
+        Fence { epoch: self.fence() }.check(routed_by)
     }
 
     /// Returns whether rows of the shard expire. They do not while the shard is a closed source or an unopened target of a reshard, or
@@ -388,7 +411,7 @@ mod tests {
         assert!(!replica_view.is_fresh(now, 50), "another replica may have led in between");
         let now = replica_view.term();
         assert!(replica_view.is_fresh(now, 50));
-        replica_view.set_reshard_state(&ShardState { is_closed: true, ..ShardState::default() }, KeyspaceId(1));
+        replica_view.set_serving_state(&ShardState { is_closed: true, ..ShardState::default() }, KeyspaceId(1));
         assert!(!replica_view.is_fresh(now, 50), "reshard targets may have newer rows");
     }
 }

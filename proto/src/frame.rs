@@ -134,6 +134,8 @@ kinds! {
     Restore = 71,
     /// Writes rows of a backup to a closed shard.
     FillRows = 72,
+    /// Makes a shard refuse requests that were routed by an older map.
+    Fence = 73,
 }
 
 impl Kind {
@@ -154,7 +156,7 @@ impl Kind {
             | Self::CopyRows
             | Self::PauseWrites
             | Self::Advance => 2,
-            Self::Restore | Self::FillRows => 3,
+            Self::Restore | Self::FillRows | Self::Fence => 3,
             _ => 1,
         }
     }

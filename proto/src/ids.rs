@@ -41,6 +41,7 @@ id!(
 );
 id!(
     /// Version of a shard map: the revision of the system shard at which it was written. It only increases.
+    #[derive(Default)]
     Epoch(u64), "{}"
 );
 

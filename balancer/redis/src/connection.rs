@@ -2,8 +2,10 @@
 
 use super::COMMAND_TIMEOUT;
 use super::channels::Output;
+use super::command::{AfterGet, Command, Set};
+use super::executor::{Outcome, Request, Transaction};
 use super::pending::{Path, Pending};
-use super::pipeline::ShardBatch;
+use super::pipeline::{RowRequest, ShardBatch};
 use super::reader::Reader;
 use super::reply::{Protocol, Reply, bulk_header, wrong_type};
 use super::server::Server;
@@ -20,7 +22,7 @@ use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::CREDIT_REQUESTS;
 use shkv_proto::message::{Failure, GetDone};
-use shkv_proto::{Frame, Kind};
+use shkv_proto::{Epoch, Frame, KeyspaceId, Kind};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -69,15 +71,32 @@ impl Connection {
     }
 
     /// Sends a request whose rights have been checked. `first` is the sequence number of the first command that waits for it.
-    pub(super) fn send(self: &Arc<Self>, frame: Frame, received: Instant, first: u64, kind: RequestKind) {
+    pub(super) fn send(self: &Arc<Self>, frame: Frame, target: Target, first: u64, kind: RequestKind) {
         let counted_as = match &kind {
             RequestKind::Get(_) => (Kind::Get, 1),
             RequestKind::Put(..) => (Kind::Put, 1),
             RequestKind::Batch(batch) => (Kind::Get, batch.len() as u64),
         };
+        let (received, resolved_at) = (target.received, Some(target.resolved_at));
         let (deadline, link_index, connection) = (received + COMMAND_TIMEOUT, self.id as usize, self.clone());
-        let request = LocalRequest { frame, received, deadline, link_index, counted_as };
-        self.server.store.balancer().send(request, Box::new(move |result| kind.complete(&connection, first, result)));
+        let request = LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at };
+        let on_response = move |result| kind.complete(&connection, target, first, result);
+        self.server.store.balancer().send(request, Box::new(on_response));
+    }
+
+    /// Passes a command to the executor after its request has failed because the database was swapped. `count` commands get its reply.
+    fn execute_again(self: &Arc<Self>, command: Command, target: Target, first: u64, count: usize) {
+        let connection = self.clone();
+        let on_done = move |outcome: Outcome| {
+            let reply = match outcome {
+                Ok(committed) => committed.and_then(|mut committed| committed.replies.pop()).unwrap_or(Reply::Null),
+                Err(failure) => Reply::from_failure(&failure),
+            };
+            connection.complete(first, std::iter::repeat_n(connection.within_budget(reply, count), count));
+        };
+        let options =
+            RequestOptions { caller: target.caller, ..RequestOptions::until(target.received + COMMAND_TIMEOUT) };
+        self.server.executor.submit(vec![Request::new(Transaction::of(target.database, command), options, on_done)]);
     }
 
     /// Writes replies until the reader closes the outbox.
@@ -257,21 +276,38 @@ impl Output for Connection {
     }
 }
 
+/// The database, caller and start of commands that bypass the executor.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) database: usize,
+    pub(super) keyspace: KeyspaceId,
+    /// Epoch of the map in which the keyspace was looked up.
+    pub(super) resolved_at: Epoch,
+    pub(super) caller: Caller,
+    /// When the first command was read; the timeout starts here.
+    pub(super) received: Instant,
+}
+
 /// The commands that wait for the response to a request.
 pub(super) enum RequestKind {
-    /// This number of `GET`s of one row.
-    Get(usize),
-    /// This number of `SET`s of one row. Only the last value is sent.
-    Put(usize, WriteTicket),
+    /// `GET`s of one row.
+    Get(RowRequest),
+    /// This number of `SET`s of one row, of which only the last one is sent.
+    Put(usize, Set, WriteTicket),
     /// `GET`s of several rows.
     Batch(Box<ShardBatch>),
 }
 
 impl RequestKind {
     /// Completes the commands with the result of their request.
-    fn complete(self, connection: &Arc<Connection>, first: u64, result: Result<Frame, Failure>) {
+    fn complete(self, connection: &Arc<Connection>, target: Target, first: u64, result: Result<Frame, Failure>) {
+        let is_swapped = matches!(result, Err(Failure::Aborted { .. }));
         match self {
-            Self::Get(count) => {
+            Self::Get(RowRequest { key, count, .. }) if is_swapped => {
+                connection.execute_again(Command::Get { key, then: AfterGet::Keep }, target, first, count);
+            }
+            Self::Put(count, set, _) if is_swapped => connection.execute_again(Command::Set(set), target, first, count),
+            Self::Get(RowRequest { count, .. }) => {
                 let reply = match result.map(|answer| (codec::decode::<GetDone>(&answer.head), answer.tail)) {
                     Ok((Ok(GetDone { version: Some(_), .. }), value)) => connection.value(value, count),
                     Ok((Ok(GetDone { version: None, .. }), _)) => Reply::Null,
@@ -283,7 +319,7 @@ impl RequestKind {
                     count => connection.complete(first, std::iter::repeat_n(reply, count)),
                 }
             }
-            Self::Put(count, ticket) => {
+            Self::Put(count, _, ticket) => {
                 drop(ticket);
                 let reply = result.map_or_else(|failure| Reply::from_failure(&failure), |_| Reply::OK);
                 connection.complete(first, std::iter::repeat_n(reply, count));

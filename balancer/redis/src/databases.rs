@@ -2,11 +2,12 @@
 
 use super::arguments::{Arguments, syntax_error, wrong_argument_count};
 use super::command::Command;
-use super::executor::{Executor, Transaction, Watched};
+use super::executor::{Executor, Transaction};
 use super::key_listing::KeyListing;
+use super::numbers::integer;
 use super::reply::Reply;
 use super::rows::Row;
-use super::{COMMAND_TIMEOUT, DATABASES, keys};
+use super::{COMMAND_TIMEOUT, DATABASES, keys, names, watch};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_proto::message::Failure;
@@ -27,6 +28,8 @@ pub(super) enum DatabaseCommand {
     Copy { from: Bytes, to: Bytes, database: usize, replaces: bool },
     /// MOVE. Not atomic: the row is in both databases for a moment.
     Move { key: Bytes, database: usize },
+    /// SWAPDB.
+    Swap([usize; 2]),
 }
 
 impl DatabaseCommand {
@@ -44,9 +47,14 @@ impl DatabaseCommand {
             ("COPY", [_, _, _, ..]) => copy(arguments)?,
             ("MOVE", [_, _]) => {
                 let rest = &mut Arguments::new(name, arguments);
-                Self::Move { key: rest.key()?, database: database_number(rest)? }
+                Self::Move { key: rest.key()?, database: database_at(rest.integer()?)? }
             }
-            ("FLUSHDB" | "FLUSHALL" | "MOVE", _) => return Err(wrong_argument_count(name)),
+            ("SWAPDB", [first, second]) => {
+                let first = integer(first).ok_or_else(|| Reply::error("invalid first DB index"))?;
+                let second = integer(second).ok_or_else(|| Reply::error("invalid second DB index"))?;
+                Self::Swap([database_at(first)?, database_at(second)?])
+            }
+            ("FLUSHDB" | "FLUSHALL" | "MOVE" | "SWAPDB", _) => return Err(wrong_argument_count(name)),
             _ => return Ok(KeyListing::parse(name, arguments)?.map(Self::List)),
         };
         Ok(Some(command))
@@ -60,9 +68,10 @@ impl DatabaseCommand {
     /// Returns the timeout, which is long if the command reads or removes all keys.
     pub(super) fn timeout(&self) -> Duration {
         match self {
-            Self::List(KeyListing::Scan { .. } | KeyListing::Random) | Self::Copy { .. } | Self::Move { .. } => {
-                COMMAND_TIMEOUT
-            }
+            Self::List(KeyListing::Scan { .. } | KeyListing::Random)
+            | Self::Copy { .. }
+            | Self::Move { .. }
+            | Self::Swap(_) => COMMAND_TIMEOUT,
             Self::List(KeyListing::Keys { .. } | KeyListing::Size) | Self::Flush { .. } => LONG_COMMAND_TIMEOUT,
         }
     }
@@ -93,6 +102,11 @@ impl DatabaseCommand {
             }
             Self::Move { database: target, .. } if database == target => Ok(same_objects()),
             Self::Move { key, database: target } => move_row(executor, (database, key), target, options).await,
+            Self::Swap(databases) => {
+                names::swap(&executor.store, databases, options).await?;
+                executor.poll_waiters_of(databases);
+                Ok(Reply::OK)
+            }
         }
     }
 }
@@ -137,10 +151,13 @@ async fn move_row(
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
     let store = &executor.store;
-    let Some(keyspace) = store.find_keyspace(DATABASES[database], options).await? else { return Ok(Reply::Int(0)) };
-    options.caller.check_key(store.routes().map(), keyspace, &key, true)?;
-    let Some(row) = store.get(keyspace, &key, options).await?.row else { return Ok(Reply::Int(0)) };
-    let watched = vec![Watched { database, key: key.clone(), version: Some(row.version), read_at: None }];
+    let resolved = names::resolve(store, database, options).await?;
+    let Some(keyspace) = resolved.keyspace else { return Ok(Reply::Int(0)) };
+    options.caller.check_key(resolved.routes.map(), keyspace, &key, true)?;
+    let watched = watch::read(store, database, vec![key.clone()], options).await?;
+    if watched.iter().all(|watched| watched.version.is_none()) {
+        return Ok(Reply::Int(0));
+    }
     let if_unchanged = |command| Transaction { database, commands: vec![command], watched: watched.clone() };
     let Some(exported) = execute(executor, if_unchanged(Command::Export { key: key.clone() }), options).await? else {
         return Err(Failure::Busy { retry_after_ms: 0, text: "the key was changed concurrently".into() });
@@ -156,8 +173,8 @@ async fn move_row(
     }
 }
 
-fn database_number(rest: &mut Arguments<'_>) -> Result<usize, Reply> {
-    let number = usize::try_from(rest.integer()?).ok().filter(|number| *number < DATABASES.len());
+fn database_at(number: i64) -> Result<usize, Reply> {
+    let number = usize::try_from(number).ok().filter(|number| *number < DATABASES.len());
     number.ok_or_else(|| Reply::error("DB index is out of range"))
 }
 
@@ -169,7 +186,7 @@ fn copy(arguments: &[Bytes]) -> Result<DatabaseCommand, Reply> {
     while let Some(option) = rest.option() {
         match &option[..] {
             "REPLACE" => replaces = true,
-            "DB" if !rest.is_empty() => database = Some(database_number(&mut rest)?),
+            "DB" if !rest.is_empty() => database = Some(database_at(rest.integer()?)?),
             _ => return Err(syntax_error()),
         }
     }
@@ -201,6 +218,9 @@ mod tests {
             ("SCAN 0 COUNT", "ERR syntax error"),
             ("SCAN 0 COUNT x", "ERR value is not an integer or out of range"),
             ("FLUSHDB NOW", "ERR syntax error"),
+            ("SWAPDB a 0", "ERR invalid first DB index"),
+            ("SWAPDB 0 1.5", "ERR invalid second DB index"),
+            ("SWAPDB 0 16", "ERR DB index is out of range"),
             ("KEYS", "ERR wrong number of arguments for 'keys' command"),
         ] {
             assert_eq!(parse(line), Err(Reply::Error(error.into())), "{line}");

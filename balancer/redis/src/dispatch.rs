@@ -6,20 +6,21 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
+use super::COMMAND_TIMEOUT;
 use super::command::{AfterGet, Command, Set};
-use super::connection::{Connection, RequestKind};
+use super::connection::{Connection, RequestKind, Target};
 use super::evaluate::needs_row;
 use super::executor::{Committed, Outcome, Request, Transaction, key_id};
+use super::names::Resolved;
 use super::pending::Path;
 use super::pipeline::{Pipeline, RowRequest};
 use super::reply::{Protocol, Reply};
-use super::{COMMAND_TIMEOUT, DATABASES};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{Condition, Failure, Write};
 use shkv_proto::route::Routes;
-use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, codec};
+use shkv_proto::{Epoch, Frame, Header, Kind, codec};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -98,8 +99,8 @@ impl Segment {
             (false, false) => Path::Queued,
         };
         let first = connection.begin(count, Some(path), self.protocol).await;
-        let routes = server.store.routes();
-        if routes.map().epoch == Epoch::NONE {
+        let resolved = Resolved::cached(&server.store, self.database);
+        if resolved.as_ref().is_some_and(|resolved| resolved.epoch() == Epoch::NONE) {
             let loading = Reply::Error("LOADING the balancer does not know the cluster's shards yet".into());
             let replies = self
                 .entries
@@ -107,44 +108,53 @@ impl Segment {
                 .map(|entry| if let Entry::Reply(reply) = entry { reply } else { loading.clone() });
             return connection.complete(first, replies);
         }
-        match routes.map().keyspace(DATABASES[self.database]).map(|keyspace| keyspace.id) {
-            Some(keyspace) if path == Path::Alone => {
-                if let Err(failure) = self.send_put(connection, &routes, keyspace, first) {
+        match resolved.and_then(|resolved| Some((self.target(&resolved)?, resolved.routes))) {
+            Some((target, routes)) if path == Path::Alone => {
+                if let Err(failure) = self.send_put(connection, &routes, target, first) {
                     connection.complete(first, std::iter::repeat_n(Reply::from_failure(&failure), count));
                 }
             }
-            Some(keyspace) if path == Path::Read && self.entries.iter().all(|entry| entry.key_of_get().is_some()) => {
-                self.send_gets(connection, &routes, keyspace, first);
+            Some((target, routes))
+                if path == Path::Read && self.entries.iter().all(|entry| entry.key_of_get().is_some()) =>
+            {
+                self.send_gets(connection, &routes, &target, first);
             }
             _ => self.submit(connection, path, first),
         }
         self.entries.clear();
     }
 
+    /// Returns the target of commands that bypass the executor; `None` if the database has no keyspace yet.
+    fn target(&self, resolved: &Resolved) -> Option<Target> {
+        let (database, keyspace, caller) = (self.database, resolved.keyspace?, self.caller.clone());
+        Some(Target { database, keyspace, resolved_at: resolved.epoch(), caller, received: Instant::now() })
+    }
+
     fn send_put(
         &self,
         connection: &Arc<Connection>,
         routes: &Routes,
-        keyspace: KeyspaceId,
+        target: Target,
         first: u64,
     ) -> Result<(), Failure> {
-        let Set { key, value, .. } = self.entries.last().and_then(Entry::plain_set).expect("all entries are SETs");
+        let set = self.entries.last().and_then(Entry::plain_set).expect("all entries are SETs");
+        let (Set { key, value, .. }, keyspace) = (set, target.keyspace);
         self.caller.check_key(routes.map(), keyspace, key, true)?;
         let ticket = connection.server.store.ticket();
         let head = codec::encode(&Write { keyspace, key, condition: Condition::Always, id: Some(ticket.id(None)) });
         let frame =
             Frame::new(Header::new(Kind::Put), head.map_err(|error| Failure::malformed(&error))?, value.clone());
-        connection.send(frame, Instant::now(), first, RequestKind::Put(self.entries.len(), ticket));
+        connection.send(frame, target, first, RequestKind::Put(self.entries.len(), set.clone(), ticket));
         Ok(())
     }
 
-    fn send_gets(&self, connection: &Arc<Connection>, routes: &Routes, keyspace: KeyspaceId, mut first: u64) {
-        let (mut pipeline, received) = (Pipeline::default(), Instant::now());
+    fn send_gets(&self, connection: &Arc<Connection>, routes: &Routes, target: &Target, mut first: u64) {
+        let mut pipeline = Pipeline::default();
         for equal in self.entries.chunk_by(|a, b| a.key_of_get() == b.key_of_get()) {
             let (key, count) = (equal[0].key_of_get().expect("all entries are GETs").clone(), equal.len());
-            match self.caller.check_key(routes.map(), keyspace, &key, false) {
+            match self.caller.check_key(routes.map(), target.keyspace, &key, false) {
                 Ok(()) => {
-                    let full = pipeline.add(routes, keyspace, RowRequest { first, count, key }, received);
+                    let full = pipeline.add(routes, target, RowRequest { first, count, key });
                     full.into_iter().for_each(|batch| batch.send(connection, routes));
                 }
                 Err(failure) => connection.complete(first, std::iter::repeat_n(Reply::from_failure(&failure), count)),

@@ -7,7 +7,7 @@ use super::encoding::CollectionType;
 use super::glob::Glob;
 use super::key_listing::KeyListing;
 use super::reply::Reply;
-use super::{DATABASES, HIDDEN_PREFIX};
+use super::{HIDDEN_PREFIX, names};
 use bytes::Bytes;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
@@ -34,7 +34,7 @@ pub(super) async fn list(
     database: usize,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
-    let keyspace = store.find_keyspace(DATABASES[database], options).await?;
+    let keyspace = names::confirm(store, database, options).await?;
     let scan = keyspace.map(|keyspace| KeyspaceScan { store, keyspace, options });
     Ok(match (listing, scan) {
         (KeyListing::Scan { cursor, pattern, count, kind }, scan) => {
@@ -73,7 +73,7 @@ fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
 
 /// Removes all keys of a database. Pages are left to [`crate::sweep`], because a collection may be created concurrently.
 pub(super) async fn flush(store: &Store, database: usize, options: &RequestOptions) -> Result<(), Failure> {
-    let Some(keyspace) = store.find_keyspace(DATABASES[database], options).await? else { return Ok(()) };
+    let Some(keyspace) = names::confirm(store, database, options).await? else { return Ok(()) };
     for range in visible(keyspace) {
         flush_range(store, range, options).await?;
     }

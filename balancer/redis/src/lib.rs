@@ -25,6 +25,7 @@ mod info;
 mod key_listing;
 mod keys;
 mod listen;
+mod names;
 mod nested;
 mod numbers;
 mod parse;

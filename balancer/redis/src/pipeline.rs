@@ -1,15 +1,14 @@
 //! Batches the `GET`s of a pipeline: the rows of one shard are read by one request, of up to [`BATCH_ROWS_MAX`] rows.
 
-use super::connection::{Connection, RequestKind, undecodable_read};
+use super::connection::{Connection, RequestKind, Target, undecodable_read};
 use super::reply::Reply;
 use bytes::Bytes;
 use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Failure, Get, GetMany, GetManyDone, GetManyRow, RefusalCode};
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, Header, KeyspaceId, Kind, ShardId};
+use shkv_proto::{Frame, Header, Kind, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// Maximum number of rows in a request. A batch of this size is sent at once, so that the node processes it while the balancer reads more
 /// commands.
@@ -36,10 +35,8 @@ impl RowRequest {
 /// Rows of one shard that are read by one request.
 #[derive(Debug)]
 pub(super) struct ShardBatch {
-    keyspace: KeyspaceId,
+    target: Target,
     rows: Vec<RowRequest>,
-    /// When the first command was read; the timeout starts here.
-    received: Instant,
 }
 
 /// Requests of a pipeline that are not sent yet, by shard.
@@ -49,17 +46,11 @@ pub(super) struct Pipeline(BTreeMap<ShardId, ShardBatch>);
 impl Pipeline {
     /// Adds a row to the batch of its shard. Returns a batch that must be sent now, if any: the shard's batch if it is full, or a batch
     /// with only this row if the map has no shard for it.
-    pub(super) fn add(
-        &mut self,
-        routes: &Routes,
-        keyspace: KeyspaceId,
-        row: RowRequest,
-        received: Instant,
-    ) -> Option<ShardBatch> {
-        let Some(shard) = routes.shard_of(keyspace, &row.key).map(|shard| shard.id) else {
-            return Some(ShardBatch { keyspace, rows: vec![row], received });
+    pub(super) fn add(&mut self, routes: &Routes, target: &Target, row: RowRequest) -> Option<ShardBatch> {
+        let Some(shard) = routes.shard_of(target.keyspace, &row.key).map(|shard| shard.id) else {
+            return Some(ShardBatch { target: target.clone(), rows: vec![row] });
         };
-        let rows = self.0.entry(shard).or_insert_with(|| ShardBatch { keyspace, rows: Vec::new(), received });
+        let rows = self.0.entry(shard).or_insert_with(|| ShardBatch { target: target.clone(), rows: Vec::new() });
         rows.rows.push(row);
         if rows.rows.len() < BATCH_ROWS_MAX { None } else { self.0.remove(&shard) }
     }
@@ -79,7 +70,7 @@ impl ShardBatch {
     /// Sends the request.
     pub(super) fn send(mut self, connection: &Arc<Connection>, routes: &Routes) {
         let Some(first) = self.rows.first() else { return };
-        let (number, count, keyspace, received) = (first.first, first.count, self.keyspace, self.received);
+        let (number, keyspace, target) = (first.first, self.target.keyspace, self.target.clone());
         let (header, head) = match (self.rows.len(), routes.shard_of(keyspace, &first.key)) {
             (1, _) => (
                 Header::new(Kind::Get),
@@ -98,22 +89,27 @@ impl ShardBatch {
             Ok(head) => Frame::new(header, head, Bytes::new()),
             Err(error) => return self.fail(connection, &Failure::malformed(&error)),
         };
-        self.rows.shrink_to_fit(); // the rows stay in memory until the response arrives
-        let kind = if self.rows.len() == 1 { RequestKind::Get(count) } else { RequestKind::Batch(Box::new(self)) };
-        connection.send(frame, received, number, kind);
+        let kind = if self.rows.len() == 1 {
+            RequestKind::Get(self.rows.remove(0))
+        } else {
+            self.rows.shrink_to_fit(); // the rows stay in memory until the response arrives
+            RequestKind::Batch(Box::new(self))
+        };
+        connection.send(frame, target, number, kind);
     }
 
     /// Sends a request for each row.
     fn send_each(self, connection: &Arc<Connection>, routes: &Routes) {
-        let Self { keyspace, rows, received } = self;
-        rows.into_iter().for_each(|row| Self { keyspace, rows: vec![row], received }.send(connection, routes));
+        let Self { target, rows } = self;
+        rows.into_iter().for_each(|row| Self { target: target.clone(), rows: vec![row] }.send(connection, routes));
     }
 
     /// Completes the commands with the response to a batch. Rows that the response does not contain are requested again, one by one.
     pub(super) fn complete(self, connection: &Arc<Connection>, result: Result<Frame, Failure>) {
         let answer = match result {
             Ok(answer) => answer,
-            // Nothing was executed: the rows now belong to several shards, a row is locked, or the node does not support this request.
+            // Nothing was executed: the rows now belong to several shards, a row is locked, the database was swapped, or the node does
+            // not support this request.
             Err(
                 Failure::WrongShard { .. }
                 | Failure::Aborted { .. }

@@ -212,6 +212,7 @@ const COMMANDS: &[CommandSpec] = &[
     spec("sunion", -2, SLOW_READ, ALL),
     spec("sunionstore", -3, SLOW_WRITE, ALL),
     spec("sunsubscribe", -1, PUBSUB, NO_KEYS),
+    spec("swapdb", 3, REMOVE, NO_KEYS),
     spec("time", 1, OTHER, NO_KEYS),
     spec("touch", -2, READ, ALL),
     spec("ttl", 2, READ, ONE),
@@ -272,15 +273,7 @@ const COMMANDS: &[CommandSpec] = &[
 ];
 
 /// Name prefixes of commands that shkv does not support, each with the missing feature. The first match is used.
-const UNSUPPORTED: &[(&str, &str)] = &[
-    ("FUNCTION", "functions; use EVAL"),
-    ("FCALL", "functions; use EVAL"),
-    (
-        "SWAPDB",
-        "atomic exchange of databases, because each is a separate keyspace; store the number of the current database in a key and \
-         SELECT it, or RENAME keys between MULTI and EXEC",
-    ),
-];
+const UNSUPPORTED: &[(&str, &str)] = &[("FUNCTION", "functions; use EVAL"), ("FCALL", "functions; use EVAL")];
 
 /// The number of words that a command accepts, including its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

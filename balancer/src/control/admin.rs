@@ -457,6 +457,7 @@ pub(crate) fn drop_keyspace(state: &mut SystemState, name: &str) -> Result<Vec<S
     }
     state.autos.retain(|auto| auto.keyspace != id);
     state.separators.remove(&id);
+    state.swaps.remove(&id);
     retire(&mut state.map, |shard| shard.keyspace == id);
     Ok(vec![name.to_owned()])
 }

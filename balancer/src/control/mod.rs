@@ -16,6 +16,7 @@ mod pins;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub mod removal;
+pub(crate) mod swap;
 
 use crate::clock_skew::LEADER_SKEW_MS_MAX;
 use crate::cluster::Cluster;
@@ -63,6 +64,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut level_raise = LevelRaise::default();
     let mut load_samples = LoadSamples::default();
     let mut outages = Outages::default();
+    let mut pending_swaps = swap::PendingSwaps::default();
     let mut lease_checked_at: Option<Instant> = None;
     let stop = cluster.stop.clone();
     let control_loop = async {
@@ -71,6 +73,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             if !cluster.has_map() {
                 continue;
             }
+            pending_swaps.cancel_stalled(&cluster).await; // every balancer does this, because a new controller takes seconds
             if lease_checked_at.is_none_or(|at| at.elapsed() >= LEASE_CHECK_EVERY) {
                 lease_checked_at = Some(Instant::now());
                 if let Err(error) = check_lease(&cluster, &mut lease).await {

@@ -53,12 +53,12 @@ const TAGS: &str = "-slow -external:skip -needs:debug -needs:repl -needs:save -n
 const SLOW_TESTS: &str = "/(fuzz|[Ss]tress|10000 numeric|random access|expired volatile|smoke test)";
 /// Tests that can block later tests. Some stop at an unsupported command, or wait for an event that shkv does not send. The others depend on
 /// the order of commands that two clients send without waiting for replies, or on times of about 0.1 s.
-const HANGING_TESTS: &str = "/(SWAPDB awakes|SWAPDB wants|BRPOPLPUSH with multiple blocked clients|WATCH while still blocked|with non-integer timeout|\
+const HANGING_TESTS: &str = "/(BRPOPLPUSH with multiple blocked clients|WATCH while still blocked|with non-integer timeout|\
                              Linked LMOVEs|Circular BRPOP|Blocking XREAD: key|new key test|expired events|Timedout|script timeout)";
 /// Parts of the names of redis-py tests for unsupported features.
 const UNSUPPORTED_TESTS: &str = "test_x or acl or bgsave or bit or client or cluster or command_ or config or debug or dump or function or geo or hexp or hpexp or \
                        httl or hpttl or hpersist or lastsave or latency or lcs or lolwut or memory or module or monitor or object or pf or psync or \
-                       replica or restore or role or script or shutdown or slaveof or slowlog or sort or stralgo or swapdb or sync or tfcall or \
+                       replica or restore or role or script or shutdown or slaveof or slowlog or sort or stralgo or sync or tfcall or \
                        tfunction or vector or vadd or wait or xa";
 
 /// Returns the directory of the test suites, or prints that the test is skipped.

@@ -129,7 +129,7 @@ impl Connection {
         options: &RequestOptions,
     ) -> Result<Vec<Option<RowRead>>, Failure> {
         let deadline = attempt_deadline(options.deadline, Instant::now()); // leaves time to read the rows one by one
-        let options = RequestOptions { caller: options.caller.clone(), ..RequestOptions::until(deadline) };
+        let options = RequestOptions { deadline, ..options.clone() };
         let head = |_, _| codec::encode(&get);
         let request = Request::new(Kind::GetMany, get.keyspace, RequestTarget::Shard(shard), &head);
         let Response { head, tail, shard }: Response<GetManyDone> = self.call(&request, &options).await?;

@@ -52,8 +52,8 @@ impl InProcess {
     ) -> Result<Frame, AttemptError> {
         let frame = self.checked_frame(request, options, id).map_err(AttemptError::Final)?;
         let (link_index, counted_as) = (self.requests.fetch_add(1, Ordering::Relaxed), (request.kind, 1));
-        let local =
-            LocalRequest { frame, received: Instant::now(), deadline: options.deadline, link_index, counted_as };
+        let RequestOptions { deadline, resolved_at, .. } = *options;
+        let local = LocalRequest { frame, received: Instant::now(), deadline, link_index, counted_as, resolved_at };
         let (sender, receiver) = oneshot::channel();
         self.balancer.send(local, Box::new(move |result| drop(sender.send(result)))); // fails if the caller no longer waits
         let text = "the balancer is stopping";
@@ -71,7 +71,7 @@ impl InProcess {
         })
     }
 
-    /// Returns the frame of an attempt, after checking the feature level and the caller's rights.
+    /// Returns the frame of an attempt, after checking the keyspace's name, the feature level and the caller's rights.
     fn checked_frame(
         &self,
         request: &Request<'_>,
@@ -79,6 +79,7 @@ impl InProcess {
         id: Option<WriteId>,
     ) -> Result<Frame, Failure> {
         let routes = self.routes()?;
+        routes.check_name(request.keyspace, options.resolved_at)?;
         // A watch stores nothing, so it needs only nodes that support it.
         if request.level > 1 && request.kind != Kind::Changes {
             check_changes_supported(self.balancer.level())?;

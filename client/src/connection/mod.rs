@@ -30,7 +30,7 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::message::Failure;
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, KeyspaceId, ShardId};
+use shkv_proto::{Epoch, Frame, KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +61,9 @@ pub struct RequestOptions {
     /// The holder of an access token on whose behalf the request is sent; its rights are checked first. Only for front ends: the servers
     /// check the rights of a client.
     pub caller: Caller,
+    /// The epoch of the map in which the keyspace was looked up by name. If set, a get or a write fails with [`Failure::Aborted`] once
+    /// the keyspace was swapped with another one. Only for front ends.
+    pub resolved_at: Option<Epoch>,
 }
 
 impl RequestOptions {
@@ -78,6 +81,7 @@ impl RequestOptions {
             consistency: Consistency::Linearizable,
             causal_token: BTreeMap::new(),
             caller: Caller::Trusted,
+            resolved_at: None,
         }
     }
 

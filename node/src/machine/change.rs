@@ -43,7 +43,9 @@ pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::ReshardCopy
         | WriteKind::ReshardOpen
         | WriteKind::ReshardClose
-        | WriteKind::Restore => false,
+        | WriteKind::Restore
+        | WriteKind::Fence
+        | WriteKind::RoutedBy => false,
     }
 }
 

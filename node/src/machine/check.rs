@@ -7,8 +7,8 @@ use shkv_proto::limits::{
     BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use shkv_proto::message::{
-    Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Finish, Prepare, RefusalCode, Restore,
-    Write, WriteId,
+    Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Fence, Finish, Prepare, RefusalCode,
+    Restore, Write, WriteId,
 };
 
 /// Versions are JSON numbers, which are exact up to 2^53. An advance may use the lower half of that range, which leaves the upper half for
@@ -110,8 +110,16 @@ pub fn check(
             }
             Ok(WriteScope::OneShard)
         }
+        WriteKind::Fence => {
+            let _: Fence = codec::decode(head).map_err(malformed)?;
+            match tail.len() {
+                0 => Ok(WriteScope::OneShard),
+                _ => Err(Failure::refusal(RefusalCode::Malformed, "a fence must not carry values")),
+            }
+        }
         // Proposed only by the node itself.
         WriteKind::Decide
+        | WriteKind::RoutedBy
         | WriteKind::ForgetDecision
         | WriteKind::RecordFailure
         | WriteKind::Rules
@@ -172,7 +180,9 @@ pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::ReshardOpen
         | WriteKind::ReshardClose
         | WriteKind::Advance
-        | WriteKind::Restore => false,
+        | WriteKind::Restore
+        | WriteKind::Fence
+        | WriteKind::RoutedBy => false,
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod change;
 mod check;
+mod fence;
 mod ops;
 mod reshard;
 mod restore;
@@ -143,7 +144,7 @@ pub enum Done {
     Change(Box<ChangeDone>, Bytes),
     /// The result of a step of a restore.
     Restore(RestoreDone),
-    /// A write that only the node itself proposes was applied. It has no result.
+    /// A write without a result was applied.
     Internal,
 }
 
@@ -204,16 +205,26 @@ pub fn apply(
     let time = data.get(1..ENTRY_FIXED_BYTES).ok_or_else(|| BadEntry::new("it ends before its time"))?;
     let time = time.iter().rev().fold(0, |time, byte| time << 8 | u64::from(*byte));
     view.state.log_time_ms = view.state.log_time_ms.max(time);
+    let mut routed_by = None;
     read_items(data, ENTRY_FIXED_BYTES, |number, head, tail| {
         let kind = WriteKind::from_number(number).ok_or_else(|| BadEntry::new("it has a write of unknown kind"))?;
         let mut step = AppliedWrite { data, view, origin, wants_answer: answers.is_some() };
         let answer = match kind {
+            WriteKind::RoutedBy => {
+                routed_by = Some(codec::decode(head).map_err(BadEntry::from)?);
+                Ok(Ok(Done::Internal))
+            }
             _ if step.view.state.is_closed && !kind.allowed_after_close() => Ok(Err(reshard::moved().into())),
             _ if step.view.state.reshard_target.is_some() && !kind.allowed_before_open() => {
                 Ok(Err(not_serving_yet().into()))
             }
             _ if step.view.state.restore.is_some() && !kind.allowed_during_restore() => {
                 Ok(Err(being_restored().into()))
+            }
+            _ if kind.is_fenced()
+                && let Err(failure) = step.check_fence(routed_by) =>
+            {
+                Ok(Err(failure.into()))
             }
             WriteKind::Put | WriteKind::Delete => step.write(kind, head, tail),
             WriteKind::Batch => step.batch(head, tail),
@@ -233,6 +244,7 @@ pub fn apply(
             WriteKind::Advance => step.advance(head),
             WriteKind::Restore => step.restore(head),
             WriteKind::FillRows => step.fill_rows(head, tail),
+            WriteKind::Fence => step.fence(head),
         }?;
         view.check_invariants();
         if let Some(answers) = answers.as_deref_mut() {

@@ -46,10 +46,14 @@ pub enum WriteKind {
     Restore,
     /// Writes rows of a backup to the closed shard. Since level 3.
     FillRows,
+    /// Raises the lowest epoch by which clients' writes may be routed. Since level 3.
+    Fence,
+    /// Sets the epoch (a `u64`) by which the following writes of the entry were routed. Since level 3.
+    RoutedBy,
 }
 
 impl WriteKind {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 21] = [
         Self::Put,
         Self::Delete,
         Self::Batch,
@@ -69,6 +73,8 @@ impl WriteKind {
         Self::Advance,
         Self::Restore,
         Self::FillRows,
+        Self::Fence,
+        Self::RoutedBy,
     ];
 
     /// Returns the kind of a request; `None` if it is not a write.
@@ -84,6 +90,7 @@ impl WriteKind {
             Kind::Advance => Some(Self::Advance),
             Kind::Restore => Some(Self::Restore),
             Kind::FillRows => Some(Self::FillRows),
+            Kind::Fence => Some(Self::Fence),
             _ => None,
         }
     }
@@ -104,12 +111,14 @@ impl WriteKind {
             Self::Advance => Kind::Advance as u8,
             Self::Restore => Kind::Restore as u8,
             Self::FillRows => Kind::FillRows as u8,
+            Self::Fence => Kind::Fence as u8,
             Self::Clock => 132,
             Self::Expire => 133,
             Self::ReshardBegin => 134,
             Self::ReshardCopy => 135,
             Self::ReshardOpen => 136,
             Self::ReshardClose => 137,
+            Self::RoutedBy => 138,
         }
     }
 
@@ -122,9 +131,15 @@ impl WriteKind {
         match self {
             Self::Put | Self::Delete | Self::Batch | Self::Prepare | Self::Finish => 1,
             Self::Decide | Self::ForgetDecision | Self::RecordFailure => 1,
-            Self::Restore | Self::FillRows => 3,
+            Self::Restore | Self::FillRows | Self::Fence | Self::RoutedBy => 3,
             _ => 2,
         }
+    }
+
+    /// Returns whether a fence applies to this kind of write. A batch over several shards takes effect with its decision.
+    #[must_use]
+    pub fn is_fenced(self) -> bool {
+        matches!(self, Self::Put | Self::Delete | Self::Change | Self::Batch | Self::Decide)
     }
 
     /// Returns whether a reshard target may apply this kind of write before the target is open.

@@ -7,7 +7,7 @@ use crate::reply::Reply;
 use crate::rows::flusher::FlusherEvent;
 use bytes::Bytes;
 use shkv_proto::message::{ChangeReplicas, Failure, RaftMessage, ReplicaStatus, TxnId};
-use shkv_proto::{NodeId, ReplicaId, ShardId};
+use shkv_proto::{Epoch, NodeId, ReplicaId, ShardId};
 use tokio::sync::{mpsc, oneshot};
 
 /// Capacity of an owner's mailbox; senders wait while it is full.
@@ -116,22 +116,24 @@ pub struct Waiter {
     pub deadline: u64,
     /// When the write was last proposed, and whether it was blocked by a lock before.
     pub proposed: Option<(u64, bool)>,
+    /// The epoch in the header of the client's request, if any.
+    pub routed_by: Epoch,
 }
 
 impl Waiter {
     /// Creates a waiter for a client or another node.
-    pub fn remote(reply: Reply, deadline: u64) -> Self {
-        Self { caller: Some(Caller::Remote(reply)), deadline, proposed: None }
+    pub fn remote(reply: Reply, deadline: u64, routed_by: Epoch) -> Self {
+        Self { caller: Some(Caller::Remote(reply)), deadline, proposed: None, routed_by }
     }
 
     /// Creates a waiter for a task of this process.
-    pub fn local(caller: oneshot::Sender<Result<Done, Failure>>, deadline: u64) -> Self {
-        Self { caller: Some(Caller::Local(caller)), deadline, proposed: None }
+    pub fn local(caller: oneshot::Sender<Result<Done, Failure>>, deadline: u64, routed_by: Epoch) -> Self {
+        Self { caller: Some(Caller::Local(caller)), deadline, proposed: None, routed_by }
     }
 
     /// Creates a waiter that ignores the response.
     pub fn none() -> Self {
-        Self { caller: None, deadline: u64::MAX, proposed: None }
+        Self { caller: None, deadline: u64::MAX, proposed: None, routed_by: Epoch::NONE }
     }
 
     /// Sends the response, unless one was sent before.

@@ -21,7 +21,7 @@ use crate::testing::txn_points::{Step, crash_at};
 use shkv_proto::codec;
 use shkv_proto::limits::{GROUP_BYTES_MAX, REPLICAS_MAX};
 use shkv_proto::message::{Failure, TxnId};
-use shkv_proto::{NodeId, ReplicaId};
+use shkv_proto::{Epoch, NodeId, ReplicaId};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -461,12 +461,22 @@ impl Shard {
                 waiters.push(Waiter::none());
             }
             self.add_expiry(self.queue.len(), entry_builder, &mut waiters);
-            let internal_writes = waiters.len();
+            let (internal_writes, mut routed_by) = (waiters.len(), None);
+            let has_fence = self.replica_view.fence() != Epoch::NONE;
             while let Some(job) = self.queue.front() {
                 let bytes = job.head.len() + job.tail.len();
                 // The first write is added regardless of its size, because it would not fit into a later entry either.
                 if waiters.len() > internal_writes && entry_builder.bytes() + bytes > GROUP_BYTES_MAX {
                     break;
+                }
+                if has_fence
+                    && job.kind.is_fenced()
+                    && routed_by != Some(job.waiter.routed_by)
+                    && let Ok(head) = codec::encode(&job.waiter.routed_by)
+                {
+                    routed_by = Some(job.waiter.routed_by);
+                    entry_builder.add(WriteKind::RoutedBy, &head, &[]);
+                    waiters.push(Waiter::none());
                 }
                 entry_builder.add(job.kind, &job.head, &job.tail);
                 self.queued_bytes -= bytes;
@@ -559,7 +569,7 @@ impl Shard {
                     self.has_decisions = !view.state.decisions.is_empty();
                     (self.rules, self.shard_clock) = (view.state.rules, view.state.clock_ms);
                     let opened = view.opened_keyspace.take();
-                    self.replica_view.set_reshard_state(&view.state, opened.unwrap_or(self.meta.keyspace));
+                    self.replica_view.set_serving_state(&view.state, opened.unwrap_or(self.meta.keyspace));
                     drop(view);
                     if let Some(keyspace) = opened {
                         self.meta.keyspace = keyspace;

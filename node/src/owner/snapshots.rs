@@ -106,7 +106,7 @@ impl Owner {
             let _before = std::mem::replace(&mut *view, View::new(base, shard_state, meta.applied(), meta.revision));
             #[cfg(debug_assertions)]
             view.history.append_to(_before.history);
-            shard.replica_view.set_reshard_state(&view.state, meta.keyspace);
+            shard.replica_view.set_serving_state(&view.state, meta.keyspace);
         }
         shard.replica_view.notify_changes();
         tracing::info!(shard = id.0, index = meta.state.index, "installed a snapshot");

@@ -45,6 +45,9 @@ pub fn get_many(shared: &Shared, frame: &Frame, mut reply: Reply, values: &mut V
         done.rows.fill(GetManyRow::Skipped);
         return reply.done(&done);
     }
+    if let Err(failure) = replica_view.check_fence(frame.header.epoch) {
+        return reply.failed(&failure);
+    }
     #[cfg(debug_assertions)]
     faults::served_read(replica_view.shard, replica_view.replica, Consistency::Linearizable, faults::now_ms());
     if values.len() <= TAIL_COPY_BYTES_MAX {

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetWithExpiryDone, NEVER};
-use shkv_proto::{Frame, Kind};
+use shkv_proto::{Epoch, Frame, Kind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +44,7 @@ const LOCK_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 struct GetOptions {
     consistency: Consistency,
     with_expiry: bool,
+    routed_by: Epoch,
 }
 
 /// The head of the response to a [`Get`].
@@ -86,7 +87,11 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         return reply.failed(&failure);
     }
     let consistency = head.consistency;
-    let options = GetOptions { consistency, with_expiry: frame.header.kind == Kind::GetWithExpiry };
+    let options = GetOptions {
+        consistency,
+        with_expiry: frame.header.kind == Kind::GetWithExpiry,
+        routed_by: frame.header.epoch,
+    };
     if consistency != Consistency::Linearizable
         && let Err(failure) = replica_view.check_stale_reads()
     {
@@ -101,6 +106,9 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
                 && is_consistent(shared, &replica_view, consistency, term, lookup.revision)
                 && (!lookup.is_locked || consistency != Consistency::Linearizable) =>
         {
+            if let Err(failure) = replica_view.check_fence(options.routed_by) {
+                return reply.failed(&failure);
+            }
             #[cfg(debug_assertions)]
             faults::served_read(replica_view.shard, replica_view.replica, consistency, faults::now_ms());
             let row = lookup.found.as_ref().map(|(version, expires, _)| (*version, *expires));
@@ -131,8 +139,8 @@ async fn get_slow(
         read_blocking(move || replica_view.get(&key))
     };
     let state = |lookup: &Lookup<_>| ReadState { revision: lookup.revision, is_locked: lookup.is_locked };
-    match read_consistent(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state).await
-    {
+    let read = read_consistent(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
+    match read.await.and_then(|lookup| replica_view.check_fence(options.routed_by).map(|()| lookup)) {
         Ok(lookup) => {
             let done =
                 options.response(&replica_view, &lookup, lookup.found.as_ref().map(|row| (row.version, row.expires)));

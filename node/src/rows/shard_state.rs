@@ -9,9 +9,8 @@ use super::write_outcomes::{self, WriteOutcomes};
 use crate::testing::faults::{Bug, planted, uses_other_rules};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shkv_proto::ShardId;
-use shkv_proto::codec;
 use shkv_proto::message::{Prepare, RestoreState, TxnId, level};
+use shkv_proto::{Epoch, ShardId, codec};
 use std::collections::BTreeMap;
 
 const FORMAT: u8 = 1;
@@ -76,7 +75,7 @@ impl Rules {
 /// The replicated state of a shard in addition to its rows.
 ///
 /// # Invariants
-/// * `log_time_ms` and `clock_ms` never decrease.
+/// * `log_time_ms`, `clock_ms` and `fence` never decrease.
 /// * A closed shard has no locks and no decisions, and is neither the target of a reshard nor being restored.
 /// * There are at most [`DECISIONS_MAX`] decisions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -99,6 +98,8 @@ pub struct ShardState {
     pub is_closed: bool,
     /// Set while a backup is restored into the shard; it accepts only the rows of the backup then. Since level 3.
     pub restore: Option<Box<RestoreState>>,
+    /// The lowest epoch by which clients' gets and writes may be routed. Since level 3.
+    pub fence: Epoch,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -115,6 +116,8 @@ enum Record<'a> {
     ReshardTarget(ReshardTarget),
     Closed,
     Restore(RestoreState),
+    /// 0 is not stored.
+    Fence(Epoch),
 }
 
 impl ShardState {
@@ -147,6 +150,9 @@ impl ShardState {
         }
         if let Some(restore) = &self.restore {
             put(&Record::Restore((**restore).clone()), b"");
+        }
+        if self.fence != Epoch::NONE {
+            put(&Record::Fence(self.fence), b"");
         }
         result.map(|()| out)
     }
@@ -181,6 +187,7 @@ impl ShardState {
                 Record::ReshardTarget(target) => state.reshard_target = Some(Box::new(target)),
                 Record::Closed => state.is_closed = true,
                 Record::Restore(restore) => state.restore = Some(Box::new(restore)),
+                Record::Fence(epoch) => state.fence = epoch,
             }
             Ok(())
         })?;

@@ -223,16 +223,18 @@ impl Connection {
         if self.shared.space.is_full() && machine::needs_disk_space(kind, &frame.head) {
             return Err((reply, disk_full()));
         }
-        if matches!(kind, WriteKind::Prepare | WriteKind::Finish) && !matches!(self.peer.role, Role::Node(_)) {
+        if matches!(kind, WriteKind::Prepare | WriteKind::Finish) && !matches!(self.peer.role, Role::Node(_))
+            || kind == WriteKind::Fence && self.peer.role == Role::Client
+        {
             return Err((reply, self.not_allowed(frame.header.kind)));
         }
         let level = self.shared.levels.cluster();
-        let (since, mut feature) = (frame.header.kind.since(), "restoring a backup needs");
-        let level_min = if level < 2 && machine::depends_on_clock(kind, &frame.head) {
-            feature = "rows that expire, and changes made on the server, need";
-            2
-        } else {
-            since
+        let (level_min, feature) = match kind {
+            _ if level < 2 && machine::depends_on_clock(kind, &frame.head) => {
+                (2, "rows that expire, and changes made on the server, need")
+            }
+            WriteKind::Fence => (Kind::Fence.since(), "swapping keyspaces needs"),
+            _ => (frame.header.kind.since(), "restoring a backup needs"),
         };
         if level < level_min {
             let text = format!("{feature} feature level {level_min}; the cluster has {level} (see shkv cluster level)");
@@ -258,8 +260,8 @@ impl Connection {
             crash_at(Step::PrepareReceived);
         }
         let deadline = self.batch_received_at + timeout_of(&frame).as_nanos() as u64;
-        let job =
-            WriteJob { kind, head: frame.head, tail: frame.tail, waiter: Waiter::remote(reply.deferred(), deadline) };
+        let waiter = Waiter::remote(reply.deferred(), deadline, frame.header.epoch);
+        let job = WriteJob { kind, head: frame.head, tail: frame.tail, waiter };
         let owner = self.shared.owner_of(replica_view.shard);
         if self.writes.len() <= owner {
             self.writes.resize_with(owner + 1, Vec::new);

@@ -258,6 +258,10 @@ pub enum Bug {
     MomentInBatch,
     /// A follower answers a heartbeat only when its entries are durable.
     HeartbeatAfterSync,
+    /// A shard serves gets that were routed by a map from before a swap of its keyspace.
+    ReadsIgnoreFence,
+    /// A shard applies writes that were routed by a map from before a swap of its keyspace.
+    WritesIgnoreFence,
     /// The cluster's feature level rises although a member is missing.
     LevelAlone = platform::FAULT_LEVEL_RAISED_EARLY,
     /// The source shards are removed before the targets have taken over.
@@ -268,7 +272,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 48] = [
+    pub const ALL: [Self; 50] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -314,6 +318,8 @@ impl Bug {
         Self::EarlierAnswers,
         Self::MomentInBatch,
         Self::HeartbeatAfterSync,
+        Self::ReadsIgnoreFence,
+        Self::WritesIgnoreFence,
         Self::LevelAlone,
         Self::EarlierRemoved,
         Self::ExecUnchecked,

@@ -14,7 +14,7 @@ use shkv_net::call::{Attempt, AttemptError, RetryKind, Span, call};
 use shkv_net::link::{CallError, LinkError, done_or_failure};
 use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Failure, FindOutcome, Resolve};
-use shkv_proto::{Frame, Header, Kind, NodeId, ShardId};
+use shkv_proto::{Epoch, Frame, Header, Kind, NodeId, ShardId};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -208,11 +208,26 @@ pub async fn propose(
     tail: Bytes,
     deadline: Option<Instant>,
 ) -> Result<Done, Failure> {
+    propose_routed(shared, (shard, Epoch::NONE), kind, head, tail, deadline).await
+}
+
+/// Like [`propose`], for a client's request with the given epoch in its header.
+///
+/// # Errors
+/// The same as [`propose`].
+pub async fn propose_routed(
+    shared: &Shared,
+    (shard, routed_by): (ShardId, Epoch),
+    kind: WriteKind,
+    head: Bytes,
+    tail: Bytes,
+    deadline: Option<Instant>,
+) -> Result<Done, Failure> {
     let (sender, outcome) = oneshot::channel();
     let until = deadline.map_or(u64::MAX, |deadline| {
         shared.clock.now() + deadline.saturating_duration_since(Instant::now()).as_nanos() as u64
     });
-    let job = WriteJob { kind, head, tail, waiter: Waiter::local(sender, until) };
+    let job = WriteJob { kind, head, tail, waiter: Waiter::local(sender, until, routed_by) };
     shared.send(shared.owner_of(shard), Message::Writes(vec![(shard, job)])).await;
     outcome.await.unwrap_or_else(|_| Err(Failure::unknown("the node is stopping")))
 }

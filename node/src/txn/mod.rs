@@ -32,7 +32,7 @@ use bytes::Bytes;
 use partition::ShardBatch;
 use shkv_proto::codec;
 use shkv_proto::message::{Batch, BatchDone, Failure, Finish, FinishDone, Prepare, PrepareDone, TxnId};
-use shkv_proto::{Frame, Kind, ShardId};
+use shkv_proto::{Epoch, Frame, Kind, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +119,7 @@ async fn coordinate(
     let decision = match coordinator.prepare(&batch, &parts, deadline).await {
         Ok(prepared) => {
             shared.steps.reach(Step::BeforeDecide).await;
-            coordinator.decide(&batch, &own_part, &parts, prepared).await
+            coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared).await
         }
         Err(failure) => Err(failure),
     };
@@ -304,7 +304,7 @@ impl Coordinator {
     /// that is `false` if the result comes from an earlier transaction of the same batch.
     async fn decide(
         &self,
-        batch: &Batch<'_>,
+        (batch, routed_by): (&Batch<'_>, Epoch),
         own_part: &ShardBatch<'_>,
         parts: &BTreeMap<ShardId, ShardBatch<'_>>,
         prepared: Prepared,
@@ -327,8 +327,8 @@ impl Coordinator {
         let head = codec::encode(&decide).map_err(|error| Failure::malformed(&error))?;
         let mut values = own_part.values.clone();
         values.extend_from_slice(&read_values);
-        let shard = self.txn.shard;
-        let deciding = call::propose(&self.shared, shard, WriteKind::Decide, head.into(), values.freeze(), None);
+        let route = (self.txn.shard, routed_by);
+        let deciding = call::propose_routed(&self.shared, route, WriteKind::Decide, head.into(), values.freeze(), None);
         let mut deciding = std::pin::pin!(deciding);
         // Polls the future once, which sends the proposal to the shard's owner before the step is reached.
         let result = tokio::select! { // both arms are cancel-safe: the future of the proposal is kept and awaited below

@@ -5,7 +5,7 @@ use crate::access::Keyring;
 use crate::platform::notify::Subscription;
 use serde::Serialize;
 use shkv_proto::frame::{Frame, Kind};
-use shkv_proto::ids::{KeyspaceId, NodeId, ReplicaId, ShardId};
+use shkv_proto::ids::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
     Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, PartitionRule, ReshardStatus,
@@ -53,6 +53,9 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
 
     /// Executes an admin command with a single attempt. `rule` is only for [`Admin::CreateKeyspace`].
     fn admin(&self, command: Admin, options: AdminOptions, rule: Option<PartitionRule>) -> LocalCall<'_, AdminDone>;
+
+    /// Exchanges the names of two keyspaces atomically. After any failure but [`Failure::Unknown`] the names are unchanged.
+    fn swap_keyspaces(&self, names: [String; 2], deadline: Instant) -> LocalCall<'_, ()>;
 
     /// Applies several changes to the latest map atomically. Nothing is changed if `edit` fails.
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()>;
@@ -106,6 +109,8 @@ pub struct LocalRequest {
     pub link_index: usize,
     /// The kind and number of requests that the metrics count for it.
     pub counted_as: (Kind, u64),
+    /// The epoch of the map in which the keyspace was looked up, if the request relies on its name. See [`Routes::check_name`].
+    pub resolved_at: Option<Epoch>,
 }
 
 /// The changes that [`LocalBalancer::edit_map`] can combine. Each is checked like the admin command of the same name, and returns its

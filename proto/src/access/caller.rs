@@ -117,6 +117,7 @@ impl Caller {
             | Kind::AppendEntries
             | Kind::CopyShards
             | Kind::FetchRows
+            | Kind::Fence
             | Kind::FindOutcome => Err(self.refusal(&format!("send {:?}, which only members may", frame.header.kind))),
         }
     }

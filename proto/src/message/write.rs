@@ -3,8 +3,8 @@
 //! A batch is a mini-transaction (Aguilera et al., Sinfonia, SOSP 2007, section 2.2): it atomically compares, reads and writes, or
 //! does nothing.
 
-use super::Expiry;
-use crate::ids::{KeyspaceId, ShardId};
+use super::{Expiry, Failure};
+use crate::ids::{Epoch, KeyspaceId, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// Id of a write. A shard stores the write's outcome under this id, and answers a retry with the stored outcome instead of applying the
@@ -247,4 +247,27 @@ pub struct Resolve {
 pub struct ResolveDone {
     /// Whether the transaction committed; if not, it never will.
     pub commit: bool,
+}
+
+/// Head of [`crate::Kind::Fence`]: from now on the shard refuses gets and writes that were routed by an older map. The response is empty.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Fence {
+    /// The lowest epoch that the header of a request may have.
+    pub epoch: Epoch,
+}
+
+impl Fence {
+    /// Checks the epoch in the header of a request. A sender that uses no map passes.
+    ///
+    /// # Errors
+    /// [`Failure::WrongShard`].
+    pub fn check(self, routed_by: Epoch) -> Result<(), Failure> {
+        if routed_by >= self.epoch || routed_by == Epoch::NONE { Ok(()) } else { Err(self.failure()) }
+    }
+
+    /// Returns the response to a request that does not pass.
+    #[must_use]
+    pub fn failure(self) -> Failure {
+        Failure::WrongShard { epoch: self.epoch }
+    }
 }

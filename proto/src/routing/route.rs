@@ -3,9 +3,9 @@
 //! [`Routes`] is created from a [`Map`]; only its leader hints change afterwards.
 
 use crate::hashing::{key_hash, rendezvous_order};
-use crate::ids::{KeyspaceId, NodeId, ShardId};
+use crate::ids::{Epoch, KeyspaceId, NodeId, ShardId};
 use crate::map::{Map, Part, ShardInfo};
-use crate::message::Consistency;
+use crate::message::{Consistency, Failure};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,6 +18,16 @@ pub struct Routes {
     leaders: Vec<AtomicU64>,
     /// Shards without a listed keyspace: sources of a reshard after its switch, targets before it, and shards of dropped keyspaces.
     unlisted: Vec<ShardId>,
+    swaps: BTreeMap<KeyspaceId, Swap>,
+}
+
+/// The last attempt to exchange the name of a keyspace with that of another one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Swap {
+    /// A map with a lower epoch may have another name for the keyspace.
+    pub fence: Epoch,
+    /// Whether the name may change at any moment, so that no request may rely on it.
+    pub is_pending: bool,
 }
 
 /// Shards of a keyspace, sorted by part, as positions in `map.shards`.
@@ -62,7 +72,32 @@ impl Routes {
         };
         let leaders = map.shards.iter().map(|shard| AtomicU64::new(guess(shard))).collect();
         let unlisted = map.shards.iter().filter(|shard| map.is_retired(shard)).map(|shard| shard.id).collect();
-        Self { map, by_keyspace, leaders, unlisted }
+        Self { map, by_keyspace, leaders, unlisted, swaps: BTreeMap::new() }
+    }
+
+    /// Adds the swaps that were stored together with the map. Only balancers know them.
+    #[must_use]
+    pub fn with_swaps(self, swaps: BTreeMap<KeyspaceId, Swap>) -> Self {
+        Self { swaps, ..self }
+    }
+
+    /// Returns the last swap of a keyspace, or the default if it had none.
+    #[must_use]
+    pub fn swap(&self, keyspace: KeyspaceId) -> Swap {
+        self.swaps.get(&keyspace).copied().unwrap_or_default()
+    }
+
+    /// Checks that no swap of a keyspace has started since its name was looked up in the map of epoch `resolved_at`.
+    ///
+    /// # Errors
+    /// [`Failure::Aborted`]: the name must be looked up again.
+    pub fn check_name(&self, keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Result<(), Failure> {
+        match resolved_at {
+            Some(epoch) if epoch < self.swap(keyspace).fence => {
+                Err(Failure::Aborted { text: "the keyspace was swapped with another one".into() })
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Returns the map.

@@ -367,6 +367,11 @@ fn splice_and_refuse_prefix_encode_as_documented() {
 }
 
 #[test]
+fn fence_encodes_as_documented() {
+    assert_eq!(codec::encode(&shkv_proto::message::Fence { epoch: Epoch(300) }).unwrap(), [251, 44, 1]);
+}
+
+#[test]
 fn partition_rule_and_separators_encode_as_documented() {
     let separator = Separator::try_from("::".to_owned()).unwrap();
     let rule = PartitionRule { separator: separator.clone(), auto: true };

@@ -30,6 +30,7 @@ pub mod scenarios;
 pub mod seeds;
 pub mod simulator;
 pub mod stale_map;
+pub mod swap_workload;
 pub mod upgrade;
 pub mod watch_workload;
 pub mod workload;

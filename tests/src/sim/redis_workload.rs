@@ -125,7 +125,7 @@ fn items_in(values: &[String]) -> Vec<u64> {
 }
 
 /// The reply to the last command of a pipeline.
-enum Reply {
+pub(super) enum Reply {
     Values(Vec<String>),
     Unknown,
     Failed,
@@ -276,7 +276,7 @@ impl RedisWorkload {
 }
 
 /// Sends commands as one pipeline, and returns the last reply.
-async fn send_pipeline(server: &mut BufReader<TcpStream>, lines: &[String]) -> Reply {
+pub(super) async fn send_pipeline(server: &mut BufReader<TcpStream>, lines: &[String]) -> Reply {
     let text = lines.iter().fold(String::new(), |mut text, line| {
         let words: Vec<&str> = line.split(' ').collect();
         let _ = write!(text, "*{}\r\n", words.len());

@@ -12,6 +12,7 @@ use super::panics;
 use super::redis_workload::{self, RedisWorkload};
 use super::reshard_workload;
 use super::simulator::Simulator;
+use super::swap_workload::{self, SwapWorkload};
 use super::watch_workload::WatchWorkload;
 use super::workload::{Counts, Workload};
 use crate::checkers::linearizability::Verdict;
@@ -44,6 +45,8 @@ pub const BACKUPS: &str = "backup: consistent snapshots";
 
 /// Key in [`SeedReport::reached`] that counts acknowledged Redis transactions.
 pub const REDIS_TXNS: &str = "redis: transactions over several rows";
+/// Key in [`SeedReport::reached`] that counts acknowledged swaps of Redis databases.
+pub const REDIS_SWAPS: &str = "redis: swaps of databases";
 /// Key in [`SeedReport::reached`] that counts the items that the list and the stream of Redis clients have each delivered.
 pub const REDIS_DELIVERIES: &str = "redis: items delivered by each queue";
 
@@ -101,6 +104,7 @@ pub(super) struct Run {
     /// Whether clients write rows that expire. Shards then append entries even without writes.
     pub(super) with_expiry: bool,
     pub(super) redis: Arc<RedisWorkload>,
+    pub(super) swaps: Arc<SwapWorkload>,
     pub(super) watchers: Arc<WatchWorkload>,
     pub(super) violations: Vec<String>,
 }
@@ -110,7 +114,7 @@ impl Run {
         panics::install_hook();
         let _ = panics::take(); // left by an earlier simulation on this thread
         let mut sim = Simulator::new(setup.seed, setup.bug.map_or(0, |bug| bug as u64), setup.lines);
-        let balancers = sim.rng.random_range(1..=2);
+        let balancers = if swap_workload::are_in(setup.seed) { 2 } else { sim.rng.random_range(1..=2) };
         let late = sim.rng.random_range(0..=2);
         let cluster = SimCluster::new(&mut sim, INITIAL_NODES, late, balancers, 2);
         Self {
@@ -123,6 +127,7 @@ impl Run {
             expiry: Arc::default(),
             with_expiry: false,
             redis: Arc::default(),
+            swaps: Arc::default(),
             watchers: Arc::default(),
             violations: vec![],
         }
@@ -177,7 +182,14 @@ impl Run {
                 (self.workload.clone(), self.batches.clone(), self.cluster.addrs(&self.sim));
             self.sim.spawn_on(self.cluster.clients[0], backup_workload::run(workload, batches, addrs));
         }
-        if redis_workload::are_in(self.sim.seed) {
+        if swap_workload::are_in(self.sim.seed) {
+            self.sim.spawn_on(self.cluster.clients[0], self.swaps.clone().reshard(self.cluster.addrs(&self.sim)));
+            for host in self.cluster.clients.clone() {
+                for addr in self.cluster.redis_addrs(&self.sim) {
+                    self.sim.spawn_on(host, self.swaps.clone().run(addr));
+                }
+            }
+        } else if redis_workload::are_in(self.sim.seed) {
             let addrs = self.cluster.redis_addrs(&self.sim);
             for host in self.cluster.clients.clone() {
                 self.sim.spawn_on(host, self.redis.clone().run(addrs.clone()));
@@ -209,8 +221,14 @@ impl Run {
         self.batches.stop();
         self.expiry.stop();
         self.redis.stop();
-        let running =
-            |run: &Self| run.workload.running() + run.batches.running() + run.expiry.running() + run.redis.running();
+        self.swaps.stop();
+        let running = |run: &Self| {
+            run.workload.running()
+                + run.batches.running()
+                + run.expiry.running()
+                + run.redis.running()
+                + run.swaps.running()
+        };
         let is_at_rest = self.run_until(STOP_MS_MAX, |run| running(run) == 0);
         if !is_at_rest {
             self.violations.push("the clients do not stop".into());
@@ -388,6 +406,7 @@ impl Run {
             self.violations.extend(self.workload.check(&found));
             self.violations.extend(self.batches.check(&found));
             self.violations.extend(self.redis.check(&found));
+            self.violations.extend(self.swaps.check());
             self.violations.extend(self.expiry.check(&found, &self.invariants.pauses));
             if !self.run_until(STOP_MS_MAX, |run| run.watchers.match_rows(&found)) {
                 self.violations.extend(self.watchers.difference(&found));
@@ -431,6 +450,9 @@ impl Run {
         if let count @ 1.. = self.redis.done() {
             *reached.entry(REDIS_TXNS).or_default() += count;
             *reached.entry(REDIS_DELIVERIES).or_default() += self.redis.deliveries();
+        }
+        if let count @ 1.. = self.swaps.swaps() {
+            *reached.entry(REDIS_SWAPS).or_default() += count;
         }
         if let count @ 1.. = self.workload.counts().backups {
             *reached.entry(BACKUPS).or_default() += count;

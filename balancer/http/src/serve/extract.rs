@@ -444,7 +444,7 @@ fn options_of(headers: &HeaderMap) -> Result<RequestOptions, String> {
             return Err(format!("invalid header {CONSISTENCY}: {other:?}; expected linearizable, causal or eventual"));
         }
     };
-    Ok(RequestOptions { deadline: Instant::now() + timeout, consistency, causal_token: token, caller: Caller::Trusted })
+    Ok(RequestOptions { consistency, causal_token: token, ..RequestOptions::until(Instant::now() + timeout) })
 }
 
 fn token_of(text: &str) -> Result<BTreeMap<ShardId, u64>, String> {

@@ -7,7 +7,7 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per watched database; reads the clock")]
 
 use super::flags::KeyEvent;
-use crate::{DATABASES, HIDDEN_PREFIX};
+use crate::{DATABASES, HIDDEN_PREFIX, names};
 use bytes::Bytes;
 use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
 use shkv_client::connection::{Connection, RequestOptions, RowRead};
@@ -84,9 +84,14 @@ impl Task {
             Some(Scan { keys_only: true, rows_max: KEYS_PER_READ_MAX as u32, ..Scan::range(keyspace, vec![], None) });
         let mut scanned = 0;
         loop {
-            let changes = next_changes(&mut watch, unread.is_none()).await?;
+            let changes = tokio::select! { // an error ends the watch, so changes that are dropped do not matter
+                biased;
+                failure = self.swapped(keyspace) => return Err(failure),
+                changes = next_changes(&mut watch, unread.is_none()) => changes?,
+            };
             if !changes.is_empty() {
                 let events = self.events_of(keyspace, &changes, &mut expiries).await;
+                self.check_name(keyspace)?; // reading the expiries may have shown that the map was out of date
                 self.send(DatabaseUpdate::Events(self.database, events)).await;
             } else if let Some(scan) = unread.take() {
                 let Ok(page) = self.store.scan(&scan, None, &RequestOptions::within(READ_TIMEOUT)).await else {
@@ -106,11 +111,30 @@ impl Task {
         }
     }
 
+    /// Checks that the database still has this keyspace.
+    fn check_name(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
+        match self.store.routes().map().keyspace(DATABASES[self.database]) {
+            Some(info) if info.id == keyspace => Ok(()),
+            Some(_) | None => Err(Failure::Aborted { text: "the keyspace was swapped or dropped".into() }),
+        }
+    }
+
+    /// Waits until the database no longer has this keyspace.
+    async fn swapped(&self, keyspace: KeyspaceId) -> Failure {
+        let mut map = self.store.balancer().subscribe();
+        loop {
+            if let Err(failure) = self.check_name(keyspace) {
+                return failure;
+            }
+            map.changed().await;
+        }
+    }
+
     /// Starts the watch. A database that does not exist yet is watched from its first change.
     async fn open(&self, is_restart: bool) -> Result<(KeyspaceId, Watch<Connection>), Failure> {
         let (name, options) = (DATABASES[self.database], RequestOptions::within(READ_TIMEOUT));
         let mut existing = None;
-        if let Some(keyspace) = self.store.find_keyspace(name, &options).await? {
+        if let Some(keyspace) = names::confirm(&self.store, self.database, &options).await? {
             let mut watch = self.store.watch(keyspace, Span::default(), Origin { positions: None, initial: false });
             // Shards that are ready may deliver changes before the others. These precede the subscription.
             while watch.next().await? != Event::Ready {}

@@ -2,12 +2,12 @@
 
 use super::Executor;
 use super::transaction::{Committed, Request};
-use crate::DATABASES;
 use crate::change::{self, Changes};
 use crate::command::Command;
 use crate::encoding::CollectionType;
 use crate::evaluate::to_expiry;
 use crate::keys;
+use crate::names::{self, Resolved};
 use crate::reply::Reply;
 use crate::rows::{Row, RowSet, RowState};
 use crate::tree::page::{Node, page_key};
@@ -16,8 +16,7 @@ use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
 use shkv_net::platform;
 use shkv_proto::access::Caller;
-use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, REPLICAS_DEFAULT, SHARDS_DEFAULT};
-use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind};
 use std::collections::BTreeMap;
@@ -40,9 +39,9 @@ pub(super) enum Loaded {
 pub(super) struct Access<'a> {
     executor: &'a Executor,
     database: usize,
-    /// `None` until the database is first written.
-    pub(super) keyspace: Option<KeyspaceId>,
-    options: &'a RequestOptions,
+    pub(super) resolved: Resolved,
+    /// Requests with these options fail once the keyspace was swapped.
+    options: RequestOptions,
     read_bytes: usize,
     /// Whether a shard has reported its time.
     has_time: bool,
@@ -52,10 +51,10 @@ impl<'a> Access<'a> {
     pub(super) async fn open(
         executor: &'a Executor,
         database: usize,
-        options: &'a RequestOptions,
+        options: RequestOptions,
     ) -> Result<Self, Failure> {
-        let keyspace = executor.store.find_keyspace(DATABASES[database], options).await?;
-        Ok(Self { executor, database, keyspace, options, read_bytes: 0, has_time: false })
+        let resolved = names::resolve(&executor.store, database, &options).await?;
+        Ok(Self { executor, database, options: resolved.guard(options), resolved, read_bytes: 0, has_time: false })
     }
 
     pub(super) fn deadline(&self) -> tokio::time::Instant {
@@ -67,17 +66,15 @@ impl<'a> Access<'a> {
         RequestOptions { caller: Caller::Trusted, ..self.options.clone() }
     }
 
-    /// Returns the keyspace. Creates it at its first write, with as many shards as the default keyspace has.
+    /// Returns the keyspace. Creates it at its first write.
     async fn create(&mut self) -> Result<KeyspaceId, Failure> {
-        if let Some(keyspace) = self.keyspace {
-            return Ok(keyspace);
+        if self.resolved.keyspace.is_none() {
+            let store = &self.executor.store;
+            Box::pin(names::create(store, self.database, &self.options)).await?;
+            self.resolved = names::resolve(store, self.database, &self.options).await?;
+            self.options = self.resolved.guard(self.options.clone());
         }
-        let (store, routes) = (&self.executor.store, self.executor.store.routes());
-        let default = routes.map().keyspace(DEFAULT_KEYSPACE).map(|keyspace| keyspace.id);
-        let shards = default.map_or(SHARDS_DEFAULT, |default| routes.map().shards_of(default).count() as u32);
-        let created =
-            Box::pin(store.ensure_hashed(DATABASES[self.database], shards.max(1), REPLICAS_DEFAULT, self.options));
-        Ok(*self.keyspace.insert(created.await?))
+        self.resolved.keyspace.ok_or_else(|| Failure::Aborted { text: "the keyspace was dropped".into() })
     }
 
     /// Executes requests that need no evaluation: operations on one row that its shard can apply, or a single DEL or large MSET. Returns
@@ -95,9 +92,9 @@ impl<'a> Access<'a> {
         let Some(first) = commands().next().filter(|_| commands().any(Command::writes)) else { return Ok(None) };
         let replies = match first {
             Command::Remove { keys } if count == 1 && keys.len() > 1 => {
-                let Some(keyspace) = self.keyspace else { return Ok(None) };
+                let Some(keyspace) = self.resolved.keyspace else { return Ok(None) };
                 let ops = keys.iter().map(|key| Op::Delete { key: key.clone(), condition: Check::Always });
-                vec![Reply::Int(self.write_in_parts(keyspace, ops.collect(), self.options).await?)]
+                vec![Reply::Int(self.write_in_parts(keyspace, ops.collect(), &self.options).await?)]
             }
             Command::SetMany { rows, only_absent: false } if count == 1 && rows.len() > BATCH_OPS_MAX => {
                 let ops = rows.iter().map(|(key, value)| Op::Put {
@@ -106,7 +103,7 @@ impl<'a> Access<'a> {
                     condition: Check::Always,
                 });
                 let keyspace = self.create().await?;
-                self.write_in_parts(keyspace, ops.collect(), self.options).await?;
+                self.write_in_parts(keyspace, ops.collect(), &self.options).await?;
                 vec![Reply::OK]
             }
             _ => {
@@ -128,12 +125,12 @@ impl<'a> Access<'a> {
     /// Sends commands on one row as one `Change` request. Returns `None` if the shard cannot execute them.
     async fn change_on_shard(&self, key: &Bytes, commands: &[Command]) -> Result<Option<Vec<Reply>>, Failure> {
         let store = &self.executor.store;
-        let keyspace = self.keyspace.filter(|_| store.balancer().level() >= Kind::Change.since());
+        let keyspace = self.resolved.keyspace.filter(|_| store.balancer().level() >= Kind::Change.since());
         let (Some(keyspace), Some(Changes { ops, values, condition })) = (keyspace, Changes::from_commands(commands))
         else {
             return Ok(None);
         };
-        match store.change(keyspace, key, (&ops, &values), condition, self.options).await {
+        match store.change(keyspace, key, (&ops, &values), condition, &self.options).await {
             Ok(outcome) => {
                 let replies = change::replies(commands, &outcome.done.results, outcome.values);
                 replies.map(Some).ok_or_else(|| Failure::unknown("the node's response cannot be decoded"))
@@ -156,7 +153,7 @@ impl<'a> Access<'a> {
         ops.reverse();
         ops.sort_by(|a, b| a.key().cmp(b.key()));
         ops.dedup_by(|a, b| a.key() == b.key());
-        let (mut rest, mut removed) = (&ops[..], 0);
+        let (mut rest, mut removed, mut options) = (&ops[..], 0, options.clone());
         while !rest.is_empty() {
             let mut bytes = 0;
             let fits = |op: &&Op| {
@@ -164,20 +161,21 @@ impl<'a> Access<'a> {
                 bytes <= BATCH_BYTES_MAX
             };
             let count = rest.iter().take(BATCH_OPS_MAX).take_while(fits).count().max(1);
-            match self.executor.store.batch(keyspace, &rest[..count], options).await {
+            match self.executor.store.batch(keyspace, &rest[..count], &options).await {
                 Ok(done) => removed += i64::from(done.removed),
                 Err(failure) if rest.len() == ops.len() => return Err(failure),
                 Err(failure) => return Err(Failure::unknown(format!("only some of the keys were written: {failure}"))),
             }
             rest = &rest[count..];
+            options.resolved_at = None; // the other parts belong to the same keyspace, even if it is swapped now
         }
         Ok(removed)
     }
 
     /// Reads rows and counts their size. The result is not a snapshot: the rows may be read at different times.
-    async fn read_each(&mut self, keys: &[Bytes], options: &RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
+    async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
         let mut reads: Vec<Option<RowRead>> = keys.iter().map(|_| None).collect();
-        let Some(keyspace) = self.keyspace.filter(|_| !keys.is_empty()) else { return Ok(reads) };
+        let Some(keyspace) = self.resolved.keyspace.filter(|_| !keys.is_empty()) else { return Ok(reads) };
         let (store, bytes) = (&self.executor.store, &mut self.read_bytes);
         let mut on_row = |index: usize, read: RowRead| {
             *bytes += read.row.as_ref().map_or(0, |row| row.value.len());
@@ -188,7 +186,7 @@ impl<'a> Access<'a> {
             reads[index] = Some(read);
             Ok(())
         };
-        store.get_many(keyspace, keys, store.balancer().level() >= Kind::Change.since(), options, &mut on_row).await?;
+        store.get_many(keyspace, keys, store.balancer().level() >= Kind::Change.since(), &options, &mut on_row).await?;
         Ok(reads)
     }
 
@@ -200,7 +198,7 @@ impl<'a> Access<'a> {
         };
         let string = |read: Option<RowRead>| Some(read?.row?.value).filter(|value| CollectionType::of(value).is_none());
         let values = self
-            .read_each(keys, self.options)
+            .read_each(keys, self.options.clone())
             .await?
             .into_iter()
             .map(|read| string(read).map_or(Reply::Null, Reply::Bulk));
@@ -209,7 +207,7 @@ impl<'a> Access<'a> {
 
     /// Loads rows. The first read replaces the time of this balancer by that of the shards, by which rows expire.
     pub(super) async fn read(&mut self, keys: &[Bytes], rows: &mut RowSet) -> Result<(), Failure> {
-        for (key, read) in keys.iter().zip(self.read_each(keys, self.options).await?) {
+        for (key, read) in keys.iter().zip(self.read_each(keys, self.options.clone()).await?) {
             if let Some(RowRead { now: now @ 1.., .. }) = read {
                 rows.now = if std::mem::replace(&mut self.has_time, true) { rows.now.max(now) } else { now };
             }
@@ -227,12 +225,12 @@ impl<'a> Access<'a> {
         self.read(&missing.map(|(key, _)| key.clone()).collect::<Vec<_>>(), rows).await?;
         for (listing, reply) in rows.listings.iter_mut().filter(|(_, reply)| reply.is_none()) {
             let Executor { store, cursors, .. } = self.executor;
-            *reply = Some(Box::pin(keys::list(listing.clone(), store, cursors, self.database, self.options)).await?);
+            *reply = Some(Box::pin(keys::list(listing.clone(), store, cursors, self.database, &self.options)).await?);
         }
         let missing = rows.pages.take_missing();
         let keys: Vec<Bytes> = missing.iter().map(|(version, tree)| page_key(*tree, version.number)).collect();
         let mut loaded = Loaded::Consistent;
-        for (version, read) in missing.into_keys().zip(self.read_each(&keys, &self.trusted()).await?) {
+        for (version, read) in missing.into_keys().zip(self.read_each(&keys, self.trusted()).await?) {
             match read.and_then(|read| read.row).map(|row| Node::of_page(row.value, version)) {
                 Some(Ok(Some(node))) => rows.pages.load(version, node),
                 Some(Ok(None) | Err(_)) | None => loaded = Loaded::Outdated,
@@ -252,7 +250,7 @@ impl<'a> Access<'a> {
             .filter(|(_, state)| state.version.is_some())
             .map(|(key, state)| (key.clone(), state.version))
             .unzip();
-        let reads = self.read_each(&keys, self.options).await?;
+        let reads = self.read_each(&keys, self.options.clone()).await?;
         if reads.into_iter().map(|read| Some(read?.row?.version)).eq(versions) {
             let text = "a page of the collection is missing: its hidden rows were changed or copied incompletely; delete the key";
             return Err(Failure::refusal(RefusalCode::NotFound, text));
@@ -264,7 +262,7 @@ impl<'a> Access<'a> {
     /// last, unless the batch spans several shards.
     pub(super) async fn commit(&mut self, rows: &RowSet) -> Result<Option<u64>, Failure> {
         let is_written = rows.states.values().any(|state| state.is_written);
-        if self.keyspace.is_none() && !is_written {
+        if self.resolved.keyspace.is_none() && !is_written {
             return Ok(None); // all rows were absent when the map was read
         }
         let (keyspace, store, hidden) = (self.create().await?, &self.executor.store, rows.pages.take_writes());
@@ -285,13 +283,12 @@ impl<'a> Access<'a> {
                 _ => Condition::Always,
             };
             let (ops, value) = diff(state.before.as_ref().filter(|_| state.is_read), state.row.as_ref());
-            return Ok(store.change(keyspace, key, (&ops, &value), condition, self.options).await?.done.version);
+            return Ok(store.change(keyspace, key, (&ops, &value), condition, &self.options).await?.done.version);
         }
-        let (mut ops, mut deletes, routes) =
-            (Vec::with_capacity(states.len() + hidden.len()), Vec::new(), store.routes());
+        let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
         for (key, state) in states {
-            self.options.caller.check_key(routes.map(), keyspace, key, state.is_written)?;
+            self.options.caller.check_key(self.resolved.routes.map(), keyspace, key, state.is_written)?;
             let (key, condition) = (key.clone(), condition(state));
             ops.push(match state.row.clone() {
                 _ if !state.is_written => Op::Check { key, condition },
@@ -320,7 +317,8 @@ impl<'a> Access<'a> {
             failure => failure,
         })?;
         rows.pages.cache_created();
-        if let Err(failure) = Box::pin(self.write_in_parts(keyspace, deletes, &self.trusted())).await {
+        let options = RequestOptions::until(self.options.deadline);
+        if let Err(failure) = Box::pin(self.write_in_parts(keyspace, deletes, &options)).await {
             tracing::debug!(%failure, "unused pages remain until their collection is deleted");
         }
         Ok(if let [(_, revision)] = done.revisions[..] { Some(revision) } else { None })

@@ -8,7 +8,7 @@
 use super::Executor;
 use super::commit::{Access, Loaded};
 use super::queues::Batch;
-use super::transaction::{Committed, Outcome, Request, Transaction, key_id};
+use super::transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
 use crate::command::Command;
 use crate::encoding::{CollectionType, TREE_LEVEL};
 use crate::evaluate::needs_row;
@@ -55,7 +55,7 @@ struct WrittenRow {
 
 /// Why a round has committed nothing.
 enum RoundError {
-    /// A row has changed since it was read.
+    /// A row has changed since it was read, or the database was swapped.
     Conflict,
     /// The request at this index fails, and the others must be evaluated again.
     Aborted(usize, Failure),
@@ -134,8 +134,14 @@ impl Group {
         let database = requests[0].transaction.database;
         let deadline = requests.iter().map(|request| request.options.deadline).max().expect("a round is not empty");
         let options = RequestOptions { deadline, ..requests[0].options.clone() };
-        let mut access = Access::open(&executor, database, &options).await?;
+        let mut access = Access::open(&executor, database, options).await?;
 
+        // The versions of watched rows say nothing about the rows of another keyspace.
+        let is_swapped = |watched: &Watched| access.resolved.was_swapped_since(watched.resolved_at);
+        if let Some(index) = requests.iter().position(|request| request.transaction.watched.iter().any(is_swapped)) {
+            self.finish(index, Ok(None));
+            return Ok(());
+        }
         if let Some(committed) = access.read_strings(requests).await? {
             self.finish(0, Ok(Some(committed)));
             return Ok(());
@@ -160,7 +166,9 @@ impl Group {
         let mut keys = rows_to_read(requests);
         // The clock of the shard comes with a read, so the last row is reused only by commands that need no clock.
         let reused = last_written.filter(|last| {
-            Some(last.keyspace) == access.keyspace && keys == [last.key.clone()] && requests.iter().all(ignores_time)
+            Some(last.keyspace) == access.resolved.keyspace
+                && keys == [last.key.clone()]
+                && requests.iter().all(ignores_time)
         });
         let is_reused = reused.is_some();
         if let Some(WrittenRow { key, version, row, .. }) = reused {
@@ -180,7 +188,7 @@ impl Group {
             version = access.commit(&rows).await.inspect_err(|_| self.claim(&rows))?;
         }
         self.finish_round(outcomes, &rows);
-        if let (Some(keyspace), Some(version), 1) = (access.keyspace, version, rows.states.len())
+        if let (Some(keyspace), Some(version), 1) = (access.resolved.keyspace, version, rows.states.len())
             && let Some((key, state)) = rows.states.pop_first()
         {
             self.last_written =

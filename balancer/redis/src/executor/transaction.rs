@@ -5,9 +5,9 @@ use crate::reply::Reply;
 use crate::rows::Message;
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
-use shkv_proto::ShardId;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::Failure;
+use shkv_proto::{Epoch, ShardId};
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,6 +19,8 @@ pub(crate) struct Watched {
     pub(crate) version: Option<u64>,
     /// The shard that was read, and its revision; `None` if the database did not exist.
     pub(crate) read_at: Option<(ShardId, u64)>,
+    /// Epoch of the map in which the database was looked up.
+    pub(crate) resolved_at: Epoch,
 }
 
 /// Commands that are executed atomically.

@@ -139,6 +139,14 @@ impl Executor {
         }
     }
 
+    /// Looks for items for all waiters of two databases, after these were swapped.
+    pub(crate) fn poll_waiters_of(self: &Arc<Self>, databases: [usize; 2]) {
+        let mut table = self.waiters.0.lock();
+        let waiting = table.by_ticket.iter().filter(|(_, it)| databases.contains(&it.waiter.transaction.database));
+        let tickets: Vec<u64> = waiting.map(|(ticket, _)| *ticket).collect();
+        self.submit(tickets.into_iter().filter_map(|ticket| table.attempt(self, ticket, false)).collect());
+    }
+
     /// Makes a waiter reply with null, or with the result of the attempt that is in flight.
     pub(crate) fn expire_waiter(&self, ticket: u64) {
         let mut table = self.waiters.0.lock();

@@ -29,6 +29,7 @@ mod redis_collections;
 mod redis_commands;
 mod redis_scripts;
 mod redis_streams;
+mod redis_swap;
 mod reshard;
 mod rows;
 mod security;

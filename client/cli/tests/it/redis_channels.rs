@@ -70,6 +70,28 @@ impl Redis {
     }
 }
 
+#[tokio::test]
+async fn swap_disconnects_subscribers_of_its_events() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);
+    let (mut redis, mut subscriber) = (Redis::connect(cluster.ready()), Redis::connect(cluster.ready()));
+    let subscribe = "SUBSCRIBE __keyevent@0__:set => [subscribe __keyevent@0__:set 1]";
+    redis.check("CONFIG SET notify-keyspace-events E$ => OK");
+    subscriber.check(subscribe);
+    redis.check("SWAPDB 0 1 => OK");
+    subscriber.check("=> closed");
+    // A client that subscribes while the events are being started again is disconnected, too.
+    wait_until("a subscriber gets the events of the new database", async || {
+        let mut subscriber = Redis::connect(cluster.ready());
+        subscriber.command("SUBSCRIBE __keyevent@0__:set");
+        redis.check("SELECT 1 => OK\nSET old 1 => OK\nSELECT 0 => OK\nSET new 1 => OK");
+        let event = subscriber.read();
+        assert!(["closed", "[message __keyevent@0__:set new]"].contains(&&event[..]), "{event}");
+        event != "closed"
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_cross_balancers_and_survive_a_failover() {
     let folder = tempfile::tempdir().unwrap();

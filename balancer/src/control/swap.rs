@@ -1,0 +1,207 @@
+//! Exchanges the names of two keyspaces. No rows move, so the time does not depend on their size.
+//!
+//! Balancers cache the map, so changing the names alone would let one balancer use the old names while another uses the new ones. A swap
+//! therefore marks both keyspaces as pending, which makes balancers with that map wait; fences their shards, which stops balancers with an
+//! older map; and only then changes the names. That last write is the moment of the swap. Before it, any balancer may cancel the swap.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
+
+use super::admin::refuse;
+use super::{unix_s, update_state};
+use crate::cluster::Cluster;
+use crate::forward::{self, Request, ShardSelector};
+use crate::system_rows::SystemState;
+use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode};
+use shkv_proto::route::Swap;
+use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, ShardId, codec};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Time limit for fencing the shards; longer than a usual failover.
+const FENCE_TIME_MAX: Duration = Duration::from_millis(1_500);
+/// Time after which a pending swap is cancelled, because its balancer may have failed. Shorter than the timeout of the commands that wait.
+const PENDING_TIME_MAX: Duration = Duration::from_millis(1_800);
+/// Pause before a swap tries again to start.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// A swap that is marked as pending.
+#[derive(Debug)]
+struct StartedSwap {
+    keyspaces: [KeyspaceId; 2],
+    /// Identifies the swap, too: no two changes of the map start from the same epoch.
+    fence: Epoch,
+    shards: Vec<ShardId>,
+}
+
+/// Exchanges the names of two different keyspaces.
+///
+/// # Errors
+/// [`Failure::Unknown`] if they may have been exchanged. After any other failure they are unchanged.
+pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: Instant) -> Result<(), Failure> {
+    let not_started = |failure| match failure {
+        Failure::Unknown { text } => busy(text), // the marks may have been written, and are then removed as stalled
+        failure => failure,
+    };
+    let swap = loop {
+        match update_state(cluster, |state| start(state, &names)).await {
+            Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < deadline => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            started => break started.map_err(not_started)?,
+        }
+    };
+    if let Err(failure) = fence_shards(cluster, &swap, deadline.min(Instant::now() + FENCE_TIME_MAX)).await {
+        cancel(cluster, swap.fence).await;
+        return Err(busy(format!("a shard of the keyspaces is not available: {failure}")));
+    }
+    update_state(cluster, |state| finish(state, &swap, unix_s())).await
+}
+
+fn busy(text: String) -> Failure {
+    Failure::Busy { retry_after_ms: RETRY_PAUSE.as_millis() as u32, text }
+}
+
+/// Marks two keyspaces as pending.
+fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Failure> {
+    let (level, level_min) = (state.level.level, Kind::Fence.since());
+    if level < level_min {
+        let text =
+            format!("swapping needs feature level {level_min}; the cluster has {level} (see shkv cluster level)");
+        return refuse(RefusalCode::Unsupported, text);
+    }
+    let id_of = |name: &String| match state.map.keyspace(name) {
+        None => refuse(RefusalCode::NotFound, format!("there is no keyspace {name:?}")),
+        Some(info) if state.swaps.get(&info.id).is_some_and(|swap| swap.is_pending) => {
+            Err(busy(format!("keyspace {name:?} is being swapped")))
+        }
+        Some(info) => Ok(info.id),
+    };
+    let (keyspaces, fence) = ([id_of(&names[0])?, id_of(&names[1])?], Epoch(state.map.epoch.0 + 1));
+    state.swaps.extend(keyspaces.map(|id| (id, Swap { fence, is_pending: true })));
+    // Shards that a reshard adds later need no fence: older maps route no requests to them.
+    let shards = keyspaces.iter().flat_map(|id| state.map.shards_of(*id)).map(|shard| shard.id).collect();
+    Ok(StartedSwap { keyspaces, fence, shards })
+}
+
+async fn fence_shards(cluster: &Arc<Cluster>, swap: &StartedSwap, deadline: Instant) -> Result<(), Failure> {
+    let head = codec::encode(&Fence { epoch: swap.fence }).map_err(|error| Failure::malformed(&error))?;
+    let (frame, mut requests) = (Frame::new(Header::new(Kind::Fence), head, vec![]), JoinSet::new());
+    for shard in &swap.shards {
+        let (cluster, selector) = (cluster.clone(), ShardSelector::Shard(*shard, Consistency::Linearizable));
+        let request =
+            Request { selector, is_internal: true, ..Request::new(frame.clone(), Instant::now(), deadline, 0) };
+        requests.spawn(async move { forward::forward(&cluster, &cluster.routes(), request).await });
+    }
+    while let Some(response) = requests.join_next().await {
+        response.map_err(|error| busy(error.to_string()))??;
+    }
+    Ok(())
+}
+
+/// Exchanges the names and removes the marks, unless the swap was cancelled or a keyspace was dropped.
+fn finish(state: &mut SystemState, swap: &StartedSwap, unix_s: u64) -> Result<(), Failure> {
+    let pending = Swap { fence: swap.fence, is_pending: true };
+    let is_marked = |id: &KeyspaceId| swap.keyspaces.contains(id) && state.swaps.get(id) == Some(&pending);
+    let mut marked = state.map.keyspaces.iter_mut().filter(|info| is_marked(&info.id));
+    let (Some(first), Some(second)) = (marked.next(), marked.next()) else {
+        return Err(busy("the swap was cancelled, because it took too long or a keyspace was dropped".into()));
+    };
+    std::mem::swap(&mut first.name, &mut second.name);
+    let text = format!("keyspaces {} and {} have exchanged their names", first.name, second.name);
+    state.note(unix_s, text);
+    remove_marks(state, swap.fence);
+    Ok(())
+}
+
+/// Ends a swap. The keyspaces keep its fence, because their shards may have it.
+fn remove_marks(state: &mut SystemState, fence: Epoch) {
+    state.swaps.values_mut().filter(|swap| swap.fence == fence).for_each(|swap| swap.is_pending = false);
+}
+
+async fn cancel(cluster: &Arc<Cluster>, fence: Epoch) {
+    let remove = |state: &mut SystemState| {
+        remove_marks(state, fence);
+        Ok(())
+    };
+    if let Err(failure) = update_state(cluster, remove).await {
+        tracing::debug!(%failure, "cannot cancel a swap of keyspaces yet");
+    }
+}
+
+/// When this balancer first saw each pending swap, by its fence.
+#[derive(Debug, Default)]
+pub(super) struct PendingSwaps(BTreeMap<Epoch, Instant>);
+
+impl PendingSwaps {
+    /// Cancels the swaps that have been pending for [`PENDING_TIME_MAX`].
+    pub(super) async fn cancel_stalled(&mut self, cluster: &Arc<Cluster>) {
+        let (state, now) = (cluster.state(), Instant::now());
+        let pending = state.iter().flat_map(|state| state.swaps.values()).filter(|swap| swap.is_pending);
+        self.0 = pending.map(|swap| (swap.fence, self.0.get(&swap.fence).copied().unwrap_or(now))).collect();
+        for (fence, since) in &self.0 {
+            if now >= *since + PENDING_TIME_MAX {
+                cancel(cluster, *fence).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::admin::drop_keyspace;
+    use shkv_proto::map::KeyspaceInfo;
+    use shkv_proto::{ClusterId, Map};
+
+    fn state() -> SystemState {
+        let info = |(name, id): (&str, u32)| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), replicas: 1 };
+        let keyspaces = ["a", "b", "c"].into_iter().zip(1..).map(info).collect();
+        let mut state = SystemState::of(Map { epoch: Epoch(5), keyspaces, ..Map::empty(ClusterId(1)) });
+        state.level.level = 3;
+        state
+    }
+
+    fn start_swap(state: &mut SystemState, names: [&str; 2]) -> Result<StartedSwap, Failure> {
+        let started = start(state, &names.map(str::to_owned));
+        state.map.epoch.0 += 1;
+        started
+    }
+
+    fn names(state: &SystemState) -> String {
+        state.map.keyspaces.iter().map(|info| &info.name[..]).collect()
+    }
+
+    #[test]
+    fn swaps_of_a_keyspace_take_turns() {
+        let mut state = state();
+        let swap = start_swap(&mut state, ["a", "b"]).unwrap();
+        assert!(matches!(start_swap(&mut state, ["c", "b"]), Err(Failure::Busy { .. })));
+        assert_eq!((finish(&mut state, &swap, 0), names(&state)), (Ok(()), "bac".into()));
+        assert!(finish(&mut state, &swap, 0).is_err(), "a swap takes effect once");
+        let swap = start_swap(&mut state, ["c", "b"]).unwrap();
+        assert_eq!((finish(&mut state, &swap, 0), names(&state)), (Ok(()), "cab".into()));
+    }
+
+    #[test]
+    fn cancelled_swap_cannot_finish() {
+        let mut state = state();
+        let cancelled = start_swap(&mut state, ["a", "b"]).unwrap();
+        remove_marks(&mut state, cancelled.fence);
+        let later = start_swap(&mut state, ["a", "b"]).unwrap();
+        assert!(finish(&mut state, &cancelled, 0).is_err(), "the shards may not have the later fence yet");
+        drop_keyspace(&mut state, "b").unwrap();
+        assert!(finish(&mut state, &later, 0).is_err());
+        assert_eq!(names(&state), "ac");
+    }
+
+    #[test]
+    fn swap_needs_feature_level_3() {
+        let mut state = state();
+        state.level.level = 2;
+        let refused = start_swap(&mut state, ["a", "b"]);
+        assert!(matches!(refused, Err(Failure::Refusal { code: RefusalCode::Unsupported, .. })), "{refused:?}");
+    }
+}

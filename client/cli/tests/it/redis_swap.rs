@@ -1,0 +1,109 @@
+//! SWAPDB: at a balancer that has missed it, for clients that wait or watch, and for other protocols.
+
+#![expect(clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
+
+use super::redis::Redis;
+use shkv_tests::{Cluster, Server, TIMEOUT, signal};
+use std::path::Path;
+use std::time::Instant;
+
+const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
+
+fn start(folder: &Path) -> Cluster {
+    Cluster::start(Path::new(SHKV), folder, &["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
+}
+
+/// Sends a command, again while it is not executed, which happens on an overloaded machine.
+fn execute(redis: &mut Redis, line: &str) -> String {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let reply = redis.command_line(line);
+        if !(reply.starts_with("TRYAGAIN") || reply.starts_with("LOADING")) || Instant::now() > deadline {
+            return reply;
+        }
+    }
+}
+
+/// Swaps databases 0 and 1, after which the key `name` of the connection's database must have this value.
+fn swap(redis: &mut Redis, name: &str) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let (reply, found) = (execute(redis, "SWAPDB 0 1"), execute(redis, "GET name"));
+        if found == name {
+            return;
+        }
+        assert!(reply.starts_with("UNKNOWN") && Instant::now() < deadline, "{reply}; name is {found}");
+    }
+}
+
+#[test]
+fn balancer_that_missed_a_swap_uses_the_new_database() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let other = Server::start(Path::new(SHKV), &args);
+    let mut redis = Redis::connect(&cluster);
+    for line in ["SELECT 1", "SET name green", "SELECT 0", "MSET name blue count 100 only-blue 1"] {
+        assert_eq!(execute(&mut redis, line), "OK");
+    }
+    // Each command takes another path through the balancer. The last column is its reply in the other database.
+    let commands = [
+        ("GET name", r#""green""#),
+        ("MGET name count only-blue a b", r#"["green" nil nil nil nil]"#),
+        ("DBSIZE", "1"),
+        ("STRLEN name", "5"),
+        ("INCR count", "1"),
+        ("SET only-blue 2", "OK"),
+        ("MSET count 7 only-blue 7 a 7 b 7", "OK"),
+        ("FLUSHDB", "OK"),
+    ];
+    for (line, expected) in commands {
+        let mut stale = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
+        assert_eq!(execute(&mut stale, "MGET name count only-blue"), r#"["blue" "100" "1"]"#, "before {line}");
+        signal(other.pid(), "STOP");
+        swap(&mut redis, r#""green""#);
+        stale.send(&line.split(' ').collect::<Vec<_>>());
+        signal(other.pid(), "CONT");
+        assert_eq!(stale.read_reply(), expected, "{line}");
+        swap(&mut redis, r#""blue""#);
+    }
+    redis.check_replies("DBSIZE => 3\nSELECT 1 => OK\nDBSIZE => 0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swap_reaches_waiting_clients_and_survives_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = start(folder.path());
+    let [mut redis, mut blocked, mut watching, mut unrelated] = [(); 4].map(|()| Redis::connect(&cluster));
+    let item = "x".repeat(5_000); // two of them make the list a tree
+    redis.check_replies(&format!("SET name blue => OK\nRPUSH jobs {item} {item} last => 3\nSWAPDB 0 0 => OK"));
+    redis.check_replies(
+        "SWAPDB 7 8 => OK\nMULTI => OK\nSWAPDB 0 1 => ERR SWAPDB is not possible between MULTI and EXEC",
+    );
+    redis.check_replies("DISCARD => OK");
+    let client = cluster.client().await;
+    assert!(client.keyspace("db7").await.is_err(), "a swap of two missing databases creates nothing");
+    assert_eq!(client.get("name").await.unwrap().unwrap().value, "blue");
+    blocked.check_replies("SELECT 1 => OK");
+    blocked.send(&["BRPOP", "jobs", "0"]);
+    watching.check_replies("WATCH missing => OK\nMULTI => OK\nSET missing 1 => QUEUED");
+    unrelated.check_replies("SELECT 2 => OK");
+    assert_eq!(execute(&mut unrelated, "SET a 1"), "OK");
+    unrelated.check_replies("WATCH a => OK\nMULTI => OK\nGET a => QUEUED");
+
+    swap(&mut redis, "nil");
+    assert_eq!(blocked.read_reply(), r#"["jobs" "last"]"#);
+    watching.check_replies("EXEC => none");
+    unrelated.check_replies(r#"EXEC => ["1"]"#);
+    // A native client passes the fence, and stays with the rows that it has used.
+    client.put("native", "1").await.unwrap();
+    blocked.check_replies(r#"GET native => "1""#);
+
+    cluster.terminate();
+    let cluster = start(folder.path());
+    let mut redis = Redis::connect(&cluster);
+    assert_eq!(execute(&mut redis, "DBSIZE"), "0");
+    assert_eq!(cluster.client().await.keyspace("db1").await.unwrap().get("name").await.unwrap().unwrap().value, "blue");
+    swap(&mut redis, r#""blue""#);
+    redis.check_replies("LLEN jobs => 2");
+}

@@ -1,0 +1,33 @@
+//! The fence of a shard, which stops writes of balancers that have missed a swap of its keyspace. Pure.
+//!
+//! Writes are checked when they are applied, not when they are received: a write may wait for a lock or for other shards while the fence
+//! rises, and a new leader may propose writes before it has applied the fence.
+
+use super::{Answer, AppliedWrite, BadEntry, Done};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
+use shkv_proto::message::{Failure, Fence};
+use shkv_proto::{Epoch, codec};
+
+impl AppliedWrite<'_> {
+    /// Raises the fence. A delayed duplicate of an earlier fence has no effect.
+    pub(super) fn fence(&mut self, head: &[u8]) -> Answer {
+        let Fence { epoch } = codec::decode(head).map_err(BadEntry::from)?;
+        self.view.state.fence = self.view.state.fence.max(epoch);
+        Ok(Ok(Done::Internal))
+    }
+
+    /// Checks the epoch by which a write was routed. It is `None` if the leader had not applied any fence when it proposed the write.
+    pub(super) fn check_fence(&self, routed_by: Option<Epoch>) -> Result<(), Failure> {
+        let fence = Fence { epoch: self.view.state.fence };
+        #[cfg(debug_assertions)]
+        if planted(Bug::WritesIgnoreFence) {
+            return Ok(());
+        }
+        match routed_by {
+            _ if fence.epoch == Epoch::NONE => Ok(()),
+            Some(epoch) => fence.check(epoch),
+            None => Err(fence.failure()),
+        }
+    }
+}
