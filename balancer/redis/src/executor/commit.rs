@@ -142,6 +142,17 @@ impl<'a> Access<'a> {
         }
     }
 
+    /// Gives a row a new version without changing it; see [`super::contention`].
+    pub(super) async fn touch(&self, key: &Bytes) {
+        let Some(keyspace) = self.resolved.keyspace else { return };
+        let (store, ops) = (&self.executor.store, [ChangeOp::Splice { at: 0, replaced_bytes: 0, value_bytes: 0 }]);
+        if let Err(failure) =
+            store.change(keyspace, key, (&ops, &Bytes::new()), Condition::Present, &self.options).await
+        {
+            tracing::trace!(%failure, "cannot touch a contended row"); // the round may succeed without it
+        }
+    }
+
     /// Writes unconditional operations, of which the last one for a key counts. They are atomic only if they fit into one batch. Returns the
     /// number of removed rows.
     async fn write_in_parts(

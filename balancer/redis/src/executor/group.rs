@@ -7,6 +7,7 @@
 
 use super::Executor;
 use super::commit::{Access, Loaded};
+use super::contention::Contention;
 use super::queues::Batch;
 use super::transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
 use crate::command::Command;
@@ -29,6 +30,8 @@ use tokio::time::Instant;
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 /// Maximum delay before a retry.
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// Number of successive conflicts from which a round touches the contended row. With fewer, balancers interrupt each other too often.
+const TOUCH_CONFLICTS_MIN: u32 = 4;
 /// Maximum size of the replies and the new values of one transaction, in bytes.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Size of the replies and the new values from which a round takes no further transaction.
@@ -44,6 +47,7 @@ pub(super) struct Group {
     keys: BTreeSet<u64>,
     /// The row that the last round has written, if that was its only one. It saves the next round a read.
     last_written: Option<WrittenRow>,
+    contention: Contention,
 }
 
 struct WrittenRow {
@@ -73,7 +77,7 @@ impl From<Failure> for RoundError {
 
 impl Group {
     pub(super) fn new(executor: Arc<Executor>, Batch { requests, keys }: Batch) -> Self {
-        Self { executor, requests, keys, last_written: None }
+        Self { executor, requests, keys, last_written: None, contention: Contention::default() }
     }
 
     /// Executes the batch, and then one of the batches that have waited for it, as long as there is one.
@@ -102,6 +106,9 @@ impl Group {
             let count = self.requests.len().min(count_max);
             if count == 0 {
                 return;
+            }
+            if conflicts < TOUCH_CONFLICTS_MIN {
+                self.contention.contended = None;
             }
             match self.round(count).await {
                 Ok(()) => (count_max, conflicts) = (count_max.saturating_mul(2), 0),
@@ -156,6 +163,11 @@ impl Group {
             return Ok(());
         }
 
+        if let Some(key) = self.contention.contended.take()
+            && requests.iter().any(|request| request.transaction.writes())
+        {
+            Box::pin(access.touch(&key)).await;
+        }
         let mut rows = RowSet::new(
             platform::unix_time().as_millis() as u64,
             platform::rng().random(),
@@ -242,8 +254,9 @@ impl Group {
         others.into_iter().for_each(|(request, outcome)| (request.on_done)(Ok(outcome)));
     }
 
-    /// Holds all keys that an evaluation has read, including undeclared keys of scripts.
+    /// Prepares the retry of a failed round: holds all keys that it has read, including undeclared keys of scripts.
     fn claim(&mut self, rows: &RowSet) {
+        self.contention.record(rows);
         let database = self.requests[0].transaction.database;
         let read = rows.states.iter().filter(|(_, state)| state.is_read);
         read.for_each(|(key, _)| self.executor.queues.claim(&mut self.keys, key_id(database, key)));

@@ -6,11 +6,22 @@
 //! trip, however many clients use it.
 //!
 //! The alternative is to evaluate commands in the state machine of a shard. That saves the read, and has no conflicts between balancers.
-//! But every replica would execute every script, so Lua and the behaviour of each command would become part of the replicated log's
-//! format, which no release may change, and one slow script would stop a shard. Scripts also use keys of several shards, some of
-//! them undeclared, which needs this optimistic protocol anyway. Only the few operations of [`crate::change`] run in the shard.
+//! A prototype that applies `LPUSH` and `RPOP` of short lists in the shard compares as follows: commands per second of 16 clients that
+//! push and pop items of 100 bytes in turn; three nodes, 2 cores for everything, medians of three noisy runs of 5 s.
+//!
+//! | lists | balancers | in the balancer | in the shard |
+//! |---|---|---|---|
+//! | 1 | 1 | 6,800 | 6,600 |
+//! | 16 | 3 | 3,400 | 4,200 |
+//! | 1 | 3 | 1,900; p99 60 ms | 6,200; p99 6 ms |
+//!
+//! Replication dominates the cost of both, so the shard wins clearly only if several balancers saturate one key (`contention`). But
+//! every replica would execute every script, so Lua and the behaviour of each command would become part of the replicated log's format,
+//! which no release may change, and one slow script would stop a shard. Scripts also use keys of several shards, some of them
+//! undeclared, which needs this optimistic protocol anyway. Only the few operations of [`crate::change`] run in the shard.
 
 mod commit;
+mod contention;
 mod group;
 mod queues;
 mod transaction;

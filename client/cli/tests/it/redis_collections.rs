@@ -72,6 +72,34 @@ async fn queued_pushes_to_a_large_list_have_no_conflicts() {
     assert_eq!(executed(&mut Redis::connect(&cluster), "LLEN queue"), "5400");
 }
 
+#[test]
+fn busy_key_of_one_balancer_does_not_starve_another() {
+    const COMMANDS: usize = 20;
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let other = Server::start(Path::new(SHKV), &args);
+    let mut redis = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
+    assert_eq!(executed(&mut redis, "HSET counters busy 0"), "1");
+    let stop = AtomicBool::new(false);
+    let failed = std::thread::scope(|scope| {
+        for mut busy in [(); 8].map(|()| Redis::connect(&cluster)) {
+            let stop = &stop;
+            scope.spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    busy.command_line("HINCRBY counters busy 1");
+                }
+            });
+        }
+        let replies = (0..COMMANDS).map(|_| redis.command_line("HINCRBY counters rare 1"));
+        let failed = replies.filter(|reply| reply.contains("changed concurrently")).count();
+        stop.store(true, Ordering::Relaxed);
+        failed
+    });
+    // An overloaded machine may leave a command time for only a few attempts.
+    assert!(failed <= COMMANDS / 10, "{failed} of {COMMANDS} commands have lost all their conflicts");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn large_queue_delivers_each_item_once_at_two_balancers() {
     let folder = tempfile::tempdir().unwrap();
