@@ -101,7 +101,7 @@ const PLANTED_IN_BACKUPS: [(Bug, u64); 1] = [(Bug::MomentInBatch, 30)];
 /// Like `PLANTED`, for seeds with Redis clients.
 const PLANTED_IN_REDIS: [(Bug, u64); 1] = [(Bug::ExecUnchecked, 5)];
 
-/// Like `PLANTED`, for seeds with swaps of Redis databases.
+/// Like `PLANTED`, for seeds with swaps of Redis databases. About half of the seeds show each bug.
 const PLANTED_IN_SWAPS: [(Bug, u64); 2] = [(Bug::ReadsIgnoreFence, 10), (Bug::WritesIgnoreFence, 10)];
 
 /// Number of seeds within which `VoteAtOnce` must be found. This bug lets a restarted voter vote before the lease has expired.
@@ -183,7 +183,7 @@ fn redis_transactions_are_strictly_serializable() {
 fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
-    assert!(summary.reached.get(REDIS_SWAPS).is_some_and(|count| *count > 2 * SWAP_SEEDS), "{:#?}", summary.reached);
+    assert!(summary.reached.get(REDIS_SWAPS).is_some_and(|count| *count > 30 * SWAP_SEEDS), "{:#?}", summary.reached);
     for (bug, within) in PLANTED_IN_SWAPS {
         let summary =
             run_many(SWAPS_FROM..SWAPS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());

@@ -37,6 +37,8 @@ const RESHARD_MS_MAX: u64 = 2 * HEAL_MS_MAX;
 pub(super) const RECOVERY_OPERATIONS: u64 = 30;
 /// Batches that must succeed after the last fault.
 const RECOVERY_BATCHES: u64 = 6;
+/// Number of swaps of Redis databases that must succeed after the last fault, in seeds that have them.
+const RECOVERY_SWAPS: u64 = 30;
 /// Longest time until all clients have stopped, and until the final read of all rows is complete.
 pub(super) const STOP_MS_MAX: u64 = 20_000;
 
@@ -211,6 +213,10 @@ impl Run {
                 "too few operations succeeded {HEAL_MS_MAX} ms after the last fault: {}",
                 self.describe()
             ));
+        }
+        let swaps = self.swaps.swaps() + RECOVERY_SWAPS;
+        if swap_workload::are_in(self.sim.seed) && !self.run_until(HEAL_MS_MAX, |run| run.swaps.swaps() >= swaps) {
+            return self.violations.push(format!("too few swaps succeeded after the last fault: {}", self.describe()));
         }
         self.check_all();
     }

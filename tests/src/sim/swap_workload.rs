@@ -13,10 +13,10 @@ use tokio::io::BufReader;
 
 /// First seed with this workload. The range is the second half of the seeds with Redis clients.
 pub const SWAPS_FROM: u64 = REDIS_FROM + (1 << 36);
-/// Longest pause between two commands of a client.
-const PAUSE_MS_MAX: u64 = 30;
+/// Longest pause between two commands of a client. With short pauses, a balancer notices most swaps while they are still pending.
+const PAUSE_MS_MAX: u64 = 200;
 /// One in this many commands is a swap.
-const SWAP_OF: u32 = 12;
+const SWAP_OF: u32 = 5;
 /// Longest pause between two reshards.
 const RESHARD_PAUSE_MS_MAX: u64 = 8_000;
 
@@ -161,7 +161,7 @@ impl SwapWorkload {
     pub fn check(&self) -> Option<String> {
         let history = self.history.lock();
         let is_found = |id| history.iter().any(|it| matches!(it.op, Op::Access { found, .. } if found == Some(id)));
-        // A command of unknown outcome that nobody has observed can be left out, which keeps the search small.
+        // A command of unknown outcome that no client has observed can be left out, which keeps the search small.
         let matters = |event: &&Event<Op>| match event.op {
             Op::Access { written, .. } if event.until.is_none() => written.is_some_and(is_found),
             Op::Access { .. } | Op::Swap => true,
