@@ -89,10 +89,7 @@ impl DatabaseCommand {
         match self {
             Self::List(listing) => keys::list(listing, &executor.store, &executor.cursors, database, options).await,
             Self::Flush { all } => {
-                for database in if all { 0..DATABASES.len() } else { database..database + 1 } {
-                    keys::flush(&executor.store, database, options).await?;
-                }
-                Ok(Reply::OK)
+                keys::flush(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)
             }
             Self::Copy { from, to, database: target, .. } if (database, &from) == (target, &to) => Ok(same_objects()),
             Self::Copy { from, to, database: target, replaces } => {

@@ -7,7 +7,7 @@ use super::encoding::CollectionType;
 use super::glob::Glob;
 use super::key_listing::KeyListing;
 use super::reply::Reply;
-use super::{HIDDEN_PREFIX, names};
+use super::{DATABASES, HIDDEN_PREFIX, names};
 use bytes::Bytes;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
@@ -34,7 +34,11 @@ pub(super) async fn list(
     database: usize,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
-    let keyspace = names::confirm(store, database, options).await?;
+    let prefix = match &listing {
+        KeyListing::Scan { pattern, .. } | KeyListing::Keys { pattern } => pattern.prefix(),
+        KeyListing::Random | KeyListing::Size => vec![],
+    };
+    let keyspace = names::confirm(store, (database, &prefix), options).await?;
     let scan = keyspace.map(|keyspace| KeyspaceScan { store, keyspace, options });
     Ok(match (listing, scan) {
         (KeyListing::Scan { cursor, pattern, count, kind }, scan) => {
@@ -71,10 +75,19 @@ fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
 }
 
-/// Removes all keys of a database. Pages are left to [`crate::sweep`], because a collection may be created concurrently.
-pub(super) async fn flush(store: &Store, database: usize, options: &RequestOptions) -> Result<(), Failure> {
-    let Some(keyspace) = names::confirm(store, database, options).await? else { return Ok(()) };
-    for range in visible(keyspace) {
+/// Removes all keys of a database, or of all databases. Pages are left to [`crate::sweep`], because a collection may be created
+/// concurrently.
+pub(super) async fn flush(store: &Store, database: Option<usize>, options: &RequestOptions) -> Result<(), Failure> {
+    let keyspaces = match database {
+        Some(database) => Vec::from_iter(names::confirm(store, (database, b""), options).await?),
+        // All names are looked up in one map. Otherwise a concurrent swap could let a keyspace be left out.
+        None => {
+            store.catch_up(options).await?;
+            let routes = store.routes();
+            DATABASES.iter().filter_map(|name| Some(routes.map().keyspace(name)?.id)).collect()
+        }
+    };
+    for range in keyspaces.into_iter().flat_map(visible) {
         flush_range(store, range, options).await?;
     }
     Ok(())

@@ -8,7 +8,7 @@
 use super::{DATABASES, HIDDEN_PREFIX};
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
-use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
+use shkv_proto::limits::{KEY_BYTES_MAX, REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::Failure;
 use shkv_proto::route::Routes;
@@ -62,7 +62,8 @@ pub(super) async fn resolve(store: &Store, database: usize, options: &RequestOpt
                 is_latest = true;
             }
             None if Instant::now() + POLL_INTERVAL >= options.deadline => {
-                return Err(Failure::Busy { retry_after_ms: 0, text: "the database is being swapped".into() });
+                let text = format!("a swap of database {database} has not ended yet");
+                return Err(Failure::Busy { retry_after_ms: 0, text });
             }
             None => {
                 store.balancer().request_refresh();
@@ -73,17 +74,18 @@ pub(super) async fn resolve(store: &Store, database: usize, options: &RequestOpt
 }
 
 /// Returns the keyspace that a database had at some moment during this call. It is for commands on all keys, which are not atomic, and
-/// stay with that keyspace if it is swapped later.
+/// stay with that keyspace if it is swapped later. Needs only the shard of `key`, which may be any bytes.
 pub(super) async fn confirm(
     store: &Store,
-    database: usize,
+    (database, key): (usize, &[u8]),
     options: &RequestOptions,
 ) -> Result<Option<KeyspaceId>, Failure> {
+    let key = if key.is_empty() { HIDDEN_PREFIX } else { &key[..key.len().min(KEY_BYTES_MAX)] };
     loop {
         let resolved = resolve(store, database, options).await?;
         let Some(keyspace) = resolved.keyspace else { return Ok(None) };
-        // Any row will do: a swap fences all shards before it takes effect.
-        match store.get(keyspace, HIDDEN_PREFIX, &resolved.guard(RequestOptions::until(options.deadline))).await {
+        // One shard is enough: a swap fences all shards before it takes effect.
+        match store.get(keyspace, key, &resolved.guard(RequestOptions::until(options.deadline))).await {
             Err(Failure::Aborted { .. }) if Instant::now() < options.deadline => {}
             read => return read.map(|_| Some(keyspace)),
         }

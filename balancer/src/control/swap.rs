@@ -73,7 +73,7 @@ fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Fa
         return refuse(RefusalCode::Unsupported, text);
     }
     let id_of = |name: &String| match state.map.keyspace(name) {
-        None => refuse(RefusalCode::NotFound, format!("there is no keyspace {name:?}")),
+        None => refuse(RefusalCode::NotFound, format!("keyspace {name:?} does not exist")),
         Some(info) if state.swaps.get(&info.id).is_some_and(|swap| swap.is_pending) => {
             Err(busy(format!("keyspace {name:?} is being swapped")))
         }

@@ -227,6 +227,12 @@ async fn open(
     options.caller.check_range(routes.map(), keyspace, &span.start, span.end.as_deref())?;
     let keyring = front.store.process().keyring.clone();
     let access_check = keyring.map(|keyring| keyring.access_check(options.caller.clone()));
+    let (store, caller, range) = (front.store.clone(), options.caller.clone(), span.clone());
+    // Rights refer to the name of the keyspace, which a swap may change.
+    let is_allowed = move || {
+        access_check.as_ref().is_none_or(AccessCheck::is_valid)
+            && caller.check_range(store.routes().map(), keyspace, &range.start, range.end.as_deref()).is_ok()
+    };
     let mut watch = front.store.watch(keyspace, span, from);
     // Waits for the first event before the response starts, so that an error can still set the status.
     let first = match timeout_at(options.deadline, Box::pin(watch.next())).await {
@@ -239,11 +245,11 @@ async fn open(
     };
     let (chunks, body) = stream::body();
     let tasks = front.store.process().tasks.clone();
-    tasks.spawn(Box::pin(async move { write(&front, watch, first, format, &chunks, access_check).await }));
+    tasks.spawn(Box::pin(async move { write(&front, watch, first, format, &chunks, is_allowed).await }));
     Ok(format.response(body))
 }
 
-/// Sends events until the client disconnects, its access token expires or is revoked, the balancer stops, or the watch fails. A failure
+/// Sends events until the client disconnects, its access token no longer allows the watch, the balancer stops, or the watch fails. A failure
 /// only closes the connection; the client receives the error when it reconnects.
 async fn write(
     front: &Front,
@@ -251,11 +257,11 @@ async fn write(
     first: Event,
     format: StreamFormat,
     chunks: &ChunkSender,
-    access_check: Option<AccessCheck>,
+    is_allowed: impl Fn() -> bool,
 ) {
     let stop = front.store.process().stop.clone();
     let mut next = Some(first);
-    while access_check.as_ref().is_none_or(AccessCheck::is_valid) {
+    while is_allowed() {
         let mut text = String::new();
         while let Some(event) = next.take() {
             format.write(&mut text, event, format.token(&watch));

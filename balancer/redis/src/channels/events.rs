@@ -86,12 +86,12 @@ impl Task {
         loop {
             let changes = tokio::select! { // an error ends the watch, so changes that are dropped do not matter
                 biased;
-                failure = self.swapped(keyspace) => return Err(failure),
+                () = self.wait_for_swap(keyspace) => return Err(swapped()),
                 changes = next_changes(&mut watch, unread.is_none()) => changes?,
             };
-            if !changes.is_empty() {
+            if let Some(last) = changes.last() {
                 let events = self.events_of(keyspace, &changes, &mut expiries).await;
-                self.check_name(keyspace)?; // reading the expiries may have shown that the map was out of date
+                self.confirm(keyspace, &last.key).await?;
                 self.send(DatabaseUpdate::Events(self.database, events)).await;
             } else if let Some(scan) = unread.take() {
                 let Ok(page) = self.store.scan(&scan, None, &RequestOptions::within(READ_TIMEOUT)).await else {
@@ -111,21 +111,22 @@ impl Task {
         }
     }
 
-    /// Checks that the database still has this keyspace.
-    fn check_name(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
-        match self.store.routes().map().keyspace(DATABASES[self.database]) {
-            Some(info) if info.id == keyspace => Ok(()),
-            Some(_) | None => Err(Failure::Aborted { text: "the keyspace was swapped or dropped".into() }),
+    /// Checks that the database still has this keyspace, so that the changes so far were made before any swap. Waits while the shard of
+    /// `key` is unavailable.
+    async fn confirm(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<(), Failure> {
+        loop {
+            match names::confirm(&self.store, (self.database, key), &RequestOptions::within(READ_TIMEOUT)).await {
+                Ok(found) => return if found == Some(keyspace) { Ok(()) } else { Err(swapped()) },
+                Err(failure @ Failure::Refusal { .. }) => return Err(failure),
+                Err(_) => tokio::time::sleep(PAUSE).await,
+            }
         }
     }
 
-    /// Waits until the database no longer has this keyspace.
-    async fn swapped(&self, keyspace: KeyspaceId) -> Failure {
+    /// Waits until the cached map has another keyspace for the database.
+    async fn wait_for_swap(&self, keyspace: KeyspaceId) {
         let mut map = self.store.balancer().subscribe();
-        loop {
-            if let Err(failure) = self.check_name(keyspace) {
-                return failure;
-            }
+        while self.store.routes().map().keyspace(DATABASES[self.database]).is_some_and(|info| info.id == keyspace) {
             map.changed().await;
         }
     }
@@ -134,7 +135,7 @@ impl Task {
     async fn open(&self, is_restart: bool) -> Result<(KeyspaceId, Watch<Connection>), Failure> {
         let (name, options) = (DATABASES[self.database], RequestOptions::within(READ_TIMEOUT));
         let mut existing = None;
-        if let Some(keyspace) = names::confirm(&self.store, self.database, &options).await? {
+        if let Some(keyspace) = names::confirm(&self.store, (self.database, b""), &options).await? {
             let mut watch = self.store.watch(keyspace, Span::default(), Origin { positions: None, initial: false });
             // Shards that are ready may deliver changes before the others. These precede the subscription.
             while watch.next().await? != Event::Ready {}
@@ -196,6 +197,10 @@ impl Task {
     async fn send(&self, update: DatabaseUpdate) {
         let _ = self.updates.send(update).await; // without a receiver, the task is about to be ended
     }
+}
+
+fn swapped() -> Failure {
+    Failure::Aborted { text: "the keyspace was swapped or dropped".into() }
 }
 
 /// Returns the changes of visible keys that have arrived. With `waits`, waits for the first.

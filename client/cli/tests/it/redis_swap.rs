@@ -4,7 +4,10 @@
 
 use super::redis::Redis;
 use shkv_tests::{Cluster, Server, TIMEOUT, signal};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::Path;
+use std::process::Command;
 use std::time::Instant;
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
@@ -106,4 +109,35 @@ async fn swap_reaches_waiting_clients_and_survives_a_restart() {
     assert_eq!(cluster.client().await.keyspace("db1").await.unwrap().get("name").await.unwrap().unwrap().value, "blue");
     swap(&mut redis, r#""blue""#);
     redis.check_replies("LLEN jobs => 2");
+}
+
+#[test]
+fn rights_stay_with_the_name_of_a_swapped_database() {
+    let folder = tempfile::tempdir().unwrap();
+    let secret = folder.path().join("secret");
+    std::fs::write(&secret, Command::new(SHKV).arg("secret").output().unwrap().stdout).unwrap();
+    let secret = ["--secret-file", secret.to_str().unwrap()];
+    let flags = [&["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"][..], &secret].concat();
+    let cluster = Cluster::start(Path::new(SHKV), &folder.path().join("data"), &flags);
+    let connect = |args: &[&str]| {
+        let created = cluster.command(&[&["access", "create"], args, &secret].concat()).output().unwrap();
+        let (token, mut redis) = (String::from_utf8(created.stdout).unwrap(), Redis::connect(&cluster));
+        assert_eq!(redis.command(&["AUTH", token.trim()]), "OK");
+        (token.trim().to_owned(), redis)
+    };
+    let ((token, mut web), (_, mut admin)) = (connect(&["web", "--write", "default"]), connect(&["root", "--admin"]));
+    assert_eq!(execute(&mut web, "SET name blue"), "OK");
+    assert!(web.command_line("SWAPDB 0 1").starts_with("NOPERM "), "a swap needs the right admin");
+    let mut watch = TcpStream::connect(cluster.http()).unwrap();
+    watch.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let headers = format!("host: localhost\r\nauthorization: Bearer {token}\r\nconnection: close");
+    write!(watch, "GET /v1/watch/default HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+    let mut lines = BufReader::new(watch).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("ready")));
+
+    swap(&mut admin, "nil");
+    assert_eq!(["SELECT 1", "SET hidden 1"].map(|line| execute(&mut admin, line)), ["OK", "OK"]);
+    assert!(!lines.any(|line| line.contains("hidden")), "the watch reads the keyspace db1");
+    assert_eq!(["SET name green NX", "SELECT 1"].map(|line| execute(&mut web, line)), ["OK", "OK"]);
+    assert!(web.command_line("GET name").starts_with("NOPERM "));
 }
