@@ -303,14 +303,15 @@ impl Inner {
         let mut frames = Vec::new();
         while let Ok(true) = session.reader.next_batch(&mut frames).await {
             for frame in frames.drain(..) {
-                self.seen.lock().push(frame.clone());
-                self.request_count.send_modify(|count| *count += 1);
                 let is_client_request = matches!(
                     frame.header.kind,
                     Kind::Get | Kind::Put | Kind::Delete | Kind::Batch | Kind::Scan | Kind::Count
                 );
                 let may_fail = is_client_request && frame.header.shard != ShardId::SYSTEM;
                 let fault = if may_fail { self.faults.lock().pop_front() } else { None };
+                // Only after the fault is taken: a test that has seen this request may send another, which would get the fault.
+                self.seen.lock().push(frame.clone());
+                self.request_count.send_modify(|count| *count += 1);
                 let answer = match &fault {
                     Some(Fault::Answer(failure) | Fault::HoldFailure(failure)) => Err(failure.clone()),
                     Some(Fault::DropBefore) => return outbox.close(),

@@ -91,7 +91,8 @@ async fn slow_http_write_does_not_block_write_ids() {
     }
     let id = |frame: &shkv_proto::Frame| codec::decode_borrowed::<Write<'_>>(&frame.head).unwrap().id.unwrap();
     let ids: Vec<WriteId> = node.seen(Kind::Put).iter().map(id).collect();
-    assert!(ids.iter().all(|id| id.sequence - id.answered <= LANE && id.age_ms == 0), "{:?}", ids.last());
+    let wrong: Vec<_> = ids.iter().filter(|id| id.sequence - id.answered > LANE || id.age_ms > 0).collect();
+    assert!(wrong.is_empty(), "{wrong:?}");
     setup.world.release();
     assert_eq!(held_up.await.unwrap(), 200);
 }
