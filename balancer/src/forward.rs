@@ -2,7 +2,7 @@
 //!
 //! Most requests need no task and no decoding of head or tail: the header is rewritten, and the task that reads the answer passes it on. A
 //! task is started only to wait for capacity of a link, or to retry after a failed first attempt. A write whose outcome is unknown is
-//! retried only if it has an id, and is then marked with its age.
+//! retried only if it is idempotent, or has an id, which is then marked with its age.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
@@ -11,6 +11,7 @@ use shkv_net::call::{self, AttemptError, RetryKind, Span};
 use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::kind::{Class, Deduplication};
 use shkv_proto::message::{Batch, Change, Consistency, Failure, Get, KeyPrefix, RefusalCode, Write, WriteId};
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Kind, NodeId, ShardId};
@@ -74,11 +75,6 @@ impl Request {
         }
     }
 
-    /// Returns whether the request may modify rows.
-    fn writes(&self) -> bool {
-        matches!(self.frame.header.kind, Kind::Put | Kind::Delete | Kind::Batch | Kind::Change)
-    }
-
     fn target(&self, routes: &Routes, tries: u32) -> Result<Destination, Failure> {
         let epoch = routes.map().epoch;
         let id;
@@ -95,7 +91,7 @@ impl Request {
         };
         // The attempt gets the epoch of `routes`, with which it would pass the shard's fence.
         routes.check_name(shard.keyspace, self.resolved_at)?;
-        if self.writes() && !self.is_internal && shard.id == ShardId::SYSTEM {
+        if self.frame.header.kind.is_write() && !self.is_internal && shard.id == ShardId::SYSTEM {
             let text = "the system keyspace is written by balancers only";
             return Err(Failure::refusal(RefusalCode::NotAllowed, text));
         }
@@ -114,11 +110,7 @@ impl Request {
     }
 
     fn retry_kind(&self) -> RetryKind {
-        match (self.writes(), id_of(&self.frame)) {
-            (false, _) => RetryKind::Read,
-            (true, Some(_)) => RetryKind::IdempotentWrite,
-            (true, None) => RetryKind::PlainWrite,
-        }
+        RetryKind::of(self.frame.header.kind, id_of(&self.frame).is_some())
     }
 
     /// Returns the request with the write's current age in its id, so that a shard that no longer stores the outcome does not apply the
@@ -127,10 +119,17 @@ impl Request {
         let age_ms = age.as_millis().clamp(1, u128::from(u32::MAX)) as u32;
         let id = Some(WriteId { age_ms: original_id.age_ms.saturating_add(age_ms), ..original_id });
         let head = &self.frame.head;
-        let head = match self.frame.header.kind {
-            Kind::Batch => codec::decode_borrowed(head).and_then(|batch| codec::encode(&Batch { id, ..batch })),
-            Kind::Change => codec::decode_borrowed(head).and_then(|change| codec::encode(&Change { id, ..change })),
-            _ => codec::decode_borrowed(head).and_then(|write| codec::encode(&Write { id, ..write })),
+        let head = match deduplication(&self.frame) {
+            Some(Deduplication::IdInWrite) => {
+                codec::decode_borrowed(head).and_then(|write| codec::encode(&Write { id, ..write }))
+            }
+            Some(Deduplication::IdInBatch) => {
+                codec::decode_borrowed(head).and_then(|batch| codec::encode(&Batch { id, ..batch }))
+            }
+            Some(Deduplication::IdInChange) => {
+                codec::decode_borrowed(head).and_then(|change| codec::encode(&Change { id, ..change }))
+            }
+            Some(Deduplication::Idempotent) | None => return Ok(self.clone()),
         };
         let mut request = self.clone();
         request.frame.head = head.map_err(|error| Failure::malformed(&error))?.into();
@@ -146,13 +145,21 @@ impl Request {
     }
 }
 
+/// Returns how a write is deduplicated; `None` for other requests.
+fn deduplication(frame: &Frame) -> Option<Deduplication> {
+    match frame.header.kind.class() {
+        Class::Write(deduplication) => Some(deduplication),
+        Class::Read | Class::Query | Class::Command | Class::OneWay | Class::NotRequest => None,
+    }
+}
+
 /// Returns the id of a write, if it has one.
 fn id_of(frame: &Frame) -> Option<WriteId> {
-    match frame.header.kind {
-        Kind::Put | Kind::Delete => codec::decode_borrowed::<Write<'_>>(&frame.head).ok()?.id,
-        Kind::Batch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
-        Kind::Change => codec::decode_borrowed::<Change<'_>>(&frame.head).ok()?.id,
-        _ => None,
+    match deduplication(frame)? {
+        Deduplication::IdInWrite => codec::decode_borrowed::<Write<'_>>(&frame.head).ok()?.id,
+        Deduplication::IdInBatch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
+        Deduplication::IdInChange => codec::decode_borrowed::<Change<'_>>(&frame.head).ok()?.id,
+        Deduplication::Idempotent => None,
     }
 }
 
@@ -205,7 +212,8 @@ pub(crate) fn start(
 /// # Errors
 /// The failure to report to the client.
 pub(crate) async fn forward(cluster: &Arc<Cluster>, routes: &Routes, request: Request) -> Result<Frame, Failure> {
-    let (is_write, (sender, receiver)) = (request.writes(), oneshot::channel());
+    let is_write = request.frame.header.kind.is_write();
+    let (sender, receiver) = oneshot::channel();
     start(cluster, routes, &cluster.pool.nodes(), request, ChannelCompletion { cluster: cluster.clone(), sender });
     let text = "the balancer is stopping";
     let stopped =

@@ -21,6 +21,7 @@ use shkv_net::session::{self, Session, SessionError};
 use shkv_net::tls::WriteHalf;
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LevelRequest, MapDone,
@@ -226,6 +227,7 @@ impl ProxyConnection {
             };
         let map = Some(routes.map()).filter(|map| map.epoch != Epoch::NONE);
         self.caller.check(&frame, map)?;
+        header.kind.check_sender(self.role)?;
         if header.kind == Kind::Status {
             let mut answer = done(header, &self.status(routes))?;
             if level() > 1 {
@@ -267,8 +269,14 @@ impl ProxyConnection {
             | Kind::GetWithExpiry
             | Kind::Batch
             | Kind::Scan
-            | Kind::Count => {}
-            Kind::Changes if level() >= Kind::Changes.since() => {
+            | Kind::Count
+            | Kind::GetMany
+            | Kind::CopyRows
+            | Kind::PauseWrites
+            | Kind::Advance
+            | Kind::Restore
+            | Kind::FillRows => {}
+            Kind::Changes => {
                 let changes: Changes = codec::decode(&frame.head).map_err(malformed)?;
                 if changes.wait {
                     permit = self.cluster.long_poll_permits.clone().try_acquire_owned().ok();
@@ -277,8 +285,6 @@ impl ProxyConnection {
                     }
                 }
             }
-            Kind::GetMany | Kind::CopyRows | Kind::PauseWrites | Kind::Advance | Kind::Restore | Kind::FillRows
-                if level() >= header.kind.since() => {}
             Kind::Map if header.epoch != Epoch::NONE => {
                 let cluster = self.cluster.clone();
                 self.answer_later(header, async move {
@@ -323,7 +329,7 @@ impl ProxyConnection {
                 });
                 return Ok(None);
             }
-            Kind::Level if level() > 1 => {
+            Kind::Level => {
                 let request: LevelRequest = codec::decode(&frame.head).map_err(malformed)?;
                 let cluster = self.cluster.clone();
                 self.answer_later(
@@ -333,17 +339,7 @@ impl ProxyConnection {
                 return Ok(None);
             }
             Kind::Unknown
-            | Kind::Level
-            | Kind::Changes
-            | Kind::GetMany
-            | Kind::CopyRows
-            | Kind::PauseWrites
-            | Kind::Advance
-            | Kind::Restore
-            | Kind::FillRows => {
-                return Err(Failure::unsupported());
-            }
-            Kind::Status
+            | Kind::Status
             | Kind::Hello
             | Kind::Welcome
             | Kind::Done
@@ -396,7 +392,7 @@ impl ProxyConnection {
     /// Answers a request. The node's answer is sent with the client's request id.
     fn finish(&self, header: Header, result: Result<Frame, Failure>) {
         let result = match result {
-            Ok(answer) if is_read(header.kind) && !self.outbox.has_room(answer.wire_bytes()) => {
+            Ok(answer) if header.kind.class() == Class::Read && !self.outbox.has_room(answer.wire_bytes()) => {
                 Err(response_budget::exceeded())
             }
             result => result,
@@ -469,11 +465,6 @@ fn map_done(routes: &Routes) -> MapDone {
     MapDone { map, leaders }
 }
 
-/// Returns whether a request only reads rows. Its answer may then be replaced by a retryable error if it exceeds the response budget.
-fn is_read(kind: Kind) -> bool {
-    matches!(kind, Kind::Get | Kind::GetWithExpiry | Kind::GetMany | Kind::Scan | Kind::Changes | Kind::CopyRows)
-}
-
 #[expect(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]
 fn malformed(error: CodecError) -> Failure {
     Failure::malformed(&error)
@@ -490,17 +481,4 @@ fn failed(header: Header, failure: &Failure) -> Frame {
     // outcome, which is always correct.
     let head = codec::encode(failure).unwrap_or_default();
     Frame::new(header.answer(Kind::Failed), head, vec![])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unread_answers_are_limited_for_all_reads_of_rows() {
-        let reads = [Kind::Get, Kind::GetWithExpiry, Kind::GetMany, Kind::Scan, Kind::Changes, Kind::CopyRows];
-        assert!(reads.into_iter().all(is_read));
-        let writes = [Kind::Put, Kind::Delete, Kind::Batch, Kind::Change, Kind::FillRows];
-        assert!(!writes.into_iter().any(is_read));
-    }
 }

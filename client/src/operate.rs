@@ -127,7 +127,7 @@ impl Client {
             let frame = Frame::new(Header::new(kind), head.clone(), tail.clone());
             async move { Ok(call_once(inner, frame, span.deadline).await.map_err(|error| inner.seed_failed(error))?) }
         };
-        Ok(call(RetryKind::PlainWrite, span, attempt).await?)
+        Ok(call(RetryKind::of(kind, false), span, attempt).await?)
     }
 }
 
@@ -148,9 +148,7 @@ async fn call_once<T: DeserializeOwned>(
         return Err(Failure::refusal(RefusalCode::NotAllowed, text).into());
     }
     // The first release closes the connection when it receives an unknown request.
-    if kind != Kind::Admin
-        && let Some(build_info) = link.build_info().filter(|build_info| build_info.level < 2)
-    {
+    if let Some(build_info) = link.build_info().filter(|build_info| build_info.level < kind.since()) {
         let text = format!(
             "the balancer runs shkv {}, which does not support this request; upgrade it first",
             build_info.build

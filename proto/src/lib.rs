@@ -10,6 +10,7 @@ pub mod codec;
 pub mod frame;
 pub mod ids;
 pub mod keys;
+pub mod kind;
 pub mod limits;
 pub mod message;
 pub mod names;

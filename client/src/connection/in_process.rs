@@ -60,13 +60,13 @@ impl InProcess {
         let failure = match receiver.await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(failure)) => failure,
-            Err(_) if request.is_write() => Failure::unknown(text),
+            Err(_) if request.kind.is_write() => Failure::unknown(text),
             Err(_) => Failure::Busy { retry_after_ms: RETRY_MS, text: text.into() },
         };
         Err(match failure {
             // The next attempt selects the shards by the newer map.
             Failure::WrongShard { .. } if !matches!(request.target, RequestTarget::Shard(_)) => failure.into(),
-            Failure::Unknown { .. } | Failure::Aborted { .. } if request.is_write() => failure.into(),
+            Failure::Unknown { .. } | Failure::Aborted { .. } if request.kind.is_write() => failure.into(),
             _ => AttemptError::Final(failure), // the balancer has retried it already
         })
     }

@@ -125,8 +125,8 @@ impl Connection {
             Transport::Network(inner) => &inner.write_ids,
             Transport::InProcess(local) => &local.write_ids,
         };
-        let ticket = request.is_write().then(|| write_ids.begin());
-        let kind = if ticket.is_some() { RetryKind::IdempotentWrite } else { RetryKind::Read };
+        let ticket = request.kind.is_write().then(|| write_ids.begin());
+        let kind = RetryKind::of(request.kind, ticket.is_some());
         let (span, decode) = (Span::until(options.deadline), &decode);
         let attempt = |next: call::Attempt| {
             let id = ticket.as_ref().map(|ticket| ticket.id(next.age));

@@ -42,13 +42,9 @@ impl<'a> Request<'a> {
         Self { kind, level: kind.since(), keyspace, target, head, tail: Bytes::new() }
     }
 
-    pub(super) fn is_write(&self) -> bool {
-        matches!(self.kind, Kind::Put | Kind::Delete | Kind::Change | Kind::Batch | Kind::FillRows)
-    }
-
     /// Returns the consistency of the request, given the one that the caller wants for reads.
     pub(super) fn consistency(&self, wanted: Consistency) -> Consistency {
-        if self.is_write() { Consistency::Linearizable } else { wanted }
+        if self.kind.is_write() { Consistency::Linearizable } else { wanted }
     }
 
     /// Returns the shard of the request, or [`ShardId::UNROUTED`] if it has none or several. `None` if the keyspace is not in the map.

@@ -52,6 +52,15 @@ pub enum WriteKind {
     RoutedBy,
 }
 
+// A request that the table of kinds classifies as a write does not compile without its `WriteKind`, nor the reverse.
+const _: () = {
+    let mut at = 0;
+    while at < Kind::ALL.len() {
+        assert!(Kind::ALL[at].is_write() == WriteKind::from_request(Kind::ALL[at]).is_some());
+        at += 1;
+    }
+};
+
 impl WriteKind {
     const ALL: [Self; 21] = [
         Self::Put,
@@ -79,7 +88,7 @@ impl WriteKind {
 
     /// Returns the kind of a request; `None` if it is not a write.
     #[must_use]
-    pub fn from_request(kind: Kind) -> Option<Self> {
+    pub const fn from_request(kind: Kind) -> Option<Self> {
         match kind {
             Kind::Put => Some(Self::Put),
             Kind::Delete => Some(Self::Delete),
@@ -129,10 +138,20 @@ impl WriteKind {
     /// Returns the feature level that introduced this kind.
     fn since(self) -> u32 {
         match self {
-            Self::Put | Self::Delete | Self::Batch | Self::Prepare | Self::Finish => 1,
+            Self::Put => Kind::Put.since(),
+            Self::Delete => Kind::Delete.since(),
+            Self::Batch => Kind::Batch.since(),
+            Self::Prepare => Kind::Prepare.since(),
+            Self::Finish => Kind::Finish.since(),
+            Self::Change => Kind::Change.since(),
+            Self::Advance => Kind::Advance.since(),
+            Self::Restore => Kind::Restore.since(),
+            Self::FillRows => Kind::FillRows.since(),
+            Self::Fence => Kind::Fence.since(),
             Self::Decide | Self::ForgetDecision | Self::RecordFailure => 1,
-            Self::Restore | Self::FillRows | Self::Fence | Self::RoutedBy => 3,
-            _ => 2,
+            Self::Rules | Self::Clock | Self::Expire => 2,
+            Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => 2,
+            Self::RoutedBy => 3,
         }
     }
 

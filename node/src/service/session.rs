@@ -22,9 +22,10 @@ use shkv_net::outbox::SharedStream;
 use shkv_net::session::{Session, SessionError};
 use shkv_proto::access::Caller;
 use shkv_proto::codec;
+use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone, level,
+    Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
@@ -132,8 +133,7 @@ impl Connection {
     /// Handles the frames of one read. Returns when the connection may be read again.
     async fn batch(&mut self, frames: &mut Vec<Frame>) {
         debug_assert!(self.writes.iter().all(Vec::is_empty), "writes of the last batch were not sent");
-        let client_frames =
-            frames.iter().filter(|frame| !matches!(frame.header.kind, Kind::Raft | Kind::AppendEntries)).count();
+        let client_frames = frames.iter().filter(|frame| frame.header.kind.class() != Class::OneWay).count();
         if client_frames > 0 {
             self.shared.count_client_frames(client_frames as u64);
         }
@@ -154,7 +154,8 @@ impl Connection {
                 continue;
             }
             let reply = self.conn.begin(frame.header, self.batch_received_at);
-            if let Err(failure) = self.caller.check(&frame, routes.as_deref().map(Routes::map)) {
+            let has_right = self.caller.check(&frame, routes.as_deref().map(Routes::map));
+            if let Err(failure) = has_right.and_then(|()| frame.header.kind.check_sender(self.peer.role)) {
                 reply.failed(&failure);
                 continue;
             }
@@ -178,7 +179,7 @@ impl Connection {
     /// Delays a batch with clients' writes during a write pause. Writes from other nodes are not delayed, because they finish transactions
     /// that were started before the pause.
     async fn wait_for_write_pause(&self, frames: &[Frame]) {
-        let writes = frames.iter().any(|frame| WriteKind::from_request(frame.header.kind).is_some());
+        let writes = frames.iter().any(|frame| frame.header.kind.is_write());
         if writes && !matches!(self.peer.role, Role::Node(_)) {
             backup::write_pause_ended(&self.shared).await;
         }
@@ -222,11 +223,6 @@ impl Connection {
         };
         if self.shared.space.is_full() && machine::needs_disk_space(kind, &frame.head) {
             return Err((reply, disk_full()));
-        }
-        if matches!(kind, WriteKind::Prepare | WriteKind::Finish) && !matches!(self.peer.role, Role::Node(_))
-            || kind == WriteKind::Fence && self.peer.role == Role::Client
-        {
-            return Err((reply, self.not_allowed(frame.header.kind)));
         }
         let level = self.shared.levels.cluster();
         let (level_min, feature) = match kind {
@@ -320,10 +316,9 @@ impl Connection {
         }
     }
 
-    /// Handles a request that is not a write.
+    /// Handles a request that is not a write. The caller has checked the sender.
     async fn handle_other(&mut self, frame: Frame, reply: Reply) {
         let shared = &self.shared;
-        let is_member = matches!(self.peer.role, Role::Node(_) | Role::Balancer);
         match frame.header.kind {
             Kind::Get | Kind::GetWithExpiry => reads::get(shared, &frame, reply, &mut self.value),
             Kind::GetMany => reads::get_many::get_many(shared, &frame, reply, &mut self.value),
@@ -338,7 +333,7 @@ impl Connection {
                 }
             }
             Kind::Count => drop(tokio::spawn(scan::count(shared.clone(), frame, reply))),
-            Kind::Changes if level() >= Kind::Changes.since() => {
+            Kind::Changes => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shard, timeout) = (frame.header.shard, timeout_of(&frame) / 2);
                 tokio::spawn(changes::changes(shared.clone(), shard, request, timeout, reply));
@@ -361,11 +356,11 @@ impl Connection {
                     reply.done(&StatusDone { map, process, nodes: vec![(status.id, Ok(status))], control: None });
                 });
             }
-            Kind::Heartbeat if is_member => admin::heartbeat(shared.clone(), &self.peer, &frame, reply),
-            Kind::CreateReplica if is_member => admin::create(shared.clone(), &frame, reply),
-            Kind::TransferLeader if is_member => admin::transfer(shared.clone(), &frame, reply),
-            Kind::ChangeReplicas if is_member => admin::change(shared.clone(), &frame, reply),
-            Kind::RemoveReplica if is_member => admin::remove(shared.clone(), &frame, reply),
+            Kind::Heartbeat => admin::heartbeat(shared.clone(), &self.peer, &frame, reply),
+            Kind::CreateReplica => admin::create(shared.clone(), &frame, reply),
+            Kind::TransferLeader => admin::transfer(shared.clone(), &frame, reply),
+            Kind::ChangeReplicas => admin::change(shared.clone(), &frame, reply),
+            Kind::RemoveReplica => admin::remove(shared.clone(), &frame, reply),
             Kind::SnapshotBegin | Kind::SnapshotChunk | Kind::SnapshotEnd => {
                 let Role::Node(from) = self.peer.role else {
                     return reply.failed(&self.not_allowed(frame.header.kind));
@@ -376,11 +371,11 @@ impl Connection {
                 }
                 reply.result(result);
             }
-            Kind::Resolve if matches!(self.peer.role, Role::Node(_)) => {
+            Kind::Resolve => {
                 let Some((resolve, reply)) = head_of::<Resolve>(&frame, reply) else { return };
                 reply.result(resolve::outcome(shared, resolve.txn));
             }
-            Kind::CopyRows if level() >= Kind::CopyRows.since() => {
+            Kind::CopyRows => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 tokio::spawn(async move {
@@ -390,23 +385,19 @@ impl Connection {
                     }
                 });
             }
-            Kind::PauseWrites if level() >= Kind::PauseWrites.since() => {
+            Kind::PauseWrites => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 tokio::spawn(async move {
                     reply.result(backup::pause_writes(&shared, context.shard, request, context.deadline).await);
                 });
             }
-            Kind::Unknown | Kind::Changes | Kind::CopyRows | Kind::PauseWrites => reply.failed(&Failure::unsupported()),
-            kind @ (Kind::CopyShards | Kind::FetchRows | Kind::FindOutcome) if level() < kind.since() => {
-                reply.failed(&Failure::unsupported());
-            }
-            Kind::CopyShards if is_member => {
+            Kind::CopyShards => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shared, shard) = (shared.clone(), frame.header.shard);
                 tokio::spawn(async move { reply.result(target::take_over(&shared, shard, request).await) });
             }
-            Kind::FetchRows if matches!(self.peer.role, Role::Node(_)) => {
+            Kind::FetchRows => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 tokio::spawn(async move {
@@ -416,14 +407,35 @@ impl Connection {
                     }
                 });
             }
-            Kind::FindOutcome if matches!(self.peer.role, Role::Node(_)) => {
+            Kind::FindOutcome => {
                 let Some((FindOutcome { id }, reply)) = head_of(&frame, reply) else { return };
                 match retried::recall(shared, frame.header.shard, &id) {
                     Ok((done, values)) => reply.done_with(&done, values),
                     Err(failure) => reply.failed(&failure),
                 }
             }
-            kind => reply.failed(&self.not_allowed(kind)),
+            // Writes and messages without a response are handled before; the others are not for nodes.
+            kind @ (Kind::Put
+            | Kind::Delete
+            | Kind::Batch
+            | Kind::Change
+            | Kind::Prepare
+            | Kind::Finish
+            | Kind::Advance
+            | Kind::Restore
+            | Kind::FillRows
+            | Kind::Fence
+            | Kind::Raft
+            | Kind::AppendEntries
+            | Kind::Unknown
+            | Kind::Hello
+            | Kind::Welcome
+            | Kind::Done
+            | Kind::Failed
+            | Kind::Join
+            | Kind::Admin
+            | Kind::Level
+            | Kind::Access) => reply.failed(&self.not_allowed(kind)),
         }
     }
 

@@ -7,6 +7,8 @@
 
 use crate::link::{CallError, LinkError};
 use crate::platform::jitter;
+use shkv_proto::Kind;
+use shkv_proto::kind::{Class, Deduplication};
 use shkv_proto::message::{Failure, RefusalCode};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -40,10 +42,23 @@ impl Span {
 pub enum RetryKind {
     /// Changes nothing, so it can always be retried.
     Read,
-    /// Write with an id: a retry does not apply it again.
+    /// Write with an id, or one that can be repeated: a retry does not apply it again.
     IdempotentWrite,
     /// Write without an id: a retry may apply it again.
     PlainWrite,
+}
+
+impl RetryKind {
+    /// Returns how a request of this kind is retried. `has_id` states whether it carries a write id.
+    #[must_use]
+    pub fn of(kind: Kind, has_id: bool) -> Self {
+        match kind.class() {
+            Class::Read | Class::Query => Self::Read,
+            Class::Write(Deduplication::Idempotent) => Self::IdempotentWrite,
+            Class::Write(_) if has_id => Self::IdempotentWrite,
+            Class::Write(_) | Class::Command | Class::OneWay | Class::NotRequest => Self::PlainWrite,
+        }
+    }
 }
 
 /// An attempt at a request.

@@ -2,8 +2,9 @@
 
 use super::grant::Grant;
 use crate::codec;
-use crate::frame::{Frame, Kind};
+use crate::frame::Frame;
 use crate::ids::KeyspaceId;
+use crate::kind::{NeededRight, Senders};
 use crate::map::Map;
 use crate::message::{Batch, BatchOp, Changes, CopyRows, Failure, GetMany, KeyPrefix, LevelRequest, RefusalCode, Scan};
 use std::sync::Arc;
@@ -53,20 +54,25 @@ impl Caller {
             let text = "the revoked access tokens are not known yet: no heartbeat has arrived".to_owned();
             map.ok_or(Failure::Busy { retry_after_ms: NO_MAP_RETRY_MS, text })
         };
-        match frame.header.kind {
-            // Every client needs the map and the status to find rows. An unknown kind is refused later, with the version of this build.
-            Kind::Map | Kind::Status | Kind::Unknown => Ok(()),
-            Kind::Get | Kind::GetWithExpiry | Kind::Put | Kind::Delete | Kind::Change => {
-                let (head, _) = codec::decode_borrowed_prefix::<KeyPrefix<'_>>(&frame.head).map_err(malformed)?;
-                let reads = matches!(frame.header.kind, Kind::Get | Kind::GetWithExpiry);
-                self.check_key(map()?, head.keyspace, head.key, !reads)
+        let kind = frame.header.kind;
+        let needed = match kind.senders() {
+            Senders::Anyone(needed) => needed,
+            Senders::Members | Senders::Nodes => {
+                return Err(self.refusal(&format!("send {kind:?}, which only members may")));
             }
-            Kind::GetMany => {
+        };
+        match needed {
+            NeededRight::Nothing => Ok(()),
+            NeededRight::Key => {
+                let (head, _) = codec::decode_borrowed_prefix::<KeyPrefix<'_>>(&frame.head).map_err(malformed)?;
+                self.check_key(map()?, head.keyspace, head.key, kind.is_write())
+            }
+            NeededRight::Keys => {
                 let request: GetMany<'_> = codec::decode_borrowed(&frame.head).map_err(malformed)?;
                 let map = map()?;
-                request.keys.iter().try_for_each(|key| self.check_key(map, request.keyspace, key, false))
+                request.keys.iter().try_for_each(|key| self.check_key(map, request.keyspace, key, kind.is_write()))
             }
-            Kind::Batch => {
+            NeededRight::Ops => {
                 let batch: Batch<'_> = codec::decode_borrowed(&frame.head).map_err(malformed)?;
                 let map = map()?;
                 batch.ops.iter().try_for_each(|op| match op {
@@ -78,47 +84,25 @@ impl Caller {
                     }
                 })
             }
-            Kind::Scan | Kind::Count => {
+            NeededRight::ScanRange => {
                 let scan: Scan = codec::decode(&frame.head).map_err(malformed)?;
                 self.check_range(map()?, scan.keyspace, &scan.start, scan.end.as_deref())
             }
-            Kind::Changes => {
+            NeededRight::ChangesRange => {
                 let request: Changes = codec::decode(&frame.head).map_err(malformed)?;
                 self.check_range(map()?, request.keyspace, &request.start, request.end.as_deref())
             }
-            Kind::CopyRows => {
+            NeededRight::Keyspace => {
                 let request: CopyRows = codec::decode(&frame.head).map_err(malformed)?;
                 self.check_range(map()?, request.keyspace, &[], None)
             }
-            Kind::Level => match codec::decode_prefix::<LevelRequest>(&frame.head).map_err(malformed)?.0.hold {
-                None => Ok(()),
-                Some(_) => map().and_then(|_| self.check_admin()),
-            },
-            Kind::Admin | Kind::Access | Kind::PauseWrites | Kind::Advance | Kind::Restore | Kind::FillRows => {
-                map().and_then(|_| self.check_admin())
+            NeededRight::AdminToHold => {
+                match codec::decode_prefix::<LevelRequest>(&frame.head).map_err(malformed)?.0.hold {
+                    None => Ok(()),
+                    Some(_) => map().and_then(|_| self.check_admin()),
+                }
             }
-            Kind::Hello
-            | Kind::Welcome
-            | Kind::Done
-            | Kind::Failed
-            | Kind::Heartbeat
-            | Kind::CreateReplica
-            | Kind::TransferLeader
-            | Kind::Join
-            | Kind::ChangeReplicas
-            | Kind::RemoveReplica
-            | Kind::Raft
-            | Kind::SnapshotBegin
-            | Kind::SnapshotChunk
-            | Kind::SnapshotEnd
-            | Kind::Prepare
-            | Kind::Finish
-            | Kind::Resolve
-            | Kind::AppendEntries
-            | Kind::CopyShards
-            | Kind::FetchRows
-            | Kind::Fence
-            | Kind::FindOutcome => Err(self.refusal(&format!("send {:?}, which only members may", frame.header.kind))),
+            NeededRight::Admin => map().and_then(|_| self.check_admin()),
         }
     }
 
@@ -210,7 +194,7 @@ fn malformed(error: codec::CodecError) -> Failure {
 mod tests {
     use super::super::{AccessId, Right, Rights};
     use super::*;
-    use crate::frame::Header;
+    use crate::frame::{Header, Kind};
     use crate::ids::{ClusterId, Epoch};
     use crate::map::KeyspaceInfo;
     use crate::message::{Condition, Consistency, CopyProgress, Get, Write};
@@ -245,8 +229,7 @@ mod tests {
         }
     }
 
-    /// Checks every kind of request, for a row that the token covers and for rows that it does not cover. `check` matches exhaustively, so
-    /// a new kind cannot be overlooked.
+    /// Checks every kind of request, for a row that the token covers and for rows that it does not cover.
     #[test]
     fn token_allows_only_requests_within_its_rights() {
         let (narrow, map) = (narrow(), map());

@@ -3,6 +3,7 @@
 //! The definitions are read from the sources, so that a new one must be documented.
 
 use serde::Serialize;
+use shkv_proto::kind::{Class, Senders};
 use shkv_proto::limits::*;
 use shkv_proto::message::{Failure, RefusalCode};
 use shkv_proto::{Epoch, Kind, codec};
@@ -37,6 +38,20 @@ fn frame_kinds_are_documented() {
     for kind in Kind::ALL {
         let (number, name) = (*kind as u8, format!("{kind:?}"));
         assert!(has_row(number, &name), "proto.md lacks a row `| {number} | `{name}` |`");
+    }
+}
+
+#[test]
+fn senders_of_requests_are_documented() {
+    for kind in Kind::ALL.iter().filter(|kind| kind.class() != Class::NotRequest) {
+        let start = format!("| {} | `{kind:?}` | ", *kind as u8);
+        let row = DOCUMENT.lines().find_map(|line| line.strip_prefix(&start)).expect("a row for each kind");
+        let is_documented = match kind.senders() {
+            Senders::Anyone(_) => row.starts_with('C'),
+            Senders::Members => row.starts_with("B →"),
+            Senders::Nodes => row.starts_with("N →"),
+        };
+        assert!(is_documented, "{kind:?} is for {:?}, but proto.md says {row}", kind.senders());
     }
 }
 

@@ -303,10 +303,8 @@ impl Inner {
         let mut frames = Vec::new();
         while let Ok(true) = session.reader.next_batch(&mut frames).await {
             for frame in frames.drain(..) {
-                let is_client_request = matches!(
-                    frame.header.kind,
-                    Kind::Get | Kind::Put | Kind::Delete | Kind::Batch | Kind::Scan | Kind::Count
-                );
+                let is_client_request =
+                    matches!(frame.header.kind, Kind::Get | Kind::Scan | Kind::Count) || frame.header.kind.is_write();
                 let may_fail = is_client_request && frame.header.shard != ShardId::SYSTEM;
                 let fault = if may_fail { self.faults.lock().pop_front() } else { None };
                 // Only after the fault is taken: a test that has seen this request may send another, which would get the fault.

@@ -9,6 +9,7 @@ mod control;
 mod docker;
 mod fake;
 mod member;
+mod outcomes;
 mod proxy;
 mod scan;
 mod setup;

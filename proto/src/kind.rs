@@ -1,0 +1,269 @@
+//! The kinds of frames, and the one table of their properties, from which clients, balancers and nodes derive their
+//! checks. Pure.
+
+use crate::message::{Failure, RefusalCode, Role, level};
+
+/// The peers that may send a kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Senders {
+    /// Clients and members. A client with an access token needs this right.
+    Anyone(NeededRight),
+    /// Balancers and nodes.
+    Members,
+    /// Only nodes.
+    Nodes,
+}
+
+/// The part of a request that an access token must cover. The [`Class`] determines whether for reading or for writing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NeededRight {
+    /// Every token suffices.
+    Nothing,
+    /// The key at the start of the head: a [`KeyPrefix`](crate::message::KeyPrefix).
+    Key,
+    /// The keys of a [`GetMany`](crate::message::GetMany).
+    Keys,
+    /// The key of each operation of a [`Batch`](crate::message::Batch), for reading or writing as the operation does.
+    Ops,
+    /// The range of a [`Scan`](crate::message::Scan).
+    ScanRange,
+    /// The range of a [`Changes`](crate::message::Changes).
+    ChangesRange,
+    /// The whole keyspace of a [`CopyRows`](crate::message::CopyRows).
+    Keyspace,
+    /// The right `admin` if the [`LevelRequest`](crate::message::LevelRequest) changes the hold, otherwise nothing.
+    AdminToHold,
+    /// The right `admin`.
+    Admin,
+}
+
+/// The effect of a kind, which determines whether it can be retried and what its failure means.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Class {
+    /// Part of the handshake, or a response. It is refused as a request.
+    NotRequest,
+    /// A message without a response.
+    OneWay,
+    /// Changes nothing, and returns rows. A retryable error may replace a response that exceeds the response budget.
+    Read,
+    /// Changes nothing, and returns no rows.
+    Query,
+    /// Becomes part of an entry in a shard's log. After a lost response its outcome is unknown.
+    Write(Deduplication),
+    /// May change the state of a member or of the cluster in another way. After a lost response its outcome is unknown.
+    Command,
+}
+
+/// The reason why a write that is sent twice takes effect once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Deduplication {
+    /// Its head is a [`Write`](crate::message::Write), which may have a write id.
+    IdInWrite,
+    /// Its head is a [`Batch`](crate::message::Batch), which may have a write id.
+    IdInBatch,
+    /// Its head is a [`Change`](crate::message::Change), which may have a write id.
+    IdInChange,
+    /// Applying it again changes nothing.
+    Idempotent,
+}
+
+/// How soon a healthy node responds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Latency {
+    /// Usually at once, because the request reads or writes a limited number of rows.
+    Prompt,
+    /// Possibly only at the deadline.
+    Slow,
+}
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug)]
+struct Properties {
+    since: u32,
+    senders: Senders,
+    class: Class,
+    latency: Latency,
+}
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $name:ident = $number:literal: $since:literal, $senders:expr, $class:expr, $latency:expr;)*) => {
+        /// Type of a frame. Numbers are never reused.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[repr(u8)]
+        pub enum Kind {
+            /// A request of a newer build that this one does not support. Never sent.
+            Unknown = 0,
+            $($(#[$doc])* $name = $number,)*
+        }
+
+        impl Kind {
+            /// All kinds except `Unknown`.
+            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
+
+            pub(crate) fn from_number(number: u8) -> Self {
+                match number { $($number => Self::$name,)* _ => Self::Unknown }
+            }
+
+            #[inline]
+            const fn properties(self) -> Properties {
+                use Class::{Command, NotRequest, OneWay, Query, Read, Write};
+                use Deduplication::{IdInBatch, IdInChange, IdInWrite, Idempotent};
+                use Latency::{Prompt, Slow};
+                use NeededRight::{Admin, AdminToHold, ChangesRange, Key, Keys, Keyspace, Nothing, Ops, ScanRange};
+                use Senders::{Anyone, Members, Nodes};
+                match self {
+                    // No build has this level, so the request is refused as unsupported.
+                    Self::Unknown => Properties { since: u32::MAX, senders: Anyone(Nothing), class: Command, latency: Slow },
+                    $(Self::$name => Properties { since: $since, senders: $senders, class: $class, latency: $latency },)*
+                }
+            }
+        }
+    };
+}
+
+// Name = number: feature level, senders, class, latency;
+kinds! {
+    /// First frame of the side that opens a connection.
+    Hello = 1: 1, Members, NotRequest, Slow;
+    /// Accepts the connection.
+    Welcome = 2: 1, Members, NotRequest, Slow;
+    /// Response: the request succeeded.
+    Done = 3: 1, Members, NotRequest, Slow;
+    /// Response: the request failed, or its outcome is unknown. The head is a [`crate::message::Failure`].
+    Failed = 4: 1, Members, NotRequest, Slow;
+    /// Reads a row.
+    Get = 16: 1, Anyone(Key), Read, Prompt;
+    /// Writes a row.
+    Put = 17: 1, Anyone(Key), Write(IdInWrite), Prompt;
+    /// Removes a row.
+    Delete = 18: 1, Anyone(Key), Write(IdInWrite), Prompt;
+    /// Atomic batch of operations.
+    Batch = 19: 1, Anyone(Ops), Write(IdInBatch), Prompt;
+    /// Reads a page of rows in order.
+    Scan = 20: 1, Anyone(ScanRange), Read, Prompt;
+    /// Counts rows.
+    Count = 21: 1, Anyone(ScanRange), Query, Slow;
+    /// Reads the shard map.
+    Map = 32: 1, Anyone(Nothing), Query, Slow;
+    /// Reads the status of a member.
+    Status = 33: 1, Anyone(Nothing), Query, Slow;
+    /// Heartbeat of a balancer, with addresses and the map; the node responds with its status.
+    Heartbeat = 34: 1, Members, Command, Slow;
+    /// Creates a replica of a shard on the node.
+    CreateReplica = 35: 1, Members, Command, Slow;
+    /// Transfers the leadership of a shard to another replica.
+    TransferLeader = 36: 1, Members, Command, Slow;
+    /// Registers a node.
+    Join = 37: 1, Nodes, Command, Slow;
+    /// Changes the configuration of a Raft group.
+    ChangeReplicas = 38: 1, Members, Command, Slow;
+    /// Deletes the node's replica of a shard.
+    RemoveReplica = 39: 1, Members, Command, Slow;
+    /// Admin command.
+    Admin = 40: 1, Anyone(Admin), Command, Slow;
+    /// Reads the cluster's feature level, or keeps it from rising.
+    Level = 41: 2, Anyone(AdminToHold), Command, Slow;
+    /// Raft messages of many shards, without a response.
+    Raft = 48: 1, Nodes, OneWay, Slow;
+    /// Start of a snapshot stream.
+    SnapshotBegin = 49: 1, Nodes, Command, Slow;
+    /// Rows of a snapshot.
+    SnapshotChunk = 50: 1, Nodes, Command, Slow;
+    /// End of a snapshot stream.
+    SnapshotEnd = 51: 1, Nodes, Command, Slow;
+    /// First phase of a transaction over several shards: checks conditions and locks keys.
+    Prepare = 52: 1, Nodes, Write(Idempotent), Slow;
+    /// Second phase: applies or drops the prepared writes.
+    Finish = 53: 1, Nodes, Write(Idempotent), Slow;
+    /// Queries the decision about a transaction.
+    Resolve = 54: 1, Nodes, Query, Slow;
+    /// Compact AppendEntries and acknowledgements, without a response.
+    AppendEntries = 55: 1, Nodes, OneWay, Slow;
+    /// Lists, records and revokes access tokens.
+    Access = 56: 2, Anyone(Admin), Command, Slow;
+    /// Atomic operations on one row.
+    Change = 60: 2, Anyone(Key), Write(IdInChange), Prompt;
+    /// Reads a row with its expiry.
+    GetWithExpiry = 61: 2, Anyone(Key), Read, Prompt;
+    /// Reads several rows of a shard, but skips rows that cannot be read without waiting.
+    GetMany = 62: 2, Anyone(Keys), Read, Prompt;
+    /// Reads the change history of a shard.
+    Changes = 64: 2, Anyone(ChangesRange), Read, Slow;
+    /// Starts or continues copying source shards into a target shard.
+    CopyShards = 65: 2, Members, Command, Slow;
+    /// Fetches rows, changes and write outcomes from a source shard.
+    FetchRows = 66: 2, Nodes, Command, Slow;
+    /// Looks up the outcome of a retried batch.
+    FindOutcome = 67: 2, Nodes, Query, Slow;
+    /// Copies rows of a shard for a backup.
+    CopyRows = 68: 2, Anyone(Keyspace), Read, Slow;
+    /// Pauses writes and returns the revision of a shard. The pause ends by itself, so it counts as no change.
+    PauseWrites = 69: 2, Anyone(Admin), Query, Slow;
+    /// Raises the revision of a shard.
+    Advance = 70: 2, Anyone(Admin), Write(Idempotent), Slow;
+    /// Closes a shard to clients while a backup is restored, or opens it.
+    Restore = 71: 3, Anyone(Admin), Write(Idempotent), Slow;
+    /// Writes rows of a backup to a closed shard.
+    FillRows = 72: 3, Anyone(Admin), Write(IdInBatch), Slow;
+    /// Makes a shard refuse requests that were routed by an older map.
+    Fence = 73: 3, Members, Write(Idempotent), Slow;
+}
+
+impl Kind {
+    /// Returns the feature level that introduced this kind. The first release closes a connection on which it receives
+    /// an unsupported request.
+    #[must_use]
+    #[inline]
+    pub const fn since(self) -> u32 {
+        self.properties().since
+    }
+
+    /// Returns the peers that may send this kind as a request.
+    #[must_use]
+    #[inline]
+    pub const fn senders(self) -> Senders {
+        self.properties().senders
+    }
+
+    /// Returns the effect of this kind.
+    #[must_use]
+    #[inline]
+    pub const fn class(self) -> Class {
+        self.properties().class
+    }
+
+    /// Returns whether the request becomes part of an entry in a shard's log.
+    #[must_use]
+    #[inline]
+    pub const fn is_write(self) -> bool {
+        matches!(self.class(), Class::Write(_))
+    }
+
+    /// Returns whether a healthy node usually responds at once, because the request reads or writes a limited number of
+    /// rows.
+    #[must_use]
+    #[inline]
+    pub const fn is_prompt(self) -> bool {
+        matches!(self.properties().latency, Latency::Prompt)
+    }
+
+    /// Checks that this process supports the kind, and that a peer in this role may send it.
+    ///
+    /// # Errors
+    /// The refusal `Unsupported` or `NotAllowed`.
+    #[inline]
+    pub fn check_sender(self, role: Role) -> Result<(), Failure> {
+        if level() < self.since() {
+            return Err(Failure::unsupported());
+        }
+        let is_allowed = match self.senders() {
+            Senders::Anyone(_) => true,
+            Senders::Members => role != Role::Client,
+            Senders::Nodes => matches!(role, Role::Node(_)),
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        Err(Failure::refusal(RefusalCode::NotAllowed, format!("a {role:?} may not send {self:?}")))
+    }
+}
