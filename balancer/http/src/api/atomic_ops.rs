@@ -1,6 +1,7 @@
 //! `POST /v1/kv/{keyspace}/{key}`: atomic changes of one row that are computed on the server, such as counters, appends and expiry.
 
 use crate::Front;
+use crate::api::by_name::on_keyspace;
 use crate::api::error::ApiResult;
 use crate::api::kv::{with_token, write_target};
 use crate::serve::conditions::etag;
@@ -126,8 +127,10 @@ pub(super) async fn apply(
         ops.push(parsed.op(&mut tail).map_err(|text| format!("operation {at} {text}"))?);
     }
     let options = raw.extend_deadline(options);
-    let keyspace = front.store.keyspace(&keyspace, &options).await?;
-    let outcome = front.store.change(keyspace, &key, (&ops, &tail.freeze()), condition, &options).await?;
+    let tail = tail.freeze();
+    let (store, key, changes) = (&front.store, &key, (&ops[..], &tail));
+    let change = |keyspace, options| async move { store.change(keyspace, key, changes, condition, &options).await };
+    let outcome = on_keyspace(store, &keyspace, &options, change).await?;
     let mut answer = json_answer(StatusCode::OK, &outcome_json(&ops, &outcome.done, &outcome.values));
     if let Some(version) = outcome.done.version {
         answer.headers_mut().insert(header::ETAG, etag(version));

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use shkv_proto::message::Failure;
 
-pub(super) type ApiResult = Result<Response, ApiError>;
+pub(super) type ApiResult<T = Response> = Result<T, ApiError>;
 
 /// An error response. A `String` converts to a 400 with that message, and a [`Failure`] to its own status.
 #[derive(Debug)]
@@ -16,6 +16,12 @@ pub(super) struct ApiError(Box<Response>);
 impl From<String> for ApiError {
     fn from(text: String) -> Self {
         Self(Box::new(ErrorFormat::Own.error(StatusCode::BAD_REQUEST, &text)))
+    }
+}
+
+impl From<Response> for ApiError {
+    fn from(response: Response) -> Self {
+        Self(Box::new(response))
     }
 }
 

@@ -6,6 +6,7 @@
 
 use crate::Front;
 use crate::api::atomic_ops::ttl;
+use crate::api::by_name::on_keyspace;
 use crate::api::error::{ApiResult, failure_response};
 use crate::serve::conditions::{Conditions, ReadOutcome, etag};
 use crate::serve::extract::{
@@ -104,8 +105,8 @@ async fn read(State(front): State<Front>, request: Request) -> ApiResult {
     query.finish()?;
     let (keyspace, key) = parse_path(&head.uri)?;
     let (conditions, options) = (Conditions::read(&head.headers)?, request_options(&head, &front)?);
-    let keyspace = front.store.keyspace(&keyspace, &options).await?;
-    let stored = get_budgeted(&front, keyspace, &key, &options, with_expiry).await?;
+    let get = |keyspace, options| get_budgeted(&front, keyspace, &key, options, with_expiry);
+    let stored = on_keyspace(&front.store, &keyspace, &options, get).await?;
     let (version, ttl) = (stored.row.as_ref().map(|row| row.version), stored.ttl());
     let mut tag = version.map(etag);
     let mut answer = match (stored.row, conditions.evaluate_read(version)) {
@@ -142,9 +143,10 @@ async fn get_budgeted(
     front: &Front,
     keyspace: KeyspaceId,
     key: &[u8],
-    options: &RequestOptions,
+    options: RequestOptions,
     with_expiry: bool,
 ) -> Result<RowRead, Failure> {
+    let options = &options;
     let read = || async move {
         let mut stored = match with_expiry {
             true => front.store.get_with_expiry(keyspace, key, options).await?,
@@ -168,8 +170,9 @@ async fn write_conditionally(
     (keyspace, key): (KeyspaceId, &[u8]),
     value: Option<(&Bytes, Option<Expiry>)>,
     (conditions, shard_condition): (&Conditions, Option<Condition<'static>>),
-    options: &RequestOptions,
+    options: RequestOptions,
 ) -> Result<(WriteOutcome, Condition<'static>), Failure> {
+    let options = &options;
     let linearizable = options.clone().with(Consistency::Linearizable);
     loop {
         let condition = match shard_condition {
@@ -221,9 +224,10 @@ async fn write(
     let expiry = headers.get(TTL).map(|text| text.to_str().map_err(|_| format!("the header {TTL} is not ASCII text")));
     let value = Some((&raw.bytes, expiry.transpose()?.map(ttl).transpose()?));
     let options = raw.extend_deadline(options);
-    let keyspace = front.store.keyspace(&keyspace, &options).await?;
-    let (done, condition) =
-        write_conditionally(&front, (keyspace, &key), value, (&conditions, shard_condition), &options).await?;
+    let put = |keyspace, options| {
+        write_conditionally(&front, (keyspace, &key), value, (&conditions, shard_condition), options)
+    };
+    let (done, condition) = on_keyspace(&front.store, &keyspace, &options, put).await?;
     let status = if condition == Condition::Absent { StatusCode::CREATED } else { StatusCode::OK };
     let mut answer = json_answer(status, &json!({"version": done.revision}));
     answer.headers_mut().insert(header::ETAG, etag(done.revision));
@@ -232,9 +236,10 @@ async fn write(
 
 async fn remove(State(front): State<Front>, uri: Uri, headers: HeaderMap, options: RequestOptions) -> ApiResult {
     let ((keyspace, key), conditions, shard_condition) = write_target(&uri, &headers)?;
-    let keyspace = front.store.keyspace(&keyspace, &options).await?;
-    let (done, _) =
-        write_conditionally(&front, (keyspace, &key), None, (&conditions, shard_condition), &options).await?;
+    let delete = |keyspace, options| {
+        write_conditionally(&front, (keyspace, &key), None, (&conditions, shard_condition), options)
+    };
+    let (done, _) = on_keyspace(&front.store, &keyspace, &options, delete).await?;
     let answer = match done.removed {
         0 => ErrorFormat::Own.error(StatusCode::NOT_FOUND, "there is no such row"),
         _ => json_answer(StatusCode::OK, &json!({"removed": true})),

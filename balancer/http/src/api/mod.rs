@@ -1,6 +1,8 @@
 //! The native API: rows, transactions and administration under `/v1`, health, metrics, the console and the OpenAPI document.
 
 mod atomic_ops;
+mod by_name;
+mod cursor;
 mod error;
 pub(crate) mod health;
 mod keyspaces;

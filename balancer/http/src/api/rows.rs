@@ -1,6 +1,8 @@
 //! `/v1/kv/{keyspace}`: lists rows of a range or with given keys, and deletes ranges.
 
 use crate::Front;
+use crate::api::by_name::on_keyspace;
+use crate::api::cursor::{Cursor, keyspace_for};
 use crate::api::error::ApiResult;
 use crate::api::kv::{check_length, parse_path};
 use crate::serve::extract::{CONSISTENCY, DEADLINE, Query};
@@ -11,7 +13,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use shkv_client::connection::{RequestOptions, RowRead, StoredRow};
@@ -34,7 +36,7 @@ pub(super) const ROUTES: &[Route] = &[
         .alias("/v1/kv/{keyspace}/")
         .doc(
             "Lists rows in key order, with a cursor for the next page. With `key` parameters, reads only those rows",
-            &[200, 400, 404, 503],
+            &[200, 400, 404, 410, 503],
         )
         .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor"])
         .headers(&[CONSISTENCY, DEADLINE])
@@ -45,7 +47,7 @@ pub(super) const ROUTES: &[Route] = &[
         .alias("/v1/kv/{keyspace}/")
         .doc(
             "Deletes the rows of a range. If it stops early, returns a cursor from which to continue",
-            &[200, 400, 404, 503],
+            &[200, 400, 404, 410, 503],
         )
         .query(&["prefix", "start", "end", "all", "dry_run", "cursor"])
         .headers(&[DEADLINE])
@@ -91,10 +93,8 @@ pub(crate) fn range_of(query: &mut Query, reverse: bool) -> Result<Scan, String>
     if let Some(bound) = prefix_end(&prefix) {
         end = Some(end.map_or(bound.clone(), |end| end.min(bound)));
     }
-    if let Some(cursor) = query.take("cursor") {
-        let at = URL_SAFE_NO_PAD
-            .decode(&cursor)
-            .map_err(|_| "invalid cursor: use one from an earlier response".to_owned())?;
+    if let Some(Cursor { key: at, .. }) = Cursor::of(query)? {
+        query.take("cursor");
         if reverse {
             end = Some(end.map_or(at.clone(), |end| end.min(at)));
         } else {
@@ -170,18 +170,22 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
     let (query, keys) = Query::with_list(uri.query().unwrap_or_default(), Some("key"))?;
     let (keyspace, _) = parse_path(&uri)?;
     if keys.is_empty() {
+        let cursor = Cursor::of(&query)?;
         let mut state = parse_list(query)?;
-        state.scan.keyspace = front.store.keyspace(&keyspace, &options).await?;
+        state.scan.keyspace = keyspace_for(&front.store, &keyspace, cursor, &options).await?;
         return Ok(list_range(&front, state, options).await?);
     }
     check_keys(&keys, query)?;
-    let keyspace = front.store.keyspace(&keyspace, &options).await?;
-    Ok(get_by_keys(&front, keyspace, keys, &options).await?)
+    let get = |keyspace, options| get_by_keys(&front, keyspace, keys.clone(), options);
+    Ok(on_keyspace(&front.store, &keyspace, &options, get).await?)
 }
 
 async fn remove(State(front): State<Front>, uri: Uri, query: Query, options: RequestOptions) -> ApiResult {
-    let ((keyspace, _), (mut range, only_counts)) = (parse_path(&uri)?, parse_removal(query)?);
-    range.keyspace = front.store.keyspace(&keyspace, &options).await?;
+    let (name, _) = parse_path(&uri)?;
+    let cursor = Cursor::of(&query)?;
+    let (mut range, only_counts) = parse_removal(query)?;
+    let keyspace = keyspace_for(&front.store, &name, cursor, &options).await?;
+    range.keyspace = keyspace;
     let removed = if only_counts {
         let rows = if is_empty(&range) { 0 } else { front.store.count(&range, None, &options).await? };
         json!({"removed": 0, "would_remove": rows, "cursor": null})
@@ -189,7 +193,7 @@ async fn remove(State(front): State<Front>, uri: Uri, query: Query, options: Req
         json!({"removed": 0, "cursor": null})
     } else {
         let done = front.store.delete_range(range, &options).await?;
-        json!({"removed": done.rows, "cursor": done.next.map(|next| URL_SAFE_NO_PAD.encode(next))})
+        json!({"removed": done.rows, "cursor": done.next.map(|next| Cursor::text(&front.store, keyspace, &next))})
     };
     Ok(json_answer(StatusCode::OK, &removed))
 }
@@ -232,7 +236,7 @@ async fn get_by_keys(
     front: &Front,
     keyspace: KeyspaceId,
     keys: Vec<Vec<u8>>,
-    options: &RequestOptions,
+    options: RequestOptions,
 ) -> Result<Response, Failure> {
     let (mut text, mut separator) = (front.response_budget.text(), "{\"rows\":[");
     let write_row = |key: Vec<u8>, row: Option<StoredRow>| {
@@ -243,7 +247,7 @@ async fn get_by_keys(
     let keys = keys.into_iter().map(|key| (key.clone(), Some(key)));
     let budget = front.response_budget.clone();
     let attach = move |row: StoredRow| Ok(StoredRow { value: budget.attach(row.value)?, ..row });
-    read_in_order(&front.store, keyspace, keys, options, attach, write_row).await?;
+    read_in_order(&front.store, keyspace, keys, &options, attach, write_row).await?;
     if text.is_empty() {
         text.push(separator)?;
     }
@@ -286,15 +290,15 @@ async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Res
         }
         let rows = rows.len() as u64;
         if next.is_none() || rows >= state.limit {
-            text.push_str(&end_of_list(next.take()));
+            text.push_str(&end_of_list(next.take().map(|next| Cursor::text(&front.store, scan.keyspace, &next))));
         }
         Ok((text.into(), PageEnd { rows, next }))
     };
     front.response_budget.read_budgeted(options.deadline, read).await
 }
 
-fn end_of_list(next: Option<Vec<u8>>) -> String {
-    format!("],\"cursor\":{}}}", json!(next.map(|next| URL_SAFE_NO_PAD.encode(next))))
+fn end_of_list(cursor: Option<String>) -> String {
+    format!("],\"cursor\":{}}}", json!(cursor))
 }
 
 /// Sends a list page by page until it is complete or the client disconnects. If a page cannot be read, the list ends early with a cursor,
@@ -319,7 +323,8 @@ async fn write_list(
             Ok(page) => page,
             Err(failure) => {
                 tracing::debug!(%failure, "a list ends early");
-                (end_of_list(Some(next)).into(), PageEnd { rows: 0, next: None })
+                let cursor = Cursor::text(&front.store, state.scan.keyspace, &next);
+                (end_of_list(Some(cursor)).into(), PageEnd { rows: 0, next: None })
             }
         };
     }
@@ -342,7 +347,9 @@ mod tests {
 
     #[test]
     fn invalid_list_parameters_are_refused() {
-        for bad in [("limit", "0"), ("limit", "x"), ("reverse", "2"), ("cursor", "*"), ("other", "")] {
+        for bad in
+            [("limit", "0"), ("limit", "x"), ("reverse", "2"), ("cursor", "*"), ("cursor", "YWI.x"), ("other", "")]
+        {
             assert!(parse_list(query(&[bad])).is_err(), "{bad:?}");
         }
     }

@@ -2,6 +2,7 @@
 
 use crate::Front;
 use crate::api::atomic_ops::ttl;
+use crate::api::by_name::on_keyspace;
 use crate::api::error::ApiResult;
 use crate::api::rows;
 use crate::serve::extract::{DEADLINE, RawBody};
@@ -149,8 +150,9 @@ async fn transact(State(front): State<Front>, options: RequestOptions, raw: RawB
         ops.push(body.op().map_err(|text| format!("operation {at} {text}"))?);
     }
     let options = raw.extend_deadline(options);
-    let keyspace = front.store.keyspace(txn.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE), &options).await?;
-    let done = front.store.batch(keyspace, &ops, &options).await?;
+    let (store, ops) = (&front.store, &ops);
+    let batch = |keyspace, options| async move { store.batch(keyspace, ops, &options).await };
+    let done = on_keyspace(store, txn.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE), &options, batch).await?;
     let keys = ops.iter().filter(|op| op.is_read()).map(Op::key);
     let text = front.response_budget.text().for_completed_write(ops.iter().any(Op::is_write));
     Ok(write_outcome(text, &done.revisions, done.removed, keys.zip(done.rows))?.answer(StatusCode::OK))

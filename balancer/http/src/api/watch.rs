@@ -221,17 +221,19 @@ async fn open(
     options: RequestOptions,
     format: StreamFormat,
 ) -> ApiResult {
-    let (keyspace, span, from) = parse_request(uri, query, headers)?;
-    let keyspace = front.store.keyspace(&keyspace, &options).await?;
+    let (name, span, from) = parse_request(uri, query, headers)?;
+    let keyspace = front.store.keyspace(&name, &options).await?;
     let routes = front.store.routes();
     options.caller.check_range(routes.map(), keyspace, &span.start, span.end.as_deref())?;
     let keyring = front.store.process().keyring.clone();
     let access_check = keyring.map(|keyring| keyring.access_check(options.caller.clone()));
     let (store, caller, range) = (front.store.clone(), options.caller.clone(), span.clone());
-    // Rights refer to the name of the keyspace, which a swap may change.
+    // After a swap the rows have another name, with other rights. The client reconnects to the rows that have the name now.
     let is_allowed = move || {
+        let routes = store.routes();
         access_check.as_ref().is_none_or(AccessCheck::is_valid)
-            && caller.check_range(store.routes().map(), keyspace, &range.start, range.end.as_deref()).is_ok()
+            && routes.map().keyspaces.iter().all(|info| info.id != keyspace || info.name == name)
+            && caller.check_range(routes.map(), keyspace, &range.start, range.end.as_deref()).is_ok()
     };
     let mut watch = front.store.watch(keyspace, span, from);
     // Waits for the first event before the response starts, so that an error can still set the status.
@@ -249,7 +251,7 @@ async fn open(
     Ok(format.response(body))
 }
 
-/// Sends events until the client disconnects, its access token no longer allows the watch, the balancer stops, or the watch fails. A failure
+/// Sends events until the client disconnects, its access token no longer allows the watch, the keyspace is swapped, the balancer stops, or the watch fails. A failure
 /// only closes the connection; the client receives the error when it reconnects.
 async fn write(
     front: &Front,
@@ -260,6 +262,7 @@ async fn write(
     is_allowed: impl Fn() -> bool,
 ) {
     let stop = front.store.process().stop.clone();
+    let mut map = front.store.balancer().subscribe();
     let mut next = Some(first);
     while is_allowed() {
         let mut text = String::new();
@@ -285,6 +288,7 @@ async fn write(
             biased;
             () = stop.cancelled() => return,
             () = chunks.closed() => return,
+            () = async { while is_allowed() { map.changed().await } } => return,
             next = timeout(MARK_EVERY, watch.next()) => match next {
                 Ok(Ok(event)) => Some(event),
                 Ok(Err(failure @ Failure::Refusal { .. })) => {

@@ -1,0 +1,45 @@
+//! Requests for the rows that a keyspace name has now. A swap gives the name other rows, and the cached map may be older than the swap.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: waits for the end of a swap")]
+
+use shkv_client::connection::RequestOptions;
+use shkv_client::store::Store;
+use shkv_proto::KeyspaceId;
+use shkv_proto::message::Failure;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval at which a request checks whether a pending swap has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Runs `request` on the keyspace `name`. Its gets and writes fail without an effect if the keyspace was swapped; it then runs again
+/// on the keyspace that has the name now. It must therefore write at most once.
+///
+/// # Errors
+/// A refusal if the keyspace does not exist; the failure of `request`.
+pub(super) async fn on_keyspace<T, F: Future<Output = Result<T, Failure>>>(
+    store: &Store,
+    name: &str,
+    options: &RequestOptions,
+    request: impl Fn(KeyspaceId, RequestOptions) -> F,
+) -> Result<T, Failure> {
+    loop {
+        let routes = store.routes();
+        let resolved_at = Some(routes.map().epoch);
+        match routes.map().keyspace(name).map(|info| info.id) {
+            None => drop(store.keyspace(name, options).await?),
+            Some(keyspace) if routes.swap(keyspace).is_pending => {
+                store.balancer().request_refresh();
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Some(keyspace) => match request(keyspace, RequestOptions { resolved_at, ..options.clone() }).await {
+                Err(Failure::Aborted { .. }) if store.routes().check_name(keyspace, resolved_at).is_err() => {}
+                result => return result,
+            },
+        }
+        if Instant::now() >= options.deadline {
+            let text = format!("keyspace {name:?} is being swapped or created");
+            return Err(Failure::Busy { retry_after_ms: 0, text });
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Cursors of lists and range deletes: the next key in base64, a dot, and the id of the keyspace. The id shows that the name has got
+//! other rows since the cursor was issued. Cursors of earlier releases have no id.
+
+use crate::api::error::{ApiError, ApiResult};
+use crate::serve::extract::Query;
+use crate::serve::response::ErrorFormat;
+use axum::http::StatusCode;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use shkv_client::connection::RequestOptions;
+use shkv_client::store::Store;
+use shkv_proto::KeyspaceId;
+
+/// The feature level from which all balancers accept cursors with an id.
+const ID_LEVEL: u32 = 4;
+
+/// A position in a range.
+#[derive(Debug)]
+pub(super) struct Cursor {
+    pub(super) key: Vec<u8>,
+    keyspace: Option<KeyspaceId>,
+}
+
+impl Cursor {
+    /// Parses the parameter `cursor`, and leaves it in the query.
+    pub(super) fn of(query: &Query) -> Result<Option<Self>, String> {
+        let Some(text) = query.0.get("cursor") else { return Ok(None) };
+        let cursor = std::str::from_utf8(text).ok().and_then(Self::parse);
+        cursor.map(Some).ok_or_else(|| "invalid cursor: use one from an earlier response".to_owned())
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (key, keyspace) = match text.split_once('.') {
+            Some((key, id)) => (key, Some(KeyspaceId(id.parse().ok()?))),
+            None => (text, None),
+        };
+        Some(Self { key: URL_SAFE_NO_PAD.decode(key).ok()?, keyspace })
+    }
+
+    /// Returns the text of a cursor that continues at `key`.
+    pub(super) fn text(store: &Store, keyspace: KeyspaceId, key: &[u8]) -> String {
+        let key = URL_SAFE_NO_PAD.encode(key);
+        if store.balancer().level() >= ID_LEVEL { format!("{key}.{keyspace}") } else { key }
+    }
+}
+
+/// Returns the id of the keyspace `name`, or the response 410 if `cursor` was issued for another keyspace.
+pub(super) async fn keyspace_for(
+    store: &Store,
+    name: &str,
+    cursor: Option<Cursor>,
+    options: &RequestOptions,
+) -> ApiResult<KeyspaceId> {
+    let keyspace = store.keyspace(name, options).await?;
+    let Some(issued_for) = cursor.and_then(|cursor| cursor.keyspace).filter(|id| *id != keyspace) else {
+        return Ok(keyspace);
+    };
+    store.catch_up(options).await?; // the cursor may come from a balancer with a newer map
+    if store.keyspace(name, options).await? == issued_for {
+        return Ok(issued_for);
+    }
+    let text = format!("keyspace {name:?} was swapped or dropped since the cursor was issued: start again without it");
+    Err(ApiError::from(ErrorFormat::Own.error(StatusCode::GONE, &text)))
+}
