@@ -34,6 +34,7 @@ mod reshards;
 mod scan;
 mod system;
 mod system_rows;
+mod versions;
 
 pub use local::Local;
 

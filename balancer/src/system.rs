@@ -13,7 +13,8 @@ use shkv_net::link::{self, CallError};
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::{
-    Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, Get, GetDone, Scan,
+    Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, FirstRevision, Get, GetDone,
+    Scan,
 };
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
@@ -263,7 +264,7 @@ async fn create_concurrently(cluster: &Arc<Cluster>, creations: Vec<(NodeId, Cre
             && let Some((node, create)) = creations.next()
         {
             let cluster = cluster.clone();
-            in_flight.spawn(async move { create_one(&cluster, node, &create).await });
+            in_flight.spawn(async move { create_one(&cluster, node, &create, 0).await });
         }
         match in_flight.join_next().await {
             None => return Ok(()),
@@ -274,12 +275,22 @@ async fn create_concurrently(cluster: &Arc<Cluster>, creations: Vec<(NodeId, Cre
 }
 
 /// Creates one replica. The request is idempotent, so it is retried after every failure except a refusal, up to [`CREATE_TIME_MAX`].
-pub(crate) async fn create_one(cluster: &Cluster, node: NodeId, create: &CreateReplica) -> Result<(), CallError> {
+/// `revision` is the shard's revision before its first log entry.
+pub(crate) async fn create_one(
+    cluster: &Cluster,
+    node: NodeId,
+    create: &CreateReplica,
+    revision: u64,
+) -> Result<(), CallError> {
+    let tail = match revision {
+        0 => Bytes::new(),
+        _ => codec::encode(&FirstRevision { revision }).map_err(|error| Failure::malformed(&error))?.into(),
+    };
     let deadline = Instant::now() + CREATE_TIME_MAX;
     let head = Bytes::from(codec::encode(create).map_err(|error| Failure::malformed(&error))?);
     let header = Header { shard: create.shard, ..Header::new(Kind::CreateReplica) };
     let attempt = |next: Attempt| {
-        let frame = Frame::new(header, head.clone(), Bytes::new());
+        let frame = Frame::new(header, head.clone(), tail.clone());
         async move {
             if let Some(error) = next.previous {
                 tracing::debug!(%node, shard = %create.shard, %error, "cannot create a replica yet");

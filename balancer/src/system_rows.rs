@@ -8,6 +8,7 @@
 //! | `node/<id>`     | [`NodeInfo`], the id in hexadecimal                                         | yes |
 //! | `shard/<id>`    | [`ShardInfo`], the system shard included                                    | yes |
 //! | `swap/<id>`     | `SwappedKeyspace` as JSON: the last swap of a keyspace; from level 3        | yes |
+//! | `versions`      | `FirstRevisions` as JSON: where new keyspaces start; from level 4           | yes |
 //! | `auto/<id>`     | `AutoSharding` as JSON: a keyspace with automatic sharding                  | no  |
 //! | `controller`    | [`Controller`]: the holder of the controller lease                          | no  |
 //! | `event/<n>`     | an action of the controller, in a ring of `EVENTS_MAX` rows                 | no  |
@@ -22,6 +23,7 @@
 //! therefore refused, and other rows can change without a new epoch.
 
 use crate::reshards::{AutoSharding, Reshard};
+use crate::versions::FirstRevisions;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{MAP_NODES_MAX, MAP_SHARDS_MAX};
@@ -137,6 +139,8 @@ pub struct SystemState {
     pub(crate) separators: BTreeMap<KeyspaceId, Separator>,
     /// The last swap of each keyspace that had one. Each change gives the map a new epoch.
     pub(crate) swaps: BTreeMap<KeyspaceId, Swap>,
+    /// The revisions at which keyspaces start whose names were used before.
+    pub(crate) first_revisions: FirstRevisions,
     /// Nodes that the provisioner is to start, by name.
     pub pending_nodes: BTreeMap<String, PendingNode>,
     /// Removed nodes, the oldest first.
@@ -184,6 +188,7 @@ impl SystemState {
             autos: vec![],
             separators: BTreeMap::new(),
             swaps: BTreeMap::new(),
+            first_revisions: FirstRevisions::default(),
             pending_nodes,
             removed_nodes: vec![],
             events: vec![],
@@ -220,6 +225,9 @@ impl SystemState {
         for (&keyspace, &Swap { fence, is_pending }) in &self.swaps {
             let row = SwappedKeyspace { keyspace, fence, is_pending };
             rows.insert(format!("swap/{keyspace}").into_bytes(), json_of(&row)?);
+        }
+        if self.first_revisions != FirstRevisions::default() {
+            rows.insert(b"versions".to_vec(), json_of(&self.first_revisions)?);
         }
         Ok(rows)
     }
@@ -354,6 +362,7 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
                 let SwappedKeyspace { keyspace, fence, is_pending } = json_in(row)?;
                 state.swaps.insert(keyspace, Swap { fence, is_pending });
             }
+            Some(b"versions") => state.first_revisions = json_in(row)?,
             Some(b"event") => state.events.push(value_of(row)?),
             Some(_) | None => {}
         }

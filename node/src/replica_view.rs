@@ -312,8 +312,10 @@ impl ReplicaView {
         let view = self.view.read();
         let (revision, is_locked) = (view.revision, view.state.locks.holder(key).is_some());
         let (found, base, clock_ms) = (view.get_in_memory(key), view.base.clone(), view.state.clock_ms);
+        let version_min = view.state.version_min;
         drop(view);
-        Ok(Lookup { found: found.map_or_else(|| base.row(key, clock_ms), Ok)?, revision, is_locked, clock_ms })
+        let found = found.map_or_else(|| base.row(key, clock_ms), Ok)?.map(|row| row.renumbered(version_min));
+        Ok(Lookup { found, revision, is_locked, clock_ms })
     }
 
     /// Returns the shard's time of day, given the shard clock of a [`Lookup`].

@@ -168,6 +168,7 @@ pub(crate) fn create_keyspace(
     if let Err(error) = after.check() {
         return refuse(RefusalCode::Malformed, format!("keyspace {name:?}: {error}"));
     }
+    state.first_revisions.record_creation(name, map.next_shard..after.next_shard, &after);
     state.map = after;
     if is_auto {
         auto_sharding::enable(state, id)?;

@@ -218,10 +218,10 @@ impl Executor {
                 else {
                     return;
                 };
-                self.spawn(
-                    StepKey::Shard(shard, node),
-                    async move { system::create_one(&cluster, node, &create).await },
-                );
+                let revision = state.first_revisions.of_shard(shard);
+                self.spawn(StepKey::Shard(shard, node), async move {
+                    system::create_one(&cluster, node, &create, revision).await
+                });
             }
             Step::Change(shard, leader, change) => {
                 self.spawn(

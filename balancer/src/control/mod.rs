@@ -6,6 +6,7 @@
 pub mod admin;
 pub(crate) mod auto_sharding;
 mod capacity;
+mod dropping;
 mod executor;
 pub(crate) mod feature_level;
 mod key_scan;
@@ -280,7 +281,7 @@ pub(crate) async fn execute_admin_command(
             };
             update_state(cluster, create).await?
         }
-        Admin::DropKeyspace { name } => update_state(cluster, |state| admin::drop_keyspace(state, name)).await?,
+        Admin::DropKeyspace { name } => dropping::run(cluster, name).await?,
         Admin::Pin { shard, nodes } => update_state(cluster, |state| admin::pin(state, *shard, nodes)).await?,
         Admin::Reshard { keyspace, shards } => {
             update_state(cluster, |state| admin::reshard_manually(state, &observed(state), keyspace, shards)).await?

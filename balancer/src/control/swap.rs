@@ -3,6 +3,8 @@
 //! Balancers cache the map, so changing the names alone would let one balancer use the old names while another uses the new ones. A swap
 //! therefore marks both keyspaces as pending, which makes balancers with that map wait; fences their shards, which stops balancers with an
 //! older map; and only then changes the names. That last write is the moment of the swap. Before it, any balancer may cancel the swap.
+//!
+//! Before the names change, all rows get new versions, so that a version that a client has read under a name matches no row afterwards.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
@@ -11,7 +13,8 @@ use super::{unix_s, update_state};
 use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use crate::system_rows::SystemState;
-use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode};
+use crate::versions;
+use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode, Renumber, WriteDone};
 use shkv_proto::route::Swap;
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, ShardId, codec};
 use std::collections::BTreeMap;
@@ -33,7 +36,10 @@ struct StartedSwap {
     keyspaces: [KeyspaceId; 2],
     /// Identifies the swap, too: no two changes of the map start from the same epoch.
     fence: Epoch,
-    shards: Vec<ShardId>,
+    /// The shards of each keyspace.
+    shards: [Vec<ShardId>; 2],
+    /// Whether the cluster's level allows new versions.
+    renumbers: bool,
 }
 
 /// Exchanges the names of two different keyspaces.
@@ -82,27 +88,59 @@ fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Fa
     let (keyspaces, fence) = ([id_of(&names[0])?, id_of(&names[1])?], Epoch(state.map.epoch.0 + 1));
     state.swaps.extend(keyspaces.map(|id| (id, Swap { fence, is_pending: true })));
     // Shards that a reshard adds later need no fence: older maps route no requests to them.
-    let shards = keyspaces.iter().flat_map(|id| state.map.shards_of(*id)).map(|shard| shard.id).collect();
-    Ok(StartedSwap { keyspaces, fence, shards })
+    let shards = keyspaces.map(|id| state.map.shards_of(id).map(|shard| shard.id).collect());
+    Ok(StartedSwap { keyspaces, fence, shards, renumbers: level >= versions::LEVEL })
 }
 
+/// Fences all shards of a swap, and renumbers their rows.
 async fn fence_shards(cluster: &Arc<Cluster>, swap: &StartedSwap, deadline: Instant) -> Result<(), Failure> {
-    let head = codec::encode(&Fence { epoch: swap.fence }).map_err(|error| Failure::malformed(&error))?;
-    let (frame, mut requests) = (Frame::new(Header::new(Kind::Fence), head, vec![]), JoinSet::new());
-    for shard in &swap.shards {
-        let (cluster, selector) = (cluster.clone(), ShardSelector::Shard(*shard, Consistency::Linearizable));
-        let request =
-            Request { selector, is_internal: true, ..Request::new(frame.clone(), Instant::now(), deadline, 0) };
-        requests.spawn(async move { forward::forward(&cluster, &cluster.routes(), request).await });
+    if !swap.renumbers {
+        return send_fences(cluster, swap, None, deadline).await.map(drop);
     }
+    // The first round only reads the revisions, so a swap that fails because a shard is unavailable leaves the versions as they are.
+    let mut highest = 0;
+    for response in send_fences(cluster, swap, Some([0, 0]), deadline).await? {
+        let done: WriteDone = codec::decode(&response.head).map_err(|error| Failure::malformed(&error))?;
+        highest = highest.max(done.revision);
+    }
+    // The keyspaces get different versions, because clients of the library may read the new ones under the old names.
+    let first = versions::above(highest);
+    send_fences(cluster, swap, Some([first, versions::above(first)]), deadline).await.map(drop)
+}
+
+/// Sends the fence to all shards, and returns the responses. `revisions` has the [`Renumber::revision`] for each keyspace.
+async fn send_fences(
+    cluster: &Arc<Cluster>,
+    swap: &StartedSwap,
+    revisions: Option<[u64; 2]>,
+    deadline: Instant,
+) -> Result<Vec<Frame>, Failure> {
+    let malformed = |error| Failure::malformed(&error);
+    let head = codec::encode(&Fence { epoch: swap.fence }).map_err(malformed)?;
+    let mut requests = JoinSet::new();
+    for (at, shards) in swap.shards.iter().enumerate() {
+        let tail = revisions.map(|revisions| codec::encode(&Renumber { revision: revisions[at] }));
+        let tail = tail.transpose().map_err(malformed)?.unwrap_or_default();
+        let frame = Frame::new(Header::new(Kind::Fence), head.clone(), tail);
+        for shard in shards {
+            let (cluster, selector) = (cluster.clone(), ShardSelector::Shard(*shard, Consistency::Linearizable));
+            let request =
+                Request { selector, is_internal: true, ..Request::new(frame.clone(), Instant::now(), deadline, 0) };
+            requests.spawn(async move { forward::forward(&cluster, &cluster.routes(), request).await });
+        }
+    }
+    let mut responses = vec![];
     while let Some(response) = requests.join_next().await {
-        response.map_err(|error| busy(error.to_string()))??;
+        responses.push(response.map_err(|error| busy(error.to_string()))??);
     }
-    Ok(())
+    Ok(responses)
 }
 
 /// Exchanges the names and removes the marks, unless the swap was cancelled or a keyspace was dropped.
 fn finish(state: &mut SystemState, swap: &StartedSwap, unix_s: u64) -> Result<(), Failure> {
+    if !swap.renumbers && state.level.level >= versions::LEVEL {
+        return Err(busy("the feature level has risen during the swap".into()));
+    }
     let pending = Swap { fence: swap.fence, is_pending: true };
     let is_marked = |id: &KeyspaceId| swap.keyspaces.contains(id) && state.swaps.get(id) == Some(&pending);
     let mut marked = state.map.keyspaces.iter_mut().filter(|info| is_marked(&info.id));
@@ -195,6 +233,14 @@ mod tests {
         drop_keyspace(&mut state, "b").unwrap();
         assert!(finish(&mut state, &later, 0).is_err());
         assert_eq!(names(&state), "ac");
+    }
+
+    #[test]
+    fn swap_without_new_versions_cannot_finish_at_level_4() {
+        let mut state = state();
+        let swap = start_swap(&mut state, ["a", "b"]).unwrap();
+        state.level.level = 4;
+        assert!(matches!(finish(&mut state, &swap, 0), Err(Failure::Busy { .. })));
     }
 
     #[test]

@@ -7,13 +7,10 @@ use shkv_proto::limits::{
     BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX,
 };
 use shkv_proto::message::{
-    Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Fence, Finish, Prepare, RefusalCode,
-    Restore, Write, WriteId,
+    Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Fence, Finish, Prepare, REVISION_JUMP_MAX,
+    RefusalCode, Renumber, Restore, Write, WriteId,
 };
 
-/// Versions are JSON numbers, which are exact up to 2^53. An advance may use the lower half of that range, which leaves the upper half for
-/// later writes.
-const REVISION_MAX: u64 = 1 << 52;
 /// Maximum length of the text that identifies a restore.
 const MOMENT_BYTES_MAX: usize = 256;
 /// In batches of up to this many operations, duplicate keys are found without sorting.
@@ -104,18 +101,19 @@ pub fn check(
         }
         WriteKind::Advance => {
             let advance: Advance = codec::decode(head).map_err(malformed)?;
-            if !tail.is_empty() || advance.revision > REVISION_MAX {
-                let text = format!("versions cannot be advanced beyond {REVISION_MAX}");
+            if !tail.is_empty() || advance.revision > REVISION_JUMP_MAX {
+                let text = format!("versions cannot be advanced beyond {REVISION_JUMP_MAX}");
                 return Err(Failure::refusal(RefusalCode::Malformed, text));
             }
             Ok(WriteScope::OneShard)
         }
         WriteKind::Fence => {
             let _: Fence = codec::decode(head).map_err(malformed)?;
-            match tail.len() {
-                0 => Ok(WriteScope::OneShard),
-                _ => Err(Failure::refusal(RefusalCode::Malformed, "a fence must not carry values")),
+            if !tail.is_empty() && codec::decode::<Renumber>(tail).map_err(malformed)?.revision > REVISION_JUMP_MAX {
+                let text = format!("rows cannot be renumbered beyond {REVISION_JUMP_MAX}");
+                return Err(Failure::refusal(RefusalCode::Malformed, text));
             }
+            Ok(WriteScope::OneShard)
         }
         // Proposed only by the node itself.
         WriteKind::Decide

@@ -6,15 +6,25 @@
 use super::{Answer, AppliedWrite, BadEntry, Done};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::message::{Failure, Fence};
+use shkv_proto::message::{Failure, Fence, Renumber, WriteDone};
 use shkv_proto::{Epoch, codec};
 
 impl AppliedWrite<'_> {
-    /// Raises the fence. A delayed duplicate of an earlier fence has no effect.
-    pub(super) fn fence(&mut self, head: &[u8]) -> Answer {
+    /// Raises the fence, and renumbers the rows if there is a tail. A delayed duplicate of an earlier fence has no effect.
+    pub(super) fn fence(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let Fence { epoch } = codec::decode(head).map_err(BadEntry::from)?;
         self.view.state.fence = self.view.state.fence.max(epoch);
-        Ok(Ok(Done::Internal))
+        if tail.is_empty() {
+            return Ok(Ok(Done::Internal));
+        }
+        let Renumber { revision } = codec::decode(tail).map_err(BadEntry::from)?;
+        if revision > self.view.revision {
+            self.view.revision = revision;
+            self.view.state.version_min = revision;
+            // Backups and reshards continue across the gap, because no value has changed. Watches do not: see `View::watchable_after`.
+            self.view.history.jump_to(revision);
+        }
+        Ok(Ok(Done::Write(WriteDone { revision: self.view.revision, removed: 0 })))
     }
 
     /// Checks the epoch by which a write was routed. It is `None` if the leader had not applied any fence when it proposed the write.

@@ -127,7 +127,7 @@ impl EntryBuilder {
 /// The result of a write that was applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Done {
-    /// The result of a put, a delete or an advance.
+    /// The result of a put, a delete, an advance, or a fence that renumbers rows.
     Write(WriteDone),
     /// The result of a batch, with the values that it read. The flag is `false` if this is the recorded outcome of an earlier attempt; in
     /// that case the batch or [`Decide`] was not applied again.
@@ -244,7 +244,7 @@ pub fn apply(
             WriteKind::Advance => step.advance(head),
             WriteKind::Restore => step.restore(head),
             WriteKind::FillRows => step.fill_rows(head, tail),
-            WriteKind::Fence => step.fence(head),
+            WriteKind::Fence => step.fence(head, tail),
         }?;
         view.check_invariants();
         if let Some(answers) = answers.as_deref_mut() {

@@ -2,7 +2,7 @@
 
 use super::{Answer, AppliedWrite, BadEntry, Done, Failure};
 use crate::rows::items::read_items;
-use crate::rows::reshard_target::ReshardTarget;
+use crate::rows::reshard_target::{ReshardTarget, VERSION_MIN_ITEM};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,12 @@ impl AppliedWrite<'_> {
             }
         }
         let shard_state = &mut view.state;
-        read_items(&tail, 0, |_, record, values| {
+        read_items(&tail, 0, |kind, record, values| {
+            if kind == VERSION_MIN_ITEM {
+                let version_min: u64 = codec::decode(record).map_err(BadEntry::from)?;
+                shard_state.version_min = shard_state.version_min.max(version_min.min(done.revision));
+                return Ok(());
+            }
             #[cfg(debug_assertions)]
             if planted(Bug::OutcomesNotInherited) {
                 return Ok(());

@@ -13,6 +13,7 @@ use crate::replica_view::ReplicaView;
 use crate::rows::history::ChangePage;
 use crate::rows::items::write_item;
 use crate::rows::page::PageLimits;
+use crate::rows::reshard_target::VERSION_MIN_ITEM;
 use crate::rows::store::StoreError;
 use crate::rows::write_outcomes::WriteOutcomes;
 use crate::shared::Shared;
@@ -241,6 +242,7 @@ pub fn read_source_page(
                 );
                 debug_assert!(count >= progress.outcomes, "a target would go back to outcome {count}");
                 (progress.outcomes, progress.is_final) = (count, is_all);
+                copy_version_min(replica_view, &mut rows.bytes);
             }
             None => {}
         }
@@ -278,6 +280,16 @@ fn copy_rows(
         rows.add_found(replica_view, key, (version, Some(value)))?;
     }
     Ok(page.next)
+}
+
+/// Appends the lowest version of the shard's rows, if they were renumbered. The target may have copied rows before that happened.
+fn copy_version_min(replica_view: &ReplicaView, out: &mut Vec<u8>) {
+    let version_min = replica_view.view.read().state.version_min;
+    if version_min > 0
+        && let Ok(head) = codec::encode(&version_min)
+    {
+        write_item(out, VERSION_MIN_ITEM, &head, &[]);
+    }
 }
 
 /// Appends write outcomes, without the first `from`, which the target already has. Returns the number of outcomes that

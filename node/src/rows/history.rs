@@ -142,6 +142,12 @@ impl ChangeHistory {
         self.advance_to(revision);
     }
 
+    /// Records that no row was written up to a later revision.
+    pub fn jump_to(&mut self, revision: u64) {
+        self.last = revision;
+        self.check_invariants();
+    }
+
     /// Records that a row was written, or deleted if `value` is `None`.
     pub fn add(&mut self, revision: u64, key: &[u8], value: Option<&[u8]>) {
         self.add_until(revision, key, value, NEVER);

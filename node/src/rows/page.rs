@@ -124,7 +124,9 @@ pub fn read_in_place(views: &[&View], scan: &Scan, limits: PageLimits) -> Result
         let memory = MemoryRows::of(tables, range, scan.reverse, prefetch_count);
         let gaps = view.gaps.list();
         let now = view.state.clock_ms;
-        let source = RowSource { tables: Some(tables), base: &view.base, range, gaps, new_gaps: Some(&view.gaps), now };
+        let version_min = view.state.version_min;
+        let new_gaps = Some(&view.gaps);
+        let source = RowSource { tables: Some(tables), base: &view.base, range, gaps, new_gaps, now, version_min };
         shards.push(ShardRows::new(Memory::Shared(memory), false, source, scan.reverse)?);
     }
     let locked = views.iter().filter_map(|view| first_locked_key(view, scan));
@@ -141,6 +143,7 @@ pub struct PageReader {
     locked: Option<Vec<u8>>,
     gaps: Vec<Gap>,
     now: u64,
+    version_min: u64,
 }
 
 impl PageReader {
@@ -180,7 +183,8 @@ impl PageReader {
             }
         }
         let (base, revision, locked) = (view.base.clone(), view.revision, first_locked_key(view, scan));
-        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms }
+        let version_min = view.state.version_min;
+        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms, version_min }
     }
 
     /// Reads the page. A `keys_only` scan returns no values.
@@ -192,7 +196,8 @@ impl PageReader {
         let Some(range) = range_of(scan) else { return Ok(page) };
         let memory = Memory::Copied(&self.memory, self.memory.offsets(RowOffset::default()));
         let (gaps, now) = (self.gaps.clone(), self.now);
-        let source = RowSource { tables: None, base: &self.base, range, gaps, new_gaps: None, now };
+        let version_min = self.version_min;
+        let source = RowSource { tables: None, base: &self.base, range, gaps, new_gaps: None, now, version_min };
         let mut shards = [ShardRows::new(memory, self.truncated, source, scan.reverse)?];
         read(&mut shards, page, self.locked.as_deref(), scan, limits)
     }
@@ -285,6 +290,8 @@ struct RowSource<'a> {
     new_gaps: Option<&'a Gaps>,
     /// The shard clock. Rows that expire at or before this time count as deleted.
     now: u64,
+    /// Replaces lower versions.
+    version_min: u64,
 }
 
 /// The rows of a shard in scan direction. Rows in memory hide those in redb.
@@ -421,13 +428,17 @@ impl<'a> ShardRows<'a> {
             }
             self.finish_gap();
             self.skip_gaps()?;
-            page.add(row.key(), stored.version, if keys_only { &[] } else { stored.value });
+            page.add(
+                row.key(),
+                stored.version.max(self.source.version_min),
+                if keys_only { &[] } else { stored.value },
+            );
             return Ok(Advanced::Row);
         };
         let advanced = match slot.visible_at(self.source.now) {
             Slot::Live { version, value, .. } => {
                 self.finish_gap();
-                page.add(key, version, if keys_only { &[] } else { &value });
+                page.add(key, version.max(self.source.version_min), if keys_only { &[] } else { &value });
                 Advanced::Row
             }
             Slot::Tombstone => {

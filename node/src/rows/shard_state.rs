@@ -75,7 +75,7 @@ impl Rules {
 /// The replicated state of a shard in addition to its rows.
 ///
 /// # Invariants
-/// * `log_time_ms`, `clock_ms` and `fence` never decrease.
+/// * `log_time_ms`, `clock_ms`, `fence` and `version_min` never decrease.
 /// * A closed shard has no locks and no decisions, and is neither the target of a reshard nor being restored.
 /// * There are at most [`DECISIONS_MAX`] decisions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -100,6 +100,9 @@ pub struct ShardState {
     pub restore: Option<Box<RestoreState>>,
     /// The lowest epoch by which clients' gets and writes may be routed. Since level 3.
     pub fence: Epoch,
+    /// The version of all rows that are stored with a lower one. A swap raises it, which renumbers all rows without writing them.
+    /// Since level 4.
+    pub version_min: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -118,6 +121,8 @@ enum Record<'a> {
     Restore(RestoreState),
     /// 0 is not stored.
     Fence(Epoch),
+    /// 0 is not stored.
+    VersionMin(u64),
 }
 
 impl ShardState {
@@ -154,6 +159,9 @@ impl ShardState {
         if self.fence != Epoch::NONE {
             put(&Record::Fence(self.fence), b"");
         }
+        if self.version_min > 0 {
+            put(&Record::VersionMin(self.version_min), b"");
+        }
         result.map(|()| out)
     }
 
@@ -188,6 +196,7 @@ impl ShardState {
                 Record::Closed => state.is_closed = true,
                 Record::Restore(restore) => state.restore = Some(Box::new(restore)),
                 Record::Fence(epoch) => state.fence = epoch,
+                Record::VersionMin(version) => state.version_min = version,
             }
             Ok(())
         })?;

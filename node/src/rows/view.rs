@@ -29,6 +29,14 @@ pub struct OwnedRow {
     pub value: Bytes,
 }
 
+impl OwnedRow {
+    /// Converts a stored row to the row that clients see; see [`ShardState::version_min`].
+    #[must_use]
+    pub fn renumbered(self, version_min: u64) -> Self {
+        Self { version: self.version.max(version_min), ..self }
+    }
+}
+
 /// The result of [`View::get_if_fast`]: version, expiry time, and the value unless it was appended to the caller's buffer.
 pub type FastGetResult = Option<(u64, u64, Option<Bytes>)>;
 
@@ -120,7 +128,7 @@ impl View {
         self.find_in_memory(key).is_some()
     }
 
-    /// Returns the row of a key, even if it has expired and is not removed yet.
+    /// Returns the row of a key with its stored version, even if it has expired and is not removed yet.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -139,7 +147,8 @@ impl View {
     /// # Errors
     /// [`StoreError`].
     pub fn row(&self, key: &[u8]) -> Result<Option<OwnedRow>, StoreError> {
-        Ok(self.get_with_expired(key)?.filter(|row| row.expires > self.state.clock_ms))
+        let row = self.get_with_expired(key)?.filter(|row| row.expires > self.state.clock_ms);
+        Ok(row.map(|row| row.renumbered(self.state.version_min)))
     }
 
     /// Prefetches the rows of several keys into the processor's cache before they are read, so that the cache misses overlap.
@@ -149,7 +158,7 @@ impl View {
         }
     }
 
-    /// Returns the row of a key if the memtables have a row or tombstone for it, otherwise `None`.
+    /// Returns the row of a key with its stored version if the memtables have a row or tombstone for it, otherwise `None`.
     #[must_use]
     pub fn get_in_memory(&self, key: &[u8]) -> Option<Option<OwnedRow>> {
         self.visible_in_memory(key).map(|slot| match slot {
@@ -164,7 +173,7 @@ impl View {
     /// [`StoreError`].
     pub fn get(&self, key: &[u8]) -> Result<GetResult, StoreError> {
         let row = self.get_in_memory(key).map_or_else(|| self.base.row(key, self.state.clock_ms), Ok)?;
-        Ok(row.map(|row| (row.version, row.value)))
+        Ok(row.map(|row| (row.version.max(self.state.version_min), row.value)))
     }
 
     /// Returns the row of a key, or `None` if reading it would probably wait for the disk. A small value is appended to `small_value`,
@@ -173,15 +182,26 @@ impl View {
     /// # Errors
     /// [`StoreError`].
     pub fn get_if_fast(&self, key: &[u8], small_value: &mut Vec<u8>) -> Result<Option<FastGetResult>, StoreError> {
-        match self.visible_in_memory(key) {
+        let mut found = match self.visible_in_memory(key) {
             Some(Slot::Live { version, expires, value }) if value.len() <= TAIL_COPY_BYTES_MAX => {
                 small_value.extend_from_slice(&value);
-                Ok(Some(Some((version, expires, None))))
+                Some(Some((version, expires, None)))
             }
-            Some(Slot::Live { version, expires, value }) => Ok(Some(Some((version, expires, Some(value.to_bytes()))))),
-            Some(Slot::Tombstone) => Ok(Some(None)),
-            None => self.base.get_if_fast(key, small_value, self.state.clock_ms),
+            Some(Slot::Live { version, expires, value }) => Some(Some((version, expires, Some(value.to_bytes())))),
+            Some(Slot::Tombstone) => Some(None),
+            None => self.base.get_if_fast(key, small_value, self.state.clock_ms)?,
+        };
+        if let Some(Some((version, ..))) = &mut found {
+            *version = self.state.version_min.max(*version);
         }
+        Ok(found)
+    }
+
+    /// Returns the lowest revision from which a watch can continue. A watch from before the rows were renumbered has their old versions,
+    /// and its client may have read other rows under the same keyspace name since.
+    #[must_use]
+    pub fn watchable_after(&self) -> u64 {
+        self.history.first().max(self.state.version_min)
     }
 
     /// Asserts the invariants that can be checked in constant time.

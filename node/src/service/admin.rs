@@ -19,8 +19,8 @@ use crate::testing::faults;
 use shkv_net::access::decode_revoked;
 use shkv_proto::codec;
 use shkv_proto::message::{
-    ChangeReplicas, CreateReplica, Failure, Heartbeat, HeartbeatLevel, Hello, NodeNotice, RefusalCode, RemoveReplica,
-    Role, SnapshotHead, TransferLeader, level,
+    ChangeReplicas, CreateReplica, Failure, FirstRevision, Heartbeat, HeartbeatLevel, Hello, NodeNotice,
+    REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader, level,
 };
 use shkv_proto::{Frame, ReplicaId, ShardId};
 use std::collections::BTreeSet;
@@ -91,10 +91,28 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
 /// Handles a [`CreateReplica`]. Idempotent.
 pub fn create(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let Some((create, reply)) = head_of::<CreateReplica>(frame, reply) else { return };
-    tokio::spawn(async move { reply.result(create_replica(&shared, create).await) });
+    match first_revision(&frame.tail) {
+        Ok(revision) => {
+            drop(tokio::spawn(async move { reply.result(create_replica(&shared, create, revision).await) }))
+        }
+        Err(failure) => reply.failed(&failure),
+    }
 }
 
-async fn create_replica(shared: &Arc<Shared>, create: CreateReplica) -> Result<(), Failure> {
+/// Decodes the tail of a [`CreateReplica`].
+fn first_revision(tail: &[u8]) -> Result<u64, Failure> {
+    if tail.is_empty() {
+        return Ok(0);
+    }
+    let FirstRevision { revision } = codec::decode(tail).map_err(|error| Failure::malformed(&error))?;
+    if revision > REVISION_JUMP_MAX {
+        let text = format!("the first revision is {revision}; the limit is {REVISION_JUMP_MAX}");
+        return Err(Failure::refusal(RefusalCode::Malformed, text));
+    }
+    Ok(revision)
+}
+
+async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, revision: u64) -> Result<(), Failure> {
     let conflict = |text: String| Err(Failure::refusal(RefusalCode::Conflict, text));
     let (shard, replica) = (create.shard, create.replica);
     let me = shared.identity.id();
@@ -130,7 +148,7 @@ async fn create_replica(shared: &Arc<Shared>, create: CreateReplica) -> Result<(
     // missing log.
     reset_log(shared, shard).await?;
     let (keyspace, part, replica_nodes) = (create.keyspace, create.part, create.replica_nodes);
-    let meta = ReplicaMeta { replica, keyspace, part, replica_nodes, state, revision: 0 };
+    let meta = ReplicaMeta { replica, keyspace, part, replica_nodes, state, revision };
     let stored = Box::new(meta.clone());
     let base =
         shared.flusher.request(|answer| Job::Create(shard, stored, answer)).await.map_err(|error| busy(&error))?;

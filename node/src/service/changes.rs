@@ -107,8 +107,9 @@ async fn wait(
         let (read, revision, (first, opened), is_closed) = {
             let view = replica_view.view.read();
             let after = at.unwrap_or(view.revision);
+            let first = view.watchable_after();
             let read = view.history.read(after, &request.start, request.end.as_deref(), bytes_max);
-            (read, view.revision, (view.history.first(), view.history.opened()), view.state.is_closed)
+            (read.filter(|_| after >= first), view.revision, (first, view.history.opened()), view.state.is_closed)
         };
         let Some(ChangePage { changes, values, upto, has_more, .. }) = read else {
             let upto = at.unwrap_or(revision);

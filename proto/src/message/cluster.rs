@@ -81,6 +81,13 @@ pub struct CreateReplica {
     pub campaign: bool,
 }
 
+/// Optional tail of [`crate::Kind::CreateReplica`], since level 4. It must be the same for all replicas of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FirstRevision {
+    /// Revision of the shard before its first log entry; 0 without this tail.
+    pub revision: u64,
+}
+
 /// Head of [`crate::Kind::TransferLeader`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TransferLeader {

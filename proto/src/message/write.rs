@@ -256,6 +256,18 @@ pub struct Fence {
     pub epoch: Epoch,
 }
 
+/// Highest revision to which a shard can be set. Versions are JSON numbers, which are exact up to 2^53; the upper half of that range
+/// is left for later writes.
+pub const REVISION_JUMP_MAX: u64 = 1 << 52;
+
+/// Optional tail of [`crate::Kind::Fence`], since level 4: gives all rows of the shard a new version. The response head is then a
+/// [`WriteDone`] with the shard's revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Renumber {
+    /// The version of all rows, and the revision of the shard. Nothing changes if the shard has reached it already.
+    pub revision: u64,
+}
+
 impl Fence {
     /// Checks the epoch in the header of a request. A sender that uses no map passes.
     ///

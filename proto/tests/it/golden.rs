@@ -381,3 +381,9 @@ fn partition_rule_and_separators_encode_as_documented() {
         [1, 5, 2, b':', b':']
     );
 }
+
+#[test]
+fn revisions_in_tails_encode_as_documented() {
+    assert_eq!(codec::encode(&shkv_proto::message::Renumber { revision: 300 }).unwrap(), [251, 44, 1]);
+    assert_eq!(codec::encode(&shkv_proto::message::FirstRevision { revision: 300 }).unwrap(), [251, 44, 1]);
+}

@@ -30,6 +30,7 @@ mod redis_commands;
 mod redis_scripts;
 mod redis_streams;
 mod redis_swap;
+mod replaced_rows;
 mod reshard;
 mod rows;
 mod security;

@@ -12,12 +12,12 @@ use std::time::Instant;
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
-fn start(folder: &Path) -> Cluster {
+pub(super) fn start(folder: &Path) -> Cluster {
     Cluster::start(Path::new(SHKV), folder, &["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
 }
 
 /// Sends a command, again while it is not executed, which happens on an overloaded machine.
-fn execute(redis: &mut Redis, line: &str) -> String {
+pub(super) fn execute(redis: &mut Redis, line: &str) -> String {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let reply = redis.command_line(line);
@@ -28,7 +28,7 @@ fn execute(redis: &mut Redis, line: &str) -> String {
 }
 
 /// Swaps databases 0 and 1, after which the key `name` of the connection's database must have this value.
-fn swap(redis: &mut Redis, name: &str) {
+pub(super) fn swap(redis: &mut Redis, name: &str) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let (reply, found) = (execute(redis, "SWAPDB 0 1"), execute(redis, "GET name"));

@@ -2,7 +2,7 @@
 
 use super::*;
 use shkv_proto::Epoch;
-use shkv_proto::message::{Change, ChangeOp, Fence};
+use shkv_proto::message::{Change, ChangeOp, Fence, Renumber};
 
 type Item = (WriteKind, Vec<u8>, &'static [u8]);
 
@@ -57,4 +57,24 @@ fn fence_is_part_of_a_snapshot() {
     run_at(&mut view, ORIGIN, 0, &[fence(7)]);
     let copied = ShardState::decode(&view.state.encode().expect("a small state").into()).expect("a valid state");
     assert_eq!(copied.fence, Epoch(7));
+}
+
+#[test]
+fn renumbered_row_fails_a_condition_on_its_old_version() {
+    let renumber = |tail: &'static [u8]| (WriteKind::Fence, fence(7).1, tail);
+    assert_eq!(encoded(&Renumber { revision: 90 }), [90]);
+    let put_if = |version| {
+        let write = Write { keyspace: KEYSPACE, key: b"a", condition: Condition::Version(version), id: None };
+        (WriteKind::Put, encoded(&write), &b"2"[..])
+    };
+    let [put, ..] = client_writes();
+    let mut view = view();
+    // The second fence is a delayed duplicate.
+    run_at(&mut view, ORIGIN, 0, &[put, renumber(&[90]), renumber(&[40])]);
+    let copied = ShardState::decode(&view.state.encode().expect("a small state").into()).expect("a valid state");
+    assert_eq!(copied.version_min, 90);
+    assert_eq!(view.watchable_after(), 90);
+    let answers = run_at(&mut view, ORIGIN, 0, &[routed_by(7), put_if(1), put_if(90)]);
+    assert_eq!(answers[1], Err(NotDone::Failure(Failure::Condition { operation: 0, version: Some(90) })));
+    assert_eq!(answers[2], Ok(Done::Write(WriteDone { revision: 91, removed: 0 })));
 }
