@@ -18,6 +18,8 @@ impl AppliedWrite<'_> {
             return Ok(Ok(Done::Internal));
         }
         let Renumber { revision } = codec::decode(tail).map_err(BadEntry::from)?;
+        #[cfg(debug_assertions)]
+        let revision = if planted(Bug::SwapKeepsVersions) { 0 } else { revision };
         if revision > self.view.revision {
             self.view.revision = revision;
             self.view.state.version_min = revision;

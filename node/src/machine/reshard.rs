@@ -88,6 +88,8 @@ impl AppliedWrite<'_> {
         read_items(&tail, 0, |kind, record, values| {
             if kind == VERSION_MIN_ITEM {
                 let version_min: u64 = codec::decode(record).map_err(BadEntry::from)?;
+                #[cfg(debug_assertions)]
+                let version_min = if planted(Bug::RenumberingNotInherited) { 0 } else { version_min };
                 shard_state.version_min = shard_state.version_min.max(version_min.min(done.revision));
                 return Ok(());
             }

@@ -262,6 +262,10 @@ pub enum Bug {
     ReadsIgnoreFence,
     /// A shard applies writes that were routed by a map from before a swap of its keyspace.
     WritesIgnoreFence,
+    /// Rows keep their versions when their keyspace is swapped.
+    SwapKeepsVersions,
+    /// Rows that a reshard has copied before a swap get their old versions back.
+    RenumberingNotInherited,
     /// The cluster's feature level rises although a member is missing.
     LevelAlone = platform::FAULT_LEVEL_RAISED_EARLY,
     /// The source shards are removed before the targets have taken over.
@@ -272,7 +276,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 52] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -320,6 +324,8 @@ impl Bug {
         Self::HeartbeatAfterSync,
         Self::ReadsIgnoreFence,
         Self::WritesIgnoreFence,
+        Self::SwapKeepsVersions,
+        Self::RenumberingNotInherited,
         Self::LevelAlone,
         Self::EarlierRemoved,
         Self::ExecUnchecked,

@@ -5,8 +5,9 @@ use super::batch_workload::BatchWorkload;
 use super::workload::{Workload, connect};
 use shkv_client::copying::{self, Page};
 use shkv_client::{Client, Error};
+use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::CopyProgress;
-use shkv_proto::{KeyspaceId, ShardId};
+use shkv_proto::{KeyspaceId, Map, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub fn are_in(seed: u64) -> bool {
 pub async fn run(workload: Arc<Workload>, batches: Arc<BatchWorkload>, addrs: Vec<String>) {
     let client = connect(&addrs).await;
     while !workload.faults_stopped() {
-        let _ = take_snapshots(&client, &workload, &batches).await; // after an error the next call starts a new copy
+        let _ = take_snapshots(&client, &workload, &batches, SNAPSHOTS_OF_COPY).await; // after an error the next call starts a new copy
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -68,21 +69,34 @@ impl ShardCopy {
     }
 }
 
-async fn take_snapshots(client: &Client, workload: &Workload, batches: &BatchWorkload) -> Result<(), Error> {
-    let map = client.newest_map().await?;
+/// Returns the shards of the default keyspace, which has the rows of the checked workloads.
+fn default_shards(map: &Map) -> Vec<(KeyspaceId, ShardId)> {
+    let keyspace = map.keyspace(DEFAULT_KEYSPACE).map(|info| info.id);
+    copying::shards(map).filter(|info| Some(info.keyspace) == keyspace).map(|info| (info.keyspace, info.id)).collect()
+}
+
+/// Takes and records up to `count` snapshots from one copy. Returns the last one.
+pub(super) async fn take_snapshots(
+    client: &Client,
+    workload: &Workload,
+    batches: &BatchWorkload,
+    count: usize,
+) -> Result<Option<Rows>, Error> {
+    let shards = default_shards(&client.newest_map().await?);
     let mut all = Vec::new();
-    for info in copying::shards(&map) {
-        let mut shard = ShardCopy { id: (info.keyspace, info.id), pages: vec![] };
+    for id in shards.iter().copied() {
+        let mut shard = ShardCopy { id, pages: vec![] };
         shard.read_until(client, None).await?;
         all.push(shard);
     }
-    for _ in 0..SNAPSHOTS_OF_COPY {
+    let mut last = None;
+    for _ in 0..count {
         let (before, also) = (workload.begin_snapshot(), batches.begin_snapshot());
         let moment = client.moment().await?;
         let (after, also) = (workload.begin_snapshot().0, (also, batches.begin_snapshot()));
         // A reshard has changed the shards; a new copy is needed.
-        if !all.iter().map(|shard| shard.id.1).eq(moment.revisions.keys().copied()) {
-            return Ok(());
+        if default_shards(&moment.map) != shards {
+            break;
         }
         let mut rows = Rows::new();
         for shard in &mut all {
@@ -92,7 +106,8 @@ async fn take_snapshots(client: &Client, workload: &Workload, batches: &BatchWor
         }
         workload.record_snapshot(before, after, &rows);
         batches.record_snapshot(also, &rows);
+        last = Some(rows);
         tokio::time::sleep(PAUSE).await;
     }
-    Ok(())
+    Ok(last)
 }

@@ -9,6 +9,7 @@ pub mod backup_workload;
 pub mod batch_client;
 pub mod batch_workload;
 pub mod cluster;
+pub mod combined;
 pub mod disk;
 pub mod expiry_workload;
 pub mod failover;

@@ -128,7 +128,8 @@ fn items_in(values: &[String]) -> Vec<u64> {
 pub(super) enum Reply {
     Values(Vec<String>),
     Unknown,
-    Failed,
+    /// The command was not executed; the text is the error.
+    Failed(String),
 }
 
 impl RedisWorkload {
@@ -196,7 +197,7 @@ impl RedisWorkload {
         let history = &mut *self.history.lock();
         let is_good = !matches!(reply, Reply::Unknown);
         match (step, reply) {
-            (_, Reply::Failed) | (Step::Count { writes: false }, Reply::Unknown) => {}
+            (_, Reply::Failed(_)) | (Step::Count { writes: false }, Reply::Unknown) => {}
             (Step::Count { writes }, Reply::Values(numbers)) => {
                 let numbers: Vec<i64> = numbers.iter().map(|number| number.parse().unwrap_or(0)).collect();
                 match numbers[..] {
@@ -295,7 +296,7 @@ pub(super) async fn send_pipeline(server: &mut BufReader<TcpStream>, lines: &[St
     match tokio::time::timeout(REPLY_TIMEOUT, asking).await {
         Ok(Ok(Ok(words))) => Reply::Values(words),
         Ok(Ok(Err(error))) if error.starts_with("UNKNOWN") => Reply::Unknown,
-        Ok(Ok(Err(_))) => Reply::Failed,
+        Ok(Ok(Err(error))) => Reply::Failed(error),
         Ok(Err(_)) | Err(_) => Reply::Unknown,
     }
 }

@@ -3,6 +3,7 @@
 use super::backup_workload;
 use super::batch_workload::BatchWorkload;
 use super::cluster::{SimCluster, SimNode};
+use super::combined;
 use super::disk;
 use super::expiry_workload::ExpiryWorkload;
 use super::faults::{FaultCounts, Nemesis, replica_states};
@@ -90,7 +91,10 @@ pub struct SeedReport {
 #[must_use]
 pub fn run(setup: Setup) -> SeedReport {
     let mut run = Run::new(setup);
-    run.run_random_faults();
+    match combined::are_in(setup.seed) {
+        true => run.run_combined(),
+        false => run.run_random_faults(),
+    }
     run.into_report()
 }
 
@@ -206,19 +210,26 @@ impl Run {
         }
         self.nemesis.heal(&mut self.sim, &mut self.cluster);
         self.workload.stop_faults();
-        let wanted = (self.workload.counts().done + RECOVERY_OPERATIONS, self.batches.done() + RECOVERY_BATCHES);
-        if !self.run_until(HEAL_MS_MAX, |run| run.workload.counts().done >= wanted.0 && run.batches.done() >= wanted.1)
-        {
-            return self.violations.push(format!(
-                "too few operations succeeded {HEAL_MS_MAX} ms after the last fault: {}",
-                self.describe()
-            ));
+        if !self.wait_for_recovery() {
+            return;
         }
         let swaps = self.swaps.swaps() + RECOVERY_SWAPS;
         if swap_workload::are_in(self.sim.seed) && !self.run_until(HEAL_MS_MAX, |run| run.swaps.swaps() >= swaps) {
             return self.violations.push(format!("too few swaps succeeded after the last fault: {}", self.describe()));
         }
         self.check_all();
+    }
+
+    /// Waits until operations succeed again after the last fault. Returns `false` if too few do.
+    pub(super) fn wait_for_recovery(&mut self) -> bool {
+        let wanted = (self.workload.counts().done + RECOVERY_OPERATIONS, self.batches.done() + RECOVERY_BATCHES);
+        let has_recovered =
+            self.run_until(HEAL_MS_MAX, |run| run.workload.counts().done >= wanted.0 && run.batches.done() >= wanted.1);
+        if !has_recovered {
+            let text = format!("too few operations succeeded {HEAL_MS_MAX} ms after the last fault");
+            self.violations.push(format!("{text}: {}", self.describe()));
+        }
+        has_recovered
     }
 
     /// Stops the clients. Returns `false` if some keep running.

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::BufReader;
 
-/// First seed with this workload. The range is the second half of the seeds with Redis clients.
+/// First seed with this workload. The range is the second half of the seeds with Redis clients, and includes the combined ones.
 pub const SWAPS_FROM: u64 = REDIS_FROM + (1 << 36);
 /// Longest pause between two commands of a client. With short pauses, a balancer notices most swaps while they are still pending.
 const PAUSE_MS_MAX: u64 = 200;
-/// One in this many commands is a swap.
+/// By default, one in this many commands is a swap.
 const SWAP_OF: u32 = 5;
 /// Longest pause between two reshards.
 const RESHARD_PAUSE_MS_MAX: u64 = 8_000;
@@ -65,11 +65,13 @@ pub struct SwapWorkload {
     clock: AtomicU64,
     stop: AtomicBool,
     workers: AtomicU64,
+    /// Replaces [`SWAP_OF`].
+    swap_of: Option<u32>,
 }
 
 /// Returns a random command that uses the number `id`. The first value of its reply is the row, if the flag is set.
-fn random_command(id: u64) -> (Op, String, bool) {
-    if platform::rng().random_ratio(1, SWAP_OF) {
+fn random_command(id: u64, swap_of: u32) -> (Op, String, bool) {
+    if platform::rng().random_ratio(1, swap_of) {
         return (Op::Swap, "SWAPDB 1 2".into(), false);
     }
     // The commands take different paths: directly to the shard, as a change of one row, and as a batch that may span shards.
@@ -86,6 +88,12 @@ fn random_command(id: u64) -> (Op, String, bool) {
 }
 
 impl SwapWorkload {
+    /// Creates a workload in which one in `commands` commands is a swap.
+    #[must_use]
+    pub fn with_swaps_of(commands: u32) -> Self {
+        Self { swap_of: Some(commands), ..Self::default() }
+    }
+
     fn now(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -128,9 +136,9 @@ impl SwapWorkload {
     /// Sends a random command. Returns whether the connection is still usable.
     async fn run_one(&self, server: &mut BufReader<net::TcpStream>) -> bool {
         let from = self.now();
-        let (mut op, text, reads) = random_command(from);
+        let (mut op, text, reads) = random_command(from, self.swap_of.unwrap_or(SWAP_OF));
         let until = match send_pipeline(server, &text.split('|').map(str::to_owned).collect::<Vec<_>>()).await {
-            Reply::Failed => return true,
+            Reply::Failed(_) => return true,
             Reply::Unknown => None,
             Reply::Values(values) => {
                 if let (Op::Access { found, .. }, true) = (&mut op, reads) {
