@@ -104,6 +104,8 @@ pub(super) struct Run {
     pub(super) cluster: SimCluster,
     pub(super) nemesis: Nemesis,
     pub(super) invariants: Invariants,
+    /// Interval at which the invariants are checked. The cost of a check grows with the number of shards.
+    pub(super) invariants_every_ms: u64,
     pub(super) workload: Arc<Workload>,
     pub(super) batches: Arc<BatchWorkload>,
     pub(super) expiry: Arc<ExpiryWorkload>,
@@ -128,6 +130,7 @@ impl Run {
             cluster,
             nemesis: Nemesis::default(),
             invariants: Invariants::default(),
+            invariants_every_ms: 1,
             workload: Arc::default(),
             batches: Arc::default(),
             expiry: Arc::default(),
@@ -299,7 +302,9 @@ impl Run {
                 self.violations.push(format!("a process at {ip} panicked: {text}"));
             }
         }
-        self.invariants.check(&self.sim, &self.cluster);
+        if self.sim.now_ms.is_multiple_of(self.invariants_every_ms) {
+            self.invariants.check(&self.sim, &self.cluster);
+        }
     }
 
     pub(super) fn has_no_violations(&self) -> bool {

@@ -114,7 +114,7 @@ impl KeyspaceAdmin {
     pub(super) async fn restore(self: Arc<Self>) {
         let client = connect(&self.shared.addrs).await;
         while self.shared.pause(200..2_000).await {
-            let Some(rows) = self.backup.lock().take() else { continue };
+            let Some(rows) = self.backup.lock().clone() else { continue };
             let name = any(&REPLACED);
             self.wants_empty.store(platform::rng().random_bool(0.8), Ordering::Relaxed);
             self.replace(&client, name).await;

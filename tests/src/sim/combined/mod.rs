@@ -7,7 +7,7 @@
 //! | `db1`, `db2` | Redis clients that check linearizability across swaps | reshard, swap |
 //! | `db3`, `db4` | clients that remember versions and watch tokens by name | reshard, swap, drop, restore of `default` |
 //!
-//! Meanwhile nodes are added, drained and removed, all members are upgraded, and disks fill up.
+//! Meanwhile nodes are added, drained and removed, all nodes are upgraded, and disks fill up.
 
 mod keyspaces;
 mod named_rows;
@@ -20,7 +20,8 @@ use super::swap_workload::SwapWorkload;
 use super::workload::Workload;
 use parking_lot::Mutex;
 use rand::RngExt;
-use shkv_net::platform::{self, sim::ConnectionLoss};
+use shkv_net::platform;
+use shkv_net::platform::sim::{ConnectionLoss, Link};
 use shkv_proto::message::LEVEL;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,13 +33,17 @@ use std::time::Duration;
 pub const COMBINED_FROM: u64 = REDIS_FROM + (3 << 35);
 /// Duration of the phase with operations and faults, in milliseconds.
 const PHASE_MS: Range<u64> = 6_000..9_000;
-/// Time for which disks are full, and time between the restarts of two members in an upgrade, in milliseconds.
+/// Time for which disks are full, and time between the restarts of two nodes in an upgrade, in milliseconds.
 const FULL_MS: Range<u64> = 500..2_000;
 const UPGRADE_STEP_MS: Range<u64> = 1..500;
 /// Largest free space of a full disk: enough for the log, but below the reserve for puts.
 const FULL_FREE_BYTES_MAX: u64 = 1 << 20;
 /// One in this many Redis commands on `db1` and `db2` is a swap. A backup needs a moment at which the map does not change.
 const SWAP_OF: u32 = 20;
+/// Interval at which Raft's invariants are checked. Other seeds check them every millisecond.
+const INVARIANTS_EVERY_MS: u64 = 10;
+/// Delay of the requests of clients.
+const CLIENT_LINK: Link = Link { delay_ms_min: 10, delay_ms_max: 70 };
 
 /// What a run counts, by its label in [`SeedReport::faults`](super::run::SeedReport::faults). An operation counts when its effect
 /// is observed, not when it is requested.
@@ -117,6 +122,8 @@ pub fn are_in(seed: u64) -> bool {
 #[derive(Default)]
 struct Shared {
     workload: Arc<Workload>,
+    /// Index of the host on which the tasks run.
+    operator: usize,
     addrs: Vec<String>,
     redis_addrs: Vec<String>,
     /// The highest feature level that a node has learned.
@@ -163,7 +170,6 @@ impl Shared {
 /// An operation that is done to machines, not requested from the cluster.
 #[derive(Clone, Copy, Debug)]
 enum MachineStep {
-    UpgradeBalancer(usize),
     UpgradeNode(usize),
     StartNode(usize),
     FillDisks { all: bool },
@@ -172,8 +178,12 @@ enum MachineStep {
 
 impl Run {
     pub(super) fn run_combined(&mut self) {
-        // One host of clients is enough, and halves the cost of a seed.
-        self.cluster.clients.truncate(1);
+        // The clients get one host with slow links, which lowers their rate and so the cost of a seed. The operator gets the other.
+        let operator = self.cluster.clients.pop().expect("a cluster has two hosts for clients");
+        self.sim.start(operator, std::future::pending());
+        let client = self.sim.hosts[self.cluster.clients[0]].ip;
+        self.sim.hosts.iter().for_each(|host| self.sim.net.set_link(client, host.ip, Some(CLIENT_LINK)));
+        self.invariants_every_ms = INVARIANTS_EVERY_MS;
         self.swaps = Arc::new(SwapWorkload::with_swaps_of(SWAP_OF));
         // No disk is lost: new shards and drains leave shards with fewer than three copies at any moment.
         self.nemesis.draining.store(true, Ordering::Relaxed);
@@ -182,11 +192,12 @@ impl Run {
             self.cluster.add_node(&mut self.sim, name.clone(), name);
         }
         let first_level = [2, LEVEL - 1, LEVEL, LEVEL][self.sim.rng.random_range(0..4)];
-        self.sim.hosts.iter_mut().for_each(|host| host.level = first_level);
+        // The balancers are upgraded already: after a restart of the controller, most of the phase would pass without one.
+        self.cluster.nodes.iter().for_each(|node| self.sim.hosts[node.host].level = first_level);
         if !self.start_cluster() {
             return;
         }
-        let shared = self.start_tasks();
+        let shared = self.start_tasks(operator);
         self.run_phase(&shared, first_level);
         self.nemesis.heal(&mut self.sim, &mut self.cluster);
         self.workload.stop_faults();
@@ -204,10 +215,11 @@ impl Run {
         }
     }
 
-    fn start_tasks(&mut self) -> Arc<Shared> {
+    fn start_tasks(&mut self, operator: usize) -> Arc<Shared> {
         let host = self.cluster.clients[0];
         let shared = Arc::new(Shared {
             workload: self.workload.clone(),
+            operator,
             addrs: self.cluster.addrs(&self.sim),
             redis_addrs: self.cluster.redis_addrs(&self.sim),
             ..Shared::default()
@@ -240,7 +252,7 @@ impl Run {
     ) {
         shared.running.lock().push(name);
         let shared = shared.clone();
-        self.sim.spawn_on(self.cluster.clients[0], async move {
+        self.sim.spawn_on(shared.operator, async move {
             task.await;
             let mut running = shared.running.lock();
             if let Some(at) = running.iter().position(|other| *other == name) {
@@ -278,10 +290,8 @@ impl Run {
         let mut steps: Vec<_> =
             late.map(|at| (rng.random_range(0..phase_ms / 3), MachineStep::StartNode(at))).collect();
         if upgrades {
-            // Balancers come first: the cluster does not know of a balancer that is down, and would raise its level without it.
-            let balancers = (0..self.cluster.balancers.len()).map(MachineStep::UpgradeBalancer);
             let mut due_ms = 0;
-            for step in balancers.chain((0..self.cluster.nodes.len()).map(MachineStep::UpgradeNode)) {
+            for step in (0..self.cluster.nodes.len()).map(MachineStep::UpgradeNode) {
                 due_ms += rng.random_range(UPGRADE_STEP_MS);
                 steps.push((due_ms, step));
             }
@@ -297,12 +307,6 @@ impl Run {
 
     fn run_machine_step(&mut self, step: MachineStep) {
         match step {
-            MachineStep::UpgradeBalancer(at) => {
-                let host = self.cluster.balancers[at];
-                self.sim.end(host, ConnectionLoss::Reset);
-                self.sim.hosts[host].level = LEVEL;
-                self.cluster.start_balancer(&mut self.sim, at);
-            }
             MachineStep::UpgradeNode(at) => {
                 let host = self.cluster.nodes[at].host;
                 self.sim.hosts[host].level = LEVEL;

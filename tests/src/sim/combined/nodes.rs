@@ -10,8 +10,13 @@ use shkv_proto::{Map, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-/// Sends random commands without waiting for their effects, until the phase ends.
+/// Pause between two attempts to end a drain.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Sends random commands without waiting for their effects, until the phase ends. Then ends all drains: a shard that is created
+/// during drains may lack copies until they end.
 pub(super) async fn change(shared: Arc<Shared>) {
     let client = connect(&shared.addrs).await;
     while shared.pause(1_000..3_000).await {
@@ -23,6 +28,13 @@ pub(super) async fn change(shared: Arc<Shared>) {
             _ => Admin::AddNodes { count: 1, names: vec![] },
         };
         let _ = client.admin(&command).await; // refused if too few nodes would remain, and if no balancer can start nodes
+    }
+    loop {
+        if let Ok(map) = client.newest_map().await {
+            let Some(node) = map.nodes.iter().find(|node| node.state == NodeState::Draining) else { return };
+            let _ = client.admin(&Admin::Drain { node: node.name.clone(), drain: false }).await; // the next map shows the result
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
