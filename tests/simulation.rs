@@ -16,6 +16,7 @@ use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
 use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program};
 use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, SeedReport, Setup, run};
+use shkv_tests::sim::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
 use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
@@ -329,6 +330,13 @@ fn restarted_voter_waits_for_lease_to_expire() {
     assert!(restarts >= 8, "only {restarts} restarts happened during a lease");
     let is_found = |seed| !voter_restart_during_lease(seed, Some(Bug::VoteAtOnce)).violations.is_empty();
     assert!((1..=VOTE_AT_ONCE_SEEDS).any(is_found), "VoteAtOnce is not found within {VOTE_AT_ONCE_SEEDS} seeds");
+}
+
+#[test]
+fn crash_directly_after_a_restart_loses_nothing() {
+    (0..CONFIGURATIONS).for_each(|seed| assert_valid(&crashes_after_restart(seed, None)));
+    let one_voter_one_learner = crashes_after_restart(3, Some(Bug::LeaderSendsEarly));
+    assert!(!one_voter_one_learner.violations.is_empty(), "LeaderSendsEarly is not found");
 }
 
 #[test]

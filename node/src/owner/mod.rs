@@ -42,7 +42,7 @@ use crate::rows::view::View;
 use crate::shard_map::ShardMap;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
-use crate::testing::faults::{Bug, planted};
+use crate::testing::faults::{self, Bug, planted};
 use batching::ProposalBatch;
 use bytes::Bytes;
 use flush::MemoryState;
@@ -530,6 +530,10 @@ impl Owner {
         for message in messages {
             let Some(shard) = self.shards.get(message.head.shard.0) else { continue };
             let Some(node) = shard.node_of(message.head.to) else { continue };
+            #[cfg(debug_assertions)]
+            if !message.is_pre_vote() {
+                faults::sent(message.head.shard, message.head.from, message.head.term);
+            }
             if message.head.snapshot.is_some() {
                 self.send_snapshot(message.head, node);
             } else {

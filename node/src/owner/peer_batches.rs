@@ -1,6 +1,8 @@
 //! Collects messages of the fast path by node, so that each node receives one frame per round.
 
 use crate::peers::Peers;
+#[cfg(debug_assertions)]
+use crate::testing::faults;
 use bytes::{Bytes, BytesMut};
 use shkv_proto::NodeId;
 use shkv_proto::append_entries::{APPENDS_MAX, Append};
@@ -29,6 +31,8 @@ struct PeerBatch {
 impl PeerBatches {
     /// Adds an entry with its data, or a message without data.
     pub fn add(&mut self, node: NodeId, append: &Append, data: Option<&[u8]>) {
+        #[cfg(debug_assertions)]
+        faults::sent(append.shard, append.from, append.term);
         let batch = self.0.entry(node).or_default();
         if batch.count == APPENDS_MAX || batch.bytes.len() >= FRAME_BYTES {
             batch.full.push(batch.bytes.split().freeze());

@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Returns whether the fast path can be used: the last entry has the current term, raft-rs has nothing left to write, and no
-    /// configuration change is in progress.
+    /// configuration change is in progress. A leader's messages of the fast path never wait for its log.
     fn is_fast_path_usable(&self) -> bool {
         let log = &self.raft.raft.raft_log;
         !self.raft_only
@@ -44,6 +44,7 @@ impl Replica {
             && log.unstable.snapshot.is_none()
             && log.store.last().term == self.term()
             && self.conf_changes.is_idle()
+            && (!self.leads() || self.may_send_before_write())
     }
 
     /// Appends an entry without raft-rs. Returns its index.

@@ -12,6 +12,7 @@ mod convert;
 mod elections;
 mod fast_path;
 pub mod lease;
+mod sending;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -62,9 +63,6 @@ const COMMIT_AHEAD_MAX: u64 = 64;
 /// Upper bound of terms, indexes and revisions that are accepted from a peer. Real counters never reach it. A counter that starts at it can
 /// still grow without an overflow, and without the log rejecting the number as damage.
 pub const COUNTER_MAX: u64 = NUMBER_MAX / 2;
-/// Time in nanoseconds during which a follower does not repeat an acknowledgement: a leader that only sends its commit index expects no
-/// response. After this time the acknowledgement is repeated, because it may have been lost with its connection.
-const ACK_REPEAT_AFTER: u64 = 20_000_000;
 /// Message kinds as defined in `proto.md`.
 const APPEND: u8 = 3;
 const APPEND_RESPONSE: u8 = 4;
@@ -117,12 +115,15 @@ pub struct NewSnapshot {
 /// * `pending_writes` is sorted by the number of the write.
 /// * While the fast path appends entries, raft-rs has no unstable entries and no snapshot, and the last entry has the current term.
 /// * `broadcast_index` never exceeds the commit index.
+/// * No message is sent in a term above `durable_term`. Pre-votes name a future term, but do not start it.
 pub struct Replica {
     shard: ShardId,
     id: ReplicaId,
     raft: RawNode<ReplicaLog>,
     /// The last hard state that was added to a write to the log.
     hard_state: HardState,
+    /// The term that the replica would have after a crash.
+    durable_term: u64,
     /// The first entry of the fast path that was not added to a write to the log yet.
     first_unwritten: Option<u64>,
     /// Writes to the log that are not durable yet.
@@ -151,6 +152,8 @@ pub struct Replica {
 #[derive(Clone, Copy, Debug)]
 struct PendingWrite {
     write: u64,
+    /// The replica's term.
+    term: u64,
     /// The last entry in it.
     last: Option<EntryId>,
     /// The index of a snapshot in it.
@@ -241,6 +244,7 @@ impl Replica {
             id,
             raft,
             hard_state,
+            durable_term: hard_state.term,
             first_unwritten: None,
             pending_writes: VecDeque::new(),
             delivered: applied.index,
@@ -430,9 +434,9 @@ impl Replica {
             || self.conf_changes.needs_sync(raft.raft_log.committed)
     }
 
-    /// Returns the next work, if any. Messages that can be sent immediately are added to `messages`: a leader may send while it
-    /// writes. Records are added to `records`, which belong to the log write number `write`. `now` is the timestamp of a leader's
-    /// messages.
+    /// Returns the next work, if any. Messages that can be sent immediately are added to `messages`: a leader whose term is
+    /// durable may send while it writes. Records are added to `records`, which belong to the log write number `write`.
+    /// `now` is the timestamp of a leader's messages.
     pub fn output(
         &mut self,
         now: u64,
@@ -446,7 +450,7 @@ impl Replica {
         let mut output = Output::default();
         let sent = std::mem::take(&mut self.raft.raft.msgs);
         if !sent.is_empty() {
-            self.outgoing(sent, now, if self.leads() { messages } else { &mut output.after_write });
+            self.outgoing(sent, now, if self.may_send_before_write() { messages } else { &mut output.after_write });
         }
         let states = std::mem::take(&mut self.raft.raft.read_states);
         if !states.is_empty() {
@@ -484,7 +488,7 @@ impl Replica {
                 self.pending_writes.back().is_none_or(|last| last.write <= write),
                 "log writes are numbered in order"
             );
-            self.pending_writes.push_back(PendingWrite { write, last, snapshot: None });
+            self.pending_writes.push_back(PendingWrite { write, term: self.hard_state.term, last, snapshot: None });
         }
         Some(output)
     }
@@ -515,7 +519,8 @@ impl Replica {
     /// Records that the write of a snapshot was added to the log write number `write`.
     pub fn written(&mut self, write: u64, shard_write: &ShardWrite) {
         let last = shard_write.entries.last().map(|entry| EntryId { index: entry.index, term: entry.term });
-        self.pending_writes.push_back(PendingWrite { write, last, snapshot: shard_write.reset.map(|base| base.index) });
+        let snapshot = shard_write.reset.map(|base| base.index);
+        self.pending_writes.push_back(PendingWrite { write, term: self.hard_state.term, last, snapshot });
         self.conf_changes.written(write, self.hard_state.commit);
     }
 
@@ -597,44 +602,6 @@ impl Replica {
         !self.pending_writes.is_empty() && self.committed() > self.raft.raft.raft_log.persisted
     }
 
-    /// Returns whether a message repeats a recent acknowledgement that the leader does not wait for. Records any other acknowledgement.
-    fn is_repeated_ack(&mut self, message: &Message, now: u64) -> bool {
-        if message.get_msg_type() != MessageType::MsgAppendResponse || message.reject {
-            return false;
-        }
-        let (leader, term, index) = (message.to, message.term, message.index);
-        let last = self.acknowledged;
-        let is_same = (last.leader, last.term, last.index) == (leader, term, index);
-        // The leader waits until a quorum reports a commit index that covers the first entry of its term and any configuration change.
-        let is_known = last.commit >= self.conf_changes.last_change()
-            && self.raft.raft.raft_log.term(last.commit).is_ok_and(|last_term| last_term == term);
-        if is_same && is_known && now.saturating_sub(last.at) < ACK_REPEAT_AFTER {
-            return true;
-        }
-        self.acknowledged = SentAck { leader, term, index, commit: message.commit, at: now };
-        false
-    }
-
-    /// Converts messages to the wire format and adds them to `out`.
-    fn outgoing(&mut self, messages: Vec<Message>, now: u64, out: &mut Vec<Outgoing>) {
-        out.reserve(messages.len());
-        for message in messages {
-            if self.is_repeated_ack(&message, now) {
-                continue;
-            }
-            let stamp = match message.get_msg_type() {
-                MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => now,
-                MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
-                    if message.term == self.leader_stamp.0 =>
-                {
-                    self.leader_stamp.1
-                }
-                _ => 0,
-            };
-            out.push(convert::to_wire(self.shard, stamp, message));
-        }
-    }
-
     /// Records that all log writes up to number `write` are durable.
     pub fn persisted(&mut self, write: u64) {
         if self.pending_writes.front().is_none_or(|first| first.write > write) {
@@ -646,6 +613,7 @@ impl Replica {
                 (last, snapshot) = (None, first.snapshot);
             }
             last = first.last.or(last);
+            self.durable_term = first.term;
             self.pending_writes.pop_front();
         }
         self.conf_changes.persisted(write);

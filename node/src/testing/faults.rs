@@ -20,6 +20,8 @@ pub const REMOVED: u64 = 2;
 pub const SERVED: u64 = 3;
 /// Event: the process has reached a [`Point`]. Its fields are this constant and the point.
 pub const REACHED: u64 = 4;
+/// Event: a replica has sent a message. Its fields are this constant, the shard, the replica and the message's term.
+pub const SENT: u64 = 5;
 
 /// One in this many page reads is delayed.
 const LONG_PAGE_OF: u64 = 8;
@@ -68,6 +70,13 @@ pub(crate) fn applied(shard: ShardId, replica: ReplicaId, index: u64, term: u64,
     if let Some(host) = sim::here() {
         let hash = shkv_proto::hashing::frame_checksum(data);
         host.report([APPLIED, u64::from(shard.0), replica.0, index, term, u64::from(hash)]);
+    }
+}
+
+/// Reports that a replica sends a message in a term.
+pub(crate) fn sent(shard: ShardId, replica: ReplicaId, term: u64) {
+    if let Some(host) = sim::here() {
+        host.report([SENT, u64::from(shard.0), replica.0, term, 0, 0]);
     }
 }
 
@@ -258,6 +267,8 @@ pub enum Bug {
     MomentInBatch,
     /// A follower answers a heartbeat only when its entries are durable.
     HeartbeatAfterSync,
+    /// A leader sends messages before its term is durable.
+    LeaderSendsEarly,
     /// A shard serves gets that were routed by a map from before a swap of its keyspace.
     ReadsIgnoreFence,
     /// A shard applies writes that were routed by a map from before a swap of its keyspace.
@@ -276,7 +287,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 52] = [
+    pub const ALL: [Self; 53] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -322,6 +333,7 @@ impl Bug {
         Self::EarlierAnswers,
         Self::MomentInBatch,
         Self::HeartbeatAfterSync,
+        Self::LeaderSendsEarly,
         Self::ReadsIgnoreFence,
         Self::WritesIgnoreFence,
         Self::SwapKeepsVersions,

@@ -8,7 +8,7 @@ use crate::checkers::linearizability::Verdict;
 use crate::checkers::log_matching::{Entry, LogMatching};
 use crate::checkers::monotonic::Monotonic;
 use crate::checkers::removed_replicas::RemovedReplicas;
-use shkv_node::inspect::{APPLIED, Point, REACHED, REMOVED, ReplicaState, SERVED};
+use shkv_node::inspect::{APPLIED, Point, REACHED, REMOVED, ReplicaState, SENT, SERVED};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of violations that are kept. The first ones show the cause.
@@ -24,6 +24,8 @@ pub struct Invariants {
     /// Values that never decrease while a process runs: term, commit index, applied index, shard clock. A restart may lose what was
     /// only in memory.
     per_process: Monotonic<(String, u32, u64, &'static str)>,
+    /// The highest term in which each replica has sent a message, by shard and replica. No restart may lose it.
+    sent_terms: BTreeMap<(u64, u64), u64>,
     epochs: Monotonic<String>,
     removed_replicas: RemovedReplicas<(u64, u64)>,
     /// Removed replicas, as shard and replica, whose removal was applied by any replica.
@@ -135,6 +137,10 @@ impl Invariants {
                 let verdict = self.removed_replicas.observe_response((shard, replica), began);
                 self.report(verdict, now);
             }
+            [SENT, shard, replica, term, ..] => {
+                let highest = self.sent_terms.entry((shard, replica)).or_default();
+                *highest = term.max(*highest);
+            }
             [REACHED, point, ..] => *self.crash_points.entry(point).or_default() += 1,
             _ => {}
         }
@@ -171,6 +177,10 @@ impl Invariants {
         self.report(verdict, now);
         let verdict = self.per_process.observe(&(process.to_owned(), shard, replica, "shard clock"), shard_clock);
         self.report(verdict, now);
+        if let Some(sent) = self.sent_terms.get(&(u64::from(shard), replica)).filter(|sent| **sent > term) {
+            let text = format!("{process} has term {term} in shard {shard}, but has sent a message in term {sent}");
+            self.report(Verdict::Invalid(text), now);
+        }
         if applied > committed {
             self.report(
                 Verdict::Invalid(format!("{process} has applied {applied} of shard {shard}, committed {committed}")),

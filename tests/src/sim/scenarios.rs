@@ -1,5 +1,8 @@
 //! Scenarios: rare sequences of faults that random fault injection seldom produces, each with the guarantee that must hold.
 
+pub mod restarts;
+mod tasks;
+
 use super::faults::replica_states;
 use super::run::{HEAL_MS_MAX, INITIAL_NODES, RECOVERY_OPERATIONS, Run, STOP_MS_MAX, SeedReport, Setup};
 use super::simulator::Simulator;
