@@ -17,6 +17,7 @@ use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
 use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program};
 use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, SeedReport, Setup, run};
 use shkv_tests::sim::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
+use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
 use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
@@ -337,6 +338,16 @@ fn crash_directly_after_a_restart_loses_nothing() {
     (0..CONFIGURATIONS).for_each(|seed| assert_valid(&crashes_after_restart(seed, None)));
     let one_voter_one_learner = crashes_after_restart(3, Some(Bug::LeaderSendsEarly));
     assert!(!one_voter_one_learner.violations.is_empty(), "LeaderSendsEarly is not found");
+}
+
+#[test]
+fn large_value_on_slow_link_delays_no_heartbeat() {
+    for (link, bug) in
+        [(SlowLink::ToFollowers, Bug::HeartbeatsShareLink), (SlowLink::ToReturningFollower, Bug::ProbesRepeatEntries)]
+    {
+        assert_valid(&large_value_on_slow_link(1, link, None));
+        assert!(!large_value_on_slow_link(1, link, Some(bug)).violations.is_empty(), "{bug:?} is not found: {link:?}");
+    }
 }
 
 #[test]

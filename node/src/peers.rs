@@ -1,19 +1,19 @@
-//! Addresses of the other nodes, and one connection to each.
+//! Addresses of the other nodes, and two connections to each: one for heartbeats and votes, one for everything else.
 //!
 //! Balancers may use different addresses for the same node: its host name, its IP address, or a proxy. So a new address does not close a
 //! connection that works or was opened recently.
 
 use crate::level::Levels;
-use crate::replica::Outgoing;
+use crate::replica::{DropReason, Outgoing};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use shkv_net::access::Keyring;
 use shkv_net::link::Link;
-use shkv_net::pool::{Connector, Pool};
+use shkv_net::pool::{Connector, NodeLinks, Pool};
 use shkv_net::session::ConnectOptions;
 use shkv_proto::codec;
-use shkv_proto::message::Role;
+use shkv_proto::message::{RaftMessage, Role};
 use shkv_proto::{ClusterId, Frame, Header, Kind, NodeId};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -99,25 +99,28 @@ impl Peers {
         ConnectOptions::new(cluster, Role::Node(self.me), self.keyring.clone())
     }
 
-    /// Sends Raft messages to a node. Returns `false` if some of them were dropped.
-    pub fn send(&self, node: NodeId, messages: &[Outgoing]) -> bool {
-        let Some(link) = self.link(node) else { return false };
-        let (mut first, mut bytes, mut sent) = (0, 0, true);
-        for (at, message) in messages.iter().enumerate() {
-            let message_bytes: usize = message.data.iter().map(Bytes::len).sum();
-            if at > first && bytes + message_bytes > FRAME_DATA_BYTES {
-                sent &= send_frame(&link, &messages[first..at], bytes);
-                (first, bytes) = (at, 0);
-            }
-            bytes += message_bytes;
-        }
-        sent & send_frame(&link, &messages[first..], bytes)
+    /// Sends Raft messages to a node. Calls `on_dropped` for each message that was not sent.
+    pub fn send(
+        &self,
+        node: NodeId,
+        mut messages: Vec<Outgoing>,
+        mut on_dropped: impl FnMut(&RaftMessage, DropReason),
+    ) {
+        let Some(links) = self.links(node) else {
+            return messages.iter().for_each(|message| on_dropped(&message.head, DropReason::Disconnected));
+        };
+        let urgent: Vec<Outgoing> = messages.extract_if(.., |message| message.is_heartbeat_or_vote()).collect();
+        send_frames(links.heartbeat_link(), &urgent, &mut on_dropped);
+        send_frames(links.link(0), &messages, &mut on_dropped);
     }
 
-    /// Sends the tail of a [`Kind::AppendEntries`] frame to a node. Returns `false` if it was dropped.
-    pub fn send_appends(&self, node: NodeId, appends: Bytes) -> bool {
+    /// Sends the tail of a [`Kind::AppendEntries`] frame to a node.
+    ///
+    /// # Errors
+    /// The reason why the frame was dropped.
+    pub fn send_appends(&self, node: NodeId, appends: Bytes) -> Result<(), DropReason> {
         let frame = Frame::new(Header::new(Kind::AppendEntries), Bytes::new(), appends);
-        self.link(node).is_some_and(|link| link.send_one_way(&frame, BACKLOG_BYTES_MAX))
+        send_one_way(self.links(node).ok_or(DropReason::Disconnected)?.link(0), &frame)
     }
 
     /// Connects to nodes before messages are sent, because messages sent while a connection is down are dropped.
@@ -138,34 +141,68 @@ impl Peers {
         self.pool.nodes().values().filter(|links| links.links_up() == 0).for_each(|links| links.retry_now());
     }
 
-    /// Returns the connection to a node; opens one if necessary. `None` if the node's address is unknown.
+    /// Ends the backoff of connections to nodes that heartbeats reach.
+    pub fn retry_reachable(&self) {
+        self.pool.nodes().values().for_each(|links| links.retry_if_reachable());
+    }
+
+    /// Returns the connection for requests to a node; opens one if necessary. `None` if the node's address is unknown.
     pub fn link(&self, node: NodeId) -> Option<Link> {
+        Some(self.links(node)?.link(0).clone())
+    }
+
+    fn links(&self, node: NodeId) -> Option<Arc<NodeLinks>> {
         let inner = self.inner.lock();
         let addr = inner.addrs.get(&node)?;
         if let Some(links) = self.pool.get(node)
             && (links.links_up() > 0 || links.addr == *addr || links.opened.elapsed() < CONNECT_TIME_MIN)
         {
-            return Some(links.link(0).clone());
+            return Some(links);
         }
-        let links = inner.connector.open(node, addr.clone());
-        let link = links.link(0).clone();
-        self.pool.insert(node, links);
-        Some(link)
+        self.pool.insert(node, inner.connector.open(node, addr.clone()));
+        self.pool.get(node)
     }
 }
 
+/// Sends messages in frames of limited size. If a frame is dropped, the later ones are dropped as well, because a
+/// follower would reject entries after a gap.
+fn send_frames(link: &Link, mut messages: &[Outgoing], on_dropped: &mut impl FnMut(&RaftMessage, DropReason)) {
+    while !messages.is_empty() {
+        let (mut count, mut data_bytes) = (0, 0);
+        for message in messages {
+            let message_bytes: usize = message.data.iter().map(Bytes::len).sum();
+            if count > 0 && data_bytes + message_bytes > FRAME_DATA_BYTES {
+                break;
+            }
+            count += 1;
+            data_bytes += message_bytes;
+        }
+        if let Err(reason) = send_frame(link, &messages[..count], data_bytes) {
+            return messages.iter().for_each(|message| on_dropped(&message.head, reason));
+        }
+        messages = &messages[count..];
+    }
+}
+
+fn send_one_way(link: &Link, frame: &Frame) -> Result<(), DropReason> {
+    if link.send_one_way(frame, BACKLOG_BYTES_MAX) {
+        return Ok(());
+    }
+    Err(if link.is_up() { DropReason::Backlog } else { DropReason::Disconnected })
+}
+
 /// Sends messages with `data_bytes` of entry data in one frame.
-fn send_frame(link: &Link, messages: &[Outgoing], data_bytes: usize) -> bool {
+fn send_frame(link: &Link, messages: &[Outgoing], data_bytes: usize) -> Result<(), DropReason> {
     let mut head = Vec::with_capacity(HEAD_BYTES_ESTIMATE * messages.len());
     if let Err(error) = codec::encode_into(&Heads(messages), &mut head) {
         tracing::error!("Raft messages cannot be encoded: {error}");
-        return false;
+        return Err(DropReason::Disconnected);
     }
     let mut tail = BytesMut::with_capacity(data_bytes);
     for data in messages.iter().flat_map(|message| &message.data) {
         tail.extend_from_slice(data);
     }
-    link.send_one_way(&Frame::new(Header::new(Kind::Raft), head, tail.freeze()), BACKLOG_BYTES_MAX)
+    send_one_way(link, &Frame::new(Header::new(Kind::Raft), head, tail.freeze()))
 }
 
 /// The heads of messages, serialized as a list of [`RaftMessage`].

@@ -24,6 +24,10 @@ const FIRST_ATTEMPTS_MAX: [Duration; 2] = [Duration::from_secs(2), Duration::fro
 /// this long.
 const ATTEMPT_MAX: Duration = Duration::from_secs(30);
 
+/// Additional time of an attempt for each whole MiB of its values: the time to send them to the leader, and from there to
+/// two followers, at 100 Mbit/s. An earlier retry would only compete with the first attempt for the network.
+const TIME_PER_MIB: Duration = Duration::from_millis(250);
+
 /// The server to which an attempt is sent.
 enum AttemptTarget<'a> {
     Node(&'a Arc<Peer>),
@@ -67,6 +71,7 @@ pub(super) async fn attempt(
     if request.kind != Kind::Changes {
         until = until.min(now + attempt_max(next.number)); // a watch request waits for changes until its own timeout
     }
+    until = deadline.min(until + TIME_PER_MIB * (request.tail.len() >> 20) as u32);
     if request.level > 1 {
         Box::pin(check_level(link, request.level, until)).await?;
     }

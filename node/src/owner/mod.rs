@@ -495,9 +495,9 @@ impl Owner {
     /// Sends the messages of the fast path.
     fn send_appends(&mut self) {
         let shards = &mut self.shards;
-        self.round.peer_batches.send(&self.shared.peers, |append| {
+        self.round.peer_batches.send(&self.shared.peers, |append, reason| {
             if let Some(shard) = shards.get_mut(append.shard.0) {
-                shard.replica.unreachable(append.to); // Raft probes the follower from now on instead of streaming entries
+                shard.replica.dropped(append.to, Some(append.index), reason);
             }
         });
     }
@@ -541,14 +541,11 @@ impl Owner {
             }
         }
         for (node, messages) in by_node {
-            if self.shared.peers.send(node, &messages) {
-                continue;
-            }
-            for Outgoing { head, .. } in messages {
+            self.shared.peers.send(node, messages, |head, reason| {
                 if let Some(shard) = self.shards.get_mut(head.shard.0) {
-                    shard.replica.unreachable(head.to); // Raft probes the follower from now on instead of streaming entries
+                    shard.replica.dropped(head.to, head.entries.first().map(|entry| entry.index), reason);
                 }
-            }
+            });
         }
     }
 

@@ -1,6 +1,7 @@
 //! Collects messages of the fast path by node, so that each node receives one frame per round.
 
 use crate::peers::Peers;
+use crate::replica::DropReason;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use bytes::{Bytes, BytesMut};
@@ -44,15 +45,15 @@ impl PeerBatches {
     }
 
     /// Sends all messages. Calls `on_undelivered` for each entry that was dropped.
-    pub fn send(&mut self, peers: &Peers, mut on_undelivered: impl FnMut(&Append)) {
+    pub fn send(&mut self, peers: &Peers, mut on_undelivered: impl FnMut(&Append, DropReason)) {
         for (node, batch) in self.0.iter_mut().filter(|(_, batch)| batch.count > 0) {
             batch.count = 0;
             let last = batch.bytes.split().freeze();
             for bytes in batch.full.drain(..).chain([last]) {
-                if !peers.send_appends(*node, bytes.clone()) {
+                if let Err(reason) = peers.send_appends(*node, bytes.clone()) {
                     let mut rest = &bytes[..];
                     let appends = std::iter::from_fn(|| Append::decode(&mut rest));
-                    appends.filter(|(_, data)| data.is_some()).for_each(|(append, _)| on_undelivered(&append));
+                    appends.filter(|(_, data)| data.is_some()).for_each(|(append, _)| on_undelivered(&append, reason));
                 }
             }
             if batch.bytes.capacity() > SPARE_BYTES_MAX {

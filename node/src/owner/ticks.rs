@@ -18,6 +18,9 @@ impl Owner {
         if disconnected.len() > 1 && disconnected.iter().any(|node| !self.ticks.disconnected.contains(node)) {
             self.shared.peers.retry_now();
         }
+        if !disconnected.is_empty() {
+            self.shared.peers.retry_reachable();
+        }
         self.ticks.is_electing = false;
         for (number, shard) in self.shards.iter_mut() {
             shard.drop_old_changes(self.history);

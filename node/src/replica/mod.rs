@@ -11,6 +11,7 @@ pub mod change;
 mod convert;
 mod elections;
 mod fast_path;
+mod flow_control;
 pub mod lease;
 mod sending;
 mod storage;
@@ -29,7 +30,8 @@ use change::ChangeTracker;
 pub use convert::{is_member, is_valid};
 pub use elections::{ELECTION_STEP, Tick};
 use elections::{LostLeader, Promise};
-use raft::eraftpb::{Message, MessageType};
+pub use flow_control::DropReason;
+use raft::eraftpb::MessageType;
 use raft::{CAMPAIGN_TRANSFER, Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use shkv_proto::append_entries::Append;
 use shkv_proto::limits::APPEND_BYTES_MAX;
@@ -337,7 +339,7 @@ impl Replica {
         }
         let (term, from, was_leader) = (message.term, message.from, self.leads());
         self.defer_commit_broadcast();
-        if let Err(error) = self.raft.step(message) {
+        if let Err(error) = self.step_with_flow_control(message) {
             tracing::debug!(shard = self.shard.0, "raft-rs rejected a message: {error}");
             return None;
         }
@@ -396,11 +398,6 @@ impl Replica {
     /// Returns whether a follower needs a newer snapshot than redb has, and resets the request.
     pub fn wants_flush(&self) -> bool {
         self.raft.store().flush_wanted.take()
-    }
-
-    /// Reports that messages to a peer were dropped.
-    pub fn unreachable(&mut self, peer: ReplicaId) {
-        self.raft.report_unreachable(peer.0);
     }
 
     /// Reports whether sending a snapshot succeeded.

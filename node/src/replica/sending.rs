@@ -10,6 +10,15 @@ use raft::eraftpb::{Message, MessageType};
 const ACK_REPEAT_AFTER: u64 = 20_000_000;
 
 impl Outgoing {
+    /// Returns whether the message is a heartbeat, a vote, or a response to one. Elections follow if such messages are
+    /// late, and none of them relies on the earlier arrival of an entry.
+    #[must_use]
+    pub fn is_heartbeat_or_vote(&self) -> bool {
+        use MessageType::{MsgHeartbeat, MsgHeartbeatResponse, MsgRequestVote, MsgRequestVoteResponse};
+        let kinds = [MsgHeartbeat, MsgHeartbeatResponse, MsgRequestVote, MsgRequestVoteResponse];
+        kinds.map(|kind| kind as u8).contains(&self.head.kind) || self.is_pre_vote()
+    }
+
     /// Returns whether the message belongs to a pre-vote, whose term is one that its sender has not started.
     #[must_use]
     pub fn is_pre_vote(&self) -> bool {

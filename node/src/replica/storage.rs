@@ -31,6 +31,8 @@ pub struct ReplicaLog {
     pub(super) flushed: SnapshotHead,
     /// Whether a follower needs a newer snapshot than redb has.
     pub(super) flush_wanted: Cell<bool>,
+    /// Whether raft-rs receives no entries when it reads some, so that it sends an append without entries.
+    pub(super) withholds_entries: bool,
 }
 
 impl ReplicaLog {
@@ -43,7 +45,7 @@ impl ReplicaLog {
     ) -> Self {
         let conf = convert::conf_state(&flushed);
         let (recent, flush_wanted) = (VecDeque::new(), Cell::new(false));
-        Self { shard, log, hard_state, conf, terms, recent, flushed, flush_wanted }
+        Self { shard, log, hard_state, conf, terms, recent, flushed, flush_wanted, withholds_entries: false }
     }
 
     pub(super) fn first(&self) -> u64 {
@@ -170,6 +172,9 @@ impl Storage for ReplicaLog {
         }
         if high > self.terms.last() + 1 {
             return Err(StorageError::Unavailable.into());
+        }
+        if self.withholds_entries {
+            return Ok(vec![]);
         }
         let entries = self.range(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(|error| match error {
             LogError::Compacted => StorageError::Compacted, // the flusher compacted the log and will notify the owner

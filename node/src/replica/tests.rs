@@ -303,6 +303,20 @@ fn acknowledgements_are_not_repeated_immediately() {
 }
 
 #[test]
+fn full_connection_repeats_only_the_dropped_entries() {
+    let mut net = Net::new(&[1, 2], 1);
+    net.lead_by(1);
+    net.until("the configuration is complete", |net| net.has_voters(1, &[1, 2]));
+    let entries = [(); 3].map(|()| net.propose(1));
+    net.messages.truncate(2);
+    net.replica(1).dropped(ReplicaId(2), Some(entries[2].index), DropReason::Backlog);
+    let next = |net: &mut Net| net.replica(1).raft.raft.prs().get(2).expect("a follower").next_idx;
+    assert_eq!(next(&mut net), entries[2].index, "the first two entries are still on their way");
+    net.deliver();
+    assert_eq!(net.replica(1).committed(), entries[2].index);
+}
+
+#[test]
 fn crashed_leader_is_replaced_soon_after_its_lease() {
     for seed in 0..40 {
         let all: Vec<u64> = (1..=3 + seed % 2 * 2).collect();

@@ -269,6 +269,8 @@ pub enum Bug {
     HeartbeatAfterSync,
     /// A leader sends messages before its term is durable.
     LeaderSendsEarly,
+    /// Each response to a heartbeat makes a leader send the entries of its last probe again.
+    ProbesRepeatEntries,
     /// A shard serves gets that were routed by a map from before a swap of its keyspace.
     ReadsIgnoreFence,
     /// A shard applies writes that were routed by a map from before a swap of its keyspace.
@@ -281,13 +283,15 @@ pub enum Bug {
     LevelAlone = platform::FAULT_LEVEL_RAISED_EARLY,
     /// The source shards are removed before the targets have taken over.
     EarlierRemoved = platform::FAULT_SOURCES_REMOVED_EARLY,
+    /// Heartbeats and votes use the same connections as entries and requests.
+    HeartbeatsShareLink = shkv_net::pool::FAULT_HEARTBEATS_SHARE_LINK,
     /// A Redis command writes its result without checking that the rows it has read are unchanged.
     ExecUnchecked = platform::FAULT_EXEC_WITHOUT_CHECK,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 53] = [
+    pub const ALL: [Self; 55] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -334,6 +338,8 @@ impl Bug {
         Self::MomentInBatch,
         Self::HeartbeatAfterSync,
         Self::LeaderSendsEarly,
+        Self::ProbesRepeatEntries,
+        Self::HeartbeatsShareLink,
         Self::ReadsIgnoreFence,
         Self::WritesIgnoreFence,
         Self::SwapKeepsVersions,

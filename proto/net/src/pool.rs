@@ -1,5 +1,8 @@
 //! Connections to nodes, for clients, balancers and other nodes: a few multiplexed links to each node, which all requests to it share.
 //!
+//! Members open one more link for heartbeats and votes. Behind a large frame on a slow network, these would arrive so
+//! late that a healthy member seems to have failed. Nodes of all releases accept this link like any other.
+//!
 //! A link checks the identity of the peer, so that another process at a node's former address is refused. The pool neither selects nodes
 //! nor retries requests.
 
@@ -7,13 +10,17 @@
 
 use crate::access::Credentials;
 use crate::link::{Link, PeerSilence};
+use crate::platform::has_fault;
 use crate::session::ConnectOptions;
 use parking_lot::RwLock;
 use shkv_proto::ids::{ClusterId, NodeId};
-use shkv_proto::message::{BuildInfo, Role, Welcome};
+use shkv_proto::message::{BuildInfo, Role, Welcome, level};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// Fault for [`has_fault`]: members open no separate link for heartbeats.
+pub const FAULT_HEARTBEATS_SHARE_LINK: u64 = 1_100;
 
 /// Opens links to nodes in the name of this process.
 #[derive(Clone)]
@@ -24,7 +31,7 @@ pub struct Connector {
     pub cluster: Option<ClusterId>,
     /// Authenticates this process.
     pub credentials: Credentials,
-    /// Number of links to each node; at least 1.
+    /// Number of links to each node, without the one for heartbeats; at least 1.
     pub links_per_node: usize,
     /// Returns the cluster's current feature level. Nodes that do not support it are refused.
     pub level: Arc<dyn Fn() -> u32 + Send + Sync>,
@@ -40,15 +47,19 @@ impl Connector {
     /// Starts to connect to a node, in tasks of the current runtime.
     #[must_use]
     pub fn open(&self, node: NodeId, addr: String) -> NodeLinks {
-        let silence = PeerSilence::default();
-        let open_link = |_| {
+        let open_link = |silence| {
             let hello = ConnectOptions::new(self.cluster, self.role, self.credentials.clone());
             let connector = self.clone();
-            Link::open_to(addr.clone(), hello, silence.clone(), move |welcome, build_info| {
+            Link::open_to(addr.clone(), hello, silence, move |welcome, build_info| {
                 connector.check(node, welcome, build_info)
             })
         };
-        NodeLinks { links: (0..self.links_per_node).map(open_link).collect(), addr, opened: Instant::now() }
+        let silence = PeerSilence::default();
+        let links = (0..self.links_per_node).map(|_| open_link(silence.clone())).collect();
+        // A simulated process with a lower level acts as an earlier release.
+        let sends_heartbeats = self.role != Role::Client && level() >= 4 && !has_fault(FAULT_HEARTBEATS_SHARE_LINK);
+        let heartbeats = sends_heartbeats.then(|| open_link(silence));
+        NodeLinks { links, heartbeats, addr, opened: Instant::now() }
     }
 
     /// Checks that the peer is the expected node. Members also accept a node without a cluster, because it is about to join.
@@ -74,6 +85,8 @@ pub struct NodeLinks {
     /// When the links were opened.
     pub opened: Instant,
     links: Box<[Link]>,
+    /// The link that carries no large frames; clients have none.
+    heartbeats: Option<Link>,
 }
 
 impl NodeLinks {
@@ -85,7 +98,14 @@ impl NodeLinks {
         from.iter().chain(before).find(|link| link.is_up()).unwrap_or(&from[0])
     }
 
-    /// Returns the number of links that are up.
+    /// Returns the link for heartbeats and votes, or another link while that one is down. Its frames may overtake those
+    /// of the other links.
+    #[must_use]
+    pub fn heartbeat_link(&self) -> &Link {
+        self.heartbeats.as_ref().filter(|link| link.is_up()).unwrap_or_else(|| self.link(0))
+    }
+
+    /// Returns the number of links that are up, without the one for heartbeats.
     #[must_use]
     pub fn links_up(&self) -> usize {
         self.links.iter().filter(|link| link.is_up()).count()
@@ -97,9 +117,17 @@ impl NodeLinks {
         self.links.iter().any(|link| link.is_up() || link.is_lost())
     }
 
+    /// Ends the backoff of links that are down although heartbeats reach the node. Otherwise the node would seem
+    /// healthy for up to a second in which nothing else can be sent to it.
+    pub fn retry_if_reachable(&self) {
+        if self.heartbeats.as_ref().is_some_and(Link::is_up) {
+            self.links.iter().filter(|link| !link.is_up()).for_each(Link::retry_now);
+        }
+    }
+
     /// Makes the links that are down reconnect at once.
     pub fn retry_now(&self) {
-        self.links.iter().for_each(Link::retry_now);
+        self.links.iter().chain(&self.heartbeats).for_each(Link::retry_now);
     }
 }
 

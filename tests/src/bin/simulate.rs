@@ -9,6 +9,7 @@ use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::restore::restore_beside_program;
 use shkv_tests::sim::run::{SeedReport, Setup, run};
 use shkv_tests::sim::scenarios::restarts::crashes_after_restart;
+use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
 use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
@@ -108,6 +109,8 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
             causal_read_with_stale_map(seed),
             restore_beside_program(seed, args.plant),
             crashes_after_restart(seed, args.plant),
+            large_value_on_slow_link(seed, SlowLink::ToFollowers, args.plant),
+            large_value_on_slow_link(seed, SlowLink::ToReturningFollower, args.plant),
         ];
         for report in &reports {
             println!("{}", summary(report));

@@ -81,7 +81,8 @@ pub struct SimCluster {
     pub provisioner: Option<SimProvisioner>,
     /// How long a node must be unresponsive before it is replaced.
     pub replace_after: Duration,
-    tuning: Tuning,
+    /// The sizes with which nodes start.
+    pub tuning: Tuning,
     shards: u32,
     initial_nodes: usize,
     /// Pending provisioning requests, with the simulated millisecond at which each is carried out.

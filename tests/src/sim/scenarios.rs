@@ -1,6 +1,7 @@
 //! Scenarios: rare sequences of faults that random fault injection seldom produces, each with the guarantee that must hold.
 
 pub mod restarts;
+pub mod slow_links;
 mod tasks;
 
 use super::faults::replica_states;

@@ -73,6 +73,7 @@ struct NetworkState {
     rng: SmallRng,
     default_link: Link,
     links: BTreeMap<(IpAddr, IpAddr), Link>,
+    uplinks: BTreeMap<IpAddr, Uplink>,
     cut: BTreeSet<(IpAddr, IpAddr)>,
     down: BTreeSet<IpAddr>,
     listeners: BTreeMap<SocketAddr, Listening>,
@@ -83,6 +84,14 @@ struct NetworkState {
     last_event: u64,
     last_port: u16,
     stats: NetStats,
+}
+
+/// The limited bandwidth that all outgoing data of a host shares.
+#[derive(Debug)]
+struct Uplink {
+    bytes_per_ms: u64,
+    /// When the queued data has left the host, in microseconds.
+    busy_until_us: u64,
 }
 
 #[derive(Debug, Default)]
@@ -185,6 +194,7 @@ impl Net {
             rng: SmallRng::seed_from_u64(seed),
             default_link,
             links: BTreeMap::new(),
+            uplinks: BTreeMap::new(),
             cut: BTreeSet::new(),
             down: BTreeSet::new(),
             listeners: BTreeMap::new(),
@@ -233,6 +243,11 @@ impl Net {
         };
     }
 
+    /// Limits the rate at which a host sends, until [`Net::heal_all`].
+    pub fn set_bandwidth(&self, from: IpAddr, bytes_per_ms: u64) {
+        self.state.lock().uplinks.insert(from, Uplink { bytes_per_ms, busy_until_us: 0 });
+    }
+
     /// Cuts the link from one host to another, in this direction only.
     pub fn cut(&self, from: IpAddr, to: IpAddr) {
         self.state.lock().cut.insert((from, to));
@@ -248,11 +263,12 @@ impl Net {
         }
     }
 
-    /// Repairs all links, and restores their latency.
+    /// Repairs all links, and restores their latency and bandwidth.
     pub fn heal_all(&self) {
         let mut state = self.state.lock();
         state.cut.clear();
         state.links.clear();
+        state.uplinks.clear();
         for event in std::mem::take(&mut state.held) {
             state.schedule(event);
         }
@@ -372,7 +388,13 @@ impl NetworkState {
         let Some(conn) = self.conns.get(&event.conn) else { return };
         let direction = (conn.ends[1 - event.to].addr.ip(), conn.ends[event.to].addr.ip());
         let link = self.links.get(&direction).copied().unwrap_or(self.default_link);
-        let at = self.now + self.rng.random_range(link.delay_ms_min..=link.delay_ms_max).max(1);
+        let mut leaves_at = self.now;
+        if let (Segment::Data(bytes), Some(uplink)) = (&event.segment, self.uplinks.get_mut(&direction.0)) {
+            let starts_us = uplink.busy_until_us.max(self.now * 1_000);
+            uplink.busy_until_us = starts_us + bytes.len() as u64 * 1_000 / uplink.bytes_per_ms;
+            leaves_at = uplink.busy_until_us / 1_000;
+        }
+        let at = leaves_at + self.rng.random_range(link.delay_ms_min..=link.delay_ms_max).max(1);
         let number = self.next_event();
         self.events.insert((at, number), event);
     }
