@@ -12,11 +12,28 @@ use shkv_proto::ReplicaId;
 use shkv_proto::append_entries::Append;
 use std::time::Duration;
 
-/// Time during which a follower rejects other candidates after each message of its leader, in nanoseconds. The eighth by which it exceeds
-/// the lease is a margin for clock drift (Ongaro, "Consensus: bridging theory and practice", 2014, section 6.4.1).
-pub(super) const PROMISE: u64 = LEASE.as_nanos() as u64 * 9 / 8;
-/// Replaces [`PROMISE`] up to feature level 2, because leaders of those releases have longer leases.
+/// Time during which a follower rejects other candidates after each message of its leader, in nanoseconds. The quarter
+/// by which it exceeds the lease is a margin for clock drift (Ongaro, "Consensus: bridging theory and practice", 2014,
+/// section 6.4.1).
+pub(super) const PROMISE: u64 = LEASE.as_nanos() as u64 * 5 / 4;
+/// The leases of leaders that run earlier releases, in nanoseconds.
+const LEASE_LEVEL_3: u64 = 200_000_000;
+const LEASE_LEVEL_2: u64 = 500_000_000;
+/// Replace [`PROMISE`] while the cluster's feature level admits such leaders.
+const PROMISE_LEVEL_3: u64 = LEASE_LEVEL_3 * 5 / 4;
 pub(super) const PROMISE_LEVEL_2: u64 = ELECTION_TIME.as_nanos() as u64;
+
+/// Returns whether a promise ends after a lease if the leader's clock is slow by a twelfth, and the follower's is fast
+/// by a twelfth. chrony corrects clocks at up to this rate.
+const fn outlasts(promise: u64, lease: u64) -> bool {
+    promise * 12 / 13 > lease * 12 / 11
+}
+const _: () = assert!(outlasts(PROMISE, LEASE.as_nanos() as u64));
+const _: () = assert!(outlasts(PROMISE_LEVEL_3, LEASE_LEVEL_3));
+const _: () = assert!(outlasts(PROMISE_LEVEL_2, LEASE_LEVEL_2));
+// Followers of level 3 promise for 225 ms, and must outlast the lease of this release, too.
+const _: () = assert!(outlasts(LEASE_LEVEL_3 * 9 / 8, LEASE.as_nanos() as u64));
+
 /// Ticks without a message after which a connected leader counts as lost. They are counted in ticks instead of time, because a pause of
 /// this process says nothing about the leader.
 const SILENT_TICKS: usize = ELECTION_TICKS * 4 / 3;
@@ -49,7 +66,7 @@ pub struct Tick {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Promise {
     since: PromiseStart,
-    /// [`PROMISE`] or [`PROMISE_LEVEL_2`].
+    /// [`PROMISE`], or more at a lower feature level.
     length: u64,
     /// The leader that has last contacted the replica, unless the replica has led since.
     leader: u64,
@@ -102,11 +119,13 @@ pub(super) struct LostLeader {
 }
 
 impl Replica {
-    /// Sets the cluster's feature level. From level 3 on, no leader has the longer lease of earlier releases.
+    /// Sets the cluster's feature level. From level 4 on, no leader has the longer lease of an earlier release.
     pub fn set_level(&mut self, level: u32) {
-        if level >= 3 {
-            self.promise.length = PROMISE;
-        }
+        self.promise.length = match level {
+            4.. => PROMISE,
+            3 => PROMISE_LEVEL_3,
+            ..=2 => PROMISE_LEVEL_2,
+        };
     }
 
     /// Returns the replica without which the shard accepts no writes until a timeout: the target of this leader's transfer, the leader, or
@@ -154,7 +173,13 @@ impl Replica {
             self.raft.raft.election_elapsed += 1;
             return false;
         }
-        let is_ready = self.raft.tick();
+        let is_ready = if self.promise.holds(tick.now) {
+            // A candidate votes for itself, and the ticks of the shortest election timeout can pass before a promise ends.
+            self.raft.raft.election_elapsed += 1;
+            false
+        } else {
+            self.raft.tick()
+        };
         self.advance_election(tick.now) || is_ready
     }
 

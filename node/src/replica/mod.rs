@@ -53,7 +53,7 @@ const ELECTION_TICKS: usize = 12;
 pub const ELECTION_TIME: Duration = Duration::from_millis(TICK.as_millis() as u64 * ELECTION_TICKS as u64);
 /// Duration of a leader's lease, counted from when it sent a heartbeat that a quorum has received. No other leader is elected in this time,
 /// so it is most of the time of a failover.
-pub const LEASE: Duration = Duration::from_millis(200);
+pub const LEASE: Duration = Duration::from_millis(180);
 /// Maximum number of append messages in flight to one follower.
 const INFLIGHT_MESSAGES: usize = 64;
 /// Maximum bytes of committed entries that are applied at once.

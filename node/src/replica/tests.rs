@@ -325,7 +325,7 @@ fn crashed_leader_is_replaced_soon_after_its_lease() {
         net.lead_by(old);
         let is_upgraded = seed % 4 > 0;
         for member in net.members.values_mut().filter(|_| is_upgraded) {
-            member.replica.set_level(3);
+            member.replica.set_level(4);
         }
         net.propose(old);
         net.deliver();
@@ -343,6 +343,23 @@ fn crashed_leader_is_replaced_soon_after_its_lease() {
         }
         assert!(net.now - ended > LEASE.as_nanos() as u64, "seed {seed}: elected while the lease was valid");
     }
+}
+
+#[test]
+fn follower_does_not_campaign_during_its_promise() {
+    let mut net = Net::new(&[1, 2, 3], 7);
+    net.lead_by(1);
+    net.propose(1);
+    net.deliver();
+    let heard = net.now;
+    let follower = net.replica(2);
+    follower.raft.raft.set_randomized_election_timeout(ELECTION_TICKS);
+    // The first tick directly follows the leader's message.
+    let campaigns = |now: &u64| {
+        follower.tick(tick_at(*now), false, &mut vec![]);
+        follower.raft.raft.state != StateRole::Follower
+    };
+    assert_eq!((heard..LATER).step_by(TICK.as_nanos() as usize).find(campaigns), Some(heard + PROMISE_LEVEL_2));
 }
 
 #[test]

@@ -170,6 +170,7 @@ impl Run {
 
     fn run_random_faults(&mut self) {
         self.with_expiry = ExpiryWorkload::is_in(self.sim.seed);
+        self.sim.slews_clocks = !self.with_expiry; // the checker of expiry has no margin for the rate of a shard clock
         if !self.start_cluster() {
             return;
         }

@@ -9,6 +9,7 @@ use shkv_net::platform::sim::{ConnectionLoss, Host, Link, Net, Trace};
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
@@ -17,6 +18,8 @@ use tokio::time::Instant;
 const UNIX_START_SECS: u64 = 1_790_000_000;
 /// Largest clock drift, in parts per million.
 const DRIFT_PPM_MAX: i64 = 2_000;
+/// Largest rate at which chrony corrects a clock, in parts per million: a twelfth.
+const SLEW_PPM_MAX: i64 = 83_333;
 
 /// All simulated hosts, their clocks and the network between them.
 pub struct Simulator {
@@ -34,6 +37,8 @@ pub struct Simulator {
     pub hosts: Vec<SimHost>,
     /// A bug that is active in all processes, as a number; 0 for none.
     pub bug: u64,
+    /// Whether the clock of a process that starts may be fast or slow by a twelfth, in addition to its drift.
+    pub slews_clocks: bool,
 }
 
 /// A host with its address and, while it runs, its process.
@@ -69,7 +74,7 @@ impl Simulator {
         let trace = Trace::new(lines);
         let usual = Link { delay_ms_min: 1, delay_ms_max: rng.random_range(1..=4) };
         let net = Net::new(rng.random(), usual, trace.clone());
-        Self { seed, rng, now_ms: 0, net, trace, hosts: vec![], bug }
+        Self { seed, rng, now_ms: 0, net, trace, hosts: vec![], bug, slews_clocks: false }
     }
 
     /// Adds a host with the address 10.0.`group`.`number` and returns its index.
@@ -100,6 +105,10 @@ impl Simulator {
         let skew_ms = if is_node { seed.wrapping_mul(0xd6e8_feb8_6659_fd93) >> 33 } else { 0 } % CLOCK_SKEW_MS_MAX;
         let unix_began = Duration::from_secs(UNIX_START_SECS) + Duration::from_millis(self.now_ms + skew_ms);
         let context = Host::new(machine.ip, self.net.clone(), seed, unix_began, self.bug, machine.level);
+        if self.slews_clocks {
+            let direction = (context.seeded_draw(&[host as u64]) % 3) as i64 - 1;
+            context.slew_ppm.store(direction * SLEW_PPM_MAX, Ordering::Relaxed);
+        }
         self.net.up(machine.ip);
         self.trace.note(&[20, host as u64, machine.incarnation], || format!("{} starts", machine.name));
         let entered = context.enter();
@@ -184,7 +193,8 @@ impl Process {
     /// Returns the time on the process's clock, in milliseconds since it started.
     fn clock_ms(&self, now_ms: u64, drift_ppm: i64) -> u64 {
         let real = (now_ms - self.started_ms) as i64;
-        (real + real * drift_ppm / 1_000_000) as u64
+        let error_ppm = drift_ppm + self.context.slew_ppm.load(Ordering::Relaxed);
+        (real + real * error_ppm / 1_000_000) as u64
     }
 
     fn run_to(&mut self, due_ms: u64) {

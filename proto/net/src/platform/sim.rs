@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Maximum number of lines in a trace.
@@ -43,6 +43,8 @@ pub struct Host {
     pub history_lost: AtomicBool,
     /// Crash point at which the process ends, a number defined by the simulated code; 0 for none.
     pub crash_at: AtomicU64,
+    /// Rate in parts per million by which a time daemon speeds up its monotonic clock. The time of day stays right.
+    pub slew_ppm: AtomicI64,
     crashed_at: AtomicU64,
     reports: Mutex<Vec<[u64; 6]>>,
     seed: u64,
@@ -68,6 +70,7 @@ impl Host {
             log_stalls: AtomicBool::new(false),
             history_lost: AtomicBool::new(false),
             crash_at: AtomicU64::new(0),
+            slew_ppm: AtomicI64::new(0),
             crashed_at: AtomicU64::new(0),
             reports: Mutex::default(),
             seed,
@@ -85,7 +88,8 @@ impl Host {
     }
 
     pub(super) fn unix_time(&self) -> Duration {
-        self.unix_began + self.running_time()
+        let rate_ppm = 1_000_000 + self.slew_ppm.load(Ordering::Relaxed);
+        self.unix_began + self.running_time() * 1_000_000 / rate_ppm as u32
     }
 
     /// Returns the time since the first call. It also passes while the process is frozen.
