@@ -6,6 +6,7 @@
 mod api;
 mod cluster;
 mod compat;
+pub mod nullable;
 mod serve;
 
 pub use compat::causal::members::CausalMember;

@@ -8,7 +8,7 @@ use shkv_balancer::provision::{NoProvisioner, Provisioner};
 pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, provision};
 use shkv_balancer::{CoreConfig, Local};
 use shkv_client::store::Store;
-pub use shkv_http::{CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess};
+pub use shkv_http::{CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable};
 use shkv_http::{Front, HttpConfig, HttpServer};
 use shkv_net::access::Keyring;
 use shkv_net::platform::net::{self, BACKLOG_MAX, TcpListener};

@@ -4,10 +4,13 @@ use crate::args::Format;
 use crate::text_input::{TextEncoding, is_unmarked_utf16};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use shkv_server::nullable::Nullable;
 use std::borrow::Cow;
+use std::fmt;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -38,7 +41,7 @@ impl RowJson<'_> {
     }
 }
 
-/// A row in JSON input. Unknown fields are ignored.
+/// A row in JSON input.
 #[derive(Debug, Deserialize)]
 struct RowInput<'a> {
     #[serde(borrow, default)]
@@ -50,11 +53,54 @@ struct RowInput<'a> {
     #[serde(borrow, default)]
     value_b64: Option<Cow<'a, str>>,
     #[serde(default)]
-    shkv_ttl_ms: Option<u64>,
+    shkv_ttl_ms: Nullable<u64>,
     /// Same format as in the operations of `/v1/txn`: `"30s"`, or a number of seconds.
     #[serde(borrow, default)]
-    ttl: Option<&'a RawValue>,
+    ttl: Nullable<&'a RawValue>,
 }
+
+/// The name of a field, which is borrowed unless it has escapes.
+#[derive(Debug, Deserialize)]
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// A visitor of a row's fields. Its result is the error message for the first field that must not be ignored.
+struct UnknownFields;
+
+impl<'de> Visitor<'de> for UnknownFields {
+    type Value = Option<String>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+        let mut refusal = None;
+        while let Some((FieldName(name), value)) = fields.next_entry::<_, Option<IgnoredAny>>()? {
+            refusal = refusal.or_else(|| value.and_then(|_| field_refusal(&name)));
+        }
+        Ok(refusal)
+    }
+}
+
+/// Returns an error message if an unknown field looks like an expiry or a condition. Other unknown fields are ignored.
+fn field_refusal(name: &str) -> Option<String> {
+    if ["key", "key_b64", "value", "value_b64", "version", "shkv_ttl_ms", "ttl"].contains(&name) {
+        return None;
+    }
+    let letters = name.replace(|letter: char| !letter.is_ascii_alphabetic(), "").to_ascii_lowercase();
+    if ["ifabsent", "ifpresent", "ifversion", "ifvalue"].iter().any(|condition| letters.starts_with(condition)) {
+        return Some(format!("unknown field {name:?}: load writes without conditions; use `shkv txn`, or remove it"));
+    }
+    // In the middle of a name, "ttl" is usually part of another word, such as "settled".
+    let is_expiry = ["shkv", "ttl", "pttl", "timetolive"].iter().any(|start| letters.starts_with(start))
+        || letters.ends_with("ttl")
+        || letters.contains("expir");
+    is_expiry.then(|| format!("unknown field {name:?}: {EXPIRY_ADVICE}"))
+}
+
+/// Advice for a field that looks like an expiry, but sets none.
+const EXPIRY_ADVICE: &str =
+    "write an expiry as \"ttl\": \"30s\" or \"shkv_ttl_ms\": 30000, or remove the field if the row must not expire";
 
 /// Deserializes a value without parsing it. Unlike a missing field, `null` becomes `Some`.
 pub fn raw_value<'de, D: Deserializer<'de>>(source: D) -> Result<Option<&'de RawValue>, D::Error> {
@@ -124,12 +170,20 @@ fn parse_json(line: &[u8]) -> Result<Row, String> {
     if !line.trim_ascii_start().starts_with(b"{") {
         return Err("not an object in JSON".into()); // serde would also accept an array with the fields in order
     }
-    let input: RowInput<'_> =
-        serde_json::from_slice(line).map_err(|error| error.to_string().replace(" at line 1 column ", " at column "))?;
+    let invalid = |error: serde_json::Error| error.to_string().replace(" at line 1 column ", " at column ");
+    let input: RowInput<'_> = serde_json::from_slice(line).map_err(invalid)?;
     let key = decode_field("key", input.key, input.key_b64)?;
-    let expires_in_ms = match input.shkv_ttl_ms {
-        None => input.ttl.map(|ttl| ttl_ms(ttl.get())).transpose()?,
-        ms => ms,
+    // A second pass, because serde cannot collect the unknown fields of a struct that borrows raw values.
+    if let Some(refusal) = serde_json::Deserializer::from_slice(line).deserialize_map(UnknownFields).map_err(invalid)? {
+        return Err(refusal);
+    }
+    let expires_in_ms = match (input.shkv_ttl_ms, input.ttl) {
+        (Nullable::Missing, Nullable::Missing) => None,
+        (Nullable::Given(_), Nullable::Given(_)) => return Err("both shkv_ttl_ms and ttl; remove one of them".into()),
+        (Nullable::Given(ms), _) => Some(ms),
+        (_, Nullable::Given(ttl)) => Some(ttl_ms(ttl.get())?),
+        (Nullable::Null, _) => return Err(format!("shkv_ttl_ms is null: {EXPIRY_ADVICE}")),
+        (_, Nullable::Null) => return Err(format!("ttl is null: {EXPIRY_ADVICE}")),
     };
     Ok((key, decode_value("value", input.value, input.value_b64)?, expires_in_ms))
 }
@@ -197,7 +251,7 @@ pub fn format_advice(line: &[u8], next_bytes: &[u8]) -> Option<String> {
             jq_advice("this is an array exported from Consul; load", "'.[] | {key, value_b64: .value}'")
         }
         '[' => jq_advice("this is a JSON array, but load reads one object per line; load", "'.[]'"),
-        '{' if serde_json::from_slice::<serde::de::IgnoredAny>(line).is_err_and(|error| error.is_eof()) => {
+        '{' if serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof()) => {
             jq_advice("each object must be on one line; load", ".")
         }
         '{' if text.contains('\t') => Some("if this is key, tab, value, use --format tsv".into()),
@@ -305,6 +359,22 @@ mod tests {
         }
         let printed = serde_json::to_string(&row_json(b"k", Some(b"v"), 1).expiring_in(Some(5))).unwrap();
         assert_eq!(parse(Format::Jsonl, printed.as_bytes()).unwrap().unwrap().2, Some(5));
+    }
+
+    #[test]
+    fn load_refuses_a_field_that_would_drop_an_expiry() {
+        let load = |fields: &str| parse(Format::Jsonl, format!(r#"{{"key":"k","value":"v",{fields}}}"#).as_bytes());
+        for name in ["TTL", "ttl_ms", "ttlSeconds", "shkv_ttl", "shkv_tll_ms", "expires_in_ms", "expiry", "if_version"]
+        {
+            assert!(load(&format!(r#""{name}":5"#)).unwrap_err().contains(name), "{name}");
+        }
+        for fields in [r#""ttl":null"#, r#""shkv_ttl_ms":null"#, r#""ttl":5,"ttl":6"#, r#""ttl":5,"shkv_ttl_ms":6"#] {
+            assert!(load(fields).unwrap_err().contains("ttl"), "{fields}");
+        }
+        // Fields of the output of `get` and `watch`, and of other programs.
+        let harmless = r#""found":true,"op":"put","token":"t","expires_in_ms":null,"settled":1,"a\nb":{"ttl":5}"#;
+        assert_eq!(load(harmless), Ok(Some((b"k".to_vec(), b"v".to_vec(), None))));
+        assert_eq!(load(r#""ttl":5,"shkv_ttl_ms":null"#).unwrap().unwrap().2, Some(5_000));
     }
 
     #[test]

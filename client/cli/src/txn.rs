@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use shkv_client::{Check, Committed, Keyspace, Token, Txn};
+use shkv_server::nullable::{Nullable, null_condition};
 use std::borrow::Cow;
 use std::io::Read;
 
@@ -39,15 +40,15 @@ struct OpInput<'a> {
     #[serde(borrow, default)]
     value_b64: Option<Cow<'a, str>>,
     #[serde(default)]
-    if_absent: bool,
+    if_absent: Nullable<bool>,
     #[serde(default)]
-    if_present: bool,
+    if_present: Nullable<bool>,
     #[serde(default)]
-    if_version: Option<u64>,
+    if_version: Nullable<u64>,
     #[serde(borrow, default)]
-    if_value: Option<&'a RawValue>,
+    if_value: Nullable<&'a RawValue>,
     #[serde(borrow, default)]
-    if_value_b64: Option<Cow<'a, str>>,
+    if_value_b64: Nullable<Cow<'a, str>>,
 }
 
 /// A valid operation.
@@ -137,12 +138,24 @@ fn parse_op(input: OpInput<'_>) -> Result<ParsedOp, String> {
         (_, None, None) => Vec::new(),
         (_, _, _) => return Err("only a put has a value".into()),
     };
+    let null_condition = null_condition(&[
+        ("if_version", input.if_version.is_null()),
+        ("if_value", input.if_value.is_null()),
+        ("if_value_b64", input.if_value_b64.is_null()),
+        ("if_absent", input.if_absent.is_null()),
+        ("if_present", input.if_present.is_null()),
+    ]);
     let mut checks = Vec::new();
-    checks.extend(input.if_absent.then_some(Check::Absent));
-    checks.extend(input.if_present.then_some(Check::Present));
-    checks.extend(input.if_version.map(Check::Version));
-    if input.if_value.is_some() || input.if_value_b64.is_some() {
-        checks.push(Check::Value(decode_value("if_value", input.if_value, input.if_value_b64)?.into()));
+    checks.extend((input.if_absent == Nullable::Given(true)).then_some(Check::Absent));
+    checks.extend((input.if_present == Nullable::Given(true)).then_some(Check::Present));
+    checks.extend(input.if_version.given().map(Check::Version));
+    let if_value = input.if_value.given();
+    let if_value_b64 = input.if_value_b64.given();
+    if if_value.is_some() || if_value_b64.is_some() {
+        checks.push(Check::Value(decode_value("if_value", if_value, if_value_b64)?.into()));
+    }
+    if let Some(text) = null_condition.filter(|_| checks.is_empty() && kind != OpKind::Read) {
+        return Err(text);
     }
     let check = match (kind, checks.pop(), checks.len()) {
         (_, Some(_), 1..) => return Err("more than one condition".into()),
@@ -175,11 +188,11 @@ mod tests {
     }
 
     #[test]
-    fn txn_value_is_json_text_and_null_is_missing() {
+    fn txn_value_is_json_text_and_unused_fields_may_be_null() {
         let ops = parse(br#"[{"op":"put","key":"a","value":{"n": 1},"if_value":7}]"#).unwrap();
         assert_eq!((&ops[0].value[..], &ops[0].check), (&br#"{"n": 1}"#[..], &Check::Value("7".into())));
-        let ops = parse(br#"[{"op":"delete","key":"a","value":null,"if_value":null,"if_version":null}]"#).unwrap();
-        assert_eq!(ops[0].check, Check::Always);
+        let ops = parse(br#"[{"op":"delete","key":"a","value":null,"if_value":null,"if_version":3}]"#).unwrap();
+        assert_eq!(ops[0].check, Check::Version(3));
     }
 
     #[test]
@@ -194,6 +207,11 @@ mod tests {
             (r#"[{"op":"read"}]"#, "operation 0: neither key"),
             (r#"[{"op":"read","key":"a","colour":"red"}]"#, "operation 0: unknown field `colour`"),
             (r#"[{"op":"put","key":"a","value":null}]"#, "operation 0: value is null"),
+            (r#"[{"op":"put","key":"a","value":"1","if_version":null}]"#, "operation 0: null as if_version"),
+            (r#"[{"op":"put","key":"a","value":"1","if_value":null}]"#, "operation 0: null as if_value,"),
+            (r#"[{"op":"delete","key":"a","if_value_b64":null}]"#, "operation 0: null as if_value_b64"),
+            (r#"[{"op":"delete","key":"a","if_absent":null}]"#, "operation 0: null as if_absent"),
+            (r#"[{"op":"delete","key":"a","if_version":1,"if_version":2}]"#, "duplicate field `if_version`"),
             (r#"{"op":"read"}"#, "not a list of operations"),
             ("", "not a list of operations"),
         ];

@@ -4,6 +4,7 @@ use crate::Front;
 use crate::api::by_name::on_keyspace;
 use crate::api::error::ApiResult;
 use crate::api::kv::{with_token, write_target};
+use crate::nullable::Nullable;
 use crate::serve::conditions::etag;
 use crate::serve::extract::RawBody;
 use crate::serve::response::json_answer;
@@ -44,7 +45,7 @@ enum AtomicOp {
         ttl: Option<String>,
         at_ms: Option<u64>,
         #[serde(default)]
-        only: ExpireCondition,
+        only: Nullable<ExpireCondition>,
     },
     Persist {},
     Read {},
@@ -105,7 +106,10 @@ impl AtomicOp {
                     (None, Some(unix_ms)) => Expiry::At { unix_ms },
                     _ => return Err("must have either ttl, or at_ms in milliseconds since 1970".into()),
                 };
-                ChangeOp::Expire { expiry, only: only.into() }
+                if only.is_null() {
+                    return Err("has null as only: send unset, set, later or sooner, or omit only".into());
+                }
+                ChangeOp::Expire { expiry, only: only.given().unwrap_or_default().into() }
             }
         })
     }
@@ -198,6 +202,11 @@ mod tests {
             r#"{"op":"expire"}"#,
             r#"{"op":"expire","ttl":"5s","at_ms":7}"#,
             r#"{"op":"expire","ttl":"soon"}"#,
+            r#"{"op":"expire","ttl":null}"#,
+            r#"{"op":"expire","ttl":"5s","only":null}"#,
+            r#"{"op":"expire","ttl":"5s","only":"unset","only":"always"}"#,
+            r#"{"op":"set","value":"a","ttl":null}"#,
+            r#"{"op":"remove","if_version":3}"#,
             r#"{"op":"remove","value":"a"}"#,
             r#"{"op":"multiply","by":2}"#,
         ] {

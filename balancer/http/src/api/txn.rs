@@ -5,6 +5,7 @@ use crate::api::atomic_ops::ttl;
 use crate::api::by_name::on_keyspace;
 use crate::api::error::ApiResult;
 use crate::api::rows;
+use crate::nullable::{Nullable, null_condition};
 use crate::serve::extract::{DEADLINE, RawBody};
 use crate::serve::response_budget::BudgetedText;
 use crate::serve::route::{Route, route};
@@ -50,13 +51,17 @@ struct OpBody {
     value: Option<Box<RawValue>>,
     value_b64: Option<String>,
     #[serde(default)]
-    if_absent: bool,
+    if_absent: Nullable<bool>,
     #[serde(default)]
-    if_present: bool,
-    if_version: Option<u64>,
-    if_value: Option<Box<RawValue>>,
-    if_value_b64: Option<String>,
-    ttl: Option<String>,
+    if_present: Nullable<bool>,
+    #[serde(default)]
+    if_version: Nullable<u64>,
+    #[serde(default)]
+    if_value: Nullable<Box<RawValue>>,
+    #[serde(default)]
+    if_value_b64: Nullable<String>,
+    #[serde(default)]
+    ttl: Nullable<String>,
 }
 
 /// Deserializes a value without interpreting it. Unlike serde's default, distinguishes `null` from a missing field.
@@ -78,19 +83,30 @@ impl OpBody {
         let key = bytes("key", self.key, self.key_b64)?.ok_or("has no key")?;
         let is_null = self.value.as_ref().is_some_and(|value| value.get() == "null");
         let value = bytes("value", text_of(self.value)?, self.value_b64)?;
+        let null_condition = null_condition(&[
+            ("if_version", self.if_version.is_null()),
+            ("if_value", self.if_value.is_null()),
+            ("if_value_b64", self.if_value_b64.is_null()),
+            ("if_absent", self.if_absent.is_null()),
+            ("if_present", self.if_present.is_null()),
+        ]);
         let mut conditions: Vec<Check> = Vec::new();
-        conditions.extend(self.if_absent.then_some(Check::Absent));
-        conditions.extend(self.if_present.then_some(Check::Present));
-        conditions.extend(self.if_version.map(Check::Version));
-        conditions.extend(bytes("if_value", text_of(self.if_value)?, self.if_value_b64)?.map(Check::Value));
+        conditions.extend((self.if_absent == Nullable::Given(true)).then_some(Check::Absent));
+        conditions.extend((self.if_present == Nullable::Given(true)).then_some(Check::Present));
+        conditions.extend(self.if_version.given().map(Check::Version));
+        conditions
+            .extend(bytes("if_value", text_of(self.if_value.given())?, self.if_value_b64.given())?.map(Check::Value));
         if conditions.len() > 1 {
             return Err("has more than one condition".into());
         }
         let condition = conditions.pop();
+        if let Some(text) = null_condition.filter(|_| condition.is_none() && self.op != OpKind::Read) {
+            return Err(format!("has {text}"));
+        }
         if self.op != OpKind::Put && value.is_some() {
             return Err("has a value and is not a put".into());
         }
-        if self.op != OpKind::Put && self.ttl.is_some() {
+        if self.op != OpKind::Put && matches!(self.ttl, Nullable::Given(_)) {
             return Err("has a ttl and is not a put".into());
         }
         match self.op {
@@ -99,8 +115,12 @@ impl OpBody {
                 let value = value.ok_or(missing)?;
                 let condition = condition.unwrap_or_default();
                 match self.ttl {
-                    None => Ok(Op::Put { key, value, condition }),
-                    Some(text) => {
+                    Nullable::Missing => Ok(Op::Put { key, value, condition }),
+                    Nullable::Null => {
+                        Err("has null as ttl: send a time such as \"30s\", or omit ttl if the row must not expire"
+                            .into())
+                    }
+                    Nullable::Given(text) => {
                         let expiry = ttl(&text).map_err(|text| format!("has an {text}"))?;
                         Ok(Op::PutUntil { key, value, condition, expiry })
                     }
@@ -213,6 +233,26 @@ mod tests {
         assert_eq!(op(&json!({"op": "check", "key": "k", "if_value": 7})), Ok(check));
         let nothing = json!({"op": "read", "key": "k", "value": null, "value_b64": null, "if_value": null});
         assert_eq!(op(&nothing), Ok(Op::Read { key: "k".into() }), "null counts as a missing field");
+    }
+
+    #[test]
+    fn null_does_not_drop_a_condition_or_an_expiry() {
+        for name in ["if_version", "if_value", "if_value_b64", "if_absent", "if_present"] {
+            for mut body in [json!({"op": "put", "value": "v"}), json!({"op": "delete"}), json!({"op": "check"})] {
+                body["key"] = json!("k");
+                body[name] = Value::Null;
+                let error = op(&body).unwrap_err();
+                assert!(error.contains(&format!("null as {name},")) && error.contains("if_absent"), "{body}: {error}");
+            }
+        }
+        let error = op(&json!({"op": "put", "key": "k", "value": "v", "ttl": null})).unwrap_err();
+        assert!(error.contains("null as ttl"), "{error}");
+        assert!(op(&json!({"op": "delete", "key": "k", "if_absent": false, "if_version": null})).is_err());
+        assert!(
+            read(r#"{"op":"delete","key":"k","if_version":3,"if_version":null}"#).unwrap_err().contains("duplicate")
+        );
+        let unused_fields = json!({"op": "delete", "key": "k", "if_version": 3, "if_value": null, "ttl": null});
+        assert_eq!(op(&unused_fields), Ok(Op::Delete { key: "k".into(), condition: Check::Version(3) }));
     }
 
     #[test]

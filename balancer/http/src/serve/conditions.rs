@@ -132,14 +132,18 @@ impl Conditions {
     /// then reads the row, checks [`Conditions::allow`] and makes the write conditional on the version that it has read.
     ///
     /// # Errors
-    /// A message for the client if the headers contradict each other.
+    /// A message for the client if the headers contradict each other, or if `If-None-Match` would hold for every row.
     pub(crate) fn write_condition(&self) -> Result<Option<Condition<'static>>, String> {
         match (&self.if_match, &self.if_none_match) {
             (None, None) => Ok(Some(Condition::Always)),
             (Some(Tags::Any), None) => Ok(Some(Condition::Present)),
             (None, Some(Tags::Any)) => Ok(Some(Condition::Absent)),
             (Some(tags), None) => Ok(tags.only().map(Condition::Version)),
-            (None, Some(_)) => Ok(None),
+            // Usually a quoted star, or the missing version of a row that the client has not found, such as "None".
+            (None, Some(Tags::List(tags))) if tags.iter().all(|(_, version)| version.is_none()) => {
+                Err("If-None-Match names no version, so it would always hold; send * without quotes if the row must be missing".into())
+            }
+            (None, Some(Tags::List(_))) => Ok(None),
             (Some(_), Some(_)) => Err("the request has both If-Match and If-None-Match; send only one of them".into()),
         }
     }
@@ -209,6 +213,9 @@ mod tests {
             assert_eq!([None, Some(7), Some(8), Some(9)].map(|version| conditions.allow(version)), allowed, "{line:?}");
         }
         assert!(write(&[("if-match", "\"7\""), ("if-none-match", "*")]).is_err());
+        for always_true in ["\"*\"", "\"None\"", "\"\""] {
+            assert!(write(&[("if-none-match", always_true)]).is_err(), "{always_true}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Refuses requests with unsupported headers or query parameters that are meant to change the effect of the request. If they were ignored,
 //! a write could take effect without its condition or expiry.
 
-use crate::serve::extract::{CONSISTENCY, DEADLINE, ROW_PATHS, TOKEN, TTL};
+use crate::serve::extract::{CONSISTENCY, DEADLINE, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL};
 use crate::serve::route::Route;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
@@ -20,6 +20,27 @@ const UNSUPPORTED_HEADERS: [(&str, &str); 9] = [
     ("x-http-method", "send the request with its own method"),
     ("x-method-override", "send the request with its own method"),
 ];
+/// Headers that hold a condition or an expiry, by their letters without a leading `x`, each with the supported header.
+const MISSPELLED_HEADERS: [(&str, &str); 16] = [
+    ("ifmatch", IF_MATCH),
+    ("ifmatches", IF_MATCH),
+    ("ifversion", IF_MATCH),
+    ("ifvalue", IF_MATCH),
+    ("ifpresent", IF_MATCH),
+    ("ifexists", IF_MATCH),
+    ("ifnonematch", IF_NONE_MATCH),
+    ("ifnonmatch", IF_NONE_MATCH),
+    ("ifnomatch", IF_NONE_MATCH),
+    ("ifnotmatch", IF_NONE_MATCH),
+    ("ifabsent", IF_NONE_MATCH),
+    ("ifnotexists", IF_NONE_MATCH),
+    ("shkvttl", TTL),
+    ("shkvttlms", TTL),
+    ("ttlms", TTL),
+    ("expiry", TTL),
+];
+/// Maximum size of a body that a `DELETE` of rows ignores. Some clients send `{}` or `null` if they have no body.
+const IGNORED_BODY_BYTES_MAX: u64 = 4;
 
 /// The content encoding of a request body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,6 +81,9 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         if let Some((_, hint)) = UNSUPPORTED_HEADERS.iter().find(|(unknown, _)| name == unknown) {
             return Err(bad(&format!("the header {name}: {} is not supported: {hint}", text_of(value))));
         }
+        if let Some(supported) = misspelling_of(name.as_str()) {
+            return Err(bad(&format!("unknown header {name}; use {supported}")));
+        }
         if [header::IF_MATCH, header::IF_NONE_MATCH].contains(name) && !is_listed() {
             let text = format!(
                 "{} does not support {name}: it is for single rows under {ROW_PATHS}; operations of /v1/txn have conditions of their own",
@@ -74,6 +98,11 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
     {
         let name = query.split(['=', '&']).next().unwrap_or_default();
         return Err(bad(&format!("unknown query parameter {name:?}; nothing was changed")));
+    }
+    if method == Method::DELETE && uri.path().starts_with(ROW_PATHS) && has_body(headers) {
+        return Err(bad(
+            "a DELETE of rows takes no body: send a condition as If-Match, and a range as query parameters",
+        ));
     }
     if headers.get_all(header::TRANSFER_ENCODING).iter().any(|value| !equals(value, "chunked")) {
         return Err(refused(StatusCode::NOT_IMPLEMENTED, "the only supported transfer encoding is chunked"));
@@ -94,6 +123,19 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         }
     }
     Ok(encoding)
+}
+
+/// Returns the header that was probably meant by an unknown name, such as `If_Match` or `X-Shkv-TTL`.
+fn misspelling_of(name: &str) -> Option<&'static str> {
+    let letters = || name.strip_prefix('x').unwrap_or(name).bytes().filter(u8::is_ascii_alphabetic);
+    let (_, supported) = MISSPELLED_HEADERS.iter().find(|(misspelled, _)| letters().eq(misspelled.bytes()))?;
+    Some(*supported).filter(|supported| *supported != name)
+}
+
+/// Returns whether a request announces a body that can hold a condition.
+fn has_body(headers: &HeaderMap) -> bool {
+    let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    length.is_some_and(|length| length > IGNORED_BODY_BYTES_MAX)
 }
 
 fn equals(value: &HeaderValue, text: &str) -> bool {
@@ -129,6 +171,11 @@ mod tests {
             (row, ("content-range", "bytes 0-9/100")),
             (row, ("if-unmodified-since", "Sat, 29 Oct 1994 19:43:31 GMT")),
             (row, ("shkv-expires", "5")),
+            (row, ("if_match", "\"7\"")),
+            (row, ("x-if-none-match", "*")),
+            (row, ("if-version", "7")),
+            (row, ("shkv_ttl", "5")),
+            (row, ("x-shkv-ttl", "5")),
             ("/v1/txn", ("shkv-ttl", "5")),
             (row, ("x-http-method-override", "DELETE")),
             ("/v1/kv/default/k?ttl=5", ("accept", "*/*")),
@@ -140,6 +187,8 @@ mod tests {
             assert_eq!(status(&Method::PUT, path, &[line]), 400, "{path} {line:?}");
         }
         assert_eq!(status(&Method::PUT, row, &[(DEADLINE, "5"), (DEADLINE, "9")]), 400);
+        assert_eq!(status(&Method::DELETE, row, &[("content-length", "16")]), 400);
+        assert_eq!(status(&Method::DELETE, row, &[("content-length", "2")]), 200);
         assert_eq!(status(&Method::PUT, row, &[("expect", "200-ok")]), 417);
         assert_eq!(status(&Method::PUT, row, &[("transfer-encoding", "gzip, chunked")]), 501);
     }

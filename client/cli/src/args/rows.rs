@@ -12,7 +12,8 @@ Conditions are "if_absent": true, "if_present": true, "if_version" and
 "if_value". A check needs one, a read takes none. Bytes that are not UTF-8 are
 given as base64, in "key_b64", "value_b64" and "if_value_b64". A value that is a
 number, an object, a list, true or false stands for its JSON text. If a
-condition does not hold, nothing is done, and the exit code is 5."#;
+condition does not hold, nothing is done, and the exit code is 5. null is not a
+condition: use "if_absent" for a row that must be missing."#;
 
 #[derive(Debug, Args)]
 pub struct Put {
