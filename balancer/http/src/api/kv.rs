@@ -139,7 +139,7 @@ async fn read(State(front): State<Front>, request: Request) -> ApiResult {
 }
 
 /// Reads a row, with its remaining time to live if `with_expiry` is set. The value counts against the memory budget for responses.
-async fn get_budgeted(
+pub(super) async fn get_budgeted(
     front: &Front,
     keyspace: KeyspaceId,
     key: &[u8],

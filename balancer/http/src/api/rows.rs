@@ -4,7 +4,7 @@ use crate::Front;
 use crate::api::by_name::on_keyspace;
 use crate::api::cursor::{Cursor, keyspace_for};
 use crate::api::error::ApiResult;
-use crate::api::kv::{check_length, parse_path};
+use crate::api::kv::{check_length, get_budgeted, parse_path};
 use crate::serve::extract::{CONSISTENCY, DEADLINE, Query};
 use crate::serve::response::{json_answer, json_bytes};
 use crate::serve::route::{Route, route};
@@ -38,10 +38,10 @@ pub(super) const ROUTES: &[Route] = &[
             "Lists rows in key order, with a cursor for the next page. With `key` parameters, reads only those rows",
             &[200, 400, 404, 410, 503],
         )
-        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor"])
+        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry"])
         .headers(&[CONSISTENCY, DEADLINE])
         .response(
-            r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","version":7}],"cursor":null}"#,
+            r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","version":7,"shkv_ttl_ms?":60000}],"cursor":null}"#,
         ),
     route!(Native, DELETE, "/v1/kv/{keyspace}", Rows, remove)
         .alias("/v1/kv/{keyspace}/")
@@ -134,7 +134,7 @@ fn parse_list(mut query: Query) -> Result<ListState, String> {
     Ok(ListState { scan, limit, is_started: false, has_rows: false })
 }
 
-/// Checks the `key` parameters of a request. They cannot be combined with any other parameter.
+/// Checks the `key` parameters of a request. They cannot be combined with the parameters of a range.
 fn check_keys(keys: &[Vec<u8>], other_parameters: Query) -> Result<(), String> {
     if let Some(other) = other_parameters.0.into_keys().next() {
         return Err(format!("key names single rows and cannot be combined with {other:?}"));
@@ -167,7 +167,7 @@ fn parse_removal(mut query: Query) -> Result<(Scan, bool), String> {
 // ---------------------------------------------------------------------------------------------- handlers
 
 async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> ApiResult {
-    let (query, keys) = Query::with_list(uri.query().unwrap_or_default(), Some("key"))?;
+    let (mut query, keys) = Query::with_list(uri.query().unwrap_or_default(), Some("key"))?;
     let (keyspace, _) = parse_path(&uri)?;
     if keys.is_empty() {
         let cursor = Cursor::of(&query)?;
@@ -175,7 +175,12 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
         state.scan.keyspace = keyspace_for(&front.store, &keyspace, cursor, &options).await?;
         return Ok(list_range(&front, state, options).await?);
     }
+    let with_expiry = flag(&mut query, "expiry")?;
     check_keys(&keys, query)?;
+    if with_expiry {
+        let get = |keyspace, options| get_with_expiry(&front, keyspace, &keys, options);
+        return Ok(on_keyspace(&front.store, &keyspace, &options, get).await?);
+    }
     let get = |keyspace, options| get_by_keys(&front, keyspace, keys.clone(), options);
     Ok(on_keyspace(&front.store, &keyspace, &options, get).await?)
 }
@@ -250,6 +255,28 @@ async fn get_by_keys(
     read_in_order(&front.store, keyspace, keys, &options, attach, write_row).await?;
     if text.is_empty() {
         text.push(separator)?;
+    }
+    text.push(&end_of_list(None))?;
+    Ok(text.answer(StatusCode::OK))
+}
+
+/// Like [`get_by_keys`], but adds the remaining time to live to the rows that expire.
+async fn get_with_expiry(
+    front: &Front,
+    keyspace: KeyspaceId,
+    keys: &[Vec<u8>],
+    options: RequestOptions,
+) -> Result<Response, Failure> {
+    let mut text = front.response_budget.text();
+    text.push("{\"rows\":[")?;
+    let mut separator = "";
+    for key in keys {
+        let read = get_budgeted(front, keyspace, key, options.clone(), true).await?;
+        let Some(row) = &read.row else { continue };
+        let mut object = row_json(key, Some(&row.value), row.version);
+        object.extend(read.ttl().map(|ttl| ("shkv_ttl_ms".to_owned(), json!(ttl.as_millis() as u64))));
+        text.push(std::mem::replace(&mut separator, ","))?;
+        text.json(&object)?;
     }
     text.push(&end_of_list(None))?;
     Ok(text.answer(StatusCode::OK))

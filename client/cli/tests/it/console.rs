@@ -202,6 +202,39 @@ async fn console_shows_cluster_and_edits_rows() {
     page.wait_for("document.documentElement.scrollWidth <= document.documentElement.clientWidth").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn console_changes_only_the_opened_row() {
+    let Some(mut page) = Browser::open().await else { return };
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    // Keys that a text field or a URL changes, in key order. The row "ada" follows them, and must not change.
+    let keys: [&[u8]; 6] = [b"\nada", b".", b"..", b"a\r\nda", b"a/../ada", b"a0\xff"];
+    for key in keys {
+        client.put(key, "\none\r\n\0").ttl(TIMEOUT * 10).await.unwrap();
+    }
+    client.put("ada", "good").await.unwrap();
+    page.request("url", json!({"url": format!("http://{}/console", cluster.http())})).await;
+    page.wait_for("document.querySelectorAll('#rows tr').length === 7").await;
+    assert_eq!(page.evaluate("document.querySelector('#rows button').textContent").await, r#""\nada""#);
+    let first_version = "document.querySelector('#rows td:last-child').textContent";
+    for (done, key) in keys.into_iter().enumerate() {
+        let version = page.evaluate(first_version).await;
+        page.click("#rows button").await;
+        page.type_text("#value", " 21").await; // hexadecimal, because a text area would change the line ends
+        page.click("#save").await;
+        page.wait_for(&format!("{first_version} !== {version}")).await;
+        let saved = client.get(key).with_expiry().await.unwrap().unwrap();
+        assert!(saved.row.value == "\none\r\n\0!" && saved.expiry.is_some(), "{key:?}: {saved:?}");
+
+        page.click("#rows button").await;
+        page.click("#delete").await;
+        page.request("alert/accept", json!({})).await;
+        page.wait_for(&format!("document.querySelectorAll('#rows tr').length === {}", keys.len() - done)).await;
+        assert!(client.get(key).await.unwrap().is_none(), "{key:?}");
+    }
+    assert_eq!(client.get("ada").await.unwrap().unwrap().value, "good");
+}
+
 /// Measures the time from the request of the page to its load event. Needs an idle machine.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures a time, so nothing else may run; .ci/run runs it"]

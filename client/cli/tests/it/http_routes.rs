@@ -141,6 +141,10 @@ async fn keys_parameter_reads_and_range_delete_removes() {
     let found = http.get("/v1/kv/default?key=k0007&key=none&key=%ff&key=k0003").await.expect(200);
     let rows: Vec<Value> = found["rows"].as_array().unwrap().iter().map(|row| row["value"].clone()).collect();
     assert_eq!((rows, &found["cursor"]), (vec![json!("7"), json!("x"), json!("3")], &Value::Null));
+    http.send("PUT", "/v1/kv/default/brief", &[("shkv-ttl", "1h")], b"1").await.expect(200);
+    let brief = http.get("/v1/kv/default?key=none&key=brief&expiry").await.expect(200);
+    assert!(brief["rows"][0]["shkv_ttl_ms"].as_u64().is_some_and(|ms| (1..=3_600_000).contains(&ms)), "{brief}");
+    http.send("DELETE", "/v1/kv/default/brief", &[], b"").await.expect(200);
     assert_eq!(http.get("/v1/kv/default?key=none").await.expect(200), json!({"rows": [], "cursor": null}));
     for bad in ["key=", "key=a&limit=1", "key=a&prefix=a"] {
         http.get(&format!("/v1/kv/default?{bad}")).await.expect(400);
@@ -254,6 +258,7 @@ async fn transaction_is_atomic() {
         json!({"ops": []}),
         json!({"ops": [{"op": "put", "key": "a"}]}),
         json!({"ops": [{"op": "put", "key": "a", "value": null}]}),
+        json!({"ops": [{"op": "delete", "key": "b", "if_version": null}]}),
         json!({"ops": [{"op": "read", "key": "a"}, {"op": "put", "key": "a", "value": "1"}]}),
         json!([]),
         json!({"ops": [{"op": "read", "key": ""}]}),
