@@ -147,6 +147,9 @@ impl HttpService {
         if let Some(uri) = normalize_path::merge_slashes(request.uri()) {
             *request.uri_mut() = uri;
         }
+        if let Some(uri) = normalize_path::trim_slash(self.table, request.uri()) {
+            *request.uri_mut() = uri;
+        }
         let client_id = request.headers().get(REQUEST_ID).filter(|id| id.len() <= REQUEST_ID_BYTES_MAX).cloned();
         let id = client_id.or_else(|| self.ids.next());
         let (method, uri) = (request.method().clone(), request.uri().clone());

@@ -1,5 +1,7 @@
-//! Normalizes paths with repeated slashes, which clients produce when they join a base URL and a path.
+//! Normalizes paths with repeated or trailing slashes, which clients produce when they join a base URL and a path.
 
+use crate::serve::response::ErrorFormat;
+use crate::serve::table::Table;
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
 
@@ -8,8 +10,22 @@ pub(crate) fn merge_slashes(uri: &Uri) -> Option<Uri> {
     if !uri.path().contains("//") {
         return None;
     }
-    let path = merge_slashes_in(uri.path());
-    let target = uri.query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
+    with_path(uri, &merge_slashes_in(uri.path()))
+}
+
+/// Removes the slash after a route of an older system, whose servers accepted both forms. Returns `None` for all other
+/// paths, including those whose slash is part of a key.
+pub(crate) fn trim_slash(table: &Table, uri: &Uri) -> Option<Uri> {
+    let trimmed = uri.path().strip_suffix('/')?;
+    let is_older_route = table.routes_at(trimmed).iter().any(|route| route.error_format != ErrorFormat::Own);
+    if !is_older_route || !table.routes_at(uri.path()).is_empty() {
+        return None;
+    }
+    with_path(uri, trimmed)
+}
+
+fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
+    let target = uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(PathAndQuery::try_from(target).ok()?);
     Uri::from_parts(parts).ok()
@@ -34,6 +50,22 @@ fn merge_slashes_in(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::serve::table::TABLE;
+
+    #[test]
+    fn trailing_slash_is_removed_from_older_routes() {
+        let trimmed = |path: &str| trim_slash(&TABLE, &path.parse().unwrap()).map(|uri| uri.to_string());
+        let older = TABLE.routes.iter().filter(|route| route.error_format != ErrorFormat::Own);
+        for route in older.filter(|route| !route.path.ends_with("{*key}")) {
+            let path = route.path.replace("{id}", "1");
+            assert_eq!(trimmed(&format!("{path}/?a=/")), Some(format!("{path}?a=/")));
+        }
+        for path in
+            ["/", "/status", "/other/", "/key-value-store/", "/key-value-store/a/", "/v1/kv/default/a/", "/v1/txn/"]
+        {
+            assert_eq!(trimmed(path), None, "{path}");
+        }
+    }
 
     #[test]
     fn repeated_slashes_are_merged_except_in_keys() {

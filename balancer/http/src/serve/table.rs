@@ -55,6 +55,11 @@ impl Table {
         }
     }
 
+    /// Returns the routes of a path, for all methods.
+    pub(crate) fn routes_at(&self, path: &str) -> &[Route] {
+        self.by_path.at(path).map_or(&[], |found| found.value)
+    }
+
     /// Returns the route for a request that ends in 404 or 405. It passes the same checks as the routes with the same prefix, so that a
     /// caller who may use those gets the 404 or 405 instead of a 403. Under other prefixes it requires [`Access::Admin`].
     fn fallback(&self, method: &Method, path: &str) -> Route {
