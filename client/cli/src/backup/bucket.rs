@@ -8,6 +8,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "talks to a store, waits, and reads the clock")]
 
+use super::bandwidth::{Bandwidth, LimitedUpload, PART_BYTES, PARTS_AT_ONCE, REQUEST_TIME_MAX};
 use super::storage::StorageError;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -33,12 +34,6 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Size of the parts of an object. All but the last are equal, as some stores require.
-const PART_BYTES: usize = 8 << 20;
-/// Maximum number of parts that are uploaded concurrently.
-const PARTS_AT_ONCE: usize = 4;
-/// Timeout of a request: enough for a part of 8 MiB at 0.5 Mbit/s.
-const REQUEST_TIME_MAX: &str = "150s";
 /// Time for which requests are retried before a backup or restore fails. The number of retries is not limited.
 const OUTAGE_TIME_MAX: Duration = Duration::from_secs(180);
 /// Time after which a command warns that it is still waiting for its first response. The address may be wrong.
@@ -52,7 +47,7 @@ const LEASE_EVERY: Duration = Duration::from_secs(15);
 const LEASE_VALID: Duration = Duration::from_secs(45);
 const LEASE_TAKE_AFTER: Duration = Duration::from_secs(75);
 /// Timeout of a renewal request, and the time for which it is retried. The lease's validity counts from the start of the first attempt.
-const LEASE_REQUEST_TIME_MAX: &str = "5s";
+const LEASE_REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 const LEASE_RETRY_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of attempts to renew the lease if an earlier attempt succeeded, but its response was lost.
 const LEASE_TRIES_MAX: usize = 3;
@@ -108,6 +103,7 @@ pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// A client of the same store with short timeouts, for the lease.
     lease_store: Arc<dyn ObjectStore>,
+    bandwidth: Arc<Bandwidth>,
     name: Arc<str>,
     at: Path,
     /// Time of the last renewal of the lease; `None` without a lease.
@@ -140,15 +136,16 @@ impl Bucket {
         if keys.iter().find_map(|key| builder.get_config_value(key)).is_some_and(|url| url.starts_with("http://")) {
             builder = builder.with_allow_http(true); // the endpoint was set to plain HTTP explicitly
         }
-        let store = |timeout: &str, retry_timeout| -> Result<Arc<dyn ObjectStore>, String> {
+        let store = |timeout: Duration, retry_timeout| -> Result<Arc<dyn ObjectStore>, String> {
             let retry = RetryConfig { max_retries: usize::MAX, retry_timeout, ..RetryConfig::default() };
+            let timeout = format!("{}s", timeout.as_secs());
             let timeout_key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
             let store = builder.clone().with_retry(retry).with_config(timeout_key, timeout).build();
             Ok(Arc::new(store.map_err(|error| format!("s3://{address}: {error}"))?))
         };
         let lease_store = store(LEASE_REQUEST_TIME_MAX, LEASE_RETRY_TIME_MAX)?;
         let store = store(REQUEST_TIME_MAX, OUTAGE_TIME_MAX)?;
-        Ok(Self { store, lease_store, name: name.into(), at, lease_renewed: Arc::default() })
+        Ok(Self { store, lease_store, bandwidth: Arc::default(), name: name.into(), at, lease_renewed: Arc::default() })
     }
 
     fn failed(&self, error: &Error) -> StorageError {
@@ -228,6 +225,7 @@ impl Bucket {
     pub fn begin(&self) -> Result<Upload, StorageError> {
         self.check_lease()?;
         let upload = block_on(self.store.put_multipart(&self.at)).map_err(|error| self.failed(&error))?;
+        let upload = Box::new(LimitedUpload { upload, bandwidth: self.bandwidth.clone() });
         let parts = Some(WriteMultipart::new_with_chunk_size(upload, PART_BYTES));
         Ok(Upload { bucket: self.clone(), parts })
     }
@@ -251,7 +249,8 @@ impl Read for Object {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.part.is_empty() && self.next < self.size {
             let end = self.size.min(self.next + PART_BYTES as u64);
-            let part = block_on(self.bucket.store.get_range(&self.bucket.at, self.next..end));
+            let request = self.bucket.store.get_range(&self.bucket.at, self.next..end);
+            let part = block_on(self.bucket.bandwidth.transfer((end - self.next) as usize, request));
             self.part = part.map_err(|error| {
                 let kind = if is_unavailable(&error) { io::ErrorKind::TimedOut } else { io::ErrorKind::Other };
                 io::Error::new(kind, error)
@@ -275,7 +274,7 @@ pub struct Upload {
 impl Upload {
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         let Some(parts) = &mut self.parts else { return Ok(()) };
-        block_on(parts.wait_for_capacity(PARTS_AT_ONCE)).map_err(|error| self.bucket.failed(&error))?;
+        block_on(parts.wait_for_capacity(PARTS_AT_ONCE as usize)).map_err(|error| self.bucket.failed(&error))?;
         parts.write(bytes);
         Ok(())
     }
@@ -416,7 +415,14 @@ mod tests {
     fn bucket(store: impl ObjectStore) -> Bucket {
         let store: Arc<dyn ObjectStore> = Arc::new(store);
         let at = Path::from(LEASE);
-        Bucket { store: store.clone(), lease_store: store, name: "b".into(), at, lease_renewed: Arc::default() }
+        Bucket {
+            store: store.clone(),
+            lease_store: store,
+            bandwidth: Arc::default(),
+            name: "b".into(),
+            at,
+            lease_renewed: Arc::default(),
+        }
     }
 
     /// A store that responds to all requests with this status, or does not respond.

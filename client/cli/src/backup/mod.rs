@@ -1,6 +1,8 @@
 //! `backup`, `restore` and `recover`: copies of all rows in files, or in objects of a bucket.
 
 #[cfg(feature = "s3")]
+mod bandwidth;
+#[cfg(feature = "s3")]
 mod bucket;
 mod create;
 mod format;
