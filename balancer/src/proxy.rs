@@ -270,6 +270,7 @@ impl ProxyConnection {
             | Kind::Batch
             | Kind::Scan
             | Kind::Count
+            | Kind::ScanClosed
             | Kind::GetMany
             | Kind::CopyRows
             | Kind::PauseWrites

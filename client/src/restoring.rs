@@ -7,19 +7,24 @@
 //!
 //! Shards cannot be closed below feature level 3. A restore then only checks that they are empty, and writes ordinary batches.
 
+mod start_over;
+
 use crate::client::Client;
 use crate::connection::{Request, RequestOptions, RequestTarget};
-use crate::copying::{PAGE_TIME_MAX, call_shard};
+use crate::copying::{self, PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId};
+use shkv_proto::map::Map;
 use shkv_proto::message::{
     Advance, Batch, BatchDone, BatchOp, Condition, Expiry, RefusalCode, Restore, RestoreDone, RestoreState,
     RestoreStep, Scan, ScanDone, WriteDone,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 /// Gap between the highest revision in the backup and the versions of restored rows. Restored versions exceed all versions of the old
 /// cluster, unless that cluster has made this many changes since the backup.
@@ -72,10 +77,13 @@ impl ClosedKeyspace {
     /// Executes a step on all shards.
     ///
     /// # Errors
-    /// [`Error::Refused`]; [`Error::Unavailable`].
+    /// [`Error::Refused`], also if another restore has started over; [`Error::Unavailable`].
     pub async fn step(&self, client: &Client, moment: &str, step: RestoreStep) -> Result<(), Error> {
         for shard in self.shards.iter().filter(|_| self.is_closed) {
-            client.restore_step((self.id, *shard), moment, step).await?;
+            let state = client.restore_step((self.id, *shard), moment, step).await?;
+            if state.is_some_and(|state| state.moment != moment) {
+                return Err(taken_over(&self.name));
+            }
         }
         Ok(())
     }
@@ -90,11 +98,13 @@ impl ClosedKeyspace {
 }
 
 /// Closes an existing keyspace to clients. It must be empty, except for rows from an interrupted restore of the same moment.
-/// `start_over` first deletes the rows of an interrupted restore, unless that restore wrote all rows, because clients may then already use
-/// the keyspace. `revision_max` is the highest revision of the backup's shards: restored rows get higher versions.
+/// `start_over` first deletes the rows of an interrupted restore, without opening the keyspace. It has no effect if that
+/// restore wrote all rows, because clients may then already use the keyspace.
+/// `revision_max` is the highest revision of the backup's shards: restored rows get higher versions.
 ///
 /// # Errors
-/// [`Error::Refused`] if the keyspace has rows, or if restoring another moment was interrupted; [`Error::Unavailable`].
+/// [`Error::Refused`] if the keyspace has rows, if restoring another moment was interrupted, or if
+/// `start_over` would have to delete rows below feature level 4; [`Error::Unavailable`].
 pub async fn close(
     client: &Client,
     name: &str,
@@ -128,25 +138,19 @@ pub async fn close(
     }
     // If a shard is complete, other shards may already be open and contain rows that clients have written.
     keyspace.is_complete = states.iter().flatten().any(|state| state.is_complete);
-    if let Some(state) = states.iter().flatten().find(|state| state.moment != moment)
-        && (keyspace.is_complete || !start_over)
-    {
-        let other = &state.moment;
-        let hint = if keyspace.is_complete { "" } else { ", or delete its rows with --start-over" };
-        return Err(Error::refused(
-            RefusalCode::Conflict,
-            format!(
-                "keyspace {name:?} is closed, because restoring the moment {other} was interrupted; continue it with --at {other}{hint}"
-            ),
-        ));
+    let moments: BTreeSet<&str> = states.iter().flatten().map(|state| &state.moment[..]).collect();
+    if moments.iter().any(|other| *other != moment) && (keyspace.is_complete || !start_over) {
+        return Err(interrupted(&keyspace, &moments));
     }
     if keyspace.is_complete {
         return Ok(keyspace);
     }
-    if start_over && let Some(state) = states.iter().flatten().next() {
-        keyspace.step(client, &state.moment, RestoreStep::Open).await?;
-        client.keyspace(name).await?.delete_range(..).await?;
-        states.fill(None);
+    if start_over && let Some(interrupted) = moments.first() {
+        start_over::check_level(client, name, interrupted).await?;
+        // Rows of open shards were written by clients, and must not be deleted.
+        let closed = keyspace.shards.iter().zip(&states).filter(|(_, state)| state.is_some());
+        let closed: Vec<ShardId> = closed.map(|(shard, _)| *shard).collect();
+        start_over::run(client, &keyspace, &closed, moment).await?;
     }
     keyspace.is_empty = states.iter().any(Option::is_none); // rows are written only after all shards are closed
     if let Err(error) = close_shards(client, &keyspace, moment).await {
@@ -164,6 +168,23 @@ async fn leave_open(client: &Client, keyspace: ClosedKeyspace, revision_max: u64
     }
     client.advance(&keyspace.name, revision_max + VERSION_GAP).await?;
     Ok(ClosedKeyspace { is_closed: false, ..keyspace })
+}
+
+/// Returns the refusal for a keyspace whose shards are closed for other moments.
+fn interrupted(keyspace: &ClosedKeyspace, moments: &BTreeSet<&str>) -> Error {
+    let reason = match moments.first() {
+        Some(other) if moments.len() == 1 && !other.ends_with(start_over::STARTING_OVER) => {
+            let hint = if keyspace.is_complete { "" } else { ", or delete its rows with --start-over" };
+            format!("restoring the moment {other} was interrupted; continue it with --at {other}{hint}")
+        }
+        Some(_) | None => "deleting the rows of an earlier restore was interrupted; use --start-over again".to_owned(),
+    };
+    Error::refused(RefusalCode::Conflict, format!("keyspace {:?} is closed, because {reason}", keyspace.name))
+}
+
+fn taken_over(name: &str) -> Error {
+    let text = format!("another restore writes to keyspace {name:?}; let it finish, or stop it and use --start-over");
+    Error::refused(RefusalCode::Conflict, text)
 }
 
 fn has_rows(name: &str) -> Error {
@@ -201,6 +222,36 @@ async fn close_shards(client: &Client, keyspace: &ClosedKeyspace, moment: &str) 
 }
 
 impl Client {
+    /// Returns the keyspaces of which a restore has closed at least one shard, each with the moment that is being restored.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]; [`Error::Unavailable`], also if a shard of `map` no longer exists.
+    pub async fn closed_keyspaces(&self, map: &Map) -> Result<BTreeMap<KeyspaceId, String>, Error> {
+        let mut queries = JoinSet::new();
+        for info in copying::shards(map) {
+            let client = self.clone();
+            let shard = (info.keyspace, info.id);
+            queries.spawn(async move { (shard.0, client.restore_state(shard).await) });
+        }
+        let mut closed = BTreeMap::new();
+        while let Some(joined) = queries.join_next().await {
+            let (keyspace, state) = joined.map_err(|error| Error::unavailable(error.to_string()))?;
+            closed.extend(state?.map(|state| (keyspace, state.moment)));
+        }
+        Ok(closed)
+    }
+
+    /// Returns the restore that has closed a shard; `None` if the shard is open, as all are below feature level 3.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]; [`Error::Unavailable`].
+    pub async fn restore_state(&self, shard: (KeyspaceId, ShardId)) -> Result<Option<RestoreState>, Error> {
+        match self.restore_step(shard, "", RestoreStep::Query).await {
+            Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => Ok(None),
+            state => state,
+        }
+    }
+
     /// Returns the revision of a shard if it is empty; `None` if it has rows.
     ///
     /// # Errors
@@ -257,12 +308,22 @@ impl Client {
     ) -> Result<(), Error> {
         let mut values = BytesMut::new();
         rows.iter().filter_map(|row| row.value.as_ref()).for_each(|value| values.put_slice(value));
+        let ops: Vec<_> = rows.iter().map(RestoredRow::operation).collect();
+        self.fill(keyspace, shard, &ops, values.freeze()).await
+    }
+
+    /// Applies a batch to a shard of the keyspace. `values` has the concatenated values of its puts.
+    async fn fill(
+        &self,
+        keyspace: &ClosedKeyspace,
+        shard: ShardId,
+        ops: &[BatchOp<'_>],
+        values: Bytes,
+    ) -> Result<(), Error> {
         let kind = if keyspace.is_closed { Kind::FillRows } else { Kind::Batch };
         let keyspace = keyspace.id;
-        let head =
-            |_, id| codec::encode(&Batch { keyspace, ops: rows.iter().map(RestoredRow::operation).collect(), id });
-        let request =
-            Request { tail: values.freeze(), ..Request::new(kind, keyspace, RequestTarget::Shard(shard), &head) };
+        let head = |_, id| codec::encode(&Batch { keyspace, ops: ops.iter().copied().collect(), id });
+        let request = Request { tail: values, ..Request::new(kind, keyspace, RequestTarget::Shard(shard), &head) };
         self.connection().call::<BatchDone>(&request, &RequestOptions::within(FILL_TIME_MAX)).await?;
         Ok(())
     }

@@ -207,6 +207,8 @@ kinds! {
     FillRows = 72: 3, Anyone(Admin), Write(IdInBatch), Slow;
     /// Makes a shard refuse requests that were routed by an older map.
     Fence = 73: 3, Members, Write(Idempotent), Slow;
+    /// Reads a page of keys, also of a shard that a restore has closed.
+    ScanClosed = 74: 4, Anyone(Admin), Read, Slow;
 }
 
 impl Kind {

@@ -22,6 +22,7 @@ impl AppliedWrite<'_> {
         let Restore { moment, step, .. } = codec::decode(head).map_err(BadEntry::from)?;
         let (revision, state) = (self.view.revision, &mut self.view.state);
         let is_same = state.restore.as_ref().is_some_and(|restore| restore.moment == moment);
+        let is_filling = state.restore.as_ref().is_some_and(|restore| !restore.is_complete);
         match step {
             RestoreStep::Begin { revision: empty_at } if state.restore.is_none() && revision == empty_at => {
                 if !state.locks.is_empty() || !state.decisions.is_empty() {
@@ -40,7 +41,17 @@ impl AppliedWrite<'_> {
                 self.view.revision += 1;
                 self.view.history.skip(self.view.revision); // watches start again with all rows
             }
-            RestoreStep::Query | RestoreStep::Begin { .. } | RestoreStep::Complete | RestoreStep::Open => {}
+            RestoreStep::Replace { revision: read_at } if is_filling && revision == read_at => {
+                state.restore = Some(Box::new(RestoreState { moment, is_complete: false }));
+                // Raised so that a delayed request of another restore, with the same revision, has no effect.
+                self.view.revision += 1;
+                self.view.history.skip(self.view.revision);
+            }
+            RestoreStep::Query
+            | RestoreStep::Begin { .. }
+            | RestoreStep::Replace { .. }
+            | RestoreStep::Complete
+            | RestoreStep::Open => {}
         }
         Ok(Ok(Done::Restore(RestoreDone { restore: self.view.state.restore.as_deref().cloned() })))
     }

@@ -77,6 +77,39 @@ pub async fn scan(shared: Arc<Shared>, context: ScanContext, scan: Scan, mut rep
     }
 }
 
+/// Handles a `ScanClosed`: replies with the next keys of a shard that a restore has closed.
+pub async fn scan_closed(shared: Arc<Shared>, frame: Frame, reply: Reply) {
+    let Some((scan, mut reply)) = head_of::<Scan>(&frame, reply) else { return };
+    match closed_page(&shared, ScanContext::of(&frame), scan, &mut reply.longest).await {
+        Ok(page) => {
+            let revisions = page.revisions.clone();
+            send_page(reply, page, &revisions);
+        }
+        Err(failure) => reply.failed(&failure),
+    }
+}
+
+async fn closed_page(
+    shared: &Shared,
+    context: ScanContext,
+    scan: Scan,
+    longest: &mut LongestWait,
+) -> Result<Page, Failure> {
+    let replica_view =
+        shared.replica_view(context.shard).filter(|replica_view| replica_view.keyspace() == scan.keyspace);
+    let replica_view = replica_view.ok_or(Failure::WrongShard { epoch: shared.epoch() })?;
+    check_bounds(&scan)?;
+    if !scan.keys_only || scan.consistency != Consistency::Linearizable || !scan.other_shards.is_empty() {
+        let text = "a scan of a closed shard must be linearizable, and read only the keys of one shard";
+        return Err(Failure::refusal(RefusalCode::Malformed, text));
+    }
+    let limits = limits_of(&scan);
+    let scan = Arc::new(scan);
+    let read = || read_page(replica_view.clone(), scan.clone(), limits);
+    let state = |page: &Page| ReadState { revision: page.revisions[0], is_locked: page.is_locked };
+    read_consistent(shared, &replica_view, scan.consistency, context.deadline, longest, read, state).await
+}
+
 /// Handles a [`Scan`] of several shards: the one in the header and those in `scan.other_shards`. Replies with one merged page.
 pub fn merged_scan(shared: &Shared, shard: ShardId, scan: &Scan, reply: Reply) {
     match merged(shared, shard, scan) {
@@ -266,6 +299,14 @@ fn replica_for_scan(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<Arc<
     let epoch = shared.epoch();
     let replica_view = shared.replica_view(shard).ok_or(Failure::WrongShard { epoch })?;
     replica_view.check_serves(scan.keyspace, epoch)?;
+    check_bounds(scan)?;
+    if scan.consistency != Consistency::Linearizable {
+        replica_view.check_stale_reads()?;
+    }
+    Ok(replica_view)
+}
+
+fn check_bounds(scan: &Scan) -> Result<(), Failure> {
     // A bound may be one byte longer than the longest key, because a scan continues after a key by appending a zero byte to it.
     if scan.start.len().max(scan.end.as_ref().map_or(0, Vec::len)) > KEY_BYTES_MAX + 1 {
         return Err(Failure::refusal(
@@ -273,10 +314,7 @@ fn replica_for_scan(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<Arc<
             format!("a bound of the range is longer than {KEY_BYTES_MAX} bytes"),
         ));
     }
-    if scan.consistency != Consistency::Linearizable {
-        replica_view.check_stale_reads()?;
-    }
-    Ok(replica_view)
+    Ok(())
 }
 
 async fn read_page(replica_view: Arc<ReplicaView>, scan: Arc<Scan>, limits: PageLimits) -> Result<Page, Failure> {

@@ -25,7 +25,7 @@ use shkv_proto::codec;
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone,
+    Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Restore, Role, Scan, StatusDone,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
@@ -229,6 +229,11 @@ impl Connection {
             _ if level < 2 && machine::depends_on_clock(kind, &frame.head) => {
                 (2, "rows that expire, and changes made on the server, need")
             }
+            // An invalid head is refused below.
+            WriteKind::Restore => {
+                let restore = codec::decode::<Restore>(&frame.head);
+                (restore.map_or(Kind::Restore.since(), |restore| restore.step.since()), "this step of a restore needs")
+            }
             WriteKind::Fence => (Kind::Fence.since(), "swapping keyspaces needs"),
             _ => (frame.header.kind.since(), "restoring a backup needs"),
         };
@@ -333,6 +338,7 @@ impl Connection {
                 }
             }
             Kind::Count => drop(tokio::spawn(scan::count(shared.clone(), frame, reply))),
+            Kind::ScanClosed => drop(tokio::spawn(scan::scan_closed(shared.clone(), frame, reply))),
             Kind::Changes => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shard, timeout) = (frame.header.shard, timeout_of(&frame) / 2);

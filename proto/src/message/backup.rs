@@ -64,6 +64,22 @@ pub enum RestoreStep {
     Complete,
     /// Opens the shard.
     Open,
+    /// Changes the moment of a shard that is closed and not complete, if no write was applied since this revision.
+    Replace {
+        /// Revision at which the client has read the shard.
+        revision: u64,
+    },
+}
+
+impl RestoreStep {
+    /// Returns the feature level that introduced this step.
+    #[must_use]
+    pub fn since(self) -> u32 {
+        match self {
+            Self::Query | Self::Begin { .. } | Self::Complete | Self::Open => 3,
+            Self::Replace { .. } => 4,
+        }
+    }
 }
 
 /// Response head of a [`Restore`].

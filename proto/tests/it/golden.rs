@@ -367,6 +367,13 @@ fn splice_and_refuse_prefix_encode_as_documented() {
 }
 
 #[test]
+fn restore_steps_encode_as_documented() {
+    use shkv_proto::message::RestoreStep::{Begin, Complete, Open, Query, Replace};
+    let steps = vec![Query, Begin { revision: 7 }, Complete, Open, Replace { revision: 9 }];
+    assert_eq!(codec::encode(&steps).unwrap(), [5, 0, 1, 7, 2, 3, 4, 9]);
+}
+
+#[test]
 fn fence_encodes_as_documented() {
     assert_eq!(codec::encode(&shkv_proto::message::Fence { epoch: Epoch(300) }).unwrap(), [251, 44, 1]);
 }

@@ -5,7 +5,7 @@ use super::scenarios::run_scenario;
 use super::workload::connect;
 use parking_lot::Mutex;
 use rand::RngExt;
-use shkv_client::restoring::{self, RestoredRow};
+use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
@@ -18,6 +18,8 @@ use std::time::Duration;
 const KEYSPACE: &str = "restored";
 /// Number of rows in the backup, without the counter `last-id`.
 const ROWS: u32 = 100;
+/// Number of rows that an abandoned restore of another moment has written.
+const OTHER_ROWS: u32 = 20;
 /// Number of rows in each write request of the restore.
 const BATCH: usize = 10;
 /// The last id that was issued before the backup.
@@ -37,7 +39,14 @@ pub const REFUSED: &str = "restore refused because of newer rows";
 /// issued twice.
 #[must_use]
 pub fn restore_beside_program(seed: u64, bug: Option<Bug>) -> SeedReport {
-    run_scenario(seed, bug, Run::run_restore)
+    run_scenario(seed, bug, |run| run.run_restore(false))
+}
+
+/// Like [`restore_beside_program`], but the restore starts over in a keyspace with rows of another moment. The program starts
+/// when that keyspace is closed, so the restore must succeed.
+#[must_use]
+pub fn start_over_beside_program(seed: u64, bug: Option<Bug>) -> SeedReport {
+    run_scenario(seed, bug, |run| run.run_restore(true))
 }
 
 #[derive(Default)]
@@ -61,29 +70,61 @@ async fn take_ids(client: Client, shared: Arc<RestoreProgress>) {
     }
 }
 
+fn row(key: String, value: &str) -> RestoredRow {
+    RestoredRow { key: key.into(), value: Some(value.to_owned().into()), expires: None }
+}
+
+/// Writes rows to their shards.
+async fn fill(client: &Client, closed: &ClosedKeyspace, rows: &[RestoredRow]) -> Result<(), Error> {
+    let keyspace = client.keyspace(KEYSPACE).await?;
+    for shard in &closed.shards {
+        let rows: Vec<_> =
+            rows.iter().filter(|row| keyspace.shard_of(&row.key).map(ShardId) == Some(*shard)).cloned().collect();
+        for batch in rows.chunks(BATCH) {
+            client.fill_rows(closed, *shard, batch).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Restores a part of another moment, whose rows must not remain.
+async fn restore_other_moment(client: &Client) -> Result<(), Error> {
+    let closed = restoring::close(client, KEYSPACE, "dawn", 7, false).await?;
+    let rows: Vec<_> = (0..OTHER_ROWS).map(|n| row(format!("row/other/{n}"), "older")).collect();
+    fill(client, &closed, &rows).await
+}
+
 /// Restores the backup as `shkv restore` does.
-async fn restore(client: &Client) -> Result<(), Error> {
-    let closed = restoring::close(client, KEYSPACE, "noon", 7, false).await?;
-    let row =
-        |key: String, value: &str| RestoredRow { key: key.into(), value: Some(value.to_owned().into()), expires: None };
+async fn restore(client: &Client, start_over: bool) -> Result<(), Error> {
+    let closed = restoring::close(client, KEYSPACE, "noon", 7, start_over).await?;
     let mut rows = vec![row("last-id".into(), &LAST_ID.to_string())];
     rows.extend((0..ROWS).map(|n| row(format!("row/{n}"), "old")));
     if !closed.is_complete {
-        let keyspace = client.keyspace(KEYSPACE).await?;
-        for shard in &closed.shards {
-            let rows: Vec<_> =
-                rows.iter().filter(|row| keyspace.shard_of(&row.key).map(ShardId) == Some(*shard)).cloned().collect();
-            for batch in rows.chunks(BATCH) {
-                client.fill_rows(&closed, *shard, batch).await?;
-            }
-        }
+        fill(client, &closed, &rows).await?;
     }
     closed.step(client, "noon", RestoreStep::Complete).await?;
     closed.step(client, "noon", RestoreStep::Open).await
 }
 
 impl Run {
-    fn run_restore(&mut self) {
+    /// Leaves the keyspace closed, with rows of another moment. Returns whether that has succeeded.
+    fn abandon_restore(&mut self) -> bool {
+        let is_done = Arc::new(AtomicBool::new(false));
+        let addrs = self.cluster.addrs(&self.sim);
+        let done = is_done.clone();
+        self.sim.spawn_on(self.cluster.clients[0], async move {
+            let client = connect(&addrs).await;
+            while client.create_keyspace(KEYSPACE).shards(2).await.is_err_and(|error| error.code().is_none()) {}
+            while restore_other_moment(&client).await.is_err() {}
+            done.store(true, Ordering::Relaxed);
+        });
+        self.run_until(RESTORE_MS_MAX, |_| is_done.load(Ordering::Relaxed))
+    }
+
+    fn run_restore(&mut self, start_over: bool) {
+        if start_over && !self.abandon_restore() {
+            return self.violations.push(format!("the first restore does not end: {}", self.describe()));
+        }
         let shared = Arc::new(RestoreProgress::default());
         let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
         self.sim.spawn_on(self.cluster.clients[0], async move { take_ids(connect(&addrs).await, state).await });
@@ -92,9 +133,9 @@ impl Run {
         self.sim.spawn_on(self.cluster.clients[0], async move {
             let client = connect(&addrs).await;
             while client.create_keyspace(KEYSPACE).shards(2).await.is_err_and(|error| error.code().is_none()) {}
-            let mut outcome = tokio::time::timeout(interrupted_after, restore(&client)).await;
+            let mut outcome = tokio::time::timeout(interrupted_after, restore(&client, start_over)).await;
             while !matches!(outcome, Ok(Ok(()) | Err(Error::Refused { .. }))) {
-                outcome = Ok(restore(&client).await);
+                outcome = Ok(restore(&client, start_over).await);
             }
             state.has_ended.store(true, Ordering::Relaxed);
         });
@@ -114,11 +155,11 @@ impl Run {
             return self.violations.push(format!("the keyspace stays closed: {}", self.describe()));
         }
         shared.stop.store(true, Ordering::Relaxed);
-        self.check_restored(&shared);
+        self.check_restored(&shared, start_over);
         self.check_all();
     }
 
-    fn check_restored(&mut self, shared: &Arc<RestoreProgress>) {
+    fn check_restored(&mut self, shared: &Arc<RestoreProgress>, must_succeed: bool) {
         let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
         self.sim.spawn_on(self.cluster.clients[0], async move {
             let client = connect(&addrs).await;
@@ -136,7 +177,7 @@ impl Run {
         }
         let (ids, rows) = (shared.ids.lock().clone(), shared.rows.lock().unwrap_or_default());
         // Uses the rows, not the result of the last attempt: if the interrupted attempt restored all rows, the next attempt is refused.
-        let is_restored = rows > 0;
+        let is_restored = must_succeed || rows > 0;
         self.nemesis.count(if is_restored { RESTORED } else { REFUSED });
         if ids.iter().any(|id| is_restored && *id <= LAST_ID) || !ids.is_sorted_by(|one, next| one < next) {
             self.violations.push(format!("ids were issued twice: {rows} rows were restored, the program got {ids:?}"));

@@ -54,3 +54,19 @@ fn shard_written_to_before_the_restore_stays_open() {
     assert_eq!(step(&mut view, "noon", RestoreStep::Query), None);
     assert!(fill(&mut view, b"a").is_err());
 }
+
+#[test]
+fn moment_is_replaced_only_in_an_unchanged_closed_shard() {
+    let mut view = view();
+    let filling = |moment: &str| Some((moment.to_owned(), false));
+    assert_eq!(step(&mut view, "noon", RestoreStep::Replace { revision: 0 }), None);
+    step(&mut view, "noon", RestoreStep::Begin { revision: 0 });
+    fill(&mut view, b"a").expect("a row of the backup");
+    assert_eq!(step(&mut view, "midnight", RestoreStep::Replace { revision: 0 }), filling("noon"));
+    assert_eq!(step(&mut view, "midnight", RestoreStep::Replace { revision: 1 }), filling("midnight"));
+    for delayed in [RestoreStep::Replace { revision: 1 }, RestoreStep::Complete, RestoreStep::Open] {
+        assert_eq!(step(&mut view, "noon", delayed), filling("midnight"));
+    }
+    let complete = step(&mut view, "midnight", RestoreStep::Complete);
+    assert_eq!(step(&mut view, "noon", RestoreStep::Replace { revision: 2 }), complete);
+}

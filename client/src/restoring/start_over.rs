@@ -1,0 +1,120 @@
+//! Deletes the rows of an interrupted restore, while its shards stay closed.
+//!
+//! First all shards get a moment that no backup has. From then on the old restore can be neither continued nor completed,
+//! even if this procedure is interrupted. Each shard gets the new moment only when it is empty.
+
+use super::{ClosedKeyspace, taken_over};
+use crate::client::Client;
+use crate::copying::{PAGE_TIME_MAX, call_shard};
+use crate::error::Error;
+use bytes::Bytes;
+use shkv_proto::frame::Kind;
+use shkv_proto::ids::{KeyspaceId, ShardId};
+use shkv_proto::message::{BatchOp, Condition, RefusalCode, RestoreStep, RowHead, Scan, ScanDone};
+
+/// End of the moment of shards whose rows are being deleted.
+pub(super) const STARTING_OVER: &str = " (starting over)";
+/// Maximum number of rows, and bytes of their keys, that one request deletes.
+const PAGE_ROWS_MAX: u32 = 2_000;
+const PAGE_BYTES_MAX: u32 = 512 << 10;
+
+/// Deletes all rows of the closed `shards`, and assigns the shards to the restore of `moment`.
+///
+/// # Errors
+/// [`Error::Refused`], also if another restore still writes; [`Error::Unavailable`]; [`Error::Unknown`].
+pub(super) async fn run(
+    client: &Client,
+    keyspace: &ClosedKeyspace,
+    shards: &[ShardId],
+    moment: &str,
+) -> Result<(), Error> {
+    let deleting = format!("{moment}{STARTING_OVER}");
+    // The order of the shards is that of `Complete`, so the first shard decides between this and a restore that still runs.
+    for shard in shards {
+        let revision = scan_closed(client, (keyspace.id, *shard), vec![]).await?.revision;
+        replace(client, keyspace, *shard, &deleting, revision).await?;
+    }
+    for shard in shards {
+        delete_rows(client, keyspace, *shard).await?;
+        let revision =
+            empty_revision(client, (keyspace.id, *shard)).await?.ok_or_else(|| taken_over(&keyspace.name))?;
+        replace(client, keyspace, *shard, moment, revision).await?;
+    }
+    Ok(())
+}
+
+/// Checks that the cluster can delete rows of a closed keyspace. `interrupted` is the moment of the interrupted restore.
+///
+/// # Errors
+/// [`Error::Refused`] with the alternatives; [`Error::Unavailable`].
+pub(super) async fn check_level(client: &Client, name: &str, interrupted: &str) -> Result<(), Error> {
+    let level = client.feature_level(None).await?.level;
+    let level_min = Kind::ScanClosed.since();
+    if level >= level_min {
+        return Ok(());
+    }
+    let text = format!(
+        "--start-over needs feature level {level_min} to keep keyspace {name:?} closed, and the cluster has {level}; \
+         nothing was deleted. Continue the restore with --at {interrupted} and without --start-over, restore into another \
+         keyspace with --only and --into, or let the level rise (see shkv cluster level)"
+    );
+    Err(Error::refused(RefusalCode::Unsupported, text))
+}
+
+/// Sets the moment of a closed shard that is still at `revision`.
+async fn replace(
+    client: &Client,
+    keyspace: &ClosedKeyspace,
+    shard: ShardId,
+    moment: &str,
+    revision: u64,
+) -> Result<(), Error> {
+    match client.restore_step((keyspace.id, shard), moment, RestoreStep::Replace { revision }).await? {
+        Some(state) if state.moment == moment && !state.is_complete => Ok(()),
+        Some(_) | None => Err(taken_over(&keyspace.name)),
+    }
+}
+
+async fn delete_rows(client: &Client, keyspace: &ClosedKeyspace, shard: ShardId) -> Result<(), Error> {
+    let mut next = Some(vec![]);
+    while let Some(start) = next {
+        let page = scan_closed(client, (keyspace.id, shard), start.clone()).await?;
+        next = page.next;
+        if page.rows.is_empty() {
+            continue;
+        }
+        let ops: Vec<_> = page.rows.iter().map(deletion).collect();
+        match client.fill(keyspace, shard, &ops, Bytes::new()).await {
+            Err(Error::Condition { .. }) => next = Some(start), // a row has expired, or an earlier attempt has deleted it
+            deleted => deleted?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns a conditional delete, so that a delayed request of an interrupted attempt cannot delete a row restored later.
+fn deletion(row: &RowHead) -> BatchOp<'_> {
+    BatchOp::Delete { key: &row.key, condition: Condition::Version(row.version) }
+}
+
+/// Returns the revision of a closed shard before it was found empty; `None` if it has rows.
+async fn empty_revision(client: &Client, shard: (KeyspaceId, ShardId)) -> Result<Option<u64>, Error> {
+    let mut page = scan_closed(client, shard, vec![]).await?;
+    let revision = page.revision;
+    while page.rows.is_empty() {
+        // A page can end early, after very many deleted rows.
+        let Some(start) = page.next else { return Ok(Some(revision)) };
+        page = scan_closed(client, shard, start).await?;
+    }
+    Ok(None)
+}
+
+async fn scan_closed(client: &Client, shard: (KeyspaceId, ShardId), start: Vec<u8>) -> Result<ScanDone, Error> {
+    let scan = Scan {
+        rows_max: PAGE_ROWS_MAX,
+        bytes_max: PAGE_BYTES_MAX,
+        keys_only: true,
+        ..Scan::range(shard.0, start, None)
+    };
+    Ok(call_shard(client, Kind::ScanClosed, shard, &scan, PAGE_TIME_MAX).await?.head)
+}
