@@ -21,7 +21,7 @@ use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::limits::WRITE_PAUSE_MS_MAX;
 use shkv_proto::map::{Map, ShardInfo};
 use shkv_proto::message::{CopiedRow, CopyProgress, CopyRows, FetchRowsDone, PauseWrites, PauseWritesDone};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ pub struct Moment {
     pub unix_ms: u64,
     /// The map at that time.
     pub map: Map,
-    /// The revision of each of the [`shards`] of the map.
+    /// The revision of each of the [`shards`] of the map, except those of omitted keyspaces.
     pub revisions: BTreeMap<ShardId, u64>,
 }
 
@@ -125,11 +125,19 @@ impl Client {
     /// [`Error::Refused`]; [`Error::Unavailable`] if every attempt within a minute fails, because a shard has no leader or always has
     /// unfinished transactions.
     pub async fn moment(&self) -> Result<Moment, Error> {
+        self.moment_without(&BTreeSet::new()).await
+    }
+
+    /// Like [`Client::moment`], but ignores the shards of some keyspaces.
+    ///
+    /// # Errors
+    /// The same as for [`Client::moment`].
+    pub async fn moment_without(&self, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
         let (until, mut delay) = (Instant::now() + MOMENT_TIME_MAX, RETRY_DELAY);
         loop {
             let map = self.newest_map().await?;
-            let found = self.try_moment(&map).await;
-            self.pause_writes(&map, Duration::ZERO).await.ok(); // ends the pause; if this fails, the pause times out
+            let found = self.try_moment(&map, omitted).await;
+            self.pause_writes(&map, omitted, Duration::ZERO).await.ok(); // ends the pause; if this fails, the pause times out
             let why = match found {
                 // A keyspace created during the pause may have rows already.
                 Ok(moment) if self.newest_map().await?.epoch == map.epoch => return Ok(moment),
@@ -147,7 +155,7 @@ impl Client {
 
     /// Reads the revisions of all shards until two consecutive results are equal: between the two reads, all shards were at these revisions
     /// simultaneously. No transaction is half applied then, because reading a revision waits until the shard has no locks.
-    async fn try_moment(&self, map: &Map) -> Result<Moment, Error> {
+    async fn try_moment(&self, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
         let until = Instant::now() + Duration::from_millis(u64::from(WRITE_PAUSE_MS_MAX));
         let mut before = None;
         loop {
@@ -155,7 +163,7 @@ impl Client {
             if left.is_zero() {
                 return Err(Error::Unavailable { text: "writes did not stop in time".into() });
             }
-            let revisions = self.pause_writes(map, left).await?;
+            let revisions = self.pause_writes(map, omitted, left).await?;
             let unix_ms = platform::unix_time().as_millis() as u64;
             match before.replace((revisions, unix_ms)) {
                 Some((revisions, unix_ms)) if before.as_ref().is_some_and(|(now, _)| *now == revisions) => {
@@ -167,9 +175,14 @@ impl Client {
     }
 
     /// Pauses clients' writes for up to `time`, or ends the pause if `time` is zero. Returns the revisions of all shards.
-    async fn pause_writes(&self, map: &Map, time: Duration) -> Result<BTreeMap<ShardId, u64>, Error> {
+    async fn pause_writes(
+        &self,
+        map: &Map,
+        omitted: &BTreeSet<KeyspaceId>,
+        time: Duration,
+    ) -> Result<BTreeMap<ShardId, u64>, Error> {
         let (mut requests, mut revisions) = (JoinSet::new(), BTreeMap::new());
-        for info in shards(map) {
+        for info in shards(map).filter(|info| !omitted.contains(&info.keyspace)) {
             let (client, shard) = (self.clone(), (info.keyspace, info.id));
             let request = PauseWrites { pause_ms: time.as_millis() as u32 };
             let timeout = time.max(Duration::from_millis(u64::from(WRITE_PAUSE_MS_MAX)));

@@ -17,7 +17,7 @@ use crate::{DataDirInfo, StartError, Tuning};
 use bytes::Bytes;
 use shkv_proto::codec;
 use shkv_proto::map::{Part, ReplicaInfo, ShardInfo};
-use shkv_proto::message::{CopyProgress, FetchRows, FetchRowsDone, Finish, TxnId};
+use shkv_proto::message::{CopyProgress, FetchRows, FetchRowsDone, Finish, RestoreState, TxnId};
 use shkv_proto::{ClusterId, KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -41,6 +41,8 @@ pub struct ShardCopy {
     pub revision: u64,
     /// Whether the shard serves its keys: it is neither a closed source nor a target that is not open yet.
     pub serves: bool,
+    /// The restore that has closed the shard.
+    pub restore: Option<RestoreState>,
 }
 
 /// The shards found in the data directories of stopped nodes of one cluster.
@@ -226,6 +228,7 @@ impl OfflineCluster {
                 node: node.clone(),
                 revision: sources.iter().map(|source| source.view.read().revision).max().unwrap_or(view.revision),
                 serves: !view.state.is_closed && view.state.reshard_target.is_none(),
+                restore: view.state.restore.as_deref().cloned(),
             }
         })
     }

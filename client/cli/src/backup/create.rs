@@ -4,19 +4,21 @@
 
 use super::format::{AccessToken, BackupDir, Keyspace, RestorePoint, Shard, Writer};
 use super::storage::{Lock, StorageError};
+use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Backup, Global, Output};
 use crate::connection::connect_to_cluster;
 use crate::outcome::{self, CliError, Outcome};
 use crate::output::{after_write, print_result};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use shkv_client::copying::{self, Page};
+use shkv_client::copying::{self, Moment, Page};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_net::platform;
+use shkv_proto::map::Map;
 use shkv_proto::message::CopyProgress;
 use shkv_proto::{KeyspaceId, ShardId};
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, stderr};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -30,6 +32,8 @@ const PAUSE_RATIO: u32 = 2;
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 /// Pause after an error with `--follow`.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Interval at which a request that is still waiting checks whether a restore has closed a shard.
+const CLOSED_CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// State of a shard's copy in progress.
 struct ShardCopy {
@@ -66,7 +70,11 @@ impl ShardCopy {
     ) -> Result<Self, CliError> {
         loop {
             let began = Instant::now();
-            let page = match client.copy_rows(self.shard, &self.progress).await {
+            let page = tokio::select! {
+                page = client.copy_rows(self.shard, &self.progress) => page,
+                error = until_closed(&client, self.shard) => Err(error), // a read can be cancelled
+            };
+            let page = match page {
                 Err(Error::Refused { code: RefusalCode::Forgotten, .. }) if upto.is_none() => {
                     self = Self::begin(&folder, self.shard)?; // the shard no longer has these changes
                     continue;
@@ -90,6 +98,45 @@ impl ShardCopy {
             }
         }
     }
+}
+
+/// Returns an error as soon as a restore has closed the shard. A request to it would otherwise wait for its whole timeout.
+async fn until_closed(client: &Client, shard: (KeyspaceId, ShardId)) -> Error {
+    loop {
+        tokio::time::sleep(CLOSED_CHECK_EVERY).await;
+        if let Ok(Some(_)) = client.restore_state(shard).await {
+            return Error::Unavailable { text: format!("a backup is being restored into shard {}", shard.1) };
+        }
+    }
+}
+
+/// Finds a moment of all keyspaces except `omitted`. Returns `None` if a restore closes another keyspace meanwhile.
+async fn find_moment(client: &Client, omitted: &BTreeSet<KeyspaceId>) -> Result<Option<Moment>, Error> {
+    let another_closed = async {
+        loop {
+            tokio::time::sleep(CLOSED_CHECK_EVERY).await;
+            let Ok(map) = client.newest_map().await else { continue };
+            if is_another_closed(client, &map, omitted).await {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        moment = client.moment_without(omitted) => moment.map(Some),
+        () = another_closed => Ok(None), // a write pause that is cancelled ends by its timeout
+    }
+}
+
+/// Returns whether a restore is known to have closed a keyspace that is not in `omitted`.
+async fn is_another_closed(client: &Client, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> bool {
+    client.closed_keyspaces(map).await.is_ok_and(|closed| closed.keys().any(|keyspace| !omitted.contains(keyspace)))
+}
+
+/// Returns whether a failure is explained by a change since `map` was read: a keyspace was dropped, resharded or closed.
+async fn is_outdated(client: &Client, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> bool {
+    let Ok(newest) = client.newest_map().await else { return false };
+    let has_all_shards = copying::shards(map).all(|info| copying::shards(&newest).any(|current| current.id == info.id));
+    !has_all_shards || is_another_closed(client, &newest, omitted).await
 }
 
 /// A backup that is open for writing.
@@ -155,11 +202,16 @@ async fn run_once(
     let restore_point = add_restore_point(client, folder, copies, output).await?;
     *has_restore_point = true;
     if let Some(count) = args.keep {
-        folder.keep_newest(count as usize)?;
+        folder.keep_newest(count as usize, &restore_point.unfinished)?;
     }
     let names: Vec<&str> = restore_point.keyspaces.iter().map(|keyspace| &keyspace.name[..]).collect();
-    let text = format!("{} can be restored: {}", restore_point.time, names.join(", "));
-    let json = json!({"time": restore_point.time, "unix_ms": restore_point.unix_ms, "keyspaces": names});
+    let left_out = &restore_point.unfinished;
+    left_out.iter().for_each(|restore| outcome::warn(output, &restore.left_out()));
+    let text = format!("{} can be restored: {}{}", restore_point.time, names.join(", "), unfinished::suffix(left_out));
+    let json = json!({
+        "time": restore_point.time, "unix_ms": restore_point.unix_ms, "keyspaces": names,
+        "left_out": unfinished::names(left_out),
+    });
     let outcome = match after_write(&text, print_result(output, &text, &json)) {
         Err(error) if args.follow => {
             outcome::report(Err(error), output); // a full disk or a closed pipe must not end the backup
@@ -182,7 +234,7 @@ async fn run_once(
 
 type Copies = BTreeMap<ShardId, ShardCopy>;
 
-/// Copies everything that is missing, and adds a restore point.
+/// Copies everything that is missing, and adds a restore point. Omits keyspaces that are closed for a restore.
 async fn add_restore_point(
     client: &Client,
     folder: &BackupDir,
@@ -192,53 +244,79 @@ async fn add_restore_point(
     let bar = bar(output);
     loop {
         let map = client.newest_map().await?;
-        copies.retain(|shard, _| copying::shards(&map).any(|info| info.id == *shard));
-        for info in copying::shards(&map) {
+        let closed = match client.closed_keyspaces(&map).await {
+            Err(_) if client.newest_map().await?.epoch != map.epoch => continue, // a shard may have been dropped
+            closed => closed?,
+        };
+        let omitted: BTreeSet<KeyspaceId> = closed.keys().copied().collect();
+        let shards: Vec<_> = copying::shards(&map).filter(|info| !omitted.contains(&info.keyspace)).collect();
+        if shards.is_empty() && !closed.is_empty() {
+            // A moment without keyspaces would become the one that `shkv restore` chooses.
+            let text = "all keyspaces are closed until a backup is restored into them; finish `shkv restore` first";
+            return Err(Error::Unavailable { text: text.into() }.into());
+        }
+        copies.retain(|shard, _| shards.iter().any(|info| info.id == *shard));
+        for info in shards {
             if let Entry::Vacant(entry) = copies.entry(info.id) {
                 entry.insert(ShardCopy::open(folder, (info.keyspace, info.id), output)?);
             }
         }
-        if let Err(failure) = copy(client, folder, copies, &bar, None).await {
-            let Ok(newest) = client.newest_map().await else { return Err(failure) };
-            if copying::shards(&map).all(|info| copying::shards(&newest).any(|current| current.id == info.id)) {
-                return Err(failure);
-            }
-            continue; // a keyspace was dropped or resharded during the copy
+        match copy(client, folder, copies, &bar, None).await {
+            Err(_) if is_outdated(client, &map, &omitted).await => continue,
+            done => done?,
         }
-        let moment = client.moment().await?;
+        let Some(moment) = find_moment(client, &omitted).await? else { continue };
         if !copies.keys().eq(moment.revisions.keys()) {
             continue; // a keyspace was resharded since the map was read
         }
         match copy(client, folder, copies, &bar, Some(&moment.revisions)).await {
             // A shard's change history no longer has the missing changes. The next attempt has fewer changes to copy.
             Err(CliError::Client(Error::Refused { code: RefusalCode::Forgotten, .. })) => continue,
+            Err(_) if is_outdated(client, &map, &omitted).await => continue,
             done => done?,
         }
         bar.finish_and_clear();
-        let auto = client.loads().await?.auto;
-        let mut separators = match crate::keyspaces::separators(client, &moment.map).await {
-            Err(Error::Refused { text, .. }) => {
-                outcome::warn(output, &format!("the separators of partitioned keyspaces are not saved: {text}"));
-                BTreeMap::new()
-            }
-            separators => separators?,
-        };
-        let mut keyspaces = Vec::new();
-        for info in moment.map.keyspaces.iter().filter(|info| info.id != KeyspaceId::SYSTEM) {
-            let mut shards = Vec::new();
-            for shard in moment.map.shards_of(info.id) {
-                let Some(shard_copy) = copies.get_mut(&shard.id) else { continue };
-                shard_copy.writer.finish()?;
-                let (revision, copy) = (moment.revisions[&shard.id], shard_copy.writer.name.clone());
-                shards.push(Shard { part: shard.part.clone(), revision, copy, pages: shard_copy.writer.next });
-            }
-            let (name, replicas, partition_by) = (info.name.clone(), info.replicas, separators.remove(&info.id));
-            keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), partition_by, shards });
+        let keyspaces = finish_copies(client, &moment, &omitted, copies, output).await?;
+        let mut restore_point = RestorePoint::new(moment.unix_ms, keyspaces, access_tokens(client).await?);
+        for info in &moment.map.keyspaces {
+            let restore = |moment: &String| UnfinishedRestore { keyspace: info.name.clone(), moment: moment.clone() };
+            restore_point.unfinished.extend(closed.get(&info.id).map(restore));
         }
-        let restore_point = RestorePoint::new(moment.unix_ms, keyspaces, access_tokens(client).await?);
         folder.add(&restore_point)?;
         return Ok(restore_point);
     }
+}
+
+/// Makes the copies durable, and returns the keyspaces of a moment with the pages that belong to it.
+async fn finish_copies(
+    client: &Client,
+    moment: &Moment,
+    omitted: &BTreeSet<KeyspaceId>,
+    copies: &mut Copies,
+    output: Output,
+) -> Result<Vec<Keyspace>, CliError> {
+    let auto = client.loads().await?.auto;
+    let mut separators = match crate::keyspaces::separators(client, &moment.map).await {
+        Err(Error::Refused { text, .. }) => {
+            outcome::warn(output, &format!("the separators of partitioned keyspaces are not saved: {text}"));
+            BTreeMap::new()
+        }
+        separators => separators?,
+    };
+    let mut keyspaces = Vec::new();
+    for info in moment.map.keyspaces.iter().filter(|info| info.id != KeyspaceId::SYSTEM && !omitted.contains(&info.id))
+    {
+        let mut shards = Vec::new();
+        for shard in moment.map.shards_of(info.id) {
+            let Some(shard_copy) = copies.get_mut(&shard.id) else { continue };
+            shard_copy.writer.finish()?;
+            let (revision, copy) = (moment.revisions[&shard.id], shard_copy.writer.name.clone());
+            shards.push(Shard { part: shard.part.clone(), revision, copy, pages: shard_copy.writer.next });
+        }
+        let (name, replicas, partition_by) = (info.name.clone(), info.replicas, separators.remove(&info.id));
+        keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), partition_by, shards });
+    }
+    Ok(keyspaces)
 }
 
 /// Copies each shard up to its revision in `upto`, or up to its current revision.

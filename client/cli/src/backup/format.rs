@@ -15,6 +15,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads and writes files")]
 
 use super::storage::{Lock, PendingFile, Storage, StorageError, StorageReader, UNFINISHED, rename};
+use super::unfinished::UnfinishedRestore;
 use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use shkv_client::copying::Page;
@@ -62,6 +63,10 @@ pub struct RestorePoint {
     pub keyspaces: Vec<Keyspace>,
     /// Valid access tokens at that time. The tokens themselves are not in the backup, and must be created again after a restore.
     pub access_tokens: Vec<AccessToken>,
+    /// Keyspaces that a restore had closed. A backup omits them from `keyspaces`; `recover` lists them with the rows that
+    /// they had so far.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfinished: Vec<UnfinishedRestore>,
 }
 
 /// Description of an access token.
@@ -104,7 +109,15 @@ impl RestorePoint {
     pub fn new(unix_ms: u64, keyspaces: Vec<Keyspace>, access_tokens: Vec<AccessToken>) -> Self {
         let at = std::time::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
         let time = humantime::format_rfc3339_millis(at).to_string();
-        Self { format: FORMAT, shkv: env!("SHKV_BUILD").into(), time, unix_ms, keyspaces, access_tokens }
+        Self {
+            format: FORMAT,
+            shkv: env!("SHKV_BUILD").into(),
+            time,
+            unix_ms,
+            keyspaces,
+            access_tokens,
+            unfinished: vec![],
+        }
     }
 
     /// Returns the shards of all keyspaces.
@@ -237,16 +250,24 @@ impl BackupDir {
         folder.join(&format!("n{:010}-{time}.json", number + 1)).write(&with_checksum(restore_point)?)
     }
 
-    /// Deletes all but the newest `count` restore points, and the copies that no remaining restore point uses.
+    /// Deletes all but the newest `count` restore points, and the copies that no remaining restore point uses. Keeps a
+    /// restore point that one of `restores` needs.
     ///
     /// # Errors
     /// A file cannot be deleted.
-    pub fn keep_newest(&self, count: usize) -> Result<(), StorageError> {
+    pub fn keep_newest(&self, count: usize, restores: &[UnfinishedRestore]) -> Result<(), StorageError> {
         let (folder, rows) = (self.0.join("moments"), self.0.join("rows"));
         let mut all = folder.names(".json")?;
         all.truncate(all.len().saturating_sub(count));
         for name in all {
-            folder.join(&name).remove()?;
+            let file = folder.join(&name);
+            if !restores.is_empty() {
+                let restore_point: RestorePoint = read_text(&file)?;
+                if restores.iter().any(|restore| restore.moment.starts_with(&restore_point.time)) {
+                    continue;
+                }
+            }
+            file.remove()?;
         }
         let restore_points = self.restore_points()?;
         for name in rows.names("")? {
@@ -568,7 +589,10 @@ mod tests {
         let (copy, last) = folder.copy_of(KeyspaceId(1), ShardId(2)).unwrap().unwrap();
         assert_eq!((copy.next, last), (4, page(4)));
 
-        folder.keep_newest(1).unwrap();
+        let restore = UnfinishedRestore { keyspace: "default".into(), moment: restore_points[0].time.clone() };
+        folder.keep_newest(1, &[restore]).unwrap();
+        assert_eq!(folder.restore_points().unwrap().len(), 2, "the moment that is being restored was deleted");
+        folder.keep_newest(1, &[]).unwrap();
         assert_eq!(folder.restore_points().unwrap().len(), 1);
         check(&folder).unwrap();
     }
@@ -604,7 +628,7 @@ mod tests {
         let times =
             || folder.restore_points().unwrap().iter().map(|restore_point| restore_point.unix_ms).collect::<Vec<_>>();
         assert_eq!(times(), [4_070_908_800_000, 1, 3, 4_070_908_800_000, 2]);
-        folder.keep_newest(2).unwrap();
+        folder.keep_newest(2, &[]).unwrap();
         assert_eq!(times(), [4_070_908_800_000, 2]);
     }
 

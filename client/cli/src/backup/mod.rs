@@ -9,9 +9,10 @@ mod format;
 pub mod recover;
 pub mod restore;
 mod storage;
+mod unfinished;
 
 use crate::args::{Backup, BackupCommand, Global};
-use crate::outcome::{CliError, Outcome};
+use crate::outcome::{self, CliError, Outcome};
 use crate::output::{after_write, print_result};
 use format::BackupDir;
 use serde_json::json;
@@ -62,6 +63,11 @@ fn verify(global: &Global, path: &Path) -> Result<Outcome, CliError> {
         format!("{} moments can be restored, from {} to {}", restore_points.len(), restore_points[0].time, newest.time);
     let times: Vec<&str> = restore_points.iter().map(|restore_point| &restore_point.time[..]).collect();
     let names: Vec<&str> = newest.keyspaces.iter().map(|keyspace| &keyspace.name[..]).collect();
-    let json = json!({ "moments": times, "keyspaces": names, "rows": rows });
+    for restore in &newest.unfinished {
+        let text = format!("the newest moment lacks rows of keyspace {}: {}", restore.keyspace, restore.reason());
+        outcome::warn(global.output, &text);
+    }
+    let left_out = unfinished::names(&newest.unfinished);
+    let json = json!({ "moments": times, "keyspaces": names, "rows": rows, "left_out": left_out });
     after_write(&text, print_result(global.output, &text, &json))
 }

@@ -2,6 +2,7 @@
 
 use super::format::{AccessToken, BackupDir, Keyspace, RestorePoint, Shard, Writer};
 use super::storage::StorageError;
+use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Recover};
 use crate::outcome::{self, CliError, Outcome};
 use crate::output::{after_write, print_result};
@@ -64,6 +65,11 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
         }
         lost += missing;
     }
+    let restores: Vec<_> = recovered.iter().filter_map(|keyspace| unfinished_restore(keyspace, &copies)).collect();
+    for restore in &restores {
+        let advice = "`shkv restore` leaves it out, unless --only names it";
+        outcome::warn(output, &format!("keyspace {} is incomplete: {}; {advice}", restore.keyspace, restore.reason()));
+    }
     let names: Vec<&str> = recovered.iter().map(|keyspace| &keyspace.name[..]).collect();
     let summary = format!("{} can be recovered from {} nodes", names.join(", "), offline.nodes());
     confirm(output, args, &summary, is_complete && offline.warnings.is_empty())?;
@@ -89,13 +95,28 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             shards,
         });
     }
-    let restore_point = RestorePoint::new(platform::unix_time().as_millis() as u64, keyspaces, access_tokens);
+    let mut restore_point = RestorePoint::new(platform::unix_time().as_millis() as u64, keyspaces, access_tokens);
+    restore_point.unfinished = restores;
     folder.check(&restore_point)?;
     folder.add(&restore_point)?;
     let to = args.to.display();
     let text = format!("recovered {rows} rows; start a new cluster, and restore them there: shkv restore {to}");
-    let json = json!({ "keyspaces": names, "rows": rows, "lost_shards": lost, "time": restore_point.time });
+    let json = json!({
+        "keyspaces": names, "rows": rows, "lost_shards": lost, "time": restore_point.time,
+        "incomplete": unfinished::names(&restore_point.unfinished),
+    });
     after_write(&text, print_result(output, &text, &json))
+}
+
+/// Returns the restore that may not have written all rows of a keyspace. One complete shard proves nothing here, because
+/// the remaining replica of another shard may lack its last entries.
+fn unfinished_restore(
+    keyspace: &RecoveredKeyspace,
+    copies: &BTreeMap<ShardId, ShardCopy>,
+) -> Option<UnfinishedRestore> {
+    let mut states = keyspace.parts.iter().filter_map(|(_, shard)| copies.get(&(*shard)?)?.restore.as_ref());
+    let state = states.find(|state| !state.is_complete)?;
+    Some(UnfinishedRestore { keyspace: keyspace.name.clone(), moment: state.moment.clone() })
 }
 
 /// Returns the data directories of nodes among `paths` and their direct subdirectories.

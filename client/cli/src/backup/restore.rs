@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, and spawns concurrent writes")]
 
 use super::format::{BackupDir, Keyspace, RestorePoint, Shard};
+use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Restore};
 use crate::connection::connect_to_cluster;
 use crate::outcome::{self, CliError, Outcome};
@@ -34,15 +35,8 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     super::check_keyspace(global, "--only chooses what is restored")?;
     let folder = BackupDir::open(&args.folder)?;
     let mut restore_point = select_restore_point(&folder, &args)?;
-    let keyspaces = &mut restore_point.keyspaces;
-    if !args.only.is_empty() {
-        if let Some(name) = args.only.iter().find(|name| !keyspaces.iter().any(|keyspace| keyspace.name == **name)) {
-            let names: Vec<&str> = keyspaces.iter().map(|keyspace| &keyspace.name[..]).collect();
-            return Err(CliError::Usage(format!("the backup has no keyspace {name:?}; it has {}", names.join(", "))));
-        }
-        keyspaces.retain(|keyspace| args.only.contains(&keyspace.name)); // damage to the others does not matter
-    }
-    if args.into.is_some() && keyspaces.len() != 1 {
+    let left_out = select_keyspaces(&mut restore_point, &args.only, global.output)?;
+    if args.into.is_some() && restore_point.keyspaces.len() != 1 {
         return Err(CliError::Usage("--into names one keyspace: name one with --only, too".into()));
     }
     let rows = folder.check(&restore_point)?;
@@ -98,8 +92,53 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     let names: Vec<&str> = targets.iter().map(|(_, name)| &name[..]).collect();
     let text =
         format!("restored {} as of {}: {} in {seconds:.1} s", names.join(", "), restore_point.time, sizes::show(bytes));
-    let json = json!({ "keyspaces": names, "time": restore_point.time, "bytes": bytes, "seconds": seconds });
+    let text = text + &unfinished::suffix(&left_out);
+    let json = json!({
+        "keyspaces": names, "time": restore_point.time, "bytes": bytes, "seconds": seconds,
+        "left_out": unfinished::names(&left_out),
+    });
     after_write(&text, print_result(global.output, &text, &json))
+}
+
+/// Removes the keyspaces that are not to be restored, so that damage to them does not matter. An incomplete keyspace is
+/// restored only if `only` names it. Returns the incomplete keyspaces that are omitted from a restore of everything.
+fn select_keyspaces(
+    restore_point: &mut RestorePoint,
+    only: &[String],
+    output: Output,
+) -> Result<Vec<UnfinishedRestore>, CliError> {
+    let RestorePoint { keyspaces, unfinished, time, .. } = restore_point;
+    let restore_into = |name: &str| unfinished.iter().find(|restore| restore.keyspace == name);
+    if only.is_empty() {
+        keyspaces.retain(|keyspace| restore_into(&keyspace.name).is_none());
+        unfinished.iter().for_each(|restore| outcome::warn(output, &restore.left_out()));
+        if keyspaces.is_empty() && !unfinished.is_empty() {
+            return Err(CliError::Usage(
+                "all keyspaces are incomplete; to restore one anyway, name it with --only".into(),
+            ));
+        }
+        return Ok(unfinished.clone());
+    }
+    for name in only {
+        let has_rows = keyspaces.iter().any(|keyspace| keyspace.name == *name);
+        match (has_rows, restore_into(name).map(UnfinishedRestore::reason)) {
+            (true, None) => {}
+            (true, Some(reason)) => outcome::warn(output, &format!("keyspace {name} is incomplete: {reason}")),
+            (false, Some(reason)) => {
+                let text = format!("the moment {time} lacks keyspace {name:?}: {reason}; choose another one with --at");
+                return Err(CliError::Usage(text));
+            }
+            (false, None) => {
+                let names: Vec<&str> = keyspaces.iter().map(|keyspace| &keyspace.name[..]).collect();
+                return Err(CliError::Usage(format!(
+                    "the backup has no keyspace {name:?}; it has {}",
+                    names.join(", ")
+                )));
+            }
+        }
+    }
+    keyspaces.retain(|keyspace| only.contains(&keyspace.name));
+    Ok(vec![])
 }
 
 /// Returns the newest restore point, or the newest one up to `--at`.

@@ -4,6 +4,7 @@
 mod backup;
 mod buckets;
 mod causal;
+mod closed_keyspaces;
 mod commands;
 mod console;
 mod database;
