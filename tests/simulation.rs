@@ -14,7 +14,7 @@ use shkv_tests::sim::lost_responses::{OUTCOME_INHERITED, retry_after_reshard};
 use shkv_tests::sim::redis_workload::REDIS_FROM;
 use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
-use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program};
+use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program, start_over_beside_program};
 use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, SeedReport, Setup, run};
 use shkv_tests::sim::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
 use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
@@ -309,6 +309,15 @@ fn restore_neither_loses_writes_nor_repeats_ids() {
     }
     assert!(restored >= 1 && refused >= 1, "{restored} restores succeeded, {refused} were refused; expected both");
     let is_found = |seed| !restore_beside_program(seed, Some(Bug::OpenDuringRestore)).violations.is_empty();
+    assert!((1..=12).any(is_found), "OpenDuringRestore is not found within 12 seeds");
+}
+
+#[test]
+fn keyspace_stays_closed_while_a_restore_starts_over() {
+    for seed in 1..=6 {
+        assert_valid(&start_over_beside_program(seed, None));
+    }
+    let is_found = |seed| !start_over_beside_program(seed, Some(Bug::OpenDuringRestore)).violations.is_empty();
     assert!((1..=12).any(is_found), "OpenDuringRestore is not found within 12 seeds");
 }
 

@@ -6,7 +6,7 @@ use shkv_tests::sim::failover::leader_failure_under_writes;
 use shkv_tests::sim::lost_history::reshard_after_node_and_history_loss;
 use shkv_tests::sim::lost_responses::retry_after_reshard;
 use shkv_tests::sim::repartition::repartition_under_batches;
-use shkv_tests::sim::restore::restore_beside_program;
+use shkv_tests::sim::restore::{restore_beside_program, start_over_beside_program};
 use shkv_tests::sim::run::{SeedReport, Setup, run};
 use shkv_tests::sim::scenarios::restarts::crashes_after_restart;
 use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
@@ -108,6 +108,7 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
             repartition_under_batches(seed),
             causal_read_with_stale_map(seed),
             restore_beside_program(seed, args.plant),
+            start_over_beside_program(seed, args.plant),
             crashes_after_restart(seed, args.plant),
             large_value_on_slow_link(seed, SlowLink::ToFollowers, args.plant),
             large_value_on_slow_link(seed, SlowLink::ToReturningFollower, args.plant),
