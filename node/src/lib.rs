@@ -9,6 +9,7 @@
 //! ```
 
 mod clock;
+mod contacts;
 pub mod disk;
 mod level;
 pub mod log;

@@ -123,6 +123,13 @@ impl Peers {
         send_one_way(self.links(node).ok_or(DropReason::Disconnected)?.link(0), &frame)
     }
 
+    /// Sends a node a frame without messages, which shows that the connection works. Opens the connection if necessary.
+    pub fn probe(&self, node: NodeId) {
+        if let Some(links) = self.links(node) {
+            let _ = send_frame(links.heartbeat_link(), &[], 0); // the peer reports missing probes
+        }
+    }
+
     /// Connects to nodes before messages are sent, because messages sent while a connection is down are dropped.
     pub async fn connect_ahead(&self, nodes: impl Iterator<Item = NodeId>, deadline: Instant) {
         let links: Vec<Link> = nodes.filter(|node| *node != self.me).filter_map(|node| self.link(node)).collect();

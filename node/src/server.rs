@@ -26,7 +26,7 @@ use shkv_net::platform;
 use shkv_net::platform::net::{self, StdListener, TcpListener, TcpStream};
 use shkv_net::session::accept_with_keyring;
 use shkv_proto::limits::Limits;
-use shkv_proto::message::{BuildInfo, Failure, Hello, RefusalCode, Role, Welcome};
+use shkv_proto::message::{BuildInfo, DETAILS_SINCE, Failure, Hello, NodeOptions, RefusalCode, Role, Welcome, level};
 use shkv_proto::{ClusterId, NodeId, ShardId};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -159,6 +159,13 @@ impl Node {
         if !platform::is_simulated() {
             handles[0].spawn(tracker.track_future(scrub::run(shared.clone())));
         }
+        if level() >= DETAILS_SINCE {
+            let probing = shared.clone();
+            handles[0].spawn(tracker.track_future(async move {
+                let probes = probing.contacts.probe_regularly(&probing.peers, || probing.routes());
+                probing.stop.run_until_cancelled(probes).await;
+            }));
+        }
         let advertised_addr = registration.addr.clone();
         if !registration.balancers.is_empty() {
             handles[0].spawn(tracker.track_future(keep_registered(shared.clone(), registration)));
@@ -279,14 +286,7 @@ fn registration(config: &NodeConfig, listens: SocketAddr) -> Result<Registration
     {
         return Err(StartError::Advertise { addr: invalid_addr.clone() });
     }
-    Ok(Registration {
-        balancers: config.join.clone(),
-        addr,
-        addr_outside: config.advertise_outside.clone(),
-        domain: config.domain.clone(),
-        capacity: config.capacity,
-        instance: config.instance.clone(),
-    })
+    Ok(Registration { balancers: config.join.clone(), addr })
 }
 
 fn join_threads(threads: Vec<Thread>) {
@@ -385,6 +385,12 @@ fn open(
         mailboxes,
         config.raft_only,
         config.steps.clone(),
+        NodeOptions {
+            addr_outside: config.advertise_outside.clone(),
+            domain: config.domain.clone(),
+            capacity: config.capacity,
+            instance: config.instance.clone(),
+        },
     ));
     let mut shards: Vec<Vec<_>> = handles.iter().map(|_| Vec::new()).collect();
     for ((shard, meta), base) in replicas.into_iter().zip(bases.into_values()) {

@@ -2,6 +2,7 @@
 
 use crate::Tuning;
 use crate::clock::Clock;
+use crate::contacts::Contacts;
 use crate::disk::identity::Identity;
 use crate::disk::space::DiskSpace;
 use crate::level::Levels;
@@ -21,7 +22,8 @@ use crate::testing::faults;
 use crate::testing::txn_points::Steps;
 use crate::write_pause::WritePause;
 use parking_lot::{Mutex, RwLock};
-use shkv_proto::message::{Failure, NodeLoad, NodeStatus, ShardLoad, TxnId, level};
+use rand::RngExt;
+use shkv_proto::message::{Failure, NodeDetails, NodeLoad, NodeOptions, NodeStatus, ShardLoad, TxnId, level};
 use shkv_proto::route::Routes;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ReplicaId, ShardId};
 use std::collections::BTreeSet;
@@ -39,6 +41,10 @@ use tokio_util::sync::CancellationToken;
 pub struct Shared {
     /// The node's identity.
     pub identity: Identity,
+    /// Random number that identifies this process among all that use the node's identity.
+    pub run: u64,
+    /// The options of the node that the map stores.
+    pub options: NodeOptions,
     /// The node's budgets.
     pub tuning: Tuning,
     /// The node's monotonic clock.
@@ -59,6 +65,8 @@ pub struct Shared {
     pub space: Arc<DiskSpace>,
     /// The other nodes.
     pub peers: Peers,
+    /// Which of them are reachable.
+    pub contacts: Contacts,
     /// The cluster's feature level.
     pub levels: Arc<Levels>,
     /// Whether the fast path for entries is disabled.
@@ -114,10 +122,13 @@ impl Shared {
         owners: Vec<mpsc::Sender<Message>>,
         raft_only: bool,
         steps: Steps,
+        options: NodeOptions,
     ) -> Self {
         let sync_us = owners.iter().map(|_| AtomicU32::new(0)).collect();
         Self {
             identity,
+            run: shkv_net::platform::rng().random(),
+            options,
             tuning,
             clock,
             log,
@@ -128,6 +139,7 @@ impl Shared {
             request_stats: Arc::default(),
             space,
             peers,
+            contacts: Contacts::default(),
             levels,
             raft_only,
             steps,
@@ -341,6 +353,11 @@ impl Shared {
             let moment = replica_view.view.read().state.restore.as_ref()?.moment.clone();
             Some((replica_view.keyspace(), moment))
         })
+    }
+
+    /// Returns the identity, options and contacts of this process.
+    pub fn details(&self) -> NodeDetails {
+        NodeDetails { run: self.run, options: self.options.clone(), peers: self.contacts.report(&self.peers) }
     }
 
     /// Returns the node's status and load, which balancers request.

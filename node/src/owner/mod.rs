@@ -131,6 +131,8 @@ pub struct Owner {
     last_batch: ProposalBatch,
     /// Shards with writes that wait until proposals are allowed again.
     blocked_shards: Vec<u32>,
+    /// Whether the owner has logged that a replica lacks entries that it had acknowledged.
+    has_logged_loss: bool,
 }
 
 impl Owner {
@@ -162,6 +164,7 @@ impl Owner {
             round: Round::default(),
             last_batch: ProposalBatch::default(),
             blocked_shards: Vec::new(),
+            has_logged_loss: false,
         };
         for shard in shards {
             owner.add_shard(shard, false);
@@ -317,6 +320,17 @@ impl Owner {
         let number = message.shard.0;
         let Some(shard) = self.shards.get_mut(number) else { return };
         if message.to != shard.replica.id() {
+            return;
+        }
+        if shard.replica.has_lost_entries(message) {
+            // Leaders repeat their heartbeats several times a second, for every shard.
+            if !std::mem::replace(&mut self.has_logged_loss, true) {
+                tracing::error!(
+                    shard = number,
+                    "the node has lost writes that it had acknowledged, as after a reset to an older copy of its disk: \
+                     stop it, remove its data directory and start it again"
+                );
+            }
             return;
         }
         // A snapshot is accepted only through `staged`, after its rows were received on a separate connection.

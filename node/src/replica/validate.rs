@@ -4,6 +4,13 @@ use super::{APPEND, APPEND_RESPONSE, COUNTER_MAX, HEARTBEAT, PRE_VOTE_RESPONSE, 
 use shkv_proto::message::{EntryHead, RaftMessage};
 
 impl Replica {
+    /// Returns whether a leader's message shows that this replica has lost entries: a heartbeat commits only what its receiver has
+    /// acknowledged.
+    #[must_use]
+    pub fn has_lost_entries(&self, wire: &RaftMessage) -> bool {
+        wire.kind == HEARTBEAT && wire.commit > self.raft.raft.raft_log.last_index()
+    }
+
     /// Returns whether a message from a peer satisfies the conditions whose violation makes raft-rs panic. The message must not commit or
     /// acknowledge entries that this log does not have, and must not overwrite committed entries.
     #[must_use]
@@ -27,7 +34,7 @@ impl Replica {
             && match wire.kind {
                 // raft-rs returns term 0 for indexes beyond the log, which would match an entry that does not exist.
                 APPEND => (wire.index == 0) == (wire.log_term == 0),
-                HEARTBEAT => wire.commit <= last,
+                HEARTBEAT => !self.has_lost_entries(wire),
                 APPEND_RESPONSE => wire.reject || wire.index <= last,
                 _ => true,
             }

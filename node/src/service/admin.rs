@@ -19,7 +19,7 @@ use crate::testing::faults;
 use shkv_net::access::decode_revoked;
 use shkv_proto::codec;
 use shkv_proto::message::{
-    ChangeReplicas, CreateReplica, Failure, FirstRevision, Heartbeat, HeartbeatLevel, Hello, NodeNotice,
+    ChangeReplicas, CreateReplica, DETAILS_SINCE, Failure, FirstRevision, Heartbeat, HeartbeatLevel, Hello, NodeNotice,
     REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader, level,
 };
 use shkv_proto::{Frame, ReplicaId, ShardId};
@@ -84,6 +84,9 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             let notice = NodeNotice { is_stopping: shared.is_stopping.load(Ordering::Relaxed), restores, sync_us };
             tail.extend(codec::encode(&notice).unwrap_or_default());
         }
+        if level() >= DETAILS_SINCE {
+            tail.extend(codec::encode(&shared.details()).unwrap_or_default());
+        }
         reply.done_with(&status, tail.into());
     });
 }
@@ -93,7 +96,7 @@ pub fn create(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let Some((create, reply)) = head_of::<CreateReplica>(frame, reply) else { return };
     match first_revision(&frame.tail) {
         Ok(revision) => {
-            drop(tokio::spawn(async move { reply.result(create_replica(&shared, create, revision).await) }))
+            drop(tokio::spawn(async move { reply.result(create_replica(&shared, create, revision).await) }));
         }
         Err(failure) => reply.failed(&failure),
     }

@@ -9,11 +9,13 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one for each balancer; starts timers: between attempts")]
 
 use crate::shared::Shared;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use shkv_net::link::done_or_failure;
 use shkv_net::session::{self, Session, SessionError};
 use shkv_proto::limits::DEADLINE_MS_MAX;
-use shkv_proto::message::{Failure, Join, JoinDone, RefusalCode, Role, Welcome};
+use shkv_proto::message::{
+    DETAILS_SINCE, Failure, Join, JoinDone, JoinProcess, NodeOptions, RefusalCode, Role, Welcome, level,
+};
 use shkv_proto::{ClusterId, Frame, Header, Kind, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,14 +44,6 @@ pub struct Registration {
     pub balancers: Vec<String>,
     /// The address at which members reach the node.
     pub addr: String,
-    /// The address at which clients outside of the members' network reach the node.
-    pub addr_outside: Option<String>,
-    /// The node's failure domain, such as a rack or a zone.
-    pub domain: String,
-    /// The node's capacity relative to other nodes.
-    pub capacity: u32,
-    /// The provisioner's name for the node.
-    pub instance: String,
 }
 
 /// Why a balancer did not accept the node.
@@ -173,6 +167,8 @@ fn handle_error(shared: &Shared, addr: &str, error: RegisterError) -> Result<Str
     let is_permanent = match code {
         RefusalCode::NotBootstrapped => false,
         RefusalCode::Retired => true,
+        // The node's own cluster has found another process with the same id.
+        RefusalCode::NotAllowed if ours == theirs => true,
         _ => ours.is_none(),
     };
     let reason = format!("the balancer at {addr} does not accept the node: {text}");
@@ -216,20 +212,22 @@ async fn send_join(
     registration: &Registration,
     mut session: Session<Welcome>,
 ) -> Result<JoinDone, RegisterError> {
-    let Registration { addr, addr_outside, domain, capacity, instance, .. } = registration.clone();
+    let NodeOptions { addr_outside, domain, capacity, instance } = shared.options.clone();
     let join = Join {
         cluster: shared.cluster(),
         id: shared.identity.id(),
         name: shared.identity.name().to_owned(),
-        addr,
+        addr: registration.addr.clone(),
         addr_outside,
         domain,
         capacity,
         instance,
     };
     let head = codec::encode(&join).map_err(|error| RegisterError::Temporary(error.to_string()))?;
+    let process =
+        (level() >= DETAILS_SINCE).then(|| codec::encode(&JoinProcess { run: shared.run }).unwrap_or_default());
     let deadline_ms = (REGISTER_TIME_MAX.as_millis() as u32).min(DEADLINE_MS_MAX);
-    let frame = Frame::new(Header { deadline_ms, ..Header::new(Kind::Join) }, head, Bytes::new());
+    let frame = Frame::new(Header { deadline_ms, ..Header::new(Kind::Join) }, head, process.unwrap_or_default());
     let mut bytes = BytesMut::with_capacity(frame.wire_bytes());
     frame.encode(&mut bytes);
     session.writer.write_all(&bytes).await.map_err(|error| RegisterError::Temporary(error.to_string()))?;

@@ -31,6 +31,7 @@ use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
 use smallvec::SmallVec;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Entries of at least this size share the memory of the frame in which they were received.
@@ -48,6 +49,10 @@ const SNAPSHOT_SILENCE_MAX: Duration = Duration::from_secs(10);
 pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
     let Session { mut reader, writer, peer, build_info, caller, validity } = session;
     let _connected = (peer.role == Role::Balancer).then(|| shared.levels.balancer_connected(build_info.level));
+    let received = match peer.role {
+        Role::Node(node) => Some(shared.contacts.received_flag(node)),
+        Role::Balancer | Role::Client => None,
+    };
     let stream = SharedStream::new(writer);
     let conn = Arc::new(Conn::new(stream.clone(), shared.clock, shared.request_stats.clone()));
     let mut writing = tokio::spawn({
@@ -85,6 +90,7 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
         }
         match read {
             Ok(true) => {
+                received.iter().for_each(|flag| flag.store(true, Ordering::Relaxed));
                 connection.batch(&mut frames).await;
                 conn.outbox.flush(&stream); // writes the responses that are ready together
             }
@@ -221,7 +227,11 @@ impl Connection {
         let Some(replica_view) = self.shared.replica_view(frame.header.shard) else {
             return Err((reply, Failure::WrongShard { epoch }));
         };
-        if self.shared.space.is_full() && machine::needs_disk_space(kind, &frame.head) {
+        // The system shard may use the reserve: every remedy for a full disk, such as a drop or a new node, changes the map.
+        if self.shared.space.is_full()
+            && replica_view.shard != ShardId::SYSTEM
+            && machine::needs_disk_space(kind, &frame.head)
+        {
             return Err((reply, disk_full()));
         }
         let level = self.shared.levels.cluster();

@@ -10,6 +10,7 @@ mod change;
 mod changes;
 mod cluster;
 mod consensus;
+mod health;
 mod reshard;
 mod write;
 
@@ -20,6 +21,7 @@ pub use change::*;
 pub use changes::*;
 pub use cluster::*;
 pub use consensus::*;
+pub use health::*;
 pub use reshard::*;
 pub use write::*;
 

@@ -1,0 +1,129 @@
+//! Monitors the connections to other nodes, for the heartbeats of balancers.
+//!
+//! Raft exchanges no messages between two followers, although they need each other as soon as their leader stops. So each node
+//! regularly sends its peers a frame without Raft messages, which every release accepts, and reports the peers that stay silent.
+
+use crate::peers::Peers;
+use parking_lot::Mutex;
+use shkv_proto::message::DETAILS_SINCE;
+use shkv_proto::route::Routes;
+use shkv_proto::{Map, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::MissedTickBehavior;
+
+/// Interval between two probes of a peer.
+const PROBE_EVERY: Duration = Duration::from_millis(500);
+/// Consecutive intervals without contact after which a peer is unreachable. Intervals are counted instead of time, because a pause of
+/// this process says nothing about the peer.
+const SILENT_INTERVALS_MAX: u32 = 3;
+/// In a cluster of up to this many nodes, each node monitors all others; in a larger one, the nodes with which it shares a shard.
+const FULL_MESH_NODES_MAX: usize = 16;
+
+/// The contacts of a node with its peers.
+#[derive(Debug, Default)]
+pub struct Contacts {
+    /// For each node that has connected: whether a frame has arrived from it in the current interval.
+    received: Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>,
+    monitored: Mutex<BTreeMap<NodeId, Contact>>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Contact {
+    /// Whether messages have ever passed in both directions.
+    has_worked: bool,
+    /// Completed intervals since they last did.
+    silent_intervals: u32,
+}
+
+impl Contacts {
+    /// Returns the flag that a connection from `node` sets whenever it receives frames.
+    pub fn received_flag(&self, node: NodeId) -> Arc<AtomicBool> {
+        self.received.lock().entry(node).or_default().clone()
+    }
+
+    /// Returns the monitored peers, each with whether it is reachable. Omits new peers for which that is not known yet.
+    pub fn report(&self, peers: &Peers) -> Vec<(NodeId, bool)> {
+        let monitored = self.monitored.lock().clone();
+        let report_of = |(node, contact): (NodeId, Contact)| {
+            let is_connected = level_of(peers, node).is_some();
+            match contact {
+                _ if is_connected && self.received_flag(node).load(Ordering::Relaxed) => Some((node, true)),
+                Contact { silent_intervals: SILENT_INTERVALS_MAX.., .. } => Some((node, false)),
+                Contact { has_worked: true, .. } => Some((node, is_connected)),
+                Contact { has_worked: false, .. } => None,
+            }
+        };
+        monitored.into_iter().filter_map(report_of).collect()
+    }
+
+    /// Probes the peers in the current `map` for ever.
+    pub async fn probe_regularly(&self, peers: &Peers, map: impl Fn() -> Option<Arc<Routes>>) {
+        let mut interval = tokio::time::interval(PROBE_EVERY);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut epoch = None;
+        loop {
+            interval.tick().await;
+            if let Some(routes) = map().filter(|routes| Some(routes.map().epoch) != epoch) {
+                epoch = Some(routes.map().epoch);
+                self.monitor(&nodes_to_monitor(routes.map(), peers.me()));
+            }
+            self.end_interval(peers);
+        }
+    }
+
+    fn monitor(&self, nodes: &BTreeSet<NodeId>) {
+        let mut monitored = self.monitored.lock();
+        *monitored = nodes.iter().map(|node| (*node, monitored.get(node).copied().unwrap_or_default())).collect();
+    }
+
+    fn end_interval(&self, peers: &Peers) {
+        let mut monitored = self.monitored.lock();
+        for (node, contact) in monitored.iter_mut() {
+            let has_received = self.received_flag(*node).swap(false, Ordering::Relaxed);
+            // An earlier release sends no probes, so an open connection must suffice.
+            let works = level_of(peers, *node).is_some_and(|level| has_received || level < DETAILS_SINCE);
+            contact.has_worked |= works;
+            contact.silent_intervals = if works { 0 } else { contact.silent_intervals.saturating_add(1) };
+            peers.probe(*node);
+        }
+        // Forgets nodes that are neither monitored nor connected.
+        self.received.lock().retain(|node, flag| monitored.contains_key(node) || Arc::strong_count(flag) > 1);
+    }
+}
+
+/// Returns the feature level of a node while the connection to it is up.
+fn level_of(peers: &Peers, node: NodeId) -> Option<u32> {
+    Some(peers.link(node)?.build_info()?.level)
+}
+
+fn nodes_to_monitor(map: &Map, me: NodeId) -> BTreeSet<NodeId> {
+    let mut nodes: BTreeSet<NodeId> = if map.nodes.len() <= FULL_MESH_NODES_MAX {
+        map.nodes.iter().map(|node| node.id).collect()
+    } else {
+        let own_shards = map.shards.iter().filter(|shard| shard.replica_on(me).is_some());
+        own_shards.flat_map(|shard| &shard.replicas).map(|replica| replica.node).collect()
+    };
+    nodes.remove(&me);
+    nodes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shkv_proto::map::{NodeInfo, Part, ShardInfo};
+    use shkv_proto::{ClusterId, KeyspaceId, ShardId};
+
+    #[test]
+    fn large_cluster_probes_only_within_shards() {
+        let map_of = |count: usize| Map {
+            nodes: (1..=count as u64).map(|n| NodeInfo::new(NodeId(n), "", "")).collect(),
+            shards: vec![ShardInfo::new(ShardId(1), KeyspaceId(1), Part::all(), &[1, 2, 3].map(NodeId))],
+            ..Map::empty(ClusterId(1))
+        };
+        assert_eq!(nodes_to_monitor(&map_of(FULL_MESH_NODES_MAX), NodeId(1)).len(), FULL_MESH_NODES_MAX - 1);
+        assert_eq!(nodes_to_monitor(&map_of(FULL_MESH_NODES_MAX + 1), NodeId(1)), [2, 3].map(NodeId).into());
+    }
+}
