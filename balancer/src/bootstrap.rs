@@ -6,14 +6,15 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
 use crate::cluster::Cluster;
-use crate::{Bootstrap, OwnNode, StartError, layout, pre_bootstrap, system};
+use crate::control::admin;
+use crate::{Bootstrap, OwnNode, StartError, layout, node_probe, pre_bootstrap, system};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
 use shkv_net::link::{CallError, Link};
 use shkv_net::platform::net::TcpListener;
 use shkv_net::session::{ConnectOptions, Session};
 use shkv_proto::map::{NodeInfo, ShardInfo};
-use shkv_proto::message::{CreateReplica, MapDone, NodeStatus, Role, Welcome};
+use shkv_proto::message::{CreateReplica, MapDone, NodeOptions, NodeStatus, Role, Welcome};
 use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,6 +49,17 @@ pub(crate) struct FoundNode {
     id: NodeId,
     name: String,
     cluster: Option<ClusterId>,
+    /// The options that it was started with; earlier releases report none.
+    options: Option<NodeOptions>,
+}
+
+impl FoundNode {
+    /// Returns the node's entry in the first map, with the address at which other members reach it.
+    fn info(&self, addr: &str) -> NodeInfo {
+        let mut info = NodeInfo::new(self.id, self.name.clone(), addr);
+        self.options.iter().for_each(|options| admin::adopt_options(&mut info, options));
+        info
+    }
 }
 
 /// The process that answers at an address.
@@ -174,7 +186,10 @@ async fn probe(addr: &str, session: Session<Welcome>, keyring: Option<Arc<Keyrin
     let welcome = session.peer.clone();
     match (welcome.role, welcome.cluster) {
         (Role::Node(id), cluster) => {
-            Ok(Responder::Node(FoundNode { addr: addr.to_owned(), id, name: welcome.name, cluster }))
+            drop(session);
+            let (_, tail) = node_probe::describe(addr, keyring).await.map_err(ProbeError::Other)?;
+            let options = tail.details.map(|details| details.options);
+            Ok(Responder::Node(FoundNode { addr: addr.to_owned(), id, name: welcome.name, cluster, options }))
         }
         (Role::Balancer, Some(cluster)) => {
             drop(session);
@@ -317,10 +332,7 @@ impl Search {
         let layout = layout.ok_or(StartError::NoCluster)?;
         if let (Some(own), Some(own_found)) = (&self.own, self.own()) {
             layout::check(layout, 1).map_err(StartError::Layout)?;
-            return Ok(CreationPlan {
-                nodes: vec![NodeInfo::new(own.id, own_found.name.clone(), own.advertised_addr.clone())],
-                layout,
-            });
+            return Ok(CreationPlan { nodes: vec![own_found.info(&own.advertised_addr)], layout });
         }
         if !self.have_enough_answered() || (self.nodes_min == 0 && !self.unanswered.is_empty()) {
             return Err(StartError::NodesMissing { missing: self.missing() });
@@ -333,8 +345,7 @@ impl Search {
         if let Some(error) = self.found.values().find_map(|node| addr::check(&node.addr).err()) {
             return Err(StartError::Layout(error));
         }
-        let info = |node: &FoundNode| NodeInfo::new(node.id, node.name.clone(), node.addr.clone());
-        Ok(CreationPlan { nodes: self.found.values().map(info).collect(), layout })
+        Ok(CreationPlan { nodes: self.found.values().map(|node| node.info(&node.addr)).collect(), layout })
     }
 
     /// Lists the addresses that have not led to a node or a cluster, each with the last error.
@@ -599,7 +610,13 @@ mod tests {
         };
         let layout = Some(Bootstrap { shards: 1, replicas: 1 });
         let node = |id: u64, addr: &str| {
-            let found = FoundNode { addr: addr.to_owned(), id: NodeId(id), name: format!("Server{id}"), cluster: None };
+            let found = FoundNode {
+                addr: addr.to_owned(),
+                id: NodeId(id),
+                name: format!("Server{id}"),
+                cluster: None,
+                options: None,
+            };
             (addr.to_owned(), Ok(Responder::Node(found)))
         };
         for (addr, answer) in [node(1, "one:1"), node(7, "new:1"), node(8, "newer:1")] {

@@ -5,24 +5,23 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
-use crate::control::plan::replication_factor;
 use crate::foreign_members::ForeignMembers;
 use crate::health::Health;
 use crate::load_history::LoadHistory;
-use crate::metrics::{HealthLabel, KeyspaceLabel, Metrics, NodeLabel};
+use crate::metrics::{HealthLabel, KeyspaceLabel, KindLabel, Metrics, NodeLabel};
 use crate::provision::Provisioner;
-use crate::readiness;
 use crate::system_rows::SystemState;
+use crate::{problems, readiness, status};
 use parking_lot::{Mutex, RwLock};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
-use shkv_net::local::ClusterReadiness;
+use shkv_net::local::{BalancerReadiness, ClusterReadiness};
 use shkv_net::platform;
 use shkv_net::platform::notify::{Notifier, Subscription};
 use shkv_net::pool::{Connector, NodeLinks, Pool};
 use shkv_proto::limits::CREDIT_REQUESTS;
 use shkv_proto::map::{NodeInfo, Part, ReplicaRole, ShardInfo};
-use shkv_proto::message::{Controller, MemberLevels, NodeHealth, NodeLoad, NodeNotice, NodeStatus, Role};
+use shkv_proto::message::{Controller, MemberLevels, NodeDetails, NodeHealth, NodeLoad, NodeNotice, NodeStatus, Role};
 use shkv_proto::route::Routes;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,6 +101,8 @@ pub(crate) struct HeartbeatTail {
     pub(crate) load: Option<NodeLoad>,
     /// Whether the node is about to stop.
     pub(crate) notice: NodeNotice,
+    /// Its options, and which peers it reaches.
+    pub(crate) details: Option<NodeDetails>,
 }
 
 /// Configuration of a running balancer.
@@ -296,6 +297,7 @@ impl Cluster {
             health.record_levels(node, tail.levels, (sent_ms, unix_ms()));
             health.record_load(node, tail.load);
             health.record_notice(node, tail.notice);
+            health.record_details(node, tail.details);
             health.record_status(node, status, Instant::now())
         };
         if !self.has_map() {
@@ -314,6 +316,7 @@ impl Cluster {
     /// Records that these nodes are being sent a heartbeat.
     pub(crate) fn note_heartbeats_sent(&self, nodes: impl Iterator<Item = NodeId>) {
         let (now, mut health) = (Instant::now(), self.health.lock());
+        health.begin_round(now);
         nodes.for_each(|node| health.note_heartbeat_sent(node, now));
     }
 
@@ -416,20 +419,25 @@ impl Cluster {
         if self.copies_complete.load(Ordering::Relaxed) {
             return 0;
         }
-        let progress = self.health(|health, _| health.shards());
-        let count = readiness::count(&state.map, &progress, own, |shard| replication_factor(&state, shard));
+        let count = self.health(|health, now| readiness::incomplete_copies(&state.map, health, own, now));
         self.copies_complete.store(count == 0, Ordering::Relaxed);
         count
     }
 
-    /// Returns whether this balancer can serve requests: it reaches nodes, and every shard has been available once since it started.
-    pub fn can_serve(&self, readiness: &ClusterReadiness) -> bool {
-        self.note_served(readiness);
-        let reaches_nodes = self.with_routes(|routes| readiness.nodes_silent.len() < routes.map().nodes.len());
-        !readiness.map_missing
-            && reaches_nodes
+    /// Returns whether this balancer should receive requests: every shard has been available once since it started, its own copies have
+    /// been complete, and it is not cut off from the leaders.
+    pub fn own_readiness(&self) -> BalancerReadiness {
+        let routes = self.routes();
+        let cluster = self.readiness();
+        self.note_served(&cluster);
+        let cut_off = self.health(|health, now| readiness::why_cut_off(routes.map(), health, &cluster, now));
+        let shards_filling = self.incomplete_copies();
+        let ready = !cluster.map_missing
+            && cut_off.is_none()
+            && shards_filling == 0
             && !self.duplicate_of.initialized()
-            && matches!(*self.served.lock(), ServedShards::All)
+            && matches!(*self.served.lock(), ServedShards::All);
+        BalancerReadiness { ready, shards_filling, cluster, trouble: self.not_ready_reason().or(cut_off) }
     }
 
     /// Records the shards that are available now.
@@ -488,6 +496,11 @@ impl Cluster {
         let readiness = self.readiness();
         self.metrics.map_epoch.set(routes.map().epoch.0 as i64);
         self.metrics.shards_without_leader.set(readiness.shards_without_leader.len() as i64);
+        let found = status::problems(self);
+        for kind in problems::kinds() {
+            let is_found = found.iter().any(|problem| problem.kind == kind);
+            self.metrics.problems.get_or_create(&KindLabel { kind }).set(i64::from(is_found));
+        }
         let controls = self.controller().is_some_and(|controller| controller.balancer == self.setup.balancer_id);
         self.metrics.controls.set(i64::from(controls));
         let replicas = routes.map().shards.iter().flat_map(|shard| &shard.replicas);

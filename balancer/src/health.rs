@@ -1,12 +1,17 @@
 //! Evaluates the nodes' answers to heartbeats: which nodes are up, which node leads which shard, and what prevents the cluster from
 //! serving. Pure: the time is an argument.
 
+pub(crate) mod copies;
+pub(crate) mod links;
+
 use crate::clock_skew::ClockSkew;
 use crate::control::plan::NodeReport;
 use crate::node_metrics::NodeMetrics;
+use copies::LeaderReports;
+use links::FailingLinks;
 use shkv_net::local::{ClusterReadiness, ShardProgress};
 use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole};
-use shkv_proto::message::{MemberLevels, NodeHealth, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus};
+use shkv_proto::message::{MemberLevels, NodeDetails, NodeHealth, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus};
 use shkv_proto::{Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +22,10 @@ use tokio::time::Instant;
 const SLOW_DISK_FACTOR: u32 = 10;
 /// Syncs that take less than this never count as slow, in microseconds. The times of fast disks vary by more than the factor.
 const SLOW_DISK_US_MIN: u32 = 10_000;
+/// A disk that is slower than the others delays a failover if its syncs take this long, in microseconds.
+const STALLING_DISK_US_MIN: u32 = 100_000;
+/// A disk whose syncs take this long delays a failover whatever the others do, in microseconds.
+const HANGING_DISK_US_MIN: u32 = 1_000_000;
 /// A node that has answered within this time is live; otherwise it is suspect.
 pub(crate) const LIVE_WITHIN: Duration = Duration::from_secs(2);
 /// A node that has been silent for this long is down. Any answer, however late, makes it live again.
@@ -33,6 +42,8 @@ pub struct Health {
     clocks: ClockSkew,
     /// The last notices of each node.
     notices: BTreeMap<NodeId, NodeNotice>,
+    /// The last details of each node that reports them.
+    details: BTreeMap<NodeId, NodeDetails>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
     earlier_sync_us: BTreeMap<NodeId, u32>,
     /// Nodes without an open connection when this was last checked.
@@ -40,6 +51,8 @@ pub struct Health {
     /// When the first heartbeat was sent to each node. Its silence is counted from then on.
     first_sent: BTreeMap<NodeId, Instant>,
     leaders: BTreeMap<ShardId, Leader>,
+    leader_reports: LeaderReports,
+    failing_links: FailingLinks,
     /// When this process started or last resumed after a pause. Silence before that does not count.
     resumed_at: Instant,
 }
@@ -66,12 +79,21 @@ impl Health {
             loads: BTreeMap::new(),
             clocks: ClockSkew::default(),
             notices: BTreeMap::new(),
+            details: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
             first_sent: BTreeMap::new(),
             leaders: BTreeMap::new(),
+            leader_reports: LeaderReports::default(),
+            failing_links: FailingLinks::default(),
             resumed_at: now,
         }
+    }
+
+    /// Updates what depends on the passing of time, before a round of heartbeats.
+    pub(crate) fn begin_round(&mut self, now: Instant) {
+        self.leader_reports.forget_old(now);
+        self.update_links(now);
     }
 
     /// Records that a node is being sent a heartbeat.
@@ -112,6 +134,7 @@ impl Health {
                 .map_or(Duration::ZERO, |since| now.saturating_duration_since(*since)),
             status: self.status(node).cloned(),
             load: self.loads.get(&node).cloned(),
+            options: self.details.get(&node).map(|details| details.options.clone()),
         }
     }
 
@@ -127,6 +150,7 @@ impl Health {
                 self.leaders.remove(&replica.shard);
             }
         }
+        self.leader_reports.record(&status, &leaders, now);
         self.nodes.insert(node, LastAnswer { last: Some((now, status)), error: None });
         self.disconnected.remove(&node);
         leaders
@@ -160,6 +184,14 @@ impl Health {
         self.earlier_sync_us.insert(node, earlier.map_or(0, |notice| notice.sync_us));
     }
 
+    /// Records the details that a node reported. Earlier releases report none.
+    pub(crate) fn record_details(&mut self, node: NodeId, details: Option<NodeDetails>) {
+        match details {
+            Some(details) => drop(self.details.insert(node, details)),
+            None => drop(self.details.remove(&node)),
+        }
+    }
+
     /// Returns whether a node has announced that it is about to stop.
     fn is_stopping(&self, node: NodeId) -> bool {
         self.notices.get(&node).is_some_and(|notice| notice.is_stopping)
@@ -182,6 +214,17 @@ impl Health {
         let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
         let slow_us = median.saturating_mul(SLOW_DISK_FACTOR).max(SLOW_DISK_US_MIN);
         reports.into_iter().filter(|(_, last, earlier)| *last.min(earlier) >= slow_us).map(|(node, ..)| node).collect()
+    }
+
+    /// Returns the live nodes whose disks are so slow that the other members cannot do without a third one.
+    pub(crate) fn stalling_disks(&self, now: Instant) -> BTreeSet<NodeId> {
+        let slow = self.slow_disks(now);
+        let is_stalling = |(node, notice): &(&NodeId, &NodeNotice)| {
+            let sync_us = notice.sync_us.min(self.earlier_sync_us.get(node).copied().unwrap_or(0));
+            let limit_us = if slow.contains(node) { STALLING_DISK_US_MIN } else { HANGING_DISK_US_MIN };
+            sync_us >= limit_us && self.is_live(**node, now)
+        };
+        self.notices.iter().filter(is_stalling).map(|(node, _)| *node).collect()
     }
 
     /// Records the nodes without an open connection.
@@ -362,7 +405,7 @@ impl Health {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::Bootstrap;
     use crate::layout::first_map;
@@ -370,7 +413,7 @@ mod tests {
     use shkv_proto::message::ReplicaStatus;
     use shkv_proto::{ClusterId, ReplicaId};
 
-    fn status(node: u64, replicas: &[(u32, bool, u64)]) -> NodeStatus {
+    pub(crate) fn status(node: u64, replicas: &[(u32, bool, u64)]) -> NodeStatus {
         let replica = |(shard, leads, term): &(u32, bool, u64)| ReplicaStatus {
             shard: ShardId(*shard),
             replica: ReplicaId(node),
@@ -403,7 +446,7 @@ mod tests {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a test needs some instant to count from")]
-    fn start() -> Instant {
+    pub(crate) fn start() -> Instant {
         Instant::now()
     }
 

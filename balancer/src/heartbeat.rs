@@ -9,10 +9,11 @@ use crate::clock_skew::LOGGED_SKEW_MS;
 use crate::cluster::{Cluster, HeartbeatTail, unix_ms};
 use crate::health::Health;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use shkv_net::link::{Link, LinkError, done_or_failure};
 use shkv_net::pool::NodeLinks;
 use shkv_proto::codec;
-use shkv_proto::message::{Heartbeat, HeartbeatLevel, MemberLevels, NodeHealth, NodeLoad, NodeStatus, level};
+use shkv_proto::message::{Heartbeat, HeartbeatLevel, NodeHealth, NodeStatus, level};
 use shkv_proto::{Epoch, Frame, Header, Kind, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ const HEARTBEAT_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
 /// Minimum time between two heartbeats, however often one is requested.
 const HEARTBEAT_SPACING: Duration = Duration::from_millis(10);
 /// Timeout of a heartbeat.
-const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(2);
+pub(crate) const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(2);
 /// A heartbeat that is this late shows that the process itself was paused.
 const PAUSE_TIME_MIN: Duration = Duration::from_secs(1);
 /// After this long without an answer on an open connection the connection is replaced.
@@ -153,7 +154,7 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
         let frame = Frame::new(Header::new(Kind::Heartbeat), head, tail.clone());
         let receiver = cluster.clone();
         let done = move |result| handle_answer(&receiver, node, result, sent_ms);
-        submit(&cluster.tasks, links.link(0), frame, now, done);
+        submit(&cluster.tasks, links.heartbeat_link(), frame, now, done);
     }
 }
 
@@ -198,25 +199,29 @@ fn notify_removed(cluster: &Arc<Cluster>, node: NodeId, links: &NodeLinks, reaso
     });
 }
 
+/// Decodes a node's answer to a heartbeat.
+pub(crate) fn decode_answer(result: Result<Frame, LinkError>) -> Result<(NodeStatus, HeartbeatTail), String> {
+    /// Decodes the next part of a tail. After a missing part, all later ones are missing too.
+    fn next_part<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
+        let (part, used) = codec::decode_prefix(rest).map_or((None, rest.len()), |(part, used)| (Some(part), used));
+        *rest = &rest[used..];
+        part
+    }
+    let answer = done_or_failure(result.map_err(|error| error.to_string())?).map_err(|failure| failure.to_string())?;
+    // A newer node may append fields.
+    let (status, _) = codec::decode_prefix::<NodeStatus>(&answer.head).map_err(|error| error.to_string())?;
+    let rest = &mut &answer.tail[..];
+    let tail = HeartbeatTail {
+        levels: next_part(rest),
+        load: next_part(rest),
+        notice: next_part(rest).unwrap_or_default(),
+        details: next_part(rest),
+    };
+    Ok((status, tail))
+}
+
 fn handle_answer(cluster: &Cluster, node: NodeId, result: Result<Frame, LinkError>, sent_ms: u64) {
-    let status = result
-        .map_err(|error| error.to_string())
-        .and_then(|answer| done_or_failure(answer).map_err(|failure| failure.to_string()))
-        .and_then(|answer| {
-            // A newer node may append fields.
-            let (status, _) = codec::decode_prefix::<NodeStatus>(&answer.head).map_err(|error| error.to_string())?;
-            let Ok((levels, levels_bytes)) = codec::decode_prefix::<MemberLevels>(&answer.tail) else {
-                return Ok((status, HeartbeatTail::default()));
-            };
-            let Ok((load, load_bytes)) = codec::decode_prefix::<NodeLoad>(&answer.tail[levels_bytes..]) else {
-                return Ok((status, HeartbeatTail { levels: Some(levels), ..HeartbeatTail::default() }));
-            };
-            let notice = codec::decode_prefix(&answer.tail[levels_bytes + load_bytes..])
-                .map(|(notice, _)| notice)
-                .unwrap_or_default();
-            Ok((status, HeartbeatTail { levels: Some(levels), load: Some(load), notice }))
-        });
-    match status {
+    match decode_answer(result) {
         Ok((status, tail)) if status.id == node => cluster.record_heartbeat(node, status, tail, sent_ms),
         Ok((status, _)) => cluster.record_heartbeat_error(node, format!("node {} answers at its address", status.id)),
         Err(error) => cluster.record_heartbeat_error(node, error),

@@ -65,11 +65,22 @@ pub(crate) fn first_map(cluster: ClusterId, nodes: &[NodeInfo], layout: Bootstra
     for (shard, replicas) in shards.iter_mut().zip(&placed) {
         *shard = ShardInfo::new(shard.id, FIRST_KEYSPACE, shard.part.clone(), replicas);
     }
-    // The system shard is on the first nodes by id.
-    let first: Vec<NodeId> = nodes.iter().map(|node| node.id).take(copies).collect();
-    map.shards = vec![ShardInfo::new(ShardId::SYSTEM, KeyspaceId::SYSTEM, Part::all(), &first)];
+    map.shards = vec![ShardInfo::new(ShardId::SYSTEM, KeyspaceId::SYSTEM, Part::all(), &system_nodes(nodes, copies))];
     map.shards.extend(shards);
     map
+}
+
+/// Returns the nodes of the system shard: the first by id, but one of each failure domain before a second of any.
+fn system_nodes(nodes: &[NodeInfo], copies: usize) -> Vec<NodeId> {
+    let earlier_in_domain = |node: &NodeInfo| {
+        nodes
+            .iter()
+            .filter(|other| other.id < node.id && !node.domain.is_empty() && other.domain == node.domain)
+            .count()
+    };
+    let mut ranked: Vec<(usize, NodeId)> = nodes.iter().map(|node| (earlier_in_domain(node), node.id)).collect();
+    ranked.sort_unstable();
+    ranked.into_iter().map(|(_, node)| node).take(copies).collect()
 }
 
 /// Returns the request that creates the replica of `shard` on `node`; `None` if the map has none there. The first replica of a new shard
@@ -142,6 +153,18 @@ fn balance_one_leader(placed: &mut [Vec<NodeId>], leader_counts: &mut BTreeMap<N
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn first_map_spreads_every_shard_over_domains() {
+        let node =
+            |n: u64| NodeInfo { domain: format!("rack{}", n / 2), ..NodeInfo::new(NodeId(n + 1), format!("n{n}"), "") };
+        let map = first_map(ClusterId(1), &Vec::from_iter((0..6).map(node)), Bootstrap { shards: 24, replicas: 3 });
+        for shard in &map.shards {
+            let mut domains: Vec<_> = shard.replicas.iter().map(|it| &map.node(it.node).unwrap().domain).collect();
+            domains.sort();
+            assert_eq!(domains, ["rack0", "rack1", "rack2"], "shard {}", shard.id);
+        }
+    }
 
     fn nodes(count: u64) -> Vec<NodeInfo> {
         let info = |n: u64| NodeInfo::new(NodeId(n * 77), format!("Server{n}"), format!("h:{n}"));

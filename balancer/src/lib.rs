@@ -24,14 +24,18 @@ mod map_refresh;
 mod member_discovery;
 mod metrics;
 mod node_metrics;
+mod node_probe;
 #[doc(hidden)]
 pub mod offline_system;
 mod pre_bootstrap;
+pub mod problems;
 pub mod provision;
 mod proxy;
 mod readiness;
 mod reshards;
+mod restarts;
 mod scan;
+mod status;
 mod system;
 mod system_rows;
 mod versions;
@@ -213,6 +217,9 @@ pub async fn start(
     tasks.spawn(map_refresh::run(cluster.clone(), plan));
     if !config.never_controls {
         tasks.spawn(control::run(cluster.clone()));
+    }
+    if cluster.setup.provisioner.can_start() {
+        tasks.spawn(restarts::run(cluster.clone()));
     }
     tasks.spawn(proxy::listen(cluster.clone(), listener, kill));
     Ok(cluster)

@@ -7,14 +7,14 @@ use crate::control::{self, admin, removal, swap};
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
-use crate::{dispatch, system};
+use crate::{dispatch, status, system};
 use shkv_net::link::done_or_failure;
 use shkv_net::local::{
     BalancerReadiness, ClusterStatus, History, LocalBalancer, LocalCall, LocalRequest, MapEdit, MapEditor, OnResponse,
     Process,
 };
 use shkv_net::platform::notify::Subscription;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, PartitionRule};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, PartitionRule, Problem};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
@@ -101,9 +101,11 @@ impl LocalBalancer for Local {
     }
 
     fn readiness(&self) -> BalancerReadiness {
-        let (cluster, shards_filling) = (self.cluster.readiness(), self.cluster.incomplete_copies());
-        let ready = self.cluster.can_serve(&cluster) && shards_filling == 0;
-        BalancerReadiness { ready, shards_filling, cluster, trouble: self.cluster.not_ready_reason() }
+        self.cluster.own_readiness()
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        status::problems(&self.cluster)
     }
 
     fn status(&self) -> ClusterStatus {

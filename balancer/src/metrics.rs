@@ -34,6 +34,8 @@ pub struct Metrics {
     pub map_epoch: Gauge,
     /// Shards without a live leader.
     pub shards_without_leader: Gauge,
+    /// 1 for each kind of problem that the cluster has.
+    pub problems: Family<KindLabel, Gauge>,
     /// 1 if this balancer holds the controller lease.
     pub controls: Gauge,
     /// Replicas that are learners or are being removed.
@@ -63,6 +65,12 @@ pub struct NodeLabel {
 #[derive(Clone, Hash, PartialEq, Eq, Debug, EncodeLabelSet)]
 pub struct KeyspaceLabel {
     pub keyspace: String,
+}
+
+/// Label of a kind of problem.
+#[derive(Clone, Hash, PartialEq, Eq, Debug, EncodeLabelSet)]
+pub struct KindLabel {
+    pub kind: &'static str,
 }
 
 /// Label of the number of nodes by health.
@@ -105,6 +113,7 @@ impl Metrics {
             connections: Gauge::default(),
             map_epoch: Gauge::default(),
             shards_without_leader: Gauge::default(),
+            problems: Family::default(),
             controls: Gauge::default(),
             replicas_moving: Gauge::default(),
             terms: Gauge::default(),
@@ -124,6 +133,7 @@ impl Metrics {
         registry.register("map_epoch", "Epoch of the shard map, 0 for none", metrics.map_epoch.clone());
         let without = metrics.shards_without_leader.clone();
         registry.register("shards_without_leader", "Shards that no live node leads", without);
+        registry.register("problems", "1 for each kind of problem that `shkv status` shows", metrics.problems.clone());
         registry.register("controls", "1 if this balancer controls the cluster", metrics.controls.clone());
         let moving = metrics.replicas_moving.clone();
         registry.register("replicas_moving", "Replicas that are being filled or are to go", moving);

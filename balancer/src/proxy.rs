@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::control;
 use crate::dispatch;
 use crate::forward::{Completion, Request};
-use crate::reshards::Reshard;
+use crate::status;
 use crate::system;
 use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::outbox::{Outbox, SharedStream};
@@ -25,8 +25,7 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LevelRequest, MapDone,
-    PartitionRule, RefusalCode, Role, StatusClocks, StatusDone, StatusLoads, StatusNotices, StatusReshards,
-    StatusSeparators, Welcome, level,
+    PartitionRule, RefusalCode, Role, Welcome, level,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Header, Kind};
@@ -229,26 +228,10 @@ impl ProxyConnection {
         self.caller.check(&frame, map)?;
         header.kind.check_sender(self.role)?;
         if header.kind == Kind::Status {
-            let mut answer = done(header, &self.status(routes))?;
+            let head = status::head(&self.cluster);
+            let mut answer = done(header, &head)?;
             if level() > 1 {
-                let skews = self.cluster.health(|health, now| health.clocks_ahead(now));
-                let clocks = StatusClocks { ahead_ms: skews.into_iter().collect() };
-                let state = self.cluster.state();
-                let reshards = state.iter().flat_map(|state| &state.reshards).filter(|it| it.opened_unix_s.is_none());
-                let reshards = StatusReshards { all: reshards.map(Reshard::status).collect() };
-                let autos = state.iter().flat_map(|state| &state.autos).map(|auto| auto.keyspace);
-                let nodes = self.cluster.health(|health, _| health.loads(routes.map()));
-                let loads = StatusLoads { auto: autos.collect(), nodes };
-                let restores = self.cluster.health(|health, now| health.restores(now)).into_iter().collect();
-                let notices = StatusNotices::new(self.cluster.foreign_members.all(now), restores);
-                let all: Vec<_> = state.iter().flat_map(|state| state.separators.clone()).collect();
-                let tail = codec::encode(&(clocks, reshards, loads, notices)).and_then(|mut tail| {
-                    if !all.is_empty() {
-                        codec::encode_into(&StatusSeparators { all }, &mut tail)?;
-                    }
-                    Ok(tail)
-                });
-                answer.tail = tail.unwrap_or_default().into();
+                answer.tail = status::tail(&self.cluster, &head).unwrap_or_default().into();
             }
             return Ok(Some(answer));
         }
@@ -324,9 +307,10 @@ impl ProxyConnection {
                 let join: Join = codec::decode(&frame.head).map_err(malformed)?;
                 let (cluster, is_remote) = (self.cluster.clone(), self.is_remote);
                 let caller = (self.role, self.build_info.clone());
+                let process = codec::decode_prefix(&frame.tail).ok().map(|(process, _)| process); // earlier releases send none
                 let joined = JoinDone { cluster: cluster.id };
                 self.answer_later(header, async move {
-                    control::join(&cluster, (caller.0, &caller.1), is_remote, join).await.map(|()| joined)
+                    control::join(&cluster, (caller.0, &caller.1), is_remote, join, process).await.map(|()| joined)
                 });
                 return Ok(None);
             }
@@ -415,22 +399,6 @@ impl ProxyConnection {
         let before = self.in_flight.fetch_sub(1, Ordering::AcqRel);
         if before == 1 || before >= CREDIT_REQUESTS {
             self.freed.notify_one();
-        }
-    }
-
-    fn status(&self, routes: &Routes) -> StatusDone {
-        let map = Some(routes.map()).filter(|map| map.epoch != Epoch::NONE).cloned();
-        let mut nodes: Vec<_> = self.cluster.pool.nodes().keys().copied().collect();
-        nodes.extend(routes.map().nodes.iter().map(|node| node.id));
-        nodes.sort_unstable();
-        nodes.dedup();
-        let report =
-            |health: &crate::health::Health, now| nodes.iter().map(|node| (*node, health.report(*node, now))).collect();
-        StatusDone {
-            map,
-            process: shkv_net::platform::process(),
-            nodes: self.cluster.health(report),
-            control: Some(control::status(&self.cluster)),
         }
     }
 }

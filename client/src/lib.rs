@@ -98,6 +98,6 @@ pub use shkv_net::access::{AccessToken, TokenError as AccessTokenError};
 pub use shkv_proto::limits::Limits;
 pub use shkv_proto::merge::Row;
 pub use shkv_proto::message::{
-    Admin, AdminDone, Control, ForeignMember, KindWork, NewShard, NodeHealth, NodeLoad, NodeStatus, RefusalCode,
-    ReplicaStatus, ReshardStatus, ShardLoad, StatusDone, StatusLoads, StatusNotices, Welcome,
+    Admin, AdminDone, Control, ForeignMember, KindWork, NewShard, NodeHealth, NodeLoad, NodeStatus, Problem,
+    RefusalCode, ReplicaStatus, ReshardStatus, ShardLoad, StatusDone, StatusLoads, StatusNotices, Welcome,
 };

@@ -32,7 +32,7 @@ impl Client {
             response => response.map_err(not_executed)?.1,
         };
         let all = codec::decode_prefix::<Tail>(&tail).map(|((.., separators), _)| separators.all);
-        Ok(all.unwrap_or_default().into_iter().collect()) // missing if there are no partitioned keyspaces
+        Ok(all.unwrap_or_default().into_iter().collect()) // level 3 omits them if there are no partitioned keyspaces
     }
 
     /// Returns the parts of `count` shards with similar numbers of rows, by scanning all keys. Returns `None` if the keyspace is not

@@ -6,7 +6,8 @@ use crate::error::Error;
 use crate::point::Call;
 use shkv_proto::codec;
 use shkv_proto::message::{
-    Admin, NewShard, RefusalCode, ReshardStatus, StatusClocks, StatusLoads, StatusNotices, StatusReshards,
+    Admin, NewShard, Problem, RefusalCode, ReshardStatus, StatusClocks, StatusDone, StatusLoads, StatusNotices,
+    StatusProblems, StatusReshards, StatusSeparators,
 };
 use shkv_proto::repartition::Repartition;
 use std::future::IntoFuture;
@@ -203,5 +204,24 @@ impl Client {
         let (_, tail) = self.status_and_tail().await?;
         let decoded = codec::decode_prefix::<(StatusClocks, StatusReshards, StatusLoads, StatusNotices)>(&tail);
         Ok(decoded.map(|((_, _, _, notices), _)| notices).unwrap_or_default()) // earlier releases do not send them
+    }
+
+    /// Returns the status of the cluster, and why it is not well: without problems any one member can stop, and writes continue. The
+    /// problems are `None` if a node or a balancer of an earlier release has answered.
+    ///
+    /// # Errors
+    /// The same as [`Client::status`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let (_, problems) = client.status_and_problems().await?;
+    /// let may_restart = problems.is_some_and(|problems| problems.is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn status_and_problems(&self) -> Result<(StatusDone, Option<Vec<Problem>>), Error> {
+        type Tail = (StatusClocks, StatusReshards, StatusLoads, StatusNotices, StatusSeparators, StatusProblems);
+        let (status, tail) = self.status_and_tail().await?;
+        Ok((status, codec::decode_prefix::<Tail>(&tail).ok().map(|((.., problems), _)| problems.all)))
     }
 }

@@ -322,7 +322,7 @@ impl Client {
     ) -> Result<(), Error> {
         let kind = if keyspace.is_closed { Kind::FillRows } else { Kind::Batch };
         let keyspace = keyspace.id;
-        let head = |_, id| codec::encode(&Batch { keyspace, ops: ops.iter().copied().collect(), id });
+        let head = |_, id| codec::encode(&Batch { keyspace, ops: ops.to_vec(), id });
         let request = Request { tail: values, ..Request::new(kind, keyspace, RequestTarget::Shard(shard), &head) };
         self.connection().call::<BatchDone>(&request, &RequestOptions::within(FILL_TIME_MAX)).await?;
         Ok(())

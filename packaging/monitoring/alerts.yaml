@@ -51,12 +51,19 @@ groups:
           summary: 'the disk of {{ $labels.name }} is full within a day'
           description: 'Add space or nodes before that: shards move to new nodes by themselves.'
       - alert: ShkvReplicaBehind
-        expr: min by (name) (shkv_node_entries_behind) > 10000
+        expr: max(shkv_balancer_problems{kind="behind"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'a replica on {{ $labels.name }} does not keep up'
-          description: 'Its disk or network is slower than those of the others. Until it has caught up, losing another node may stop its shard.'
+          summary: 'a replica does not keep up'
+          description: '`shkv status` names its node and the reason. Until it has caught up, losing another node may stop its shard.'
+      - alert: ShkvNotWell
+        expr: max by (kind) (shkv_balancer_problems{kind!="behind"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'the cluster has a problem of kind {{ $labels.kind }}'
+          description: '`shkv status` says what to do. Until then, stop no member.'
       - alert: ShkvSlowWrites
         expr: histogram_quantile(0.99, sum by (le) (rate(shkv_node_request_seconds_bucket{kind=~"put|batch"}[5m]))) > 0.25
         for: 10m

@@ -5,14 +5,16 @@
 use shkv_balancer::cluster::Cluster;
 use shkv_balancer::health::DOWN_AFTER;
 use shkv_balancer::provision::{NoProvisioner, Provisioner};
-pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, provision};
+pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, problems, provision};
 use shkv_balancer::{CoreConfig, Local};
 use shkv_client::store::Store;
 pub use shkv_http::{CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable};
 use shkv_http::{Front, HttpConfig, HttpServer};
 use shkv_net::access::Keyring;
+use shkv_net::local::LocalBalancer;
 use shkv_net::platform::net::{self, BACKLOG_MAX, TcpListener};
 use shkv_net::tls::WebTls;
+use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
 pub use shkv_redis::{encoding as redis_collections, import as redis_import};
 use std::io;
@@ -301,6 +303,24 @@ impl Balancer {
             // After a timeout, the next iteration checks again.
             let _ = tokio::time::timeout_at(until.min(Instant::now() + READY_CHECK_EVERY), changes.changed()).await;
         }
+    }
+
+    /// Returns whether requests that are sent to this balancer can succeed, as `/readyz` does.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.cluster.own_readiness().ready
+    }
+
+    /// Returns whether this balancer held the controller lease when it last read it.
+    #[must_use]
+    pub fn controls(&self) -> bool {
+        Local::new(self.cluster.clone()).status().is_controller
+    }
+
+    /// Returns why the cluster is not well, as `shkv status` does.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        Local::new(self.cluster.clone()).problems()
     }
 
     /// Returns the number of rows in all keyspaces, as the leaders of their shards last reported it. `None` if a leader does not report

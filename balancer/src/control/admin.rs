@@ -13,7 +13,7 @@ use shkv_proto::limits::{
 };
 use shkv_proto::map::{DEFAULT_KEYSPACE, KeyspaceInfo, NodeInfo, NodeState, Part, ReplicaInfo, ShardInfo};
 use shkv_proto::message::{
-    Failure, Join, NewShard, NodeHealth, PartitionRule, RefusalCode, check_partitions_supported,
+    Failure, Join, NewShard, NodeHealth, NodeOptions, PartitionRule, RefusalCode, check_partitions_supported,
 };
 use shkv_proto::names::check_name;
 use shkv_proto::partition::Separator;
@@ -227,7 +227,8 @@ fn add_shards(
         node.state == NodeState::Up
             && observed.nodes.get(&node.id).is_some_and(|report| report.health == NodeHealth::Up)
     };
-    let mut loads = NodeLoads::of(&after, map.nodes.iter().filter(is_up));
+    let mut loads =
+        NodeLoads::of(&after, map.nodes.iter().filter(is_up)).with_full_disks(|node| observed.has_full_disk(node));
     for (at, new) in shards.iter().enumerate() {
         let pinned = pinned_names(state, at, &new.pinned)?;
         let count = placement::replication_factor(&pinned, replicas);
@@ -520,17 +521,8 @@ pub(crate) fn join(state: &mut SystemState, observed: &Observations, join: &Join
         return refuse(RefusalCode::Retired, text);
     }
     check_name("node", &join.name)?;
-    if join.capacity == 0 || join.capacity > CAPACITY_MAX {
-        let text = format!("invalid capacity {}: expected 1 to {CAPACITY_MAX}", join.capacity);
-        return refuse(RefusalCode::Malformed, text);
-    }
-    if join.domain.len() > NAME_BYTES_MAX || join.instance.len() > NAME_BYTES_MAX * 2 {
-        return refuse(RefusalCode::Malformed, "the failure domain's or the instance's name is too long");
-    }
-    for addr in std::iter::once(&join.addr).chain(&join.addr_outside) {
-        if let Err(error) = addr::check(addr) {
-            return refuse(RefusalCode::Malformed, error);
-        }
+    if let Err(error) = addr::check(&join.addr).and_then(|()| check_options(&options_of(join))) {
+        return refuse(RefusalCode::Malformed, error);
     }
     let health = |node: &NodeInfo| observed.nodes.get(&node.id).map_or(NodeHealth::Down, |report| report.health);
     let uses_same_addr =
@@ -594,6 +586,36 @@ pub(crate) fn join(state: &mut SystemState, observed: &Observations, join: &Join
     let at = state.map.nodes.partition_point(|node| node.id < join.id);
     state.map.nodes.insert(at, info_of(join, NodeState::Joining));
     Ok(())
+}
+
+fn options_of(join: &Join) -> NodeOptions {
+    let Join { addr_outside, domain, capacity, instance, .. } = join.clone();
+    NodeOptions { addr_outside, domain, capacity, instance }
+}
+
+fn check_options(options: &NodeOptions) -> Result<(), String> {
+    if options.capacity == 0 || options.capacity > CAPACITY_MAX {
+        return Err(format!("invalid capacity {}: expected 1 to {CAPACITY_MAX}", options.capacity));
+    }
+    if options.domain.len() > NAME_BYTES_MAX || options.instance.len() > NAME_BYTES_MAX * 2 {
+        return Err("the failure domain's or the instance's name is too long".into());
+    }
+    options.addr_outside.iter().try_for_each(|addr| addr::check(addr))
+}
+
+/// Copies the options that a node reports into its entry of the map, if they are valid. A node that a balancer only lists never
+/// registers, so the map would not get them otherwise.
+pub(crate) fn adopt_options(node: &mut NodeInfo, options: &NodeOptions) {
+    if check_options(options).is_err() {
+        return;
+    }
+    node.addr_outside.clone_from(&options.addr_outside);
+    node.domain.clone_from(&options.domain);
+    node.capacity = options.capacity;
+    // The controller may have recorded an instance that the node does not know of.
+    if !options.instance.is_empty() {
+        node.instance.clone_from(&options.instance);
+    }
 }
 
 /// Updates the address and other attributes of an existing node.

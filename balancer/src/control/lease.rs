@@ -16,6 +16,11 @@ pub(crate) const TAKE_AFTER: Duration = Duration::from_secs(6);
 /// the lease.
 pub(crate) const ACT_WITHIN: Duration = Duration::from_secs(4);
 
+/// How much longer a balancer that cannot reach all running nodes waits before it takes the lease, so that another one comes first.
+const CUT_OFF_DELAY: Duration = Duration::from_secs(3);
+/// Minimum time between two attempts of such a balancer to hand the lease over. All other balancers may be cut off too.
+const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
+
 /// Id of the holder in `controller` after the lease was released.
 pub(crate) const NO_BALANCER: u64 = 0;
 
@@ -37,6 +42,8 @@ pub(crate) enum LeaseAction {
     Renew(u64),
     /// Write `controller`, if both rows are still as they were read.
     Take,
+    /// Mark the lease as free, if `controller` still has this version.
+    Release(u64),
 }
 
 /// The lease as a balancer sees it.
@@ -47,12 +54,16 @@ pub(crate) struct Lease {
     held: Option<(u64, Duration)>,
     /// The rows when they were last read, and since when they are unchanged.
     seen: Option<(LeaseRows, Duration)>,
+    /// Whether this balancer cannot reach a node that other nodes reach. It could not move that node's leaders, and would replace it.
+    pub(crate) is_cut_off: bool,
+    /// When it last released the lease for that reason.
+    handed_over_at: Option<Duration>,
 }
 
 impl Lease {
     /// Creates the state of a balancer that does not hold the lease.
     pub(crate) fn new(balancer_id: u64) -> Self {
-        Self { balancer_id, held: None, seen: None }
+        Self { balancer_id, held: None, seen: None, is_cut_off: false, handed_over_at: None }
     }
 
     /// Returns the next action, given the rows as they were just read. `requested_at` is when the read was started.
@@ -62,6 +73,10 @@ impl Lease {
         }
         match rows.controller {
             Some((holder, version)) if holder == self.balancer_id => match self.held {
+                Some((held, _)) if held == version && self.should_hand_over(requested_at) => {
+                    self.handed_over_at = Some(requested_at);
+                    LeaseAction::Release(version)
+                }
                 Some((held, renewed)) if held == version => {
                     if requested_at.saturating_sub(renewed) >= RENEW_EVERY {
                         LeaseAction::Renew(version)
@@ -75,13 +90,15 @@ impl Lease {
             other => {
                 self.held = None;
                 let since = self.seen.map_or(requested_at, |(_, since)| since);
-                match other {
-                    None | Some((NO_BALANCER, _)) => LeaseAction::Take,
-                    Some(_) if requested_at.saturating_sub(since) >= TAKE_AFTER => LeaseAction::Take,
-                    Some(_) => LeaseAction::Wait,
-                }
+                let expiry = if matches!(other, None | Some((NO_BALANCER, _))) { Duration::ZERO } else { TAKE_AFTER };
+                let delay = if self.is_cut_off { CUT_OFF_DELAY } else { Duration::ZERO };
+                if requested_at.saturating_sub(since) >= expiry + delay { LeaseAction::Take } else { LeaseAction::Wait }
             }
         }
+    }
+
+    fn should_hand_over(&self, now: Duration) -> bool {
+        self.is_cut_off && self.handed_over_at.is_none_or(|at| now.saturating_sub(at) >= HAND_OVER_EVERY)
     }
 
     /// Records that the lease was taken or renewed with this version of `controller`. `requested_at` is when the write was started.
@@ -109,6 +126,23 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cut_off_holder_lets_others_take_the_lease_first() {
+        let rows = |holder, version| LeaseRows { controller: Some((holder, version)), lease: Some(version) };
+        let mut lease = Lease::new(7);
+        lease.renewed(1, Duration::ZERO);
+        lease.is_cut_off = true;
+        assert_eq!(lease.decide(rows(7, 1), Duration::ZERO), LeaseAction::Release(1));
+        assert_eq!(lease.decide(rows(NO_BALANCER, 2), Duration::ZERO), LeaseAction::Wait);
+        assert_eq!(
+            lease.decide(rows(NO_BALANCER, 2), CUT_OFF_DELAY),
+            LeaseAction::Take,
+            "no other balancer has taken it"
+        );
+        lease.renewed(3, CUT_OFF_DELAY);
+        assert_eq!(lease.decide(rows(7, 3), CUT_OFF_DELAY), LeaseAction::Wait);
+    }
 
     fn start() -> Duration {
         Duration::from_secs(1_000)

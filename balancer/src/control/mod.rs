@@ -21,10 +21,10 @@ pub(crate) mod swap;
 
 use crate::clock_skew::LEADER_SKEW_MS_MAX;
 use crate::cluster::Cluster;
-use crate::duplicate_cluster;
 use crate::health::Health;
 use crate::system::{self, SystemError, WriteResult};
 use crate::system_rows::SystemState;
+use crate::{duplicate_cluster, node_probe};
 use auto_sharding::LoadSamples;
 use executor::Executor;
 use feature_level::LevelRaise;
@@ -36,8 +36,8 @@ use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_proto::message::{
-    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, NodeHealth, PartitionRule,
-    RefusalCode, Role,
+    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, JoinProcess, NodeHealth,
+    PartitionRule, RefusalCode, Role,
 };
 use shkv_proto::{NodeId, ShardId, codec};
 use std::collections::BTreeMap;
@@ -99,8 +99,16 @@ async fn check_lease(cluster: &Arc<Cluster>, lease: &mut Lease) -> Result<(), Sy
     let requested_at = platform::boot_time();
     let (rows, controller) = system::lease(cluster).await?;
     cluster.set_controller(controller.clone());
+    lease.is_cut_off = !cluster.health(Health::link_faults).unreached.is_empty();
     match lease.decide(rows, requested_at) {
         LeaseAction::Wait => {}
+        LeaseAction::Release(version) => {
+            tracing::info!(
+                "this balancer cannot reach all running nodes, and leaves the control of the cluster to another"
+            );
+            lease.lost();
+            system::release_lease(cluster, version, controller.map_or(0, |controller| controller.term)).await?;
+        }
         LeaseAction::Renew(version) => {
             let requested_at = platform::boot_time();
             if system::renew_lease(cluster, version).await? {
@@ -197,6 +205,8 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
     let nodes: BTreeMap<NodeId, _> =
         cluster.health(|health, now| nodes.into_iter().map(|node| (node, health.node_report(node, now))).collect());
     let skews = cluster.health(|health, now| health.clocks_ahead(now));
+    let broken_links = cluster.health(Health::link_faults).broken;
+    let lagging = cluster.health(|health, now| health.lagging_copies(&state.map, now));
     Observations {
         nodes,
         instances: BTreeMap::new(),
@@ -208,7 +218,9 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
             .filter(|(_, skew_ms)| skew_ms.abs() > LEADER_SKEW_MS_MAX)
             .map(|(node, _)| node)
             .chain(cluster.health(Health::slow_disks))
+            .chain(broken_links.into_iter().flat_map(<[NodeId; 2]>::from))
             .collect(),
+        lagging: lagging.into_iter().map(|copy| (copy.shard, copy.replica.id)).collect(),
         unix_s: unix_s(),
     }
 }
@@ -347,6 +359,7 @@ pub(crate) async fn join(
     (role, build_info): (Role, &BuildInfo),
     is_remote: bool,
     join: Join,
+    process: Option<JoinProcess>,
 ) -> Result<(), Failure> {
     if role != Role::Node(join.id) {
         let text = format!("{role:?} registers as node {}: a node speaks for itself only", join.id);
@@ -357,6 +370,12 @@ pub(crate) async fn join(
         duplicate_cluster::check(cluster, &join, other_cluster).await;
     }
     let (id, addr) = (join.id, join.addr.clone());
+    let registered = cluster.routes().map().node(id).cloned();
+    if let (Some(node), Some(process)) = (registered, process)
+        && cluster.health(|health, now| health.state_of(id, now)) != NodeHealth::Down
+    {
+        node_probe::refuse_clone(cluster, &node, process).await?;
+    }
     let change = |state: &mut SystemState| {
         build_info.check_member(role, state.level.level)?;
         let observed = observe(cluster, state);

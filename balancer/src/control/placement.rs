@@ -4,12 +4,25 @@
 
 use shkv_proto::hashing::{key_hash, rendezvous_weight};
 use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
-use shkv_proto::{Map, NodeId, ReplicaId, ShardId};
-use std::collections::BTreeMap;
+use shkv_proto::{KeyspaceId, Map, NodeId, ReplicaId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Minimum number of copies of a pinned shard, even if it is pinned to fewer nodes, so that it survives the loss of any one node. A lower
 /// replication factor of its keyspace has precedence.
 const COPIES_MIN: u32 = 3;
+
+/// Minimum replication factor of the system shard.
+pub(crate) const SYSTEM_REPLICAS_MIN: u32 = 3;
+
+/// Returns the replication factor of a shard that serves `keyspace`, or will after a reshard. The system shard has the highest one of
+/// all keyspaces.
+pub(crate) fn copies_wanted(map: &Map, shard: &ShardInfo, keyspace: KeyspaceId) -> usize {
+    if keyspace == KeyspaceId::SYSTEM {
+        return map.keyspaces.iter().map(|keyspace| keyspace.replicas).fold(SYSTEM_REPLICAS_MIN, u32::max) as usize;
+    }
+    let keyspace = map.keyspaces.iter().find(|info| info.id == keyspace);
+    replication_factor(&shard.pinned, keyspace.map_or(1, |found| found.replicas))
+}
 
 /// Returns the replication factor of a shard, regardless of the number of nodes.
 pub(crate) fn replication_factor(pinned: &[String], replicas: u32) -> usize {
@@ -20,6 +33,8 @@ pub(crate) fn replication_factor(pinned: &[String], replicas: u32) -> usize {
 #[derive(Clone, Debug)]
 pub(crate) struct NodeLoads {
     replicas: BTreeMap<NodeId, (u64, u64)>,
+    /// Nodes whose disks are full. Replicas may move away from them, and are placed on them only if no other node qualifies.
+    full: BTreeSet<NodeId>,
 }
 
 impl NodeLoads {
@@ -35,7 +50,12 @@ impl NodeLoads {
                 *count += 1;
             }
         }
-        Self { replicas }
+        Self { replicas, full: BTreeSet::new() }
+    }
+
+    /// Marks the nodes whose disks are full.
+    pub(crate) fn with_full_disks(self, is_full: impl Fn(NodeId) -> bool) -> Self {
+        Self { full: self.nodes().filter(|node| is_full(*node)).collect(), ..self }
     }
 
     /// Returns the ids of the nodes.
@@ -117,6 +137,7 @@ pub(crate) fn best_node(map: &Map, shard: &ShardInfo, loads: &NodeLoads, preferr
         (
             Some(*node) != preferred,
             !pinned,
+            loads.full.contains(node),
             domain_replicas,
             loads.fullness(*node, 1),
             u64::MAX - weight(shard.id, *node),
@@ -140,6 +161,18 @@ pub(crate) fn choose_nodes(map: &Map, shard: &ShardInfo, count: usize, loads: &m
     nodes
 }
 
+/// Returns the source and target of a move after which fewer replicas of a shard are in one failure domain.
+pub(crate) fn separating_move(map: &Map, shard: &ShardInfo, loads: &NodeLoads) -> Option<(NodeId, NodeId)> {
+    let mut sources = shard.replicas.iter().map(|replica| replica.node).filter(|from| !is_pinned_to(map, shard, *from));
+    sources.find_map(|from| {
+        let domain_replicas = Some(replicas_in_domain(map, shard, from, None)).filter(|count| *count > 0)?;
+        let candidates = loads.nodes().filter(|node| shard.replica_on(*node).is_none() && !loads.full.contains(node));
+        let separate = candidates.filter(|node| replicas_in_domain(map, shard, *node, Some(from)) < domain_replicas);
+        let to = separate.min_by_key(|node| (loads.fullness(*node, 1), u64::MAX - weight(shard.id, *node)))?;
+        Some((from, to))
+    })
+}
+
 /// Returns the next move that evens out the loads or separates replicas of a shard in the same failure domain, as shard, source and
 /// target. Only shards for which `may_move` returns true are moved.
 pub(crate) fn next_move(
@@ -148,26 +181,13 @@ pub(crate) fn next_move(
     may_move: impl Fn(&ShardInfo) -> bool,
 ) -> Option<(ShardId, NodeId, NodeId)> {
     for shard in map.shards.iter().filter(|shard| may_move(shard)) {
-        for replica in &shard.replicas {
-            let from = replica.node;
-            if is_pinned_to(map, shard, from) {
-                continue;
-            }
-            let domain_replicas = replicas_in_domain(map, shard, from, None);
-            let candidates = loads.nodes().filter(|node| shard.replica_on(*node).is_none());
-            let separate =
-                candidates.filter(|node| replicas_in_domain(map, shard, *node, Some(from)) < domain_replicas);
-            if domain_replicas > 0
-                && let Some(to) =
-                    separate.min_by_key(|node| (loads.fullness(*node, 1), u64::MAX - weight(shard.id, *node)))
-            {
-                return Some((shard.id, from, to));
-            }
+        if let Some((from, to)) = separating_move(map, shard, loads) {
+            return Some((shard.id, from, to));
         }
     }
     let mut fullest: Vec<NodeId> = loads.nodes().collect();
     fullest.sort_by_key(|node| (u64::MAX - loads.fullness(*node, 0), *node));
-    let mut emptiest: Vec<NodeId> = loads.nodes().collect();
+    let mut emptiest: Vec<NodeId> = loads.nodes().filter(|node| !loads.full.contains(node)).collect();
     emptiest.sort_by_key(|node| (loads.fullness(*node, 1), *node));
     for to in emptiest {
         for from in &fullest {

@@ -7,20 +7,23 @@
 //! understandable consensus algorithm", 2014, section 6); the map is updated; the removed replica is deleted. Each step is idempotent,
 //! and none is started before the group has completed the previous one.
 
+mod instances;
 mod leader_balance;
 mod replication;
 mod reshards;
 mod unused_shards;
 
-use super::pins;
+pub(crate) use instances::{free_instance, instance_of};
+
 use super::placement::{self, NodeLoads};
+use super::{admin, pins};
 use crate::system_rows::{PendingNode, SystemState};
 use shkv_proto::map::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::{
-    ChangeReplicas, CopyShards, CopyShardsDone, GroupStatus, NodeHealth, NodeLoad, NodeStatus, RemovedNode,
-    ReplicaStatus,
+    ChangeReplicas, CopyShards, CopyShardsDone, GroupStatus, NodeHealth, NodeLoad, NodeOptions, NodeStatus,
+    RemovedNode, ReplicaStatus,
 };
-use shkv_proto::{KeyspaceId, NodeId, ReplicaId, ShardId};
+use shkv_proto::{NodeId, ReplicaId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,10 +37,6 @@ const CAUGHT_UP_ENTRIES: u64 = 64;
 /// Additional time after `replace_after` before replicas move away from a silent node that the provisioner can replace. This gives the new
 /// node time to start.
 const REPLACEMENT_TIME: Duration = Duration::from_secs(60);
-/// Minimum replication factor of the system shard.
-const SYSTEM_REPLICAS_MIN: u32 = 3;
-/// Seconds after the removal of a node during which its instance is removed even if the provisioner does not list it.
-const REMOVED_WITHIN_S: u64 = 600;
 
 /// The status of a node, from its answers to heartbeats.
 #[derive(Clone, Debug)]
@@ -52,6 +51,8 @@ pub(crate) struct NodeReport {
     pub(crate) status: Option<NodeStatus>,
     /// Its last shard statistics; the first release reports none.
     pub(crate) load: Option<Arc<NodeLoad>>,
+    /// The options that it was started with; earlier releases report none.
+    pub(crate) options: Option<NodeOptions>,
 }
 
 /// The planner's input apart from the state of the system shard.
@@ -65,8 +66,11 @@ pub struct Observations {
     pub(crate) can_start: bool,
     /// How long a node must be silent before it is replaced.
     pub(crate) replace_after: Duration,
-    /// Nodes that should not lead: their clock is wrong, so rows would expire at the wrong time, or their disk is slow.
+    /// Nodes that should not lead: their clock is wrong, so rows would expire at the wrong time; their disk is slow; or some
+    /// member cannot reach them.
     pub(crate) unfit_leaders: BTreeSet<NodeId>,
+    /// Replicas that are not complete copies.
+    pub(crate) lagging: BTreeSet<(ShardId, ReplicaId)>,
     /// The recently reported progress of target shards.
     pub(crate) copy_progress: BTreeMap<ShardId, CopyShardsDone>,
     /// The current time in seconds since 1970, for events.
@@ -74,6 +78,11 @@ pub struct Observations {
 }
 
 impl Observations {
+    /// Returns whether a node has last reported that its disk is full.
+    pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).and_then(|report| report.status.as_ref()).is_some_and(|status| status.disk_full)
+    }
+
     /// Returns the bytes of a shard's rows, if a node reports them.
     pub(crate) fn bytes_of(&self, shard: ShardId) -> Option<u64> {
         let loads = self.nodes.values().filter_map(|report| report.load.as_ref());
@@ -98,6 +107,18 @@ pub(crate) enum Step {
     Start(String),
     /// Removes an instance whose node no longer belongs to the cluster.
     RemoveInstance(String),
+}
+
+impl Step {
+    /// Returns the shard whose Raft group the step changes.
+    fn group(&self) -> Option<ShardId> {
+        match self {
+            Self::Change(shard, ..) | Self::Transfer(shard, ..) => Some(*shard),
+            Self::Create(..) | Self::Remove(..) | Self::CopyShards(..) | Self::Start(_) | Self::RemoveInstance(_) => {
+                None
+            }
+        }
+    }
 }
 
 /// The next actions of the controller.
@@ -153,24 +174,15 @@ pub(crate) fn plan(before: &SystemState, observed: &Observations) -> Plan {
     planner.plan_reshards();
     planner.rebalance(&mut catching_up);
     planner.delete_removed_replicas();
-    if planner.after.map == before.map && planner.steps.is_empty() {
-        planner.balance_leaders();
-    }
+    planner.balance_leaders();
     planner.plan_instances();
     Plan { after: planner.after, steps: planner.steps }
 }
 
 /// Returns the replication factor of a shard, regardless of the number of nodes.
 pub(crate) fn replication_factor(state: &SystemState, shard: &ShardInfo) -> usize {
-    let map = &state.map;
-    if shard.keyspace == KeyspaceId::SYSTEM {
-        let replicas_max = map.keyspaces.iter().map(|keyspace| keyspace.replicas).max().unwrap_or(0);
-        return replicas_max.max(SYSTEM_REPLICAS_MIN) as usize;
-    }
     let reshard = state.reshards.iter().find(|reshard| reshard.staging == shard.keyspace);
-    let id = reshard.map_or(shard.keyspace, |reshard| reshard.keyspace);
-    let keyspace = map.keyspaces.iter().find(|keyspace| keyspace.id == id);
-    placement::replication_factor(&shard.pinned, keyspace.map_or(1, |found| found.replicas))
+    placement::copies_wanted(&state.map, shard, reshard.map_or(shard.keyspace, |reshard| reshard.keyspace))
 }
 
 /// Returns whether the provisioner can start a new node in place of this one.
@@ -228,7 +240,7 @@ impl LeaderReport<'_> {
         self.group.matched.iter().find(|(other, _)| *other == id).map_or(0, |(_, index)| *index)
     }
 
-    /// Returns whether a replica has caught up. It must have acknowledged at least one entry, however short the log is.
+    /// Returns whether a replica lacks few entries. It must have acknowledged at least one entry, however short the log is.
     fn is_filled(&self, id: ReplicaId) -> bool {
         let matched = self.matched(id);
         matched > 0 && matched + CAUGHT_UP_ENTRIES >= self.committed
@@ -255,6 +267,12 @@ impl<'a> Planner<'a> {
 
     fn loads(&self) -> NodeLoads {
         NodeLoads::of(&self.after.map, self.after.map.nodes.iter().filter(|node| self.accepts_replicas(node)))
+            .with_full_disks(|node| self.observed.has_full_disk(node))
+    }
+
+    /// Returns whether a replica has caught up, so that it may vote or lead. A few entries can be many megabytes.
+    fn is_complete(&self, shard: &ShardInfo, leader: &LeaderReport<'_>, id: ReplicaId) -> bool {
+        leader.is_filled(id) && !self.observed.lagging.contains(&(shard.id, id))
     }
 
     fn note(&mut self, text: String) {
@@ -263,6 +281,12 @@ impl<'a> Planner<'a> {
 
     /// Plans which nodes have joined, are removed from the cluster, or are replaced.
     fn plan_nodes(&mut self) {
+        for node in &mut self.after.map.nodes {
+            let report = self.observed.nodes.get(&node.id).filter(|report| report.health == NodeHealth::Up);
+            if let Some(options) = report.and_then(|report| report.options.as_ref()) {
+                admin::adopt_options(node, options);
+            }
+        }
         self.name_instances();
         for node in &self.before.map.nodes {
             let has_replicas = self.nodes_with_replicas.contains(&node.id);
@@ -330,7 +354,7 @@ impl<'a> Planner<'a> {
         let mut catching_up = BTreeMap::new();
         for shard in &self.before.map.shards {
             let leader = self.leader_report(shard);
-            let is_filled = |id| leader.as_ref().is_some_and(|leader| leader.is_filled(id));
+            let is_filled = |id| leader.as_ref().is_some_and(|leader| self.is_complete(shard, leader, id));
             let learners = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Learner);
             for replica in learners.filter(|replica| !is_filled(replica.id)) {
                 *catching_up.entry(replica.node).or_default() += 1;
@@ -504,7 +528,9 @@ impl<'a> Planner<'a> {
         }
         let mut ready: Vec<ReplicaId> = by_role(ReplicaRole::Learner)
             .filter(|replica| {
-                group.learners.contains(&replica.id) && self.is_up(replica.node) && leader.is_filled(replica.id)
+                group.learners.contains(&replica.id)
+                    && self.is_up(replica.node)
+                    && self.is_complete(shard, leader, replica.id)
             })
             .map(|replica| replica.id)
             .collect();
@@ -612,62 +638,6 @@ impl<'a> Planner<'a> {
             }
         }
     }
-
-    /// Plans which instances to start and to remove.
-    fn plan_instances(&mut self) {
-        if !self.observed.can_start {
-            return;
-        }
-        let map = &self.before.map;
-        let is_used = |instance: &str| map.nodes.iter().any(|node| instance_of(node) == instance);
-        // The provisioner may not list the instance of a node that has just been removed, although its data still exists.
-        let is_due = |removed: &&RemovedNode| {
-            let is_recent = self.observed.unix_s.saturating_sub(removed.at_unix_s) < REMOVED_WITHIN_S;
-            is_recent || self.observed.instances.contains_key(&removed.instance)
-        };
-        let leftover = self
-            .before
-            .removed_nodes
-            .iter()
-            .filter(|removed| !removed.instance.is_empty() && !is_used(&removed.instance));
-        self.steps.extend(leftover.filter(is_due).map(|removed| Step::RemoveInstance(removed.instance.clone())));
-        for pending in self.before.pending_nodes.values() {
-            let is_namesake = |node: &&NodeInfo| {
-                node.name == pending.name
-                    && node.instance != pending.instance
-                    && !matches!(node.state, NodeState::Replaced(_))
-            };
-            let has_returned = map.nodes.iter().filter(is_namesake).any(|node| self.is_up(node.id));
-            let is_running = self.observed.instances.get(&pending.instance);
-            if !pending.cancelled && !has_returned {
-                if is_running != Some(&true) {
-                    self.steps.push(Step::Start(pending.name.clone()));
-                }
-            } else if is_running.is_some() {
-                self.steps.push(Step::RemoveInstance(pending.instance.clone()));
-            } else {
-                self.after.pending_nodes.remove(&pending.name);
-            }
-        }
-    }
-}
-
-/// Returns the name of a node's instance. Defaults to the node's name, because the cluster's initial nodes may have an unrecorded instance
-/// with that name.
-fn instance_of(node: &NodeInfo) -> &str {
-    if node.instance.is_empty() { &node.name } else { &node.instance }
-}
-
-/// Returns the first instance name that was never used: `name`, or `name` with a number appended.
-pub(crate) fn free_instance(state: &SystemState, name: &str, exists: impl Fn(&str) -> bool) -> String {
-    let is_used = |instance: &str| {
-        exists(instance)
-            || state.map.nodes.iter().any(|node| instance_of(node) == instance)
-            || state.removed_nodes.iter().any(|removed| removed.instance == instance)
-            || state.pending_nodes.values().any(|pending| pending.instance == instance)
-    };
-    let numbered = (2..u64::MAX).map(|number| format!("{name}.{number}"));
-    std::iter::once(name.to_owned()).chain(numbered).find(|instance| !is_used(instance)).unwrap_or_default()
 }
 
 mod missing_replicas;

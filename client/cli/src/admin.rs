@@ -103,7 +103,7 @@ async fn send(client: &Client, command: &Admin, fewer_copies: bool) -> Result<Ad
 /// Warns if too few nodes remain for the replication factor. Shards then keep fewer replicas until a node is added.
 async fn warn_of_too_few_nodes(global: &Global, client: &Client) {
     if let Ok(status) = client.status().await
-        && let Some(text) = health::too_few_nodes(&status)
+        && let Some(text) = status.map.as_ref().and_then(shkv_server::problems::too_few_nodes)
     {
         outcome::warn(global.output, &text);
     }

@@ -9,14 +9,14 @@ use crate::args::{self, Global, Output};
 use crate::builds::{self, Builds};
 use crate::connection::connect_with;
 use crate::feature_level;
-use crate::health::{all_faults, name_of, pending_changes};
+use crate::health::{name_of, pending_moves, status_and_problems};
 use crate::log;
 use crate::outcome::{self, CliError, Outcome};
 use crate::output::Out;
 use serde_json::{Value, json};
 use shkv_client::{
-    AccessToken, Client, Error, FeatureLevel, ForeignMember, NodeStatus, ReplicaStatus, ReshardStatus, StatusDone,
-    StatusNotices,
+    AccessToken, Client, Error, FeatureLevel, ForeignMember, NodeStatus, Problem, ReplicaStatus, ReshardStatus,
+    StatusDone, StatusNotices,
 };
 use shkv_net::addr;
 use shkv_proto::ids::{NodeId, ShardId};
@@ -48,6 +48,7 @@ struct StatusDetails {
     /// Reshards in progress.
     reshards: Vec<ReshardStatus>,
     notices: StatusNotices,
+    problems: Vec<Problem>,
 }
 
 /// Runs the command `status`, `nodes` or `shards`.
@@ -57,10 +58,11 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
     let deadline = args.wait.map(|timeout| Instant::now() + timeout);
     let (status, details) = loop {
         let client = match args.wait.zip(deadline) {
-            Some(limit) => wait_until_healthy(global, token.clone(), limit).await?,
+            Some(limit) => wait_until_healthy(global, args, token.clone(), limit).await?,
             None => connect_with(global, token.clone()).await?,
         };
-        let (status, clocks) = client.status_and_clocks().await?;
+        let (status, problems) = status_and_problems(&client).await?;
+        let (_, clocks) = client.status_and_clocks().await?;
         // Errors are ignored: nodes do not support this request, nor do balancers of the first release.
         let level = if view == StatusView::All { client.feature_level(None).await.ok() } else { None };
         let reshards = client.reshards().await.unwrap_or_default();
@@ -70,9 +72,9 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
         } else {
             builds::request_builds(&status, token.clone()).await
         };
-        let details = StatusDetails { builds, clocks, level, reshards, notices };
-        // A fault may have appeared since the end of the wait.
-        let is_healthy = all_faults(&status, &details.clocks, &details.notices).is_empty();
+        let details = StatusDetails { builds, clocks, level, reshards, notices, problems };
+        // A problem may have appeared since the end of the wait.
+        let is_healthy = first_unaccepted(&details.problems, args).is_none();
         if is_healthy || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
             break (status, details);
         }
@@ -93,20 +95,22 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
             "this cluster is open to everyone who can reach it; --secret-file closes it: see `shkv secret --help`";
         outcome::warn(global.output, text);
     }
-    let fault = all_faults(&status, &details.clocks, &details.notices).into_iter().next();
-    match fault {
-        _ if !args.check && args.wait.is_none() => Ok(Outcome::Done),
-        None if status.map.is_some() => Ok(Outcome::Done),
-        fault => Err(CliError::Client(Error::Unavailable {
-            text: fault.unwrap_or_else(|| "there is no cluster yet".into()),
-        })),
+    match first_unaccepted(&details.problems, args) {
+        Some(text) if args.check || args.wait.is_some() => Err(CliError::Client(Error::Unavailable { text })),
+        Some(_) | None => Ok(Outcome::Done),
     }
 }
 
-/// Waits until all members at `--addr` report that the cluster has no faults and restarted members have caught up. Unavailable members are
+/// Returns the message of the most severe problem that `--ignore` does not name.
+fn first_unaccepted(problems: &[Problem], args: &args::Status) -> Option<String> {
+    problems.iter().find(|problem| !args.ignore.contains(&problem.kind)).map(|problem| problem.text.clone())
+}
+
+/// Waits until all members at `--addr` report that the cluster is well and no replicas are being moved. Unavailable members are
 /// retried until the deadline. Returns a client of the first member.
 async fn wait_until_healthy(
     global: &Global,
+    args: &args::Status,
     token: Option<AccessToken>,
     (timeout, deadline): (Duration, Instant),
 ) -> Result<Client, CliError> {
@@ -115,7 +119,7 @@ async fn wait_until_healthy(
     loop {
         let mut problem = None;
         for (member, client) in &mut members {
-            problem = match first_problem(member, token.clone(), client).await {
+            problem = match first_problem(member, args, token.clone(), client).await {
                 Ok(problem) => problem,
                 Err(CliError::NoServer(text)) => Some(text),
                 Err(CliError::Client(error @ (Error::Unavailable { .. } | Error::Unknown { .. }))) => {
@@ -144,9 +148,10 @@ async fn wait_until_healthy(
     }
 }
 
-/// Returns the first fault or unfinished change, or `None`. Connects `client` if it is `None`.
+/// Returns the first problem or unfinished move, or `None`. Connects `client` if it is `None`.
 async fn first_problem(
     global: &Global,
+    args: &args::Status,
     token: Option<AccessToken>,
     client: &mut Option<Client>,
 ) -> Result<Option<String>, CliError> {
@@ -154,11 +159,8 @@ async fn first_problem(
         Some(client) => client,
         None => client.insert(connect_with(global, token).await?),
     };
-    let (status, clocks) = client.status_and_clocks().await?;
-    let notices = client.notices().await?;
-    let fault = all_faults(&status, &clocks, &notices).into_iter().next();
-    let no_map = || status.map.is_none().then(|| "the member has not joined a cluster".to_owned());
-    Ok(fault.or_else(no_map).or_else(|| pending_changes(&status)))
+    let (status, problems) = status_and_problems(client).await?;
+    Ok(first_unaccepted(&problems, args).or_else(|| pending_moves(&status)))
 }
 
 /// Returns the status of a shard's replica on a node, as the node reported it.
@@ -234,6 +236,8 @@ fn as_json(status: &StatusDone, details: &StatusDetails) -> Value {
     json!({
         "cluster": map.map(|map| map.cluster.to_string()),
         "epoch": map.map(|map| map.epoch.0),
+        "well": details.problems.is_empty(),
+        "problems": details.problems,
         "level": details.level.as_ref().map(feature_level::as_json),
         "answered_by": {"pid": status.process.0, "cpu_us": status.process.1},
         "keyspaces": keyspaces,

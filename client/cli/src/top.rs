@@ -4,7 +4,7 @@
 
 use crate::args::{Global, Output, Top};
 use crate::connection::connect_to_cluster;
-use crate::health::{faults, healthy_summary, name_of};
+use crate::health::{healthy_summary, name_of, status_and_problems};
 use crate::outcome::{CliError, Outcome};
 use crate::output::{Out, is_terminal};
 use crate::terminal_table::{table, wrap};
@@ -27,6 +27,8 @@ const CLEAR: &[u8] = b"\x1b[H\x1b[2J";
 struct StatusSample {
     at: Instant,
     status: StatusDone,
+    /// The messages of the cluster's problems.
+    faults: Vec<String>,
     loads: StatusLoads,
 }
 
@@ -43,9 +45,9 @@ pub async fn run(global: &Global, args: &Top) -> Result<Outcome, CliError> {
         match global.output {
             Output::Text => {
                 out.bytes(if is_terminal() { CLEAR } else { b"" })?;
-                out.bytes(rates.text(&now.status).as_bytes())?;
+                out.bytes(rates.text(&now).as_bytes())?;
             }
-            Output::Json | Output::Jsonl => out.json_line(&rates.json(&now.status))?,
+            Output::Json | Output::Jsonl => out.json_line(&rates.json(&now))?,
         }
         out.flush()?;
         (before, shown) = (now, shown + 1);
@@ -54,8 +56,10 @@ pub async fn run(global: &Global, args: &Top) -> Result<Outcome, CliError> {
 }
 
 async fn take_sample(client: &Client) -> Result<StatusSample, CliError> {
-    let (status, loads) = (client.status().await?, client.loads().await?);
-    Ok(StatusSample { at: Instant::now(), status, loads })
+    let (status, problems) = status_and_problems(client).await?;
+    let faults = problems.into_iter().map(|problem| problem.text).collect();
+    let loads = client.loads().await?;
+    Ok(StatusSample { at: Instant::now(), status, faults, loads })
 }
 
 /// Counters of one kind of request.
@@ -133,15 +137,11 @@ impl Rates {
         count as f64 / self.seconds
     }
 
-    fn text(&self, status: &StatusDone) -> String {
+    fn text(&self, StatusSample { status, faults, .. }: &StatusSample) -> String {
         let map = status.map.as_ref();
         let mut lines = Vec::new();
-        let fault_texts = faults(status);
-        fault_texts.iter().for_each(|fault| wrap(&mut lines, &format!("! {fault}"), " ", 2));
-        healthy_summary(status)
-            .filter(|_| fault_texts.is_empty())
-            .iter()
-            .for_each(|well| wrap(&mut lines, well, " ", 2));
+        faults.iter().for_each(|fault| wrap(&mut lines, &format!("! {fault}"), " ", 2));
+        healthy_summary(status).filter(|_| faults.is_empty()).iter().for_each(|well| wrap(&mut lines, well, " ", 2));
         let time = humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + platform::unix_time());
         lines.extend([format!("{time}, of the last {:.1} s", self.seconds), String::new()]);
 
@@ -174,7 +174,7 @@ impl Rates {
         lines.join("\n")
     }
 
-    fn json(&self, status: &StatusDone) -> Value {
+    fn json(&self, StatusSample { status, faults, .. }: &StatusSample) -> Value {
         let kind = |(kind, counters): (&String, &KindCounters)| {
             let latency_ms =
                 |quantile| counters.latency_quantile(quantile).and_then(|us| us).map(|us| us as f64 / 1_000.0);
@@ -194,7 +194,7 @@ impl Rates {
             json!({"id": shard.0, "keyspace": keyspace, "leader": leader, "writes_per_s": self.per_second(*writes)})
         };
         json!({
-            "unix_ms": platform::unix_time().as_millis() as u64, "seconds": self.seconds, "faults": faults(status),
+            "unix_ms": platform::unix_time().as_millis() as u64, "seconds": self.seconds, "faults": faults,
             "requests": self.kinds.iter().map(kind).collect::<Vec<_>>(),
             "nodes": self.nodes.iter().map(node).collect::<Vec<_>>(),
             "shards": self.shards.iter().map(shard).collect::<Vec<_>>(),
@@ -259,8 +259,8 @@ fn time_of(latency: Option<Option<u64>>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::tests::status;
     use shkv_proto::message::{NodeHealth, NodeLoad};
+    use shkv_server::problems::fixture::status;
 
     fn sample(at: Instant, gets: u64, slow: u64) -> StatusSample {
         let mut latency_counts = vec![0; LATENCY_BOUNDS_US.len() + 1];
@@ -271,7 +271,7 @@ mod tests {
         let status = status(&[NodeHealth::Up; 3]);
         let load = NodeLoad { threads_us: vec![], shards: vec![], work: vec![work], ..NodeLoad::default() };
         let nodes = vec![(status.nodes[0].0, load)];
-        StatusSample { at, status, loads: StatusLoads { auto: vec![], nodes } }
+        StatusSample { at, status, faults: vec![], loads: StatusLoads { auto: vec![], nodes } }
     }
 
     #[test]
@@ -279,12 +279,12 @@ mod tests {
         let began = Instant::now();
         let (before, now) = (sample(began, 100, 0), sample(began + Duration::from_secs(2), 4_000, 100));
         let rates = Rates::between(&before, &now);
-        let text = rates.text(&now.status);
+        let text = rates.text(&now);
         assert!(text.lines().all(|line| line.chars().count() <= crate::terminal_table::COLUMNS), "{text}");
         let line = text.lines().find(|line| line.starts_with("get")).unwrap();
         let words: Vec<&str> = line.split_whitespace().collect();
         assert_eq!(words, ["get", "2000", "50µs", "1s", "50", "0"]);
-        assert_eq!(rates.json(&now.status)["requests"][0]["p99_ms"], 1_000.0);
+        assert_eq!(rates.json(&now)["requests"][0]["p99_ms"], 1_000.0);
         let again = Rates::between(&now, &before);
         assert_eq!(again.kinds["get"].done, 100, "the counters of a restarted node must count from 0");
     }

@@ -8,7 +8,7 @@ use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
-    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, PartitionRule, ReshardStatus,
+    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, PartitionRule, Problem, ReshardStatus,
 };
 use shkv_proto::partition::Separator;
 use shkv_proto::route::Routes;
@@ -68,6 +68,9 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
 
     /// Returns whether this balancer should receive requests.
     fn readiness(&self) -> BalancerReadiness;
+
+    /// Returns why the cluster is not well, the most severe problem first. Takes time in proportion to the number of shards.
+    fn problems(&self) -> Vec<Problem>;
 
     /// Returns what the balancer knows about the cluster, besides the map. Takes time in proportion to the number of shards.
     fn status(&self) -> ClusterStatus;
@@ -135,7 +138,7 @@ pub trait MapEditor {
 /// Whether a balancer should receive requests. Its fields are the response of `/readyz`.
 #[derive(Debug, Default, Serialize)]
 pub struct BalancerReadiness {
-    /// Whether the balancer reaches nodes, every shard has been available once since it started, and `shards_filling` is 0.
+    /// Whether the balancer reaches the leaders, every shard has been available once since it started, and `shards_filling` is 0.
     pub ready: bool,
     /// Number of shards whose replica on the node of this process is still being filled.
     pub shards_filling: usize,

@@ -1,7 +1,7 @@
 //! Liveness, readiness and metrics.
 //!
-//! Load balancers stop sending requests to a balancer that is not ready. `/readyz` therefore depends on this balancer only. A shard
-//! without a leader affects all balancers equally, so failing the check for it would take all of them out of service. The response body and
+//! Load balancers stop sending requests to a balancer that is not ready. `/readyz` therefore fails if this balancer is cut off from
+//! leaders. A single shard without a leader affects all balancers equally, so failing the check for it would take all of them out of service. The response body and
 //! `/v1/status` show the state of the cluster.
 
 use crate::Front;

@@ -7,7 +7,7 @@ use super::{LeaderReport, MOVES_MAX, MOVES_PER_NODE_MAX, Planner, placement, rep
 use crate::control::placement::NodeLoads;
 use shkv_proto::map::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::NodeHealth;
-use shkv_proto::{NodeId, ReplicaId};
+use shkv_proto::{NodeId, ReplicaId, ShardId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -129,7 +129,7 @@ impl Planner<'_> {
     fn expects_another(&self, shard: &ShardInfo, ready: &[ReplicaId]) -> bool {
         let can_take = |node: &NodeInfo| {
             let report = self.observed.nodes.get(&node.id).filter(|report| report.health != NodeHealth::Down);
-            report.is_some_and(|report| report.status.as_ref().is_none_or(|status| !status.disk_full))
+            report.is_some() && !self.observed.has_full_disk(node.id)
         };
         let is_candidate = |node: &NodeInfo| match shard.replica_on(node.id) {
             Some(replica) => replica.role == ReplicaRole::Learner && !ready.contains(&replica.id),
@@ -150,7 +150,9 @@ impl Planner<'_> {
         let to = placement::best_node(&self.after.map, shard, loads, preferred)?;
         let has_capacity = catching_up.values().sum::<usize>() < MOVES_MAX
             && catching_up.get(&to).copied().unwrap_or(0) < MOVES_PER_NODE_MAX;
-        has_capacity.then_some(to)
+        // A copy of rows would use up the reserve of a full disk, which the node needs for deletes.
+        let has_space = shard.id == ShardId::SYSTEM || !self.observed.has_full_disk(to);
+        (has_capacity && has_space).then_some(to)
     }
 }
 

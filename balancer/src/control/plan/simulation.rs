@@ -120,7 +120,7 @@ impl Model {
             random_state: 1,
             unix_s: 1_000_000,
             next_node: 100,
-            voters_min: (replicas as usize).min(count as usize).min(SYSTEM_REPLICAS_MIN as usize),
+            voters_min: (replicas as usize).min(count as usize).min(placement::SYSTEM_REPLICAS_MIN as usize),
             unfinished: BTreeSet::new(),
             transfers: 0,
             unfit_leaders: BTreeSet::new(),
@@ -155,7 +155,14 @@ impl Model {
             let SimulatedNode { silent_for, contacted_for, .. } = *simulated;
             (
                 *id,
-                NodeReport { health, silent_for, contacted_for, status: self.last_status.get(id).cloned(), load: None },
+                NodeReport {
+                    health,
+                    silent_for,
+                    contacted_for,
+                    status: self.last_status.get(id).cloned(),
+                    load: None,
+                    options: None,
+                },
             )
         };
         let progress = |(shard, requests): (&ShardId, &u32)| {
@@ -170,6 +177,7 @@ impl Model {
             can_start: self.can_start,
             replace_after: REPLACE_AFTER,
             unfit_leaders: self.unfit_leaders.clone(),
+            lagging: BTreeSet::new(),
             unix_s: self.unix_s,
         }
     }

@@ -6,12 +6,16 @@ use std::time::Duration;
 /// Arguments of `status`.
 #[derive(Debug, Default, Args)]
 pub struct Status {
-    /// Fail with exit code 3 if anything is wrong
+    /// Fail with exit code 3 unless the cluster is well: any one member can stop now, and writes continue
     #[arg(long)]
     pub check: bool,
-    /// Wait until nothing is wrong and restarted members have caught up [default time: 10m]; fail like --check if that takes longer
+    /// Wait until the cluster is well and no replicas are being moved [default time: 10m]; fail like --check if that takes longer
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "10m", value_parser = super::timeout)]
     pub wait: Option<Duration>,
+    /// Kinds of problems that --check and --wait accept, such as `replicas` for keyspaces with one or two copies
+    #[arg(long, value_name = "KIND", value_delimiter = ',', hide_possible_values = true)]
+    #[arg(value_parser = clap::builder::PossibleValuesParser::new(shkv_server::problems::kinds()))]
+    pub ignore: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]

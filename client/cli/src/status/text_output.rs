@@ -1,7 +1,7 @@
 //! Text output of `status`, `nodes` and `shards`, formatted for a terminal of 80 columns.
 
 use super::{StatusDetails, StatusView, behind, leader, moves, replica, state_of};
-use crate::health::{all_faults, healthy_summary, name_of};
+use crate::health::{healthy_summary, name_of};
 use crate::sizes;
 use crate::terminal_table::{COLUMNS, table, wrap};
 use shkv_client::{ReshardStatus, StatusDone};
@@ -22,11 +22,11 @@ const KEYSPACES_SHOWN: usize = 4;
 pub fn text(status: &StatusDone, details: &StatusDetails, view: StatusView) -> String {
     let map = status.map.as_ref();
     let mut lines = Vec::new();
-    // Print faults first, so that they are not overlooked.
-    let faults = all_faults(status, &details.clocks, &details.notices);
-    faults.iter().for_each(|fault| wrap(&mut lines, &format!("! {fault}"), " ", 2));
+    // Print problems first, so that they are not overlooked.
+    let problems = &details.problems;
+    problems.iter().for_each(|problem| wrap(&mut lines, &format!("! {}", problem.text), " ", 2));
     if view == StatusView::All {
-        healthy_summary(status).filter(|_| faults.is_empty()).iter().for_each(|well| wrap(&mut lines, well, " ", 2));
+        healthy_summary(status).filter(|_| problems.is_empty()).iter().for_each(|well| wrap(&mut lines, well, " ", 2));
         match map {
             Some(map) => lines.push(format!("cluster {}, map of epoch {}", map.cluster, map.epoch)),
             None => lines.push("no map: not in a cluster yet; wait until it has joined one".to_owned()),
@@ -239,16 +239,23 @@ fn time_of(event: &Event) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::tests::status;
     use shkv_proto::ids::{KeyspaceId, ShardId};
     use shkv_proto::message::NodeHealth;
+    use shkv_server::problems::fixture::status;
+    use shkv_server::problems::{self, Evidence};
+
+    fn text(status: &StatusDone, view: StatusView) -> String {
+        let mut details = StatusDetails::default();
+        details.problems = problems::find(&Evidence::new(status, &details.clocks, &details.notices));
+        super::text(status, &details, view)
+    }
 
     #[test]
     fn filling_replicas_are_not_counted() {
         let mut status = status(&[NodeHealth::Up; 3]);
         let shards = &mut status.map.as_mut().unwrap().shards;
         shards[0].replicas[2].role = ReplicaRole::Learner;
-        let text = text(&status, &StatusDetails::default(), StatusView::All);
+        let text = text(&status, StatusView::All);
         let counts = |name| {
             let line = text.lines().find(|line| line.starts_with(name)).unwrap();
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -257,7 +264,7 @@ mod tests {
         assert_eq!(counts("Server1"), ("up".into(), "2".into(), "0".into()));
         assert_eq!(counts("Server3"), ("up".into(), "1".into(), "1".into()));
         assert!(text.contains("IN PROGRESS: replicas of 1"), "{text}");
-        let shards = super::text(&status, &StatusDetails::default(), StatusView::Shards);
+        let shards = self::text(&status, StatusView::Shards);
         assert!(shards.contains("Server3 (being filled)"), "{shards}");
         assert!(text.contains("1 of 2 shards have only 2 of 3 replicas; more are being filled"), "{text}");
     }
@@ -275,11 +282,11 @@ mod tests {
         let control = status.control.as_mut().unwrap();
         control.wanted = (0..9).map(|n| (format!("Server{n}"), None)).collect();
         control.events = (0..64).map(|at_unix_s| Event { at_unix_s, text: "a word ".repeat(13) }).collect();
-        let text = text(&status, &StatusDetails::default(), StatusView::All);
+        let text = text(&status, StatusView::All);
         assert!(text.lines().count() <= LINES, "{text}");
-        let mut small = crate::health::tests::status(&[Up; 3]);
+        let mut small = problems::fixture::status(&[Up; 3]);
         small.control.as_mut().unwrap().events = status.control.unwrap().events;
-        let text = super::text(&small, &StatusDetails::default(), StatusView::All);
+        let text = self::text(&small, StatusView::All);
         assert!(text.lines().count() <= LINES && text.contains("LAST"), "{text}");
     }
 
@@ -290,7 +297,7 @@ mod tests {
         let control = status.control.as_mut().unwrap();
         control.events = vec![Event { at_unix_s: 0, text: "a word ".repeat(40) }];
         control.provisioner = "process".into();
-        let text = text(&status, &StatusDetails::default(), StatusView::All);
+        let text = text(&status, StatusView::All);
         assert!(text.lines().all(|line| line.chars().count() <= COLUMNS), "{text}");
         let head: String = text.lines().take(3).collect();
         assert!(head.contains("2 of 2 shards have no majority") && head.contains("Server2, Server3"), "{text}");

@@ -55,6 +55,15 @@ pub const FAULT_SOURCES_REMOVED_EARLY: u64 = 1_001;
 /// Fault for [`has_fault`]: the balancer applies a Redis transaction without checking that its rows are unchanged.
 pub const FAULT_EXEC_WITHOUT_CHECK: u64 = 1_002;
 
+/// Fault for [`has_fault`]: the balancer takes a copy for complete if it lacks few log entries, however old they are.
+pub const FAULT_LAG_IN_ENTRIES: u64 = 1_010;
+
+/// Fault for [`has_fault`]: the balancer ignores what nodes report about their links.
+pub const FAULT_LINKS_IGNORED: u64 = 1_011;
+
+/// Fault for [`has_fault`]: the balancer claims to be ready although it cannot reach leaders.
+pub const FAULT_READY_WHILE_CUT_OFF: u64 = 1_012;
+
 /// Returns whether a simulation has injected this fault into the process, to test that its checks detect it.
 #[must_use]
 pub fn has_fault(_bug: u64) -> bool {

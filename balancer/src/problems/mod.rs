@@ -1,0 +1,168 @@
+//! The definition of a healthy cluster: **it is well only if any one member can stop now, and writes continue after an election.** Pure.
+//!
+//! `shkv status`, the console, the metrics and the alerts all show the problems that [`find`] returns. A balancer computes them; the
+//! command line does so itself only for balancers of earlier releases.
+
+mod copies;
+#[doc(hidden)]
+pub mod fixture;
+mod nodes;
+#[cfg(test)]
+mod tests;
+
+pub use copies::{outage, too_few_nodes};
+
+use crate::health::Health;
+use crate::health::copies::LaggingCopy;
+use crate::health::links::LinkFaults;
+use shkv_proto::map::{Map, ShardInfo};
+use shkv_proto::message::{NodeHealth, Problem, StatusDone, StatusNotices};
+use shkv_proto::{KeyspaceId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
+
+/// Maximum number of names in a message.
+const NAMES_SHOWN: usize = 5;
+
+/// Finds the problems of one kind, and returns their messages.
+type Check = fn(&Evidence<'_>) -> Vec<String>;
+
+/// The kinds of problems with their checks, the most severe first. Programs rely on the names.
+const CHECKS: [(&str, Check); 16] = [
+    ("foreign", foreign_clusters),
+    ("closed", closed_keyspaces),
+    ("no_balancer", no_balancer),
+    ("no_map", no_map),
+    ("no_majority", copies::without_majority),
+    ("no_leader", copies::without_leader),
+    ("disk_full", nodes::full_disks),
+    ("reset", copies::reset_nodes),
+    ("link", nodes::broken_links),
+    ("disk_slow", nodes::slow_disks),
+    ("copies", copies::too_few),
+    ("node", nodes::unresponsive),
+    ("behind", copies::lagging_nodes),
+    ("domain", copies::in_one_domain),
+    ("clock", nodes::wrong_clocks),
+    ("replicas", copies::without_redundancy),
+];
+
+/// What is known about a cluster.
+#[derive(Debug)]
+pub struct Evidence<'a> {
+    status: &'a StatusDone,
+    /// Milliseconds by which the clock of each node is ahead of the others.
+    clocks: &'a BTreeMap<NodeId, i64>,
+    notices: &'a StatusNotices,
+    lagging: Vec<LaggingCopy>,
+    links: LinkFaults,
+    /// Nodes whose syncs are so slow that a failover would wait for them.
+    stalling_disks: BTreeSet<NodeId>,
+}
+
+impl<'a> Evidence<'a> {
+    /// Collects what one status shows. That is nothing about the progress of copies.
+    #[must_use]
+    pub fn new(status: &'a StatusDone, clocks: &'a BTreeMap<NodeId, i64>, notices: &'a StatusNotices) -> Self {
+        Self { status, clocks, notices, lagging: vec![], links: LinkFaults::default(), stalling_disks: BTreeSet::new() }
+    }
+
+    /// Adds what a balancer has learned from its heartbeats.
+    pub(crate) fn with_health(self, health: &Health, now: Instant) -> Self {
+        let lagging = self.status.map.as_ref().map(|map| health.lagging_copies(map, now)).unwrap_or_default();
+        Self { lagging, links: health.link_faults(now), stalling_disks: health.stalling_disks(now), ..self }
+    }
+
+    /// Adds the progress of copies, for a balancer that does not report problems. `earlier` is its status from a heartbeat before.
+    #[must_use]
+    pub fn with_earlier(self, earlier: &StatusDone, earlier_at: Instant, now: Instant) -> Self {
+        let mut health = Health::new(earlier_at);
+        for (status, at) in [(earlier, earlier_at), (self.status, now)] {
+            for node in status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok()) {
+                health.record_status(node.id, node.clone(), at);
+            }
+        }
+        self.with_health(&health, now)
+    }
+
+    /// Returns the names of nodes, sorted and joined; `None` without any.
+    fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Option<String> {
+        join_names(nodes.into_iter().map(|node| self.name(node)))
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        name_of(self.status.map.as_ref(), node)
+    }
+}
+
+/// Returns the problems of a cluster, the most severe first. The cluster is well if there are none.
+#[must_use]
+pub fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
+    let found =
+        |(kind, check): (&'static str, Check)| check(evidence).into_iter().map(move |text| Problem::new(kind, text));
+    CHECKS.into_iter().flat_map(found).collect()
+}
+
+/// Iterates over the names of all kinds of problems.
+pub fn kinds() -> impl Iterator<Item = &'static str> {
+    CHECKS.into_iter().map(|(kind, _)| kind)
+}
+
+/// Returns the name of a node, or its id if it is not in the map.
+#[must_use]
+pub fn name_of(map: Option<&Map>, node: NodeId) -> String {
+    map.and_then(|map| map.node(node)).map_or_else(|| node.to_string(), |info| info.name.clone())
+}
+
+/// Returns whether a node does not respond to the balancer.
+#[must_use]
+pub fn is_unresponsive(status: &StatusDone, node: NodeId) -> bool {
+    let mut health = status.control.iter().flat_map(|control| &control.health);
+    health.any(|(id, health)| *id == node && *health != NodeHealth::Up)
+}
+
+/// Iterates over the shards that serve requests.
+fn served(map: &Map) -> impl Iterator<Item = &ShardInfo> + Clone {
+    map.shards.iter().filter(|shard| !map.is_retired(shard))
+}
+
+/// Joins up to [`NAMES_SHOWN`] different names in order, and appends the number of omitted ones. Returns `None` without any.
+fn join_names(names: impl IntoIterator<Item = String>) -> Option<String> {
+    let names = Vec::from_iter(BTreeSet::from_iter(names));
+    match names.len().saturating_sub(NAMES_SHOWN) {
+        _ if names.is_empty() => None,
+        0 => Some(names.join(", ")),
+        more => Some(format!("{} and {more} more", names[..NAMES_SHOWN].join(", "))),
+    }
+}
+
+/// Describes members that try to join this cluster, but have data of another cluster. They probably created their own cluster on their
+/// first start.
+fn foreign_clusters(evidence: &Evidence<'_>) -> Vec<String> {
+    let names = join_names(evidence.notices.foreign.iter().map(|member| member.name.clone()));
+    let advice = "if that data is not wanted, stop it, remove its data directory and start it again";
+    Vec::from_iter(
+        names.map(|names| format!("{names} belongs to another cluster, with its own data, and cannot join: {advice}")),
+    )
+}
+
+/// Describes keyspaces that are closed to clients until a backup is restored.
+fn closed_keyspaces(evidence: &Evidence<'_>) -> Vec<String> {
+    let keyspaces = evidence.status.map.iter().flat_map(|map| &map.keyspaces);
+    let describe = |(id, moment): &(KeyspaceId, String)| {
+        let name = &keyspaces.clone().find(|info| info.id == *id)?.name;
+        let advice = "if `shkv restore` was interrupted, start it again";
+        Some(format!("keyspace {name} is closed until the moment {moment} of a backup is restored: {advice}"))
+    };
+    evidence.notices.restores.iter().filter_map(describe).collect()
+}
+
+fn no_balancer(Evidence { status, .. }: &Evidence<'_>) -> Vec<String> {
+    let text = "no balancer has answered, and a node reports only its own state: start a balancer, or set its address with --addr";
+    Vec::from_iter((status.control.is_none() && status.map.is_some()).then(|| text.to_owned()))
+}
+
+fn no_map(Evidence { status, .. }: &Evidence<'_>) -> Vec<String> {
+    let text = "the member has not joined a cluster, or cannot read its map: wait, or start the other members";
+    Vec::from_iter(status.map.is_none().then(|| text.to_owned()))
+}

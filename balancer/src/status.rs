@@ -1,0 +1,59 @@
+//! The status of the cluster as this balancer reports it, to clients and to its front ends.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock")]
+
+use crate::cluster::Cluster;
+use crate::control;
+use crate::health::Health;
+use crate::problems::{self, Evidence};
+use crate::reshards::Reshard;
+use shkv_proto::codec::{self, CodecError};
+use shkv_proto::message::{
+    Problem, StatusClocks, StatusDone, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
+};
+use shkv_proto::{Epoch, NodeId};
+use std::collections::BTreeSet;
+use tokio::time::Instant;
+
+/// Returns the head of the response to a status request.
+pub(crate) fn head(cluster: &Cluster) -> StatusDone {
+    let routes = cluster.routes();
+    let mut nodes: BTreeSet<NodeId> = cluster.pool.nodes().keys().copied().collect();
+    nodes.extend(routes.map().nodes.iter().map(|node| node.id));
+    let report = |health: &Health, now| nodes.iter().map(|node| (*node, health.report(*node, now))).collect();
+    StatusDone {
+        map: Some(routes.map()).filter(|map| map.epoch != Epoch::NONE).cloned(),
+        process: shkv_net::platform::process(),
+        nodes: cluster.health(report),
+        control: Some(control::status(cluster)),
+    }
+}
+
+/// Returns the tail of the response whose head is `status`.
+pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, CodecError> {
+    let clocks = StatusClocks { ahead_ms: cluster.health(Health::clocks_ahead).into_iter().collect() };
+    let state = cluster.state();
+    let reshards = state.iter().flat_map(|state| &state.reshards).filter(|it| it.opened_unix_s.is_none());
+    let reshards = StatusReshards { all: reshards.map(Reshard::status).collect() };
+    let auto = state.iter().flat_map(|state| &state.autos).map(|auto| auto.keyspace).collect();
+    let nodes = status.map.as_ref().map(|map| cluster.health(|health, _| health.loads(map))).unwrap_or_default();
+    let separators = StatusSeparators { all: state.iter().flat_map(|state| state.separators.clone()).collect() };
+    let problems = StatusProblems { all: problems_in(cluster, status) };
+    codec::encode(&(clocks, reshards, StatusLoads { auto, nodes }, notices(cluster), separators, problems))
+}
+
+/// Returns why the cluster is not well, the most severe problem first.
+pub(crate) fn problems(cluster: &Cluster) -> Vec<Problem> {
+    problems_in(cluster, &head(cluster))
+}
+
+fn problems_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
+    let clocks = cluster.health(Health::clocks_ahead);
+    let notices = notices(cluster);
+    problems::find(&cluster.health(|health, now| Evidence::new(status, &clocks, &notices).with_health(health, now)))
+}
+
+fn notices(cluster: &Cluster) -> StatusNotices {
+    let restores = cluster.health(Health::restores).into_iter().collect();
+    StatusNotices::new(cluster.foreign_members.all(Instant::now()), restores)
+}
