@@ -22,10 +22,11 @@ use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
 };
-use shkv_tests::sim::seeds::{Summary, repeat_command, run_many, saved_seeds};
+use shkv_tests::sim::seeds::{Summary, repeat_command, run_each, run_many, saved_seeds};
 use shkv_tests::sim::stale_map::{READ_FROM_STALE_REPLICA, causal_read_with_stale_map};
 use shkv_tests::sim::swap_workload::SWAPS_FROM;
 use shkv_tests::sim::upgrade::rolling_upgrade;
+use shkv_tests::sim::wellness::{self, READY_CHECKED, STOPPED_WHEN_WELL, reports_of_health_hold};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -373,6 +374,36 @@ fn many_failed_leaders_delay_writes_only_briefly() {
     let failed = reports.flat_map(|report| report.violations.into_iter().map(move |text| (report.seed, text)));
     let failed: Vec<String> = failed.map(|(seed, text)| format!("{text}\n{}", scenarios_command(seed))).collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
+}
+
+#[test]
+fn any_member_may_stop_when_all_is_well() {
+    let summary = run_each(
+        0..wellness::FAULT_KINDS,
+        |seed| reports_of_health_hold(seed, None),
+        (THREADS, None),
+        |_| true,
+        |_| (),
+    );
+    assert!(summary.failed.is_empty(), "{}\nwith --health", failures(&summary, None));
+    for check in [STOPPED_WHEN_WELL, READY_CHECKED] {
+        assert!(
+            summary.faults.get(check).is_some_and(|count| *count >= wellness::FAULT_KINDS),
+            "{:#?}",
+            summary.faults
+        );
+    }
+}
+
+#[test]
+fn wrong_reports_of_health_are_found() {
+    for (bug, first_seed) in wellness::PLANTED {
+        let mut seeds = (first_seed..).step_by(wellness::FAULT_KINDS as usize).take(10);
+        assert!(
+            seeds.any(|seed| !reports_of_health_hold(seed, Some(bug)).violations.is_empty()),
+            "{bug:?} is not found"
+        );
+    }
 }
 
 /// Returns the seed that has shown a planted bug before, from `planted.txt`.

@@ -210,6 +210,25 @@ async fn killed_container_loses_no_acknowledged_write() {
     assert_eq!(volumes.lines().count(), 3, "{volumes}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn majority_of_stopped_containers_is_started_again() {
+    let Some(image) = image() else { return };
+    let deployment = Deployment::new(image, "majority");
+    deployment.compose(&["up", "--detach", "spawner"]);
+    let client = deployment.client().await;
+    let before = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
+    client.put("row", "before").await.unwrap();
+    let containers = deployment.spawned_containers();
+    docker(&["kill", &containers[0]]).unwrap();
+    docker(&["rm", "--force", &containers[1]]).unwrap(); // its volume remains
+    let ids =
+        |status: &StatusDone| status.map.iter().flat_map(|map| &map.nodes).map(|node| node.id).collect::<Vec<_>>();
+    wait_for_status(&client, |status| !is_fully_replicated(status, 3)).await;
+    let after = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
+    assert_eq!(ids(&after), ids(&before), "the nodes must return with their data");
+    assert_eq!(deployment.client().await.get("row").await.unwrap().unwrap().value, "before");
+}
+
 /// Faults of a container that runs a node.
 const FAULTS: [&str; 4] = ["killed", "frozen", "cut off", "stopped"];
 

@@ -287,11 +287,17 @@ pub enum Bug {
     HeartbeatsShareLink = shkv_net::pool::FAULT_HEARTBEATS_SHARE_LINK,
     /// A Redis command writes its result without checking that the rows it has read are unchanged.
     ExecUnchecked = platform::FAULT_EXEC_WITHOUT_CHECK,
+    /// A copy counts as complete if it lacks few log entries, however old they are.
+    LagInEntries = platform::FAULT_LAG_IN_ENTRIES,
+    /// Balancers ignore what nodes report about their links.
+    LinksIgnored = platform::FAULT_LINKS_IGNORED,
+    /// A balancer claims to be ready although it cannot reach leaders.
+    ReadyWhileCutOff = platform::FAULT_READY_WHILE_CUT_OFF,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 58] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -347,6 +353,9 @@ impl Bug {
         Self::LevelAlone,
         Self::EarlierRemoved,
         Self::ExecUnchecked,
+        Self::LagInEntries,
+        Self::LinksIgnored,
+        Self::ReadyWhileCutOff,
     ];
 }
 

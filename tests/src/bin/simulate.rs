@@ -14,9 +14,10 @@ use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
 };
-use shkv_tests::sim::seeds::{Summary, repeat_command, run_each, run_many, save_seed};
+use shkv_tests::sim::seeds::{Summary, repeat_command, run_each, save_seed};
 use shkv_tests::sim::stale_map::causal_read_with_stale_map;
 use shkv_tests::sim::upgrade::rolling_upgrade;
+use shkv_tests::sim::wellness::reports_of_health_hold;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tracing_subscriber::filter::Targets;
@@ -47,6 +48,9 @@ struct Args {
     /// Runs only the scenario in which a leader fails, and checks how long writes wait
     #[arg(long, conflicts_with_all = ["scenarios", "plant", "trace"])]
     failover: bool,
+    /// Runs only the scenario that checks what balancers report about health and readiness
+    #[arg(long, conflicts_with_all = ["scenarios", "failover", "trace"])]
+    health: bool,
     /// First of many seeds. From 1099511627776 (2^40) on, nodes replicate all entries through raft-rs
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -65,6 +69,23 @@ struct Args {
     /// Continues after a seed that fails
     #[arg(long)]
     keep_going: bool,
+}
+
+impl Args {
+    /// Returns the flag that selects a single scenario instead of random faults.
+    fn scenario_flag(&self) -> Option<&'static str> {
+        self.failover.then_some(" --failover").or(self.health.then_some(" --health"))
+    }
+
+    fn run(&self, seed: u64, lines: bool) -> SeedReport {
+        if self.failover {
+            leader_failure_under_writes(seed)
+        } else if self.health {
+            reports_of_health_hold(seed, self.plant)
+        } else {
+            run(Setup { seed, bug: self.plant, lines })
+        }
+    }
 }
 
 fn parse_bug(name: &str) -> Result<Bug, String> {
@@ -105,6 +126,7 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
             retry_after_reshard(seed, args.plant),
             leader_failure_under_writes(seed),
             rolling_upgrade(seed, args.plant),
+            reports_of_health_hold(seed, args.plant),
             repartition_under_batches(seed),
             causal_read_with_stale_map(seed),
             restore_beside_program(seed, args.plant),
@@ -120,12 +142,11 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
         let is_valid = reports.iter().all(|report| report.violations.is_empty());
         return if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let run = |setup| if args.failover { leader_failure_under_writes(seed) } else { run(setup) };
-    let first = run(Setup { seed, bug: args.plant, lines: args.trace });
+    let first = args.run(seed, args.trace);
     first.lines.iter().for_each(|line| println!("{line}"));
     println!("{}", summary(&first));
     first.violations.iter().for_each(|violation| println!("VIOLATION {violation}"));
-    if args.log.is_none() && run(Setup { seed, bug: args.plant, lines: false }).trace != first.trace {
+    if args.log.is_none() && args.run(seed, false).trace != first.trace {
         println!("VIOLATION two runs of the same seed differ");
         return ExitCode::FAILURE;
     }
@@ -163,22 +184,19 @@ fn run_seeds(args: &Args) -> ExitCode {
     };
     let on_report = |report: &SeedReport| {
         for violation in &report.violations {
-            let (command, flag) =
-                (repeat_command(report.seed, args.plant), if args.failover { " --failover" } else { "" });
+            let command = repeat_command(report.seed, args.plant);
+            let flag = args.scenario_flag().unwrap_or_default();
             println!("seed {} violates a guarantee: {violation}\n  {command}{flag}", report.seed);
         }
         if args.plant.is_none()
-            && !args.failover
+            && args.scenario_flag().is_none()
             && !report.violations.is_empty()
             && let Err(error) = save_seed(report)
         {
             println!("the seed cannot be saved: {error}");
         }
     };
-    let summary = match args.failover {
-        true => run_each(seeds, leader_failure_under_writes, (args.threads, None), should_continue, on_report),
-        false => run_many(seeds, args.threads, args.plant, should_continue, on_report),
-    };
+    let summary = run_each(seeds, |seed| args.run(seed, false), (args.threads, args.plant), should_continue, on_report);
     print_progress(&summary);
     for (title, counts) in [("faults", &summary.faults), ("reached", &summary.reached), ("ended at", &summary.crashes)]
     {

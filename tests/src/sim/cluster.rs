@@ -12,7 +12,7 @@ use shkv_node::{Node, NodeConfig, Tuning};
 use shkv_server::provision::NoProvisioner;
 use shkv_server::{Balancer, BalancerConfig, Bootstrap};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -75,6 +75,8 @@ pub struct SimCluster {
     pub nodes: Vec<SimNode>,
     /// Indexes of the balancers' hosts.
     pub balancers: Vec<usize>,
+    /// Each balancer, from its start until its process ends.
+    pub running_balancers: Vec<Arc<Mutex<Weak<Balancer>>>>,
     /// Indexes of the clients' hosts.
     pub clients: Vec<usize>,
     /// Provides machines for new nodes, in half of the seeds.
@@ -114,6 +116,7 @@ impl SimCluster {
         let mut cluster = Self {
             nodes: vec![],
             balancers: vec![],
+            running_balancers: (0..balancers).map(|_| Arc::default()).collect(),
             clients: vec![],
             provisioner,
             replace_after: REPLACE_AFTER,
@@ -323,11 +326,13 @@ impl SimCluster {
             redis: redis_workload::are_in(sim.seed).then(|| format!("{}:{}", sim.hosts[host].ip, redis_workload::PORT)),
             ..BalancerConfig::new(Self::addr(sim, host))
         };
+        let running = self.running_balancers[at].clone();
         sim.start(host, async move {
             loop {
                 match Balancer::start(config.clone()).await {
                     Ok(balancer) => {
-                        let _running = balancer;
+                        let balancer = Arc::new(balancer);
+                        *running.lock() = Arc::downgrade(&balancer);
                         return std::future::pending().await;
                     }
                     Err(error) => tracing::debug!("the balancer does not start: {error}"),

@@ -130,16 +130,8 @@ async fn write_until_stopped(addrs: Vec<String>, number: usize, writers: Arc<Wri
 impl Run {
     fn run_leader_failure(&mut self) {
         let (fault, wait_ms_max) = FAULTS[(self.sim.seed % FAULT_KINDS) as usize];
-        if !self.stop_clients() {
+        if !self.stop_clients() || !self.wait_for_newest_level() {
             return;
-        }
-        let has_newest_level = |run: &Self| {
-            let levels = run.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());
-            levels.min() == Some(shkv_proto::message::LEVEL)
-        };
-        if !self.run_until(HEAL_MS_MAX, |run| run.is_fully_replicated() && run.is_converged() && has_newest_level(run))
-        {
-            return self.violations.push(format!("some shards lack a leader or replicas: {}", self.describe()));
         }
         let writers = Arc::<Writers>::default();
         for number in 0..WRITERS {
@@ -163,6 +155,20 @@ impl Run {
             self.violations.push(format!("{fault:?} at {fault_ms} ms: {wait}"));
         }
         self.check_all();
+    }
+
+    /// Waits until all shards are complete and the cluster has the feature level of this build, at which failovers are fastest.
+    pub(super) fn wait_for_newest_level(&mut self) -> bool {
+        let has_newest_level = |run: &Self| {
+            let levels = run.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());
+            levels.min() == Some(shkv_proto::message::LEVEL)
+        };
+        let is_complete =
+            self.run_until(HEAL_MS_MAX, |run| run.is_fully_replicated() && run.is_converged() && has_newest_level(run));
+        if !is_complete {
+            self.violations.push(format!("some shards lack a leader or replicas: {}", self.describe()));
+        }
+        is_complete
     }
 
     /// Requests that a node leads another of its shards, and returns at a random step of the transfer.

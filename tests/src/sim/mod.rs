@@ -34,4 +34,5 @@ pub mod stale_map;
 pub mod swap_workload;
 pub mod upgrade;
 pub mod watch_workload;
+pub mod wellness;
 pub mod workload;

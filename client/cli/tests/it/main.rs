@@ -11,6 +11,7 @@ mod database;
 mod database_changes;
 mod expiry;
 mod external_tools;
+mod health;
 mod http_routes;
 mod http_rules;
 mod imports;
