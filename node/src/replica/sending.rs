@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 
 /// Time in nanoseconds during which a follower does not repeat an acknowledgement: a leader that only sends its commit index expects no
 /// response. After this time the acknowledgement is repeated, because it may have been lost with its connection.
-const ACK_REPEAT_AFTER: u64 = 20_000_000;
+pub(super) const ACK_REPEAT_AFTER: u64 = 20_000_000;
 
 impl Outgoing {
     /// Returns whether the message is a heartbeat, a vote, or a response to one. Elections follow if such messages are

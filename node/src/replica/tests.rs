@@ -2,6 +2,7 @@
 
 use super::change::ChangeFailure;
 use super::elections::{PROMISE, PROMISE_LEVEL_2};
+use super::sending::ACK_REPEAT_AFTER;
 use super::*;
 use crate::disk::LocalDisk;
 use shkv_proto::NodeId;
