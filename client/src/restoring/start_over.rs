@@ -29,7 +29,7 @@ pub(super) async fn run(
     moment: &str,
 ) -> Result<(), Error> {
     let deleting = format!("{moment}{STARTING_OVER}");
-    // The order of the shards is that of `Complete`, so the first shard decides between this and a restore that still runs.
+    // `Complete` visits the shards in the same order, so the first shard decides between this and a restore that still runs.
     for shard in shards {
         let revision = scan_closed(client, (keyspace.id, *shard), vec![]).await?.revision;
         replace(client, keyspace, *shard, &deleting, revision).await?;

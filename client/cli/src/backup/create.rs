@@ -110,7 +110,7 @@ async fn until_closed(client: &Client, shard: (KeyspaceId, ShardId)) -> Error {
     }
 }
 
-/// Finds a moment of all keyspaces except `omitted`. Returns `None` if a restore closes another keyspace meanwhile.
+/// Finds a moment of all keyspaces except `omitted`. Returns `None` if a restore closes another keyspace first.
 async fn find_moment(client: &Client, omitted: &BTreeSet<KeyspaceId>) -> Result<Option<Moment>, Error> {
     let another_closed = async {
         loop {
@@ -127,7 +127,7 @@ async fn find_moment(client: &Client, omitted: &BTreeSet<KeyspaceId>) -> Result<
     }
 }
 
-/// Returns whether a restore is known to have closed a keyspace that is not in `omitted`.
+/// Returns whether a shard reports that a restore has closed a keyspace that is not in `omitted`.
 async fn is_another_closed(client: &Client, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> bool {
     client.closed_keyspaces(map).await.is_ok_and(|closed| closed.keys().any(|keyspace| !omitted.contains(keyspace)))
 }

@@ -1,4 +1,4 @@
-//! Keyspaces that an interrupted restore has left closed: starting over, backups beside them, and recovery.
+//! Keyspaces that an interrupted restore has left closed: starting over, backups without them, and recovery.
 
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test starts tasks, waits, and panics on errors")]
 
