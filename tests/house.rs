@@ -363,7 +363,7 @@ fn promises_name_existing_tests() {
 }
 
 /// The start of each row of the table `## When something fails` in `balancer/README.md`, and the test that follows the row's advice.
-const FAILURE_ROWS: [(&str, &str); 14] = [
+const FAILURE_ROWS: [(&str, &str); 17] = [
     ("a node stops answering", "replaced_node_never_serves_again"),
     ("... and no balancer can", "hundred_nodes_recover_from_loss_of_ten"),
     ("a rack or a zone is lost", "shards_survive_loss_of_a_rack"),
@@ -371,6 +371,9 @@ const FAILURE_ROWS: [(&str, &str); 14] = [
     ("a machine's disk is lost", "same_command_starts_every_member"),
     ("a node does not start", "corrupt_log_file_is_named"),
     ("a disk is full", "full_disk_refuses_puts_but_not_reads_and_deletes"),
+    ("a link between two members", "any_member_may_stop_when_all_is_well"),
+    ("a copy of a machine", "copy_of_a_running_node_is_refused"),
+    ("a machine was reset", "node_that_was_reset_is_named_everywhere"),
     ("a disk fails to sync", "simulated_clusters_keep_all_guarantees"),
     ("all balancers are lost", "clients_work_without_balancers"),
     ("a shard has lost its quorum", "clients_work_without_balancers"),
@@ -444,7 +447,7 @@ fn wording_only_improves() {
 // ---------------------------------------------------------------------------------------------- pages
 
 /// Maximum number of lines of each page.
-const PAGES: [(&str, usize); 17] = [
+const PAGES: [(&str, usize); 18] = [
     ("README.md", 120),
     ("client/README.md", 150),
     ("client/LOADING.md", 80),
@@ -454,6 +457,7 @@ const PAGES: [(&str, usize); 17] = [
     ("balancer/README.md", 200),
     ("balancer/HTTP.md", 150),
     ("balancer/BACKUP.md", 100),
+    ("balancer/HEALTH.md", 80),
     ("balancer/METRICS.md", 60),
     ("balancer/REDIS.md", 100),
     ("balancer/redis/COMMANDS.md", 100),

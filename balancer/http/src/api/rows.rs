@@ -317,14 +317,16 @@ async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Res
         }
         let rows = rows.len() as u64;
         if next.is_none() || rows >= state.limit {
-            text.push_str(&end_of_list(next.take().map(|next| Cursor::text(&front.store, scan.keyspace, &next))));
+            text.push_str(&end_of_list(
+                next.take().map(|next| Cursor::text(&front.store, scan.keyspace, &next)).as_deref(),
+            ));
         }
         Ok((text.into(), PageEnd { rows, next }))
     };
     front.response_budget.read_budgeted(options.deadline, read).await
 }
 
-fn end_of_list(cursor: Option<String>) -> String {
+fn end_of_list(cursor: Option<&str>) -> String {
     format!("],\"cursor\":{}}}", json!(cursor))
 }
 
@@ -351,7 +353,7 @@ async fn write_list(
             Err(failure) => {
                 tracing::debug!(%failure, "a list ends early");
                 let cursor = Cursor::text(&front.store, state.scan.keyspace, &next);
-                (end_of_list(Some(cursor)).into(), PageEnd { rows: 0, next: None })
+                (end_of_list(Some(&cursor)).into(), PageEnd { rows: 0, next: None })
             }
         };
     }
