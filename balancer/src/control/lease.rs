@@ -15,6 +15,8 @@ pub(crate) const TAKE_AFTER: Duration = Duration::from_secs(6);
 /// How long after its last renewal the holder may still start and stop nodes. Unlike writes, these actions cannot be made conditional on
 /// the lease.
 pub(crate) const ACT_WITHIN: Duration = Duration::from_secs(4);
+// The holder's clock may be slow by a twelfth, and another balancer's fast by a twelfth, while chrony corrects them.
+const _: () = assert!(ACT_WITHIN.as_millis() * 12 / 11 < TAKE_AFTER.as_millis() * 12 / 13);
 
 /// How much longer a balancer that cannot reach all running nodes waits before it takes the lease, so that another one comes first.
 const CUT_OFF_DELAY: Duration = Duration::from_secs(3);
