@@ -134,6 +134,7 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
             crashes_after_restart(seed, args.plant),
             large_value_on_slow_link(seed, SlowLink::ToFollowers, args.plant),
             large_value_on_slow_link(seed, SlowLink::ToReturningFollower, args.plant),
+            large_value_on_slow_link(seed, SlowLink::FromBalancer, args.plant),
         ];
         for report in &reports {
             println!("{}", summary(report));
