@@ -5,6 +5,7 @@
 //! If the rate is unchanged, other seeds show the bug now. If it is lower, the simulation has become weaker.
 
 use parking_lot::Mutex;
+use shkv_client::ReadMode;
 use shkv_node::inspect::Bug;
 use shkv_tests::sim::backup_workload::BACKUPS_FROM;
 use shkv_tests::sim::cluster::RAFT_ONLY_FROM;
@@ -16,6 +17,7 @@ use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
 use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program, start_over_beside_program};
 use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, SeedReport, Setup, run};
+use shkv_tests::sim::scenarios::paused_machine::{STALE_READ, paused_virtual_machine};
 use shkv_tests::sim::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
 use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
 use shkv_tests::sim::scenarios::{
@@ -352,12 +354,23 @@ fn crash_directly_after_a_restart_loses_nothing() {
 
 #[test]
 fn large_value_on_slow_link_delays_no_heartbeat() {
-    for (link, bug) in
-        [(SlowLink::ToFollowers, Bug::HeartbeatsShareLink), (SlowLink::ToReturningFollower, Bug::ProbesRepeatEntries)]
-    {
+    for (link, bug) in [
+        (SlowLink::ToFollowers, Bug::HeartbeatsShareLink),
+        (SlowLink::ToReturningFollower, Bug::ProbesRepeatEntries),
+        (SlowLink::FromBalancer, Bug::HeartbeatsShareLink),
+    ] {
         assert_valid(&large_value_on_slow_link(1, link, None));
         assert!(!large_value_on_slow_link(1, link, Some(bug)).violations.is_empty(), "{bug:?} is not found: {link:?}");
     }
+}
+
+#[test]
+fn quorum_reads_are_right_after_a_paused_machine() {
+    (1..=2).for_each(|seed| assert_valid(&paused_virtual_machine(seed, ReadMode::Quorum, None)));
+    let with_leases = paused_virtual_machine(1, ReadMode::Lease, None).violations;
+    assert!(with_leases.iter().any(|text| text.starts_with(STALE_READ)), "no stale read with leases: {with_leases:?}");
+    let restarted = paused_virtual_machine(1, ReadMode::Quorum, Some(Bug::LeaseBeforeReadMode));
+    assert!(!restarted.violations.is_empty(), "LeaseBeforeReadMode is not found");
 }
 
 #[test]

@@ -31,6 +31,7 @@ mod pre_bootstrap;
 pub mod problems;
 pub mod provision;
 mod proxy;
+mod read_mode;
 mod readiness;
 mod reshards;
 mod restarts;
@@ -211,6 +212,7 @@ pub async fn start(
     tasks.spawn(async move { stop.run_until_cancelled(search.add_late_nodes(search_cluster)).await });
     tasks.spawn(heartbeat::run(cluster.clone()));
     tasks.spawn(load_history::run(cluster.clone()));
+    tasks.spawn(read_mode::run(cluster.clone()));
     if is_new && let Some(plan) = &plan {
         Box::pin(bootstrap::create_cluster(&cluster, plan)).await?;
     }

@@ -10,6 +10,7 @@ use crate::cluster::Cluster;
 use crate::control;
 use crate::dispatch;
 use crate::forward::{Completion, Request};
+use crate::read_mode;
 use crate::status;
 use crate::system;
 use shkv_net::admission::{self, ConnectionPermit};
@@ -25,7 +26,7 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LevelRequest, MapDone,
-    PartitionRule, RefusalCode, Role, Welcome, level,
+    PartitionRule, ReadModeRequest, RefusalCode, Role, Welcome, level,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Header, Kind};
@@ -323,6 +324,15 @@ impl ProxyConnection {
                 );
                 return Ok(None);
             }
+            Kind::ReadMode => {
+                let request: ReadModeRequest = codec::decode(&frame.head).map_err(malformed)?;
+                if let Some(mode) = request.set {
+                    tracing::info!(target: "shkv::audit", by = self.caller.name(), ?mode, "an operator sets the read mode");
+                }
+                let cluster = self.cluster.clone();
+                self.answer_later(header, async move { read_mode::handle_request(&cluster, request).await });
+                return Ok(None);
+            }
             Kind::Unknown
             | Kind::Status
             | Kind::Hello
@@ -330,6 +340,7 @@ impl ProxyConnection {
             | Kind::Done
             | Kind::Failed
             | Kind::Heartbeat
+            | Kind::UseReadMode
             | Kind::CreateReplica
             | Kind::CopyShards
             | Kind::FetchRows

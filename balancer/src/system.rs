@@ -169,7 +169,8 @@ pub(crate) async fn lease(cluster: &Arc<Cluster>) -> Result<(lease::LeaseRows, O
     Ok((lease::LeaseRows { controller: held, lease: lease_row.map(|row| row.version) }, controller))
 }
 
-async fn get(cluster: &Arc<Cluster>, key: &[u8]) -> Result<Option<SystemRow>, SystemError> {
+/// Reads a row; `None` if it does not exist.
+pub(crate) async fn get(cluster: &Arc<Cluster>, key: &[u8]) -> Result<Option<SystemRow>, SystemError> {
     let get = Get { keyspace: KeyspaceId::SYSTEM, key, consistency: Consistency::Linearizable };
     let answer = request(cluster, Kind::Get, codec::encode(&get)?, vec![]).await?;
     let done: GetDone = codec::decode(&answer.head)?;

@@ -16,6 +16,7 @@
 //! | `lease`         | rewritten by each renewal of the lease                                      | no  |
 //! | `level`         | `Level` as JSON, if it is above 1 or held; the first release ignores it     | no  |
 //! | `partition/<id>`| `PartitionedKeyspace` as JSON: the separator of a keyspace; from level 3    | no  |
+//! | `reads`         | the read mode as JSON, if it was ever set; from level 4                     | no  |
 //! | `reshard/<id>`  | `Reshard` as JSON: a keyspace whose shards are being replaced               | no  |
 //! | `wanted/<name>` | [`PendingNode`]: a node that the provisioner is to start                    | no  |
 //!

@@ -57,6 +57,7 @@ mod operations;
 mod partitions;
 mod point;
 mod range;
+mod read_mode;
 mod reshard;
 #[doc(hidden)]
 pub mod restoring;
@@ -83,6 +84,7 @@ pub use keyspace::Keyspace;
 pub use operate::{FeatureLevel, ping};
 pub use point::{Answer, Delete, Get, Put, Written};
 pub use range::KeyRange;
+pub use read_mode::ReadModeStatus;
 pub use reshard::Reshard;
 pub use scan::{Rows, Scan};
 pub use token::{Consistency, Token, TokenError};
@@ -98,6 +100,6 @@ pub use shkv_net::access::{AccessToken, TokenError as AccessTokenError};
 pub use shkv_proto::limits::Limits;
 pub use shkv_proto::merge::Row;
 pub use shkv_proto::message::{
-    Admin, AdminDone, Control, ForeignMember, KindWork, NewShard, NodeHealth, NodeLoad, NodeStatus, Problem,
+    Admin, AdminDone, Control, ForeignMember, KindWork, NewShard, NodeHealth, NodeLoad, NodeStatus, Problem, ReadMode,
     RefusalCode, ReplicaStatus, ReshardStatus, ShardLoad, StatusDone, StatusLoads, StatusNotices, Welcome,
 };

@@ -19,6 +19,7 @@ pub mod offline;
 mod optimisation;
 mod owner;
 mod peers;
+mod read_mode;
 mod reads;
 mod replica;
 mod replica_view;

@@ -10,6 +10,7 @@ use crate::log::writer::LogWriter;
 use crate::owner::Message;
 use crate::owner::replica_guard::ReplicaGuards;
 use crate::peers::Peers;
+use crate::read_mode::KnownReadMode;
 use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
 use crate::rows::flusher::Flusher;
@@ -69,6 +70,8 @@ pub struct Shared {
     pub contacts: Contacts,
     /// The cluster's feature level.
     pub levels: Arc<Levels>,
+    /// Whether reads may rely on leases.
+    pub read_mode: KnownReadMode,
     /// Whether the fast path for entries is disabled.
     pub raft_only: bool,
     /// Steps at which a test stops a transaction.
@@ -140,6 +143,7 @@ impl Shared {
             space,
             peers,
             contacts: Contacts::default(),
+            read_mode: KnownReadMode::new(levels.clone()),
             levels,
             raft_only,
             steps,

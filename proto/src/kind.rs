@@ -163,6 +163,10 @@ kinds! {
     Admin = 40: 1, Anyone(Admin), Command, Slow;
     /// Reads the cluster's feature level, or keeps it from rising.
     Level = 41: 2, Anyone(AdminToHold), Command, Slow;
+    /// Reads or sets the cluster's read mode.
+    ReadMode = 42: 4, Anyone(Admin), Command, Slow;
+    /// Passes the cluster's read mode to a node.
+    UseReadMode = 43: 4, Members, Command, Slow;
     /// Raft messages of many shards, without a response.
     Raft = 48: 1, Nodes, OneWay, Slow;
     /// Start of a snapshot stream.

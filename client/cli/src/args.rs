@@ -12,7 +12,7 @@ mod summary;
 
 pub use access::{AccessCommand, NewAccess, Security};
 pub use backup::{Backup, BackupCommand, Recover, Restore};
-pub use cluster::{ClusterCommand, Status};
+pub use cluster::{ClusterCommand, Level, Reads, ReadsMode, Status};
 pub use dialects::Dialects;
 pub use keyspaces::{KeyspaceCommand, ReshardKeyspace, ShardCount};
 pub use line::{command, parse_line};
@@ -180,7 +180,7 @@ pub enum Command {
     /// Create, list and revoke access tokens of a closed cluster
     #[command(subcommand)]
     Access(AccessCommand),
-    /// Show the cluster's feature level, and hold or release it
+    /// Show the cluster's feature level, and hold or release it; show or set its read mode
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Add nodes, if the balancer can start them

@@ -1,6 +1,6 @@
 //! `cluster level`: shows and holds the feature level, and shows which members keep it from rising.
 
-use crate::args::{ClusterCommand, Global, Output};
+use crate::args::{Global, Level, Output};
 use crate::connection::connect_to_cluster;
 use crate::outcome::{CliError, Outcome};
 use crate::output::Out;
@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use shkv_client::FeatureLevel;
 
 /// Runs the command `cluster level [--hold|--release]`.
-pub async fn run(global: &Global, args: ClusterCommand) -> Result<Outcome, CliError> {
-    let ClusterCommand::Level(args) = args;
+pub async fn run(global: &Global, args: &Level) -> Result<Outcome, CliError> {
     let level = connect_to_cluster(global).await?.feature_level(args.hold_change()).await?;
     let mut out = Out::new();
     match global.output {

@@ -23,6 +23,7 @@ mod outcome;
 mod output;
 mod prompt;
 mod range;
+mod read_mode;
 mod row_format;
 mod server;
 mod single_row;
@@ -35,7 +36,7 @@ mod top;
 mod txn;
 mod watch;
 
-use args::{Cli, Command};
+use args::{Cli, ClusterCommand, Command};
 use outcome::{CliError, Outcome};
 use server::process;
 use shkv_proto::message::BuildInfo;
@@ -119,7 +120,8 @@ async fn run(cli: Cli) -> Result<Outcome, CliError> {
         Command::Keyspace(args) => keyspaces::run(global, args).await,
         Command::Secret => access::secret(global),
         Command::Access(args) => access::run(global, args).await,
-        Command::Cluster(args) => feature_level::run(global, args).await,
+        Command::Cluster(ClusterCommand::Level(args)) => feature_level::run(global, &args).await,
+        Command::Cluster(ClusterCommand::Reads(args)) => read_mode::run(global, &args).await,
         Command::Add(args) => admin::add(global, args).await,
         Command::Rm(args) => admin::rm(global, args).await,
         Command::Drain(args) => admin::drain(global, args).await,

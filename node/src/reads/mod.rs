@@ -2,8 +2,10 @@
 //!
 //! A linearizable read reads the row first and checks the lease afterwards: if the replica was the leader before it read the row, and its
 //! lease is still valid after that, no other replica can have acknowledged a write in between. Without a valid lease the leader confirms
-//! its leadership with a quorum and reads the row again. Causal and eventual reads are answered by the leader, and by any voter that a
-//! leader has contacted since its process started.
+//! its leadership with a quorum and reads the row again. If the read mode allows no leases, it does so for every read.
+//!
+//! Causal and eventual reads are answered by the leader, and by any voter that a leader has contacted since its process
+//! started.
 
 #![expect(
     clippy::disallowed_methods,
@@ -21,6 +23,7 @@ use crate::replica_view::{Lookup, ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::{LongestWait, WaitReason};
 use crate::rows::store::StoreError;
+use crate::rows::view::OwnedRow;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -136,7 +139,14 @@ async fn get_slow(
 ) {
     let read = || {
         let (replica_view, key) = (replica_view.clone(), key.clone());
-        read_blocking(move || replica_view.get(&key))
+        // Without leases every get takes this path, and a change of threads would cost more than the read.
+        let tries_inline = !shared.read_mode.allows_leases();
+        async move {
+            if tries_inline && let Some(lookup) = get_without_delay(&replica_view, &key)? {
+                return Ok(lookup);
+            }
+            read_blocking(move || replica_view.get(&key)).await
+        }
     };
     let state = |lookup: &Lookup<_>| ReadState { revision: lookup.revision, is_locked: lookup.is_locked };
     let read = read_consistent(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
@@ -148,6 +158,20 @@ async fn get_slow(
         }
         Err(failure) => reply.failed(&failure),
     }
+}
+
+/// Returns the row of a key, or `None` if it would have to be read from a slow disk.
+fn get_without_delay(replica_view: &ReplicaView, key: &[u8]) -> Result<Option<Lookup>, Failure> {
+    let mut small_value = Vec::new();
+    let lookup = replica_view.try_get(key, &mut small_value).map_err(|error| read_failed(&error))?;
+    Ok(lookup.map(|Lookup { found, revision, is_locked, clock_ms }| {
+        let row = |(version, expires, large_value): (u64, u64, Option<Bytes>)| OwnedRow {
+            version,
+            expires,
+            value: large_value.unwrap_or_else(|| small_value.into()),
+        };
+        Lookup { found: found.map(row), revision, is_locked, clock_ms }
+    }))
 }
 
 /// Runs a read on a thread that may block on the disk.
@@ -180,10 +204,15 @@ pub fn is_consistent(
         Consistency::Linearizable if faults::planted(faults::Bug::DeposedLeaderReads) => {
             replica_view.leader() == Some(shared.identity.id())
         }
-        Consistency::Linearizable => replica_view.is_fresh(term, shared.clock.now()),
+        Consistency::Linearizable => is_covered_by_lease(shared, replica_view, term),
         Consistency::Causal { revision: seen } => revision >= seen,
         Consistency::Eventual => true,
     }
+}
+
+/// Returns whether a lease proves that rows which were just read are linearizable.
+fn is_covered_by_lease(shared: &Shared, replica_view: &ReplicaView, term: Option<u64>) -> bool {
+    shared.read_mode.allows_leases() && replica_view.is_fresh(term, shared.clock.now())
 }
 
 /// Waits until the replica has confirmed that it leads, and has applied every write that was acknowledged before this call
@@ -242,13 +271,16 @@ pub async fn read_consistent<T, F: Future<Output = Result<T, Failure>>>(
         #[cfg(debug_assertions)]
         let began = faults::now_ms();
         let term = replica_view.term();
-        let mut result = read().await?;
+        let leased = if shared.read_mode.allows_leases() { Some(read().await?) } else { None };
         waited(WaitReason::Rows);
-        if !replica_view.is_fresh(term, shared.clock.now()) && !replica_view.is_retired() {
-            read_index(shared, replica_view).await?;
-            waited(WaitReason::Lease);
-            result = read().await?;
-        }
+        let result = match leased {
+            Some(result) if is_covered_by_lease(shared, replica_view, term) || replica_view.is_retired() => result,
+            Some(_) | None => {
+                read_index(shared, replica_view).await?;
+                waited(WaitReason::Lease);
+                read().await?
+            }
+        };
         // Reshard targets may have taken over before the rows were read, and may have newer rows. This node may have learned of the
         // takeover only after it accepted the request.
         if replica_view.is_retired() {

@@ -373,6 +373,10 @@ impl Connection {
                 });
             }
             Kind::Heartbeat => admin::heartbeat(shared.clone(), &self.peer, &frame, reply),
+            Kind::UseReadMode => {
+                let Some((request, reply)) = head_of(&frame, reply) else { return };
+                reply.done(&shared.read_mode.handle(&request));
+            }
             Kind::CreateReplica => admin::create(shared.clone(), &frame, reply),
             Kind::TransferLeader => admin::transfer(shared.clone(), &frame, reply),
             Kind::ChangeReplicas => admin::change(shared.clone(), &frame, reply),
@@ -451,6 +455,7 @@ impl Connection {
             | Kind::Join
             | Kind::Admin
             | Kind::Level
+            | Kind::ReadMode
             | Kind::Access) => reply.failed(&self.not_allowed(kind)),
         }
     }

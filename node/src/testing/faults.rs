@@ -271,6 +271,8 @@ pub enum Bug {
     LeaderSendsEarly,
     /// Each response to a heartbeat makes a leader send the entries of its last probe again.
     ProbesRepeatEntries,
+    /// A restarted node uses its leases before it has learned the read mode.
+    LeaseBeforeReadMode,
     /// A shard serves gets that were routed by a map from before a swap of its keyspace.
     ReadsIgnoreFence,
     /// A shard applies writes that were routed by a map from before a swap of its keyspace.
@@ -297,7 +299,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 59] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -346,6 +348,7 @@ impl Bug {
         Self::LeaderSendsEarly,
         Self::ProbesRepeatEntries,
         Self::HeartbeatsShareLink,
+        Self::LeaseBeforeReadMode,
         Self::ReadsIgnoreFence,
         Self::WritesIgnoreFence,
         Self::SwapKeepsVersions,

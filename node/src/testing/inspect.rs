@@ -69,7 +69,7 @@ impl Inspector {
             let replica_view = shared.replica_view(ShardId(state.shard))?;
             let may_read = match () {
                 () if planted(Bug::DeposedLeaderReads) => replica_view.leader() == Some(shared.identity.id()),
-                () => replica_view.has_lease(now),
+                () => shared.read_mode.allows_leases() && replica_view.has_lease(now),
             };
             Some(ReplicaState { may_read, expires_rows: replica_view.expires_rows(), ..state.clone() })
         };

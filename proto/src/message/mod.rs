@@ -11,6 +11,7 @@ mod changes;
 mod cluster;
 mod consensus;
 mod health;
+mod read_mode;
 mod reshard;
 mod write;
 
@@ -22,6 +23,7 @@ pub use changes::*;
 pub use cluster::*;
 pub use consensus::*;
 pub use health::*;
+pub use read_mode::*;
 pub use reshard::*;
 pub use write::*;
 

@@ -374,6 +374,16 @@ fn restore_steps_encode_as_documented() {
 }
 
 #[test]
+fn read_mode_messages_encode_as_documented() {
+    use shkv_proto::message::{ReadMode, ReadModeDone, ReadModeRequest, UseReadMode, UseReadModeDone};
+    let mode = ReadMode::Quorum;
+    assert_eq!(codec::encode(&ReadModeRequest { set: Some(ReadMode::Lease) }).unwrap(), [1, 0]);
+    assert_eq!(codec::encode(&ReadModeDone { mode, pending: vec!["a".into()] }).unwrap(), [1, 1, 1, b'a']);
+    assert_eq!(codec::encode(&UseReadMode { process: 9, version: 300, mode }).unwrap(), [9, 251, 44, 1, 1]);
+    assert_eq!(codec::encode(&UseReadModeDone { process: 9, version: Some(5) }).unwrap(), [9, 1, 5]);
+}
+
+#[test]
 fn fence_encodes_as_documented() {
     assert_eq!(codec::encode(&shkv_proto::message::Fence { epoch: Epoch(300) }).unwrap(), [251, 44, 1]);
 }

@@ -1,6 +1,7 @@
 //! Runs simulated clusters: one seed, or many seeds on several threads.
 
 use clap::Parser;
+use shkv_client::ReadMode;
 use shkv_node::inspect::Bug;
 use shkv_tests::sim::failover::leader_failure_under_writes;
 use shkv_tests::sim::lost_history::reshard_after_node_and_history_loss;
@@ -8,6 +9,7 @@ use shkv_tests::sim::lost_responses::retry_after_reshard;
 use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::restore::{restore_beside_program, start_over_beside_program};
 use shkv_tests::sim::run::{SeedReport, Setup, run};
+use shkv_tests::sim::scenarios::paused_machine::paused_virtual_machine;
 use shkv_tests::sim::scenarios::restarts::crashes_after_restart;
 use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
 use shkv_tests::sim::scenarios::{
@@ -132,6 +134,7 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
             restore_beside_program(seed, args.plant),
             start_over_beside_program(seed, args.plant),
             crashes_after_restart(seed, args.plant),
+            paused_virtual_machine(seed, ReadMode::Quorum, args.plant),
             large_value_on_slow_link(seed, SlowLink::ToFollowers, args.plant),
             large_value_on_slow_link(seed, SlowLink::ToReturningFollower, args.plant),
             large_value_on_slow_link(seed, SlowLink::FromBalancer, args.plant),

@@ -1,5 +1,6 @@
 //! Scenarios: rare sequences of faults that random fault injection seldom produces, each with the guarantee that must hold.
 
+pub mod paused_machine;
 pub mod restarts;
 pub mod slow_links;
 mod tasks;

@@ -163,6 +163,14 @@ impl Simulator {
         }
     }
 
+    /// Makes a host a paused virtual machine during the next [`Simulator::step`]. Unlike those of a frozen process, its
+    /// clocks stand still.
+    pub fn skip_next_ms(&mut self, host: usize) {
+        if let Some(process) = &mut self.hosts[host].process {
+            process.started_ms += 1;
+        }
+    }
+
     /// Advances the simulation by one millisecond.
     pub fn step(&mut self) {
         self.now_ms += 1;

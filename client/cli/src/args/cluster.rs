@@ -22,6 +22,25 @@ pub struct Status {
 pub enum ClusterCommand {
     /// Show the feature level: the newest formats that all members support. It rises automatically when an upgrade is complete
     Level(Level),
+    /// Show or set whether linearizable reads rely on the clocks of the nodes
+    Reads(Reads),
+}
+
+#[derive(Debug, Args)]
+pub struct Reads {
+    /// The new mode; without it, the current one is shown
+    pub mode: Option<ReadsMode>,
+    /// Wait this long until all nodes have confirmed the new mode; exit with code 4 if some have not
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = super::timeout, requires = "mode")]
+    pub wait: Duration,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum ReadsMode {
+    /// A leader answers alone while its lease is valid. This is the default
+    Lease,
+    /// A leader asks a quorum before each read: slower, but right even after its virtual machine was paused
+    Quorum,
 }
 
 #[derive(Debug, Args)]

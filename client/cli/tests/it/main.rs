@@ -24,6 +24,7 @@ mod pages;
 mod partitions;
 mod processes;
 mod prompt;
+mod read_mode;
 mod recover;
 mod redis;
 mod redis_channels;

@@ -1,0 +1,124 @@
+//! The cluster's read mode: stores it in the system shard, and passes it to the nodes.
+//!
+//! A node uses no leases until it has received the mode. Every balancer passes it on, so that this does not depend on
+//! the controller.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
+
+use crate::cluster::Cluster;
+use crate::system::{self, SystemError};
+use serde::{Deserialize, Serialize};
+use shkv_proto::message::{
+    BatchOp, Condition, Failure, ReadMode, ReadModeDone, ReadModeRequest, RefusalCode, UseReadMode, UseReadModeDone,
+};
+use shkv_proto::{Frame, Header, Kind, NodeId, codec};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Key of the mode's row in the system shard.
+const KEY: &[u8] = b"reads";
+/// Pause between two checks of the nodes' modes. A restarted node uses no leases for about this long.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// Timeout of a request to a node.
+const NODE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time after which a client should retry if the system shard cannot be read, in milliseconds.
+const RETRY_MS: u32 = 100;
+
+/// The row's value, as JSON.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredMode {
+    mode: ReadMode,
+}
+
+/// Passes the mode to nodes that have started, or have missed a change, until the balancer stops.
+pub(crate) async fn run(cluster: Arc<Cluster>) {
+    let distribute_repeatedly = async {
+        loop {
+            if cluster.level() >= Kind::UseReadMode.since()
+                && let Err(error) = distribute(&cluster).await
+            {
+                tracing::debug!(%error, "cannot read the read mode");
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    };
+    cluster.stop.run_until_cancelled(distribute_repeatedly).await;
+}
+
+/// Sets the mode if that is requested, and returns it with the nodes that have not confirmed it.
+///
+/// # Errors
+/// A refusal if the cluster's feature level is too low; [`Failure::Unknown`] if the mode may have been set.
+pub(crate) async fn handle_request(cluster: &Arc<Cluster>, request: ReadModeRequest) -> Result<ReadModeDone, Failure> {
+    let level = cluster.level();
+    let level_min = Kind::UseReadMode.since();
+    if level < level_min {
+        if request.set.is_none_or(|mode| mode == ReadMode::Lease) {
+            return Ok(ReadModeDone { mode: ReadMode::Lease, pending: vec![] });
+        }
+        let text =
+            format!("quorum reads need feature level {level_min}; the cluster has {level} (see shkv cluster level)");
+        return Err(Failure::refusal(RefusalCode::Unsupported, text));
+    }
+    let Some(mode) = request.set else {
+        return distribute(cluster).await.map_err(|error| busy(&error));
+    };
+    store(cluster, mode).await?;
+    distribute(cluster)
+        .await
+        .map_err(|error| Failure::unknown(format!("the mode is stored, but not confirmed: {error}")))
+}
+
+fn busy(error: &SystemError) -> Failure {
+    Failure::Busy { retry_after_ms: RETRY_MS, text: error.to_string() }
+}
+
+async fn store(cluster: &Arc<Cluster>, mode: ReadMode) -> Result<(), Failure> {
+    let value = serde_json::to_vec(&StoredMode { mode }).expect("the row has only JSON types");
+    let ops = vec![BatchOp::Put { key: KEY, value_bytes: value.len() as u32, condition: Condition::Always }];
+    match system::conditional(cluster, ops, value).await {
+        Ok(_) => Ok(()),
+        Err(SystemError::Failure(failure)) => Err(failure),
+        Err(error) => Err(Failure::unknown(error.to_string())),
+    }
+}
+
+/// Reads the mode, and passes it to the nodes of the map that have an older one or none.
+async fn distribute(cluster: &Arc<Cluster>) -> Result<ReadModeDone, SystemError> {
+    // The processes are identified before the row is read, so that none receives a mode from before its start.
+    let queries = cluster.routes().map().nodes.iter().map(|node| (node.id, UseReadMode::default())).collect();
+    let mut responses = call_nodes(cluster, queries).await;
+
+    let row = system::get(cluster, KEY).await?;
+    let version = row.as_ref().map_or(0, |row| row.version);
+    let stored = row.map(|row| serde_json::from_slice::<StoredMode>(&row.value)).transpose();
+    let invalid = |error| Failure::refusal(RefusalCode::Malformed, format!("the read mode is invalid: {error}"));
+    let mode = stored.map_err(invalid)?.unwrap_or_default().mode;
+
+    let outdated = responses.iter().filter(|(_, response)| response.version < Some(version));
+    let updates = outdated.map(|(node, response)| (*node, UseReadMode { process: response.process, version, mode }));
+    let updated = call_nodes(cluster, updates.collect()).await;
+    responses.extend(updated);
+
+    let has_confirmed = |node: NodeId| responses.get(&node).is_some_and(|response| response.version == Some(version));
+    let routes = cluster.routes();
+    let pending = routes.map().nodes.iter().filter(|node| !has_confirmed(node.id));
+    Ok(ReadModeDone { mode, pending: pending.map(|node| node.name.clone()).collect() })
+}
+
+/// Sends a request to each node concurrently. Returns the responses that arrive in time.
+async fn call_nodes(cluster: &Cluster, requests: Vec<(NodeId, UseReadMode)>) -> BTreeMap<NodeId, UseReadModeDone> {
+    let deadline = Instant::now() + NODE_TIME_MAX;
+    let mut calls = JoinSet::new();
+    for (node, request) in requests {
+        let (Some(links), Ok(head)) = (cluster.pool.get(node), codec::encode(&request)) else { continue };
+        let link = links.heartbeat_link().clone();
+        let frame = Frame::new(Header::new(Kind::UseReadMode), head, vec![]);
+        calls.spawn(async move { Some((node, link.ask::<UseReadModeDone>(frame, deadline).await.ok()?.0)) });
+    }
+    calls.join_all().await.into_iter().flatten().collect()
+}

@@ -1,0 +1,84 @@
+//! The cluster's read mode, as far as this node knows it.
+//!
+//! The node does not store the mode, because it may change while the node is down. Each process starts without leases,
+//! and uses them once a balancer has read the mode *after* the process started.
+
+use crate::level::Levels;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
+use parking_lot::Mutex;
+use rand::RngExt;
+use shkv_net::platform;
+use shkv_proto::Kind;
+use shkv_proto::message::{ReadMode, UseReadMode, UseReadModeDone};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The read mode of this process.
+///
+/// # Invariants
+/// * `version` never decreases.
+/// * `is_lease_mode` is the mode of `version`, and `false` without one.
+#[derive(Debug)]
+pub struct KnownReadMode {
+    levels: Arc<Levels>,
+    process: u64,
+    version: Mutex<Option<u64>>,
+    is_lease_mode: AtomicBool,
+}
+
+impl KnownReadMode {
+    /// Creates the state of a process that has not received the mode.
+    #[must_use]
+    pub fn new(levels: Arc<Levels>) -> Self {
+        let process = platform::rng().random_range(1..=u64::MAX);
+        Self { levels, process, version: Mutex::new(None), is_lease_mode: AtomicBool::new(false) }
+    }
+
+    /// Returns whether linearizable reads may rely on leases.
+    #[must_use]
+    pub fn allows_leases(&self) -> bool {
+        #[cfg(debug_assertions)]
+        if planted(Bug::LeaseBeforeReadMode) && self.version.lock().is_none() {
+            return true;
+        }
+        self.is_lease_mode.load(Ordering::SeqCst) || !self.cluster_has_modes()
+    }
+
+    /// Adopts the mode, unless the request may be outdated. Reads that check their lease afterwards follow it.
+    pub fn handle(&self, request: &UseReadMode) -> UseReadModeDone {
+        let mut version = self.version.lock();
+        // Without the stored level, the node would confirm the mode, and use leases after its next start.
+        if request.process == self.process && Some(request.version) > *version && self.cluster_has_modes() {
+            *version = Some(request.version);
+            self.is_lease_mode.store(request.mode == ReadMode::Lease, Ordering::SeqCst);
+        }
+        UseReadModeDone { process: self.process, version: *version }
+    }
+
+    fn cluster_has_modes(&self) -> bool {
+        self.levels.cluster() >= Kind::UseReadMode.since()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outdated_read_mode_is_ignored() {
+        let levels = Levels::new(3);
+        let known = KnownReadMode::new(levels.clone());
+        let process = known.handle(&UseReadMode::default()).process;
+        let offer = |process, version, mode| {
+            let confirmed = known.handle(&UseReadMode { process, version, mode }).version;
+            (confirmed, known.allows_leases())
+        };
+        assert_eq!(offer(process, 5, ReadMode::Quorum), (None, true), "the node has not stored level 4");
+        levels.raise(4);
+        assert_eq!(offer(process ^ 1, 5, ReadMode::Lease), (None, false), "read before this process started");
+        assert_eq!(offer(process, 0, ReadMode::Lease), (Some(0), true));
+        assert_eq!(offer(process, 7, ReadMode::Quorum), (Some(7), false));
+        assert_eq!(offer(process, 5, ReadMode::Lease), (Some(7), false), "delayed");
+    }
+}
