@@ -167,7 +167,7 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
     (1, &["offline"]),
     (1, &["testing"]),
     (2, &["txn", "reshard", "reads"]),
-    (3, &["owner", "shared", "targets", "write_pause", "peers", "replica_view", "reply"]),
+    (3, &["owner", "shared", "targets", "write_pause", "peers", "contacts", "read_mode", "replica_view", "reply"]),
     (4, &["replica"]),
     (4, &["machine"]),
     (5, &["rows"]),
