@@ -218,6 +218,7 @@ impl Run {
             let at = self.cluster.balancers.len();
             let number = at as u8 + 1;
             self.cluster.balancers.push(self.sim.add(format!("balancer-{number}"), 1, number));
+            self.cluster.running_balancers.push(Arc::default());
             self.cluster.start_balancer(&mut self.sim, at);
             for _ in 0..HEARTBEAT_SPACING_MS {
                 self.step();
