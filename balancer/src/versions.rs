@@ -11,7 +11,7 @@ use std::ops::Range;
 
 /// The feature level from which versions do not repeat.
 pub(crate) const LEVEL: u32 = 4;
-/// More changes than a shard applies between the moment at which its revision is read and the moment at which it loses its name.
+/// Over twice as many changes as a shard applies between the moment at which its revision is read and the moment at which it loses its name.
 const GAP: u64 = 1 << 24;
 /// Replaces [`GAP`] for a shard whose revision is unknown: more changes than most shards ever apply.
 const UNKNOWN_GAP: u64 = 1 << 36;
@@ -21,6 +21,14 @@ const DROPPED_NAMES_MAX: usize = 256;
 /// Returns a revision above all versions of a shard that has just reported `revision`.
 pub(crate) fn above(revision: u64) -> u64 {
     revision.saturating_add(GAP).min(REVISION_JUMP_MAX)
+}
+
+/// Returns the new versions for the rows of two swapped keyspaces, whose shards have just reported revisions up to `revision`.
+///
+/// They differ, because clients of the library may read them under the old names. They are less than [`GAP`] apart, so that the next
+/// keyspace with one of the names starts above both.
+pub(crate) fn for_swap(revision: u64) -> [u64; 2] {
+    [above(revision), above(revision.saturating_add(GAP / 2))]
 }
 
 /// Like [`above`], for a shard of which only a lower bound of the revision is known.
@@ -94,6 +102,12 @@ mod tests {
         }
         assert_eq!(revisions.dropped.len(), DROPPED_NAMES_MAX);
         assert!(first_revision(&mut revisions, "7") >= 7);
+    }
+
+    #[test]
+    fn drop_after_a_swap_starts_above_both_keyspaces() {
+        let [lower, higher] = for_swap(7);
+        assert!(7 + GAP / 4 < lower && lower + GAP / 4 < higher && higher + GAP / 4 < above(lower));
     }
 
     #[test]

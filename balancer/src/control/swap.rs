@@ -103,9 +103,7 @@ async fn fence_shards(cluster: &Arc<Cluster>, swap: &StartedSwap, deadline: Inst
         let done: WriteDone = codec::decode(&response.head).map_err(|error| Failure::malformed(&error))?;
         highest = highest.max(done.revision);
     }
-    // The keyspaces get different versions, because clients of the library may read the new ones under the old names.
-    let first = versions::above(highest);
-    send_fences(cluster, swap, Some([first, versions::above(first)]), deadline).await.map(drop)
+    send_fences(cluster, swap, Some(versions::for_swap(highest)), deadline).await.map(drop)
 }
 
 /// Sends the fence to all shards, and returns the responses. `revisions` has the [`Renumber::revision`] for each keyspace.
