@@ -93,24 +93,36 @@ fn check_copies(state: &SystemState, observed: &Observations, leaving: &[NodeId]
         // Nodes that are already leaving were checked when their removal was requested.
         leaving.iter().any(|id| is_staying(state, *id) && shard.replica_on(*id).is_some())
     };
-    let can_keep = |node: &&NodeInfo, shard: &ShardInfo| {
-        let is_eligible = match node.state {
-            NodeState::Up | NodeState::Joining => true,
-            NodeState::Draining => shard.replica_on(node.id).is_some(),
-            NodeState::Leaving | NodeState::Replaced(_) => false,
-        };
-        is_eligible && is_live(observed, node.id) && !leaving.contains(&node.id)
-    };
-    let copies_after = |shard: &ShardInfo| state.map.nodes.iter().filter(|node| can_keep(node, shard)).count();
+    let copies_after = count_keepers(state, observed, leaving);
     let served = state.map.shards.iter().filter(|shard| !state.map.is_retired(shard) && loses_copy(shard));
     let replicas_of = |shard: &ShardInfo| replication_factor(state, shard);
-    let under_replicated = served.filter(|shard| copies_after(shard) < replicas_of(shard).min(shard.replicas.len()));
-    let (count, worst) = (under_replicated.clone().count(), under_replicated.min_by_key(|shard| copies_after(shard)));
-    let Some(shard) = worst else { return Ok(()) };
+    let under_replicated = served.filter(|shard| copies_after < replicas_of(shard).min(shard.replicas.len()));
+    let count = under_replicated.clone().count();
+    let Some(shard) = under_replicated.max_by_key(|shard| replicas_of(shard)) else { return Ok(()) };
     let text = format!(
-        "{count} shards would keep only {} of {} copies, because no other node can take them; add a node first, or allow it: --fewer-copies, over HTTP ?fewer_copies=true",
-        copies_after(shard),
+        "{count} shards would keep only {copies_after} of {} copies, because no other node can take them; add a node first, or allow it: --fewer-copies, over HTTP ?fewer_copies=true",
         replicas_of(shard)
+    );
+    refuse(RefusalCode::WouldLose, text)
+}
+
+/// Returns the number of nodes that can keep copies, without the `excluded` ones. Draining nodes do not count: their replicas may move
+/// first, to the nodes that the replicas of a leaving node need.
+fn count_keepers(state: &SystemState, observed: &Observations, excluded: &[NodeId]) -> usize {
+    let nodes = state.map.nodes.iter().filter(|node| matches!(node.state, NodeState::Up | NodeState::Joining));
+    nodes.filter(|node| is_live(observed, node.id) && !excluded.contains(&node.id)).count()
+}
+
+/// Checks that the copies on leaving nodes can still move if `node` is drained.
+fn check_removals_keep_copies(state: &SystemState, observed: &Observations, node: &NodeInfo) -> Result<(), Failure> {
+    let keepers = count_keepers(state, observed, &[node.id]);
+    let served = state.map.shards.iter().filter(|shard| !state.map.is_retired(shard));
+    let replicas = served.filter(|shard| keepers < replication_factor(state, shard)).flat_map(|shard| &shard.replicas);
+    let mut homes = replicas.filter_map(|replica| state.map.node(replica.node));
+    let Some(leaving) = homes.find(|home| home.state == NodeState::Leaving) else { return Ok(()) };
+    let text = format!(
+        "{} is leaving, and its copies need {}; wait until it has left, add a node first, or allow fewer copies: --fewer-copies",
+        leaving.name, node.name
     );
     refuse(RefusalCode::WouldLose, text)
 }
@@ -176,6 +188,9 @@ pub(crate) fn drain(
             return refuse(RefusalCode::WouldLose, format!("no other node can take the replicas of {}", node.name));
         }
         check_movable(state, observed, node.id, &[node.id])?;
+        if node.state == NodeState::Up && !options.fewer_copies {
+            check_removals_keep_copies(state, observed, &node)?;
+        }
     }
     if let Some(info) = state.map.nodes.iter_mut().find(|info| info.id == node.id) {
         info.state = after;
@@ -238,6 +253,28 @@ mod tests {
         model.settle();
         assert!(model.state.map.shards.iter().all(|shard| shard.replicas.len() == 2));
         remove(&mut model, &["Server3"], AdminOptions::default()).unwrap_err();
+    }
+
+    #[test]
+    fn overlapping_drain_and_removal_keep_all_copies() {
+        let start_drain = |model: &mut Model| {
+            model.command(|state, observed| super::drain(state, observed, ("Server2", true), AdminOptions::default()))
+        };
+        let mut model = Model::new(4, 4, 3);
+        model.settle();
+        remove(&mut model, &["Server1"], AdminOptions::default()).unwrap();
+        start_drain(&mut model).unwrap_err();
+        model.settle();
+        start_drain(&mut model).unwrap();
+
+        let mut model = Model::new(4, 1, 3);
+        model.settle();
+        start_drain(&mut model).unwrap();
+        for name in ["Server1", "Server3", "Server4"] {
+            let id = find_node(&model.state, name).unwrap().id;
+            let has_copies = model.state.map.shards.iter().any(|shard| shard.replica_on(id).is_some());
+            assert!(!has_copies || remove(&mut model, &[name], AdminOptions::default()).is_err(), "{name}");
+        }
     }
 
     #[test]
