@@ -51,6 +51,8 @@ const CLIENT_LINK: Link = Link { delay_ms_min: 10, delay_ms_max: 70 };
 pub enum Outcome {
     /// A keyspace has other shards.
     Resharded,
+    /// That keyspace is the default one, which has most of the checked rows.
+    DefaultResharded,
     /// A swap was acknowledged.
     Swapped,
     /// A consistent snapshot was checked.
@@ -77,8 +79,9 @@ pub enum Outcome {
 
 impl Outcome {
     /// All outcomes.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Resharded,
+        Self::DefaultResharded,
         Self::Swapped,
         Self::BackedUp,
         Self::Restored,
@@ -97,6 +100,7 @@ impl Outcome {
     pub fn label(self) -> &'static str {
         match self {
             Self::Resharded => "admin: keyspace resharded",
+            Self::DefaultResharded => "admin: default keyspace resharded",
             Self::Swapped => "admin: keyspaces swapped",
             Self::BackedUp => "admin: backup taken",
             Self::Restored => "admin: backup restored",
@@ -184,6 +188,12 @@ impl Run {
         let client = self.sim.hosts[self.cluster.clients[0]].ip;
         self.sim.hosts.iter().for_each(|host| self.sim.net.set_link(client, host.ip, Some(CLIENT_LINK)));
         self.invariants_every_ms = INVARIANTS_EVERY_MS;
+        // With the usual tiny history, the reshards of the default keyspace start over all the time. Larger memtables cost less.
+        if self.sim.rng.random_bool(0.8) {
+            self.cluster.tuning.history_bytes *= 32;
+            self.cluster.tuning.table_bytes *= 4;
+            self.cluster.tuning.log_segment_bytes *= 2;
+        }
         self.swaps = Arc::new(SwapWorkload::with_swaps_of(SWAP_OF));
         // No disk is lost: new shards and drains leave shards with fewer than three copies at any moment.
         self.nemesis.draining.store(true, Ordering::Relaxed);

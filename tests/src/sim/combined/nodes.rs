@@ -3,23 +3,22 @@
 use super::{Outcome, Shared};
 use crate::sim::workload::connect;
 use rand::RngExt;
-use shkv_client::Admin;
+use shkv_client::{Admin, Client};
 use shkv_net::platform;
-use shkv_proto::map::{NodeState, ReplicaRole};
+use shkv_proto::map::{DEFAULT_KEYSPACE, NodeState, ReplicaRole};
 use shkv_proto::{Map, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pause between two attempts to end a drain.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Interval at which drains are ended after the phase.
+const END_DRAINS_EVERY: Duration = Duration::from_millis(500);
 
-/// Sends random commands without waiting for their effects, until the phase ends. Then ends all drains: a shard that is created
-/// during drains may lack copies until they end.
+/// Sends random commands without waiting for their effects, until the phase ends.
 pub(super) async fn change(shared: Arc<Shared>) {
     let client = connect(&shared.addrs).await;
-    while shared.pause(1_000..3_000).await {
+    while shared.pause(300..2_500).await {
         let Ok(map) = client.newest_map().await else { continue };
         let node = &map.nodes[platform::rng().random_range(0..map.nodes.len())];
         let command = match platform::rng().random_range(0..8) {
@@ -29,12 +28,18 @@ pub(super) async fn change(shared: Arc<Shared>) {
         };
         let _ = client.admin(&command).await; // refused if too few nodes would remain, and if no balancer can start nodes
     }
+    tokio::spawn(end_drains(client));
+}
+
+/// Ends all drains, because a shard that is created during drains may lack copies until they end. Never returns: a command whose
+/// response was lost may take effect later.
+async fn end_drains(client: Client) {
     loop {
-        if let Ok(map) = client.newest_map().await {
-            let Some(node) = map.nodes.iter().find(|node| node.state == NodeState::Draining) else { return };
-            let _ = client.admin(&Admin::Drain { node: node.name.clone(), drain: false }).await; // the next map shows the result
+        let nodes = client.newest_map().await.map(|map| map.nodes).unwrap_or_default();
+        for node in nodes.into_iter().filter(|node| node.state == NodeState::Draining) {
+            let _ = client.admin(&Admin::Drain { node: node.name, drain: false }).await; // the next map shows the result
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(END_DRAINS_EVERY).await;
     }
 }
 
@@ -74,6 +79,9 @@ fn count_changes(shared: &Shared, before: &Map, after: &Map) {
         let shards = |map: &Map| map.shards_of(keyspace.id).map(|shard| shard.id).collect::<Vec<_>>();
         if shards(before) != shards(after) {
             shared.count_operation(Outcome::Resharded);
+            if keyspace.name == DEFAULT_KEYSPACE {
+                shared.count(Outcome::DefaultResharded);
+            }
         }
     }
 }
