@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::connection::{Request, RequestOptions, RequestTarget};
 use crate::copying::{self, PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
+use crate::keyspace::Keyspace;
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
@@ -74,6 +75,13 @@ pub struct ClosedKeyspace {
 }
 
 impl ClosedKeyspace {
+    /// Returns the keyspace by its id. Its name may belong to another one by now: a swap that has fenced the shards before they were
+    /// closed still takes effect.
+    #[must_use]
+    pub fn keyspace(&self, client: &Client) -> Keyspace {
+        Keyspace::new(client.inner().clone(), Some(self.id))
+    }
+
     /// Executes a step on all shards.
     ///
     /// # Errors
@@ -157,7 +165,7 @@ pub async fn close(
         keyspace.cancel(client, moment).await;
         return Err(error);
     }
-    client.advance(name, revision_max + VERSION_GAP).await?;
+    client.advance_shards(keyspace.id, &keyspace.shards, revision_max + VERSION_GAP).await?;
     Ok(keyspace)
 }
 
@@ -166,7 +174,7 @@ async fn leave_open(client: &Client, keyspace: ClosedKeyspace, revision_max: u64
     for shard in &keyspace.shards {
         client.empty_revision((keyspace.id, *shard)).await?.ok_or_else(|| has_rows(&keyspace.name))?;
     }
-    client.advance(&keyspace.name, revision_max + VERSION_GAP).await?;
+    client.advance_shards(keyspace.id, &keyspace.shards, revision_max + VERSION_GAP).await?;
     Ok(ClosedKeyspace { is_closed: false, ..keyspace })
 }
 
@@ -288,9 +296,14 @@ impl Client {
         let Some(id) = map.keyspace(keyspace).map(|info| info.id) else {
             return Err(Error::refused(RefusalCode::UnknownKeyspace, format!("keyspace {keyspace:?} does not exist")));
         };
-        for info in map.shards_of(id) {
-            let (shard, request) = ((id, info.id), Advance { keyspace: id, revision });
-            call_shard::<_, WriteDone>(self, Kind::Advance, shard, &request, PAGE_TIME_MAX).await?;
+        let shards: Vec<ShardId> = map.shards_of(id).map(|info| info.id).collect();
+        self.advance_shards(id, &shards, revision).await
+    }
+
+    async fn advance_shards(&self, keyspace: KeyspaceId, shards: &[ShardId], revision: u64) -> Result<(), Error> {
+        let request = Advance { keyspace, revision };
+        for shard in shards {
+            call_shard::<_, WriteDone>(self, Kind::Advance, (keyspace, *shard), &request, PAGE_TIME_MAX).await?;
         }
         Ok(())
     }

@@ -225,11 +225,8 @@ async fn restore_keyspace(
     bar: &ProgressBar,
 ) -> Result<u64, CliError> {
     let (mut tasks, mut remaining, mut bytes) = (JoinSet::new(), backup.shards.iter(), 0);
-    let target = TargetKeyspace {
-        client: client.clone(),
-        keyspace: client.keyspace(&keyspace.name).await?,
-        closed: keyspace.clone(),
-    };
+    let target =
+        TargetKeyspace { client: client.clone(), keyspace: keyspace.keyspace(client), closed: keyspace.clone() };
     loop {
         while tasks.len() < RESTORED_AT_ONCE
             && let Some(shard) = remaining.next()
