@@ -8,7 +8,7 @@ use shkv_client::{Client, Error};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::CopyProgress;
 use shkv_proto::{KeyspaceId, Map, ShardId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,17 +82,23 @@ pub(super) async fn take_snapshots(
     batches: &BatchWorkload,
     count: usize,
 ) -> Result<Option<Rows>, Error> {
-    let shards = default_shards(&client.newest_map().await?);
+    let map = client.newest_map().await?;
+    let shards = default_shards(&map);
     let mut all = Vec::new();
     for id in shards.iter().copied() {
         let mut shard = ShardCopy { id, pages: vec![] };
         shard.read_until(client, None).await?;
         all.push(shard);
     }
+    // Like `shkv backup`, leaves out the keyspaces that are being restored.
+    let closed = match map.keyspaces.len() {
+        1 => BTreeSet::new(),
+        _ => client.closed_keyspaces(&client.newest_map().await?).await?.into_keys().collect(),
+    };
     let mut last = None;
     for _ in 0..count {
         let (before, also) = (workload.begin_snapshot(), batches.begin_snapshot());
-        let moment = client.moment().await?;
+        let moment = client.moment_without(&closed).await?;
         let (after, also) = (workload.begin_snapshot().0, (also, batches.begin_snapshot()));
         // A reshard has changed the shards; a new copy is needed.
         if default_shards(&moment.map) != shards {

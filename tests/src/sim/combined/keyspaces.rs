@@ -25,6 +25,8 @@ pub(super) const REPLACED: [&str; 2] = ["db3", "db4"];
 pub(super) const NAMED_PREFIX: &str = "named/";
 /// Number of rows in each write request of a restore.
 const RESTORE_BATCH: usize = 40;
+/// Largest number of swaps that are aimed at one reshard.
+const SWAPS_IN_RESHARD_MAX: u32 = 8;
 /// Pause before a restore is continued.
 const RESTORE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -64,15 +66,39 @@ impl KeyspaceAdmin {
         let client = connect(&self.shared.addrs).await;
         while self.shared.pause(200..2_000).await {
             let name = any(&[DEFAULT_KEYSPACE, DEFAULT_KEYSPACE, "db1", REPLACED[0], REPLACED[1]]);
-            let _ = client.reshard(name).shards(platform::rng().random_range(1..=3)).await; // refused during another reshard
+            let shards = platform::rng().random_range(1..=3);
+            // Refused during another reshard of the keyspace.
+            if client.reshard(name).shards(shards).await.is_ok() && REPLACED.contains(&name) {
+                self.swap_until_switch(&client, name).await;
+            }
+        }
+    }
+
+    /// Swaps a keyspace until its reshard has switched to the new shards. By chance alone, few swaps would come between the copy of its
+    /// few rows and the switch.
+    async fn swap_until_switch(&self, client: &Client, name: &str) {
+        let Some((id, _)) = look_up(client, name).await else { return };
+        for _ in 0..SWAPS_IN_RESHARD_MAX {
+            let reshards = client.reshards().await.unwrap_or_default();
+            if !reshards.iter().any(|reshard| reshard.keyspace == id && !reshard.is_switched) {
+                return;
+            }
+            self.swap_once().await;
+            if !self.shared.pause(100..300).await {
+                return;
+            }
         }
     }
 
     pub(super) async fn swap(self: Arc<Self>) {
-        while self.shared.pause(100..1_500).await {
-            if let Reply::Values(_) = self.redis("SWAPDB 3 4").await {
-                self.shared.count_operation(Outcome::Swapped);
-            }
+        while self.shared.pause(100..3_000).await {
+            self.swap_once().await;
+        }
+    }
+
+    async fn swap_once(&self) {
+        if let Reply::Values(_) = self.redis("SWAPDB 3 4").await {
+            self.shared.count_operation(Outcome::Swapped);
         }
     }
 
@@ -183,10 +209,7 @@ async fn restore_rows(client: &Client, name: &str, rows: &Rows) -> Result<Option
     if !closed.is_closed {
         return Ok(None);
     }
-    // A swap that had fenced the shards before they were closed may have given them another name.
-    let map = client.newest_map().await?;
-    let Some(info) = map.keyspaces.iter().find(|info| info.id == closed.id) else { return Ok(None) };
-    let keyspace = client.keyspace(&info.name).await?;
+    let keyspace = closed.keyspace(client);
     for shard in closed.shards.iter().filter(|_| !closed.is_complete) {
         let of_shard = rows.iter().filter(|(key, _)| keyspace.shard_of(key).map(ShardId) == Some(*shard));
         let row = |(key, (_, value)): (&Vec<u8>, &(u64, Vec<u8>))| RestoredRow {
