@@ -9,6 +9,7 @@ use shkv_client::ReadMode;
 use shkv_node::inspect::Bug;
 use shkv_tests::sim::backup_workload::BACKUPS_FROM;
 use shkv_tests::sim::cluster::RAFT_ONLY_FROM;
+use shkv_tests::sim::combined::{COMBINED_FROM, Outcome};
 use shkv_tests::sim::failover::{FAULT_KINDS, leader_failure_under_writes, leader_failure_with_bug};
 use shkv_tests::sim::lost_history::{RESHARD_COMPLETED, reshard_after_node_and_history_loss};
 use shkv_tests::sim::lost_responses::{OUTCOME_INHERITED, retry_after_reshard};
@@ -47,6 +48,9 @@ const BACKUP_SEEDS: u64 = 6;
 const REDIS_SEEDS: u64 = 6;
 /// Number of seeds with swaps of Redis databases.
 const SWAP_SEEDS: u64 = 4;
+/// Number of seeds with all administrative operations. The long test runs all of them; `cargo test` stops once each kind of operation has
+/// happened, which takes about six.
+const COMBINED_SEEDS: u64 = 30;
 /// Number of seeds in which nodes replicate all entries through raft-rs.
 const RAFT_ONLY_SEEDS: u64 = 40;
 /// Number of threads that run seeds. Each seed runs on a single thread.
@@ -108,6 +112,9 @@ const PLANTED_IN_REDIS: [(Bug, u64); 1] = [(Bug::ExecUnchecked, 5)];
 
 /// Like `PLANTED`, for seeds with swaps of Redis databases. About half of the seeds show each bug.
 const PLANTED_IN_SWAPS: [(Bug, u64); 2] = [(Bug::ReadsIgnoreFence, 10), (Bug::WritesIgnoreFence, 10)];
+
+/// Like `PLANTED`, for seeds with all administrative operations.
+const PLANTED_IN_COMBINED: [(Bug, u64); 2] = [(Bug::SwapKeepsVersions, 10), (Bug::RenumberingNotInherited, 60)];
 
 /// Number of seeds within which `VoteAtOnce` must be found. This bug lets a restarted voter vote before the lease has expired.
 const VOTE_AT_ONCE_SEEDS: u64 = 10;
@@ -194,6 +201,26 @@ fn swap_of_databases_is_linearizable() {
             run_many(SWAPS_FROM..SWAPS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());
         assert!(!summary.failed.is_empty(), "{bug:?} is not found within {within} seeds: {summary:?}");
     }
+}
+
+#[test]
+fn guarantees_hold_while_operations_overlap() {
+    let missing = |summary: &Summary| -> Vec<Outcome> {
+        Outcome::ALL.into_iter().filter(|outcome| !summary.faults.contains_key(outcome.label())).collect()
+    };
+    let seeds = COMBINED_FROM..COMBINED_FROM + COMBINED_SEEDS;
+    let summary = run_many(seeds, THREADS, None, |summary| !missing(summary).is_empty(), |_| ());
+    assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
+    assert_eq!(missing(&summary), [], "these have not happened in {} seeds", summary.seeds);
+    assert!(summary.reached.get(REDIS_DELIVERIES).is_some_and(|count| *count > 0), "{:#?}", summary.reached);
+}
+
+#[test]
+#[ignore = "takes a minute; .ci/run runs it"]
+fn guarantees_hold_while_many_operations_overlap() {
+    let summary = run_many(COMBINED_FROM..COMBINED_FROM + COMBINED_SEEDS, THREADS, None, |_| true, |_| ());
+    assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
+    assert_found(PLANTED_IN_COMBINED.into_iter().map(|planted| (COMBINED_FROM, planted)));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Keeps the versions of rows from repeating under one keyspace name. Pure.
 //!
-//! Clients remember versions by keyspace name and key. A keyspace that takes over a name, by a swap or because it is created after a
+//! Clients store versions by keyspace name and key. A keyspace that takes over a name, by a swap or because it is created after a
 //! drop, must therefore have only versions above all versions that the name has had.
 
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub(crate) fn for_swap(revision: u64) -> [u64; 2] {
     [above(revision), above(revision.saturating_add(GAP / 2))]
 }
 
-/// Like [`above`], for a shard of which only a lower bound of the revision is known.
+/// Like [`above`], for a shard whose revision may be higher than `revision`.
 pub(crate) fn far_above(revision: u64) -> u64 {
     revision.saturating_add(UNKNOWN_GAP).min(REVISION_JUMP_MAX)
 }
@@ -60,7 +60,7 @@ impl FirstRevisions {
         }
     }
 
-    /// Assigns the first revision to the `shards` of a new keyspace, and forgets shards that are no longer in `map`.
+    /// Assigns the first revision to the `shards` of a new keyspace, and drops shards that are no longer in `map`.
     pub(crate) fn record_creation(&mut self, name: &str, shards: Range<ShardId>, map: &Map) {
         self.shards.retain(|(shards, _)| map.shards.iter().any(|info| shards.contains(&info.id)));
         let revision = self.dropped.remove(name).unwrap_or(0).max(self.evicted);

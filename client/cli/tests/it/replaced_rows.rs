@@ -1,4 +1,4 @@
-//! What clients remember of a keyspace (versions, watch tokens, causal tokens, cursors) after its rows were replaced: by a swap, a
+//! What clients have stored of a keyspace (versions, watch tokens, causal tokens, cursors) after its rows were replaced: by a swap, a
 //! restore, or a drop and a new keyspace of the same name.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
@@ -36,7 +36,7 @@ fn watch(cluster: &Cluster, query: &str) -> impl Iterator<Item = String> + use<>
     BufReader::new(stream).lines().map(Result::unwrap)
 }
 
-/// What a client remembers of the keyspace `db1`.
+/// What a client has stored of the keyspace `db1`.
 struct Remembered {
     etag: String,
     causal_token: String,

@@ -200,7 +200,7 @@ impl KeyspaceAdmin {
     }
 }
 
-/// Restores rows as `shkv restore` does. Returns the keyspace, or `None` if clients could change its shards meanwhile, as below feature
+/// Restores rows as `shkv restore` does. Returns the keyspace, or `None` if clients could change its rows concurrently, as below feature
 /// level 3.
 async fn restore_rows(client: &Client, name: &str, rows: &Rows) -> Result<Option<Keyspace>, Error> {
     let revision_max = rows.values().map(|(version, _)| *version).max().unwrap_or(0);

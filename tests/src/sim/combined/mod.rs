@@ -5,9 +5,9 @@
 //! |---|---|---|
 //! | `default` | registers, batches, watches, Redis transactions, lists and streams | reshard, backup |
 //! | `db1`, `db2` | Redis clients that check linearizability across swaps | reshard, swap |
-//! | `db3`, `db4` | clients that remember versions and watch tokens by name | reshard, swap, drop, restore of `default` |
+//! | `db3`, `db4` | clients that store versions and watch tokens by name | reshard, swap, drop, restore of `default` |
 //!
-//! Meanwhile nodes are added, drained and removed, all nodes are upgraded, and disks fill up.
+//! At the same time nodes are added, drained and removed, all nodes are upgraded, and disks fill up.
 
 mod keyspaces;
 mod named_rows;
@@ -61,7 +61,7 @@ pub enum Outcome {
     Restored,
     /// A drop was acknowledged.
     Dropped,
-    /// A draining node has given up all its replicas.
+    /// A draining node has no replicas any more.
     Drained,
     /// A new node has a voting replica.
     Added,
