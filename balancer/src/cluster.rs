@@ -8,10 +8,10 @@
 use crate::foreign_members::ForeignMembers;
 use crate::health::Health;
 use crate::load_history::LoadHistory;
-use crate::metrics::{HealthLabel, KeyspaceLabel, KindLabel, Metrics, NodeLabel};
+use crate::metrics::{HealthLabel, KeyspaceLabel, Metrics, NodeLabel};
 use crate::provision::Provisioner;
 use crate::system_rows::SystemState;
-use crate::{problems, readiness, status};
+use crate::readiness;
 use parking_lot::{Mutex, RwLock};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
@@ -496,11 +496,6 @@ impl Cluster {
         let readiness = self.readiness();
         self.metrics.map_epoch.set(routes.map().epoch.0 as i64);
         self.metrics.shards_without_leader.set(readiness.shards_without_leader.len() as i64);
-        let found = status::problems(self);
-        for kind in problems::kinds() {
-            let is_found = found.iter().any(|problem| problem.kind == kind);
-            self.metrics.problems.get_or_create(&KindLabel { kind }).set(i64::from(is_found));
-        }
         let controls = self.controller().is_some_and(|controller| controller.balancer == self.setup.balancer_id);
         self.metrics.controls.set(i64::from(controls));
         let replicas = routes.map().shards.iter().flat_map(|shard| &shard.replicas);

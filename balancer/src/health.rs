@@ -26,6 +26,8 @@ const SLOW_DISK_US_MIN: u32 = 10_000;
 const STALLING_DISK_US_MIN: u32 = 100_000;
 /// A disk whose syncs take this long delays a failover whatever the others do, in microseconds.
 const HANGING_DISK_US_MIN: u32 = 1_000_000;
+/// Timeout of a heartbeat.
+pub(crate) const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(2);
 /// A node that has answered within this time is live; otherwise it is suspect.
 pub(crate) const LIVE_WITHIN: Duration = Duration::from_secs(2);
 /// A node that has been silent for this long is down. Any answer, however late, makes it live again.

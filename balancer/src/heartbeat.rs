@@ -7,7 +7,7 @@
 
 use crate::clock_skew::LOGGED_SKEW_MS;
 use crate::cluster::{Cluster, HeartbeatTail, unix_ms};
-use crate::health::Health;
+use crate::health::{HEARTBEAT_TIME_MAX, Health};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use shkv_net::link::{Link, LinkError, done_or_failure};
@@ -27,8 +27,6 @@ const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 const HEARTBEAT_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
 /// Minimum time between two heartbeats, however often one is requested.
 const HEARTBEAT_SPACING: Duration = Duration::from_millis(10);
-/// Timeout of a heartbeat.
-pub(crate) const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(2);
 /// A heartbeat that is this late shows that the process itself was paused.
 const PAUSE_TIME_MIN: Duration = Duration::from_secs(1);
 /// After this long without an answer on an open connection the connection is replaced.

@@ -7,7 +7,7 @@ use crate::control::{self, admin, removal, swap};
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
-use crate::{dispatch, status, system};
+use crate::{dispatch, problems, status, system};
 use shkv_net::link::done_or_failure;
 use shkv_net::local::{
     BalancerReadiness, ClusterStatus, History, LocalBalancer, LocalCall, LocalRequest, MapEdit, MapEditor, OnResponse,
@@ -140,6 +140,7 @@ impl LocalBalancer for Local {
 
     fn metrics(&self) -> Result<String, std::fmt::Error> {
         self.cluster.update_gauges();
+        self.cluster.metrics.set_problems(problems::kinds(), &self.problems());
         self.cluster.metrics.text()
     }
 

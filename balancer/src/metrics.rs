@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use shkv_net::platform::LOG_LINES_DROPPED;
 use shkv_proto::Kind;
-use shkv_proto::message::{Failure, OUTCOMES};
+use shkv_proto::message::{Failure, OUTCOMES, Problem};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The kinds of request that are counted separately; the last one is for all others.
@@ -35,7 +35,7 @@ pub struct Metrics {
     /// Shards without a live leader.
     pub shards_without_leader: Gauge,
     /// 1 for each kind of problem that the cluster has.
-    pub problems: Family<KindLabel, Gauge>,
+    problems: Family<KindLabel, Gauge>,
     /// 1 if this balancer holds the controller lease.
     pub controls: Gauge,
     /// Replicas that are learners or are being removed.
@@ -69,8 +69,8 @@ pub struct KeyspaceLabel {
 
 /// Label of a kind of problem.
 #[derive(Clone, Hash, PartialEq, Eq, Debug, EncodeLabelSet)]
-pub struct KindLabel {
-    pub kind: &'static str,
+struct KindLabel {
+    kind: &'static str,
 }
 
 /// Label of the number of nodes by health.
@@ -154,6 +154,14 @@ impl Metrics {
     /// Replaces the metrics of the nodes.
     pub fn set_nodes(&self, nodes: Vec<NodeMetrics>) {
         self.node_metrics.set(nodes);
+    }
+
+    /// Sets the gauge of each of `kinds` to whether such a problem was `found`.
+    pub fn set_problems(&self, kinds: impl Iterator<Item = &'static str>, found: &[Problem]) {
+        for kind in kinds {
+            let is_found = found.iter().any(|problem| problem.kind == kind);
+            self.problems.get_or_create(&KindLabel { kind }).set(i64::from(is_found));
+        }
     }
 
     /// Counts a completed request; `None` is a success.

@@ -3,8 +3,7 @@
 //! Lag is measured in time, because one log entry may have a few bytes or many megabytes: a copy is complete if it has stored and
 //! applied everything that was committed about one heartbeat earlier.
 
-use super::Health;
-use crate::heartbeat::HEARTBEAT_TIME_MAX;
+use super::{HEARTBEAT_TIME_MAX, Health, LIVE_WITHIN};
 use shkv_net::platform;
 use shkv_proto::map::ReplicaInfo;
 use shkv_proto::message::{NodeStatus, ReplicaStatus};
@@ -84,7 +83,7 @@ impl LeaderReports {
         }
     }
 
-    /// Forgets shards without a recent report.
+    /// Drops shards without a recent report.
     pub(super) fn forget_old(&mut self, now: Instant) {
         self.0.retain(|_, reports| now - reports.at <= HISTORY_TIME);
     }
@@ -128,7 +127,7 @@ impl Health {
     pub(crate) fn lagging_copies(&self, map: &Map, now: Instant) -> Vec<LaggingCopy> {
         let mut lagging = Vec::new();
         for shard in map.shards.iter().filter(|shard| self.leader(shard.id, now).is_some()) {
-            let reports = self.leader_reports.0.get(&shard.id).filter(|reports| now - reports.at <= super::LIVE_WITHIN);
+            let reports = self.leader_reports.0.get(&shard.id).filter(|reports| now - reports.at <= LIVE_WITHIN);
             for replica in &shard.replicas {
                 let Some((own_at, status)) = self.live_answer(replica.node, now) else { continue };
                 let own = replica_in(status, shard.id).filter(|own| own.replica == replica.id);
