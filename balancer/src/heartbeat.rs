@@ -25,6 +25,9 @@ use tokio_util::task::TaskTracker;
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// Interval while a shard has no leader or a node has an old map, so that clients wait less.
 const HEARTBEAT_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
+/// Number of such short intervals after a copy has begun to lag. New shards and leaders look like that for a moment, and the cluster
+/// should not stay "not well" until the next regular heartbeat.
+const LAGGING_ROUNDS_MAX: u32 = 10;
 /// Minimum time between two heartbeats, however often one is requested.
 const HEARTBEAT_SPACING: Duration = Duration::from_millis(10);
 /// A heartbeat that is this late shows that the process itself was paused.
@@ -37,6 +40,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut last = Instant::now();
     let (mut down, mut skewed) = (BTreeSet::new(), BTreeSet::new());
     let mut disconnected_at = BTreeMap::new();
+    let mut lagging_rounds = 0u32;
     loop {
         send_heartbeats(&cluster, &mut disconnected_at);
         cluster.note_links();
@@ -45,9 +49,12 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         let readiness = cluster.readiness();
         cluster.note_served(&readiness);
         cluster.incomplete_copies(); // records the moment at which all copies are complete
-        let epoch = cluster.routes().map().epoch;
-        let behind = cluster.health(|health, now| health.some_node_is_behind(epoch, now));
-        let settled = !readiness.map_missing && readiness.shards_without_leader.is_empty() && !behind;
+        let routes = cluster.routes();
+        let behind = cluster.health(|health, now| health.some_node_is_behind(routes.map().epoch, now));
+        let has_lagging = cluster.health(|health, now| !health.lagging_copies(routes.map(), now).is_empty());
+        lagging_rounds = if has_lagging { lagging_rounds.saturating_add(1) } else { 0 };
+        let is_lag_new = (1..=LAGGING_ROUNDS_MAX).contains(&lagging_rounds);
+        let settled = !readiness.map_missing && readiness.shards_without_leader.is_empty() && !behind && !is_lag_new;
         let pause = if settled { HEARTBEAT_EVERY } else { HEARTBEAT_EVERY_UNSETTLED };
         tokio::select! { // cancel-safe: a cancelled arm loses nothing
             biased;
