@@ -7,8 +7,6 @@ use crate::level::Levels;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
-use rand::RngExt;
-use shkv_net::platform;
 use shkv_proto::Kind;
 use shkv_proto::message::{ReadMode, UseReadMode, UseReadModeDone};
 use std::sync::Arc;
@@ -28,10 +26,9 @@ pub struct KnownReadMode {
 }
 
 impl KnownReadMode {
-    /// Creates the state of a process that has not received the mode.
+    /// Creates the state of a process that has not received the mode. `process` is its random id, which is not 0.
     #[must_use]
-    pub fn new(levels: Arc<Levels>) -> Self {
-        let process = platform::rng().random_range(1..=u64::MAX);
+    pub fn new(levels: Arc<Levels>, process: u64) -> Self {
         Self { levels, process, version: Mutex::new(None), is_lease_mode: AtomicBool::new(false) }
     }
 
@@ -68,7 +65,7 @@ mod tests {
     #[test]
     fn outdated_read_mode_is_ignored() {
         let levels = Levels::new(3);
-        let known = KnownReadMode::new(levels.clone());
+        let known = KnownReadMode::new(levels.clone(), 6);
         let process = known.handle(&UseReadMode::default()).process;
         let offer = |process, version, mode| {
             let confirmed = known.handle(&UseReadMode { process, version, mode }).version;

@@ -127,10 +127,11 @@ impl Shared {
         steps: Steps,
         options: NodeOptions,
     ) -> Self {
+        let run = shkv_net::platform::rng().random_range(1..=u64::MAX);
         let sync_us = owners.iter().map(|_| AtomicU32::new(0)).collect();
         Self {
             identity,
-            run: shkv_net::platform::rng().random(),
+            run,
             options,
             tuning,
             clock,
@@ -143,7 +144,7 @@ impl Shared {
             space,
             peers,
             contacts: Contacts::default(),
-            read_mode: KnownReadMode::new(levels.clone()),
+            read_mode: KnownReadMode::new(levels.clone(), run),
             levels,
             raft_only,
             steps,
