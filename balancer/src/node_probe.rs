@@ -1,4 +1,4 @@
-//! Asks the process at an address which node it is, on a connection of its own.
+//! Asks the process at an address which node it is, on a separate connection.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 

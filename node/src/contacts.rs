@@ -89,7 +89,7 @@ impl Contacts {
             contact.silent_intervals = if works { 0 } else { contact.silent_intervals.saturating_add(1) };
             peers.probe(*node);
         }
-        // Forgets nodes that are neither monitored nor connected.
+        // Drops nodes that are neither monitored nor connected.
         self.received.lock().retain(|node, flag| monitored.contains_key(node) || Arc::strong_count(flag) > 1);
     }
 }

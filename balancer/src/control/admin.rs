@@ -612,7 +612,7 @@ pub(crate) fn adopt_options(node: &mut NodeInfo, options: &NodeOptions) {
     node.addr_outside.clone_from(&options.addr_outside);
     node.domain.clone_from(&options.domain);
     node.capacity = options.capacity;
-    // The controller may have recorded an instance that the node does not know of.
+    // The controller may have recorded an instance that the node was not started with.
     if !options.instance.is_empty() {
         node.instance.clone_from(&options.instance);
     }

@@ -47,7 +47,7 @@ const CHECKS: [(&str, Check); 16] = [
     ("replicas", copies::without_redundancy),
 ];
 
-/// What is known about a cluster.
+/// The facts from which problems are derived.
 #[derive(Debug)]
 pub struct Evidence<'a> {
     status: &'a StatusDone,
@@ -95,7 +95,7 @@ impl<'a> Evidence<'a> {
     }
 }
 
-/// Returns the problems of a cluster, the most severe first. The cluster is well if there are none.
+/// Returns the problems of a cluster, the most severe first. The cluster is well if the list is empty.
 #[must_use]
 pub fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
     let found =

@@ -65,7 +65,7 @@ pub fn healthy_summary(status: &StatusDone) -> Option<String> {
     Some(format!("All is well: {nodes} nodes answer, and all {shards} shards have {replica_counts} complete copies."))
 }
 
-/// Describes replicas that are being moved. That is no problem, but a script that has added or drained a node waits for it.
+/// Describes replicas that are being moved. That is not a problem, but a script that has added or drained a node waits for it.
 pub fn pending_moves(status: &StatusDone) -> Option<String> {
     let is_moving = |shard: &&ShardInfo| shard.replicas.iter().any(|replica| replica.role != ReplicaRole::Voter);
     let moving = status.map.as_ref()?.shards.iter().filter(is_moving).count();

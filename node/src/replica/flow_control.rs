@@ -1,4 +1,4 @@
-//! Keeps a leader from sending entries again that are still on their way to a follower.
+//! Keeps a leader from sending entries again that are still in flight to a follower.
 //!
 //! raft-rs assumes that a follower which responds to a heartbeat has received, or will never receive, everything that
 //! was sent before. But heartbeats have their own connection, and on a slow network many of them overtake one large
@@ -21,7 +21,7 @@ const BACKLOG_INFLIGHT_MESSAGES: usize = 4;
 pub enum DropReason {
     /// The connection is down, so earlier messages may be lost, too.
     Disconnected,
-    /// Too many bytes wait for the connection. The earlier messages are still on their way.
+    /// Too many bytes wait for the connection. The earlier messages are still in flight.
     Backlog,
 }
 

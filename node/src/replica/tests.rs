@@ -312,7 +312,7 @@ fn full_connection_repeats_only_the_dropped_entries() {
     net.messages.truncate(2);
     net.replica(1).dropped(ReplicaId(2), Some(entries[2].index), DropReason::Backlog);
     let next = |net: &mut Net| net.replica(1).raft.raft.prs().get(2).expect("a follower").next_idx;
-    assert_eq!(next(&mut net), entries[2].index, "the first two entries are still on their way");
+    assert_eq!(next(&mut net), entries[2].index, "the first two entries are still in flight");
     net.deliver();
     assert_eq!(net.replica(1).committed(), entries[2].index);
 }

@@ -10,7 +10,7 @@ use shkv_proto::{Epoch, Kind, codec};
 
 const DOCUMENT: &str = include_str!("../../../proto.md");
 const LIMITS: &str = include_str!("../../src/limits.rs");
-const SOURCES: [&str; 13] = [
+const SOURCES: [&str; 14] = [
     include_str!("../../src/message/mod.rs"),
     include_str!("../../src/message/about.rs"),
     include_str!("../../src/message/access.rs"),
@@ -19,6 +19,7 @@ const SOURCES: [&str; 13] = [
     include_str!("../../src/message/changes.rs"),
     include_str!("../../src/message/cluster.rs"),
     include_str!("../../src/message/consensus.rs"),
+    include_str!("../../src/message/health.rs"),
     include_str!("../../src/message/read_mode.rs"),
     include_str!("../../src/message/reshard.rs"),
     include_str!("../../src/message/write.rs"),

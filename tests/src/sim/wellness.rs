@@ -1,5 +1,5 @@
 //! A scenario that takes the cluster's reports at their word. While faults come and go, a random member is stopped whenever a balancer
-//! says that all is well, and requests are sent to every balancer that says that it is ready.
+//! reports no problems, and requests are sent to every balancer that is ready.
 
 use super::cluster::DISK_BYTES;
 use super::faults::replica_states;
@@ -76,7 +76,7 @@ const FAULTS: [Fault; 7] = [
 /// Number of consecutive seeds in which each fault comes first once.
 pub const FAULT_KINDS: u64 = FAULTS.len() as u64;
 
-/// The planted bugs that this scenario finds, each with the first seed that begins with a fault that shows it.
+/// The planted bugs that this scenario finds, each with the first seed that starts with a fault that shows it.
 pub const PLANTED: [(Bug, u64); 3] = [
     (Bug::LagInEntries, Fault::SlowLinks as u64),
     (Bug::LinksIgnored, Fault::BrokenLink as u64),
@@ -337,7 +337,7 @@ impl Run {
         is_due.then(|| self.all_problems().iter().position(Vec::is_empty)).flatten()
     }
 
-    /// Returns the messages of each balancer's problems, except about clocks: those of simulated nodes are always wrong.
+    /// Returns the messages of each balancer's problems, except about clocks: simulated nodes always have wrong ones.
     fn all_problems(&self) -> Vec<Vec<String>> {
         let texts = |balancer: &Balancer| {
             balancer
