@@ -30,6 +30,8 @@ use tokio::task::JoinSet;
 /// Gap between the highest revision in the backup and the versions of restored rows. Restored versions exceed all versions of the old
 /// cluster, unless that cluster has made this many changes since the backup.
 const VERSION_GAP: u64 = 1 << 40;
+/// Distance between the versions of keyspaces with consecutive ids that are restored from one backup.
+const KEYSPACE_GAP: u64 = 1 << 24;
 /// Timeout of a write of rows, including retries. It is long, so that a restore survives the loss of a node.
 const FILL_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -165,8 +167,14 @@ pub async fn close(
         keyspace.cancel(client, moment).await;
         return Err(error);
     }
-    client.advance_shards(keyspace.id, &keyspace.shards, revision_max + VERSION_GAP).await?;
+    client.advance_shards(keyspace.id, &keyspace.shards, first_revision(keyspace.id, revision_max)).await?;
     Ok(keyspace)
+}
+
+/// Returns the revision above which restored rows get their versions. It depends on the keyspace, because a client may see two restores
+/// of one backup under the same name, if a swap renames a keyspace while it is being restored.
+fn first_revision(keyspace: KeyspaceId, revision_max: u64) -> u64 {
+    revision_max + VERSION_GAP + u64::from(keyspace.0) * KEYSPACE_GAP % VERSION_GAP
 }
 
 /// Prepares a restore into a keyspace whose shards cannot be closed.
@@ -174,7 +182,7 @@ async fn leave_open(client: &Client, keyspace: ClosedKeyspace, revision_max: u64
     for shard in &keyspace.shards {
         client.empty_revision((keyspace.id, *shard)).await?.ok_or_else(|| has_rows(&keyspace.name))?;
     }
-    client.advance_shards(keyspace.id, &keyspace.shards, revision_max + VERSION_GAP).await?;
+    client.advance_shards(keyspace.id, &keyspace.shards, first_revision(keyspace.id, revision_max)).await?;
     Ok(ClosedKeyspace { is_closed: false, ..keyspace })
 }
 
