@@ -63,6 +63,7 @@ pub fn remove(
     }
     if !options.fewer_copies {
         check_copies(state, observed, &ids)?;
+        check_removals_keep_copies(state, observed, &ids)?;
     }
     let mut removed_names = cancelled;
     for node in state.map.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
@@ -113,16 +114,19 @@ fn count_keepers(state: &SystemState, observed: &Observations, excluded: &[NodeI
     nodes.filter(|node| is_live(observed, node.id) && !excluded.contains(&node.id)).count()
 }
 
-/// Checks that the copies on leaving nodes can still move if `node` is drained.
-fn check_removals_keep_copies(state: &SystemState, observed: &Observations, node: &NodeInfo) -> Result<(), Failure> {
-    let keepers = count_keepers(state, observed, &[node.id]);
+/// Checks that the copies on leaving nodes can still move if the nodes `ids` are drained or removed, too.
+fn check_removals_keep_copies(state: &SystemState, observed: &Observations, ids: &[NodeId]) -> Result<(), Failure> {
+    let keepers = count_keepers(state, observed, ids);
+    if keepers == count_keepers(state, observed, &[]) {
+        return Ok(());
+    }
     let served = state.map.shards.iter().filter(|shard| !state.map.is_retired(shard));
     let replicas = served.filter(|shard| keepers < replication_factor(state, shard)).flat_map(|shard| &shard.replicas);
     let mut homes = replicas.filter_map(|replica| state.map.node(replica.node));
     let Some(leaving) = homes.find(|home| home.state == NodeState::Leaving) else { return Ok(()) };
     let text = format!(
-        "{} is leaving, and its copies need {}; wait until it has left, add a node first, or allow fewer copies: --fewer-copies",
-        leaving.name, node.name
+        "{} is leaving, and its copies would have too few nodes to move to; wait until it has left, add a node first, or allow fewer copies: --fewer-copies",
+        leaving.name
     );
     refuse(RefusalCode::WouldLose, text)
 }
@@ -188,8 +192,8 @@ pub(crate) fn drain(
             return refuse(RefusalCode::WouldLose, format!("no other node can take the replicas of {}", node.name));
         }
         check_movable(state, observed, node.id, &[node.id])?;
-        if node.state == NodeState::Up && !options.fewer_copies {
-            check_removals_keep_copies(state, observed, &node)?;
+        if !options.fewer_copies {
+            check_removals_keep_copies(state, observed, &[node.id])?;
         }
     }
     if let Some(info) = state.map.nodes.iter_mut().find(|info| info.id == node.id) {
@@ -275,6 +279,16 @@ mod tests {
             let has_copies = model.state.map.shards.iter().any(|shard| shard.replica_on(id).is_some());
             assert!(!has_copies || remove(&mut model, &[name], AdminOptions::default()).is_err(), "{name}");
         }
+    }
+
+    #[test]
+    fn empty_node_that_a_removal_needs_cannot_be_removed() {
+        let mut model = Model::new(3, 4, 3);
+        model.settle();
+        model.join(4, "Server4", "").unwrap();
+        remove(&mut model, &["Server1"], AdminOptions::default()).unwrap();
+        let refused = remove(&mut model, &["Server4"], AdminOptions::default()).unwrap_err().to_string();
+        assert!(refused.contains("Server1 is leaving"), "{refused}");
     }
 
     #[test]
