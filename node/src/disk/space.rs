@@ -11,6 +11,8 @@ use tokio::sync::watch;
 const FLUSHED_QUARTERS: u64 = 5;
 /// Upper bound of the additional bytes that a flush writes per byte of rows: a small row can require rewriting a whole page.
 const SHARED_PAGES: u64 = 64;
+/// The reserve divided by this is the emergency reserve, which only the log may use.
+const EMERGENCY_DIVISOR: u64 = 4;
 
 /// The state of the data directory's disk.
 pub struct DiskSpace {
@@ -71,13 +73,11 @@ impl DiskSpace {
         self.free.load(Ordering::Relaxed)
     }
 
-    /// Reads the free space, and updates the flush threshold and whether puts are refused. Reusable space inside redb's file counts as free
-    /// as long as the emergency reserve for the log is left.
+    /// Reads the free space, and updates the flush threshold and whether puts are refused.
     pub fn refresh(&self) {
         let (free, reserve, reusable) = (self.free_bytes(), self.reserve_bytes, self.redb.bytes());
-        let is_reused = reusable >= reserve && free >= self.emergency_bytes();
         self.redb.set_low(free < reserve.saturating_mul(2));
-        self.set_full(free < reserve && !is_reused);
+        self.set_full(is_below_reserve(free, reusable, reserve));
         // A flush may use half of the available space; the other half is for writes that arrive during the flush.
         let free_bytes = free.saturating_add(reusable).saturating_sub(self.emergency_bytes()) / 2;
         let with_all_pages = free_bytes.saturating_sub(self.redb.file_bytes()) / FLUSHED_QUARTERS * 4;
@@ -129,7 +129,7 @@ impl DiskSpace {
 
     /// Returns the bytes that a flush leaves free for the log.
     pub fn emergency_bytes(&self) -> u64 {
-        self.reserve_bytes / 4
+        self.reserve_bytes / EMERGENCY_DIVISOR
     }
 
     /// Stops all flushes. Called when the disk has failed, or when it has no space for a flush while the node is stopping. The log still
@@ -154,6 +154,11 @@ impl DiskSpace {
     }
 }
 
+/// Returns whether puts must be refused. Reusable space inside redb's file counts as free as long as the emergency reserve is left.
+fn is_below_reserve(free: u64, reusable: u64, reserve: u64) -> bool {
+    free.saturating_add(reusable) < reserve || free < reserve / EMERGENCY_DIVISOR
+}
+
 /// Returns a function that stops the node. Every reason is logged, but only the first is sent to `reason`.
 pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + Send + Sync> {
     Box::new(move |text| {
@@ -164,4 +169,18 @@ pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + 
             is_first
         });
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_and_reusable_space_add_up() {
+        assert!(!is_below_reserve(128, 0, 128));
+        assert!(!is_below_reserve(70, 62, 128));
+        assert!(is_below_reserve(70, 57, 128));
+        assert!(is_below_reserve(31, 1_000, 128), "the log cannot use the space in redb's file");
+        assert!(!is_below_reserve(u64::MAX, 1, 128), "a file system that reports no free space");
+    }
 }

@@ -517,8 +517,9 @@ impl Log {
     pub fn compact(&self, flushed: &BTreeMap<u32, u64>, retain_bytes: u64) -> Result<BTreeMap<u32, u64>, LogError> {
         let mut dropped = BTreeMap::new();
         // Removed segments become spares, up to the number of retained segments, so that no file is deleted under constant load. On file
-        // systems that discard deleted blocks, every sync would wait for a deletion.
-        let spares_max = (retain_bytes / self.segment_bytes).max(SPARES as u64 + 1);
+        // systems that discard deleted blocks, every sync would wait for a deletion. A node retains nothing if its disk is nearly full, and
+        // then needs the space more.
+        let spares_max = (retain_bytes / self.segment_bytes).max(SPARES as u64 + u64::from(retain_bytes > 0));
         loop {
             let (segment, file, bytes) = {
                 let mut index = self.index.lock();

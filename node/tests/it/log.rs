@@ -284,6 +284,18 @@ fn released_segments_are_recycled() {
 }
 
 #[test]
+fn log_that_retains_nothing_keeps_one_spare() {
+    let disk = TestDisk::default();
+    let (log, _) = open(&disk).unwrap();
+    for index in 1..=200 {
+        log.append(&[write(1, 1, vec![entry(index, 1, 500)])]).unwrap();
+    }
+    log.compact(&BTreeMap::from([(1, 200)]), 3 * SEGMENT).unwrap();
+    log.compact(&BTreeMap::from([(1, 200)]), 0).unwrap();
+    assert_eq!(disk.names().len(), 2, "{:?}", disk.names());
+}
+
+#[test]
 fn large_entry_gets_a_larger_segment() {
     let disk = TestDisk::default();
     let (log, _) = open(&disk).unwrap();
