@@ -25,7 +25,7 @@ use tokio_util::task::TaskTracker;
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// Interval while a shard has no leader or a node has an old map, so that clients wait less.
 const HEARTBEAT_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
-/// Number of such short intervals after a copy has begun to lag. New shards and leaders look like that for a moment, and the cluster
+/// Number of such short intervals after a copy has started to lag. New shards and leaders look like that for a moment, and the cluster
 /// should not stay "not well" until the next regular heartbeat.
 const LAGGING_ROUNDS_MAX: u32 = 10;
 /// Minimum time between two heartbeats, however often one is requested.

@@ -49,8 +49,8 @@ pub(crate) async fn refuse_clone(cluster: &Cluster, node: &NodeInfo, joining: Jo
     }
     tracing::warn!(node = %id, name, addr, "a second process claims to be this node, and is refused: a copy of its data directory was started");
     let text = format!(
-        "node {name} ({id}) is running at {addr}, so this data directory is a copy; \
-         to add a node, start it with an empty directory and another name"
+        "node {name} ({id}) is running at {addr}, so either its or this data directory is a copy; keep the \
+         original. To add a node, start it with an empty directory and another name"
     );
     Err(Failure::refusal(RefusalCode::NotAllowed, text))
 }

@@ -68,7 +68,7 @@ pub struct Moment {
     pub unix_ms: u64,
     /// The map at that time.
     pub map: Map,
-    /// The revision of each of the [`shards`] of the map, except those of omitted keyspaces.
+    /// The revision of each of the [`shards`] of the map, except in omitted keyspaces.
     pub revisions: BTreeMap<ShardId, u64>,
 }
 

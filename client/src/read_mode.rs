@@ -19,7 +19,7 @@ use shkv_proto::message::{ReadMode, ReadModeDone, ReadModeRequest};
 pub struct ReadModeStatus {
     /// The mode that the cluster stores.
     pub mode: ReadMode,
-    /// Names of the nodes that have not confirmed the mode. It is in force if there are none.
+    /// Names of the nodes that have not confirmed the mode. It is in force if the list is empty.
     pub pending: Vec<String>,
 }
 

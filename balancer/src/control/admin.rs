@@ -168,6 +168,15 @@ pub(crate) fn create_keyspace(
     if let Err(error) = after.check() {
         return refuse(RefusalCode::Malformed, format!("keyspace {name:?}: {error}"));
     }
+    // Such a shard would refuse all puts, and may not even be able to store its first election.
+    let lacks_space = |shard: &ShardInfo| {
+        2 * shard.replicas.iter().filter(|replica| observed.has_full_disk(replica.node)).count() > shard.replicas.len()
+    };
+    if after.shards_of(id).any(lacks_space) {
+        let text =
+            format!("keyspace {name:?} would be stored mostly on full disks: delete rows, or add space or nodes");
+        return refuse(RefusalCode::DiskFull, text);
+    }
     state.first_revisions.record_creation(name, map.next_shard..after.next_shard, &after);
     state.map = after;
     if is_auto {

@@ -153,8 +153,10 @@ pub(super) fn lagging_nodes(evidence: &Evidence<'_>) -> Vec<String> {
     for (node, lags) in lags.into_iter().filter(|(_, lags)| !lags.contains(&Lag::LostEntries)) {
         by_state.entry(state_of_lagging(evidence, node, &lags)).or_default().push(node);
     }
-    let describe =
-        |(state, nodes)| Some(format!("{} {state}: wait before you stop another member", evidence.names(nodes)?));
+    let describe = |(state, nodes): (&str, Vec<NodeId>)| {
+        let each = if nodes.len() > 1 { "each of " } else { "" };
+        Some(format!("{each}{} {state}: wait before you stop another member", evidence.names(nodes)?))
+    };
     by_state.into_iter().filter_map(describe).collect()
 }
 

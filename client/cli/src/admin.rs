@@ -49,7 +49,7 @@ pub async fn rm(global: &Global, args: Rm) -> Result<Outcome, CliError> {
     let pending = |status: &StatusDone| -> Vec<String> {
         let leaving = |name: &String| {
             let node = nodes_named(status, name).find(|node| node.state == NodeState::Leaving)?;
-            Some(format!("{name} ({} replicas left)", replicas_on(status, node.id)))
+            Some(replicas_left(status, node, replicas_on(status, node.id)))
         };
         done.names.iter().filter_map(leaving).collect()
     };
@@ -69,7 +69,7 @@ pub async fn drain(global: &Global, args: Drain) -> Result<Outcome, CliError> {
             match (health::leaving_replicas(status, node.id), health::led_shards(status, node.id)) {
                 (0, 0) => None,
                 (0, leader_count) => Some(format!("{name} (leads {leader_count} shards)")),
-                (count, _) => Some(format!("{name} ({count} replicas left)")),
+                (count, _) => Some(replicas_left(status, node, count)),
             }
         };
         done.names.iter().filter_map(draining).collect()
@@ -94,6 +94,16 @@ pub async fn drain(global: &Global, args: Drain) -> Result<Outcome, CliError> {
     }
     warn_of_too_few_nodes(global, &client).await;
     print_nodes(global, &format!("drained {names}"), &done.names)
+}
+
+/// Describes a node from which replicas are being moved, and names the nodes that cannot take them.
+fn replicas_left(status: &StatusDone, from: &NodeInfo, count: usize) -> String {
+    let others = status.nodes.iter().filter(|(id, _)| *id != from.id).filter_map(|(_, node)| node.as_ref().ok());
+    let full: Vec<&str> = others.filter(|node| node.disk_full).map(|node| node.name.as_str()).collect();
+    if full.is_empty() {
+        return format!("{} ({count} replicas left)", from.name);
+    }
+    format!("{} ({count} replicas left; none can move to the full disk of {})", from.name, full.join(", "))
 }
 
 async fn send(client: &Client, command: &Admin, fewer_copies: bool) -> Result<AdminDone, Error> {

@@ -392,7 +392,7 @@ fn fence_encodes_as_documented() {
 fn node_details_and_problems_encode_as_documented() {
     use shkv_proto::message::{JoinProcess, NodeDetails, NodeOptions, Problem, StatusProblems};
     let options = NodeOptions { addr_outside: None, domain: "r".into(), capacity: 100, instance: "i".into() };
-    let details = NodeDetails { run: 7, options, peers: vec![(shkv_proto::NodeId(2), true)] };
+    let details = NodeDetails { run: 7, options, peers: vec![(NodeId(2), true)] };
     assert_eq!(codec::encode(&details).unwrap(), [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1]);
     assert_eq!(codec::encode(&JoinProcess { run: 7 }).unwrap(), [7]);
     assert_eq!(codec::encode(&StatusProblems { all: vec![Problem::new("k", "t")] }).unwrap(), [1, 1, b'k', 1, b't']);

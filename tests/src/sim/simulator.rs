@@ -163,7 +163,7 @@ impl Simulator {
         }
     }
 
-    /// Makes a host a paused virtual machine during the next [`Simulator::step`]. Unlike those of a frozen process, its
+    /// Makes a host a paused virtual machine during the next [`Simulator::step`]. Unlike in a frozen process, its
     /// clocks stand still.
     pub fn skip_next_ms(&mut self, host: usize) {
         if let Some(process) = &mut self.hosts[host].process {

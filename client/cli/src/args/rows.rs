@@ -127,7 +127,8 @@ pub struct Condition {
 
 #[derive(Debug, Args)]
 pub struct Get {
-    /// Keys; write `--` before one that starts with a dash. Several rows are printed as `range` prints them
+    /// Keys; write `--` before one that starts with a dash. Several rows are printed as `range` prints them, but without
+    /// their expiries: use `range` to export rows for `load`
     #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
     pub keys: Vec<OsString>,
     /// Print the row's remaining time to live instead of its value: for example 29s 512ms, or never if it does not expire

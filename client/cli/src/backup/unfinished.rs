@@ -28,7 +28,7 @@ pub fn names(restores: &[UnfinishedRestore]) -> Vec<&str> {
     restores.iter().map(|restore| &restore.keyspace[..]).collect()
 }
 
-/// Returns the end of a command's result line, which names the omitted keyspaces. It is empty if there are none.
+/// Returns the end of a command's result line, which names the omitted keyspaces. Without any, it is empty.
 pub fn suffix(restores: &[UnfinishedRestore]) -> String {
     if restores.is_empty() { String::new() } else { format!("; left out: {}", names(restores).join(", ")) }
 }

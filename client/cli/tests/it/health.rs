@@ -204,6 +204,8 @@ async fn full_disks_refuse_puts_only_as_a_majority() {
     let _a = site.node("a", &FULL);
     let (code, text) = site.run(&["keyspace", "drop", "greedy", "--yes", "--timeout", "20s"]);
     assert_eq!(code, 0, "{text}");
+    let (code, text) = site.run(&["keyspace", "create", "late"]);
+    assert!(code != 0 && text.contains("full disks"), "{text}");
     let _added = ["d", "e"].map(|name| site.node(name, &[]));
     wait_for_status(&client, |status| status.map.iter().flat_map(|map| &map.nodes).count() == 5).await;
     for name in ["a", "b"] {
