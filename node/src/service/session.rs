@@ -228,7 +228,9 @@ impl Connection {
             return Err((reply, Failure::WrongShard { epoch }));
         };
         // The system shard may use the reserve: every remedy for a full disk, such as a drop or a new node, changes the map.
+        // A follower redirects the write below: its leader may have space.
         if self.shared.space.is_full()
+            && replica_view.leader() == Some(self.shared.peers.me())
             && replica_view.shard != ShardId::SYSTEM
             && machine::needs_disk_space(kind, &frame.head)
         {

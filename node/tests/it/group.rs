@@ -179,6 +179,15 @@ async fn full_disk_refuses_puts_but_not_reads_and_deletes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_with_a_full_disk_redirects_puts() {
+    let group = Group::new(3, Tuning { disk_reserve_bytes: u64::MAX, ..small() }).await;
+    let follower = (group.leader().await + 1) % 3;
+    let write = Write { keyspace: KEYSPACE, key: b"k", condition: Condition::Always, id: None };
+    let failure = group.ask::<WriteDone>(follower, Kind::Put, &write, Bytes::from_static(b"v")).await.unwrap_err();
+    assert!(format!("{failure:?}").contains("NotLeader"), "{failure:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_of_strangers_are_refused() {
     let group = Group::new(1, small()).await;
     group.put("k", "v").await;
