@@ -292,7 +292,7 @@ fn log_that_retains_nothing_keeps_one_spare() {
     }
     log.compact(&BTreeMap::from([(1, 200)]), 3 * SEGMENT).unwrap();
     log.compact(&BTreeMap::from([(1, 200)]), 0).unwrap();
-    assert_eq!(disk.names().len(), 2, "{:?}", disk.names());
+    assert_eq!((disk.names().len(), disk.0.lock().unwrap().files.len()), (1, 2), "one segment and one spare");
 }
 
 #[test]

@@ -33,14 +33,14 @@ async fn health_and_metrics_routes_respond() {
     let (status, body) = fetch(&setup.balancer, "/nothing").await;
     assert!(status.contains("400") && body.contains("\"status\":\"failure\""), "{status} {body}");
 
-    // A shard without a quorum does not make a balancer unready, as long as it reaches any node.
+    // No request can succeed if no shard has a quorum.
     setup.nodes[0].stop();
     setup.nodes[1].stop();
     let until = Instant::now() + TIMEOUT;
     loop {
         let (status, body) = fetch(&setup.balancer, "/readyz").await;
-        assert!(status.contains("200") && body.contains("\"ready\":true"), "{status} {body}");
-        if body.contains("\"shards_without_majority\":[0,1,2]") {
+        if status.contains("503") && body.contains("\"shards_without_majority\":[0,1,2]") {
+            assert!(body.contains("reaches no majority"), "{body}");
             break;
         }
         assert!(Instant::now() < until, "the lost quorum is not reported: {body}");

@@ -206,8 +206,8 @@ async fn full_disks_refuse_puts_only_as_a_majority() {
     assert_eq!(code, 0, "{text}");
     let (code, text) = site.run(&["keyspace", "create", "late"]);
     assert!(code != 0 && text.contains("full disks"), "{text}");
-    let _added = ["d", "e"].map(|name| site.node(name, &[]));
-    wait_for_status(&client, |status| status.map.iter().flat_map(|map| &map.nodes).count() == 5).await;
+    let _added = ["d", "e", "f"].map(|name| site.node(name, &[]));
+    wait_for_status(&client, |status| status.map.iter().flat_map(|map| &map.nodes).count() == 6).await;
     for name in ["a", "b"] {
         let (code, text) = site.run(&["drain", name, "--wait", "1m"]);
         assert_eq!(code, 0, "{text}");

@@ -244,8 +244,8 @@ async fn requests_without_quorum_return_retry_after() {
         }
     };
     let frozen = Frozen::new(&processes[1..]);
-    // Leaders answer reads until their leases expire, so wait until no shard has a leader. The balancer stays ready even then.
-    ready(Http::new(cluster.http()), 200, shards).await;
+    // Leaders answer reads until their leases expire, so wait until no shard has a leader. The balancer is then not ready.
+    ready(Http::new(cluster.http()), 503, shards).await;
     let range = json!({"Stud_id": {"low": 0, "high": 9}});
     let requests = [
         ("shkv", "GET", "/v1/kv/default/a", json!(null)),

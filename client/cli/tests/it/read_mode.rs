@@ -1,7 +1,5 @@
 //! `shkv cluster reads` with real processes.
 
-#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
-
 use serde_json::{Value, json};
 use shkv_tests::{Cluster, Frozen, node_statuses};
 use std::path::Path;
