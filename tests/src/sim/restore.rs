@@ -26,6 +26,8 @@ const BATCH: usize = 10;
 const LAST_ID: i64 = 1_000;
 /// Maximum time until the restore is interrupted, in milliseconds. The node fails within twice this time.
 const INTERRUPTED_MS_MAX: u64 = 400;
+/// Maximum time from the creation of the keyspace to the program's first write, in milliseconds.
+const PROGRAM_DELAY_MS_MAX: u64 = 200;
 /// Maximum time from the failure of the node to the end of the restore, in milliseconds.
 const RESTORE_MS_MAX: u64 = 60_000;
 /// Number of ids that the program must get after the restore.
@@ -60,7 +62,10 @@ struct RestoreProgress {
     stop: AtomicBool,
 }
 
-async fn take_ids(client: Client, shared: Arc<RestoreProgress>) {
+/// Takes ids, from `delay` after the creation of the keyspace.
+async fn take_ids(client: Client, shared: Arc<RestoreProgress>, delay: Duration) {
+    while client.keyspace(KEYSPACE).await.is_err() {}
+    tokio::time::sleep(delay).await;
     while !shared.stop.load(Ordering::Relaxed) {
         let Ok(keyspace) = client.keyspace(KEYSPACE).await else { continue };
         if let Ok(id) = keyspace.add("last-id", 1).await {
@@ -127,7 +132,10 @@ impl Run {
         }
         let shared = Arc::new(RestoreProgress::default());
         let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
-        self.sim.spawn_on(self.cluster.clients[0], async move { take_ids(connect(&addrs).await, state).await });
+        // A program that starts at once usually writes before the keyspace is closed.
+        let is_late = !start_over && self.sim.rng.random_ratio(2, 3);
+        let delay = Duration::from_millis(if is_late { self.sim.rng.random_range(1..PROGRAM_DELAY_MS_MAX) } else { 0 });
+        self.sim.spawn_on(self.cluster.clients[0], async move { take_ids(connect(&addrs).await, state, delay).await });
         let interrupted_after = Duration::from_millis(self.sim.rng.random_range(1..INTERRUPTED_MS_MAX));
         let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
         self.sim.spawn_on(self.cluster.clients[0], async move {
