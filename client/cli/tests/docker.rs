@@ -114,6 +114,8 @@ impl Drop for Deployment {
             let balancer = format!("{}_spawner_1", self.name);
             println!("{:?}", docker(&["logs", "--tail", "60", &balancer]));
         }
+        // A running balancer would start the removed containers again.
+        self.compose(&["--profile", "spawn", "stop", "--timeout", "5", "spawner"]);
         for container in self.spawned_containers() {
             println!("{:?}", docker(&["rm", "--force", "--volumes", &container]));
         }

@@ -200,7 +200,7 @@ async fn killed_node_loses_no_acknowledged_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_behind_log_catches_up_by_snapshot() {
     let data = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(binary(), data.path(), &SMALL_LOG_FLAGS);
+    let cluster = Cluster::start(binary(), data.path(), &[&SMALL_LOG_FLAGS[..], &["--replace-after", "1h"]].concat());
     let client = cluster.client().await;
     let writers = Writers::start(&cluster, 8, Arc::default()).await;
     writers.write_more(100).await;
