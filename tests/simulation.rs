@@ -21,6 +21,7 @@ use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, S
 use shkv_tests::sim::scenarios::paused_machine::{STALE_READ, paused_virtual_machine};
 use shkv_tests::sim::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
 use shkv_tests::sim::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
+use shkv_tests::sim::scenarios::swap_in_reshard::swaps_during_reshards;
 use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
@@ -114,7 +115,7 @@ const PLANTED_IN_REDIS: [(Bug, u64); 1] = [(Bug::ExecUnchecked, 5)];
 const PLANTED_IN_SWAPS: [(Bug, u64); 2] = [(Bug::ReadsIgnoreFence, 10), (Bug::WritesIgnoreFence, 10)];
 
 /// Like `PLANTED`, for seeds with all administrative operations.
-const PLANTED_IN_COMBINED: [(Bug, u64); 2] = [(Bug::SwapKeepsVersions, 10), (Bug::RenumberingNotInherited, 60)];
+const PLANTED_IN_COMBINED: [(Bug, u64); 1] = [(Bug::SwapKeepsVersions, 10)];
 
 /// Number of seeds within which `VoteAtOnce` must be found. This bug lets a restarted voter vote before the lease has expired.
 const VOTE_AT_ONCE_SEEDS: u64 = 10;
@@ -201,6 +202,15 @@ fn swap_of_databases_is_linearizable() {
             run_many(SWAPS_FROM..SWAPS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());
         assert!(!summary.failed.is_empty(), "{bug:?} is not found within {within} seeds: {summary:?}");
     }
+}
+
+#[test]
+fn reshard_keeps_the_versions_of_a_swap() {
+    let seeds = SWAPS_FROM..SWAPS_FROM + 2;
+    assert_valid(&swaps_during_reshards(SWAPS_FROM, None));
+    let mut violations =
+        seeds.flat_map(|seed| swaps_during_reshards(seed, Some(Bug::RenumberingNotInherited)).violations);
+    assert!(violations.any(|text| text.contains("versions of a row are Ok")), "RenumberingNotInherited is not found");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 pub mod paused_machine;
 pub mod restarts;
 pub mod slow_links;
+pub mod swap_in_reshard;
 mod tasks;
 
 use super::faults::replica_states;
