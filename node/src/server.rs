@@ -45,6 +45,8 @@ const READERS_MAX: usize = 16;
 const ACCEPT_BACKLOG: u32 = 4096;
 /// Interval at which free disk space is checked.
 const DISK_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The interval while a real disk is nearly full. Within a second, fast puts could use up the whole reserve.
+const LOW_DISK_CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Interval at which a start is retried while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 /// Timeout of each step of a stop: flushing, and then completing requests.
@@ -154,6 +156,9 @@ impl Node {
             loop {
                 interval.tick().await;
                 watching.space.refresh();
+                if watching.space.is_low() && !platform::is_simulated() {
+                    interval.reset_after(LOW_DISK_CHECK_EVERY);
+                }
             }
         });
         if !platform::is_simulated() {
