@@ -184,7 +184,7 @@ const BOUNDARY_CRATES: [(&str, &[&str]); 7] = [
     ("bincode", &["proto/src/codec.rs"]),
     ("redb", &["node/src/rows/store/"]),
     ("raft", &["node/src/replica.rs", "node/src/replica/"]),
-    ("rcgen", &["proto/net/src/tls/", "client/cli/tests/it/security.rs"]),
+    ("rcgen", &["proto/net/src/tls/", "cli/tests/it/security.rs"]),
     ("rustls", &["proto/net/src/tls/"]),
     ("bollard", &["balancer/src/provision/docker.rs", "balancer/src/provisioner/docker.rs", "balancer/src/docker.rs"]),
 ];
@@ -233,8 +233,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 11] = [
         &["shkv-proto", "shkv-net", "shkv-balancer", "shkv-client", "shkv-http", "shkv-redis"],
     ),
     ("client/Cargo.toml", &["shkv-proto", "shkv-net"]),
-    ("client/cli/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-node", "shkv-server", "shkv-client", "shkv-tests"]),
-    ("client/bench/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-node", "shkv-server", "shkv-client"]), // servers for its tests
+    ("cli/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-node", "shkv-server", "shkv-client", "shkv-tests"]),
+    ("bench/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-node", "shkv-server", "shkv-client"]), // servers for its tests
     ("tests/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-node", "shkv-server", "shkv-client"]),
 ];
 
@@ -263,7 +263,7 @@ fn crates_depend_only_on_allowed_crates() {
         assert_distinguishes(
             forbidden_dependencies,
             &manifest("client/Cargo.toml", bad),
-            &manifest("client/cli/Cargo.toml", bad),
+            &manifest("cli/Cargo.toml", bad),
         );
     }
     let good = "[dependencies]\nshkv-proto.workspace = true";
@@ -452,8 +452,8 @@ const PAGES: [(&str, usize); 18] = [
     ("client/README.md", 150),
     ("client/LOADING.md", 80),
     ("client/PARTITIONS.md", 30),
-    ("client/bench/README.md", 120),
-    ("client/bench/SCALE.md", 50),
+    ("bench/README.md", 120),
+    ("bench/SCALE.md", 50),
     ("balancer/README.md", 200),
     ("balancer/HTTP.md", 150),
     ("balancer/BACKUP.md", 100),

@@ -456,7 +456,7 @@ pub(crate) struct Machines {
 impl Machines {
     /// Returns `None` if this user cannot create network namespaces.
     pub(crate) fn start(folder: &Path) -> Option<Self> {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/machines");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/machines");
         for flags in [&[][..], &["--user", "--map-root-user"]] {
             let folder = tempfile::tempdir_in(folder).unwrap().keep();
             let mut command = Command::new("unshare");
@@ -531,8 +531,7 @@ async fn same_command_starts_every_member() {
     let Some(machines) = Machines::start(folder.path()) else {
         return println!("skipped: this user cannot create network namespaces");
     };
-    let readme =
-        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../balancer/README.md")).unwrap();
+    let readme = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../balancer/README.md")).unwrap();
     let line = readme.lines().find(|line| line.starts_with("shkv serve --bootstrap --join a:7400")).unwrap();
     let line = format!("exec {line} --replace-after 5s \"$@\""); // the default is long enough for a reboot
     let start = |machine: usize| machines.serve(machine, &line);

@@ -1,6 +1,6 @@
 //! Standard output, standard error and exit codes of the commands. They run against the fake cluster of the client's tests.
 
-#[path = "../../../tests/fake/mod.rs"]
+#[path = "../../../client/tests/fake/mod.rs"]
 mod fake;
 
 use fake::Fake;

@@ -42,7 +42,7 @@ fn documentation_pages() -> String {
 }
 
 fn docs_dir() -> std::path::PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../balancer")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../balancer")
 }
 
 /// Checks the response to a documented request, where the page promises more than a status.

@@ -366,7 +366,7 @@ async fn http_port_accepts_tls_and_tokens() {
 /// Runs Prometheus with the configuration and the alerts of METRICS.md. It must scrape all members, and raise an alert when they stop.
 async fn check_prometheus(members: &mut ClosedMembers) {
     let (Some(prometheus), folder) = (tool("prometheus"), members.folder.path()) else { return };
-    let page = include_str!("../../../../balancer/METRICS.md");
+    let page = include_str!("../../../balancer/METRICS.md");
     let config = page.split("```\n").find(|part| part.starts_with("scrape_configs:")).unwrap();
     let targets = members.http.iter().map(|addr| format!("'{addr}'")).collect::<Vec<_>>().join(", ");
     let config = config.replace("'a:8080', 'b:8080', 'c:8080'", &targets);
@@ -377,7 +377,7 @@ async fn check_prometheus(members: &mut ClosedMembers) {
     let often = "global: {scrape_interval: 200ms, scrape_timeout: 200ms, evaluation_interval: 200ms}\n";
     std::fs::write(folder.join("prometheus.yml"), format!("{often}{config}")).unwrap();
     std::fs::write(folder.join("prometheus.token"), members.token(&[])).unwrap();
-    std::fs::write(folder.join("alerts.yaml"), include_str!("../../../../packaging/monitoring/alerts.yaml")).unwrap();
+    std::fs::write(folder.join("alerts.yaml"), include_str!("../../../packaging/monitoring/alerts.yaml")).unwrap();
     let listen = free_addr();
     let mut command = Command::new(prometheus);
     command.current_dir(folder).args(["--config.file=prometheus.yml", "--storage.tsdb.path=prometheus"]);

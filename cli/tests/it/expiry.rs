@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
-#[path = "../../../examples/recipes.rs"]
+#[path = "../../../client/examples/recipes.rs"]
 mod recipes;
 
 use recipes::*;
@@ -150,7 +150,7 @@ async fn check_python_recipes(cluster: &Cluster) {
     if Command::new("python3").arg("--version").output().is_err() {
         return println!("skipped: python3 is not installed");
     }
-    let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/recipes.py");
+    let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/examples/recipes.py");
     let done =
         Command::new("python3").arg("-B").arg(recipes).arg(format!("http://{}", cluster.http())).output().unwrap();
     let (output, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));

@@ -80,7 +80,7 @@ impl Deployment {
         } else {
             Command::new("docker-compose")
         };
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docker/compose.yaml");
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker/compose.yaml");
         command.arg("-p").arg(&self.name).arg("-f").arg(file).args(args);
         command.env("SHKV_IMAGE", &self.image).env("SHKV_NETWORK", &self.name);
         let names = ["SHKV_PORT", "SHKV_HTTP_PORT", "SHKV_NODE0_PORT", "SHKV_NODE1_PORT", "SHKV_NODE2_PORT"];

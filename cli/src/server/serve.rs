@@ -157,7 +157,7 @@ mod tests {
     /// `balancer/MOVING.md` lists the replacements for the commands of older systems.
     #[test]
     fn replacement_commands_parse() {
-        let page = include_str!("../../../../balancer/MOVING.md");
+        let page = include_str!("../../../balancer/MOVING.md");
         let table = page.split("\n## ").next().unwrap();
         let cells = table.lines().filter_map(|line| line.split('|').nth(2));
         let mut count = 0;

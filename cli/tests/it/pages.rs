@@ -52,7 +52,7 @@ const BLOCKS: [(&str, &str, Tested); 24] = [
 ];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Returns the blocks of a page.
@@ -140,7 +140,7 @@ fn every_block_of_commands_is_tested() {
     for (page, start, tested) in BLOCKS {
         pages.entry(page).or_default().push(start);
         let By(test) = tested else { continue };
-        let search = ["-rqsF", &format!("fn {test}("), "client/cli/tests", "tests"];
+        let search = ["-rqsF", &format!("fn {test}("), "cli/tests", "tests"];
         let is_test = || Command::new("grep").current_dir(root()).args(search).status().unwrap().success();
         assert!(test == "a diagram" || root().join(test).exists() || is_test(), "there is no test {test}");
     }
