@@ -1,10 +1,10 @@
 //! Parser of the commands for subscriptions and of `PUBSUB`. Pure.
 
 use super::rows::{Message, TopicKind};
-use crate::arguments::wrong_argument_count;
-use crate::glob::Glob;
-use crate::reply::Reply;
-use crate::table::{unknown_command, unknown_subcommand};
+use crate::commands::glob::Glob;
+use crate::commands::table::{unknown_command, unknown_subcommand};
+use crate::resp::arguments::wrong_argument_count;
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// Maximum length of the name of a channel that has subscribers. It is part of a key.

@@ -7,7 +7,8 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per watched database; reads the clock")]
 
 use super::flags::KeyEvent;
-use crate::{DATABASES, HIDDEN_PREFIX, names};
+use crate::storage::names;
+use crate::{DATABASES, HIDDEN_PREFIX};
 use bytes::Bytes;
 use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
 use shkv_client::connection::{Connection, RequestOptions, RowRead};
@@ -223,7 +224,7 @@ async fn next_changes(watch: &mut Watch<Connection>, waits: bool) -> Result<Vec<
 
 /// Returns the class and the name of the event for a written row.
 fn write_event(value: &[u8]) -> (u8, &'static str) {
-    match crate::encoding::CollectionType::of(value).map(|kind| kind.name()) {
+    match crate::storage::encoding::CollectionType::of(value).map(|kind| kind.name()) {
         Some("hash") => (b'h', "hwrite"),
         Some("list") => (b'l', "lwrite"),
         Some("set") => (b's', "swrite"),

@@ -7,7 +7,7 @@ use super::hub::{BATCH_BYTES, Hub, Operation, Request};
 use super::log::interrupted;
 use super::rows::{Message, TopicKind};
 use super::subscriber::{check_channel, is_allowed};
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;

@@ -9,7 +9,7 @@
 //! A hub id has 8 bytes. A message is its kind, the lengths of its channel and its payload as big-endian `u32`, the channel and the
 //! payload. Rows and messages that cannot be decoded are ignored.
 
-pub(super) use crate::rows::Message;
+pub(super) use crate::storage::rows::Message;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Name of the keyspace. It has one shard, whose log orders all messages and subscriptions.

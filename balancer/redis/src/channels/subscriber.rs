@@ -2,7 +2,7 @@
 
 use super::rows::Message;
 use crate::DATABASES;
-use crate::reply::{Protocol, Reply, bulk_header};
+use crate::resp::reply::{Protocol, Reply, bulk_header};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use shkv_net::access::AccessCheck;

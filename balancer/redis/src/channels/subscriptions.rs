@@ -5,7 +5,7 @@ use super::hub::Operation;
 use super::local::SubscriptionChange;
 use super::rows::{Topic, TopicKind};
 use super::subscriber::{Identity, Output, Subscriber, check_channel, put_confirmation};
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use bytes::{Bytes, BytesMut};
 use shkv_proto::message::Failure;
 use std::collections::BTreeSet;

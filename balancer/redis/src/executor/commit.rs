@@ -2,15 +2,15 @@
 
 use super::Executor;
 use super::transaction::{Committed, Request};
-use crate::change::{self, Changes};
-use crate::command::Command;
-use crate::encoding::CollectionType;
-use crate::evaluate::to_expiry;
-use crate::keys;
-use crate::names::{self, Resolved};
-use crate::reply::Reply;
-use crate::rows::{Row, RowSet, RowState};
-use crate::tree::page::{Node, page_key};
+use crate::commands::change::{self, Changes};
+use crate::commands::command::Command;
+use crate::commands::evaluate::to_expiry;
+use crate::commands::keys;
+use crate::resp::reply::Reply;
+use crate::storage::encoding::CollectionType;
+use crate::storage::names::{self, Resolved};
+use crate::storage::rows::{Row, RowSet, RowState};
+use crate::storage::tree::page::{Node, page_key};
 use bytes::Bytes;
 use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions, RowRead};

@@ -4,7 +4,7 @@
 //! replaced, and retries alone never succeed. The losing balancer therefore *touches* the row: it gives the row a new version without
 //! changing it. That fails the commit in flight, and the loser's next commit is the first with the new version.
 
-use crate::rows::RowSet;
+use crate::storage::rows::RowSet;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ impl Contention {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rows::Row;
+    use crate::storage::rows::Row;
 
     #[test]
     fn row_that_changes_between_conflicts_is_contended() {

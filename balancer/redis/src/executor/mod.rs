@@ -18,7 +18,7 @@
 //! Replication dominates the cost of both, so the shard wins clearly only if several balancers saturate one key (`contention`). But
 //! every replica would execute every script, so Lua and the behaviour of each command would become part of the replicated log's format,
 //! which no release may change, and one slow script would stop a shard. Scripts also use keys of several shards, some of them
-//! undeclared, which needs this optimistic protocol anyway. Only the few operations of [`crate::change`] run in the shard.
+//! undeclared, which needs this optimistic protocol anyway. Only the few operations of [`crate::commands::change`] run in the shard.
 
 mod commit;
 mod contention;
@@ -27,8 +27,8 @@ mod queues;
 mod transaction;
 mod waiters;
 
-use crate::cursors::Cursors;
-use crate::tree::PageCache;
+use crate::commands::cursors::Cursors;
+use crate::storage::tree::PageCache;
 use group::Group;
 use queues::Queues;
 use shkv_client::connection::RequestOptions;

@@ -135,8 +135,8 @@ impl Batch {
 mod tests {
     use super::super::transaction::Transaction;
     use super::*;
-    use crate::command::Command;
-    use crate::command::tests::parsed;
+    use crate::commands::command::Command;
+    use crate::commands::command::tests::parsed;
     use proptest::prelude::*;
     use shkv_client::connection::RequestOptions;
     use std::sync::LazyLock;

@@ -1,8 +1,8 @@
 //! Transactions, their requests and their results.
 
-use crate::command::Command;
-use crate::reply::Reply;
-use crate::rows::Message;
+use crate::commands::command::Command;
+use crate::resp::reply::Reply;
+use crate::storage::rows::Message;
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_proto::hashing::key_hash;

@@ -5,9 +5,10 @@
 
 use super::Executor;
 use super::transaction::{Outcome, Request, Transaction, key_id};
-use crate::encoding::CollectionType;
-use crate::reply::{Reply, wrong_type};
-use crate::{COMMAND_TIMEOUT, blocking};
+use crate::COMMAND_TIMEOUT;
+use crate::commands::blocking;
+use crate::resp::reply::{Reply, wrong_type};
+use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;

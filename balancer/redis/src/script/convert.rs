@@ -2,8 +2,8 @@
 
 use super::meter::Meter;
 use super::native::{Call, DEPTH_MAX, as_number};
-use crate::numbers::{Score, format_float};
-use crate::reply::{Protocol, Reply};
+use crate::resp::numbers::{Score, format_float};
+use crate::resp::reply::{Protocol, Reply};
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, Result, Table, Value};
 

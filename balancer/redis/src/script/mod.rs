@@ -15,11 +15,11 @@ mod sandbox;
 mod sandbox_tests;
 mod source;
 
-use crate::arguments::{Arguments, not_an_integer, wrong_argument_count};
-use crate::numbers::integer;
-use crate::reply::Reply;
-use crate::rows::RowSet;
-use crate::table::unknown_subcommand;
+use crate::commands::table::unknown_subcommand;
+use crate::resp::arguments::{Arguments, not_an_integer, wrong_argument_count};
+use crate::resp::numbers::integer;
+use crate::resp::reply::Reply;
+use crate::storage::rows::RowSet;
 use bytes::Bytes;
 use meter::{Budget, Stop};
 pub(crate) use source::ScriptCache;
@@ -203,7 +203,7 @@ impl sandbox::Host for Commands<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Command;
+    use crate::commands::command::Command;
 
     fn run(words: &[&'static str], rows: &mut RowSet) -> Reply {
         let arguments: Vec<Bytes> = words[1..].iter().map(|&word| word.into()).collect();

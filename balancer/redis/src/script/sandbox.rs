@@ -5,7 +5,7 @@ use super::meter::{Budget, Meter, Stop};
 use super::native::{Call, Native};
 use super::source::{Digest, Script, check_jumps};
 use super::{binary, json, library, pattern};
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 use mlua::{ChunkMode, Error, Function, HookTriggers, Lua, LuaOptions, Result, StdLib, Table, Value, VmState};
 use std::cell::Cell;

@@ -3,7 +3,7 @@
 use super::meter::{Budget, Stop};
 use super::sandbox::{Host, Input, evaluate};
 use super::source::Script;
-use crate::reply::{Protocol, Reply};
+use crate::resp::reply::{Protocol, Reply};
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! The text of a script, its flags, and the cache of scripts for EVALSHA. Pure.
 
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 use indexmap::IndexMap;
 use parking_lot::Mutex;

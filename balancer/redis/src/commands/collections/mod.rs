@@ -1,0 +1,210 @@
+//! Commands on hashes, sets, sorted sets and lists. Commands are functions on decoded collections. Pure, except for the selection of random
+//! items.
+
+mod combine;
+pub(crate) mod contents;
+pub(crate) mod expiring;
+pub(crate) mod field_expiry;
+pub(crate) mod fields;
+mod hash;
+mod list;
+mod lookup;
+mod range;
+pub(crate) mod scores;
+mod set;
+mod sorted;
+
+use super::glob::Glob;
+use super::table;
+use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
+use crate::resp::numbers::integer;
+use crate::resp::reply::Reply;
+use crate::storage::rows::RowSet;
+use bytes::Bytes;
+pub(crate) use combine::MultiKeyCommand;
+pub(crate) use contents::OpResult;
+use hash::HashOp;
+use list::ListOp;
+use rand::{RngExt, SeedableRng};
+use set::SetOp;
+use sorted::SortedOp;
+
+/// Maximum number of randomly selected items if they may repeat.
+const RANDOM_ITEMS_MAX: u64 = 1 << 18;
+/// Maximum number of byte comparisons for a pattern: its length times the size of the names.
+const MATCH_COMPARISONS_MAX: usize = 256 << 20;
+/// Maximum number of items that one call of HSCAN, SSCAN or ZSCAN reads.
+const SCAN_ITEMS_MAX: i64 = 100_000;
+
+/// A command on collections.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum CollectionCommand {
+    /// A command on a hash.
+    Hash(Bytes, HashOp),
+    /// A command on a set.
+    Set(Bytes, SetOp),
+    /// A command on a sorted set.
+    Sorted(Bytes, SortedOp),
+    /// A command on a list.
+    List(Bytes, ListOp),
+    /// A command on several keys.
+    MultiKey(MultiKeyCommand),
+}
+
+impl CollectionCommand {
+    /// Parses the arguments of the command `name`, which is in upper case. Returns `None` if it is another kind of command.
+    ///
+    /// # Errors
+    /// The arguments are invalid. Errors that Redis also has use its text.
+    pub(crate) fn parse(name: &str, arguments: &[Bytes]) -> Result<Option<Self>, Reply> {
+        if !matches!(name.as_bytes().first(), Some(b'H' | b'S' | b'Z' | b'L' | b'R')) {
+            return Ok(None);
+        }
+        match table::arity(name) {
+            None => return Ok(None),
+            Some(arity) if arity.fits(arguments.len()) => {}
+            Some(_) => return Err(wrong_argument_count(name)),
+        }
+        let rest = &mut Arguments::new(name, arguments);
+        let command = match name.as_bytes()[0] {
+            _ if let Some(command) = MultiKeyCommand::parse(rest)? => Some(Self::MultiKey(command)),
+            b'H' => HashOp::parse(rest)?.map(|(key, op)| Self::Hash(key, op)),
+            b'S' => SetOp::parse(rest)?.map(|(key, op)| Self::Set(key, op)),
+            b'Z' => SortedOp::parse(rest)?.map(|(key, op)| Self::Sorted(key, op)),
+            _ => ListOp::parse(rest)?.map(|(key, op)| Self::List(key, op)),
+        };
+        if command.is_none() || rest.is_empty() { Ok(command) } else { Err(syntax_error()) }
+    }
+
+    /// Returns the key if the command has exactly one.
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Hash(key, _) | Self::Set(key, _) | Self::Sorted(key, _) | Self::List(key, _) => Some(key),
+            Self::MultiKey(command) => command.key(),
+        }
+    }
+
+    /// Calls `visit` with each key.
+    pub(crate) fn each_key(&self, visit: impl FnMut(&Bytes)) {
+        match self {
+            Self::MultiKey(command) => command.each_key(visit),
+            Self::Hash(key, _) | Self::Set(key, _) | Self::Sorted(key, _) | Self::List(key, _) => {
+                std::iter::once(key).for_each(visit);
+            }
+        }
+    }
+
+    /// Returns whether the command may change a row.
+    pub(crate) fn writes(&self) -> bool {
+        match self {
+            Self::Hash(_, op) => op.writes(),
+            Self::Set(_, op) => op.writes(),
+            Self::Sorted(_, op) => op.writes(),
+            Self::List(_, op) => op.writes(),
+            Self::MultiKey(command) => command.writes(),
+        }
+    }
+
+    /// Executes the command.
+    ///
+    /// # Errors
+    /// The error is the reply to the command.
+    pub(crate) fn run(&self, rows: &mut RowSet) -> Result<Reply, Reply> {
+        if let Some(value) = self.key().and_then(|key| rows.encoded_value(key))
+            && let Some(reply) = lookup::read(&value, self)
+        {
+            rows.processed_bytes += value.len() / lookup::SCAN_SPEEDUP;
+            return Ok(reply);
+        }
+        let seed = rows.next_seed();
+        match self {
+            Self::Hash(key, op) => rows.with_hash(key, |hash| op.run(hash, seed)),
+            Self::Set(key, op) => rows.with_set(key, |members| op.run(members, seed)),
+            Self::Sorted(key, op) => rows.with_sorted(key, |sorted| op.run(sorted, seed)),
+            Self::List(key, op) => rows.with_list(key, |list| op.run(list)),
+            Self::MultiKey(command) => command.run(rows),
+        }
+    }
+}
+
+/// Selects random indexes below `length`: up to `count` distinct indexes or, if `count` is negative, `-count` indexes that may repeat.
+fn random_indexes(length: usize, count: i64, seed: u64) -> Result<Vec<usize>, Reply> {
+    let mut rng = rand::rngs::SmallRng::seed_from_u64(seed);
+    if length == 0 {
+        return Ok(vec![]);
+    }
+    match usize::try_from(count) {
+        Ok(count) if count.min(length) > crate::storage::tree::ITEMS_MAX => Err(Reply::error(format_args!(
+            "value is out of range; at most {} can be chosen",
+            crate::storage::tree::ITEMS_MAX
+        ))),
+        Ok(count) if count >= length => Ok((0..length).collect()),
+        Ok(count) => Ok(rand::seq::index::sample(&mut rng, length, count).into_vec()),
+        Err(_) if count.unsigned_abs() > RANDOM_ITEMS_MAX => {
+            Err(Reply::error(format_args!("value is out of range; at most {RANDOM_ITEMS_MAX} can be chosen")))
+        }
+        Err(_) => Ok((0..count.unsigned_abs()).map(|_| rng.random_range(0..length)).collect()),
+    }
+}
+
+/// Parses the optional count of a random selection, and the option `with`, which adds values or scores to the reply.
+fn parse_random_count(rest: &mut Arguments<'_>, with: &str) -> Result<(Option<i64>, bool), Reply> {
+    if rest.is_empty() {
+        return Ok((None, false));
+    }
+    let count = rest.integer()?;
+    match rest.option() {
+        None => Ok((Some(count), false)),
+        Some(option) if option == with => Ok((Some(count), true)),
+        Some(_) => Err(syntax_error()),
+    }
+}
+
+/// Arguments of HSCAN, SSCAN and ZSCAN. The cursor is a position in the order of the names' hashes, so it is valid at every balancer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Scan {
+    pattern: Option<Glob>,
+    /// The cursor, and the number of items to read.
+    page: (u64, usize),
+    /// Whether the reply contains the values of a hash.
+    has_values: bool,
+}
+
+impl Scan {
+    fn parse(rest: &mut Arguments<'_>) -> Result<Self, Reply> {
+        let cursor = std::str::from_utf8(&rest.next()?).ok().and_then(|text| text.parse::<u64>().ok());
+        let mut scan =
+            Self { pattern: None, page: (cursor.ok_or_else(|| Reply::error("invalid cursor"))?, 10), has_values: true };
+        while let Some(option) = rest.option() {
+            match &option[..] {
+                "NOVALUES" if rest.name == "HSCAN" => scan.has_values = false,
+                _ if rest.is_empty() => return Err(syntax_error()),
+                "MATCH" => scan.pattern = Some(Glob::parse(&rest.next()?)?),
+                "COUNT" => match integer(&rest.next()?).ok_or_else(crate::resp::arguments::not_an_integer)? {
+                    ..=0 => return Err(syntax_error()),
+                    count => scan.page.1 = count.min(SCAN_ITEMS_MAX) as usize,
+                },
+                _ => return Err(syntax_error()),
+            }
+        }
+        Ok(scan)
+    }
+
+    /// Returns the reply for the items of a page and the next cursor. `value` returns what follows a name in the reply.
+    fn reply<T>(
+        &self,
+        (items, next): (Vec<(Bytes, T)>, u64),
+        value: impl Fn(T) -> Option<Bytes>,
+    ) -> Result<OpResult, Reply> {
+        let bytes: usize = items.iter().map(|(name, _)| name.len()).sum();
+        if self.pattern.as_ref().is_some_and(|pattern| pattern.bytes() * bytes > MATCH_COMPARISONS_MAX) {
+            return Err(Reply::error("the pattern is too long for a collection of this size"));
+        }
+        let found = items.into_iter().filter(|(name, _)| self.pattern.as_ref().is_none_or(|it| it.matches(name)));
+        let found = Reply::bulks(found.flat_map(|(name, found)| std::iter::once(name).chain(value(found))));
+        Ok(OpResult::unchanged(Reply::Array(vec![Reply::Bulk(next.to_string().into()), found])))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,229 @@
+//! Commands that cannot be part of a transaction, because they concern whole databases or two of them.
+
+use super::command::Command;
+use super::key_listing::KeyListing;
+use super::keys;
+use crate::connection::watch;
+use crate::executor::{Executor, Transaction};
+use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
+use crate::resp::numbers::integer;
+use crate::resp::reply::Reply;
+use crate::storage::names;
+use crate::storage::rows::Row;
+use crate::{COMMAND_TIMEOUT, DATABASES};
+use bytes::Bytes;
+use shkv_client::connection::RequestOptions;
+use shkv_proto::message::Failure;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Timeout of FLUSHDB, FLUSHALL, KEYS and DBSIZE, and of counting keys for INFO.
+pub(crate) const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A command on all keys of a database, or on two databases.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum DatabaseCommand {
+    /// SCAN, KEYS, RANDOMKEY, DBSIZE.
+    List(KeyListing),
+    /// FLUSHDB, FLUSHALL.
+    Flush { all: bool },
+    /// COPY with the option `DB`. Not atomic: the source may change before the copy is written.
+    Copy { from: Bytes, to: Bytes, database: usize, replaces: bool },
+    /// MOVE. Not atomic: the row is in both databases for a moment.
+    Move { key: Bytes, database: usize },
+    /// SWAPDB.
+    Swap([usize; 2]),
+}
+
+impl DatabaseCommand {
+    /// Parses the arguments of the command `name`, which is in upper case. Returns `None` if it is another kind of command.
+    ///
+    /// # Errors
+    /// The arguments are invalid.
+    pub(crate) fn parse(name: &str, arguments: &[Bytes]) -> Result<Option<Self>, Reply> {
+        let command = match (name, arguments) {
+            ("FLUSHDB" | "FLUSHALL", []) => Self::Flush { all: name == "FLUSHALL" },
+            ("FLUSHDB" | "FLUSHALL", [mode]) => match &mode.to_ascii_uppercase()[..] {
+                b"SYNC" | b"ASYNC" => Self::Flush { all: name == "FLUSHALL" },
+                _ => return Err(syntax_error()),
+            },
+            ("COPY", [_, _, _, ..]) => copy(arguments)?,
+            ("MOVE", [_, _]) => {
+                let rest = &mut Arguments::new(name, arguments);
+                Self::Move { key: rest.key()?, database: database_at(rest.integer()?)? }
+            }
+            ("SWAPDB", [first, second]) => {
+                let first = integer(first).ok_or_else(|| Reply::error("invalid first DB index"))?;
+                let second = integer(second).ok_or_else(|| Reply::error("invalid second DB index"))?;
+                Self::Swap([database_at(first)?, database_at(second)?])
+            }
+            ("FLUSHDB" | "FLUSHALL" | "MOVE" | "SWAPDB", _) => return Err(wrong_argument_count(name)),
+            _ => return Ok(KeyListing::parse(name, arguments)?.map(Self::List)),
+        };
+        Ok(Some(command))
+    }
+
+    /// Returns whether the command changes rows.
+    pub(crate) fn writes(&self) -> bool {
+        !matches!(self, Self::List(_))
+    }
+
+    /// Returns the timeout, which is long if the command reads or removes all keys.
+    pub(crate) fn timeout(&self) -> Duration {
+        match self {
+            Self::List(KeyListing::Scan { .. } | KeyListing::Random)
+            | Self::Copy { .. }
+            | Self::Move { .. }
+            | Self::Swap(_) => COMMAND_TIMEOUT,
+            Self::List(KeyListing::Keys { .. } | KeyListing::Size) | Self::Flush { .. } => LONG_COMMAND_TIMEOUT,
+        }
+    }
+
+    /// Executes the command.
+    ///
+    /// # Errors
+    /// [`Failure`].
+    pub(crate) async fn run(
+        self,
+        executor: &Arc<Executor>,
+        database: usize,
+        options: &RequestOptions,
+    ) -> Result<Reply, Failure> {
+        match self {
+            Self::List(listing) => keys::list(listing, &executor.store, &executor.cursors, database, options).await,
+            Self::Flush { all } => {
+                keys::flush(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)
+            }
+            Self::Copy { from, to, database: target, .. } if (database, &from) == (target, &to) => Ok(same_objects()),
+            Self::Copy { from, to, database: target, replaces } => {
+                let exported =
+                    execute(executor, Transaction::of(database, Command::Export { key: from }), options).await?;
+                import(executor, exported.unwrap_or(Reply::Null), (target, to), replaces, options).await
+            }
+            Self::Move { database: target, .. } if database == target => Ok(same_objects()),
+            Self::Move { key, database: target } => move_row(executor, (database, key), target, options).await,
+            Self::Swap(databases) => {
+                names::swap(&executor.store, databases, options).await?;
+                executor.poll_waiters_of(databases);
+                Ok(Reply::OK)
+            }
+        }
+    }
+}
+
+fn same_objects() -> Reply {
+    Reply::error("source and destination objects are the same")
+}
+
+/// Executes a transaction of one command. Returns `None` if a watched row has changed.
+async fn execute(
+    executor: &Arc<Executor>,
+    transaction: Transaction,
+    options: &RequestOptions,
+) -> Result<Option<Reply>, Failure> {
+    Ok(executor.execute(transaction, options.clone()).await?.and_then(|mut committed| committed.replies.pop()))
+}
+
+/// Writes the row in the reply to [`Command::Export`] to a key of a database. Replies whether it has done so.
+async fn import(
+    executor: &Arc<Executor>,
+    exported: Reply,
+    (database, key): (usize, Bytes),
+    replaces: bool,
+    options: &RequestOptions,
+) -> Result<Reply, Failure> {
+    match exported {
+        Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires)] = &parts[..] => {
+            let row = Row { value: value.clone(), expires: *expires as u64 };
+            let transaction = Transaction::of(database, Command::Import { key, row, replaces });
+            Ok(execute(executor, transaction, options).await?.unwrap_or(Reply::Null))
+        }
+        Reply::Null => Ok(Reply::from_bool(false)),
+        error => Ok(error),
+    }
+}
+
+/// Copies a row to the database `target`, and then removes it if it is unchanged. After a failure it may be in both, but never in neither.
+async fn move_row(
+    executor: &Arc<Executor>,
+    (database, key): (usize, Bytes),
+    target: usize,
+    options: &RequestOptions,
+) -> Result<Reply, Failure> {
+    let store = &executor.store;
+    let resolved = names::resolve(store, database, options).await?;
+    let Some(keyspace) = resolved.keyspace else { return Ok(Reply::Int(0)) };
+    options.caller.check_key(resolved.routes.map(), keyspace, &key, true)?;
+    let watched = watch::read(store, database, vec![key.clone()], options).await?;
+    if watched.iter().all(|watched| watched.version.is_none()) {
+        return Ok(Reply::Int(0));
+    }
+    let if_unchanged = |command| Transaction { database, commands: vec![command], watched: watched.clone() };
+    let Some(exported) = execute(executor, if_unchanged(Command::Export { key: key.clone() }), options).await? else {
+        return Err(Failure::Busy { retry_after_ms: 0, text: "the key was changed concurrently".into() });
+    };
+    let imported = import(executor, exported, (target, key.clone()), false, options).await?;
+    if imported != Reply::Int(1) {
+        return Ok(imported);
+    }
+    match execute(executor, if_unchanged(Command::Remove { keys: vec![key] }), options).await {
+        Ok(Some(_)) => Ok(imported),
+        Ok(None) => Ok(Reply::error("the key was copied, but not removed, because it was changed concurrently")),
+        Err(failure) => Err(Failure::unknown(format!("the key was copied, but may not have been removed: {failure}"))),
+    }
+}
+
+fn database_at(number: i64) -> Result<usize, Reply> {
+    let number = usize::try_from(number).ok().filter(|number| *number < DATABASES.len());
+    number.ok_or_else(|| Reply::error("DB index is out of range"))
+}
+
+/// Parses the arguments of COPY with the option `DB`.
+fn copy(arguments: &[Bytes]) -> Result<DatabaseCommand, Reply> {
+    let mut rest = Arguments::new("COPY", arguments);
+    let (from, to) = (rest.key()?, rest.key()?);
+    let (mut database, mut replaces) = (None, false);
+    while let Some(option) = rest.option() {
+        match &option[..] {
+            "REPLACE" => replaces = true,
+            "DB" if !rest.is_empty() => database = Some(database_at(rest.integer()?)?),
+            _ => return Err(syntax_error()),
+        }
+    }
+    Ok(DatabaseCommand::Copy { from, to, database: database.ok_or_else(syntax_error)?, replaces })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::glob::Glob;
+
+    #[test]
+    fn invalid_arguments_are_refused() {
+        let parse = |line: &str| {
+            let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+            DatabaseCommand::parse(std::str::from_utf8(&words[0]).unwrap(), &words[1..])
+        };
+        let pattern = Glob::new(b"a*");
+        let expected = DatabaseCommand::List(KeyListing::Scan {
+            cursor: 5,
+            pattern,
+            count: 10_000,
+            kind: Some(Bytes::from_static(b"hash")),
+        });
+        assert_eq!(parse("SCAN 5 match a* COUNT 99999 TYPE hash"), Ok(Some(expected)));
+        for (line, error) in [
+            ("SCAN x", "ERR invalid cursor"),
+            ("SCAN 0 COUNT 0", "ERR syntax error"),
+            ("SCAN 0 COUNT", "ERR syntax error"),
+            ("SCAN 0 COUNT x", "ERR value is not an integer or out of range"),
+            ("FLUSHDB NOW", "ERR syntax error"),
+            ("SWAPDB a 0", "ERR invalid first DB index"),
+            ("SWAPDB 0 1.5", "ERR invalid second DB index"),
+            ("SWAPDB 0 16", "ERR DB index is out of range"),
+            ("KEYS", "ERR wrong number of arguments for 'keys' command"),
+        ] {
+            assert_eq!(parse(line), Err(Reply::Error(error.into())), "{line}");
+        }
+    }
+}

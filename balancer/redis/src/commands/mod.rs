@@ -1,0 +1,17 @@
+//! The commands: their table, their parsed form, and their evaluation on rows in memory.
+
+pub(crate) mod blocking;
+pub(crate) mod change;
+pub(crate) mod collections;
+pub(crate) mod command;
+pub(crate) mod cursors;
+pub(crate) mod databases;
+pub(crate) mod evaluate;
+pub(crate) mod extra;
+pub(crate) mod glob;
+pub(crate) mod info;
+pub(crate) mod key_listing;
+pub(crate) mod keys;
+pub(crate) mod nested;
+pub(crate) mod stream;
+pub(crate) mod table;

@@ -1,0 +1,236 @@
+//! Starts adjacent commands of a pipeline together, so that they take effect in order and still share their requests.
+//!
+//! Commands that only read run concurrently with each other, like the reads of one MGET. All others wait in the executor for the earlier
+//! commands of their connection, and are usually committed together with them. Two cases need no task and bypass the executor: GETs, and
+//! plain SETs of one row.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
+
+use super::pending::Path;
+use super::pipeline::{Pipeline, RowRequest};
+use super::{Connection, RequestKind, Target};
+use crate::COMMAND_TIMEOUT;
+use crate::commands::command::{AfterGet, Command, Set};
+use crate::commands::evaluate::needs_row;
+use crate::executor::{Committed, Outcome, Request, Transaction, key_id};
+use crate::resp::reply::{Protocol, Reply};
+use crate::storage::names::Resolved;
+use bytes::Bytes;
+use shkv_client::connection::RequestOptions;
+use shkv_proto::access::Caller;
+use shkv_proto::message::{Condition, Failure, Write};
+use shkv_proto::route::Routes;
+use shkv_proto::{Epoch, Frame, Header, Kind, codec};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Maximum number of commands that are started together.
+const SEGMENT_COMMANDS_MAX: usize = 256;
+
+/// A command that was read.
+#[derive(Debug)]
+pub(crate) enum Entry {
+    /// A command whose reply is known.
+    Reply(Reply),
+    /// A command on rows.
+    Command(Command),
+    /// EXEC.
+    Exec(Transaction),
+}
+
+impl Entry {
+    fn writes(&self) -> bool {
+        match self {
+            Self::Reply(_) => false,
+            Self::Command(command) => command.writes(),
+            Self::Exec(transaction) => transaction.writes(),
+        }
+    }
+
+    fn key_of_get(&self) -> Option<&Bytes> {
+        if let Self::Command(Command::Get { key, then: AfterGet::Keep }) = self { Some(key) } else { None }
+    }
+
+    fn plain_set(&self) -> Option<&Set> {
+        if let Self::Command(command @ Command::Set(set)) = self { (!needs_row(command)).then_some(set) } else { None }
+    }
+}
+
+/// Adjacent commands that were read but not started. They have the same caller, database and protocol version.
+#[derive(Debug, Default)]
+pub(crate) struct Segment {
+    pub(crate) caller: Caller,
+    pub(crate) database: usize,
+    /// `None` if the replies are not sent.
+    pub(crate) protocol: Option<Protocol>,
+    pub(crate) entries: Vec<Entry>,
+}
+
+impl Segment {
+    /// Returns whether the commands should be started before another one is added.
+    pub(crate) fn is_full(&self) -> bool {
+        self.entries.len() >= SEGMENT_COMMANDS_MAX
+    }
+
+    /// Starts the commands, after waiting for pending commands that they could overtake.
+    pub(crate) async fn start(&mut self, connection: &Arc<Connection>) {
+        let Some(last) = self.entries.last() else { return };
+        let (count, server) = (self.entries.len(), &connection.server);
+        if self.entries.iter().all(|entry| matches!(entry, Entry::Reply(_))) {
+            let first = connection.begin(count, None, self.protocol).await;
+            return connection.complete(
+                first,
+                self.entries
+                    .drain(..)
+                    .filter_map(|entry| if let Entry::Reply(reply) = entry { Some(reply) } else { None }),
+            );
+        }
+        // Behind queued commands it is faster to join the queue than to wait for them.
+        let is_behind_queued = !connection.allows(Path::Read) && connection.allows(Path::Queued);
+        let only_reads = !self.entries.iter().any(Entry::writes);
+        let is_put = last.plain_set().is_some_and(|last| {
+            self.entries.iter().all(|entry| entry.plain_set().is_some_and(|set| set.key == last.key))
+                && !server.executor.is_contended(key_id(self.database, &last.key))
+        });
+        let path = match (only_reads, is_put) {
+            _ if is_behind_queued => Path::Queued,
+            (true, _) => Path::Read,
+            (false, true) => Path::Alone,
+            (false, false) => Path::Queued,
+        };
+        let first = connection.begin(count, Some(path), self.protocol).await;
+        let resolved = Resolved::cached(&server.store, self.database);
+        if resolved.as_ref().is_some_and(|resolved| resolved.epoch() == Epoch::NONE) {
+            let loading = Reply::Error("LOADING the balancer does not know the cluster's shards yet".into());
+            let replies = self
+                .entries
+                .drain(..)
+                .map(|entry| if let Entry::Reply(reply) = entry { reply } else { loading.clone() });
+            return connection.complete(first, replies);
+        }
+        match resolved.and_then(|resolved| Some((self.target(&resolved)?, resolved.routes))) {
+            Some((target, routes)) if path == Path::Alone => {
+                if let Err(failure) = self.send_put(connection, &routes, target, first) {
+                    connection.complete(first, std::iter::repeat_n(Reply::from_failure(&failure), count));
+                }
+            }
+            Some((target, routes))
+                if path == Path::Read && self.entries.iter().all(|entry| entry.key_of_get().is_some()) =>
+            {
+                self.send_gets(connection, &routes, &target, first);
+            }
+            _ => self.submit(connection, path, first),
+        }
+        self.entries.clear();
+    }
+
+    /// Returns the target of commands that bypass the executor; `None` if the database has no keyspace yet.
+    fn target(&self, resolved: &Resolved) -> Option<Target> {
+        let (database, keyspace, caller) = (self.database, resolved.keyspace?, self.caller.clone());
+        Some(Target { database, keyspace, resolved_at: resolved.epoch(), caller, received: Instant::now() })
+    }
+
+    fn send_put(
+        &self,
+        connection: &Arc<Connection>,
+        routes: &Routes,
+        target: Target,
+        first: u64,
+    ) -> Result<(), Failure> {
+        let set = self.entries.last().and_then(Entry::plain_set).expect("all entries are SETs");
+        let (Set { key, value, .. }, keyspace) = (set, target.keyspace);
+        self.caller.check_key(routes.map(), keyspace, key, true)?;
+        let ticket = connection.server.store.ticket();
+        let head = codec::encode(&Write { keyspace, key, condition: Condition::Always, id: Some(ticket.id(None)) });
+        let frame =
+            Frame::new(Header::new(Kind::Put), head.map_err(|error| Failure::malformed(&error))?, value.clone());
+        connection.send(frame, target, first, RequestKind::Put(self.entries.len(), set.clone(), ticket));
+        Ok(())
+    }
+
+    fn send_gets(&self, connection: &Arc<Connection>, routes: &Routes, target: &Target, mut first: u64) {
+        let mut pipeline = Pipeline::default();
+        for equal in self.entries.chunk_by(|a, b| a.key_of_get() == b.key_of_get()) {
+            let (key, count) = (equal[0].key_of_get().expect("all entries are GETs").clone(), equal.len());
+            match self.caller.check_key(routes.map(), target.keyspace, &key, false) {
+                Ok(()) => {
+                    let full = pipeline.add(routes, target, RowRequest { first, count, key });
+                    full.into_iter().for_each(|batch| batch.send(connection, routes));
+                }
+                Err(failure) => connection.complete(first, std::iter::repeat_n(Reply::from_failure(&failure), count)),
+            }
+            first += count as u64;
+        }
+        pipeline.take().for_each(|batch| batch.send(connection, routes));
+    }
+
+    fn submit(&mut self, connection: &Arc<Connection>, path: Path, first: u64) {
+        let (executor, options) =
+            (&connection.server.executor, connection.request_options(&self.caller, COMMAND_TIMEOUT));
+        let mut requests = Vec::with_capacity(self.entries.len());
+        for (number, entry) in (first..).zip(self.entries.drain(..)) {
+            let writes = entry.writes();
+            let (transaction, is_exec) = match entry {
+                Entry::Reply(reply) => {
+                    connection.complete(number, [reply]);
+                    continue;
+                }
+                Entry::Command(command) => (Transaction::of(self.database, command), false),
+                Entry::Exec(transaction) => (transaction, true),
+            };
+            let slot = Slot { connection: connection.clone(), number, is_exec, writes, options: options.clone() };
+            requests.push(Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome)));
+        }
+        // A read of a contended key waits for its turn, so that it sees what blocked clients have taken from an earlier push.
+        if path == Path::Read && !requests.iter().any(|request| request.has_key(|key| executor.is_contended(key))) {
+            executor.submit_reads(requests);
+        } else {
+            executor.submit(requests.into_iter().map(|request| request.in_order_of(connection.id)).collect());
+        }
+    }
+}
+
+/// The place of a transaction's reply.
+struct Slot {
+    connection: Arc<Connection>,
+    number: u64,
+    is_exec: bool,
+    writes: bool,
+    options: RequestOptions,
+}
+
+impl Slot {
+    fn complete(self, outcome: Outcome) {
+        let Committed { mut replies, messages } = match outcome {
+            Ok(Some(committed)) => committed,
+            Ok(None) => return self.connection.complete(self.number, [Reply::NullArray]),
+            Err(failure) => return self.connection.complete(self.number, [Reply::from_failure(&failure)]),
+        };
+        if messages.is_empty() {
+            return self.reply(replies);
+        }
+        let (messages, indexes): (Vec<_>, Vec<Option<usize>>) = messages.into_iter().unzip();
+        let published = self.connection.server.channels.publish(messages, &self.options);
+        self.connection.process().tasks.clone().spawn(async move {
+            let receivers = published.await;
+            if let Err(failure) = &receivers
+                && indexes.contains(&None)
+            {
+                tracing::warn!(%failure, "a script's message may not have been published");
+            }
+            for (at, index) in indexes.into_iter().enumerate() {
+                let Some(index) = index else { continue };
+                replies[index] =
+                    receivers.as_ref().map_or_else(Reply::from_failure, |receivers| Reply::Int(receivers[at]));
+            }
+            self.reply(replies);
+        });
+    }
+
+    fn reply(&self, mut replies: Vec<Reply>) {
+        let reply = if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) };
+        // The reply to a write cannot be replaced by an error, because the client would retry it.
+        self.connection
+            .complete(self.number, [if self.writes { reply } else { self.connection.within_budget(reply, 1) }]);
+    }
+}

@@ -1,0 +1,348 @@
+//! One client connection: collects the replies of concurrent commands and writes them in the order of the commands.
+
+pub(crate) mod clients;
+pub(crate) mod dispatch;
+pub(crate) mod listen;
+pub(crate) mod pending;
+pub(crate) mod pipeline;
+pub(crate) mod read_ahead;
+pub(crate) mod reader;
+pub(crate) mod server;
+pub(crate) mod session;
+pub(crate) mod waiting;
+pub(crate) mod watch;
+
+use super::COMMAND_TIMEOUT;
+use super::channels::Output;
+use super::executor::{Outcome, Request, Transaction};
+use crate::commands::command::{AfterGet, Command, Set};
+use crate::connection::pending::{Path, Pending};
+use crate::connection::pipeline::{RowRequest, ShardBatch};
+use crate::connection::reader::Reader;
+use crate::connection::server::Server;
+use crate::resp::reply::{Protocol, Reply, bulk_header, wrong_type};
+use crate::storage::encoding::CollectionType;
+use bytes::{BufMut, Bytes};
+use parking_lot::Mutex;
+use shkv_client::connection::RequestOptions;
+use shkv_net::local::{LocalRequest, Process};
+use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
+use shkv_net::response_budget;
+use shkv_net::tls::{ReadHalf, WriteHalf};
+use shkv_net::write_ids::WriteTicket;
+use shkv_proto::access::Caller;
+use shkv_proto::codec::{self, CodecError};
+use shkv_proto::limits::CREDIT_REQUESTS;
+use shkv_proto::message::{Failure, GetDone};
+use shkv_proto::{Epoch, Frame, KeyspaceId, Kind};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Maximum size of the replies that wait for an earlier reply of their connection. Above it, further large replies are replaced by errors.
+const HELD_BYTES_MAX: usize = 64 << 20;
+
+/// A client connection, shared by its reader and the tasks that complete its commands.
+#[derive(Debug)]
+pub(super) struct Connection {
+    /// State that all connections share.
+    pub(super) server: Arc<Server>,
+    /// Encoded replies that have not been written yet.
+    pub(super) outbox: Outbox,
+    stream: SharedStream<WriteHalf>,
+    /// Lock order: `pending` before the lock inside `outbox`.
+    pending: Mutex<Pending>,
+    /// Notified when a command completes while the reader waits for it.
+    completed: Notify,
+    /// Id of the connection. It also selects which of the links to a node carries the connection's requests.
+    pub(super) id: u64,
+    /// Address of the client.
+    pub(super) peer_addr: Option<SocketAddr>,
+}
+
+impl Connection {
+    /// Creates a connection from which nothing has been read yet.
+    pub(super) fn new(server: Arc<Server>, half: WriteHalf, id: u64, peer_addr: Option<SocketAddr>) -> Arc<Self> {
+        Arc::new(Self {
+            server,
+            outbox: Outbox::for_responses(),
+            stream: SharedStream::new(half),
+            pending: Mutex::default(),
+            completed: Notify::new(),
+            id,
+            peer_addr,
+        })
+    }
+
+    /// Returns the tasks and secrets of the process.
+    pub(super) fn process(&self) -> &Process {
+        self.server.store.process()
+    }
+
+    /// Sends a request whose rights have been checked. `first` is the sequence number of the first command that waits for it.
+    pub(super) fn send(self: &Arc<Self>, frame: Frame, target: Target, first: u64, kind: RequestKind) {
+        let counted_as = match &kind {
+            RequestKind::Get(_) => (Kind::Get, 1),
+            RequestKind::Put(..) => (Kind::Put, 1),
+            RequestKind::Batch(batch) => (Kind::Get, batch.len() as u64),
+        };
+        let (received, resolved_at) = (target.received, Some(target.resolved_at));
+        let (deadline, link_index, connection) = (received + COMMAND_TIMEOUT, self.id as usize, self.clone());
+        let request = LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at };
+        let on_response = move |result| kind.complete(&connection, target, first, result);
+        self.server.store.balancer().send(request, Box::new(on_response));
+    }
+
+    /// Passes a command to the executor after its request has failed because the database was swapped. `count` commands get its reply.
+    fn execute_again(self: &Arc<Self>, command: Command, target: Target, first: u64, count: usize) {
+        let connection = self.clone();
+        let on_done = move |outcome: Outcome| {
+            let reply = match outcome {
+                Ok(committed) => committed.and_then(|mut committed| committed.replies.pop()).unwrap_or(Reply::Null),
+                Err(failure) => Reply::from_failure(&failure),
+            };
+            connection.complete(first, std::iter::repeat_n(connection.within_budget(reply, count), count));
+        };
+        let options =
+            RequestOptions { caller: target.caller, ..RequestOptions::until(target.received + COMMAND_TIMEOUT) };
+        self.server.executor.submit(vec![Request::new(Transaction::of(target.database, command), options, on_done)]);
+    }
+
+    /// Writes replies until the reader closes the outbox.
+    pub(super) async fn write(&self) -> io::Result<()> {
+        self.outbox.write_to(&mut self.stream.clone()).await
+    }
+
+    /// Reads and starts commands until the client disconnects or violates the protocol, or the balancer stops. Then waits for the replies.
+    pub(super) async fn read(self: &Arc<Self>, half: ReadHalf) -> io::Result<()> {
+        let ended = Box::pin(Reader::new(self.clone()).read(half)).await;
+        self.wait_until_answered().await;
+        self.outbox.close();
+        ended
+    }
+
+    /// Marks that the reader is starting the commands of a read. Replies that complete before [`end_reading`](Self::end_reading) are
+    /// buffered and sent in one write.
+    pub(super) fn begin_reading(&self) {
+        self.pending.lock().is_reading = true;
+    }
+
+    /// Marks that all commands of a read are started, and writes the buffered replies.
+    pub(super) fn end_reading(&self) {
+        let all_answered = {
+            let mut pending = self.pending.lock();
+            pending.is_reading = false;
+            pending.unanswered() == 0
+        };
+        match self.outbox.bytes() {
+            0 => {}
+            _ if all_answered => self.outbox.write_now(&self.stream),
+            _ => self.outbox.wake(),
+        }
+    }
+
+    /// Returns whether commands can start on a path without waiting for pending ones.
+    pub(super) fn allows(&self, path: Path) -> bool {
+        self.pending.lock().allows(path)
+    }
+
+    /// Registers `count` commands as pending, and returns the sequence number of the first. First waits until few enough commands are pending,
+    /// and none on another path. `path` is `None` if the commands need no execution. Only the reader may call this.
+    pub(super) async fn begin(&self, count: usize, path: Option<Path>, protocol: Option<Protocol>) -> u64 {
+        self.wait_until(|pending| {
+            pending.len() < CREDIT_REQUESTS as usize && path.is_none_or(|path| pending.allows(path))
+        })
+        .await;
+        let mut pending = self.pending.lock();
+        let first = pending.begin(path, protocol);
+        for _ in 1..count {
+            pending.begin(path, protocol);
+        }
+        first
+    }
+
+    /// Waits until all commands are answered. Only the reader may call this.
+    pub(super) async fn wait_until_answered(&self) {
+        self.wait_until(|pending| pending.unanswered() == 0).await;
+    }
+
+    /// Waits until the pending commands satisfy `condition`. Only the reader may call this.
+    async fn wait_until(&self, condition: impl Fn(&Pending) -> bool) {
+        loop {
+            let was_reading = {
+                let mut pending = self.pending.lock();
+                if condition(&pending) {
+                    return;
+                }
+                pending.has_waiter = true;
+                std::mem::take(&mut pending.is_reading)
+            };
+            if self.outbox.bytes() > 0 {
+                self.outbox.write_now(&self.stream);
+            }
+            self.completed.notified().await;
+            self.pending.lock().is_reading = was_reading;
+        }
+    }
+
+    /// Completes consecutive commands. `first` is the sequence number of the first one.
+    pub(super) fn complete(&self, first: u64, replies: impl IntoIterator<Item = Reply>) {
+        self.complete_all((first..).zip(replies));
+    }
+
+    /// Completes commands, each identified by its sequence number. Writes the replies that no longer wait for an earlier reply.
+    pub(super) fn complete_all(&self, replies: impl IntoIterator<Item = (u64, Reply)>) {
+        let mut pending = self.pending.lock();
+        for (number, reply) in replies {
+            pending.answer(number, reply);
+        }
+        let has_next = pending.has_next();
+        if has_next {
+            self.append_all(&mut pending);
+        }
+        let (all_answered, is_reading) = (pending.unanswered() == 0, pending.is_reading);
+        let has_waiter = std::mem::take(&mut pending.has_waiter);
+        drop(pending);
+        match (has_next, is_reading) {
+            (false, _) => {}
+            (true, true) => {} // `end_reading` writes the replies together with later ones
+            (true, false) if all_answered => self.outbox.write_now(&self.stream),
+            (true, false) => self.outbox.wake(),
+        }
+        if has_waiter {
+            self.completed.notify_one();
+        }
+    }
+
+    /// Moves replies to the outbox, in the order of the commands, up to the first command that is not complete.
+    fn append_all(&self, pending: &mut Pending) {
+        let mut large = None;
+        loop {
+            self.outbox.append_raw(|out| {
+                if large.take().is_some() {
+                    out.put_slice(b"\r\n");
+                }
+                while let Some((reply, protocol)) = pending.next() {
+                    let Some(protocol) = protocol else { continue };
+                    match reply {
+                        Reply::Bulk(bytes) if bytes.len() > TAIL_COPY_BYTES_MAX => {
+                            bulk_header(bytes.len(), out);
+                            large = Some(bytes);
+                            return;
+                        }
+                        reply => reply.encode(protocol, out),
+                    }
+                }
+            });
+            match &large {
+                Some(bytes) => self.outbox.append_piece(bytes.clone()),
+                None => return,
+            }
+        }
+    }
+
+    /// Returns the reply, or an error if `count` copies of it exceed the memory limits for replies.
+    pub(super) fn within_budget(&self, reply: Reply, count: usize) -> Reply {
+        let bytes = reply.bytes() * count;
+        if bytes <= TAIL_COPY_BYTES_MAX {
+            return reply; // the number of pending commands is bounded, and so is the sum of small replies
+        }
+        let pending_bytes = self.pending.lock().bytes();
+        if pending_bytes <= HELD_BYTES_MAX && self.outbox.has_room(bytes) {
+            reply
+        } else {
+            Reply::from_failure(&response_budget::exceeded())
+        }
+    }
+
+    /// Returns the reply to GET for a row's value. `count` is the number of commands that receive the reply.
+    pub(super) fn value(&self, value: Bytes, count: usize) -> Reply {
+        if CollectionType::of(&value).is_some() { wrong_type() } else { self.within_budget(Reply::Bulk(value), count) }
+    }
+
+    /// Returns the options of a request for `caller` with a timeout.
+    pub(super) fn request_options(&self, caller: &Caller, time: Duration) -> RequestOptions {
+        RequestOptions { caller: caller.clone(), ..RequestOptions::within(time) }
+    }
+}
+
+impl Output for Connection {
+    fn push(&self, head: &[u8], body: &Bytes) -> usize {
+        let pending = self.pending.lock(); // a large reply is appended in several steps under this lock
+        if body.len() > TAIL_COPY_BYTES_MAX {
+            self.outbox.append_raw(|out| out.put_slice(head));
+            self.outbox.append_piece(body.clone());
+        } else {
+            self.outbox.append_raw(|out| [head, body].into_iter().for_each(|part| out.put_slice(part)));
+        }
+        drop(pending);
+        self.outbox.wake();
+        self.outbox.bytes()
+    }
+
+    fn disconnect(&self) {
+        self.server.clients.disconnect(self.id);
+    }
+}
+
+/// The database, caller and start of commands that bypass the executor.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) database: usize,
+    pub(super) keyspace: KeyspaceId,
+    /// Epoch of the map in which the keyspace was looked up.
+    pub(super) resolved_at: Epoch,
+    pub(super) caller: Caller,
+    /// When the first command was read; the timeout starts here.
+    pub(super) received: Instant,
+}
+
+/// The commands that wait for the response to a request.
+pub(super) enum RequestKind {
+    /// `GET`s of one row.
+    Get(RowRequest),
+    /// This number of `SET`s of one row, of which only the last one is sent.
+    Put(usize, Set, WriteTicket),
+    /// `GET`s of several rows.
+    Batch(Box<ShardBatch>),
+}
+
+impl RequestKind {
+    /// Completes the commands with the result of their request.
+    fn complete(self, connection: &Arc<Connection>, target: Target, first: u64, result: Result<Frame, Failure>) {
+        let is_swapped = matches!(result, Err(Failure::Aborted { .. }));
+        match self {
+            Self::Get(RowRequest { key, count, .. }) if is_swapped => {
+                connection.execute_again(Command::Get { key, then: AfterGet::Keep }, target, first, count);
+            }
+            Self::Put(count, set, _) if is_swapped => connection.execute_again(Command::Set(set), target, first, count),
+            Self::Get(RowRequest { count, .. }) => {
+                let reply = match result.map(|answer| (codec::decode::<GetDone>(&answer.head), answer.tail)) {
+                    Ok((Ok(GetDone { version: Some(_), .. }), value)) => connection.value(value, count),
+                    Ok((Ok(GetDone { version: None, .. }), _)) => Reply::Null,
+                    Ok((Err(error), _)) => Reply::from_failure(&undecodable_read(error)),
+                    Err(failure) => Reply::from_failure(&failure),
+                };
+                match count {
+                    1 => connection.complete(first, [reply]),
+                    count => connection.complete(first, std::iter::repeat_n(reply, count)),
+                }
+            }
+            Self::Put(count, _, ticket) => {
+                drop(ticket);
+                let reply = result.map_or_else(|failure| Reply::from_failure(&failure), |_| Reply::OK);
+                connection.complete(first, std::iter::repeat_n(reply, count));
+            }
+            Self::Batch(batch) => batch.complete(connection, result),
+        }
+    }
+}
+
+/// Returns the failure of a read whose response cannot be decoded.
+#[expect(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]
+pub(super) fn undecodable_read(error: CodecError) -> Failure {
+    Failure::Busy { retry_after_ms: 0, text: format!("a node's response cannot be decoded: {error}") }
+}

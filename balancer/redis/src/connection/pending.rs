@@ -1,0 +1,134 @@
+//! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
+
+use crate::resp::reply::{Protocol, Reply};
+use std::collections::VecDeque;
+
+/// How a command is executed. All pending commands of a connection are on the same path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Path {
+    /// It only reads, concurrently with other reads.
+    #[default]
+    Read,
+    /// The executor orders it after the earlier commands.
+    Queued,
+    /// Nothing else orders it, so it is the only pending command.
+    Alone,
+}
+
+/// A pending command, or its reply while earlier commands are pending.
+#[derive(Debug)]
+struct ReplySlot {
+    /// `None` if the reply is not sent, because of `CLIENT REPLY`.
+    protocol: Option<Protocol>,
+    reply: Option<Reply>,
+}
+
+/// Pending commands, and replies that are held until all earlier commands are answered.
+///
+/// Invariant: the first slot has no reply, except while the caller drains replies by [`Pending::next`].
+#[derive(Debug, Default)]
+pub(crate) struct Pending {
+    /// Sequence number of the command in the first slot.
+    first: u64,
+    slots: VecDeque<ReplySlot>,
+    unanswered: usize,
+    /// The path of the unanswered commands.
+    path: Path,
+    /// Bytes of the replies in `slots`.
+    bytes: usize,
+    /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
+    pub(crate) is_reading: bool,
+    /// Whether the reader waits for a command to complete.
+    pub(crate) has_waiter: bool,
+}
+
+impl Pending {
+    /// Adds a command and returns its sequence number. `path` is `None` if the command needs no execution.
+    pub(crate) fn begin(&mut self, path: Option<Path>, protocol: Option<Protocol>) -> u64 {
+        self.slots.push_back(ReplySlot { protocol, reply: None });
+        self.unanswered += 1;
+        self.path = path.unwrap_or(self.path);
+        self.first + self.slots.len() as u64 - 1
+    }
+
+    /// Sets the reply of a command. Does nothing if it already has one.
+    pub(crate) fn answer(&mut self, number: u64, reply: Reply) {
+        let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| slot.reply.is_none()) else {
+            return;
+        };
+        self.bytes += reply.bytes();
+        slot.reply = Some(reply);
+        self.unanswered -= 1;
+    }
+
+    /// Returns whether the next reply in order is available.
+    pub(crate) fn has_next(&self) -> bool {
+        self.slots.front().is_some_and(|slot| slot.reply.is_some())
+    }
+
+    /// Removes and returns the next reply in order, if it is available.
+    pub(crate) fn next(&mut self) -> Option<(Reply, Option<Protocol>)> {
+        self.slots.front()?.reply.as_ref()?;
+        let ReplySlot { reply, protocol, .. } = self.slots.pop_front()?;
+        self.first += 1;
+        let reply = reply?;
+        self.bytes -= reply.bytes();
+        Some((reply, protocol))
+    }
+
+    /// Returns the number of commands whose replies are not sent yet.
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns the number of commands without a reply.
+    pub(crate) fn unanswered(&self) -> usize {
+        self.unanswered
+    }
+
+    /// Returns the size in bytes of the replies that wait for earlier replies.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns whether commands may start on a path without overtaking an unanswered one.
+    pub(crate) fn allows(&self, path: Path) -> bool {
+        self.unanswered == 0 || (path == self.path && path != Path::Alone)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_are_sent_in_command_order() {
+        let mut pending = Pending::default();
+        let numbers: Vec<u64> = (0..3).map(|_| pending.begin(Some(Path::Queued), Some(Protocol::Resp2))).collect();
+        pending.answer(numbers[1], Reply::text("abc"));
+        pending.answer(numbers[1], Reply::Null);
+        assert_eq!((pending.next(), pending.bytes(), pending.unanswered()), (None, 3, 2));
+        pending.answer(numbers[0], Reply::Int(1));
+        assert_eq!(pending.next(), Some((Reply::Int(1), Some(Protocol::Resp2))));
+        assert_eq!(pending.next(), Some((Reply::text("abc"), Some(Protocol::Resp2))));
+        assert_eq!((pending.next(), pending.bytes()), (None, 0));
+        let last = pending.begin(None, Some(Protocol::Resp3));
+        pending.answer(numbers[2], Reply::Int(3));
+        pending.answer(last, Reply::Null);
+        assert_eq!(pending.next(), Some((Reply::Int(3), Some(Protocol::Resp2))));
+        assert_eq!(pending.next(), Some((Reply::Null, Some(Protocol::Resp3))));
+        assert_eq!(pending.unanswered(), 0);
+    }
+
+    #[test]
+    fn commands_on_different_paths_wait_for_each_other() {
+        let paths = [Path::Read, Path::Queued, Path::Alone];
+        for (path, allowed) in paths.into_iter().zip([[true, false, false], [false, true, false], [false; 3]]) {
+            let mut pending = Pending::default();
+            let number = pending.begin(Some(path), Some(Protocol::Resp2));
+            assert_eq!(paths.map(|next| pending.allows(next)), allowed);
+            pending.answer(number, Reply::OK);
+            assert_eq!(paths.map(|next| pending.allows(next)), [true; 3]);
+        }
+    }
+}

@@ -1,0 +1,444 @@
+//! Reads the commands of a connection and starts them.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for timeouts")]
+
+use super::Connection;
+use super::clients::ClientState;
+use super::dispatch::{Entry, Segment};
+use super::pending::Path;
+use super::read_ahead::ReadAhead;
+use super::session::{Action, Session};
+use super::{waiting, watch};
+use crate::channels::{ChannelCommand, Identity, Subscriptions};
+use crate::commands::blocking::BlockingCommand;
+use crate::commands::command::Command;
+use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
+use crate::commands::info::{self, Config, ServerInfo};
+use crate::commands::key_listing::KeyListing;
+use crate::executor::Transaction;
+use crate::resp::parse::{Parser, Request};
+use crate::resp::reply::Reply;
+use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT, DATABASES};
+use bytes::{Bytes, BytesMut};
+use shkv_net::platform;
+use shkv_net::tls::ReadHalf;
+use shkv_proto::access::Caller;
+use shkv_proto::limits::{OUTBOX_BYTES_SOFT, VALUE_BYTES_MAX};
+use shkv_proto::message::Failure;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::time::Instant;
+
+/// Buffer space that is reserved before each read.
+const READ_BYTES: usize = 64 << 10;
+/// Maximum number of bytes that are read ahead while a blocking command waits.
+const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
+/// Bytes of messages after which a connection waits until they are published, so that a pipeline does not fill the hub's queue.
+const PUBLISHED_BYTES_MAX: usize = 4 << 20;
+/// Time within which a client must authenticate if the cluster is closed, that is, if it requires access tokens.
+pub(crate) const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why the reader stopped processing its buffer.
+enum ReadOutcome {
+    /// The buffer holds no complete command.
+    NeedMore,
+    /// The client must read replies before more commands start.
+    Backpressure,
+    /// A command blocks, and all later commands wait for it.
+    Block(BlockingCommand),
+    /// The connection is to be closed.
+    Close,
+}
+
+/// The reading half of a connection.
+pub(crate) struct Reader {
+    connection: Arc<Connection>,
+    session: Session,
+    /// Commands that are not started yet; none whenever the reader waits for the client.
+    segment: Segment,
+    /// Bytes of the replies that the reader has produced since the outbox was last below its soft limit.
+    replied_bytes: usize,
+    /// Bytes of the messages that were started since all commands were last answered.
+    published_bytes: usize,
+    /// `None` until the first command for subscriptions.
+    subscriptions: Option<Subscriptions>,
+}
+
+impl Reader {
+    /// Creates a reader for a connection from which nothing has been read yet.
+    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+        let mut session = Session::new(connection.process().keyring.clone());
+        session.scripts = connection.server.scripts.clone();
+        let segment = Segment::default();
+        let reader = Self { connection, session, segment, replied_bytes: 0, published_bytes: 0, subscriptions: None };
+        reader.share_state();
+        reader
+    }
+
+    /// Reads and starts commands until the client disconnects or violates the protocol, or the balancer stops.
+    pub(crate) async fn read(&mut self, mut half: ReadHalf) -> io::Result<()> {
+        let connection = self.connection.clone();
+        let (mut buffer, mut parser) = (BytesMut::new(), Parser::default());
+        let mut read_ahead = ReadAhead::default();
+        let authentication_deadline = Instant::now() + AUTHENTICATION_TIMEOUT;
+        loop {
+            read_ahead.release(&mut buffer);
+            buffer.reserve(READ_BYTES);
+            let reading = connection.process().stop.run_until_cancelled(half.read_buf(&mut buffer));
+            let read = if self.session.is_unauthenticated() {
+                let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the client did not authenticate in time");
+                tokio::time::timeout_at(authentication_deadline, reading).await.map_err(timed_out)?
+            } else {
+                reading.await
+            };
+            match read {
+                None | Some(Ok(0)) => return Ok(()),
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Err(error),
+            }
+            loop {
+                if connection.outbox.bytes() <= OUTBOX_BYTES_SOFT {
+                    // The usual case needs no wait.
+                } else if self.session.is_unauthenticated() {
+                    connection.outbox.drained_to(OUTBOX_BYTES_SOFT).await;
+                } else {
+                    let budget = &connection.server.read_ahead;
+                    read_ahead.until_drained(budget, &connection.outbox, &mut half, &mut buffer).await?;
+                }
+                self.replied_bytes = 0;
+                self.session.check_token();
+                connection.begin_reading();
+                let outcome = self.process_buffer(&mut parser, &mut buffer).await;
+                self.segment.start(&connection).await;
+                connection.end_reading();
+                match outcome {
+                    ReadOutcome::NeedMore => break,
+                    ReadOutcome::Backpressure if connection.process().stop.is_cancelled() => return Ok(()),
+                    ReadOutcome::Backpressure => {}
+                    ReadOutcome::Close => return Ok(()),
+                    ReadOutcome::Block(blocking) => {
+                        if !self.block(blocking, &mut half, &mut buffer).await? {
+                            return Ok(());
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Executes a blocking command, and reads ahead while it waits, to notice when the client disconnects. Returns false, and cancels the
+    /// command, if the client has disconnected or the balancer stops.
+    async fn block(
+        &mut self,
+        blocking: BlockingCommand,
+        half: &mut ReadHalf,
+        buffer: &mut BytesMut,
+    ) -> io::Result<bool> {
+        let connection = self.connection.clone();
+        connection.wait_until_answered().await;
+        let caller = (self.caller(), self.session.token_check());
+        let unblock = connection.server.clients.block(connection.id);
+        let mut waiting = Box::pin(waiting::wait(
+            blocking,
+            connection.server.executor.clone(),
+            self.session.database,
+            caller,
+            unblock,
+        ));
+        loop {
+            buffer.reserve(READ_BYTES.min(READ_AHEAD_BYTES_MAX.saturating_sub(buffer.len())));
+            tokio::select! { // cancel-safe: bytes that were read are in the buffer
+                biased;
+                reply = &mut waiting => {
+                    self.reply(reply).await;
+                    self.segment.start(&connection).await;
+                    return Ok(true);
+                }
+                () = connection.process().stop.cancelled() => return Ok(false),
+                read = half.read_buf(buffer), if buffer.len() < READ_AHEAD_BYTES_MAX => {
+                    if read? == 0 {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts the complete commands in the buffer. Stops at the first blocking command.
+    async fn process_buffer(&mut self, parser: &mut Parser, buffer: &mut BytesMut) -> ReadOutcome {
+        loop {
+            if self.replied_bytes > OUTBOX_BYTES_SOFT || (self.segment.is_full() && buffer.len() > READ_BYTES) {
+                return ReadOutcome::Backpressure;
+            }
+            if self.published_bytes > PUBLISHED_BYTES_MAX {
+                self.finish_earlier().await;
+            }
+            let request = match parser.next(buffer, self.session.is_unauthenticated()) {
+                Ok(None) => return ReadOutcome::NeedMore,
+                Ok(Some(request)) => request,
+                Err(error) => {
+                    tracing::debug!(%error, client = ?self.connection.peer_addr, "closing a Redis connection after a protocol error");
+                    self.reply(Reply::error(error)).await;
+                    return ReadOutcome::Close;
+                }
+            };
+            let action = match request {
+                Request::Command(words) => self.session.next_action(words),
+                Request::TooLarge(bytes) => {
+                    self.session.abort_transaction();
+                    Action::Reply(Reply::error(format_args!(
+                        "the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}, and {VALUE_BYTES_MAX} for a value"
+                    )))
+                }
+            };
+            if std::mem::take(&mut self.session.has_changed) {
+                self.share_state();
+            }
+            match action {
+                Action::Rows(command) => self.add(Entry::Command(command)).await,
+                Action::Reply(reply) => self.reply(reply).await,
+                Action::Block(blocking) => return ReadOutcome::Block(blocking),
+                Action::Close => {
+                    self.reply(Reply::OK).await;
+                    return ReadOutcome::Close;
+                }
+                action => Box::pin(self.execute(action)).await,
+            }
+            if self.session.is_killed {
+                return ReadOutcome::Close;
+            }
+        }
+    }
+
+    /// Returns the identity with which commands are executed. An unauthenticated client gets no command executed.
+    fn caller(&self) -> Caller {
+        self.session.caller().unwrap_or(&self.segment.caller).clone()
+    }
+
+    /// Adds a command to the segment. First starts the earlier ones if the state of the session has changed since.
+    async fn add(&mut self, entry: Entry) {
+        let Self { connection, session, segment, .. } = self;
+        let has_same_caller = match (session.caller(), &segment.caller) {
+            (None, _) | (Some(Caller::Trusted), Caller::Trusted) => true,
+            (Some(Caller::Token(a)), Caller::Token(b)) => a.id == b.id,
+            (Some(_), _) => false,
+        };
+        if segment.is_full()
+            || !has_same_caller
+            || (session.database, session.reply_protocol()) != (segment.database, segment.protocol)
+        {
+            segment.start(connection).await;
+            (self.segment.caller, self.segment.database, self.segment.protocol) =
+                (self.caller(), self.session.database, self.session.reply_protocol());
+        }
+        if let Entry::Command(Command::Publish(message)) = &entry {
+            self.published_bytes += message.payload.len();
+        }
+        self.segment.entries.push(entry);
+    }
+
+    /// Sends a reply after the replies to all earlier commands.
+    async fn reply(&mut self, reply: Reply) {
+        self.replied_bytes += reply.bytes() + size_of::<Reply>();
+        self.add(Entry::Reply(reply)).await;
+    }
+
+    /// Waits until all earlier commands are answered.
+    async fn finish_earlier(&mut self) {
+        self.segment.start(&self.connection).await;
+        self.connection.wait_until_answered().await;
+        self.published_bytes = 0;
+    }
+
+    /// Executes a transaction, or a command on the connection, the server or a whole database.
+    async fn execute(&mut self, action: Action) {
+        let connection = self.connection.clone();
+        let server = self.connection.server.clone();
+        match action {
+            Action::Hello => {
+                let reply = self.server_info().hello();
+                self.reply(reply).await;
+            }
+            Action::Client(words) => {
+                let reply = self.client(&words).unwrap_or_else(|error| error);
+                self.reply(reply).await;
+            }
+            Action::Config(config) => {
+                let reply = self.config(config).await.unwrap_or_else(|failure| Reply::from_failure(&failure));
+                self.reply(reply).await;
+            }
+            Action::Channels(command) => {
+                self.finish_earlier().await;
+                if let Some(reply) = self.channels(command).await {
+                    self.reply(reply).await;
+                }
+            }
+            Action::Reset => {
+                if let Some(subscriptions) = self.subscriptions.take() {
+                    self.finish_earlier().await;
+                    subscriptions.reset().await;
+                }
+                self.reply(Reply::Simple("RESET")).await;
+            }
+            Action::Info(sections) => {
+                let mut keys = vec![];
+                if info::includes_keyspace(&sections) {
+                    self.finish_earlier().await;
+                    let options = connection.request_options(&self.caller(), LONG_COMMAND_TIMEOUT);
+                    for database in 0..DATABASES.len() {
+                        let size =
+                            DatabaseCommand::List(KeyListing::Size).run(&server.executor, database, &options).await;
+                        if let Ok(Reply::Int(size @ 1..)) = size {
+                            keys.push((database, size as u64));
+                        }
+                    }
+                }
+                let reply = self.server_info().info(&sections, &keys, resident_bytes());
+                self.reply(reply).await;
+            }
+            Action::Wait { is_for_disk } => {
+                let replicas = server.acknowledging_replicas(DATABASES[self.session.database]);
+                let on_disk = || Reply::Array(vec![Reply::Int(1), Reply::Int(replicas)]);
+                self.reply(if is_for_disk { on_disk() } else { Reply::Int(replicas) }).await;
+            }
+            Action::Watch(keys) => {
+                self.finish_earlier().await;
+                let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT);
+                let reply = match watch::read(&server.store, self.session.database, keys, &options).await {
+                    Ok(watched) => {
+                        self.session.watched.extend(watched);
+                        Reply::OK
+                    }
+                    Err(failure) => Reply::from_failure(&failure),
+                };
+                self.reply(reply).await;
+            }
+            Action::Exec(commands) => {
+                let watched = std::mem::take(&mut self.session.watched);
+                if watched.iter().any(|watched| watched.database != self.session.database) {
+                    let text =
+                        "keys that are watched, and the commands between MULTI and EXEC, must be in one database";
+                    return self.reply(Reply::error(text)).await;
+                }
+                if watched.iter().any(|watched| watched.version.is_none()) {
+                    self.finish_earlier().await;
+                    if watch::was_created(&server.store, &watched).await {
+                        return self.reply(Reply::NullArray).await;
+                    }
+                }
+                self.add(Entry::Exec(Transaction { database: self.session.database, commands, watched })).await;
+            }
+            Action::Database(command) => {
+                self.segment.start(&connection).await;
+                let path = if command.writes() { Path::Alone } else { Path::Read };
+                let first = connection.begin(1, Some(path), self.session.reply_protocol()).await;
+                let (options, database) =
+                    (connection.request_options(&self.caller(), command.timeout()), self.session.database);
+                server.store.process().tasks.clone().spawn(async move {
+                    let result = Box::pin(command.run(&server.executor, database, &options)).await;
+                    let reply = result.unwrap_or_else(|failure| Reply::from_failure(&failure));
+                    connection.complete(first, [connection.within_budget(reply, 1)]);
+                });
+            }
+            Action::Reply(_) | Action::Rows(_) | Action::Block(_) | Action::Close => {} // handled by `process_buffer`
+        }
+    }
+
+    /// Executes a command for channels. Returns `None` if confirmations were sent in place of a reply.
+    async fn channels(&mut self, command: ChannelCommand) -> Option<Reply> {
+        let (connection, identity) = (self.connection.clone(), self.identity());
+        let (channels, options) =
+            (&connection.server.channels, connection.request_options(&identity.caller, COMMAND_TIMEOUT));
+        let subscriptions = self.subscriptions.get_or_insert_with(|| {
+            Subscriptions::new(
+                channels.clone(),
+                connection.id,
+                identity.clone(),
+                Arc::<Connection>::downgrade(&connection),
+            )
+        });
+        subscriptions.set_identity(identity);
+        let reply = match command {
+            ChannelCommand::Subscribe(kind, names) => subscriptions.subscribe(kind, &names).await.err(),
+            ChannelCommand::Unsubscribe(kind, names) => {
+                subscriptions.unsubscribe(kind, names).await;
+                None
+            }
+            ChannelCommand::Query(query) => {
+                Some(channels.query(&query, &options).await.unwrap_or_else(|failure| Reply::from_failure(&failure)))
+            }
+        };
+        self.session.subscriptions = subscriptions.counts();
+        self.share_state();
+        reply
+    }
+
+    async fn config(&mut self, config: Config) -> Result<Reply, Failure> {
+        self.finish_earlier().await;
+        let channels = &self.connection.server.channels;
+        let options = self.connection.request_options(&self.caller(), COMMAND_TIMEOUT);
+        match config {
+            Config::Reply(reply) => Ok(reply),
+            Config::GetEventFlags(others) => Ok(info::with_event_flags(others, channels.event_flags(&options).await?)),
+            Config::SetEventFlags(flags) => channels.set_event_flags(flags, &options.caller).await.map(|()| Reply::OK),
+        }
+    }
+
+    /// Executes a subcommand of CLIENT that does not change the session.
+    fn client(&mut self, words: &[Bytes]) -> Result<Reply, Reply> {
+        let (clients, id) = (&self.connection.server.clients, self.connection.id);
+        match words {
+            [name] if name.eq_ignore_ascii_case(b"INFO") => Ok(clients.info(id)),
+            [name, rest @ ..] if name.eq_ignore_ascii_case(b"LIST") => clients.list(&self.caller(), rest),
+            [name, rest @ ..] if name.eq_ignore_ascii_case(b"UNBLOCK") => clients.unblock(&self.caller(), rest),
+            [name, rest @ ..] if name.eq_ignore_ascii_case(b"KILL") => {
+                let reply;
+                (reply, self.session.is_killed) = clients.kill(id, &self.caller(), rest)?;
+                Ok(reply)
+            }
+            _ => Ok(info::client(words, id, &self.session.name)),
+        }
+    }
+
+    fn identity(&self) -> Identity {
+        Identity { protocol: self.session.protocol, caller: self.caller(), token_check: self.session.token_check() }
+    }
+
+    /// Copies the state of the session to where other tasks read it.
+    fn share_state(&self) {
+        let Session { name, database, protocol, subscriptions, .. } = &self.session;
+        let caller = self.session.caller().cloned();
+        if let Some(subscribed) = self.subscriptions.as_ref().filter(|_| caller.is_some() && *subscriptions != [0; 3]) {
+            subscribed.set_identity(self.identity());
+        }
+        let (name, database, protocol, subscriptions) = (name.clone(), *database, *protocol, *subscriptions);
+        let state = ClientState { name, database, protocol, caller, subscriptions };
+        self.connection.server.clients.update(self.connection.id, state);
+    }
+
+    fn server_info(&self) -> ServerInfo {
+        let server = &self.connection.server;
+        ServerInfo {
+            build: server.build.clone(),
+            process_id: platform::process().0,
+            port: server.addr.port(),
+            uptime: server.started.elapsed(),
+            clients: server.store.balancer().add_connections(0),
+            blocked: server.executor.waiters.count(),
+            id: self.connection.id,
+            protocol: self.session.protocol,
+        }
+    }
+}
+
+/// Returns the resident memory of the process; 0 if the system does not report it, and in a simulation.
+fn resident_bytes() -> u64 {
+    if platform::is_simulated() {
+        return 0;
+    }
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default(); // never waits for a disk
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.parse().ok());
+    kib.unwrap_or(0_u64) << 10
+}

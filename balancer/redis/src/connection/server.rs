@@ -1,0 +1,69 @@
+//! State that all connections of a listener share.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the uptime")]
+
+use super::clients::Clients;
+use super::read_ahead::ReadAheadBudget;
+use crate::channels::Channels;
+use crate::executor::Executor;
+use crate::script::ScriptCache;
+use shkv_client::store::Store;
+use shkv_net::tls::WebTls;
+use shkv_proto::message::BuildInfo;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// State that all connections share.
+#[derive(Debug)]
+pub struct Server {
+    /// The rows of the cluster.
+    pub(crate) store: Store,
+    /// Executes commands.
+    pub(crate) executor: Arc<Executor>,
+    /// Subscriptions to channels.
+    pub(crate) channels: Channels,
+    /// The open connections.
+    pub(crate) clients: Clients,
+    /// Memory for commands that wait until their clients read earlier replies.
+    pub(crate) read_ahead: ReadAheadBudget,
+    /// The scripts that clients have sent.
+    pub(crate) scripts: Arc<ScriptCache>,
+    /// Version of shkv.
+    pub(crate) build: String,
+    /// Address of the listener.
+    pub(crate) addr: SocketAddr,
+    /// Start time, for the uptime in `INFO`.
+    pub(crate) started: Instant,
+    /// Settings of TLS; `None` if the port accepts plain connections only.
+    pub(crate) tls: Option<Arc<WebTls>>,
+}
+
+impl Server {
+    /// Creates the state of a listener at `addr`. Without `tls` the port accepts plain connections only.
+    #[must_use]
+    pub fn new(store: Store, addr: SocketAddr, tls: Option<Arc<WebTls>>) -> Arc<Self> {
+        let (executor, build, started) = (Executor::new(store.clone()), BuildInfo::current().build, Instant::now());
+        let (channels, clients, read_ahead) = (Channels::start(&store), Clients::default(), ReadAheadBudget::default());
+        Arc::new(Self {
+            store,
+            executor,
+            channels,
+            clients,
+            read_ahead,
+            scripts: Arc::default(),
+            build,
+            addr,
+            started,
+            tls,
+        })
+    }
+
+    /// Returns the minimum number of replicas besides the leader that store each acknowledged write of a keyspace.
+    pub(crate) fn acknowledging_replicas(&self, keyspace: &str) -> i64 {
+        let routes = self.store.routes();
+        let keyspace = routes.map().keyspace(keyspace).map(|keyspace| keyspace.id);
+        let shards = keyspace.into_iter().flat_map(|keyspace| routes.map().shards_of(keyspace));
+        shards.map(|shard| shard.voters().count() as i64 / 2).min().unwrap_or(0)
+    }
+}

@@ -1,0 +1,575 @@
+//! Connection state: database, protocol version, client identity, and an open transaction. Decides how each command is executed, but does
+//! not execute it.
+
+use super::clients::user_name;
+use crate::channels::ChannelCommand;
+use crate::commands::blocking::BlockingCommand;
+use crate::commands::command::Command;
+use crate::commands::databases::DatabaseCommand;
+use crate::commands::info::{self, Config};
+use crate::commands::{nested, table};
+use crate::executor::Watched;
+use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
+use crate::resp::numbers::integer;
+use crate::resp::reply::{Protocol, Reply};
+use crate::script::{ScriptCache, ScriptCommand};
+use crate::{COMMAND_BYTES_MAX, DATABASES};
+use bytes::Bytes;
+use shkv_net::access::{AccessCheck, Keyring, Proof};
+use shkv_proto::access::Caller;
+use shkv_proto::limits::BATCH_OPS_MAX;
+use std::sync::Arc;
+
+/// Maximum length of a connection name.
+const NAME_BYTES_MAX: usize = 128;
+/// Maximum number of commands between MULTI and EXEC.
+const TRANSACTION_COMMANDS_MAX: usize = 200_000;
+/// Maximum length of a command name.
+const COMMAND_NAME_BYTES_MAX: usize = 20;
+
+/// The state of a connection.
+#[derive(Debug)]
+pub(crate) struct Session {
+    /// Number of the database.
+    pub(crate) database: usize,
+    /// Protocol version of replies.
+    pub(crate) protocol: Protocol,
+    /// Connection name, set by CLIENT SETNAME or HELLO.
+    pub(crate) name: Bytes,
+    /// Watched keys.
+    pub(crate) watched: Vec<Watched>,
+    /// The balancer's scripts.
+    pub(crate) scripts: Arc<ScriptCache>,
+    /// Numbers of subscribed channels, patterns and shard channels.
+    pub(crate) subscriptions: [usize; 3],
+    /// Whether the database, protocol version, name or identity may have changed since the reader last reset this.
+    pub(crate) has_changed: bool,
+    /// Whether the connection has closed itself with CLIENT KILL.
+    pub(crate) is_killed: bool,
+    reply_mode: ReplyMode,
+    keyring: Option<Arc<Keyring>>,
+    /// Identity of the client; `None` before it has authenticated.
+    caller: Option<Caller>,
+    /// Checks that the client's access token is still valid.
+    token_check: Option<AccessCheck>,
+    txn: Option<OpenTransaction>,
+}
+
+/// Which replies are sent, as set by CLIENT REPLY.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ReplyMode {
+    On,
+    Off,
+    /// Neither the current command nor the next has a reply.
+    SkipTwo,
+    /// The current command has no reply.
+    SkipOne,
+}
+
+/// Commands between MULTI and EXEC.
+#[derive(Debug, Default)]
+struct OpenTransaction {
+    commands: Vec<Command>,
+    bytes: usize,
+    /// Whether a command was refused, so that EXEC fails.
+    is_aborted: bool,
+}
+
+/// How a command is executed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Action {
+    /// Send this reply.
+    Reply(Reply),
+    /// Reply to HELLO, in the protocol version that it has selected.
+    Hello,
+    /// Reply to INFO with these sections.
+    Info(Vec<Bytes>),
+    /// Reply to CLIENT.
+    Client(Vec<Bytes>),
+    /// Execute CONFIG.
+    Config(Config),
+    /// Execute a command for subscriptions, or PUBSUB.
+    Channels(ChannelCommand),
+    /// End all subscriptions, and reply to RESET.
+    Reset,
+    /// Reply to WAIT or WAITAOF (`is_for_disk`) with the minimum number of replicas besides the leader that store each acknowledged write.
+    Wait { is_for_disk: bool },
+    /// Execute a command on the rows whose keys are among its arguments.
+    Rows(Command),
+    /// Execute a command that may block. Later commands of the connection wait for it.
+    Block(BlockingCommand),
+    /// Execute a command on a whole database.
+    Database(DatabaseCommand),
+    /// Read the versions of these keys for WATCH.
+    Watch(Vec<Bytes>),
+    /// Execute a transaction.
+    Exec(Vec<Command>),
+    /// Reply `OK` and close the connection.
+    Close,
+}
+
+/// Returns the reply to a command of a client without a valid access token.
+pub(crate) fn not_authenticated() -> Reply {
+    Reply::Error("NOAUTH Authentication required.".into())
+}
+
+impl Session {
+    /// Creates the state of a new connection. Without a keyring, or with `--also-open`, the client need not authenticate.
+    pub(crate) fn new(keyring: Option<Arc<Keyring>>) -> Self {
+        let is_open = keyring.as_ref().is_none_or(|keyring| keyring.is_also_open());
+        Self {
+            database: 0,
+            protocol: Protocol::Resp2,
+            name: Bytes::new(),
+            watched: vec![],
+            scripts: Arc::default(),
+            subscriptions: [0; 3],
+            has_changed: false,
+            is_killed: false,
+            reply_mode: ReplyMode::On,
+            keyring,
+            caller: is_open.then_some(Caller::Trusted),
+            token_check: None,
+            txn: None,
+        }
+    }
+
+    /// Checks the client's access token again. If it was revoked or has expired, the client becomes unauthenticated.
+    pub(crate) fn check_token(&mut self) {
+        if self.token_check.as_ref().is_some_and(|token_check| !token_check.is_valid()) {
+            (self.caller, self.token_check) = (None, None);
+        }
+    }
+
+    /// Returns the check of the client's access token, for a command that blocks.
+    pub(crate) fn token_check(&self) -> Option<AccessCheck> {
+        self.token_check.clone()
+    }
+
+    /// Returns the identity of the client, or `None` if it is unauthenticated.
+    pub(crate) fn caller(&self) -> Option<&Caller> {
+        self.caller.as_ref()
+    }
+
+    /// Returns whether the client still has to authenticate.
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        self.caller.is_none()
+    }
+
+    /// Returns the protocol version of the reply to the current command; `None` if the reply is not sent.
+    pub(crate) fn reply_protocol(&self) -> Option<Protocol> {
+        (self.reply_mode == ReplyMode::On).then_some(self.protocol)
+    }
+
+    /// Returns how to execute the next command.
+    pub(crate) fn next_action(&mut self, mut words: Vec<Bytes>) -> Action {
+        let mut name = [0; COMMAND_NAME_BYTES_MAX];
+        let first = words.remove(0);
+        let name = match name.get_mut(..first.len()) {
+            Some(name) => {
+                name.copy_from_slice(&first);
+                name.make_ascii_uppercase();
+                std::str::from_utf8(name).unwrap_or_default()
+            }
+            None => "",
+        };
+        self.reply_mode = match self.reply_mode {
+            ReplyMode::SkipTwo => ReplyMode::SkipOne,
+            ReplyMode::SkipOne | ReplyMode::On => ReplyMode::On,
+            ReplyMode::Off => ReplyMode::Off,
+        };
+        if self.is_unauthenticated() && !["AUTH", "HELLO", "QUIT", "RESET"].contains(&name) {
+            return Action::Reply(not_authenticated());
+        }
+        if self.subscriptions != [0; 3]
+            && self.protocol == Protocol::Resp2
+            && let Some(reply) = ChannelCommand::reply_while_subscribed(name, &first, &words)
+        {
+            return Action::Reply(reply);
+        }
+        if self.txn.is_some() && !["EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"].contains(&name) {
+            return Action::Reply(self.queue(name, &first, &words));
+        }
+        match Command::parse(name, &words) {
+            Ok(Some(command)) => return Action::Rows(command),
+            Ok(None) => {}
+            Err(reply) => return Action::Reply(reply),
+        }
+        match ScriptCommand::parse(name, &words, &self.scripts) {
+            Ok(Some(ScriptCommand::Call(call))) => return Action::Rows(Command::Script(call)),
+            Ok(None) => {}
+            Ok(Some(ScriptCommand::Reply(reply))) | Err(reply) => return Action::Reply(reply),
+        }
+        match BlockingCommand::parse(name, &words) {
+            Ok(Some(blocking)) => return Action::Block(blocking),
+            Ok(None) => {}
+            Err(reply) => return Action::Reply(reply),
+        }
+        match DatabaseCommand::parse(name, &words) {
+            Ok(Some(command)) => Action::Database(command),
+            Ok(None) => match ChannelCommand::parse(name, &words) {
+                Ok(Some(command)) => Action::Channels(command),
+                Ok(None) => {
+                    let action = self.connection_command(name, &first, words);
+                    self.has_changed = ["AUTH", "CLIENT", "HELLO", "RESET", "SELECT"].contains(&name);
+                    action
+                }
+                Err(reply) => Action::Reply(reply),
+            },
+            Err(reply) => Action::Reply(reply),
+        }
+    }
+
+    /// Makes EXEC fail, because a command was too large to be read.
+    pub(crate) fn abort_transaction(&mut self) {
+        if let Some(txn) = &mut self.txn {
+            txn.is_aborted = true;
+        }
+    }
+
+    fn queue(&mut self, name: &str, first: &Bytes, words: &[Bytes]) -> Reply {
+        let command = nested::parse(name, words).and_then(|command| match (command, name) {
+            (Some(command), _) => Ok(command),
+            (None, _) if let Some(command) = ScriptCommand::parse(name, words, &self.scripts)? => Ok(match command {
+                ScriptCommand::Call(call) => Command::Script(call),
+                ScriptCommand::Reply(reply) => Command::Reply(reply),
+            }),
+            (None, "UNWATCH") if words.is_empty() => Ok(Command::Reply(Reply::OK)), // EXEC unwatches all keys anyway
+            (None, _) if DatabaseCommand::parse(name, words)?.is_some() || is_connection_command(name) => {
+                Err(Reply::error(format_args!("{name} is not possible between MULTI and EXEC")))
+            }
+            (None, _) => Err(table::unknown_command(first, words)),
+        });
+        let Some(txn) = &mut self.txn else { return Reply::OK }; // the caller has checked that a transaction is open
+        txn.bytes += words.iter().map(Bytes::len).sum::<usize>();
+        let command = command.and_then(|command| match txn.commands.len() < TRANSACTION_COMMANDS_MAX {
+            _ if txn.bytes > COMMAND_BYTES_MAX => {
+                Err(Reply::error(format_args!("the transaction is more than {COMMAND_BYTES_MAX} bytes")))
+            }
+            true => Ok(command),
+            false => {
+                Err(Reply::error(format_args!("the transaction has more than {TRANSACTION_COMMANDS_MAX} commands")))
+            }
+        });
+        match command {
+            Ok(command) => {
+                txn.commands.push(command);
+                Reply::Simple("QUEUED")
+            }
+            Err(reply) => {
+                (txn.is_aborted, txn.commands) = (true, vec![]);
+                reply
+            }
+        }
+    }
+
+    /// Returns how to execute a command on the connection or the server.
+    fn connection_command(&mut self, name: &str, first: &Bytes, words: Vec<Bytes>) -> Action {
+        let error = |text: &str| Action::Reply(Reply::error(text));
+        match (name, &words[..]) {
+            ("PING" | "ECHO" | "TIME", _) => {
+                Action::Reply(stateless_reply(name, &words).unwrap_or_else(|| wrong_argument_count(name)))
+            }
+            ("MULTI", []) if self.txn.is_some() => error("MULTI calls can not be nested"),
+            ("MULTI", []) => {
+                self.txn = Some(OpenTransaction::default());
+                Action::Reply(Reply::OK)
+            }
+            ("EXEC", []) => match self.txn.take() {
+                None => error("EXEC without MULTI"),
+                Some(OpenTransaction { is_aborted: true, .. }) => {
+                    self.watched.clear();
+                    Action::Reply(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()))
+                }
+                Some(OpenTransaction { commands, .. }) => Action::Exec(commands),
+            },
+            ("DISCARD", []) if self.txn.is_none() => error("DISCARD without MULTI"),
+            ("DISCARD" | "UNWATCH", []) => {
+                self.txn = None;
+                self.watched.clear();
+                Action::Reply(Reply::OK)
+            }
+            ("WATCH", [_, ..]) if self.txn.is_some() => error("WATCH inside MULTI is not allowed"),
+            ("WATCH", [_, ..]) if self.watched.len() + words.len() > BATCH_OPS_MAX => {
+                Action::Reply(Reply::error(format_args!("more than {BATCH_OPS_MAX} keys are watched")))
+            }
+            ("WATCH", [_, ..]) => match Command::parse("EXISTS", &words) {
+                Err(reply) => Action::Reply(reply), // an invalid key
+                Ok(_) => Action::Watch(words.iter().map(|key| Bytes::copy_from_slice(key)).collect()),
+            },
+            ("SELECT", [number]) => match integer(number) {
+                None => Action::Reply(not_an_integer()),
+                Some(number) => match usize::try_from(number).ok().filter(|number| *number < DATABASES.len()) {
+                    None => error("DB index is out of range"),
+                    Some(number) => {
+                        self.database = number;
+                        Action::Reply(Reply::OK)
+                    }
+                },
+            },
+            ("AUTH", [user, _]) if self.accepts_any_password(user) => Action::Reply(Reply::OK),
+            ("AUTH", [password] | [_, password]) => {
+                Action::Reply(self.authenticate(password).err().unwrap_or(Reply::OK))
+            }
+            ("AUTH", [_, _, _, ..]) => Action::Reply(syntax_error()),
+            ("HELLO", _) => match self.hello(&words) {
+                Ok(()) => Action::Hello,
+                Err(reply) => Action::Reply(reply),
+            },
+            ("CLIENT", [subcommand, name]) if subcommand.eq_ignore_ascii_case(b"SETNAME") => {
+                Action::Reply(self.set_name(name).err().unwrap_or(Reply::OK))
+            }
+            ("CLIENT", [subcommand, mode]) if subcommand.eq_ignore_ascii_case(b"REPLY") => {
+                self.reply_mode = match &mode.to_ascii_uppercase()[..] {
+                    b"ON" => ReplyMode::On,
+                    b"SKIP" if self.reply_mode != ReplyMode::Off => ReplyMode::SkipTwo,
+                    b"OFF" | b"SKIP" => ReplyMode::Off,
+                    _ => return Action::Reply(syntax_error()),
+                };
+                Action::Reply(Reply::OK)
+            }
+            ("CLIENT", _) => Action::Client(words),
+            ("RESET", []) => {
+                *self = Self { scripts: self.scripts.clone(), ..Self::new(self.keyring.take()) };
+                Action::Reset
+            }
+            ("QUIT", _) => Action::Close,
+            ("COMMAND", [subcommand, words @ ..]) if subcommand.eq_ignore_ascii_case(b"GETKEYS") => {
+                Action::Reply(nested::keys_of(words))
+            }
+            ("COMMAND", _) => Action::Reply(table::command(&words)),
+            ("CONFIG", _) => info::config(&words).map_or_else(Action::Reply, Action::Config),
+            ("ACL" | "LATENCY" | "SLOWLOG", _) => {
+                Action::Reply(info::monitoring(name, &words, user_name(self.caller())))
+            }
+            // Every acknowledged write is on disk.
+            ("LASTSAVE", []) => Action::Reply(Reply::Int(shkv_net::platform::unix_time().as_secs() as i64)),
+            // shkv has no functions, so flushing them trivially succeeds.
+            ("FUNCTION", [subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"FLUSH") => Action::Reply(Reply::OK),
+            ("INFO", _) => Action::Info(words),
+            ("ROLE", []) => {
+                Action::Reply(Reply::Array(vec![Reply::text("master"), Reply::Int(0), Reply::Array(vec![])]))
+            }
+            ("READONLY" | "READWRITE", []) => Action::Reply(Reply::OK),
+            ("WAIT" | "WAITAOF", [counts @ .., timeout]) if counts.len() == 1 + usize::from(name == "WAITAOF") => {
+                match integer(timeout).filter(|_| counts.iter().all(|count| integer(count) >= Some(0))) {
+                    Some(0..) => Action::Wait { is_for_disk: name == "WAITAOF" },
+                    Some(..0) => error("timeout is negative"),
+                    None => Action::Reply(not_an_integer()),
+                }
+            }
+            // Some clients use the cluster protocol unless they receive this error.
+            ("CLUSTER", _) => error("This instance has cluster support disabled"),
+            _ if is_connection_command(name) => Action::Reply(wrong_argument_count(name)),
+            _ => Action::Reply(table::unknown_command(first, &words)),
+        }
+    }
+
+    /// Returns whether any password is accepted. This is the case for the user `default` of an open cluster, as in Redis without a
+    /// password.
+    fn accepts_any_password(&self, user: &Bytes) -> bool {
+        self.keyring.is_none() && user == "default"
+    }
+
+    fn authenticate(&mut self, password: &Bytes) -> Result<(), Reply> {
+        let Some(keyring) = &self.keyring else {
+            let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
+            return Err(Reply::error(text));
+        };
+        match keyring.verify(&String::from_utf8_lossy(password)) {
+            Ok(proof) => {
+                let caller = match proof {
+                    Proof::Token(grant, _) => Caller::Token(grant),
+                    Proof::Member(_) | Proof::Encrypted | Proof::Nothing => Caller::Trusted, // none of these is a token
+                };
+                self.token_check = Some(keyring.access_check(caller.clone()));
+                self.caller = Some(caller);
+                Ok(())
+            }
+            Err(error) => {
+                if let Some(not_logged) = keyring.count_refusal() {
+                    tracing::warn!(target: "shkv::audit", %error, untold = not_logged, "refused a Redis client");
+                }
+                Err(Reply::Error(format!("WRONGPASS {error}")))
+            }
+        }
+    }
+
+    /// Applies HELLO. Changes neither protocol version nor name if an argument is invalid.
+    fn hello(&mut self, words: &[Bytes]) -> Result<(), Reply> {
+        let (protocol, mut options) = match words.split_first() {
+            None => (self.protocol, words),
+            Some((version, options)) => {
+                let version = integer(version);
+                let version =
+                    version.ok_or_else(|| Reply::error("Protocol version is not an integer or out of range"))?;
+                match version {
+                    2 => (Protocol::Resp2, options),
+                    3 => (Protocol::Resp3, options),
+                    _ => return Err(Reply::Error("NOPROTO unsupported protocol version".into())),
+                }
+            }
+        };
+        let (mut password, mut client) = (None, None);
+        while let Some((option, rest)) = options.split_first() {
+            options = match (&option.to_ascii_uppercase()[..], rest) {
+                (b"AUTH", [user, _, rest @ ..]) if self.accepts_any_password(user) => rest,
+                (b"AUTH", [_, word, rest @ ..]) => {
+                    password = Some(word);
+                    rest
+                }
+                (b"SETNAME", [name, rest @ ..]) => {
+                    client = Some(name);
+                    rest
+                }
+                _ => {
+                    let shown = option[..option.len().min(NAME_BYTES_MAX)].escape_ascii();
+                    return Err(Reply::error(format_args!("Syntax error in HELLO option '{shown}'")));
+                }
+            };
+        }
+        if let Some(password) = password {
+            self.authenticate(password)?;
+        }
+        if self.is_unauthenticated() {
+            let text = "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> \
+                        option can be used to authenticate the client and select the RESP protocol version at the same time";
+            return Err(Reply::Error(text.into()));
+        }
+        if let Some(name) = client {
+            self.set_name(name)?;
+        }
+        self.protocol = protocol;
+        Ok(())
+    }
+
+    fn set_name(&mut self, name: &Bytes) -> Result<(), Reply> {
+        if name.len() > NAME_BYTES_MAX || !name.iter().all(u8::is_ascii_graphic) {
+            return Err(Reply::error("Client names cannot contain spaces, newlines or special characters."));
+        }
+        self.name = Bytes::copy_from_slice(name);
+        Ok(())
+    }
+}
+
+fn is_connection_command(name: &str) -> bool {
+    let names = "ACL AUTH CLIENT CLUSTER COMMAND CONFIG DISCARD EXEC HELLO INFO LASTSAVE LATENCY MULTI PSUBSCRIBE PUBSUB PUNSUBSCRIBE \
+                 READONLY READWRITE RESET ROLE SELECT SLOWLOG SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH";
+    names.split(' ').any(|known| known == name)
+}
+
+/// Returns the reply to PING, ECHO and TIME, or `None` if the number of arguments is wrong.
+fn stateless_reply(name: &str, words: &[Bytes]) -> Option<Reply> {
+    Some(match (name, words) {
+        ("PING", []) => Reply::Simple("PONG"),
+        ("PING" | "ECHO", [word]) => Reply::Bulk(word.clone()),
+        ("TIME", []) => {
+            let now = shkv_net::platform::unix_time();
+            let part = |number: u64| Reply::Bulk(number.to_string().into());
+            Reply::Array(vec![part(now.as_secs()), part(now.subsec_micros().into())])
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shkv_net::access::Secret;
+    use shkv_proto::access::{AccessId, Grant, Right, Rights};
+
+    fn action_of(session: &mut Session, line: &str) -> Action {
+        session.next_action(line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect())
+    }
+
+    fn reply_to(session: &mut Session, line: &str) -> String {
+        match action_of(session, line) {
+            Action::Reply(Reply::Simple(word)) => word.into(),
+            Action::Reply(Reply::Error(text)) => text,
+            action => format!("{action:?}"),
+        }
+    }
+
+    #[test]
+    fn invalid_command_aborts_the_transaction() {
+        let mut session = Session::new(None);
+        for (line, answer) in [
+            ("exec", "ERR EXEC without MULTI"),
+            ("multi", "OK"),
+            ("multi", "ERR MULTI calls can not be nested"),
+            ("watch a", "ERR WATCH inside MULTI is not allowed"),
+            ("set a 1", "QUEUED"),
+            ("ping", "QUEUED"),
+        ] {
+            assert_eq!(reply_to(&mut session, line), answer, "{line}");
+        }
+        let Action::Exec(commands) = action_of(&mut session, "EXEC") else { panic!("expected Action::Exec") };
+        assert_eq!(commands.len(), 2);
+        assert_eq!(commands[1], Command::Reply(Reply::Simple("PONG")));
+        for wrong in ["get", "flushdb", "select 1", "nosuch a b", "set a 1 nx xx"] {
+            assert_eq!(reply_to(&mut session, "MULTI"), "OK");
+            assert!(reply_to(&mut session, wrong).starts_with("ERR "), "{wrong}");
+            assert_eq!(reply_to(&mut session, "SET a 1"), "QUEUED");
+            assert!(reply_to(&mut session, "EXEC").starts_with("EXECABORT "), "{wrong}");
+        }
+        assert_eq!(reply_to(&mut session, "DISCARD"), "ERR DISCARD without MULTI");
+    }
+
+    #[test]
+    fn hello_and_select_change_the_session() {
+        let mut session = Session::new(None);
+        assert_eq!(action_of(&mut session, "HELLO 3 SETNAME me"), Action::Hello);
+        assert_eq!((session.protocol, &session.name[..]), (Protocol::Resp3, &b"me"[..]));
+        for (line, answer) in [
+            ("select 15", "OK"),
+            ("select 16", "ERR DB index is out of range"),
+            ("select a", "ERR value is not an integer or out of range"),
+            ("hello 4", "NOPROTO unsupported protocol version"),
+            ("hello 2 name", "ERR Syntax error in HELLO option 'name'"),
+            ("cluster slots", "ERR This instance has cluster support disabled"),
+            ("echo", "ERR wrong number of arguments for 'echo' command"),
+            ("watch", "ERR wrong number of arguments for 'watch' command"),
+            (
+                "a_command_that_has_a_very_long_name",
+                "ERR unknown command 'a_command_that_has_a_very_long_name', with args beginning with: ",
+            ),
+        ] {
+            assert_eq!(reply_to(&mut session, line), answer, "{line}");
+        }
+        for line in ["AUTH x", "AUTH other x", "HELLO 2 AUTH other x"] {
+            assert!(reply_to(&mut session, line).starts_with("ERR AUTH <password> called without"), "{line}");
+        }
+        assert_eq!(reply_to(&mut session, "AUTH default x"), "OK");
+        assert_eq!(action_of(&mut session, "HELLO 3 AUTH default x"), Action::Hello);
+        assert_eq!(session.database, 15);
+        assert_eq!(action_of(&mut session, "RESET"), Action::Reset);
+        assert_eq!((session.database, session.protocol), (0, Protocol::Resp2));
+    }
+
+    #[test]
+    fn closed_cluster_requires_a_valid_token() {
+        let keyring = Keyring::new(Secret::new([1; 32]).into(), false).unwrap();
+        let rights = Rights::Rows(vec!["default".parse::<Right>().unwrap()]);
+        let grant = Grant { id: AccessId(1), name: "web".into(), rights, expires_unix_s: None };
+        let token = keyring.sign(&grant).unwrap().as_text().to_owned();
+        for line in [format!("AUTH {token}"), format!("AUTH default {token}"), format!("HELLO 3 AUTH default {token}")]
+        {
+            let mut session = Session::new(Some(keyring.clone()));
+            assert!(reply_to(&mut session, "GET a").starts_with("NOAUTH "));
+            assert!(reply_to(&mut session, "HELLO 3").starts_with("NOAUTH "));
+            assert!(reply_to(&mut session, "AUTH x").starts_with("WRONGPASS "));
+            assert!(reply_to(&mut session, "HELLO 3 AUTH x y").starts_with("WRONGPASS "));
+            assert!(session.caller().is_none());
+            assert!(!reply_to(&mut session, &line).contains("WRONGPASS"));
+            assert!(matches!(session.caller(), Some(Caller::Token(grant)) if grant.name == "web"));
+        }
+        let mut session = Session::new(Some(keyring.clone()));
+        assert_eq!(reply_to(&mut session, &format!("AUTH {token}")), "OK");
+        keyring.revoke([AccessId(1)]);
+        session.check_token();
+        assert!(session.caller().is_none());
+        assert!(reply_to(&mut session, "GET a").starts_with("NOAUTH "));
+        let open = Keyring::new(Secret::new([1; 32]).into(), true).unwrap();
+        assert!(Session::new(Some(open)).caller().is_some());
+    }
+}

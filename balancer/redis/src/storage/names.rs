@@ -1,0 +1,119 @@
+//! Finds the keyspace of a database. `SWAPDB` exchanges the names of two keyspaces, so the cached map may be out of date.
+//!
+//! A command therefore sends its requests with the epoch of the map that it has used. If the keyspace was swapped since, they fail with
+//! [`Failure::Aborted`], and the command starts again.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: waits for the end of a swap")]
+
+use crate::{DATABASES, HIDDEN_PREFIX};
+use shkv_client::connection::RequestOptions;
+use shkv_client::store::Store;
+use shkv_proto::limits::{KEY_BYTES_MAX, REPLICAS_DEFAULT, SHARDS_DEFAULT};
+use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_proto::message::Failure;
+use shkv_proto::route::Routes;
+use shkv_proto::{Epoch, KeyspaceId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval at which a command checks whether a pending swap has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The keyspace of a database in one version of the map.
+#[derive(Debug)]
+pub(crate) struct Resolved {
+    /// `None` until the database is first written.
+    pub(crate) keyspace: Option<KeyspaceId>,
+    pub(crate) routes: Arc<Routes>,
+}
+
+impl Resolved {
+    /// Looks up a database in the cached map. Returns `None` while it is being swapped.
+    pub(crate) fn cached(store: &Store, database: usize) -> Option<Self> {
+        let routes = store.routes();
+        let keyspace = routes.map().keyspace(DATABASES[database]).map(|keyspace| keyspace.id);
+        keyspace.is_none_or(|keyspace| !routes.swap(keyspace).is_pending).then_some(Self { keyspace, routes })
+    }
+
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.routes.map().epoch
+    }
+
+    /// Returns whether a swap of the keyspace has started since the map of `epoch`.
+    pub(crate) fn was_swapped_since(&self, epoch: Epoch) -> bool {
+        self.keyspace.is_some_and(|keyspace| epoch < self.routes.swap(keyspace).fence)
+    }
+
+    /// Returns options with which gets and writes fail once the keyspace was swapped.
+    pub(crate) fn guard(&self, options: RequestOptions) -> RequestOptions {
+        RequestOptions { resolved_at: Some(self.epoch()), ..options }
+    }
+}
+
+/// Looks up a database, after waiting for a pending swap. Reads the latest map if the cached one has no keyspace for it.
+pub(crate) async fn resolve(store: &Store, database: usize, options: &RequestOptions) -> Result<Resolved, Failure> {
+    let mut is_latest = false;
+    loop {
+        match Resolved::cached(store, database) {
+            Some(resolved) if resolved.keyspace.is_some() || is_latest => return Ok(resolved),
+            Some(_) => {
+                store.find_keyspace(DATABASES[database], options).await?;
+                is_latest = true;
+            }
+            None if Instant::now() + POLL_INTERVAL >= options.deadline => {
+                let text = format!("a swap of database {database} has not ended yet");
+                return Err(Failure::Busy { retry_after_ms: 0, text });
+            }
+            None => {
+                store.balancer().request_refresh();
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Returns the keyspace that a database had at some moment during this call. It is for commands on all keys, which are not atomic, and
+/// stay with that keyspace if it is swapped later. Needs only the shard of `key`, which may be any bytes.
+pub(crate) async fn confirm(
+    store: &Store,
+    (database, key): (usize, &[u8]),
+    options: &RequestOptions,
+) -> Result<Option<KeyspaceId>, Failure> {
+    let key = if key.is_empty() { HIDDEN_PREFIX } else { &key[..key.len().min(KEY_BYTES_MAX)] };
+    loop {
+        let resolved = resolve(store, database, options).await?;
+        let Some(keyspace) = resolved.keyspace else { return Ok(None) };
+        // One shard is enough: a swap fences all shards before it takes effect.
+        match store.get(keyspace, key, &resolved.guard(RequestOptions::until(options.deadline))).await {
+            Err(Failure::Aborted { .. }) if Instant::now() < options.deadline => {}
+            read => return read.map(|_| Some(keyspace)),
+        }
+    }
+}
+
+/// Creates the keyspace of a database if it is missing, with as many shards as the default keyspace has.
+pub(crate) async fn create(store: &Store, database: usize, options: &RequestOptions) -> Result<(), Failure> {
+    let routes = store.routes();
+    let default = routes.map().keyspace(DEFAULT_KEYSPACE).map(|keyspace| keyspace.id);
+    let shards = default.map_or(SHARDS_DEFAULT, |default| routes.map().shards_of(default).count() as u32);
+    store.ensure_hashed(DATABASES[database], shards.max(1), REPLICAS_DEFAULT, options).await.map(drop)
+}
+
+/// Exchanges two databases.
+pub(crate) async fn swap(store: &Store, databases: [usize; 2], options: &RequestOptions) -> Result<(), Failure> {
+    options.caller.check_admin()?;
+    let names = databases.map(|database| DATABASES[database]);
+    let is_missing = async |name| store.find_keyspace(name, options).await.map(|found| found.is_none());
+    if names[0] == names[1] || (is_missing(names[0]).await? && is_missing(names[1]).await?) {
+        return Ok(());
+    }
+    tracing::info!(target: "shkv::audit", by = options.caller.name(), ?names, "a Redis client swaps two keyspaces");
+    for database in databases {
+        create(store, database, options).await?;
+    }
+    // The reply must not come after the client's own timeout: a client that retried the swap would undo it.
+    let swapped = store.balancer().swap_keyspaces(names.map(str::to_owned), options.deadline);
+    let timed_out = |_| Failure::unknown("the swap was not confirmed in time");
+    tokio::time::timeout_at(options.deadline, swapped).await.map_err(timed_out)?
+}

@@ -1,0 +1,369 @@
+//! The rows that an evaluation reads and changes. Pure.
+
+use super::encoding::{CollectionType, FLAT_BYTES_MAX, tree_in};
+use super::tree::{Pages, Tree};
+use crate::commands::collections::contents::{Contents, OpResult};
+use crate::commands::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
+use crate::commands::collections::fields::Fields;
+use crate::commands::collections::scores::Sorted;
+use crate::commands::key_listing::KeyListing;
+use crate::resp::reply::{Reply, wrong_type};
+use bytes::Bytes;
+use shkv_proto::message::NEVER;
+use std::collections::BTreeMap;
+
+/// The value and expiry of a row.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Row {
+    /// The value. While a collection is decoded, only its type is up to date.
+    pub(crate) value: Bytes,
+    /// Expiry in milliseconds since 1970, or [`NEVER`].
+    pub(crate) expires: u64,
+}
+
+impl Row {
+    /// Returns whether the row or one of its fields has an expiry.
+    pub(crate) fn depends_on_time(&self) -> bool {
+        self.expires != NEVER || first_field_expiry(&self.value).is_some()
+    }
+}
+
+/// A row before and after the commands.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct RowState {
+    /// Whether `version` and `before` were read from the shard. Otherwise the row is treated as absent.
+    pub(crate) is_loaded: bool,
+    /// Version of the row when it was read; `None` if it was absent.
+    pub(crate) version: Option<u64>,
+    /// The row when it was read.
+    pub(crate) before: Option<Row>,
+    /// The current row. It has the expiry of its key until [`RowSet::write_back_all`] converts it to its stored form.
+    pub(crate) row: Option<Row>,
+    /// Whether a result depends on `before`, so that the commit requires that the row has not changed.
+    pub(crate) is_read: bool,
+    /// Whether a command has written the row.
+    pub(crate) is_written: bool,
+    /// Number of items after a collection was written, if known.
+    pub(crate) items: Option<usize>,
+}
+
+/// A message to publish after the commit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Message {
+    pub(crate) channel: Bytes,
+    pub(crate) payload: Bytes,
+    /// Whether it was sent by SPUBLISH.
+    pub(crate) is_sharded: bool,
+}
+
+/// The input and the output of an evaluation.
+///
+/// # Invariants
+/// * A key in `decoded` has a row in `states`, whose value has the collection's type.
+/// * If [`RowSet::is_incomplete`], all results are speculative and are discarded.
+#[derive(Debug, Default)]
+pub(crate) struct RowSet {
+    /// Time of the evaluation, in milliseconds since 1970.
+    pub(crate) now: u64,
+    /// Whether the cluster's feature level is too low for trees.
+    pub(crate) is_flat_only: bool,
+    /// Whether the evaluation runs on a separate thread, and may take long.
+    pub(crate) is_on_own_thread: bool,
+    /// Seed of random selections. It is the same for each evaluation of a command, so that they need the same pages.
+    pub(crate) seed: u64,
+    /// States of the rows by key.
+    pub(crate) states: BTreeMap<Bytes, RowState>,
+    /// The pages of large collections.
+    pub(crate) pages: Pages,
+    /// Listings of keys that commands need, with their replies once they are loaded.
+    pub(crate) listings: Vec<(KeyListing, Option<Reply>)>,
+    /// The client, whose rights to channels are checked.
+    pub(crate) caller: shkv_proto::access::Caller,
+    /// Messages to publish.
+    pub(crate) messages: Vec<Message>,
+    /// Bytes of rows that commands have processed.
+    pub(crate) processed_bytes: usize,
+    /// Bytes by which writes have enlarged values. A short command such as SETRANGE can add 16 MiB.
+    pub(crate) added_bytes: usize,
+    /// Set by a command that needs more time than a task of the runtime may take. The evaluation is repeated on a separate thread.
+    pub(crate) needs_own_thread: bool,
+    /// Set by a command to fail its whole transaction without any effect. The text is the reply, without the code `ERR`.
+    pub(crate) abort: Option<String>,
+    /// Whether all commands have run, and the collections are encoded. An `abort` then cannot be attributed to one transaction.
+    pub(crate) is_encoded: bool,
+    /// Decoded collections, each with whether it has changed since it was last encoded into its row.
+    decoded: BTreeMap<Bytes, (Contents, bool)>,
+    seeds_drawn: u64,
+    lacks_rows: bool,
+}
+
+impl RowSet {
+    /// Returns an empty set of rows.
+    pub(crate) fn new(now: u64, seed: u64, pages: Pages) -> Self {
+        Self { now, seed, pages, ..Self::default() }
+    }
+
+    /// Adds a row that was read from its shard.
+    pub(crate) fn load(&mut self, key: Bytes, stored: Option<(u64, Row)>) {
+        let (version, before) = stored.unzip();
+        let row = before.clone().map(visible_row);
+        self.states.insert(key, RowState { is_loaded: true, version, before, row, ..RowState::default() });
+    }
+
+    /// Discards the results of an evaluation, and keeps what was loaded.
+    pub(crate) fn reset(&mut self) {
+        self.states.retain(|_, state| state.is_loaded);
+        for state in self.states.values_mut() {
+            state.row = state.before.clone().map(visible_row);
+            (state.is_read, state.is_written, state.items) = (false, false, None);
+        }
+        self.pages.reset();
+        self.listings.retain(|(_, reply)| reply.is_some());
+        self.messages.clear();
+        self.decoded.clear();
+        (self.processed_bytes, self.added_bytes, self.seeds_drawn, self.abort) = (0, 0, 0, None);
+        (self.needs_own_thread, self.lacks_rows, self.is_encoded) = (false, false, false);
+    }
+
+    /// Returns whether a command has needed a row, a page or a listing that is not loaded.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.lacks_rows || self.pages.is_incomplete()
+    }
+
+    /// Returns a seed for a random selection.
+    pub(crate) fn next_seed(&mut self) -> u64 {
+        self.seeds_drawn += 1;
+        self.seed.wrapping_add(self.seeds_drawn)
+    }
+
+    /// Returns the reply to KEYS, SCAN or a similar command. It is not isolated: the commit does not check it.
+    pub(crate) fn listing(&mut self, listing: &KeyListing) -> Reply {
+        match self.listings.iter().find(|(other, _)| other == listing) {
+            Some((_, Some(reply))) => return reply.clone(),
+            Some((_, None)) => {}
+            None => self.listings.push((listing.clone(), None)),
+        }
+        self.lacks_rows = true;
+        Reply::error("the keys are not loaded")
+    }
+
+    /// Returns the state of a row, and records that the results depend on it.
+    pub(crate) fn read(&mut self, key: &Bytes) -> &mut RowState {
+        let state = self.states.entry(key.clone()).or_default();
+        if !state.is_written {
+            state.is_read = true;
+            self.lacks_rows |= !state.is_loaded;
+        }
+        state
+    }
+
+    /// Returns a row.
+    pub(crate) fn row(&mut self, key: &Bytes) -> Option<&Row> {
+        self.read(key).row.as_ref()
+    }
+
+    /// Returns the value of a row that holds a string, or an error if it holds a collection.
+    pub(crate) fn string(&mut self, key: &Bytes) -> Result<Option<Bytes>, Reply> {
+        match self.row(key) {
+            Some(row) if CollectionType::of(&row.value).is_some() => Err(wrong_type()),
+            row => Ok(row.map(|row| row.value.clone())),
+        }
+    }
+
+    /// Returns the value of a row, unless it is absent or a decoded collection.
+    pub(crate) fn encoded_value(&mut self, key: &Bytes) -> Option<Bytes> {
+        if self.decoded.contains_key(key) { None } else { self.row(key).map(|row| row.value.clone()) }
+    }
+
+    /// Writes a row without reading it. A row that has expired is removed.
+    pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, expires: u64) {
+        self.decoded.remove(key);
+        let state = self.states.entry(key.clone()).or_default();
+        self.added_bytes += value.len().saturating_sub(state.row.as_ref().map_or(0, |row| row.value.len()));
+        (state.row, state.is_written, state.items) =
+            ((expires > self.now).then_some(Row { value, expires }), true, None);
+    }
+
+    /// Sets the value of a row and keeps its expiry.
+    pub(crate) fn replace(&mut self, key: &Bytes, value: Bytes) {
+        let expires = self.row(key).map_or(NEVER, |row| row.expires);
+        self.put(key, value, expires);
+    }
+
+    /// Removes a row. Returns whether it existed. The pages of a collection are left to [`crate::storage::sweep`].
+    pub(crate) fn remove(&mut self, key: &Bytes) -> bool {
+        self.decoded.remove(key);
+        let state = self.read(key);
+        let existed = state.row.take().is_some();
+        state.is_written |= existed;
+        existed
+    }
+
+    /// Sets the expiry of a row, if it exists.
+    pub(crate) fn expire(&mut self, key: &Bytes, expires: u64) {
+        if expires <= self.now {
+            self.remove(key);
+        } else if let RowState { row: Some(row), is_written, .. } = self.read(key) {
+            *is_written |= std::mem::replace(&mut row.expires, expires) != expires;
+        }
+    }
+
+    /// Runs an operation on a collection of any type. An absent row is an empty collection of type `kind`. An operation that fails must not
+    /// have changed the collection, unless a page was missing.
+    pub(crate) fn with_contents<T>(
+        &mut self,
+        key: &Bytes,
+        kind: CollectionType,
+        operation: impl FnOnce(&mut Contents) -> Result<OpResult<T>, Reply>,
+    ) -> Result<T, Reply> {
+        let (mut contents, was_changed) = match self.decoded.remove(key) {
+            Some(decoded) => decoded,
+            None => {
+                let value = self.encoded_value(key);
+                self.processed_bytes += value.as_ref().map_or(0, Bytes::len);
+                (Contents::of(key, value.as_ref(), kind, &self.pages, self.now)?, false)
+            }
+        };
+        let result = operation(&mut contents);
+        let is_changed = matches!(&result, Ok(OpResult { is_changed: true, .. }));
+        if contents.exists() {
+            let state = self.read(key);
+            state.row.get_or_insert_with(|| Row { value: contents.kind().tree_prefix().freeze(), expires: NEVER });
+            state.is_written |= is_changed;
+            self.decoded.insert(key.clone(), (contents, was_changed || is_changed));
+        } else if was_changed || is_changed {
+            self.remove(key);
+        }
+        result.map(|result| result.reply)
+    }
+
+    /// Runs an operation on a hash.
+    pub(crate) fn with_hash<T>(
+        &mut self,
+        key: &Bytes,
+        operation: impl FnOnce(&mut HashFields) -> Result<OpResult<T>, Reply>,
+    ) -> Result<T, Reply> {
+        self.with_contents(key, CollectionType::Hash, |contents| {
+            let Contents::Hash(hash) = contents else { return Err(wrong_type()) };
+            let result = operation(hash)?;
+            if result.is_changed {
+                hash.finish()?;
+            }
+            Ok(result)
+        })
+    }
+
+    /// Runs an operation on a set.
+    pub(crate) fn with_set<T>(
+        &mut self,
+        key: &Bytes,
+        operation: impl FnOnce(&mut Fields) -> Result<OpResult<T>, Reply>,
+    ) -> Result<T, Reply> {
+        self.with_contents(key, CollectionType::Set, |contents| match contents {
+            Contents::Set(members) => operation(members),
+            _ => Err(wrong_type()),
+        })
+    }
+
+    /// Runs an operation on a sorted set.
+    pub(crate) fn with_sorted<T>(
+        &mut self,
+        key: &Bytes,
+        operation: impl FnOnce(&mut Sorted) -> Result<OpResult<T>, Reply>,
+    ) -> Result<T, Reply> {
+        self.with_contents(key, CollectionType::SortedSet, |contents| match contents {
+            Contents::Sorted(sorted) => operation(sorted),
+            _ => Err(wrong_type()),
+        })
+    }
+
+    /// Runs an operation on a list.
+    pub(crate) fn with_list<T>(
+        &mut self,
+        key: &Bytes,
+        operation: impl FnOnce(&mut Tree) -> Result<OpResult<T>, Reply>,
+    ) -> Result<T, Reply> {
+        self.with_contents(key, CollectionType::List, |contents| match contents {
+            Contents::List(list) => operation(list),
+            _ => Err(wrong_type()),
+        })
+    }
+
+    /// Replaces a row by a new collection, or removes it if the collection is empty. Returns the number of items as a reply.
+    pub(crate) fn put_collection(&mut self, key: &Bytes, contents: Contents) -> Reply {
+        let count = contents.len();
+        if contents.exists() {
+            self.put(key, contents.kind().tree_prefix().freeze(), NEVER);
+            self.decoded.insert(key.clone(), (contents, true));
+        } else {
+            self.remove(key);
+        }
+        Reply::Int(count as i64)
+    }
+
+    /// Returns a row whose value does not refer to pages, for a copy.
+    pub(crate) fn export(&mut self, key: &Bytes) -> Result<Option<Row>, Reply> {
+        let Some(mut row) = self.row(key).cloned() else { return Ok(None) };
+        if let Some(kind) = CollectionType::of(&row.value) {
+            row.value = self.with_contents(key, kind, |contents| contents.whole_value().map(OpResult::unchanged))?;
+        }
+        Ok(Some(row))
+    }
+
+    /// Writes a row that [`RowSet::export`] has returned.
+    pub(crate) fn import(&mut self, key: &Bytes, Row { value, expires }: Row) -> Result<(), Reply> {
+        match CollectionType::of(&value) {
+            Some(kind) if value.len() > FLAT_BYTES_MAX || tree_in(&value).is_some() => {
+                let mut contents = Contents::of(key, Some(&value), kind, &self.pages, self.now)?;
+                if contents.tree().is_some_and(|tree| tree.has_pages()) {
+                    return Err(Reply::error("the value refers to the pages of a collection"));
+                }
+                self.put_collection(key, contents);
+                self.expire(key, expires);
+            }
+            _ => self.put(key, value, expires),
+        }
+        Ok(())
+    }
+
+    /// Moves a row to another key, if it exists.
+    pub(crate) fn rename(&mut self, from: &Bytes, to: &Bytes) -> Result<(), Reply> {
+        let Some(Row { value, expires }) = self.row(from).cloned() else { return Ok(()) };
+        if let Some(kind) = CollectionType::of(&value).filter(|_| tree_in(&value).is_some()) {
+            self.with_contents(from, kind, |contents| {
+                contents.tree().iter().for_each(|tree| tree.set_owner(to));
+                Ok(OpResult::unchanged(()))
+            })?;
+        }
+        let decoded = self.decoded.remove(from);
+        self.remove(from);
+        self.put(to, value, expires);
+        if let Some((contents, _)) = decoded.filter(|_| expires > self.now) {
+            self.decoded.insert(to.clone(), (contents, true));
+        }
+        Ok(())
+    }
+
+    /// Encodes a changed collection into its row, and drops the decoded form. Sets `abort` if it cannot be stored.
+    pub(crate) fn write_back(&mut self, key: &Bytes) {
+        if let Some((contents, true)) = self.decoded.remove(key) {
+            let items = contents.len();
+            match contents.store(key, &self.pages, !self.is_flat_only) {
+                Ok(value) => self.replace(key, value),
+                Err(text) => self.abort = Some(text),
+            }
+            self.read(key).items = Some(items);
+        }
+    }
+
+    /// Encodes all changed collections into their rows, for the commit.
+    pub(crate) fn write_back_all(&mut self) {
+        while let Some(key) = self.decoded.keys().next().cloned() {
+            self.write_back(&key);
+        }
+        for state in self.states.values_mut().filter(|state| state.is_written) {
+            state.row = state.row.take().map(stored_row);
+        }
+        self.is_encoded = true;
+    }
+}

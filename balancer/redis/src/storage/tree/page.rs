@@ -1,0 +1,203 @@
+//! The nodes of a tree, their encoding, and the keys of the rows that store them. Pure, except for random numbers.
+//!
+//! A node is encoded as its height (one byte, 0 for a leaf) and its entries. An entry of a leaf is a key and a value. An entry of an inner
+//! node is a separator, the number of items below the child, and the child's page number and stamp. Keys, values and separators are
+//! prefixed with their length; lengths and counts are LEB128 varints; other numbers have 8 bytes, big-endian. A page is a row that holds
+//! its stamp and a node.
+
+use crate::HIDDEN_PREFIX;
+use crate::storage::encoding::{Damaged, put_item, put_varint, take_item, take_varint};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use rand::RngExt;
+use shkv_net::platform;
+use shkv_proto::hashing::key_hash;
+
+/// Maximum height of a tree. It limits the recursion if a root is forged.
+const HEIGHT_MAX: u8 = 48;
+/// Maximum number of items below a child, so that sums cannot overflow.
+const COUNT_MAX: u64 = 1 << 40;
+/// Number of leading bits in which the hash of a page's key equals the hash of its collection's key. With up to a few hundred shards, both
+/// rows are then nearly always in the same shard, and a write needs no two-phase commit. Correctness does not depend on it.
+const SHARED_HASH_BITS: u32 = 10;
+
+/// An entry of a leaf. The items of a list have empty keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Item {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+}
+
+/// A node. Inner nodes are never empty.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Node {
+    Leaf(Vec<Item>),
+    Inner { height: u8, children: Vec<Child> },
+}
+
+/// An entry of an inner node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Child {
+    /// Greater than all keys of earlier children, and not greater than any key of this child. It has no meaning in the first child.
+    pub(super) separator: Bytes,
+    /// Number of items below the child.
+    pub(super) count: usize,
+    pub(super) link: Link,
+}
+
+/// Where the node of a child is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Link {
+    /// In a page.
+    Stored(PageVersion),
+    /// In memory. `number` is the page that it will replace.
+    Changed { number: Option<u64>, node: Box<Node> },
+}
+
+/// One version of a page. Each write of a page draws a new random stamp, so a version identifies its content and can be cached.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct PageVersion {
+    pub(crate) number: u64,
+    pub(crate) stamp: u64,
+}
+
+impl Node {
+    pub(super) fn height(&self) -> u8 {
+        match self {
+            Self::Leaf(_) => 0,
+            Self::Inner { height, .. } => *height,
+        }
+    }
+
+    /// Returns the number of items in and below the node.
+    pub(super) fn count(&self) -> usize {
+        match self {
+            Self::Leaf(items) => items.len(),
+            Self::Inner { children, .. } => children.iter().map(|child| child.count).sum(),
+        }
+    }
+
+    /// Returns the number of entries.
+    pub(super) fn width(&self) -> usize {
+        match self {
+            Self::Leaf(items) => items.len(),
+            Self::Inner { children, .. } => children.len(),
+        }
+    }
+
+    /// Returns the approximate encoded size of an entry.
+    pub(super) fn entry_bytes(&self, at: usize) -> usize {
+        match self {
+            Self::Leaf(items) => items[at].key.len() + items[at].value.len() + 2,
+            Self::Inner { children, .. } => children[at].separator.len() + 19,
+        }
+    }
+
+    /// Returns the approximate encoded size.
+    pub(super) fn bytes(&self) -> usize {
+        (0..self.width()).map(|at| self.entry_bytes(at)).sum()
+    }
+
+    /// Removes the entries from `at` on, and returns their separator and their node. `at` must be inside the node, and not 0.
+    pub(super) fn split_off(&mut self, at: usize) -> (Bytes, Self) {
+        match self {
+            Self::Leaf(items) => {
+                let (left, right) = (&items[at - 1].key, &items[at].key);
+                let common = left.iter().zip(right.iter()).take_while(|(a, b)| a == b).count();
+                (Bytes::copy_from_slice(&right[..right.len().min(common + 1)]), Self::Leaf(items.split_off(at)))
+            }
+            Self::Inner { height, children } => {
+                (children[at].separator.clone(), Self::Inner { height: *height, children: children.split_off(at) })
+            }
+        }
+    }
+
+    /// Appends the encoded node. All children must be stored.
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(self.height());
+        match self {
+            Self::Leaf(items) => {
+                for Item { key, value } in items {
+                    put_item(key, out);
+                    put_item(value, out);
+                }
+            }
+            Self::Inner { children, .. } => {
+                for Child { separator, count, link } in children {
+                    let Link::Stored(PageVersion { number, stamp }) = link else {
+                        unreachable!("children are stored before their parent")
+                    };
+                    put_item(separator, out);
+                    put_varint(*count as u64, out);
+                    out.put_u64(*number);
+                    out.put_u64(*stamp);
+                }
+            }
+        }
+    }
+
+    /// Decodes a node. Its keys and values share the memory of `rest`.
+    pub(super) fn decode(mut rest: Bytes) -> Result<Self, Damaged> {
+        let height = rest.try_get_u8().ok().filter(|height| *height <= HEIGHT_MAX).ok_or(Damaged)?;
+        if height == 0 {
+            let mut items = Vec::new();
+            while !rest.is_empty() {
+                items.push(Item { key: take_item(&mut rest)?, value: take_item(&mut rest)? });
+            }
+            return Ok(Self::Leaf(items));
+        }
+        let mut children = Vec::new();
+        while !rest.is_empty() || children.is_empty() {
+            let (separator, count) = (take_item(&mut rest)?, take_varint(&mut rest)?);
+            if !(1..=COUNT_MAX).contains(&count) || rest.len() < 16 {
+                return Err(Damaged);
+            }
+            let link = Link::Stored(PageVersion { number: rest.get_u64(), stamp: rest.get_u64() });
+            children.push(Child { separator, count: count as usize, link });
+        }
+        Ok(Self::Inner { height, children })
+    }
+
+    /// Decodes the value of a page's row. Returns `None` if it holds another version.
+    pub(crate) fn of_page(mut value: Bytes, version: PageVersion) -> Result<Option<Self>, Damaged> {
+        if value.try_get_u64().map_err(|_| Damaged)? == version.stamp {
+            Self::decode(value).map(Some)
+        } else {
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the common prefix of the rows that name the owners of trees. The id of the tree follows it, and the value is the owner's key.
+pub(crate) fn owners_prefix() -> Vec<u8> {
+    [HIDDEN_PREFIX, b"o"].concat()
+}
+
+/// Returns the key of the row that names the owner of a tree.
+pub(crate) fn owner_key(tree: u64) -> Bytes {
+    [&owners_prefix()[..], &tree.to_be_bytes()].concat().into()
+}
+
+/// Returns the common prefix of the pages of a tree.
+pub(crate) fn pages_prefix(tree: u64) -> Vec<u8> {
+    [HIDDEN_PREFIX, b"p", &tree.to_be_bytes()].concat()
+}
+
+/// Returns the key of a page.
+pub(crate) fn page_key(tree: u64, number: u64) -> Bytes {
+    [&pages_prefix(tree)[..], &number.to_be_bytes()].concat().into()
+}
+
+/// Returns a random number other than 0 which, appended to `prefix`, gives a key whose hash is near `hash`.
+pub(super) fn number_near(mut prefix: Vec<u8>, hash: u64) -> u64 {
+    let (at, mut number) = (prefix.len(), platform::rng().random_range(1..u64::MAX / 2));
+    prefix.resize(at + 8, 0);
+    // Each attempt succeeds with a probability of 2^-SHARED_HASH_BITS.
+    for _ in 0..32 << SHARED_HASH_BITS {
+        number += 1;
+        prefix[at..].copy_from_slice(&number.to_be_bytes());
+        if (key_hash(&prefix) ^ hash).leading_zeros() >= SHARED_HASH_BITS {
+            break;
+        }
+    }
+    number
+}
