@@ -1,9 +1,9 @@
 //! Connects client commands to the cluster, and finds out why a call was not answered.
 
-use crate::access;
 use crate::args::Global;
-use crate::health;
-use crate::outcome::CliError;
+use crate::cluster::access;
+use crate::status::health;
+use crate::terminal::outcome::CliError;
 use shkv_client::{AccessToken, Client, ClientConfig, Error, Keyspace};
 use shkv_proto::map::ShardInfo;
 use std::time::Duration;

@@ -1,48 +1,27 @@
 //! The binary `shkv`: all members of a cluster, and the command-line client. This file sets up the runtime and dispatches to the
 //! modules of the commands.
 
-mod access;
-mod admin;
 mod args;
-mod atomic_ops;
 mod backup;
-mod batch_writer;
-mod builds;
+mod cluster;
 mod connection;
-mod delete_many;
-mod feature_level;
-mod hashing;
-mod health;
 mod keyspaces;
-mod line_reader;
 mod load;
-mod load_progress;
-mod log;
-mod man;
-mod outcome;
-mod output;
-mod prompt;
-mod range;
-mod read_mode;
-mod row_format;
+mod rows;
 mod server;
-mod single_row;
-mod sizes;
-mod sources;
 mod status;
-mod terminal_table;
-mod text_input;
-mod top;
-mod txn;
-mod watch;
+mod terminal;
 
 use args::{Cli, ClusterCommand, Command};
-use outcome::{CliError, Outcome};
+use cluster::{access, admin, feature_level, hashing, read_mode};
+use rows::{atomic_ops, range, single_row, txn, watch};
 use server::process;
 use shkv_proto::message::BuildInfo;
-use status::StatusView;
+use status::{StatusView, top};
 use std::process::ExitCode;
 use std::time::Duration;
+use terminal::outcome::{self, CliError, Outcome};
+use terminal::{log, man, output, prompt};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

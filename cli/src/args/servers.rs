@@ -1,7 +1,7 @@
 //! Arguments of the commands that serve. Pure.
 
 use super::*;
-use crate::sizes;
+use crate::terminal::sizes;
 use shkv_proto::limits::{CAPACITY_DEFAULT, CAPACITY_MAX};
 use shkv_server::REPLACE_AFTER;
 

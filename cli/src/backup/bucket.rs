@@ -409,7 +409,7 @@ impl Drop for BucketLease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outcome::CliError;
+    use crate::terminal::outcome::CliError;
     use object_store::memory::InMemory;
 
     fn bucket(store: impl ObjectStore) -> Bucket {

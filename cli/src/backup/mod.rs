@@ -12,8 +12,8 @@ mod storage;
 mod unfinished;
 
 use crate::args::{Backup, BackupCommand, Global};
-use crate::outcome::{self, CliError, Outcome};
-use crate::output::{after_write, print_result};
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{after_write, print_result};
 use format::BackupDir;
 use serde_json::json;
 use shkv_proto::map::DEFAULT_KEYSPACE;

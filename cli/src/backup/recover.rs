@@ -4,8 +4,8 @@ use super::format::{AccessToken, BackupDir, Keyspace, RestorePoint, Shard, Write
 use super::storage::StorageError;
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Recover};
-use crate::outcome::{self, CliError, Outcome};
-use crate::output::{after_write, print_result};
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{after_write, print_result};
 use serde_json::json;
 use shkv_client::copying::Page;
 use shkv_net::platform;

@@ -4,7 +4,7 @@
 
 #[cfg(feature = "s3")]
 use super::bucket::{Bucket, BucketLease, Object, Upload};
-use crate::outcome::CliError;
+use crate::terminal::outcome::CliError;
 use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};

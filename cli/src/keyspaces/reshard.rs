@@ -3,8 +3,8 @@
 #![expect(clippy::disallowed_methods, reason = "waits between two requests, and reads the clock")]
 
 use crate::args::{Global, Output, ReshardKeyspace, ShardCount};
-use crate::outcome::{self, CliError, Outcome};
-use crate::output::{after_write, print_result};
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{after_write, print_result};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shkv_client::{Client, Error, ReshardStatus};

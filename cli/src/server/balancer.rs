@@ -2,13 +2,13 @@
 
 use crate::args;
 use crate::args::{Global, Output, Provision};
-use crate::outcome::{CliError, Outcome};
-use crate::output::announce;
 use crate::server::NOT_READY_LOG_EVERY;
 use crate::server::config::{bootstrap, http_limits};
 use crate::server::own_nodes::OwnNodes;
 use crate::server::process::Signals;
 use crate::server::security::Security;
+use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::output::announce;
 use serde_json::json;
 use shkv_proto::ClusterId;
 use shkv_server::{Balancer, BalancerConfig};

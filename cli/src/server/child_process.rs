@@ -3,8 +3,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "waits before it checks again")]
 
-use crate::output::UP_LOG_FILTER;
 use crate::server::supervisor::{NodeSpec, StartedNode};
+use crate::terminal::output::UP_LOG_FILTER;
 use rustix::process::{Pid, Signal};
 use shkv_node::DataDirInfo;
 use std::ffi::OsString;

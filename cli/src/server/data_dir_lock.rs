@@ -3,7 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "opens the file that is locked, and waits")]
 
-use crate::outcome::CliError;
+use crate::terminal::outcome::CliError;
 use rustix::fs::{FlockOperation, flock};
 use shkv_node::{DataDirInfo, Node, NodeConfig, StartError};
 use std::fs::{File, OpenOptions};

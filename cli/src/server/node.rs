@@ -4,13 +4,13 @@
 
 use crate::args;
 use crate::args::{Global, Output};
-use crate::outcome::{CliError, Outcome};
-use crate::output::announce;
 use crate::server::config::{http_limits, node_config};
 use crate::server::data_dir_lock::{DataDirLock, start_node};
 use crate::server::process::{Signals, end_of_stdin, wait_for_parent_exit};
 use crate::server::security::Security;
 use crate::server::supervisor::started_node;
+use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::output::announce;
 use serde_json::json;
 use shkv_node::{Node, NodeConfig};
 use shkv_server::{Balancer, BalancerConfig, Listeners, OwnNode};

@@ -4,10 +4,10 @@
 
 use crate::args;
 use crate::args::{Provision, Spawn};
-use crate::outcome::CliError;
 use crate::server::data_dir_lock::io_error_text;
 use crate::server::local_provisioner::{LocalProvisioner, NodeDir, node_dirs};
 use crate::server::security::Security;
+use crate::terminal::outcome::CliError;
 use shkv_proto::ClusterId;
 #[cfg(feature = "docker")]
 use shkv_server::provision::docker::{DockerConfig, DockerProvisioner};

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "waits, and a thread reads standard input to its end")]
 
-use crate::outcome::CliError;
+use crate::terminal::outcome::CliError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::Read;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 
 #![expect(clippy::disallowed_methods, reason = "a task checks files, and waits")]
 
-use crate::access::{SecretSource, read_text_file};
 use crate::args::{self, Global};
-use crate::outcome::CliError;
+use crate::cluster::access::{SecretSource, read_text_file};
+use crate::terminal::outcome::CliError;
 use shkv_net::access::{Keyring, Secrets};
 use shkv_net::addr;
 use shkv_net::platform;

@@ -2,12 +2,12 @@
 
 use crate::args;
 use crate::args::Global;
-use crate::outcome::{CliError, Outcome};
 use crate::server::balancer;
 use crate::server::config::{bootstrap, http_limits, node_config};
 use crate::server::node::{local_addr, own_node, start_unless_stopped};
 use crate::server::process::Signals;
 use crate::server::security::Security;
+use crate::terminal::outcome::{CliError, Outcome};
 use shkv_node::NodeConfig;
 use shkv_server::{Balancer, BalancerConfig, CausalMember, Listeners};
 

@@ -3,8 +3,6 @@
 #![expect(clippy::disallowed_methods, reason = "waits for listeners")]
 
 use crate::args::{Global, Output, Up};
-use crate::outcome::{CliError, Outcome};
-use crate::output::announce;
 use crate::server::NOT_READY_LOG_EVERY;
 use crate::server::balancer::wait_until_ready;
 use crate::server::config::{bootstrap, http_limits};
@@ -14,6 +12,8 @@ use crate::server::own_nodes::retry_start;
 use crate::server::process::Signals;
 use crate::server::security::Security;
 use crate::server::supervisor::StartedNode;
+use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::output::announce;
 use serde_json::json;
 use shkv_proto::ClusterId;
 use shkv_server::provision::InstanceSpec;

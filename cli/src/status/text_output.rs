@@ -1,9 +1,9 @@
 //! Text output of `status`, `nodes` and `shards`, formatted for a terminal of 80 columns.
 
 use super::{StatusDetails, StatusView, behind, leader, moves, replica, state_of};
-use crate::health::{healthy_summary, name_of};
-use crate::sizes;
-use crate::terminal_table::{COLUMNS, table, wrap};
+use crate::status::health::{healthy_summary, name_of};
+use crate::terminal::sizes;
+use crate::terminal::terminal_table::{COLUMNS, table, wrap};
 use shkv_client::{ReshardStatus, StatusDone};
 use shkv_proto::map::{KeyspaceInfo, Map, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::{Control, Event};
@@ -52,7 +52,7 @@ pub fn text(status: &StatusDone, details: &StatusDetails, view: StatusView) -> S
 /// Appends the controller, the nodes, the number of shards, changes in progress, and as many recent events as fit.
 fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>) {
     status.control.iter().for_each(|control| wrap(lines, &controller_text(control), " ", 2));
-    details.level.iter().for_each(|level| wrap(lines, &crate::feature_level::text(level), " ", 2));
+    details.level.iter().for_each(|level| wrap(lines, &crate::cluster::feature_level::text(level), " ", 2));
     lines.push(String::new());
     let (mut rows, _, _) = nodes(status, details);
     let hidden = (rows.len() - 1).saturating_sub(NODES_SHOWN);

@@ -1,0 +1,7 @@
+//! Commands for operators: nodes, cluster settings and access.
+
+pub mod access;
+pub mod admin;
+pub mod feature_level;
+pub mod hashing;
+pub mod read_mode;

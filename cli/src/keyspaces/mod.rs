@@ -1,0 +1,114 @@
+//! The commands `keyspace create`, `reshard`, `drop` and `list`.
+
+mod reshard;
+
+use crate::args::{Global, KeyspaceCommand, Output, ShardCount};
+use crate::connection::connect_to_cluster;
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{Out, after_write, print_result};
+use serde_json::json;
+use shkv_client::{Client, Error, StatusLoads};
+use shkv_proto::KeyspaceId;
+use shkv_proto::limits::SHARDS_DEFAULT;
+use shkv_proto::map::{KeyspaceInfo, Map, Part};
+use shkv_proto::partition::Separator;
+use std::collections::BTreeMap;
+
+/// Runs the command `keyspace create NAME`, `keyspace reshard NAME`, `keyspace drop NAME --yes` or `keyspace list`.
+pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliError> {
+    let client = connect_to_cluster(global).await?;
+    match args {
+        KeyspaceCommand::Create(args) => {
+            let new = client.create_keyspace(&args.name).replicas(args.replicas);
+            let (new, shards) = match (&args.split[..], args.shards, &args.partition_by) {
+                (keys, _, Some(separator)) => (new.split_at(keys).partition_by(separator.as_str()), keys.len() + 1),
+                ([], ShardCount::Of(count), None) => (new.shards(count), count as usize),
+                ([], ShardCount::Auto, None) => (new.auto_shards(), SHARDS_DEFAULT as usize),
+                (keys, _, None) => (new.split_at(keys), keys.len() + 1),
+            };
+            new.await?;
+            let mut json = json!({ "keyspace": args.name, "shards": shards, "replicas": args.replicas });
+            let mut text = format!("keyspace {} has {shards} shards", args.name);
+            if let Some(separator) = &args.partition_by {
+                json["partition_by"] = separator.as_str().into();
+                let noun = if shards == 1 { "shard" } else { "shards" };
+                text =
+                    format!("keyspace {} is partitioned by {:?}, has {shards} {noun}", args.name, separator.as_str());
+            }
+            if args.partition_by.is_some() || (args.split.is_empty() && args.shards == ShardCount::Auto) {
+                json["auto"] = true.into();
+                text += ", and gets as many as it needs";
+            }
+            after_write(&text, print_result(global.output, &text, &json))
+        }
+        KeyspaceCommand::Reshard(args) => reshard::run(global, &client, args).await,
+        KeyspaceCommand::Drop(args) => {
+            client.drop_keyspace(&args.name).await?;
+            let text = format!("dropped {}", args.name);
+            after_write(&text, print_result(global.output, &text, &json!({ "dropped": args.name })))
+        }
+        KeyspaceCommand::List => match client.status().await?.map {
+            Some(map) => {
+                let separators = separators(&client, &map).await.unwrap_or_else(|error| {
+                    outcome::warn(
+                        global.output,
+                        &format!("the separators of partitioned keyspaces are not shown: {error}"),
+                    );
+                    BTreeMap::new()
+                });
+                list(global.output, &map, &client.loads().await?, &separators)
+            }
+            None => Err(CliError::Client(Error::Unavailable { text: "there is no cluster yet".into() })),
+        },
+    }
+}
+
+/// Returns the separators of the partitioned keyspaces. Needs a balancer only if `map` has a keyspace of key ranges.
+pub async fn separators(client: &Client, map: &Map) -> Result<BTreeMap<KeyspaceId, Separator>, Error> {
+    let mut shards = map.keyspaces.iter().flat_map(|keyspace| map.shards_of(keyspace.id));
+    let has_ranges = shards.any(|info| matches!(info.part, Part::Range { .. }));
+    if has_ranges { client.separators().await } else { Ok(BTreeMap::new()) }
+}
+
+fn list(
+    format: Output,
+    map: &Map,
+    loads: &StatusLoads,
+    separators: &BTreeMap<KeyspaceId, Separator>,
+) -> Result<Outcome, CliError> {
+    let mut out = Out::new();
+    let all = map.keyspaces.iter().map(|keyspace| {
+        let is_auto = loads.auto.contains(&keyspace.id);
+        (keyspace, map.shards_of(keyspace.id).count(), is_auto, bytes(map, loads, keyspace))
+    });
+    match format {
+        Output::Text => {
+            let heading = if separators.is_empty() { "" } else { " partition-by" };
+            out.line(&format!("{:<24} {:>6} {:>8}{heading}", "keyspace", "shards", "replicas"))?;
+            for (keyspace, shards, ..) in all {
+                let rule = separators.get(&keyspace.id).map_or_else(String::new, |it| format!(" {:?}", it.as_str()));
+                out.line(&format!("{:<24} {shards:>6} {:>8}{rule}", keyspace.name, keyspace.replicas))?;
+            }
+        }
+        Output::Json | Output::Jsonl => {
+            let json: Vec<_> = all
+                .map(|(keyspace, shards, is_auto, bytes)| {
+                    json!({
+                        "keyspace": keyspace.name, "shards": shards, "replicas": keyspace.replicas, "auto": is_auto,
+                        "bytes": bytes, "partition_by": separators.get(&keyspace.id),
+                    })
+                })
+                .collect();
+            out.json_line(&json!({ "keyspaces": json }))?;
+        }
+    }
+    out.flush()?;
+    Ok(Outcome::Done)
+}
+
+/// Returns the bytes of a keyspace's rows on disk, counting one replica of each shard. `None` if any shard has not reported its size.
+fn bytes(map: &Map, loads: &StatusLoads, keyspace: &KeyspaceInfo) -> Option<u64> {
+    let reported = || loads.nodes.iter().flat_map(|(_, load)| &load.shards);
+    let shards = map.shards_of(keyspace.id);
+    shards.map(|info| reported().filter(|load| load.shard == info.id).filter_map(|load| load.bytes).max()).sum()
+}

@@ -1,0 +1,272 @@
+//! Writes rows in concurrent batches, and keeps the order of the rows of each key. Batches contain only puts, which are idempotent,
+//! so they are retried even after an unknown outcome.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock, waits before another try")]
+
+use crate::args::{Global, Output};
+use crate::load::Input;
+use crate::load::line_reader::LinePosition;
+use crate::rows::row_format::Row;
+use crate::terminal::outcome::CliError;
+use bytes::Bytes;
+use indicatif::{ProgressBar, ProgressStyle};
+use shkv_client::{Client, Error, Keyspace};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{IsTerminal, stderr};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// Maximum number of rows in a batch, before it is split by shard.
+const BATCH_ROWS: usize = 2_000;
+/// Maximum size of a batch in bytes. A larger row is sent alone.
+const BATCH_BYTES: usize = 1 << 20;
+/// Maximum number of batches in flight.
+const IN_FLIGHT_MAX: usize = 8;
+/// Maximum number of attempts to write rows.
+const ATTEMPTS_MAX: u32 = 12;
+/// Initial delay before a retry; it doubles up to [`PAUSE_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// Maximum delay before a retry.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Interval at which the progress file is written.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// Maximum time to live of a row: a hundred years.
+const EXPIRY_MS_MAX: u64 = 100 * 365 * 86_400_000;
+
+/// Rows by key, with their values and expiry times.
+type BatchRows = BTreeMap<Bytes, (Bytes, Option<Instant>)>;
+
+/// A load in progress.
+///
+/// # Invariants
+/// * No key is in two batches in flight, so two rows of one key are never written in the wrong order.
+/// * All rows before `acked_position` are acknowledged, and that position is at the end of a line.
+pub struct BatchWriter {
+    client: Client,
+    keyspace: Keyspace,
+    timeout: Duration,
+    next_batch: NextBatch,
+    in_flight: JoinSet<(u64, Result<(), Error>)>,
+    in_flight_keys: BTreeSet<Bytes>,
+    /// Sent batches in input order, starting with the oldest unacknowledged one. Its number is `first_batch`.
+    sent: VecDeque<SentBatch>,
+    first_batch: u64,
+    acked_position: LinePosition,
+    rows: u64,
+    bar: ProgressBar,
+    began: Instant,
+    progress_written: Instant,
+}
+
+/// Rows of the next batch.
+#[derive(Default)]
+struct NextBatch {
+    rows: BatchRows,
+    bytes: usize,
+    lines: u64,
+    end: LinePosition,
+}
+
+/// A batch that was sent.
+struct SentBatch {
+    keys: Vec<Bytes>,
+    rows: u64,
+    end: LinePosition,
+    done: bool,
+}
+
+impl BatchWriter {
+    /// Creates a load that starts at the position of `input`.
+    pub fn new(client: Client, keyspace: Keyspace, global: &Global, input: &Input) -> Self {
+        let now = Instant::now();
+        Self {
+            client,
+            keyspace,
+            timeout: global.timeout,
+            next_batch: NextBatch::default(),
+            in_flight: JoinSet::new(),
+            in_flight_keys: BTreeSet::new(),
+            sent: VecDeque::new(),
+            first_batch: 0,
+            acked_position: input.start,
+            rows: 0,
+            bar: bar(global.output, input),
+            began: now,
+            progress_written: now,
+        }
+    }
+
+    /// Returns the number of acknowledged rows, and the position before which all rows are acknowledged.
+    pub fn finish(self) -> (u64, LinePosition) {
+        self.bar.finish_and_clear();
+        (self.rows, self.acked_position)
+    }
+
+    /// Loads all lines. If a line is malformed, first loads all rows before it.
+    pub async fn write_all(&mut self, input: &mut Input) -> Result<(), CliError> {
+        let mut position = input.start;
+        let error = loop {
+            match input.lines.next().and_then(|line| line.map(|row| self.check(row)).transpose()) {
+                Ok(None) => break None,
+                Ok(Some(Some(row))) => self.add(row, input.lines.at()).await?,
+                Ok(Some(None)) => {}
+                Err(error) => break Some(error),
+            }
+            position = input.lines.at();
+            if self.progress_written.elapsed() > PROGRESS_EVERY {
+                self.progress_written = Instant::now();
+                input.save_progress(self.acked_position);
+            }
+        };
+        self.send().await?;
+        while !self.in_flight.is_empty() {
+            self.wait_for_batch().await?;
+        }
+        self.acked_position = position;
+        let error_text = |error| match self.rows {
+            0 => format!("line {}: {error}", position.lines + 1),
+            rows => format!("line {}: {error}; the {rows} rows before it are loaded", position.lines + 1),
+        };
+        error.map_or(Ok(()), |error| Err(CliError::Usage(error_text(error))))
+    }
+
+    /// Checks a row against the size limits before it joins a batch, so that an error can name its line.
+    fn check(&self, row: Option<Row>) -> Result<Option<Row>, String> {
+        let limits = self.client.limits();
+        let Some((key, value, _)) = &row else { return Ok(None) };
+        let too_large = |part, bytes: usize, max| format!("the {part} is {bytes} bytes; the limit is {max}");
+        if key.is_empty() {
+            return Err("the key is empty".into());
+        }
+        if key.len() > limits.key_bytes_max as usize {
+            return Err(too_large("key", key.len(), limits.key_bytes_max));
+        }
+        if value.len() > limits.value_bytes_max as usize {
+            return Err(too_large("value", value.len(), limits.value_bytes_max));
+        }
+        Ok(row)
+    }
+
+    async fn add(&mut self, (key, value, expires_in_ms): Row, end: LinePosition) -> Result<(), CliError> {
+        let bytes = key.len() + value.len();
+        if self.next_batch.bytes + bytes > BATCH_BYTES {
+            self.send().await?;
+        }
+        let expires = expires_in_ms.map(|ms| Instant::now() + Duration::from_millis(ms.min(EXPIRY_MS_MAX)));
+        self.next_batch.rows.insert(key.into(), (value.into(), expires)); // the last row of a key in a batch replaces earlier ones
+        self.next_batch.bytes += bytes;
+        self.next_batch.lines += 1;
+        self.next_batch.end = end;
+        if self.next_batch.rows.len() >= BATCH_ROWS {
+            self.send().await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the collected rows as soon as fewer than [`IN_FLIGHT_MAX`] batches are in flight and none of them has one of these keys.
+    async fn send(&mut self) -> Result<(), CliError> {
+        let NextBatch { rows, lines, end, .. } = std::mem::take(&mut self.next_batch);
+        if rows.is_empty() {
+            return Ok(());
+        }
+        while self.in_flight.len() >= IN_FLIGHT_MAX || rows.keys().any(|key| self.in_flight_keys.contains(key)) {
+            self.wait_for_batch().await?;
+        }
+        let keys: Vec<Bytes> = rows.keys().cloned().collect();
+        self.in_flight_keys.extend(keys.iter().cloned());
+        let number = self.first_batch + self.sent.len() as u64;
+        self.sent.push_back(SentBatch { keys, rows: lines, end, done: false });
+        let (keyspace, timeout) = (self.keyspace.clone(), self.timeout);
+        self.in_flight.spawn(async move { (number, put_all(&keyspace, rows, timeout).await) });
+        Ok(())
+    }
+
+    /// Waits until a batch is acknowledged, and advances the position past all complete batches at the front.
+    async fn wait_for_batch(&mut self) -> Result<(), CliError> {
+        let Some(joined) = self.in_flight.join_next().await else { return Ok(()) };
+        let (number, outcome) = joined.map_err(|error| CliError::Failed(format!("a batch was stopped: {error}")))?;
+        outcome?;
+        let sent = &mut self.sent[(number - self.first_batch) as usize];
+        sent.done = true;
+        for key in &sent.keys {
+            self.in_flight_keys.remove(key);
+        }
+        while let Some(sent) = self.sent.pop_front_if(|sent| sent.done) {
+            self.first_batch += 1;
+            self.rows += sent.rows;
+            self.acked_position = sent.end;
+        }
+        self.bar.set_position(self.acked_position.offset);
+        let rate = self.rows as f64 / self.began.elapsed().as_secs_f64().max(1e-6);
+        self.bar.set_message(format!("{rate:.0} rows/s"));
+        Ok(())
+    }
+}
+
+/// Writes rows with one concurrent batch for each shard, which is cheaper than a batch across shards.
+async fn put_all(keyspace: &Keyspace, rows: BatchRows, timeout: Duration) -> Result<(), Error> {
+    let mut by_shard: BTreeMap<Option<u32>, Vec<_>> = BTreeMap::new();
+    for (key, row) in rows {
+        by_shard.entry(keyspace.shard_of(&key)).or_default().push((key, row));
+    }
+    let mut parts = JoinSet::new();
+    for rows in by_shard.into_values() {
+        let keyspace = keyspace.clone();
+        parts.spawn(async move { put_shard_rows(&keyspace, &rows, timeout).await });
+    }
+    let mut result = Ok(());
+    while let Some(joined) = parts.join_next().await {
+        let done = joined.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() }));
+        if result.is_ok() || matches!(done, Err(Error::Refused { .. })) {
+            result = done;
+        }
+    }
+    result
+}
+
+/// Writes rows atomically. Makes up to [`ATTEMPTS_MAX`] attempts; a refusal is not retried.
+async fn put_shard_rows(
+    keyspace: &Keyspace,
+    rows: &[(Bytes, (Bytes, Option<Instant>))],
+    timeout: Duration,
+) -> Result<(), Error> {
+    let time_left = |at: &Instant| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+    let mut tries = 0;
+    loop {
+        let done = match rows {
+            // A single row may exceed the size limit of a batch.
+            [(key, (value, None))] => keyspace.put(key, value.clone()).deadline(timeout).await.map(drop),
+            [(key, (value, Some(at)))] => {
+                keyspace.put(key, value.clone()).ttl(time_left(at)).deadline(timeout).await.map(drop)
+            }
+            rows => {
+                let empty = keyspace.batch().deadline(timeout);
+                let put = |batch: shkv_client::Batch, (key, (value, expires)): &(Bytes, (Bytes, Option<Instant>))| {
+                    let batch = batch.put(key, value.clone());
+                    match expires {
+                        Some(at) => batch.ttl(time_left(at)),
+                        None => batch,
+                    }
+                };
+                rows.iter().fold(empty, put).await.map(drop)
+            }
+        };
+        let Err(error) = done else { return Ok(()) };
+        tries += 1;
+        if matches!(error, Error::Refused { .. }) || tries == ATTEMPTS_MAX {
+            return Err(error);
+        }
+        tokio::time::sleep((PAUSE_MIN * (1 << (tries - 1).min(8))).min(PAUSE_MAX)).await;
+    }
+}
+
+/// Creates a progress bar, which is hidden unless standard error is a terminal and the output is text.
+fn bar(output: Output, input: &Input) -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {msg}");
+    match (input.bytes, style) {
+        (Some(bytes), Ok(style)) if output == Output::Text && stderr().is_terminal() => {
+            ProgressBar::new(bytes).with_style(style)
+        }
+        _ => ProgressBar::hidden(),
+    }
+}

@@ -1,0 +1,243 @@
+//! `load`: opens the input, resumes an earlier load, and reports the result.
+
+#![expect(clippy::disallowed_methods, reason = "opens the file and reads the clock")]
+
+pub mod batch_writer;
+pub mod line_reader;
+pub mod load_progress;
+pub mod sources;
+pub mod text_input;
+
+use crate::args::{Format, Global, Load, Output};
+use crate::connection::{connect, with_cause};
+use crate::load::batch_writer::BatchWriter;
+use crate::load::line_reader::{LinePosition, RowReader};
+use crate::load::load_progress::{Identity, Progress, with_suffix};
+use crate::load::sources::{ConvertedLines, Warnings, csv, etcd, redis, resp};
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{after_write, print_result};
+use crate::terminal::sizes;
+use serde_json::json;
+use shkv_client::Client;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::path::PathBuf;
+use std::time::Instant;
+use text_input::TextEncoding;
+
+/// Maximum number of bytes that are read to detect the format of the input.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// Runs the command `load FILE`.
+pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
+    let address = args.file.to_str().filter(|text| resp::is_address(text));
+    let file = address.is_none().then(|| open_input(&args, 0)).transpose()?;
+    let (client, keyspace) = connect(global).await?;
+    let file = match file {
+        Some(file) => file,
+        None => match client.feature_level(None).await {
+            Ok(found) => open_input(&args, found.level)?,
+            Err(shkv_client::Error::Refused { .. }) => open_input(&args, 1)?, // the first release does not know the request
+            Err(error) => return Err(CliError::Client(error)),
+        },
+    };
+    let began = Instant::now();
+    let mut input = Input::new(file, &args, &client, global)?;
+    let mut writer = BatchWriter::new(client.clone(), keyspace, global, &input);
+    let result = writer.write_all(&mut input).await;
+    let (rows, position) = writer.finish();
+    match &result {
+        Ok(()) => input.remove_progress(),
+        Err(_) => input.save_progress(position),
+    }
+    let (warnings, omitted) = input.warnings.take();
+    for warning in input.lines.warning().map(str::to_owned).into_iter().chain(warnings) {
+        outcome::warn(global.output, &warning);
+    }
+    match result {
+        Ok(()) => {}
+        Err(CliError::Usage(reason)) if rows > 0 && input.can_resume() => {
+            return Err(CliError::Usage(format!("{reason}; correct it, and continue with --resume")));
+        }
+        Err(CliError::Client(error)) => return with_cause(&client, global, None, Err(error)).await,
+        Err(failure) => return Err(failure),
+    }
+    let seconds = began.elapsed().as_secs_f64();
+    let bytes = position.offset - input.start.offset;
+    let rate = rows as f64 / seconds.max(1e-6);
+    let text = format!("loaded {rows} rows, {} in {seconds:.2} s ({rate:.0} rows/s)", sizes::show(bytes));
+    let json = json!({
+        "rows": rows, "bytes": bytes, "seconds": seconds, "rows_per_sec": rate, "resumed_at": input.start.offset,
+        "left_out": omitted,
+    });
+    let json = after_write(&text, print_result(global.output, &text, &json));
+    match omitted {
+        0 => json,
+        count => Err(CliError::Failed(format!("{count} rows were left out, as listed above; all others are loaded"))),
+    }
+}
+
+/// An open input.
+struct OpenInput {
+    source: Box<dyn Read + Send>,
+    /// Size of a regular file, which can be read again to resume the load; otherwise `None`.
+    bytes: Option<u64>,
+    warnings: Warnings,
+}
+
+/// Opens the input. Only an import from Redis depends on the cluster's feature level.
+fn open_input(args: &Load, level: u32) -> Result<OpenInput, CliError> {
+    let path = &args.file;
+    let error = |error: io::Error| {
+        CliError::Failed(format!("cannot read {}: {error}", resp::without_password(&path.to_string_lossy())))
+    };
+    let warnings = Warnings::default();
+    let (source, bytes): (Box<dyn Read + Send>, _) = if path.as_os_str() == "-" {
+        (Box::new(io::stdin()), None)
+    } else if let Some(address) = path.to_str().filter(|text| resp::is_address(text)) {
+        let (address, target, warnings) =
+            (address.to_owned(), redis::Target { as_json: args.json, level }, warnings.clone());
+        (Box::new(ConvertedLines::new(move |out| redis::write(&address, target, out, &warnings)).map_err(error)?), None)
+    } else {
+        let file = File::open(path).map_err(error)?;
+        let metadata = file.metadata().map_err(error)?;
+        if metadata.is_dir() {
+            return Err(CliError::Usage(format!("{} is a directory; expected a file of rows", path.display())));
+        }
+        // Shells pass pipes and open files as paths in these directories, where no progress file can be created.
+        let is_file_descriptor = ["/dev/fd", "/dev/stdin", "/proc"].iter().any(|folder| path.starts_with(folder));
+        (Box::new(file), (metadata.is_file() && !is_file_descriptor).then_some(metadata.len()))
+    };
+    if bytes.is_none() && (args.resume || args.progress.is_some()) {
+        return Err(CliError::Usage("a load from standard input or a pipe cannot be resumed; load from a file".into()));
+    }
+    Ok(OpenInput { source, bytes, warnings })
+}
+
+/// The parsed input of a load, and its progress file.
+pub struct Input {
+    /// The lines after `start`.
+    pub lines: RowReader,
+    /// Position at which the load starts.
+    pub start: LinePosition,
+    /// Size of the input in bytes, if it is a file that needs neither decompression nor conversion.
+    pub bytes: Option<u64>,
+    /// Warnings of the conversion to lines.
+    warnings: Warnings,
+    /// Whether the text is identical to the bytes of the file.
+    is_plain: bool,
+    progress: Option<ProgressFile>,
+    output: Output,
+}
+
+/// The progress file.
+struct ProgressFile {
+    path: PathBuf,
+    identity: Identity,
+    /// Whether a write to it has failed. The load then continues without it.
+    has_failed: bool,
+}
+
+impl Input {
+    fn new(opened: OpenInput, args: &Load, client: &Client, global: &Global) -> Result<Self, CliError> {
+        let error = |error: io::Error| {
+            CliError::Failed(format!("cannot read {}: {error}", resp::without_password(&args.file.to_string_lossy())))
+        };
+        let OpenInput { source, bytes, warnings } = opened;
+        let progress = match bytes {
+            Some(_) => Some(ProgressFile {
+                path: args.progress.clone().unwrap_or_else(|| with_suffix(&args.file, ".shkv-progress")),
+                identity: Identity::of(&args.file, client.cluster().to_string(), global.keyspace.clone())
+                    .map_err(error)?,
+                has_failed: false,
+            }),
+            None => None,
+        };
+        let (mut reader, encoding) = text_input::decoded(source).map_err(error)?;
+        // Read whole lines until one shows the format: blank lines and a lone `{` do not. A single read may return too little.
+        let mut head = Vec::new();
+        while head.len() < HEAD_BYTES_MAX
+            && matches!(head.trim_ascii(), b"" | b"{")
+            && (&mut reader).take(HEAD_BYTES_MAX as u64).read_until(b'\n', &mut head).map_err(error)? > 0
+        {}
+        let is_dump = args.format.is_none() && etcd::is_dump(&head);
+        let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
+        let lines = |converted: io::Result<ConvertedLines>| -> io::Result<Box<dyn BufRead + Send>> {
+            Ok(Box::new(BufReader::new(converted?)))
+        };
+        let is_converted = is_dump || args.table.key.is_some();
+        let reader = if args.table.key.is_some() {
+            let table_options = args.table.clone();
+            lines(ConvertedLines::new(move |out| csv::write(reader, &table_options, out))).map_err(error)?
+        } else if is_dump {
+            let warnings = warnings.clone();
+            lines(ConvertedLines::new(move |out| etcd::write(reader, out, &warnings))).map_err(error)?
+        } else {
+            reader
+        };
+        let lines = match is_converted {
+            true => RowReader::new(reader, Some(Format::Jsonl), None),
+            false => RowReader::new(reader, args.format, args.line_ends),
+        };
+        let bytes = bytes.filter(|_| !is_converted && matches!(encoding, TextEncoding::Plain | TextEncoding::Marked));
+        let is_plain = encoding == TextEncoding::Plain && !is_converted;
+        let start = LinePosition::default();
+        let mut input = Self { lines, start, bytes, warnings, is_plain, progress, output: global.output };
+        if args.resume {
+            input.resume()?;
+        }
+        if let Some(file) = &args.progress {
+            Progress::read(file).map_err(CliError::Usage)?; // do not overwrite a file that is not a progress file
+            input.write_progress(input.start).map_err(CliError::Failed)?; // with --progress, fail now if the file cannot be written
+        }
+        Ok(input)
+    }
+
+    /// Skips the lines that an earlier load has written, after checking that they have not changed.
+    fn resume(&mut self) -> Result<(), CliError> {
+        let Some(progress) = &self.progress else { return Ok(()) };
+        let Some(saved) = Progress::read(&progress.path).map_err(CliError::Usage)? else { return Ok(()) };
+        self.lines.skip_to(saved.offset).map_err(CliError::Usage)?;
+        let is_decoded = self.is_decoded();
+        saved.check(&progress.identity, self.lines.at(), is_decoded).map_err(CliError::Usage)?;
+        self.start = self.lines.at();
+        Ok(())
+    }
+
+    /// Returns whether the text differs from the bytes of the file.
+    fn is_decoded(&self) -> bool {
+        !self.is_plain || self.lines.end_in_crlf()
+    }
+
+    fn write_progress(&self, at: LinePosition) -> Result<(), String> {
+        let Some(progress) = &self.progress else { return Ok(()) };
+        Progress::new(progress.identity.clone(), at, self.is_decoded()).write(&progress.path)
+    }
+
+    fn can_resume(&self) -> bool {
+        self.progress.as_ref().is_some_and(|progress| !progress.has_failed)
+    }
+
+    /// Records that all rows before `at` are written. If the progress file cannot be written, prints a warning, and the load
+    /// continues without it.
+    pub fn save_progress(&mut self, at: LinePosition) {
+        if !self.can_resume() {
+            return;
+        }
+        if let Err(error) = self.write_progress(at) {
+            let text =
+                format!("{error}; the load continues, but cannot be resumed; --progress FILE sets another location");
+            outcome::warn(self.output, &text);
+            self.progress.iter_mut().for_each(|progress| progress.has_failed = true);
+        }
+    }
+
+    /// Removes the progress file after a complete load.
+    fn remove_progress(&self) {
+        if let Some(progress) = &self.progress
+            && let Err(error) = Progress::remove(&progress.path)
+        {
+            outcome::warn(self.output, &format!("{error}; the load is complete"));
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! `del` of many rows: with a prefix, in a range, or all. An interrupted command can be repeated to delete the rest.
+
+use crate::args::{Bounds, Global, Many, Output};
+use crate::connection::{connect, with_cause};
+use crate::rows::range::range_of;
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{after_write, print_result};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
+use std::io::{IsTerminal, stderr};
+
+/// Deletes all selected rows, or only counts them if `dry_run`.
+pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, CliError> {
+    let Many { prefix, start, end, all: _ } = many;
+    // An empty bound is probably an unset variable in a script.
+    for (name, bound) in [("prefix", &prefix), ("start", &start), ("end", &end)] {
+        if bound.as_ref().is_some_and(|bound| bound.is_empty()) {
+            let text = format!("--{name} is empty; leave it out, or to remove all rows of the keyspace use --all");
+            return Err(CliError::Usage(text));
+        }
+    }
+    let range = range_of(&Bounds { start, end, prefix });
+    let (client, keyspace) = connect(global).await?;
+    if dry_run {
+        let rows = with_cause(&client, global, None, keyspace.count(range).await).await?;
+        return print_result(
+            global.output,
+            &format!("would remove {rows}"),
+            &json!({"removed": 0, "would_remove": rows}),
+        );
+    }
+    let bar = bar(global.output);
+    let mut steps = keyspace.delete_range(range).steps();
+    let result = loop {
+        match steps.next().await {
+            Ok(Some(removed)) => bar.set_position(removed),
+            Ok(None) => break Ok(()),
+            Err(error) => break Err(error),
+        }
+    };
+    bar.finish_and_clear();
+    let removed = steps.removed();
+    if let Err(error) = result {
+        outcome::warn(global.output, &format!("{removed} rows were removed; run the same command to continue"));
+        return with_cause(&client, global, None, Err(error)).await;
+    }
+    let json = json!({"removed": removed, "token": client.token().to_string()});
+    let text = format!("removed {removed}");
+    after_write(&text, print_result(global.output, &text, &json))
+}
+
+/// Creates a progress bar, which is hidden unless standard error is a terminal and the output is text.
+fn bar(output: Output) -> ProgressBar {
+    match ProgressStyle::with_template("{pos} rows removed, {per_sec}") {
+        Ok(style) if output == Output::Text && stderr().is_terminal() => ProgressBar::no_length().with_style(style),
+        _ => ProgressBar::hidden(),
+    }
+}

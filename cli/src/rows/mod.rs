@@ -1,0 +1,9 @@
+//! Commands that read and write rows, and the format in which rows are printed.
+
+pub mod atomic_ops;
+pub mod delete_many;
+pub mod range;
+pub mod row_format;
+pub mod single_row;
+pub mod txn;
+pub mod watch;

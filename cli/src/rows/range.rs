@@ -1,0 +1,168 @@
+//! The commands `range` and `count`.
+
+use crate::args::{Bounds, Count, Global, Output, Range};
+use crate::connection::{connect, with_cause};
+use crate::rows::atomic_ops::ttl_ms;
+use crate::rows::row_format::row_json;
+use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::output::{Out, hint_not_found, is_terminal, print_result};
+use serde_json::json;
+use shkv_client::{Error, KeyRange, Keyspace, RefusalCode, Row, Rows};
+use shkv_proto::keys::bound_after;
+use std::os::unix::ffi::OsStrExt;
+
+/// Number of scanned keys whose rows are read at once.
+const PAGE_ROWS: usize = 2_000;
+
+/// Returns the key range that the arguments select.
+pub fn range_of(bounds: &Bounds) -> KeyRange {
+    let range = KeyRange {
+        start: bounds.start.as_ref().map_or(Vec::new(), |start| start.as_bytes().to_vec()),
+        end: bounds.end.as_ref().map(|end| end.as_bytes().to_vec()),
+    };
+    match &bounds.prefix {
+        Some(prefix) => range.and(KeyRange::prefix(prefix.as_bytes())),
+        None => range,
+    }
+}
+
+/// Returns the part of `range` after `key`, or before it if `reverse`.
+fn range_after(range: KeyRange, key: &[u8], reverse: bool) -> KeyRange {
+    let bound = bound_after(key, reverse);
+    if reverse { range.and(KeyRange::from(..bound)) } else { range.and(KeyRange::from(bound..)) }
+}
+
+/// Runs the command `count [START [END]]`.
+pub async fn count(global: &Global, args: Count) -> Result<Outcome, CliError> {
+    let (client, keyspace) = connect(global).await?;
+    let rows = keyspace.count(range_of(&args.bounds)).consistency(global.consistency.into()).await;
+    let rows = with_cause(&client, global, None, rows).await?;
+    print_result(global.output, &rows.to_string(), &json!({"rows": rows, "token": client.token().to_string()}))
+}
+
+/// `range [START] [END]`: prints rows as they are received, without buffering all of them.
+pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
+    let (client, keyspace) = connect(global).await?;
+    let mut range = range_of(&args.bounds);
+    if let Some(key) = &args.after {
+        range = range_after(range, key.as_bytes(), args.reverse);
+    }
+    // JSON output includes the time to live, which only reads by key return. So the scan reads only keys, and their rows are read
+    // separately.
+    let with_expiry = global.output != Output::Text && !args.keys_only;
+    let mut scan = keyspace.scan(range).consistency(global.consistency.into());
+    if args.reverse {
+        scan = scan.reverse();
+    }
+    if args.keys_only || with_expiry {
+        scan = scan.keys_only();
+    }
+    if let Some(limit) = args.limit {
+        scan = scan.limit(limit);
+    }
+    let mut rows = scan.rows();
+    let mut out = Out::new();
+    let flushes_each_page = is_terminal(); // a terminal shows rows as they arrive
+    let (mut scanned, mut count) = (0_u64, 0_u64);
+    if global.output == Output::Json {
+        out.bytes(b"{\"rows\":[")?;
+    }
+    loop {
+        let page = match with_expiry {
+            true => page_with_expiry(&mut rows, &keyspace, global, &mut scanned).await,
+            false => rows.next().await.map(|row| row.map(|row| vec![(row, None)])),
+        };
+        let page = match page {
+            Ok(Some(page)) => page,
+            Ok(None) => break,
+            Err(error) => {
+                out.flush()?; // print the rows received so far; the JSON is then incomplete
+                return with_cause(&client, global, None, Err(error)).await;
+            }
+        };
+        for (row, expires_in_ms) in page {
+            if global.output == Output::Json && count > 0 {
+                out.bytes(b",")?;
+            }
+            print(&mut out, global.output, &row, args.keys_only, expires_in_ms)?;
+            count += 1;
+        }
+        if flushes_each_page {
+            out.flush()?;
+        }
+    }
+    if global.output == Output::Json {
+        let more = args.limit.is_some_and(|limit| count.max(scanned) >= limit) && rows.cursor().is_some();
+        let token = json!(client.token().to_string());
+        out.line(&format!("],\"count\":{count},\"more\":{more},\"token\":{token}}}"))?;
+    }
+    out.flush()?;
+    if count == 0 && global.output == Output::Text {
+        hint_not_found(global, "no rows found");
+    }
+    Ok(Outcome::Done)
+}
+
+/// Reads the next keys of a scan, then their rows, each with its time to live in milliseconds. Returns `None` at the end. Omits rows
+/// that were deleted since the scan.
+async fn page_with_expiry(
+    keys: &mut Rows,
+    keyspace: &Keyspace,
+    global: &Global,
+    scanned: &mut u64,
+) -> Result<Option<Vec<(Row, Option<u64>)>>, Error> {
+    let mut page = Vec::new();
+    while page.len() < PAGE_ROWS
+        && let Some(row) = keys.next().await?
+    {
+        page.push(row.key);
+    }
+    if page.is_empty() {
+        return Ok(None);
+    }
+    *scanned += page.len() as u64;
+    let read = || keyspace.get_many(&page).consistency(global.consistency.into());
+    let rows = match read().with_expiry().await {
+        // The first release does not support expiry.
+        Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {
+            return Ok(Some(read().await?.into_iter().flatten().map(|row| (row, None)).collect()));
+        }
+        rows => rows?,
+    };
+    Ok(Some(rows.into_iter().flatten().map(|row| (row.row, ttl_ms(row.expiry))).collect()))
+}
+
+/// Prints a row in the chosen format.
+pub fn print(
+    out: &mut Out,
+    format: Output,
+    row: &Row,
+    keys_only: bool,
+    expires_in_ms: Option<u64>,
+) -> Result<(), CliError> {
+    let value = (!keys_only).then_some(&row.value[..]);
+    match format {
+        Output::Text => out.row(&row.key, value, row.version),
+        Output::Json => out.json(&row_json(&row.key, value, row.version).expiring_in(expires_in_ms)),
+        Output::Jsonl => out.json_line(&row_json(&row.key, value, row.version).expiring_in(expires_in_ms)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_combines_bounds_and_prefix() {
+        let bounds = Bounds { start: Some("ab".into()), end: Some("z".into()), prefix: Some("a".into()) };
+        assert_eq!(range_of(&bounds), KeyRange::from("ab".."b"));
+        assert_eq!(range_of(&Bounds { start: None, end: None, prefix: None }), KeyRange::from(..));
+    }
+
+    #[test]
+    fn range_continues_after_key_in_both_directions() {
+        let range = KeyRange::from("a".."z");
+        assert_eq!(range_after(range.clone(), b"m", false), KeyRange::from("m\0".."z"));
+        assert_eq!(range_after(range, b"m", true), KeyRange::from("a".."m"));
+    }
+}

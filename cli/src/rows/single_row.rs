@@ -1,0 +1,143 @@
+//! The commands `put`, `get` and `del` for single rows.
+
+use crate::args::{Condition, Del, Get, Global, Output, Put};
+use crate::connection::{connect, with_cause};
+use crate::rows::atomic_ops;
+use crate::rows::delete_many;
+use crate::rows::range::print;
+use crate::rows::row_format::{lookup_json, row_json};
+use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::output::{Out, after_write, hint_not_found, is_terminal, print_result, report_missing};
+use serde_json::{Value, json};
+use shkv_client::Check;
+use shkv_proto::limits::VALUE_BYTES_MAX;
+use std::ffi::{OsStr, OsString};
+use std::io::Read;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+
+fn consistency_name(consistency: shkv_client::Consistency) -> &'static str {
+    match consistency {
+        shkv_client::Consistency::Linearizable => "linearizable",
+        shkv_client::Consistency::Causal => "causal",
+        shkv_client::Consistency::Eventual => "eventual",
+    }
+}
+
+impl Condition {
+    /// Converts the options to a condition of the client library.
+    fn check(self) -> Check {
+        match self {
+            Self { if_absent: true, .. } => Check::Absent,
+            Self { if_present: true, .. } => Check::Present,
+            Self { if_version: Some(version), .. } => Check::Version(version),
+            Self { if_value: Some(value), .. } => Check::Value(value.into_vec().into()),
+            Self { if_absent: false, if_present: false, if_version: None, if_value: None } => Check::Always,
+        }
+    }
+}
+
+/// Runs the command `put KEY VALUE|-`.
+pub async fn put(global: &Global, args: Put) -> Result<Outcome, CliError> {
+    let value = read_value(&args.value)?;
+    let (client, keyspace) = connect(global).await?;
+    let key = args.key.as_bytes();
+    let put = keyspace.put(key, value).check(args.condition.check());
+    let written = match args.ttl {
+        Some(ttl) => put.ttl(ttl).await,
+        None => put.await,
+    };
+    let written = with_cause(&client, global, Some(key), written).await?;
+    let text = format!("version {}", written.version);
+    let json = json!({"version": written.version, "token": client.token().to_string()});
+    after_write(&text, print_result(global.output, &text, &json))
+}
+
+/// Runs the command `del KEY`.
+pub async fn del(global: &Global, args: Del) -> Result<Outcome, CliError> {
+    let Some(key) = &args.key else { return delete_many::run(global, args.many, args.dry_run).await };
+    let (client, keyspace) = connect(global).await?;
+    let key = key.as_bytes();
+    let written = keyspace.delete(key).check(args.condition.check()).await;
+    let written = with_cause(&client, global, Some(key), written).await?;
+    let json = json!({"removed": written.removed, "version": written.version, "token": client.token().to_string()});
+    let text = format!("removed {}", written.removed);
+    after_write(&text, print_result(global.output, &text, &json))
+}
+
+/// Runs the command `get KEY…`.
+pub async fn get(global: &Global, args: Get) -> Result<Outcome, CliError> {
+    if args.ttl {
+        return atomic_ops::print_ttl(global, &args.keys).await;
+    }
+    let [only] = &args.keys[..] else { return get_many(global, &args.keys).await };
+    let (client, keyspace) = connect(global).await?;
+    let key = only.as_bytes();
+    let answer = keyspace.get(key).consistency(global.consistency.into()).answer().await;
+    let answer = with_cause(&client, global, Some(key), answer).await?;
+    let mut out = Out::new();
+    match (global.output, &answer.row) {
+        (Output::Text, Some(row)) => {
+            out.bytes(&row.value)?;
+            if global.in_prompt || is_terminal() {
+                out.bytes(b"\n")?;
+            }
+        }
+        (Output::Text, None) => report_missing(global, only)?,
+        (Output::Json | Output::Jsonl, row) => {
+            let mut json = match row {
+                Some(row) => json!(row_json(&row.key, Some(&row.value), row.version)),
+                None => json!({}),
+            };
+            json["found"] = json!(row.is_some());
+            json["consistency"] = json!(consistency_name(answer.consistency));
+            json["token"] = json!(client.token().to_string());
+            out.json_line(&json)?;
+        }
+    }
+    out.flush()?;
+    Ok(if answer.row.is_some() { Outcome::Done } else { Outcome::NotFound })
+}
+
+/// `get KEY KEY…`: prints rows in the format of `range`. Returns [`Outcome::NotFound`] unless all rows exist.
+async fn get_many(global: &Global, keys: &[OsString]) -> Result<Outcome, CliError> {
+    let (client, keyspace) = connect(global).await?;
+    let rows = keyspace.get_many(keys.iter().map(|key| key.as_bytes())).consistency(global.consistency.into()).await;
+    let rows = with_cause(&client, global, None, rows).await?;
+    let all = || keys.iter().zip(&rows);
+    let mut out = Out::new();
+    match global.output {
+        Output::Text | Output::Jsonl => {
+            for row in rows.iter().flatten() {
+                print(&mut out, global.output, row, false, None)?;
+            }
+        }
+        Output::Json => {
+            let rows: Vec<Value> = all().map(|(key, row)| lookup_json(key.as_bytes(), row.as_ref())).collect();
+            out.json_line(&json!({"rows": rows, "token": client.token().to_string()}))?;
+        }
+    }
+    out.flush()?;
+    let missing: Vec<_> = all().filter(|(_, row)| row.is_none()).map(|(key, _)| key.display().to_string()).collect();
+    if missing.is_empty() {
+        return Ok(Outcome::Done);
+    }
+    if global.output == Output::Text {
+        hint_not_found(global, &format!("no row has the key {}", missing.join(", or ")));
+    }
+    Ok(Outcome::NotFound)
+}
+
+/// Returns the value on the command line, or for `-` all of standard input. Reads at most one byte more than the size limit, which is
+/// enough for the library to refuse the value.
+pub fn read_value(arg: &OsStr) -> Result<Vec<u8>, CliError> {
+    if arg != "-" {
+        return Ok(arg.as_bytes().to_vec());
+    }
+    let mut value = Vec::new();
+    std::io::stdin()
+        .lock()
+        .take(VALUE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut value)
+        .map_err(|error| CliError::Failed(format!("cannot read the value from standard input: {error}")))?;
+    Ok(value)
+}

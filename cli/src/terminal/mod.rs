@@ -1,0 +1,9 @@
+//! Input and output that all commands share: messages, exit codes, tables, the log, the prompt and manual pages.
+
+pub mod log;
+pub mod man;
+pub mod outcome;
+pub mod output;
+pub mod prompt;
+pub mod sizes;
+pub mod terminal_table;
