@@ -8,6 +8,7 @@
 //!    replica_view: active memtable ─► sealed memtable ─► flusher ─► redb
 //! ```
 
+mod by_shard;
 mod clock;
 mod contacts;
 pub mod disk;
@@ -29,7 +30,6 @@ mod reshard;
 mod rows;
 mod server;
 mod service;
-mod shard_map;
 mod shared;
 mod targets;
 mod testing;

@@ -1,6 +1,7 @@
 //! State shared by the parts of a node: its identity, its replicas, and handles to its owners, log, flusher and peers.
 
 use crate::Tuning;
+use crate::by_shard::ByShard;
 use crate::clock::Clock;
 use crate::contacts::Contacts;
 use crate::disk::identity::Identity;
@@ -16,7 +17,6 @@ use crate::request_stats::RequestStats;
 use crate::rows::flusher::Flusher;
 use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::{PageChecksums, ShardSize, ShardSizes};
-use crate::shard_map::ShardMap;
 use crate::targets::ReshardTargets;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -106,7 +106,7 @@ pub struct Shared {
     #[cfg(debug_assertions)]
     pub replica_states: Mutex<std::collections::BTreeMap<u32, faults::ReplicaState>>,
     owners: Vec<mpsc::Sender<Message>>,
-    replica_views: RwLock<ShardMap<Arc<ReplicaView>>>,
+    replica_views: RwLock<ByShard<Arc<ReplicaView>>>,
     routes: RwLock<Option<Arc<Routes>>>,
 }
 

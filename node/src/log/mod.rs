@@ -15,8 +15,8 @@ pub mod recover;
 pub mod terms;
 pub mod writer;
 
+use crate::by_shard::ByShard;
 use crate::disk::{Disk, DiskFile};
-use crate::shard_map::ShardMap;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
@@ -284,7 +284,7 @@ struct Segment {
 /// State shared by the writer and readers.
 #[derive(Default)]
 struct Index {
-    shards: ShardMap<ShardLog>,
+    shards: ByShard<ShardLog>,
     segments: BTreeMap<u64, Segment>,
     spares: Vec<(String, Arc<dyn DiskFile>)>,
 }

@@ -30,6 +30,7 @@ pub use message::{
 pub use reads::{PendingReads, ReadBarrier};
 pub use shard::Shard;
 
+use crate::by_shard::ByShard;
 use crate::log::records::RecordBatch;
 use crate::log::writer::LogWriteId;
 use crate::machine::{self, Answers, EntryBuilder};
@@ -39,7 +40,6 @@ use crate::rows::history::HistoryBudget;
 use crate::rows::memtable::Memtable;
 use crate::rows::store::ReplicaMeta;
 use crate::rows::view::View;
-use crate::shard_map::ShardMap;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{self, Bug, planted};
@@ -96,7 +96,7 @@ pub struct Owner {
     me: usize,
     /// Starts tasks that complete interrupted transactions and reshards.
     recover: Box<dyn Fn(RecoveryTask) + Send>,
-    shards: ShardMap<Shard>,
+    shards: ByShard<Shard>,
     /// Shards with work for the next round.
     dirty: Vec<u32>,
     /// Received snapshots that raft-rs is about to accept.
@@ -144,7 +144,7 @@ impl Owner {
             shared,
             me,
             recover,
-            shards: ShardMap::default(),
+            shards: ByShard::default(),
             dirty: Vec::new(),
             staged: BTreeMap::new(),
             installs: BTreeMap::new(),

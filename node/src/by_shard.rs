@@ -10,13 +10,13 @@ use hashbrown::HashTable;
 /// * `positions` has exactly one position for each item.
 /// * The position stored for a shard is the index of its item in `items`.
 #[derive(Debug)]
-pub struct ShardMap<T> {
+pub struct ByShard<T> {
     /// Shard number and position in `items`.
     positions: HashTable<(u32, u32)>,
     items: Vec<(u32, T)>,
 }
 
-impl<T> Default for ShardMap<T> {
+impl<T> Default for ByShard<T> {
     fn default() -> Self {
         Self { positions: HashTable::new(), items: Vec::new() }
     }
@@ -27,7 +27,7 @@ fn hash_of(number: u32) -> u64 {
     u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-impl<T> ShardMap<T> {
+impl<T> ByShard<T> {
     /// Returns whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
@@ -98,7 +98,7 @@ impl<T> ShardMap<T> {
     }
 }
 
-impl<T> FromIterator<(u32, T)> for ShardMap<T> {
+impl<T> FromIterator<(u32, T)> for ByShard<T> {
     fn from_iter<I: IntoIterator<Item = (u32, T)>>(items: I) -> Self {
         let mut all = Self::default();
         items.into_iter().for_each(|(number, item)| all.insert(number, item));
@@ -115,7 +115,7 @@ mod tests {
     proptest! {
         #[test]
         fn map_behaves_like_a_btree_map(steps in prop::collection::vec((0..40_u32, any::<Option<u8>>()), 0..200)) {
-            let (mut ours, mut model) = (ShardMap::default(), BTreeMap::new());
+            let (mut ours, mut model) = (ByShard::default(), BTreeMap::new());
             for (number, item) in steps {
                 match item {
                     Some(item) if item % 2 == 0 => {
