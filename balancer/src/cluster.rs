@@ -21,8 +21,9 @@ use shkv_net::platform::notify::{Notifier, Subscription};
 use shkv_net::pool::{Connector, NodeLinks, Pool};
 use shkv_proto::limits::CREDIT_REQUESTS;
 use shkv_proto::map::{NodeInfo, Part, ReplicaRole, ShardInfo};
-use shkv_proto::message::{Controller, MemberLevels, NodeDetails, NodeHealth, NodeLoad, NodeNotice, NodeStatus, Role};
+use shkv_proto::message::{Controller, NodeHealth, NodeStatus, Role};
 use shkv_proto::route::Routes;
+use shkv_proto::tail::HeartbeatDoneTail;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,19 +91,6 @@ pub struct Cluster {
     copies_complete: AtomicBool,
     not_ready_reason: Mutex<Option<String>>,
     changes: Notifier,
-}
-
-/// Tail of a node's answer to a heartbeat. Earlier releases send only a part of it.
-#[derive(Debug, Default)]
-pub(crate) struct HeartbeatTail {
-    /// The feature levels that the node supports and sees, and its clock.
-    pub(crate) levels: Option<MemberLevels>,
-    /// Sizes and request statistics of its shards.
-    pub(crate) load: Option<NodeLoad>,
-    /// Whether the node is about to stop.
-    pub(crate) notice: NodeNotice,
-    /// Its options, and which peers it reaches.
-    pub(crate) details: Option<NodeDetails>,
 }
 
 /// Configuration of a running balancer.
@@ -290,13 +278,13 @@ impl Cluster {
     }
 
     /// Processes a node's answer to the heartbeat that was sent at `sent_ms`, in milliseconds since 1970.
-    pub(crate) fn record_heartbeat(&self, node: NodeId, status: NodeStatus, tail: HeartbeatTail, sent_ms: u64) {
+    pub(crate) fn record_heartbeat(&self, node: NodeId, status: NodeStatus, tail: HeartbeatDoneTail, sent_ms: u64) {
         let epoch = status.epoch;
         let leaders = {
             let mut health = self.health.lock();
             health.record_levels(node, tail.levels, (sent_ms, unix_ms()));
             health.record_load(node, tail.load);
-            health.record_notice(node, tail.notice);
+            health.record_notice(node, tail.notice.unwrap_or_default());
             health.record_details(node, tail.details);
             health.record_status(node, status, Instant::now())
         };

@@ -6,14 +6,14 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
 use crate::clock_skew::LOGGED_SKEW_MS;
-use crate::cluster::{Cluster, HeartbeatTail, unix_ms};
+use crate::cluster::{Cluster, unix_ms};
 use crate::health::{HEARTBEAT_TIME_MAX, Health};
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use shkv_net::link::{Link, LinkError, done_or_failure};
 use shkv_net::pool::NodeLinks;
 use shkv_proto::codec;
 use shkv_proto::message::{Heartbeat, HeartbeatLevel, NodeHealth, NodeStatus, level};
+use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Epoch, Frame, Header, Kind, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -110,18 +110,14 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
     let state = cluster.state();
     let removed = state.iter().flat_map(|state| &state.removed_nodes);
     let removed: BTreeMap<NodeId, &str> = removed.map(|removed| (removed.id, removed.reason.as_str())).collect();
-    // The first release, feature level 1, sends no level.
-    let mut tail = if level() > 1 {
-        codec::encode(&HeartbeatLevel { cluster: cluster.level() }).unwrap_or_default()
-    } else {
-        vec![]
+    let tail = HeartbeatTail {
+        level: HeartbeatLevel { cluster: cluster.level() },
+        revoked: cluster.setup.keyring.as_ref().map(|keyring| keyring.revoked()).unwrap_or_default(),
     };
-    if let Some(keyring) = &cluster.setup.keyring {
-        keyring.add_revoked(&mut tail);
-    }
-    let tail = Bytes::from(tail);
-    let Ok(without_map) = encode_heartbeat(None) else {
-        return tracing::error!("the list of addresses is too large for a frame");
+    // The first release, feature level 1, sends no tail.
+    let tail = if level() > 1 { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };
+    let (Ok(without_map), Ok(tail)) = (encode_heartbeat(None), tail) else {
+        return tracing::error!("the list of addresses or of revoked tokens is too large for a frame");
     };
     let mut with_map: Option<Bytes> = None;
     let (now, sent_ms) = (Instant::now(), unix_ms());
@@ -205,24 +201,11 @@ fn notify_removed(cluster: &Arc<Cluster>, node: NodeId, links: &NodeLinks, reaso
 }
 
 /// Decodes a node's answer to a heartbeat.
-pub(crate) fn decode_answer(result: Result<Frame, LinkError>) -> Result<(NodeStatus, HeartbeatTail), String> {
-    /// Decodes the next part of a tail. After a missing part, all later ones are missing too.
-    fn next_part<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
-        let (part, used) = codec::decode_prefix(rest).map_or((None, rest.len()), |(part, used)| (Some(part), used));
-        *rest = &rest[used..];
-        part
-    }
+pub(crate) fn decode_answer(result: Result<Frame, LinkError>) -> Result<(NodeStatus, HeartbeatDoneTail), String> {
     let answer = done_or_failure(result.map_err(|error| error.to_string())?).map_err(|failure| failure.to_string())?;
     // A newer node may append fields.
     let (status, _) = codec::decode_prefix::<NodeStatus>(&answer.head).map_err(|error| error.to_string())?;
-    let rest = &mut &answer.tail[..];
-    let tail = HeartbeatTail {
-        levels: next_part(rest),
-        load: next_part(rest),
-        notice: next_part(rest).unwrap_or_default(),
-        details: next_part(rest),
-    };
-    Ok((status, tail))
+    Ok((status, HeartbeatDoneTail::decode(&answer.tail)))
 }
 
 fn handle_answer(cluster: &Cluster, node: NodeId, result: Result<Frame, LinkError>, sent_ms: u64) {

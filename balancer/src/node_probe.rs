@@ -2,13 +2,14 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
-use crate::cluster::{Cluster, HeartbeatTail};
+use crate::cluster::Cluster;
 use crate::heartbeat::decode_answer;
 use shkv_net::access::Keyring;
 use shkv_net::link::Link;
 use shkv_net::session::ConnectOptions;
 use shkv_proto::map::NodeInfo;
 use shkv_proto::message::{Failure, Heartbeat, JoinProcess, NodeStatus, RefusalCode, Role};
+use shkv_proto::tail::HeartbeatDoneTail;
 use shkv_proto::{Frame, Header, Kind, codec};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,10 @@ const PROBE_TIME_MAX: Duration = Duration::from_secs(2);
 const STOPPING_RETRY_MS: u32 = 200;
 
 /// Returns what the node at `addr` answers to a heartbeat that changes nothing.
-pub(crate) async fn describe(addr: &str, keyring: Option<Arc<Keyring>>) -> Result<(NodeStatus, HeartbeatTail), String> {
+pub(crate) async fn describe(
+    addr: &str,
+    keyring: Option<Arc<Keyring>>,
+) -> Result<(NodeStatus, HeartbeatDoneTail), String> {
     let deadline = Instant::now() + PROBE_TIME_MAX;
     let head =
         codec::encode(&Heartbeat { addrs: vec![], map: None, retired: None }).map_err(|error| error.to_string())?;
@@ -41,7 +45,7 @@ pub(crate) async fn refuse_clone(cluster: &Cluster, node: &NodeInfo, joining: Jo
         return Ok(());
     }
     let NodeInfo { id, name, addr, .. } = node;
-    if tail.notice.is_stopping {
+    if tail.notice.is_some_and(|notice| notice.is_stopping) {
         return Err(Failure::Busy {
             retry_after_ms: STOPPING_RETRY_MS,
             text: format!("{name} at {addr} is still stopping"),

@@ -7,10 +7,11 @@ use crate::control;
 use crate::health::Health;
 use crate::problems::{self, Evidence};
 use crate::reshards::Reshard;
-use shkv_proto::codec::{self, CodecError};
+use shkv_proto::codec::CodecError;
 use shkv_proto::message::{
     Problem, StatusClocks, StatusDone, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
 };
+use shkv_proto::tail::StatusTail;
 use shkv_proto::{Epoch, NodeId};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
@@ -38,8 +39,9 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
     let auto = state.iter().flat_map(|state| &state.autos).map(|auto| auto.keyspace).collect();
     let nodes = status.map.as_ref().map(|map| cluster.health(|health, _| health.loads(map))).unwrap_or_default();
     let separators = StatusSeparators { all: state.iter().flat_map(|state| state.separators.clone()).collect() };
-    let problems = StatusProblems { all: problems_in(cluster, status) };
-    codec::encode(&(clocks, reshards, StatusLoads { auto, nodes }, notices(cluster), separators, problems))
+    let problems = Some(StatusProblems { all: problems_in(cluster, status) });
+    let loads = StatusLoads { auto, nodes };
+    StatusTail { clocks, reshards, loads, notices: notices(cluster), separators, problems }.encode()
 }
 
 /// Returns why the cluster is not well, the most severe problem first.

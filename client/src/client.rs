@@ -9,15 +9,14 @@ use crate::inner::{Inner, access_refused, check_map, check_seeds, first_map, ope
 use crate::keyspace::Keyspace;
 use crate::point::Call;
 use crate::token::Token;
-use bytes::Bytes;
 use shkv_net::access::Credentials;
 use shkv_net::call::{AttemptError, RetryKind, call};
 use shkv_net::link::{CallError, Link, LinkError};
-use shkv_proto::codec;
 use shkv_proto::frame::{Header, Kind};
 use shkv_proto::ids::{ClusterId, Epoch, NodeId};
 use shkv_proto::limits::Limits;
-use shkv_proto::message::{Failure, RefusalCode, StatusClocks, StatusDone};
+use shkv_proto::message::{Failure, RefusalCode, StatusDone};
+use shkv_proto::tail::StatusTail;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -224,18 +223,17 @@ impl Client {
     /// ```
     pub async fn status_and_clocks(&self) -> Result<(StatusDone, BTreeMap<NodeId, i64>), Error> {
         let (status, tail) = self.status_and_tail().await?;
-        let clocks = codec::decode_prefix::<StatusClocks>(&tail).map(|(clocks, _)| clocks).unwrap_or_default();
-        Ok((status, clocks.ahead_ms.into_iter().collect()))
+        Ok((status, tail.clocks.ahead_ms.into_iter().collect()))
     }
 
-    /// Returns the status, and the encoded parts that newer releases add to it.
-    pub(crate) async fn status_and_tail(&self) -> Result<(StatusDone, Bytes), Error> {
+    /// Returns the status, and the parts that newer releases add to it.
+    pub(crate) async fn status_and_tail(&self) -> Result<(StatusDone, StatusTail), Error> {
         let (inner, span) = (&self.inner, span_of(self.inner.config.deadline));
         let attempt = |_| async move {
             let until = attempt_deadline(span.deadline, Instant::now()); // then the next address is tried, while this link keeps connecting
             let response = query::<StatusDone>(inner.seed(), Header::new(Kind::Status), CONNECT_TIME_MAX, until).await;
             let (status, tail, _) = response.map_err(|error| inner.seed_failed(error))?;
-            Ok((status, tail))
+            Ok((status, StatusTail::decode(&tail)))
         };
         Ok(call(RetryKind::Read, span, attempt).await?)
     }

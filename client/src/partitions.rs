@@ -6,11 +6,11 @@ use crate::connection::RequestOptions;
 use crate::error::Error;
 use shkv_proto::map::Part;
 use shkv_proto::message::{
-    Admin, AdminDone, AdminOptions, PartitionRule, RefusalCode, StatusClocks, StatusDone, StatusLoads, StatusNotices,
-    StatusReshards, StatusSeparators, check_partitions_supported,
+    Admin, AdminDone, AdminOptions, PartitionRule, RefusalCode, StatusDone, check_partitions_supported,
 };
 use shkv_proto::partition::Separator;
-use shkv_proto::{KeyspaceId, Kind, codec};
+use shkv_proto::tail::StatusTail;
+use shkv_proto::{KeyspaceId, Kind};
 use std::collections::BTreeMap;
 
 impl Client {
@@ -26,13 +26,11 @@ impl Client {
     /// Returns the separators of all partitioned keyspaces. Only balancers report them.
     #[doc(hidden)]
     pub async fn separators(&self) -> Result<BTreeMap<KeyspaceId, Separator>, Error> {
-        type Tail = (StatusClocks, StatusReshards, StatusLoads, StatusNotices, StatusSeparators);
         let tail = match self.call_balancer_with::<StatusDone>(Kind::Status, &(), &()).await {
             Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => return Ok(BTreeMap::new()), // the first release
             response => response.map_err(not_executed)?.1,
         };
-        let all = codec::decode_prefix::<Tail>(&tail).map(|((.., separators), _)| separators.all);
-        Ok(all.unwrap_or_default().into_iter().collect()) // level 3 omits them if there are no partitioned keyspaces
+        Ok(StatusTail::decode(&tail).separators.all.into_iter().collect())
     }
 
     /// Returns the parts of `count` shards with similar numbers of rows, by scanning all keys. Returns `None` if the keyspace is not

@@ -4,10 +4,8 @@ use crate::call::span_of;
 use crate::client::Client;
 use crate::error::Error;
 use crate::point::Call;
-use shkv_proto::codec;
 use shkv_proto::message::{
-    Admin, NewShard, Problem, RefusalCode, ReshardStatus, StatusClocks, StatusDone, StatusLoads, StatusNotices,
-    StatusProblems, StatusReshards, StatusSeparators,
+    Admin, NewShard, Problem, RefusalCode, ReshardStatus, StatusDone, StatusLoads, StatusNotices,
 };
 use shkv_proto::repartition::Repartition;
 use std::future::IntoFuture;
@@ -159,8 +157,7 @@ impl Client {
     /// ```
     pub async fn reshards(&self) -> Result<Vec<ReshardStatus>, Error> {
         let (_, tail) = self.status_and_tail().await?;
-        let Ok((_, used)) = codec::decode_prefix::<StatusClocks>(&tail) else { return Ok(vec![]) }; // earlier releases send no tail
-        Ok(codec::decode_prefix::<StatusReshards>(&tail[used..]).map(|(status, _)| status.all).unwrap_or_default())
+        Ok(tail.reshards.all)
     }
 
     /// Returns the load of each node, including the rows, bytes and thread of each shard, and the keyspaces whose number of shards is
@@ -179,11 +176,7 @@ impl Client {
     /// ```
     pub async fn loads(&self) -> Result<StatusLoads, Error> {
         let (_, tail) = self.status_and_tail().await?;
-        let loads = codec::decode_prefix::<StatusClocks>(&tail).and_then(|(_, clocks)| {
-            let (_, reshards) = codec::decode_prefix::<StatusReshards>(&tail[clocks..])?;
-            Ok(codec::decode_prefix::<StatusLoads>(&tail[clocks + reshards..])?.0)
-        });
-        Ok(loads.unwrap_or_default()) // earlier releases send no loads
+        Ok(tail.loads)
     }
 
     /// Returns conditions that an operator may have to resolve: members of other clusters that try to register, and keyspaces that are
@@ -202,8 +195,7 @@ impl Client {
     /// ```
     pub async fn notices(&self) -> Result<StatusNotices, Error> {
         let (_, tail) = self.status_and_tail().await?;
-        let decoded = codec::decode_prefix::<(StatusClocks, StatusReshards, StatusLoads, StatusNotices)>(&tail);
-        Ok(decoded.map(|((_, _, _, notices), _)| notices).unwrap_or_default()) // earlier releases do not send them
+        Ok(tail.notices)
     }
 
     /// Returns the status of the cluster, and why it is not well: without problems any one member can stop, and writes continue. The
@@ -220,8 +212,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn status_and_problems(&self) -> Result<(StatusDone, Option<Vec<Problem>>), Error> {
-        type Tail = (StatusClocks, StatusReshards, StatusLoads, StatusNotices, StatusSeparators, StatusProblems);
         let (status, tail) = self.status_and_tail().await?;
-        Ok((status, codec::decode_prefix::<Tail>(&tail).ok().map(|((.., problems), _)| problems.all)))
+        Ok((status, tail.problems.map(|problems| problems.all)))
     }
 }

@@ -16,6 +16,7 @@ pub mod message;
 pub mod names;
 pub mod resp;
 mod routing;
+pub mod tail;
 pub mod token;
 
 pub use frame::{Frame, Header, Kind};

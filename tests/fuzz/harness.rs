@@ -15,6 +15,7 @@ use shkv_proto::map::Map;
 use shkv_proto::merge::Page;
 use shkv_proto::message::*;
 use shkv_proto::route::Routes;
+use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail, StatusTail};
 use std::fmt::Debug;
 
 /// Decodes all frames in `bytes`, as received by a connection.
@@ -44,7 +45,7 @@ pub fn message(bytes: &[u8]) {
 }
 
 /// A decoder for each type of message head.
-pub const DECODERS: [fn(&[u8]); 35] = [
+pub const DECODERS: [fn(&[u8]); 36] = [
     |bytes| {
         if let Some(hello) = owned::<Hello>(bytes) {
             let _ = hello.common_version();
@@ -107,6 +108,13 @@ pub const DECODERS: [fn(&[u8]); 35] = [
     decoder::<SnapshotChunk>,
     decoder::<SnapshotEnd>,
     decoder::<Failure>,
+    |bytes| {
+        StatusTail::decode(bytes).encode().expect("a decoded tail can be encoded");
+        HeartbeatDoneTail::decode(bytes).encode().expect("a decoded tail can be encoded");
+        if let Some(tail) = HeartbeatTail::decode(bytes) {
+            assert_eq!(HeartbeatTail::decode(&tail.encode().expect("a small tail")), Some(tail));
+        }
+    },
 ];
 
 fn frames(bytes: &[u8], bytes_max: usize) {

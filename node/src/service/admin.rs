@@ -16,12 +16,12 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
-use shkv_net::access::decode_revoked;
 use shkv_proto::codec;
 use shkv_proto::message::{
-    ChangeReplicas, CreateReplica, DETAILS_SINCE, Failure, FirstRevision, Heartbeat, HeartbeatLevel, Hello, NodeNotice,
+    ChangeReplicas, CreateReplica, DETAILS_SINCE, Failure, FirstRevision, Heartbeat, Hello, NodeNotice,
     REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader, level,
 };
+use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Frame, ReplicaId, ShardId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,12 +55,12 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
         // Balancers of the first release neither send nor expect a feature level.
         if level() > 1
             && is_same_cluster
-            && let Ok((HeartbeatLevel { cluster }, used)) = codec::decode_prefix(&frame.tail)
+            && let Some(tail) = HeartbeatTail::decode(&frame.tail)
         {
             if let Some(keyring) = shared.peers.keyring() {
-                keyring.revoke(decode_revoked(&frame.tail[used..])); // before the map is set: without a map no token is accepted
+                keyring.revoke(tail.revoked); // before the map is set: without a map no token is accepted
             }
-            if let Err(failure) = shared.raise_level(cluster) {
+            if let Err(failure) = shared.raise_level(tail.level.cluster) {
                 return reply.failed(&failure);
             }
         }
@@ -75,19 +75,19 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
     }
     tokio::spawn(async move {
         let (status, load) = shared.status().await;
-        let mut tail = vec![];
+        let mut tail = HeartbeatDoneTail::default();
         if level() > 1 {
-            tail = codec::encode(&shared.levels.report()).unwrap_or_default();
-            tail.extend(codec::encode(&load).unwrap_or_default());
             let restores = BTreeSet::from_iter(shared.restores(&status)).into_iter().collect();
             let sync_us = shared.sync_us.iter().map(|time| time.load(Ordering::Relaxed)).max().unwrap_or(0);
-            let notice = NodeNotice { is_stopping: shared.is_stopping.load(Ordering::Relaxed), restores, sync_us };
-            tail.extend(codec::encode(&notice).unwrap_or_default());
+            let is_stopping = shared.is_stopping.load(Ordering::Relaxed);
+            tail.levels = Some(shared.levels.report());
+            tail.load = Some(load);
+            tail.notice = Some(NodeNotice { is_stopping, restores, sync_us });
         }
         if level() >= DETAILS_SINCE {
-            tail.extend(codec::encode(&shared.details()).unwrap_or_default());
+            tail.details = Some(shared.details());
         }
-        reply.done_with(&status, tail.into());
+        reply.done_with(&status, tail.encode().unwrap_or_default().into());
     });
 }
 

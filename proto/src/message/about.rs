@@ -102,14 +102,14 @@ pub fn check_partitions_supported(cluster_level: u32) -> Result<(), Failure> {
     Err(Failure::refusal(RefusalCode::Unsupported, text))
 }
 
-/// Tail of a [`Kind::Heartbeat`](crate::Kind::Heartbeat). More data may follow it.
+/// First part of a [`HeartbeatTail`](crate::tail::HeartbeatTail).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeartbeatLevel {
     /// Feature level of the cluster, as last read by the balancer.
     pub cluster: u32,
 }
 
-/// Tail of the response to a [`Kind::Heartbeat`](crate::Kind::Heartbeat). More data may follow it. The first release sends none.
+/// First part of a [`HeartbeatDoneTail`](crate::tail::HeartbeatDoneTail).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MemberLevels {
     /// Feature level of the node.

@@ -317,7 +317,7 @@ pub struct StatusDone {
     pub control: Option<Control>,
 }
 
-/// Tail of a balancer's response to a [`crate::Kind::Status`]. More data may follow it. Nodes and the first release send none.
+/// First part of a [`StatusTail`](crate::tail::StatusTail).
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StatusClocks {
     /// Difference of each node's clock from the median, in milliseconds; positive if it is ahead.
@@ -358,7 +358,7 @@ impl StatusNotices {
     }
 }
 
-/// The partitioned keyspaces; follows the [`StatusNotices`]. May be missing if there are none.
+/// The partitioned keyspaces; follows the [`StatusNotices`]. Level 3 omits it if there are none.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StatusSeparators {
     /// Each keyspace with its separator.

@@ -4,4 +4,5 @@ mod document;
 mod golden;
 mod hostile;
 mod partition;
+mod tail;
 mod values;

@@ -169,9 +169,10 @@ impl Keyring {
         }
     }
 
-    /// Appends the revoked tokens to the tail of a heartbeat.
-    pub fn add_revoked(&self, tail: &mut Vec<u8>) {
-        tail.extend(self.revoked.read().iter().flat_map(|id| id.0.to_le_bytes()));
+    /// Returns the revoked tokens.
+    #[must_use]
+    pub fn revoked(&self) -> Vec<AccessId> {
+        self.revoked.read().iter().copied().collect()
     }
 
     /// Decides whether to write a failed handshake to the audit log. If so, returns the number of refusals that were suppressed since the
@@ -275,12 +276,6 @@ impl AccessCheck {
         };
         is_valid && self.keyring.keys().removed == self.removed
     }
-}
-
-/// Decodes the revoked tokens in the tail of a heartbeat.
-pub fn decode_revoked(tail: &[u8]) -> impl Iterator<Item = AccessId> + '_ {
-    let (ids, _) = tail.as_chunks();
-    ids.iter().map(|id| AccessId(u64::from_le_bytes(*id)))
 }
 
 /// Text of the refusal that a peer without credentials receives.

@@ -7,7 +7,7 @@ mod refusals;
 mod secret;
 mod token;
 
-pub use keyring::{AccessCheck, Credentials, Keyring, Proof, TokenCredentials, Validity, decode_revoked};
+pub use keyring::{AccessCheck, Credentials, Keyring, Proof, TokenCredentials, Validity};
 pub(crate) use keyring::{CREDENTIALS_REQUIRED, TokenInUse};
 pub use secret::{Secret, SecretError, Secrets};
 pub use token::{AccessToken, TokenError};

@@ -1,0 +1,174 @@
+//! The tails of status responses and heartbeats. Pure.
+//!
+//! A tail is a sequence of parts. A release appends its new parts, and earlier releases ignore them. To add one, append
+//! a field to the tail's type, and a line to its `encode` and `decode`.
+
+use crate::access::AccessId;
+use crate::codec::{self, CodecError};
+use crate::message::{
+    HeartbeatLevel, MemberLevels, NodeDetails, NodeLoad, NodeNotice, StatusClocks, StatusLoads, StatusNotices,
+    StatusProblems, StatusReshards, StatusSeparators,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The cluster level from which the revoked tokens of a [`HeartbeatTail`] are a list, which other parts can follow.
+const REVOKED_LIST_SINCE: u32 = 4;
+
+/// The parts of a tail that have not been decoded yet.
+struct Parts<'a>(&'a [u8]);
+
+impl Parts<'_> {
+    /// Decodes the next part. After a missing or malformed part, all later ones are missing too.
+    fn next<T: DeserializeOwned>(&mut self) -> Option<T> {
+        let rest = std::mem::take(&mut self.0);
+        let (part, used) = codec::decode_prefix(rest).ok()?;
+        self.0 = &rest[used..];
+        Some(part)
+    }
+}
+
+/// An encoded tail that ends at its first missing part.
+#[derive(Default)]
+struct Encoder {
+    bytes: Vec<u8>,
+    has_ended: bool,
+}
+
+impl Encoder {
+    fn push(&mut self, part: Option<&impl Serialize>) -> Result<(), CodecError> {
+        debug_assert!(!self.has_ended || part.is_none(), "no part can follow a missing one");
+        match part {
+            Some(part) if !self.has_ended => codec::encode_into(part, &mut self.bytes)?,
+            _ => self.has_ended = true,
+        }
+        Ok(())
+    }
+}
+
+/// Tail of a balancer's response to a [`Kind::Status`](crate::Kind::Status). Parts that an earlier release does not
+/// send are empty. Nodes send none.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct StatusTail {
+    /// Differences between the clocks of the nodes.
+    pub clocks: StatusClocks,
+    /// Reshards in progress.
+    pub reshards: StatusReshards,
+    /// Load of the nodes.
+    pub loads: StatusLoads,
+    /// Conditions that an operator may have to resolve.
+    pub notices: StatusNotices,
+    /// The partitioned keyspaces.
+    pub separators: StatusSeparators,
+    /// Why the cluster is not well; `None` before level 4, where an empty list would claim that it is.
+    pub problems: Option<StatusProblems>,
+}
+
+impl StatusTail {
+    /// Encodes the tail.
+    ///
+    /// # Errors
+    /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        let Self { clocks, reshards, loads, notices, separators, problems } = self;
+        let mut tail = Encoder::default();
+        tail.push(Some(clocks))?;
+        tail.push(Some(reshards))?;
+        tail.push(Some(loads))?;
+        tail.push(Some(notices))?;
+        tail.push(Some(separators))?;
+        tail.push(problems.as_ref())?;
+        Ok(tail.bytes)
+    }
+
+    /// Decodes the tail of any release.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Self {
+        let mut parts = Parts(bytes);
+        Self {
+            clocks: parts.next().unwrap_or_default(),
+            reshards: parts.next().unwrap_or_default(),
+            loads: parts.next().unwrap_or_default(),
+            notices: parts.next().unwrap_or_default(),
+            separators: parts.next().unwrap_or_default(),
+            problems: parts.next(),
+        }
+    }
+}
+
+/// Tail of a [`Kind::Heartbeat`](crate::Kind::Heartbeat). The first release sends none.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HeartbeatTail {
+    /// Feature level of the cluster.
+    pub level: HeartbeatLevel,
+    /// The revoked access tokens.
+    pub revoked: Vec<AccessId>,
+}
+
+impl HeartbeatTail {
+    /// Encodes the tail in the form of its cluster's level.
+    ///
+    /// # Errors
+    /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        let Self { level, revoked } = self;
+        let mut tail = Encoder::default();
+        tail.push(Some(level))?;
+        if level.cluster < REVOKED_LIST_SINCE {
+            // Earlier releases read all remaining bytes as ids.
+            tail.bytes.extend(revoked.iter().flat_map(|id| id.0.to_le_bytes()));
+            return Ok(tail.bytes);
+        }
+        tail.push(Some(revoked))?;
+        Ok(tail.bytes)
+    }
+
+    /// Decodes the tail of any release. Returns `None` if there is none.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut parts = Parts(bytes);
+        let level: HeartbeatLevel = parts.next()?;
+        if level.cluster < REVOKED_LIST_SINCE {
+            let (ids, _) = parts.0.as_chunks();
+            return Some(Self { level, revoked: ids.iter().map(|id| AccessId(u64::from_le_bytes(*id))).collect() });
+        }
+        Some(Self { level, revoked: parts.next().unwrap_or_default() })
+    }
+}
+
+/// Tail of a node's response to a [`Kind::Heartbeat`](crate::Kind::Heartbeat). Parts that an earlier release does not
+/// send are `None`.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct HeartbeatDoneTail {
+    /// The feature levels that the node supports and sees, and its clock.
+    pub levels: Option<MemberLevels>,
+    /// Sizes and request statistics of its shards.
+    pub load: Option<NodeLoad>,
+    /// Whether it is about to stop, restores a keyspace, or has a slow disk.
+    pub notice: Option<NodeNotice>,
+    /// Its options, and which peers it reaches; since level 4.
+    pub details: Option<NodeDetails>,
+}
+
+impl HeartbeatDoneTail {
+    /// Encodes the tail.
+    ///
+    /// # Errors
+    /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        let Self { levels, load, notice, details } = self;
+        let mut tail = Encoder::default();
+        tail.push(levels.as_ref())?;
+        tail.push(load.as_ref())?;
+        tail.push(notice.as_ref())?;
+        tail.push(details.as_ref())?;
+        Ok(tail.bytes)
+    }
+
+    /// Decodes the tail of any release.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Self {
+        let mut parts = Parts(bytes);
+        Self { levels: parts.next(), load: parts.next(), notice: parts.next(), details: parts.next() }
+    }
+}

@@ -1,0 +1,68 @@
+//! Tests that the tails of status responses and heartbeats keep the bytes of the releases, and have room for more.
+
+use shkv_proto::access::AccessId;
+use shkv_proto::message::{HeartbeatLevel, MemberLevels, NodeLoad, NodeNotice, Problem, StatusProblems};
+use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail, StatusTail};
+use shkv_proto::{KeyspaceId, NodeId};
+
+/// A part that a later release appends.
+const LATER_PART: &[u8] = b"\x0bsome future";
+
+#[test]
+fn status_tail_of_each_release_is_decoded() {
+    let mut expected = StatusTail::default();
+    assert_eq!(StatusTail::decode(&[]), expected, "level 1");
+
+    let mut bytes = vec![1, 2, 6, 0, 1, 5, 0, 0, 0];
+    expected.clocks.ahead_ms = vec![(NodeId(2), 3)];
+    expected.loads.auto = vec![KeyspaceId(5)];
+    assert_eq!(StatusTail::decode(&bytes), expected, "level 2, and level 3 without partitions");
+
+    bytes.extend([1, 5, 1, b'/']);
+    expected.separators.all = vec![(KeyspaceId(5), "/".to_owned().try_into().unwrap())];
+    assert_eq!(StatusTail::decode(&bytes), expected, "level 3");
+
+    bytes.extend([1, 1, b'k', 1, b't']);
+    expected.problems = Some(StatusProblems { all: vec![Problem::new("k", "t")] });
+    assert_eq!(expected.encode().unwrap(), bytes);
+    assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
+}
+
+#[test]
+fn status_tail_keeps_the_place_of_empty_parts() {
+    let tail = StatusTail { problems: Some(StatusProblems::default()), ..StatusTail::default() };
+    assert_eq!(tail.encode().unwrap(), [0; 8]);
+    assert_eq!(StatusTail::decode(&[0; 8]), tail);
+}
+
+#[test]
+fn heartbeat_tail_has_the_form_of_its_level() {
+    let at = |cluster| HeartbeatTail { level: HeartbeatLevel { cluster }, revoked: vec![AccessId(0), AccessId(7)] };
+    assert_eq!(HeartbeatTail::decode(&[]), None, "level 1");
+
+    let released = [3, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
+    assert_eq!(at(3).encode().unwrap(), released);
+    assert_eq!(HeartbeatTail::decode(&released), Some(at(3)));
+
+    assert_eq!(at(4).encode().unwrap(), [4, 2, 0, 7]);
+    assert_eq!(HeartbeatTail::decode(&[&[4, 2, 0, 7], LATER_PART].concat()), Some(at(4)));
+}
+
+#[test]
+fn heartbeat_response_tail_keeps_the_released_bytes() {
+    assert_eq!(HeartbeatDoneTail::decode(&[]), HeartbeatDoneTail::default(), "level 1");
+
+    let released = HeartbeatDoneTail {
+        levels: Some(MemberLevels { node: 3, balancers: 2, unix_ms: 9 }),
+        load: Some(NodeLoad { watchers: 5, ..NodeLoad::default() }),
+        notice: Some(NodeNotice { is_stopping: true, ..NodeNotice::default() }),
+        details: None,
+    };
+    let bytes = [3, 2, 9, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0];
+    assert_eq!(released.encode().unwrap(), bytes);
+    assert_eq!(HeartbeatDoneTail::decode(&bytes), released);
+
+    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1];
+    let current = HeartbeatDoneTail::decode(&[&bytes[..], &details, LATER_PART].concat());
+    assert_eq!(current.encode().unwrap(), [&bytes[..], &details].concat());
+}
