@@ -1,9 +1,7 @@
 //! Invalid input: decoding never panics, and never allocates more than the input justifies. Valid values of every type survive a round
 //! trip.
 
-#[path = "../../../tests/fuzz/harness.rs"]
-mod harness;
-
+use crate::harness;
 use crate::values::*;
 use bytes::BytesMut;
 use proptest::collection::vec;
@@ -249,7 +247,7 @@ proptest! {
 #[test]
 fn fuzz_corpus_does_not_panic() {
     for (target, run) in [("frame", harness::frame as fn(&[u8])), ("message", harness::message)] {
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(target);
+        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(target);
         let files: Vec<_> = std::fs::read_dir(&folder).expect("the corpus is in the repository").collect();
         assert!(!files.is_empty(), "{} is empty", folder.display());
         for file in files {

@@ -2,6 +2,7 @@
 
 mod document;
 mod golden;
+mod harness;
 mod hostile;
 mod partition;
 mod tail;
