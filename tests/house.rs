@@ -2,6 +2,8 @@
 //!
 //! Each rule is a function that returns the errors of a file, and is also tested with an example that violates it.
 
+#[path = "house/folders.rs"]
+mod folders;
 #[path = "house/imports.rs"]
 mod imports;
 
