@@ -16,7 +16,9 @@ use shkv_tests::sim::lost_responses::{OUTCOME_INHERITED, retry_after_reshard};
 use shkv_tests::sim::redis_workload::REDIS_FROM;
 use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
-use shkv_tests::sim::restore::{REFUSED, RESTORED, restore_beside_program, start_over_beside_program};
+use shkv_tests::sim::restore::{
+    REFUSED, RESTORED, restore_beside_program, start_over_at_level_3, start_over_beside_program,
+};
 use shkv_tests::sim::run::{BACKUPS, REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS, SeedReport, Setup, run};
 use shkv_tests::sim::scenarios::paused_machine::{STALE_READ, paused_virtual_machine};
 use shkv_tests::sim::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
@@ -359,6 +361,13 @@ fn keyspace_stays_closed_while_a_restore_starts_over() {
     }
     let is_found = |seed| !start_over_beside_program(seed, Some(Bug::OpenDuringRestore)).violations.is_empty();
     assert!((1..=12).any(is_found), "OpenDuringRestore is not found within 12 seeds");
+}
+
+#[test]
+fn starting_over_at_level_3_loses_no_write() {
+    let reports: Vec<SeedReport> = (1..=6).map(start_over_at_level_3).collect();
+    reports.iter().for_each(assert_valid);
+    assert!(reports.iter().any(|report| report.faults.contains_key(REFUSED)), "no program wrote to an open shard");
 }
 
 #[test]

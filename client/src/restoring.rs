@@ -9,6 +9,8 @@
 
 mod start_over;
 
+pub use start_over::can_start_over_closed;
+
 use crate::client::Client;
 use crate::connection::{Request, RequestOptions, RequestTarget};
 use crate::copying::{self, PAGE_TIME_MAX, call_shard};
@@ -108,13 +110,12 @@ impl ClosedKeyspace {
 }
 
 /// Closes an existing keyspace to clients. It must be empty, except for rows from an interrupted restore of the same moment.
-/// `start_over` first deletes the rows of an interrupted restore, without opening the keyspace. It has no effect if that
-/// restore wrote all rows, because clients may then already use the keyspace.
+/// `start_over` first deletes the rows of an interrupted restore, from feature level 4 on without opening the keyspace.
+/// It has no effect if that restore wrote all rows, because clients may then already use the keyspace.
 /// `revision_max` is the highest revision of the backup's shards: restored rows get higher versions.
 ///
 /// # Errors
-/// [`Error::Refused`] if the keyspace has rows, if restoring another moment was interrupted, or if
-/// `start_over` would have to delete rows below feature level 4; [`Error::Unavailable`].
+/// [`Error::Refused`] if the keyspace has rows, or if restoring another moment was interrupted; [`Error::Unavailable`].
 pub async fn close(
     client: &Client,
     name: &str,
@@ -155,12 +156,19 @@ pub async fn close(
     if keyspace.is_complete {
         return Ok(keyspace);
     }
-    if start_over && let Some(interrupted) = moments.first() {
-        start_over::check_level(client, name, interrupted).await?;
+    if start_over && !moments.is_empty() {
         // Rows of open shards were written by clients, and must not be deleted.
-        let closed = keyspace.shards.iter().zip(&states).filter(|(_, state)| state.is_some());
-        let closed: Vec<ShardId> = closed.map(|(shard, _)| *shard).collect();
-        start_over::run(client, &keyspace, &closed, moment).await?;
+        let closed = keyspace.shards.iter().zip(&states).filter_map(|(shard, state)| Some((*shard, state.as_ref()?)));
+        let closed: Vec<(ShardId, &RestoreState)> = closed.collect();
+        if can_start_over_closed(client).await? {
+            let shards: Vec<ShardId> = closed.iter().map(|(shard, _)| *shard).collect();
+            start_over::run(client, &keyspace, &shards, moment).await?;
+        } else {
+            for (shard, state) in closed {
+                start_over::open_and_delete(client, &keyspace, shard, &state.moment).await?;
+            }
+            states.fill(None);
+        }
     }
     keyspace.is_empty = states.iter().any(Option::is_none); // rows are written only after all shards are closed
     if let Err(error) = close_shards(client, &keyspace, moment).await {

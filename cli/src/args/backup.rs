@@ -49,7 +49,7 @@ pub struct Restore {
     /// Restore a single keyspace under this name
     #[arg(long, value_name = "NAME")]
     pub into: Option<String>,
-    /// Delete the rows that an interrupted restore has written, and start over; the keyspace stays closed
+    /// Delete the rows that an interrupted restore has written, and start over
     #[arg(long)]
     pub start_over: bool,
 }

@@ -1,4 +1,4 @@
-//! Deletes the rows of an interrupted restore, while its shards stay closed.
+//! Deletes the rows of an interrupted restore, while its shards stay closed. Feature level 3 must open them for that.
 //!
 //! First all shards get a moment that no backup has. From then on the old restore can be neither continued nor completed,
 //! even if this procedure is interrupted. Each shard gets the new moment only when it is empty.
@@ -9,8 +9,8 @@ use crate::copying::{PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use bytes::Bytes;
 use shkv_proto::frame::Kind;
-use shkv_proto::ids::{KeyspaceId, ShardId};
-use shkv_proto::message::{BatchOp, Condition, RefusalCode, RestoreStep, RowHead, Scan, ScanDone};
+use shkv_proto::ids::ShardId;
+use shkv_proto::message::{Advance, BatchOp, Condition, RestoreStep, RowHead, Scan, ScanDone, WriteDone};
 
 /// End of the moment of shards whose rows are being deleted.
 pub(super) const STARTING_OVER: &str = " (starting over)";
@@ -31,34 +31,46 @@ pub(super) async fn run(
     let deleting = format!("{moment}{STARTING_OVER}");
     // `Complete` visits the shards in the same order, so the first shard decides between this and a restore that still runs.
     for shard in shards {
-        let revision = scan_closed(client, (keyspace.id, *shard), vec![]).await?.revision;
+        let revision = scan_keys(client, keyspace, *shard, vec![]).await?.revision;
         replace(client, keyspace, *shard, &deleting, revision).await?;
     }
     for shard in shards {
-        delete_rows(client, keyspace, *shard).await?;
-        let revision =
-            empty_revision(client, (keyspace.id, *shard)).await?.ok_or_else(|| taken_over(&keyspace.name))?;
+        delete_rows(client, keyspace, *shard, u64::MAX).await?;
+        let revision = empty_revision(client, keyspace, *shard).await?.ok_or_else(|| taken_over(&keyspace.name))?;
         replace(client, keyspace, *shard, moment, revision).await?;
     }
     Ok(())
 }
 
-/// Checks that the cluster can delete rows of a closed keyspace. `interrupted` is the moment of the interrupted restore.
+/// Returns whether the cluster's feature level lets shards stay closed while their rows are deleted.
 ///
 /// # Errors
-/// [`Error::Refused`] with the alternatives; [`Error::Unavailable`].
-pub(super) async fn check_level(client: &Client, name: &str, interrupted: &str) -> Result<(), Error> {
-    let level = client.feature_level(None).await?.level;
-    let level_min = Kind::ScanClosed.since();
-    if level >= level_min {
-        return Ok(());
+/// [`Error::Refused`]; [`Error::Unavailable`].
+pub async fn can_start_over_closed(client: &Client) -> Result<bool, Error> {
+    Ok(client.feature_level(None).await?.level >= Kind::ScanClosed.since())
+}
+
+/// Opens a shard that the restore of `interrupted` has closed, and deletes the rows of that restore. Rows that clients
+/// write meanwhile stay, so that the shard cannot be closed again and no acknowledged write is lost.
+///
+/// # Errors
+/// [`Error::Refused`]; [`Error::Unavailable`]; [`Error::Unknown`].
+pub(super) async fn open_and_delete(
+    client: &Client,
+    keyspace: &ClosedKeyspace,
+    shard: ShardId,
+    interrupted: &str,
+) -> Result<(), Error> {
+    let unchanged = Advance { keyspace: keyspace.id, revision: 0 };
+    let closed = call_shard::<_, WriteDone>(client, Kind::Advance, (keyspace.id, shard), &unchanged, PAGE_TIME_MAX);
+    let revision = closed.await?.head.revision;
+    // The revision separates the two kinds of rows only if the shard was still closed when it was read.
+    let state = client.restore_state((keyspace.id, shard)).await?;
+    if state.is_none_or(|state| state.moment != interrupted || state.is_complete) {
+        return Err(taken_over(&keyspace.name));
     }
-    let text = format!(
-        "--start-over needs feature level {level_min} to keep keyspace {name:?} closed, and the cluster has {level}; \
-         nothing was deleted. Continue the restore with --at {interrupted} and without --start-over, restore into another \
-         keyspace with --only and --into, or let the level rise (see shkv cluster level)"
-    );
-    Err(Error::refused(RefusalCode::Unsupported, text))
+    client.restore_step((keyspace.id, shard), interrupted, RestoreStep::Open).await?;
+    delete_rows(client, &ClosedKeyspace { is_closed: false, ..keyspace.clone() }, shard, revision).await
 }
 
 /// Sets the moment of a closed shard that is still at `revision`.
@@ -75,17 +87,23 @@ async fn replace(
     }
 }
 
-async fn delete_rows(client: &Client, keyspace: &ClosedKeyspace, shard: ShardId) -> Result<(), Error> {
+/// Deletes the rows of a shard whose versions are at most `version_max`.
+async fn delete_rows(
+    client: &Client,
+    keyspace: &ClosedKeyspace,
+    shard: ShardId,
+    version_max: u64,
+) -> Result<(), Error> {
     let mut next = Some(vec![]);
     while let Some(start) = next {
-        let page = scan_closed(client, (keyspace.id, shard), start.clone()).await?;
+        let page = scan_keys(client, keyspace, shard, start.clone()).await?;
         next = page.next;
-        if page.rows.is_empty() {
+        let ops: Vec<_> = page.rows.iter().filter(|row| row.version <= version_max).map(deletion).collect();
+        if ops.is_empty() {
             continue;
         }
-        let ops: Vec<_> = page.rows.iter().map(deletion).collect();
         match client.fill(keyspace, shard, &ops, Bytes::new()).await {
-            Err(Error::Condition { .. }) => next = Some(start), // a row has expired, or an earlier attempt has deleted it
+            Err(Error::Condition { .. }) => next = Some(start), // a row has expired, or was deleted or written
             deleted => deleted?,
         }
     }
@@ -98,23 +116,29 @@ fn deletion(row: &RowHead) -> BatchOp<'_> {
 }
 
 /// Returns the revision of a closed shard before it was found empty; `None` if it has rows.
-async fn empty_revision(client: &Client, shard: (KeyspaceId, ShardId)) -> Result<Option<u64>, Error> {
-    let mut page = scan_closed(client, shard, vec![]).await?;
+async fn empty_revision(client: &Client, keyspace: &ClosedKeyspace, shard: ShardId) -> Result<Option<u64>, Error> {
+    let mut page = scan_keys(client, keyspace, shard, vec![]).await?;
     let revision = page.revision;
     while page.rows.is_empty() {
         // A page can end early, after very many deleted rows.
         let Some(start) = page.next else { return Ok(Some(revision)) };
-        page = scan_closed(client, shard, start).await?;
+        page = scan_keys(client, keyspace, shard, start).await?;
     }
     Ok(None)
 }
 
-async fn scan_closed(client: &Client, shard: (KeyspaceId, ShardId), start: Vec<u8>) -> Result<ScanDone, Error> {
+async fn scan_keys(
+    client: &Client,
+    keyspace: &ClosedKeyspace,
+    shard: ShardId,
+    start: Vec<u8>,
+) -> Result<ScanDone, Error> {
     let scan = Scan {
         rows_max: PAGE_ROWS_MAX,
         bytes_max: PAGE_BYTES_MAX,
         keys_only: true,
-        ..Scan::range(shard.0, start, None)
+        ..Scan::range(keyspace.id, start, None)
     };
-    Ok(call_shard(client, Kind::ScanClosed, shard, &scan, PAGE_TIME_MAX).await?.head)
+    let kind = if keyspace.is_closed { Kind::ScanClosed } else { Kind::Scan };
+    Ok(call_shard(client, kind, (keyspace.id, shard), &scan, PAGE_TIME_MAX).await?.head)
 }

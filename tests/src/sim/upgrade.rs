@@ -93,7 +93,7 @@ impl Run {
     }
 
     /// Returns the cluster's feature level as each running node has learned it.
-    fn levels(&self) -> Vec<u32> {
+    pub(super) fn levels(&self) -> Vec<u32> {
         let nodes = self.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());
         nodes.collect()
     }
