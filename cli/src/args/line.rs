@@ -83,6 +83,8 @@ impl Cli {
 /// Returns the definition of the whole command line. The help of each command lists only the options that it uses.
 pub fn command() -> clap::Command {
     let command = Cli::command();
+    let template = summary::help_template(&command);
+    let command = command.help_template(template);
     let names: Vec<String> = command.get_subcommands().map(|command| command.get_name().to_owned()).collect();
     names.into_iter().fold(command, |command, name| {
         let unused = command.get_arguments().filter(|arg| arg.is_global_set() && !uses(&name, arg.get_id().as_str()));

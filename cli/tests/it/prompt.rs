@@ -78,6 +78,6 @@ fn help_ignores_environment_options() {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_shkv"));
         let output = command.args(args).env("SHKV_ADDR", "127.0.0.1:1").stdin(Stdio::null()).output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && text.contains("Commands:"), "{args:?}: {text}");
+        assert!(output.status.code() == Some(2) && text.contains("Options:"), "{args:?}: {text}");
     }
 }
