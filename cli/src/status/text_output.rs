@@ -115,7 +115,7 @@ fn nodes(status: &StatusDone, details: &StatusDetails) -> NodeRows {
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     nodes.sort_by_key(|(id, _)| name_of(map, *id));
     let mut rows = vec![["NODE", "STATE", "ID", "ADDRESS", "REPLICAS", "FILLING", "LEADS"].map(str::to_owned)];
-    let mut sizes = vec![["NODE", "VERSION", "IN MEMORY", "LOG", "DISK FREE"].map(str::to_owned)];
+    let mut sizes = vec![["NODE", "VERSION", "UNFLUSHED", "LOG", "DISK FREE"].map(str::to_owned)];
     let mut unreachable = Vec::new();
     for (id, result) in nodes {
         let addr = map.and_then(|map| map.node(*id)).map_or("-", |info| info.addr.as_str());

@@ -145,7 +145,7 @@ impl Rates {
         let time = humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + platform::unix_time());
         lines.extend([format!("{time}, of the last {:.1} s", self.seconds), String::new()]);
 
-        let headers = ["REQUEST", "PER SECOND", "HALF WITHIN", "99 % WITHIN", "OVER 250 ms/s", "FAILED/s"];
+        let headers = ["REQUEST", "PER SECOND", "P50", "P99", "OVER 250 ms/s", "FAILED/s"];
         let mut rows = vec![headers.map(str::to_owned)];
         rows.extend(self.kinds.iter().map(|(kind, counters)| {
             let (median, p99) = (counters.latency_quantile(0.5), counters.latency_quantile(0.99));

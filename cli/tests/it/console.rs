@@ -192,10 +192,10 @@ async fn console_shows_cluster_and_edits_rows() {
     assert!(question["value"].as_str().unwrap().contains("move to other nodes"), "{question}");
     page.request("alert/accept", json!({})).await;
     page.wait_for("document.querySelector('#nodes tr:last-child').innerText.includes('draining')").await;
-    page.wait_for("document.querySelector('#nodes tr:last-child button').textContent === 'Use again'").await;
+    page.wait_for("document.querySelector('#nodes tr:last-child button').textContent === 'Undo drain'").await;
     page.click("#nodes tr:last-child button").await;
     page.request("alert/accept", json!({})).await;
-    page.wait_for("document.querySelector('#nodes tr:last-child button').textContent === 'Empty'").await;
+    page.wait_for("document.querySelector('#nodes tr:last-child button').textContent === 'Drain'").await;
 
     // A narrow window needs no horizontal scrolling.
     page.request("window/rect", json!({"width": 500, "height": 900})).await;
