@@ -6,6 +6,8 @@
 mod folders;
 #[path = "house/imports.rs"]
 mod imports;
+#[path = "house/pages.rs"]
+mod pages;
 
 use shkv_tests::phrases;
 use std::fs;
@@ -364,46 +366,6 @@ fn promises_name_existing_tests() {
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
-/// The start of each row of the table `## When something fails` in `balancer/README.md`, and the test that follows the row's advice.
-const FAILURE_ROWS: [(&str, &str); 17] = [
-    ("a node stops answering", "replaced_node_never_serves_again"),
-    ("... and no balancer can", "hundred_nodes_recover_from_loss_of_ten"),
-    ("a rack or a zone is lost", "shards_survive_loss_of_a_rack"),
-    ("a node returns after", "replaced_node_never_serves_again"),
-    ("a machine's disk is lost", "same_command_starts_every_member"),
-    ("a node does not start", "corrupt_log_file_is_named"),
-    ("a disk is full", "full_disk_refuses_puts_but_not_reads_and_deletes"),
-    ("a link between two members", "any_member_may_stop_when_all_is_well"),
-    ("a copy of a machine", "copy_of_a_running_node_is_refused"),
-    ("a machine was reset", "node_that_was_reset_is_named_everywhere"),
-    ("a disk fails to sync", "simulated_clusters_keep_all_guarantees"),
-    ("all balancers are lost", "clients_work_without_balancers"),
-    ("a shard has lost its quorum", "clients_work_without_balancers"),
-    ("a majority is lost", "two_of_three_nodes_have_all_acknowledged_writes"),
-    ("everything is lost", "restore_is_consistent_in_any_cluster"),
-    ("machines that were first started alone", "status_names_members_of_other_clusters"),
-    ("a member logs that there is a second", "same_command_starts_every_member"),
-];
-
-#[test]
-fn failure_table_rows_have_tests() {
-    let sources = sources();
-    let page = sources.iter().find(|source| source.path == "balancer/README.md").expect("the page exists");
-    let section =
-        page.text.split("\n## ").find(|part| part.starts_with("When something fails\n")).expect("the section exists");
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| ")).skip(1);
-    let rows: Vec<&str> = rows.collect();
-    assert_eq!(rows.len(), FAILURE_ROWS.len(), "{rows:#?}");
-    for (row, (begins, test)) in rows.iter().zip(FAILURE_ROWS) {
-        assert!(row.starts_with(begins), "{row}");
-        let wanted = format!("fn {test}(");
-        assert!(
-            sources.iter().any(|source| source.path != "tests/house.rs" && source.text.contains(&wanted)),
-            "{test}"
-        );
-    }
-}
-
 // ---------------------------------------------------------------------------------------------- wording
 
 /// Maximum number of phrases of `phrases.txt` per 1,000 lines of prose, by folder. A limit may only be lowered, and must be lowered when
@@ -443,109 +405,5 @@ fn wording_only_improves() {
     assert_eq!(errors(&[("a/src", 1000), ("a", 11)]), 1, "the limit is higher than necessary");
 
     let errors = wording_errors(&sources(), include_str!("phrases.txt"), &PHRASES_MAX);
-    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
-}
-
-// ---------------------------------------------------------------------------------------------- pages
-
-/// Maximum number of lines of each page.
-const PAGES: [(&str, usize); 18] = [
-    ("README.md", 120),
-    ("client/README.md", 150),
-    ("client/LOADING.md", 80),
-    ("client/PARTITIONS.md", 30),
-    ("bench/README.md", 120),
-    ("bench/SCALE.md", 50),
-    ("balancer/README.md", 200),
-    ("balancer/HTTP.md", 150),
-    ("balancer/BACKUP.md", 100),
-    ("balancer/HEALTH.md", 80),
-    ("balancer/METRICS.md", 60),
-    ("balancer/REDIS.md", 100),
-    ("balancer/redis/COMMANDS.md", 100),
-    ("balancer/redis/CHANNELS.md", 60),
-    ("balancer/redis/DATABASES.md", 40),
-    ("balancer/redis/SCRIPTS.md", 60),
-    ("node/README.md", 170),
-    ("tests/README.md", 60),
-];
-
-fn overlong_page(source: &Source) -> Vec<String> {
-    let lines = source.text.lines().count();
-    let too_long = PAGES.iter().filter(|(path, lines_max)| source.path == *path && lines > *lines_max);
-    too_long.map(|(path, lines_max)| format!("{path}: {lines} lines; the limit is {lines_max}")).collect()
-}
-
-#[test]
-fn pages_are_short() {
-    let page = |lines: usize| rust("balancer/HTTP.md", &"# Title\n".repeat(lines));
-    assert_distinguishes(overlong_page, &page(151), &page(150));
-    let sources = sources();
-    for (path, _) in PAGES {
-        assert!(sources.iter().any(|source| source.path == path), "{path} is missing");
-    }
-    check(overlong_page);
-}
-
-/// Returns the text of a page without code blocks and inline code.
-fn prose(text: &str) -> String {
-    let outside = text.split("\n```").step_by(2);
-    outside.flat_map(|part| part.split('`').step_by(2)).collect::<Vec<_>>().join(" ")
-}
-
-/// Returns the anchor of a heading.
-fn anchor(heading: &str) -> String {
-    let kept = heading.trim().to_lowercase();
-    let kept = kept.chars().filter(|c| c.is_alphanumeric() || [' ', '-', '_'].contains(c));
-    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
-}
-
-/// Returns an error for each link to a missing file or heading.
-fn broken_links(page: &Source, sources: &[Source]) -> Vec<String> {
-    let text = prose(&page.text);
-    let links = text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
-    let links = links.filter(|link| !link.contains("://"));
-    let folder = page.path.rsplit_once('/').map_or("", |(folder, _)| folder);
-    let dead = links.filter(|link| {
-        let (path, heading) = link.split_once('#').unwrap_or((link, ""));
-        let mut place: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
-        for part in path.split('/') {
-            match part {
-                ".." => drop(place.pop()),
-                part => place.push(part),
-            }
-        }
-        let place = if path.is_empty() { page.path.clone() } else { place.join("/") };
-        let target = sources.iter().find(|source| source.path == place);
-        match target {
-            Some(target) if !heading.is_empty() => !target
-                .text
-                .lines()
-                .any(|line| line.starts_with('#') && anchor(line.trim_start_matches('#')) == heading),
-            Some(_) => false,
-            None => !repository_root().join(place).exists(),
-        }
-    });
-    dead.map(|link| format!("{}: broken link {link}", page.path)).collect()
-}
-
-#[test]
-fn page_links_resolve() {
-    let other = || rust("b/README.md", "# B\n## When it's *late*, rest\n");
-    let dead = |text: &str| {
-        let page = rust("a/README.md", text);
-        broken_links(&page, &[rust("a/README.md", "## Here\n"), other()])
-    };
-    for good in
-        ["[x](#here)", "[x](../b/README.md)", "[x](../b/README.md#when-its-late-rest)", "`[x](y)`", "[x](https://x.y)"]
-    {
-        assert_eq!(dead(good), Vec::<String>::new());
-    }
-    for bad in ["[x](#there)", "[x](b/README.md)", "[x](../b/README.md#late)", "a\n```\nb\n```\n[x](y.md)"] {
-        assert!(!dead(bad).is_empty(), "{bad}");
-    }
-    let sources = sources();
-    let pages = sources.iter().filter(|source| source.path.ends_with(".md"));
-    let errors: Vec<String> = pages.flat_map(|page| broken_links(page, &sources)).collect();
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
