@@ -20,50 +20,91 @@ enum Tested {
     On(usize),
     /// By the named test or script, because the commands need other programs or have placeholders.
     By(&'static str),
+    /// By no test, because the commands install on the machine or need a Kubernetes cluster.
+    Manually,
 }
-use Tested::{By, On};
+use Tested::{By, Manually, On};
 
-/// Every block of commands: its page, the text it starts with, and its test. Machine 0 has an open cluster, machine 1 a closed one.
-const BLOCKS: [(&str, &str, Tested); 24] = [
-    ("balancer/REDIS.md", "shkv up --redis", On(0)),
-    ("balancer/README.md", "shkv transfer", On(0)),
-    ("README.md", "shkv add", On(0)),
-    ("client/README.md", "shkv put", On(0)),
+/// Folders in whose pages every block of commands must be in [`BLOCKS`], as in the README.
+const FOLDERS: [&str; 3] = ["docs/use", "docs/operate", "docs/reference"];
+/// Languages of the blocks that contain no commands.
+const NOT_COMMANDS: [&str; 3] = ["text", "json", "html"];
+
+/// The blocks of commands: their page, the text they start with (empty for all blocks of the page), and their test.
+/// Machine 0 has an open cluster, machine 1 a closed one.
+const BLOCKS: &[(&str, &str, Tested)] = &[
+    ("docs/use/ten-minutes.md", "shkv up", On(0)),
+    ("docs/operate/nodes.md", "shkv transfer", On(0)),
+    ("docs/use/ten-minutes.md", "shkv put fruit/apple red", On(0)),
+    ("docs/use/ten-minutes.md", "shkv put fruit/apple green", On(0)),
+    ("docs/use/ten-minutes.md", "echo", On(0)),
+    ("docs/use/ten-minutes.md", "shkv watch", On(0)),
+    ("docs/use/ten-minutes.md", "curl", On(0)),
+    ("docs/use/ten-minutes.md", "shkv add", On(0)),
     ("README.md", "target/debug/shkv put", On(0)),
-    ("node/README.md", "shkv node", On(0)),
-    ("client/LOADING.md", "shkv range", On(0)),
-    ("balancer/BACKUP.md", "shkv backup /backup/shkv\n", On(0)),
-    ("balancer/README.md", "shkv secret", On(1)),
-    ("balancer/METRICS.md", "shkv access create", On(1)),
-    ("balancer/README.md", "shkv serve", By("same_command_starts_every_member")),
-    ("balancer/README.md", "for member in", By("tests/upgrade")),
-    ("balancer/METRICS.md", "scrape_configs:", By("http_port_accepts_tls_and_tokens")),
-    ("balancer/REDIS.md", "shkv access certificate", By("closed_cluster_requires_redis_auth")),
-    ("balancer/REDIS.md", "shkv import", By("redis_import_keeps_expiries")),
-    ("balancer/BACKUP.md", "shkv backup /backup/shkv --follow", By("followed_backup_adds_moments")),
-    ("balancer/BACKUP.md", "export AWS", By("bucket_stores_backups")),
-    ("balancer/BACKUP.md", "shkv recover", By("two_of_three_nodes_have_all_acknowledged_writes")),
-    ("client/README.md", "use shkv_client", By("client/src/lib.rs")),
-    ("packaging/README.md", "defaults", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
+    ("docs/operate/backup.md", "shkv backup /backup/shkv\n", On(0)),
+    ("docs/use/transactions.md", "", On(0)),
+    ("docs/use/retries.md", "", On(0)),
+    ("docs/use/consistency.md", "", On(0)),
+    ("docs/use/locks-and-counters.md", "", On(0)),
+    ("docs/use/expiry.md", "", On(0)),
+    ("docs/use/keyspaces.md", "", On(0)),
+    ("docs/use/partitions.md", "", On(0)),
+    ("docs/use/replaced-rows.md", "", On(0)),
+    ("docs/use/loading.md", "", On(0)),
+    ("docs/use/redis-scripts.md", "", On(0)),
+    ("docs/use/watches.md", "shkv put", On(0)),
+    ("docs/use/redis.md", "shkv up", On(0)),
+    ("docs/use/redis-databases.md", "redis-cli", On(0)),
+    ("docs/reference/redis-commands.md", "", On(0)),
+    ("docs/reference/command-line.md", "", On(0)),
+    ("docs/reference/limits.md", "", On(0)),
+    ("docs/reference/metrics.md", "", On(0)),
+    ("docs/operate/resharding.md", "", On(0)),
+    ("docs/operate/read-modes.md", "", On(0)),
+    ("docs/operate/upgrade.md", "shkv cluster level", On(0)),
+    ("docs/operate/monitoring.md", "shkv status", On(0)),
+    ("docs/operate/failures.md", "", On(0)),
+    ("docs/operate/nodes.md", "shkv node", On(0)),
+    ("docs/operate/memory-and-disk.md", "", On(0)),
+    ("docs/operate/security.md", "shkv secret", On(1)),
+    ("docs/operate/monitoring.md", "shkv access create", On(1)),
     ("README.md", "cargo run", By(".ci/run")),
     ("README.md", "cargo test", By(".ci/run")),
-    ("README.md", "curl -fsSL", By("packaging/try")),
-    ("node/README.md", "socket", By("a diagram")),
+    ("README.md", "cargo install", Manually),
+    ("docs/use/library.md", "", By("client/src/lib.rs")),
+    ("docs/use/older-systems.md", "", By("documented_http_examples_work")),
+    ("docs/use/watches.md", "curl", By("event_source_resumes_after_last_event")),
+    ("docs/use/redis.md", "shkv import", By("redis_import_keeps_expiries")),
+    ("docs/use/redis-channels.md", "$ redis-cli -h", By("messages_cross_balancers_and_survive_a_failover")),
+    ("docs/use/redis-channels.md", "$ redis-cli CONFIG", By("notifications_and_messages_follow_access_rights")),
+    ("docs/use/redis-databases.md", "$ redis-cli", By("swap_reaches_waiting_clients_and_survives_a_restart")),
+    ("docs/operate/install.md", "cargo install", Manually),
+    ("docs/operate/install.md", "sudo systemctl", Manually),
+    ("docs/operate/machines.md", "", By("same_command_starts_every_member")),
+    ("docs/operate/containers.md", "docker", By("compose_cluster_is_reachable_from_host")),
+    ("docs/operate/containers.md", "kubectl", Manually),
+    ("docs/operate/haproxy.md", "", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
+    ("docs/operate/security.md", "shkv access certificate", By("closed_cluster_requires_redis_auth")),
+    ("docs/operate/health.md", "", By("any_member_may_stop_when_all_is_well")),
+    ("docs/operate/monitoring.md", "scrape_configs:", By("http_port_accepts_tls_and_tokens")),
+    ("docs/operate/upgrade.md", "for member in", By("tests/upgrade")),
+    ("docs/operate/backup.md", "shkv backup /backup/shkv --follow", By("followed_backup_adds_moments")),
+    ("docs/operate/backup.md", "export AWS", By("bucket_stores_backups")),
+    ("docs/operate/backup.md", "shkv recover", By("two_of_three_nodes_have_all_acknowledged_writes")),
+    ("docs/reference/http.md", "", By("documented_http_examples_work")),
 ];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns the blocks of a page.
-fn blocks(page: &str) -> Vec<String> {
+/// Returns the blocks of commands of a page that start with `start`.
+fn blocks(page: &str, start: &str) -> Vec<String> {
     let text = std::fs::read_to_string(root().join(page)).unwrap();
-    let fenced = text.split("\n```").skip(1).step_by(2);
-    fenced.map(|block| block.split_once('\n').unwrap().1.to_owned() + "\n").collect()
-}
-
-fn block(page: &str, start: &str) -> String {
-    blocks(page).into_iter().find(|block| block.starts_with(start)).unwrap()
+    let fenced = text.split("\n```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
+    let commands = fenced.filter(|(language, _)| !NOT_COMMANDS.contains(language));
+    commands.map(|(_, block)| format!("{block}\n")).filter(|block| block.starts_with(start)).collect()
 }
 
 /// Runs a block as a person would: servers in one terminal, other commands in another.
@@ -72,12 +113,14 @@ struct Terminal<'a> {
     machine: usize,
     folder: &'a Path,
     exports: String,
-    servers: Vec<Server>,
+    /// By their command. Several pages start the same server.
+    servers: BTreeMap<String, Server>,
 }
 
 impl Terminal<'_> {
     fn run(&self, commands: &str) {
-        let line = format!("cd {}\n{}set -e\n{commands}", self.folder.display(), self.exports);
+        let strict_curl = r#"curl() { command curl --fail "$@"; }"#; // otherwise an HTTP error has exit code 0
+        let line = format!("cd {}\n{}{strict_curl}\nset -e\n{commands}", self.folder.display(), self.exports);
         self.machines.run(self.machine, &line).unwrap_or_else(|error| panic!("{commands}\n{error}"));
     }
 
@@ -86,9 +129,9 @@ impl Terminal<'_> {
         for line in block.lines() {
             if ["up", "serve", "node"].iter().any(|server| line.starts_with(&format!("shkv {server} "))) {
                 self.run(&std::mem::take(&mut commands));
-                let line = line.split(" #").next().unwrap();
+                let line = line.split(" #").next().unwrap().trim_end();
                 let line = format!("cd {}\n{}exec {line} \"$@\"", self.folder.display(), self.exports);
-                self.servers.push(self.machines.serve(self.machine, &line));
+                self.servers.entry(line).or_insert_with_key(|line| self.machines.serve(self.machine, line));
             } else if line.starts_with("export ") {
                 self.exports += &format!("{line}\n");
             } else {
@@ -125,9 +168,10 @@ fn documented_commands_work() {
     };
     let mut terminals = [terminal(0), terminal(1), terminal(2)];
     terminals[2].type_block("shkv up --nodes 1 --listen 0.0.0.0:7400");
-    for (page, start, tested) in BLOCKS {
-        if let On(machine) = tested {
-            let block = block(page, start).replace("/backup/", "./backup/").replace("other-cluster:", "c:");
+    for &(page, start, tested) in BLOCKS {
+        let On(machine) = tested else { continue };
+        for block in blocks(page, start) {
+            let block = block.replace("/backup/", "./backup/").replace("other-cluster:", "c:");
             terminals[machine].type_block(&runnable(&block));
         }
     }
@@ -136,20 +180,22 @@ fn documented_commands_work() {
 
 #[test]
 fn every_block_of_commands_is_tested() {
-    let mut pages: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (page, start, tested) in BLOCKS {
-        pages.entry(page).or_default().push(start);
+    for &(page, start, tested) in BLOCKS {
+        assert!(!blocks(page, start).is_empty(), "{page} has no block that starts with {start:?}");
         let By(test) = tested else { continue };
         let search = ["-rqsF", &format!("fn {test}("), "cli/tests", "tests"];
         let is_test = || Command::new("grep").current_dir(root()).args(search).status().unwrap().success();
-        assert!(test == "a diagram" || root().join(test).exists() || is_test(), "there is no test {test}");
+        assert!(root().join(test).exists() || is_test(), "the test {test} is missing");
     }
-    for (page, starts) in pages {
-        let all =
-            blocks(page).into_iter().filter(|block| page != "packaging/README.md" || block.starts_with("defaults"));
-        for block in all {
-            let named = starts.iter().filter(|start| block.starts_with(**start)).count();
-            assert!(named > 0, "{page}: add this block to BLOCKS:\n{block}");
+    let mut pages = vec!["README.md".to_owned()];
+    for folder in FOLDERS {
+        let entries = std::fs::read_dir(root().join(folder)).unwrap();
+        pages.extend(entries.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().to_string_lossy())));
+    }
+    for page in pages {
+        for block in blocks(&page, "") {
+            let rows = BLOCKS.iter().filter(|(listed, start, _)| *listed == page && block.starts_with(*start));
+            assert_eq!(rows.count(), 1, "{page}: BLOCKS needs one row for this block:\n{block}");
         }
     }
 }
@@ -194,7 +240,7 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
         starting.into_iter().map(|member| member.join().unwrap()).collect()
     });
     let (http_addr, redis_addr) = (free_addr(), free_addr());
-    let mut config = block("packaging/README.md", "defaults");
+    let mut config = blocks("docs/operate/haproxy.md", "defaults").remove(0);
     let mut replace = |from: &str, to: &str| {
         assert!(config.contains(from), "{from} is not in {config}");
         config = config.replace(from, to);
