@@ -8,7 +8,7 @@
 # nodes use the balancer.
 #
 # To close the cluster, set SHKV_SECRET="$(shkv secret)" in the environment of `docker compose`, or in a file `.env` in this folder. Clients
-# then need the same variable or an access token: see balancer/README.md.
+# then need the same variable or an access token: see docs/operate/security.md.
 version: "3.9"
 
 x-closed: &closed

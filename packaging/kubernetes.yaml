@@ -1,7 +1,7 @@
 # A cluster of three members on Kubernetes 1.30 or later. Build the image with `docker build -t shkv .`, push it to your registry, and set
 # its name below. Then: kubectl apply -f packaging/kubernetes.yaml
 #
-# Pods connect to shkv-client:7400, or with HTTP to shkv-client:8080. README.md in this folder describes how to add and remove members.
+# Pods connect to shkv-client:7400, or with HTTP to shkv-client:8080. docs/operate/containers.md describes how to add and remove members.
 #
 # Without a secret, every program that can reach the members can use the cluster. To close it, create a secret, and uncomment the lines below
 # that use it:

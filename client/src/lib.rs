@@ -89,9 +89,9 @@ pub use reshard::Reshard;
 pub use scan::{Rows, Scan};
 pub use token::{Consistency, Token, TokenError};
 pub use txn::{Committed, Txn};
-/// Compiles the examples in the README.
+/// Compiles the example in `docs/use/library.md`.
 #[cfg(doctest)]
-#[doc = include_str!("../README.md")]
+#[doc = include_str!("../../docs/use/library.md")]
 pub struct Readme;
 
 pub use watch::{RowChange, Watch, WatchEvent, WatchEvents};

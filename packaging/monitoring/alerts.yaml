@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: `rule_files: [alerts.yaml]`. Solutions are in balancer/README.md, "When something fails".
+# Alert rules for Prometheus: `rule_files: [alerts.yaml]`. The steps for each alert are in docs/operate/monitoring.md.
 groups:
   - name: shkv
     rules:

@@ -154,11 +154,11 @@ mod tests {
     use crate::args::{Cli, Command};
     use clap::Parser;
 
-    /// `balancer/MOVING.md` lists the replacements for the commands of older systems.
+    /// `docs/use/older-systems.md` lists the replacements for the commands of older systems.
     #[test]
     fn replacement_commands_parse() {
-        let page = include_str!("../../../balancer/MOVING.md");
-        let table = page.split("\n## ").next().unwrap();
+        let page = include_str!("../../../docs/use/older-systems.md");
+        let table = page.split("\n## ").find(|section| section.starts_with("Start shkv")).unwrap();
         let cells = table.lines().filter_map(|line| line.split('|').nth(2));
         let mut count = 0;
         for command in cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)) {

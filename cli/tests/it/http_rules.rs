@@ -38,11 +38,13 @@ fn cluster(flags: &[&str]) -> (TempDir, Cluster) {
 
 /// Returns the pages about HTTP.
 fn documentation_pages() -> String {
-    ["HTTP.md", "MOVING.md"].map(|page| std::fs::read_to_string(docs_dir().join(page)).unwrap()).concat()
+    ["reference/http.md", "use/older-systems.md"]
+        .map(|page| std::fs::read_to_string(docs_dir().join(page)).unwrap())
+        .concat()
 }
 
 fn docs_dir() -> std::path::PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../balancer")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
 }
 
 /// Checks the response to a documented request, where the page promises more than a status.

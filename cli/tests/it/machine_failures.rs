@@ -1,4 +1,4 @@
-//! Failures of several machines at the same time, as listed in the table in `balancer/README.md`.
+//! Failures of several machines at the same time, as listed in `docs/operate/failures.md`.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 

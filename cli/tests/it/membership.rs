@@ -531,8 +531,8 @@ async fn same_command_starts_every_member() {
     let Some(machines) = Machines::start(folder.path()) else {
         return println!("skipped: this user cannot create network namespaces");
     };
-    let readme = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../balancer/README.md")).unwrap();
-    let line = readme.lines().find(|line| line.starts_with("shkv serve --bootstrap --join a:7400")).unwrap();
+    let page = include_str!("../../../docs/operate/machines.md");
+    let line = page.lines().find(|line| line.starts_with("shkv serve --bootstrap --join a:7400")).unwrap();
     let line = format!("exec {line} --replace-after 5s \"$@\""); // the default is long enough for a reboot
     let start = |machine: usize| machines.serve(machine, &line);
     // A member is ready only when it has joined the cluster, which needs the first member, so start all of them concurrently.

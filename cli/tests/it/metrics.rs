@@ -54,7 +54,8 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
     for page in [
         include_str!("../../../packaging/monitoring/alerts.yaml"),
         include_str!("../../../packaging/monitoring/grafana.json"),
-        include_str!("../../../balancer/METRICS.md"),
+        include_str!("../../../docs/reference/metrics.md"),
+        include_str!("../../../docs/operate/monitoring.md"),
     ] {
         let named: Vec<_> =
             names(page).into_iter().filter(|name| name.contains("_node_") || name.contains("_balancer_")).collect();

@@ -363,10 +363,11 @@ async fn http_port_accepts_tls_and_tokens() {
     check_prometheus(&mut members).await;
 }
 
-/// Runs Prometheus with the configuration and the alerts of METRICS.md. It must scrape all members, and raise an alert when they stop.
+/// Runs Prometheus with the configuration and the alerts of `docs/operate/monitoring.md`. It must scrape all members,
+/// and raise an alert when they stop.
 async fn check_prometheus(members: &mut ClosedMembers) {
     let (Some(prometheus), folder) = (tool("prometheus"), members.folder.path()) else { return };
-    let page = include_str!("../../../balancer/METRICS.md");
+    let page = include_str!("../../../docs/operate/monitoring.md");
     let config = page.split("```\n").find(|part| part.starts_with("scrape_configs:")).unwrap();
     let targets = members.http.iter().map(|addr| format!("'{addr}'")).collect::<Vec<_>>().join(", ");
     let config = config.replace("'a:8080', 'b:8080', 'c:8080'", &targets);

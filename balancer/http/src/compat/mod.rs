@@ -1,5 +1,5 @@
-//! Routes that are compatible with older systems, which `balancer/MOVING.md` describes. The modules share the store and [`meta`], and do
-//! not depend on each other.
+//! Routes that are compatible with older systems, which `docs/use/older-systems.md` describes. The modules share the
+//! store and [`meta`], and do not depend on each other.
 
 pub(crate) mod batch_proxy;
 pub(crate) mod causal;
