@@ -85,6 +85,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/operate/containers.md", "docker", By("compose_cluster_is_reachable_from_host")),
     ("docs/operate/containers.md", "kubectl", Manually),
     ("docs/operate/haproxy.md", "", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
+    ("docs/operate/security.md", "curl", By("http_port_accepts_tls_and_tokens")),
     ("docs/operate/security.md", "shkv access certificate", By("closed_cluster_requires_redis_auth")),
     ("docs/operate/health.md", "", By("any_member_may_stop_when_all_is_well")),
     ("docs/operate/monitoring.md", "scrape_configs:", By("http_port_accepts_tls_and_tokens")),
