@@ -4,6 +4,8 @@
 
 #[path = "house/folders.rs"]
 mod folders;
+#[path = "house/honest_tests.rs"]
+mod honest_tests;
 #[path = "house/imports.rs"]
 mod imports;
 #[path = "house/pages.rs"]
@@ -308,62 +310,6 @@ fn dependencies_have_a_reason() {
         sources().into_iter().find(|source| source.path == "Cargo.toml").expect("the workspace has a manifest");
     assert!(source.text.contains("[workspace.dependencies]"));
     check(unexplained_dependencies);
-}
-
-// ---------------------------------------------------------------------------------------------- promises
-
-/// Returns the errors of `promises.txt`: a promise without tests, a test that does not exist, or an unexpected line.
-fn promise_errors(text: &str, has_test: impl Fn(&str) -> bool) -> Vec<String> {
-    let paragraphs: Vec<&str> = text.split("\n\n").filter(|part| !part.trim_start().starts_with('#')).collect();
-    let mut errors = Vec::new();
-    if paragraphs.iter().all(|part| part.trim().is_empty()) {
-        errors.push("tests/promises.txt: no promises".into());
-    }
-    for paragraph in paragraphs.into_iter().filter(|part| !part.trim().is_empty()) {
-        let mut lines = paragraph.trim_matches('\n').lines();
-        let promise = lines.next().unwrap_or_default();
-        let mut tests = 0;
-        for line in lines {
-            if let Some(name) = line.strip_prefix("    test: ") {
-                tests += 1;
-                if !has_test(name.rsplit("::").next().unwrap_or_default()) {
-                    errors
-                        .push(format!("tests/promises.txt: test `{name}` does not exist; it should check: {promise}"));
-                }
-            } else if !line.starts_with("    how: ") {
-                errors.push(format!("tests/promises.txt: expected `    how: …` or `    test: …`, found: {line}"));
-            }
-        }
-        if tests == 0 {
-            errors.push(format!("tests/promises.txt: no test checks this promise: {promise}"));
-        }
-    }
-    errors
-}
-
-#[test]
-fn promises_name_existing_tests() {
-    let has_test = |name: &str| name == "it_holds" || name == "it_holds_too";
-    for bad in
-        ["", "# A\n", "It holds.\n", "It holds.\n    test: it_fails\n", "It holds.\n    test: it_holds\n  it_fails\n"]
-    {
-        assert!(!promise_errors(bad, has_test).is_empty(), "{bad}");
-    }
-    for good in [
-        "# A\n\nIt holds.\n    test: it_holds\n",
-        "It\n    how: so\n    test: node::tests::it_holds\n    test: it_holds_too\n",
-    ] {
-        assert_eq!(promise_errors(good, has_test), Vec::<String>::new());
-    }
-
-    let sources = sources();
-    let promises = sources.iter().find(|source| source.path == "tests/promises.txt").expect("promises.txt exists");
-    let has_test = |name: &str| {
-        let wanted = format!("fn {name}(");
-        !name.is_empty() && sources.iter().any(|source| code(source).any(|(_, line)| line.contains(&wanted)))
-    };
-    let errors = promise_errors(&promises.text, has_test);
-    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
 // ---------------------------------------------------------------------------------------------- wording

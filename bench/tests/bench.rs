@@ -94,12 +94,13 @@ fn http_requests_carry_the_access_token() {
     let token = keyring.sign(&grant).expect("a token");
     let mut command = Command::new(env!("CARGO_BIN_EXE_shkv-bench"));
     command.args(["analysis", "--requests", "100", "--http", &addr]).env("SHKV_ACCESS_TOKEN", token.as_text());
-    let mut process = command.stdout(Stdio::null()).spawn().expect("the binary runs");
+    let process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the binary runs");
     let (stream, _) = listener.accept().expect("a connection");
     let lines = BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
     let head: Vec<String> = lines.collect(); // then the connection is closed, and the process fails
-    process.wait().expect("the process ends");
-    assert!(head.contains(&format!("Authorization: Bearer {}", token.as_text())), "{head:?}");
+    let errors = process.wait_with_output().expect("the process ends").stderr;
+    let errors = String::from_utf8_lossy(&errors);
+    assert!(head.contains(&format!("Authorization: Bearer {}", token.as_text())), "{head:?}: {errors}");
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! Small file systems for tests that fill a disk or slow it down without affecting other processes.
 //!
-//! Mounting needs root. With a loop device the file system is ext4 on a sparse file, so that syncs are real, and the kernel can throttle
-//! writes (`blkio.throttle.write_iops_device` of the root group, cgroup version 1). Otherwise it is a tmpfs, which can be filled but not
-//! throttled.
+//! Mounting needs root and a loop device. The file system is ext4 on a sparse file, so that syncs are real, and the
+//! kernel can throttle writes (`blkio.throttle.write_iops_device` of the root group, cgroup version 1).
 
 #![expect(clippy::expect_used, reason = "tests panic on failure")]
 
@@ -20,8 +19,8 @@ const WRITE_LIMITS: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_devic
 /// A mounted file system, unmounted on drop.
 pub struct SmallDisk {
     folder: PathBuf,
-    /// The device number, if its writes can be throttled.
-    device: Option<String>,
+    /// The device number.
+    device: String,
 }
 
 fn succeeds(command: &mut Command) -> bool {
@@ -37,29 +36,25 @@ fn mount_ext4(folder: &Path) -> bool {
     is_mounted
 }
 
-fn mount_memory(folder: &Path) -> bool {
-    let size = format!("size={DISK_BYTES}");
-    succeeds(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(folder))
-}
-
 /// Limits the writes per second to a device; 0 removes the limit. Returns `false` if that is not permitted.
 fn set_write_limit(device: &str, writes_a_second: u64) -> bool {
     std::fs::write(WRITE_LIMITS, format!("{device} {writes_a_second}\n")).is_ok()
 }
 
 impl SmallDisk {
-    /// Creates the folder and mounts a file system there. Returns `None` if that is not permitted.
+    /// Creates the folder and mounts a file system there.
+    ///
+    /// # Panics
+    /// If this machine does not permit that.
     #[must_use]
-    pub fn mount(folder: &Path) -> Option<Self> {
+    pub fn mount(folder: &Path) -> Self {
         std::fs::create_dir(folder).expect("the parent folder is writable");
-        if mount_ext4(folder) {
-            let number = std::fs::metadata(folder).expect("the folder exists").dev();
-            let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-            // A killed test may have left a limit on the device.
-            let device = set_write_limit(&device, 0).then_some(device);
-            return Some(Self { folder: folder.to_owned(), device });
-        }
-        mount_memory(folder).then(|| Self { folder: folder.to_owned(), device: None })
+        assert!(mount_ext4(folder), "cannot mount a file system: this test needs root, mkfs.ext4 and a loop device");
+        let number = std::fs::metadata(folder).expect("the folder exists").dev();
+        let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        let disk = Self { folder: folder.to_owned(), device };
+        disk.limit_writes(0); // a killed test may have left a limit on the device
+        disk
     }
 
     /// Fills the file system except for about `spare` bytes.
@@ -79,24 +74,16 @@ impl SmallDisk {
         std::fs::remove_file(self.folder.join(BALLAST)).expect("`fill` was called before");
     }
 
-    /// Returns whether writes can be throttled.
-    #[must_use]
-    pub fn can_limit_writes(&self) -> bool {
-        self.device.is_some()
-    }
-
     /// Limits the writes per second; 0 removes the limit.
     pub fn limit_writes(&self, writes_a_second: u64) {
-        let device = self.device.as_deref().expect("the caller has checked `can_limit_writes`");
-        assert!(set_write_limit(device, writes_a_second), "the write limit of {device} cannot be set");
+        let is_set = set_write_limit(&self.device, writes_a_second);
+        assert!(is_set, "cannot write {WRITE_LIMITS}: this test needs root, and cgroups of version 1");
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        if let Some(device) = &self.device {
-            set_write_limit(device, 0);
-        }
+        set_write_limit(&self.device, 0);
         succeeds(Command::new("umount").arg("--lazy").arg(&self.folder)); // lazy: the test removes the folder next
     }
 }

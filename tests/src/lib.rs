@@ -19,6 +19,9 @@ pub mod phrases;
 pub mod proxy;
 pub mod registers;
 pub mod sim;
+mod wait;
+
+pub use wait::{TIMEOUT, wait_for, wait_for_blocking, wait_for_within, wait_until, wait_until_blocking};
 
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -30,13 +33,13 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
-
-/// Timeout of everything that a test waits for. Long, because other tests run at the same time.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+use std::time::Duration;
 
 /// Timeout of the start of a process, which may have to recover data or wait for other members.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Time that a process gets to stop gracefully at the end of a test.
+const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// A cluster that `shkv up` runs. Stops when dropped.
 pub struct Cluster {
@@ -77,7 +80,9 @@ impl Cluster {
         let mut command = Command::new(&self.binary);
         command.args(["up", "--output", "json", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data"]);
         command.arg(&self.data).args(&self.flags).stdout(Stdio::piped()).stdin(Stdio::null());
-        if !self.stderr_is_open {
+        if self.stderr_is_open {
+            command.stderr(captured());
+        } else {
             let (_, closed) = std::io::pipe().expect("the system has pipes");
             command.stderr(closed);
         }
@@ -112,14 +117,7 @@ impl Cluster {
 
     /// Connects a client.
     pub async fn client(&self) -> Client {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            match Client::connect([self.addr()]).await {
-                Ok(client) => return client,
-                Err(error) => assert!(Instant::now() < deadline, "{error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        connect(&[self.addr()]).await
     }
 
     /// Returns a command of the binary for this cluster.
@@ -140,14 +138,7 @@ impl Cluster {
     pub fn terminate(&mut self) -> ExitStatus {
         let mut process = self.process.take().expect("the cluster is running");
         signal(process.id(), "TERM");
-        let deadline = Instant::now() + TIMEOUT;
-        let status = loop {
-            if let Some(status) = process.try_wait().expect("the process is our child") {
-                break status;
-            }
-            assert!(Instant::now() < deadline, "`shkv up` does not exit after SIGTERM");
-            std::thread::sleep(Duration::from_millis(20));
-        };
+        let status = wait_for_exit(&mut process);
         let mut rest = String::new();
         self.stdout.take().map(|mut stdout| stdout.read_to_string(&mut rest));
         status
@@ -159,39 +150,45 @@ impl Cluster {
         let mut all = vec![process.id()];
         all.extend(processes);
         let numbers: Vec<String> = all.iter().map(ToString::to_string).collect();
-        Command::new("kill").arg("-KILL").args(&numbers).status().expect("`kill` is installed");
+        Command::new("kill").arg("-KILL").args(&numbers).stderr(captured()).status().expect("`kill` is installed");
         process.wait().expect("the process is our child");
-        let deadline = Instant::now() + TIMEOUT;
-        while all.iter().any(|process| is_alive(*process)) {
-            assert!(Instant::now() < deadline, "a process is still running after SIGKILL");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until_blocking("the killed processes have ended", || !all.iter().any(|process| is_alive(*process)));
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            signal(process.id(), "TERM");
-            let deadline = Instant::now() + Duration::from_secs(20);
-            while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            let _ = process.kill(); // its nodes exit with it
-            let _ = process.wait();
+            stop_process(&mut process); // its nodes exit with it
         }
     }
 }
 
-/// Waits until a condition holds.
-///
-/// # Panics
-/// If it does not hold within [`TIMEOUT`].
-pub async fn wait_until(condition: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {condition}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+/// Returns a destination for a child's output, which the test harness then shows only if the test fails. A child that
+/// inherits the test's own output bypasses the harness.
+#[must_use]
+pub fn captured() -> Stdio {
+    let (reader, writer) = std::io::pipe().expect("the system has pipes");
+    std::thread::spawn(move || {
+        for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
+            eprintln!("{}", String::from_utf8_lossy(&line));
+        }
+    });
+    writer.into()
+}
+
+fn wait_for_exit(process: &mut Child) -> ExitStatus {
+    let status = || process.try_wait().expect("the process is our child");
+    wait_for_blocking("the process exits", status, Option::is_some).expect("it has exited")
+}
+
+/// Stops a process by SIGTERM, or by SIGKILL if that takes too long. Does not panic, so destructors can call it.
+pub fn stop_process(process: &mut Child) {
+    if matches!(process.try_wait(), Ok(None)) {
+        signal(process.id(), "TERM");
+        let _ = wait::try_wait_for_blocking(STOP_TIME_MAX, || process.try_wait(), |status| !matches!(status, Ok(None)));
+        let _ = process.kill(); // fails if it has exited
+        let _ = process.wait();
     }
 }
 
@@ -307,56 +304,27 @@ impl Server {
 
     /// Waits until the process exits.
     pub fn wait(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("the process is our child") {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "the server does not exit");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_exit(&mut self.child)
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            signal(self.child.id(), "TERM");
-            let deadline = Instant::now() + Duration::from_secs(10);
-            while matches!(self.child.try_wait(), Ok(None)) && Instant::now() < deadline {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            let _ = self.child.kill(); // fails if it has exited
-            let _ = self.child.wait();
-        }
+        stop_process(&mut self.child);
     }
 }
 
 /// Connects a client, and retries until a server responds.
 pub async fn connect(addrs: &[String]) -> Client {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match Client::connect(addrs.iter().cloned()).await {
-            Ok(client) => return client,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let attempt = async || Client::connect(addrs.to_vec()).await;
+    wait_for("a server responds", attempt, Result::is_ok).await.expect("it has responded")
 }
 
 /// Waits until the cluster's status satisfies `condition`.
 pub async fn wait_for_status(client: &Client, condition: impl Fn(&StatusDone) -> bool) -> StatusDone {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let status = client.status().await;
-        if let Ok(status) = &status
-            && condition(status)
-        {
-            return status.clone();
-        }
-        assert!(Instant::now() < deadline, "timeout while waiting for a status; the last one is {status:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let read = async || client.status().await;
+    let status = wait_for("the status satisfies a condition", read, |status| status.as_ref().is_ok_and(&condition));
+    status.await.expect("only a status satisfies it")
 }
 
 /// Returns whether every shard has `copies` replicas, all of them voters on running nodes and up to date with their leader.
@@ -388,7 +356,8 @@ pub fn is_fully_replicated(status: &StatusDone, copies: usize) -> bool {
 
 /// Sends a signal to a process.
 pub fn signal(process: u32, name: &str) {
-    Command::new("kill").arg(format!("-{name}")).arg(process.to_string()).status().expect("`kill` is installed");
+    let args = [format!("-{name}"), process.to_string()];
+    Command::new("kill").args(args).stderr(captured()).status().expect("`kill` is installed");
 }
 
 /// Range of the ports that tests use. It is below the ports that the system assigns to outgoing connections, which could otherwise occupy a
@@ -421,11 +390,7 @@ impl Frozen {
     #[must_use]
     pub fn new(processes: &[u32]) -> Self {
         processes.iter().for_each(|process| signal(*process, "STOP"));
-        let until = Instant::now() + TIMEOUT;
-        while !processes.iter().all(|process| is_stopped(*process)) {
-            assert!(Instant::now() < until, "{processes:?} are still running after SIGSTOP");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until_blocking("the processes have stopped", || processes.iter().all(|process| is_stopped(*process)));
         Self(processes.to_vec())
     }
 }
@@ -465,38 +430,26 @@ pub async fn node_statuses(client: &Client) -> Vec<NodeStatus> {
 
 /// Waits until all nodes respond and satisfy `condition`.
 pub async fn wait_for_nodes(client: &Client, condition: impl Fn(&[NodeStatus]) -> bool) -> Vec<NodeStatus> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let status = client.status().await;
-        if let Ok(status) = &status {
-            let nodes: Vec<NodeStatus> = status.nodes.iter().filter_map(|(_, node)| node.clone().ok()).collect();
-            if nodes.len() == status.nodes.len() && condition(&nodes) {
-                return nodes;
-            }
-        }
-        assert!(Instant::now() < deadline, "timeout while waiting for the nodes; the last status is {status:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let nodes = |status: &StatusDone| -> Option<Vec<NodeStatus>> {
+        status.nodes.iter().map(|(_, node)| node.clone().ok()).collect()
+    };
+    let status = wait_for_status(client, |status| nodes(status).is_some_and(|nodes| condition(&nodes))).await;
+    nodes(&status).expect("all nodes have responded")
 }
 
 /// Waits until all replicas of each shard have applied the same entries. Queries each node directly, because a balancer's status may be
 /// older than the last writes.
 pub async fn wait_until_converged(client: &Client) -> Vec<NodeStatus> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let map = client.status().await.ok().and_then(|status| status.map);
+    let read = async || {
         let mut nodes = Vec::new();
-        for node in map.iter().flat_map(|map| &map.nodes) {
-            let Ok(own) = Client::connect([node.addr.clone()]).await else { continue };
-            let Ok(status) = own.status().await else { continue };
-            nodes.extend(status.nodes.into_iter().filter_map(|(_, node)| node.ok()));
+        for node in client.status().await.ok()?.map?.nodes {
+            let own = Client::connect([node.addr]).await.ok()?.status().await.ok()?;
+            nodes.push(own.nodes.into_iter().next()?.1.ok()?);
         }
-        if map.is_some_and(|map| map.nodes.len() == nodes.len()) && have_converged(&nodes) {
-            return nodes;
-        }
-        assert!(Instant::now() < deadline, "the replicas do not converge: {nodes:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        Some(nodes)
+    };
+    let nodes = wait_for("the replicas converge", read, |nodes| nodes.as_deref().is_some_and(have_converged));
+    nodes.await.expect("all nodes have responded")
 }
 
 /// Returns whether all replicas of each shard have applied the same entries.

@@ -1,18 +1,30 @@
-//! Write load: clients that write without a pause and record which writes were acknowledged.
+//! Write load: clients that write continuously and record which writes were acknowledged.
 
 #![expect(clippy::disallowed_methods, clippy::expect_used, reason = "tests wait, read the clock, and panic on failure")]
 
+use crate::wait_for;
 use shkv_client::{Client, Error};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
+/// Pause between two writes of a writer while the test waits for something other than writes. Without it, the writers
+/// would take the processors from all other tests.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(10);
+
 /// Running writers.
 pub struct Load {
-    stop: Arc<AtomicBool>,
-    acknowledged: Arc<AtomicU64>,
+    progress: Arc<Progress>,
     writers: Vec<JoinHandle<Report>>,
+}
+
+#[derive(Default)]
+struct Progress {
+    stop: AtomicBool,
+    acknowledged: AtomicU64,
+    /// Number of acknowledged writes up to which the writers do not pause.
+    wanted: AtomicU64,
 }
 
 /// The outcomes of all writes.
@@ -32,35 +44,33 @@ impl Load {
     /// Starts `count` writers with distinct keys. Each row is written once.
     #[must_use]
     pub fn start(client: &Client, name: &str, count: usize) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged = Arc::new(AtomicU64::new(0));
+        let progress = Arc::new(Progress::default());
         let writer = |number: usize| {
-            let (client, stop, acknowledged) = (client.clone(), stop.clone(), acknowledged.clone());
+            let client = client.clone();
+            let progress = progress.clone();
             let name = format!("{name}/{number}");
-            tokio::spawn(async move { write(&client, &name, &stop, &acknowledged).await })
+            tokio::spawn(async move { write(&client, &name, &progress).await })
         };
-        Self { writers: (0..count).map(writer).collect(), stop, acknowledged }
+        Self { writers: (0..count).map(writer).collect(), progress }
     }
 
     /// Returns the number of acknowledged writes so far.
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
-        self.acknowledged.load(Ordering::Relaxed)
+        self.progress.acknowledged.load(Ordering::Relaxed)
     }
 
     /// Waits until `more` further writes have been acknowledged.
     pub async fn progress(&self, more: u64) {
         let wanted = self.acknowledged() + more;
-        let deadline = Instant::now() + crate::TIMEOUT;
-        while self.acknowledged() < wanted {
-            assert!(Instant::now() < deadline, "writes make no progress: {} of {wanted}", self.acknowledged());
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        self.progress.wanted.store(wanted, Ordering::Relaxed);
+        let event = format!("{wanted} writes are acknowledged");
+        wait_for(&event, async || self.acknowledged(), |acknowledged| *acknowledged >= wanted).await;
     }
 
     /// Stops the writers and returns their results.
     pub async fn stop(self) -> Report {
-        self.stop.store(true, Ordering::Relaxed);
+        self.progress.stop.store(true, Ordering::Relaxed);
         let mut all = Report::default();
         for writer in self.writers {
             let one = writer.await.expect("a writer does not panic");
@@ -73,17 +83,20 @@ impl Load {
     }
 }
 
-async fn write(client: &Client, name: &str, stop: &AtomicBool, acknowledged: &AtomicU64) -> Report {
+async fn write(client: &Client, name: &str, progress: &Progress) -> Report {
     let mut report = Report::default();
     let mut last = Instant::now();
     for number in 0_u64.. {
-        if stop.load(Ordering::Relaxed) {
+        if progress.stop.load(Ordering::Relaxed) {
             break;
+        }
+        if progress.acknowledged.load(Ordering::Relaxed) >= progress.wanted.load(Ordering::Relaxed) {
+            tokio::time::sleep(BACKGROUND_PAUSE).await;
         }
         let key = format!("{name}/{number:08}");
         match client.put(&key, number.to_string()).await {
             Ok(_) => {
-                acknowledged.fetch_add(1, Ordering::Relaxed);
+                progress.acknowledged.fetch_add(1, Ordering::Relaxed);
                 report.longest_gap = report.longest_gap.max(last.elapsed());
                 last = Instant::now();
                 report.written.push((key, number));
@@ -100,29 +113,12 @@ impl Report {
     pub async fn check(&self, client: &Client) {
         assert!(!self.written.is_empty(), "no write was acknowledged");
         for rows in self.written.chunks(256) {
-            let reads: Vec<_> = rows
-                .iter()
-                .map(|(key, number)| {
-                    let (client, key, number) = (client.clone(), key.clone(), *number);
-                    tokio::spawn(async move {
-                        let row = read(&client, &key).await;
-                        assert_eq!(row, Some(number.to_string().into_bytes()), "acknowledged row {key}");
-                    })
-                })
-                .collect();
-            for read in reads {
-                read.await.expect("every acknowledged row exists");
-            }
-        }
-    }
-}
-
-async fn read(client: &Client, key: &str) -> Option<Vec<u8>> {
-    let deadline = Instant::now() + crate::TIMEOUT;
-    loop {
-        match client.get(key).await {
-            Ok(row) => return row.map(|row| row.value.to_vec()),
-            Err(error) => assert!(Instant::now() < deadline, "{key} cannot be read: {error}"),
+            let checks = rows.iter().map(async |(key, number)| {
+                let read = async || client.get(key).await;
+                let row = wait_for("a row can be read", read, Result::is_ok).await.expect("it was read");
+                assert_eq!(row.map(|row| row.value), Some(number.to_string().into()), "acknowledged row {key}");
+            });
+            futures_util::future::join_all(checks).await;
         }
     }
 }

@@ -78,7 +78,7 @@ pub struct Report {
 impl Report {
     /// Returns the report as JSON, with the number of faults by kind.
     #[must_use]
-    pub fn json(&self, seed: u64, faults: &BTreeMap<String, u32>, skipped: &[String]) -> serde_json::Value {
+    pub fn json(&self, seed: u64, faults: &BTreeMap<String, u32>) -> serde_json::Value {
         serde_json::json!({
             "seed": seed,
             "secs": self.duration.as_secs_f64(),
@@ -89,14 +89,13 @@ impl Report {
             "violations": self.violations.len(),
             "faults": faults,
             "faults_total": faults.values().sum::<u32>(),
-            "faults_left_out": skipped,
             "unavailable_ms": self.unavailable.as_millis() as u64,
             "longest_gap_ms": self.longest_gap.as_millis() as u64,
         })
     }
 
     /// Prints the report as text and, in the last line, as JSON. Panics if there are violations.
-    pub fn print_and_assert(&self, seed: u64, faults: &BTreeMap<String, u32>, skipped: &[String]) {
+    pub fn print_and_assert(&self, seed: u64, faults: &BTreeMap<String, u32>) {
         let kinds: Vec<String> = faults.iter().map(|(fault, count)| format!("{count} {fault}")).collect();
         println!(
             "seed {seed}, {:.0?}: {} operations acknowledged on {} rows",
@@ -104,12 +103,9 @@ impl Report {
         );
         println!("  {} of unknown outcome, {} failed", self.unknown, self.failed);
         println!("  {} faults: {}", faults.values().sum::<u32>(), kinds.join(", "));
-        if !skipped.is_empty() {
-            println!("  skipped, because this machine does not permit them: {}", skipped.join(", "));
-        }
         println!("  no acknowledgement for {:.1?} in total, {:.1?} at most", self.unavailable, self.longest_gap);
         println!("  {} violations", self.violations.len());
-        println!("{}", self.json(seed, faults, skipped));
+        println!("{}", self.json(seed, faults));
         assert!(self.violations.is_empty(), "seed {seed}:\n{}", self.violations.join("\n"));
     }
 }
@@ -141,11 +137,9 @@ impl Registers {
 
     /// Waits until `more` further operations have been acknowledged.
     pub async fn progress(&self, more: u64) {
-        let (wanted, deadline) = (self.operations() + more, Instant::now() + crate::TIMEOUT);
-        while self.operations() < wanted {
-            assert!(Instant::now() < deadline, "operations make no progress: {} of {wanted}", self.operations());
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let wanted = self.operations() + more;
+        let event = format!("{wanted} operations are acknowledged");
+        crate::wait_for(&event, async || self.operations(), |operations| *operations >= wanted).await;
     }
 
     /// Stops the clients and checks the history of every row.

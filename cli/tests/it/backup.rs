@@ -2,14 +2,15 @@
 
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test starts tasks, waits, and panics on errors")]
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, Error};
-use shkv_tests::{Cluster, TIMEOUT, signal, wait_until};
+use shkv_tests::{Cluster, captured, wait_until};
 use std::path::Path;
 use std::process::Output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Number of rows before the backup.
 const ROWS: u32 = 2_000;
@@ -138,8 +139,9 @@ async fn restore_is_consistent_in_any_cluster() {
     run_json(&other, &["restore", path, "--only", "default", "--into", "rest"]);
 }
 
-/// Takes half a minute, because the backup waits until its request for the rows of a dropped shard times out.
+/// The backup waits half a minute, until its request for the rows of a dropped shard times out.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long; .ci/run runs it"]
 async fn backup_continues_without_dropped_keyspace() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let client = cluster.client().await;
@@ -151,7 +153,7 @@ async fn backup_continues_without_dropped_keyspace() {
     }
     let backup = tempfile::tempdir().unwrap();
     let path = backup.path().to_str().unwrap();
-    let mut running = cluster.command(&["backup", path]).spawn().unwrap();
+    let mut running = cluster.command(&["backup", path]).stdout(captured()).stderr(captured()).spawn().unwrap();
     let id = client.status().await.unwrap().map.unwrap().keyspace("large").unwrap().id;
     let has_started = || {
         let mut copies = std::fs::read_dir(backup.path().join("rows")).into_iter().flatten();
@@ -171,23 +173,23 @@ async fn followed_backup_adds_moments() {
     let path = backup.path().to_str().unwrap();
     let mut follower = cluster.command(&["backup", path, "--follow", "--every", "1s", "--keep", "2"]);
     // The backup continues even if its output cannot be written.
-    let mut follower = follower.stdout(std::fs::File::create("/dev/full").unwrap()).spawn().unwrap();
+    let mut follower = follower.stdout(std::fs::File::create("/dev/full").unwrap()).stderr(captured()).spawn().unwrap();
     let moments = || match cluster.command(&["backup", "verify", path, "--output", "json"]).output().unwrap() {
         output if output.status.success() => {
             serde_json::from_slice::<Value>(&output.stdout).unwrap()["moments"].clone()
         }
         _ => Value::Null,
     };
-    let (until, mut times) = (Instant::now() + TIMEOUT, std::collections::BTreeSet::new());
-    while times.len() < 4 {
-        assert!(Instant::now() < until, "{times:?}");
+    let mut times = std::collections::BTreeSet::new();
+    wait_until("four moments were added", async || {
         client.put("n", times.len().to_string()).await.unwrap();
         let found = tokio::task::block_in_place(moments);
         let found = found.as_array().cloned().unwrap_or_default();
         assert!(found.len() <= 3, "{found:?}");
         times.extend(found.iter().map(|time| time.as_str().unwrap().to_owned()));
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        times.len() >= 4
+    })
+    .await;
     assert!(run_refused(&cluster, &["backup", path]).contains("another backup"));
     // A backup resumes after the previous one was killed.
     follower.kill().unwrap();
@@ -217,24 +219,23 @@ async fn nothing_is_written_to_a_keyspace_while_it_is_restored() {
     // The restore is interrupted. A program retries an increment of `next-id` until the restore is complete.
     let (_other_data, other) = start(&["--shards", "3", "--nodes", "1"]);
     let other_client = other.client().await;
-    let mut restore = other.command(&["restore", path]).spawn().unwrap();
+    let mut restore = other.command(&["restore", path]).stdout(captured()).stderr(captured()).spawn().unwrap();
     let config = ClientConfig { deadline: Duration::from_millis(600), ..ClientConfig::default() };
     let short_deadline_client = Client::connect_with([other.addr()], config).await.unwrap();
     let is_closed = async || {
         let get = short_deadline_client.get("row/7").await;
         matches!(&get, Err(error) if error.to_string().contains("being restored"))
     };
-    let until = Instant::now() + TIMEOUT;
-    loop {
+    let process = Pid::from_child(&restore);
+    wait_until("the keyspace is closed", async || {
+        assert!(restore.try_wait().unwrap().is_none(), "the keyspace was never seen closed");
         // The restore runs only in short steps, or it could end while a get waits for its deadline.
-        signal(restore.id(), "STOP");
-        if is_closed().await {
-            break;
-        }
-        assert!(Instant::now() < until && restore.try_wait().unwrap().is_none(), "the keyspace was never seen closed");
-        signal(restore.id(), "CONT");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        kill_process(process, Signal::CONT).unwrap();
+        std::thread::sleep(Duration::from_millis(10));
+        kill_process(process, Signal::STOP).unwrap();
+        is_closed().await
+    })
+    .await;
     restore.kill().unwrap();
     restore.wait().unwrap();
     let writer = other_client.clone();

@@ -5,11 +5,11 @@
 use crate::backup::start;
 use crate::external_tools::{ToolProcess, tool};
 use serde_json::Value;
-use shkv_tests::Cluster;
 use shkv_tests::http::Http;
 use shkv_tests::proxy::Proxy;
+use shkv_tests::{Cluster, wait_for};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Number of rows, more than a backup reads in one page.
 const ROWS: u32 = 6_000;
@@ -21,13 +21,13 @@ struct BucketServer {
 }
 
 impl BucketServer {
-    async fn start() -> Option<Self> {
-        let server = tool("moto_server")?;
+    async fn start() -> Self {
+        let server = tool("moto_server");
         let (running, url) =
             ToolProcess::start(Command::new(server).args(["-H", "127.0.0.1", "-p", "0"]), "Running on ");
         let mut http = Http::new(url.trim_start_matches("http://"));
         http.send("PUT", "/copies", &[], b"").await.expect(200);
-        Some(Self { _running: running, url })
+        Self { _running: running, url }
     }
 
     /// Returns the address without the scheme.
@@ -61,9 +61,10 @@ impl BucketServer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn bucket_stores_backups() {
     const BUCKET_URL: &str = "s3://copies/daily/shkv";
-    let Some(store) = BucketServer::start().await else { return };
+    let store = BucketServer::start().await;
     let (_data, cluster) = start(&["--shards", "2"]);
     let client = cluster.client().await;
     for at in (0..ROWS).step_by(1_000) {
@@ -105,10 +106,11 @@ async fn bucket_stores_backups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn outage_of_bucket_delays_backups_and_restores() {
     /// Longer than the timeouts of a renewal of the backup's lease.
     const OUTAGE: Duration = Duration::from_secs(12);
-    let Some(mut store) = BucketServer::start().await else { return };
+    let mut store = BucketServer::start().await;
     let proxy = Proxy::start().await;
     proxy.set_target(store.addr());
     store.url = format!("http://{}", proxy.addr());
@@ -136,9 +138,7 @@ async fn outage_of_bucket_delays_backups_and_restores() {
     assert_eq!(restored.get("city/graz").await.unwrap().unwrap().value, "AT");
     assert!(restored.get("city/zagreb").await.unwrap().is_none(), "a row written after the backup exists");
     client.put("city/ljubljana", "SI").await.unwrap();
-    let until = Instant::now() + shkv_tests::TIMEOUT;
-    while store.run_json(&cluster, &["backup", "verify", "s3://copies/b"])["rows"] != 3 {
-        assert!(Instant::now() < until, "the backup does not continue after the outage");
-    }
+    let verify = async || store.run_json(&cluster, &["backup", "verify", "s3://copies/b"]);
+    wait_for("the backup continues after the outage", verify, |verified| verified["rows"] == 3).await;
     drop(following);
 }

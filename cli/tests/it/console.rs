@@ -1,20 +1,15 @@
 //! Tests the page `/console` in a browser.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "a test waits for what a page shows, and panics on errors"
-)]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
 use crate::external_tools::{ToolProcess, tool};
 use serde_json::{Value, json};
-use shkv_tests::TIMEOUT;
 use shkv_tests::http::Http;
+use shkv_tests::{TIMEOUT, wait_until};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 /// Key by which WebDriver marks a reference to an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -28,8 +23,8 @@ struct Browser {
 }
 
 impl Browser {
-    async fn open() -> Option<Self> {
-        let driver = tool("chromedriver")?;
+    async fn open() -> Self {
+        let driver = tool("chromedriver");
         let sign = "started successfully on port ";
         let (running, port) =
             tokio::task::block_in_place(|| ToolProcess::start(Command::new(driver).arg("--port=0"), sign));
@@ -39,7 +34,7 @@ impl Browser {
         let created =
             http.json("POST", "/session", &json!({"capabilities": {"alwaysMatch": capabilities}})).await.expect(200);
         let session = format!("/session/{}", created["value"]["sessionId"].as_str().unwrap());
-        Some(Self { _driver: running, port: port.parse().unwrap(), http, session })
+        Self { _driver: running, port: port.parse().unwrap(), http, session }
     }
 
     async fn request(&mut self, path: &str, body: Value) -> Value {
@@ -69,19 +64,9 @@ impl Browser {
 
     /// Waits until a script returns a value other than null or false.
     async fn wait_for(&mut self, script: &str) -> Value {
-        let until = Instant::now() + TIMEOUT;
-        loop {
-            let found = self.evaluate(script).await;
-            if !matches!(found, Value::Null | Value::Bool(false)) {
-                return found;
-            }
-            assert!(
-                Instant::now() < until,
-                "{script}; the page says: {}",
-                self.evaluate("document.body.innerText").await
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        // The text of the page is read for the message after a timeout.
+        let read = async || (self.evaluate(script).await, self.evaluate("document.body.innerText").await);
+        shkv_tests::wait_for(script, read, |(found, _)| !matches!(found, Value::Null | Value::Bool(false))).await.0
     }
 }
 
@@ -97,8 +82,9 @@ impl Drop for Browser {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn console_shows_cluster_and_edits_rows() {
-    let Some(mut page) = Browser::open().await else { return };
+    let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--shards", "2"]);
     let client = cluster.client().await;
     client.put("city/graz", "AT").await.unwrap();
@@ -179,11 +165,11 @@ async fn console_shows_cluster_and_edits_rows() {
     // The shard with writes is highlighted.
     page.click("details summary").await;
     let busy = "document.querySelector('#shards .busy')";
-    let until = Instant::now() + TIMEOUT;
-    while page.evaluate(busy).await.is_null() {
-        assert!(Instant::now() < until);
+    wait_until("a shard is highlighted", async || {
         client.put("busy", "x").await.unwrap();
-    }
+        !page.evaluate(busy).await.is_null()
+    })
+    .await;
 
     // Draining a node requires confirmation, and can be undone.
     page.wait_for("document.querySelector('#nodes tr:last-child button')").await;
@@ -203,8 +189,9 @@ async fn console_shows_cluster_and_edits_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn console_changes_only_the_opened_row() {
-    let Some(mut page) = Browser::open().await else { return };
+    let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let client = cluster.client().await;
     // Keys that a text field or a URL changes, in key order. The row "ada" follows them, and must not change.
@@ -237,9 +224,9 @@ async fn console_changes_only_the_opened_row() {
 
 /// Measures the time from the request of the page to its load event. Needs an idle machine.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures a time, so nothing else may run; .ci/run runs it"]
+#[ignore = "measures a time, so nothing else may run, and needs tools; .ci/run runs it"]
 async fn console_loads_quickly() {
-    let Some(mut page) = Browser::open().await else { return };
+    let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--shards", "2"]);
     page.request("url", json!({"url": format!("http://{}/", cluster.http())})).await;
     let mut quickest = f64::MAX;
@@ -254,8 +241,9 @@ async fn console_loads_quickly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn console_accepts_access_token() {
-    let Some(mut page) = Browser::open().await else { return };
+    let mut page = Browser::open().await;
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     let session = Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret").output().unwrap();

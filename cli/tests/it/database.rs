@@ -9,12 +9,11 @@
 
 use serde_json::{Value, json};
 use shkv_tests::http::Http;
-use shkv_tests::{Cluster, Frozen, Server, TIMEOUT, is_fully_replicated, signal, wait_for_status};
+use shkv_tests::{Cluster, Frozen, Server, is_fully_replicated, signal, wait_for, wait_for_status, wait_until};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 pub(crate) fn binary() -> &'static Path {
@@ -492,11 +491,7 @@ async fn node_listener_serves_database_routes() {
     let by_itself = standalone.ready()["http"].as_str().unwrap().to_owned();
     for (addr, name) in [(own("Server0"), "Server0"), (own("Server2"), "Server2"), (by_itself, "Alone")] {
         let mut http = Http::new(addr);
-        let deadline = Instant::now() + TIMEOUT;
-        while http.get("/home").await.status != 200 {
-            assert!(Instant::now() < deadline, "{name} does not become ready");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait_for("the node is ready", async || http.get("/home").await, |answer| answer.status == 200).await;
         assert_eq!(http.json("GET", "/copy", &json!({"shards": ["sh1", "sh2"]})).await.expect(200), copied);
         let done = http.json("POST", "/config", &json!({"schema": schema(), "shards": ["sh2"]})).await.expect(200);
         assert_eq!(done["message"], format!("{name}:sh2 configured"));
@@ -577,11 +572,8 @@ impl Writers {
 
     /// Waits until `more` further writes were started.
     async fn wait_for_writes(&self, more: u64) {
-        let (expected, deadline) = (self.started_writes() + more, Instant::now() + TIMEOUT);
-        while self.started_writes() < expected {
-            assert!(Instant::now() < deadline, "nothing is written");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let expected = self.started_writes() + more;
+        wait_until("writes continue", async || self.started_writes() >= expected).await;
     }
 
     /// Stops the writers, and returns the acknowledged ids.

@@ -5,11 +5,12 @@
 #[path = "../../../client/examples/recipes.rs"]
 mod recipes;
 
+use crate::external_tools::tool;
 use recipes::*;
 use serde_json::{Value, json};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_tests::http::Http;
-use shkv_tests::{Cluster, TIMEOUT};
+use shkv_tests::{Cluster, TIMEOUT, wait_for, wait_until};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
@@ -28,19 +29,15 @@ async fn recipes_work_and_rows_expire_in_all_interfaces() {
     check_counters(&client).await;
     check_job_queue(&client).await;
     check_watched_configuration(&client).await;
-    check_python_recipes(&cluster).await;
     check_expiry_in_transactions(&client).await;
     check_large_values(&client).await;
     check_http(&client, &mut Http::new(cluster.http())).await;
     check_commands(&cluster).await;
 }
 
-/// Waits until a row has expired. It must neither expire early, nor much too late.
+/// Waits until a row has expired. It must not expire early; simulations check that it does not expire late.
 async fn wait_for_expiry(client: &Client, key: &str, since: Instant) {
-    while client.get(key).await.unwrap().is_some() {
-        assert!(since.elapsed() < SHORT_TTL + Duration::from_secs(5), "{key} does not expire");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until(&format!("{key} expires"), async || client.get(key).await.unwrap().is_none()).await;
     assert!(since.elapsed() >= SHORT_TTL - Duration::from_millis(5), "{key} expired after only {:?}", since.elapsed());
 }
 
@@ -49,17 +46,17 @@ async fn check_sessions_and_locks(client: &Client) {
     open_session(client, "7", "ada", SHORT_TTL).await.unwrap();
     wait_for_expiry(client, "session/7", since).await;
     assert_eq!(use_session(client, "7", LONG_TTL).await.unwrap(), None);
-    open_session(client, "7", "ada", SHORT_TTL).await.unwrap();
+    open_session(client, "7", "ada", LONG_TTL / 2).await.unwrap();
     assert_eq!(use_session(client, "7", LONG_TTL).await.unwrap().as_deref(), Some("ada"));
     let ttl = client.get("session/7").with_expiry().await.unwrap().unwrap().expiry.unwrap().left;
-    assert!(ttl > LONG_TTL - Duration::from_secs(30) && ttl <= LONG_TTL, "{ttl:?}");
+    assert!(ttl > LONG_TTL - TIMEOUT && ttl <= LONG_TTL, "{ttl:?}");
 
     let since = Instant::now();
     let first = lock(client, "printer", "a", SHORT_TTL).await.unwrap().unwrap();
-    assert_eq!(lock(client, "printer", "b", LONG_TTL).await.unwrap(), None);
     wait_for_expiry(client, "lock/printer", since).await;
     let second = lock(client, "printer", "b", LONG_TTL).await.unwrap().unwrap();
     assert!(second > first);
+    assert_eq!(lock(client, "printer", "a", LONG_TTL).await.unwrap(), None);
     assert_eq!(keep_lock(client, "printer", first, LONG_TTL).await.unwrap(), None, "an expired lock was extended");
     unlock(client, "printer", first).await.unwrap();
     let third = keep_lock(client, "printer", second, LONG_TTL).await.unwrap().unwrap();
@@ -89,11 +86,13 @@ async fn check_counters(client: &Client) {
     assert_eq!(ids, (0..200).map(|n| n * 3 + 1).collect::<Vec<_>>());
     let mut allowed = vec![];
     for _ in 0..4 {
-        allowed.push(is_allowed(client, "me", 2, SHORT_TTL).await.unwrap());
+        allowed.push(is_allowed(client, "me", 2, LONG_TTL).await.unwrap());
     }
     assert_eq!(allowed, [true, true, false, false]);
-    wait_for_expiry(client, "rate/me", Instant::now() - SHORT_TTL).await;
-    assert!(is_allowed(client, "me", 2, SHORT_TTL).await.unwrap(), "the limit resets after its interval");
+    let since = Instant::now();
+    assert!(is_allowed(client, "you", 1, SHORT_TTL).await.unwrap());
+    wait_for_expiry(client, "rate/you", since).await;
+    assert!(is_allowed(client, "you", 1, SHORT_TTL).await.unwrap(), "the limit resets after its interval");
     client.put("text", "many").await.unwrap();
     let refused = client.add("text", 1).await.unwrap_err();
     assert!(
@@ -107,15 +106,16 @@ async fn check_job_queue(client: &Client) {
         let client = client.clone();
         tokio::spawn(async move { take_job(&client, worker, within).await.unwrap() })
     };
+    let since = Instant::now();
     let waiting = take("a", SHORT_TTL); // starts before there is a job
     add_job(client, "one").await.unwrap();
     let first = with_timeout(waiting).await.unwrap();
-    add_job(client, "two").await.unwrap();
-    let second = with_timeout(take("b", LONG_TTL)).await.unwrap();
-    assert_eq!((&first.work[..], &second.work[..]), ("one", "two"));
     // The first worker exceeds its time limit, so another one gets the job.
-    let again = with_timeout(take("c", LONG_TTL)).await.unwrap();
-    assert_eq!(again.work, "one");
+    let again = with_timeout(take("b", LONG_TTL)).await.unwrap();
+    assert!(since.elapsed() >= SHORT_TTL - Duration::from_millis(5), "the job was taken from its worker early");
+    add_job(client, "two").await.unwrap();
+    let second = with_timeout(take("c", LONG_TTL)).await.unwrap();
+    assert_eq!([&first.work, &again.work, &second.work], ["one", "one", "two"]);
     assert!(finish_job(client, &second).await.unwrap());
     assert!(!finish_job(client, &first).await.unwrap());
     assert!(finish_job(client, &again).await.unwrap());
@@ -128,16 +128,14 @@ async fn check_watched_configuration(client: &Client) {
     let (config_copy, with) = (config.clone(), client.clone());
     let keeping = tokio::spawn(async move { config_copy.keep(&with).await });
     let until = async |key: &str, value: Option<&str>| {
-        while config.get(key).as_deref() != value {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_for(key, async || config.get(key), |found| found.as_deref() == value).await;
     };
-    with_timeout(until("config/level", Some("info"))).await;
+    until("config/level", Some("info")).await;
     client.batch().put("config/level", "debug").put("config/size", "7").await.unwrap();
-    with_timeout(until("config/level", Some("debug"))).await;
-    with_timeout(until("config/size", Some("7"))).await;
+    until("config/level", Some("debug")).await;
+    until("config/size", Some("7")).await;
     client.delete("config/size").await.unwrap();
-    with_timeout(until("config/size", None)).await;
+    until("config/size", None).await;
     keeping.abort();
 }
 
@@ -145,14 +143,13 @@ async fn with_timeout<T>(awaited: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, awaited).await.expect("timed out")
 }
 
-/// Runs the same recipes over HTTP in Python.
-async fn check_python_recipes(cluster: &Cluster) {
-    if Command::new("python3").arg("--version").output().is_err() {
-        return println!("skipped: python3 is not installed");
-    }
+#[test]
+#[ignore = "needs tools; .ci/run runs it"]
+fn python_recipes_work_over_http() {
+    let python = tool("python3");
+    let (_data, cluster) = crate::backup::start(&["--shards", "3"]);
     let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/examples/recipes.py");
-    let done =
-        Command::new("python3").arg("-B").arg(recipes).arg(format!("http://{}", cluster.http())).output().unwrap();
+    let done = Command::new(python).arg("-B").arg(recipes).arg(format!("http://{}", cluster.http())).output().unwrap();
     let (output, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success() && output.ends_with("all recipes work\n"), "{output}{errors}");
 }
@@ -166,10 +163,8 @@ async fn check_expiry_in_transactions(client: &Client) {
     txn.put("stays", "x").commit().await.unwrap();
     client.put("brief/0", "written again").await.unwrap();
     wait_for_expiry(client, "brief/1", since).await;
-    while client.count(..).prefix("brief/").await.unwrap() != 1 {
-        assert!(since.elapsed() < Duration::from_secs(10), "rows in other shards do not expire");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let count = async || client.count(..).prefix("brief/").await.unwrap();
+    wait_for("the rows in other shards expire", count, |count| *count == 1).await;
     assert!(client.get("stays").await.unwrap().is_some() && client.get("brief/0").await.unwrap().is_some());
     let misplaced = client.txn().delete("a").ttl(LONG_TTL).commit().await.unwrap_err();
     assert_eq!(misplaced.code(), Some(RefusalCode::Malformed));
@@ -201,9 +196,7 @@ async fn check_commands(cluster: &Cluster) {
     assert_eq!(run(&["expire", "nobody", "1h"]).status.code(), Some(1));
     assert_eq!(run(&["put", "k", "v", "--ttl", "0s"]).status.code(), Some(2));
     assert_eq!(run(&["put", "k", "v", "--ttl", "1ms"]).status.code(), Some(0));
-    while run(&["get", "k"]).status.code() != Some(1) {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("the row expires", async || run(&["get", "k"]).status.code() == Some(1)).await;
     let output: Value = serde_json::from_str(&text(&["--output", "json", "incr", "hits"])).unwrap_or_default();
     assert_eq!(output["value"], -39);
 }

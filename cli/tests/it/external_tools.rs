@@ -6,28 +6,37 @@
     reason = "waits for programs, reads what they print, and panics on errors"
 )]
 
-use shkv_tests::TIMEOUT;
-use std::io::{BufRead, BufReader, Read};
+use shkv_tests::{TIMEOUT, stop_process};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-/// Environment variable with the directory in which `tests/tools` has installed the programs. Without it, tests that need a program are
-/// skipped with a message.
-const TOOLS_DIR_VARIABLE: &str = "SHKV_TOOLS";
+/// Returns the directory in which `tests/tools` has installed the programs.
+pub(crate) fn tools_dir() -> PathBuf {
+    let folder = std::env::var_os("SHKV_TOOLS").expect("run `tests/tools FOLDER`, and set SHKV_TOOLS to FOLDER");
+    // Cargo runs tests in the directory of their crate; a relative path is meant from the root of the repository.
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder)
+}
 
-/// Returns the path of a program, or prints that the test is skipped.
-pub(crate) fn tool(name: &str) -> Option<PathBuf> {
-    let Some(folder) = std::env::var_os(TOOLS_DIR_VARIABLE) else {
-        eprintln!(
-            "skipped: {TOOLS_DIR_VARIABLE} is not set; `tests/tools FOLDER` installs {name}, then set it to FOLDER"
-        );
-        return None;
-    };
+/// Returns the path of a file or directory in [`tools_dir`], or of an absolute path. Panics if it is missing.
+pub(crate) fn installed(path: &str) -> PathBuf {
+    let path = tools_dir().join(path);
+    assert!(path.exists(), "{} is missing; `tests/tools` installs it", path.display());
+    path
+}
+
+/// Returns the path of a program. Panics if it is missing.
+pub(crate) fn tool(name: &str) -> PathBuf {
     let paths = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::iter::once(Path::new(&folder).join("bin")).chain(std::env::split_paths(&paths));
+    let folders = std::iter::once(tools_dir().join("bin")).chain(std::env::split_paths(&paths));
     let found = folders.map(|folder| folder.join(name)).find(|path| path.exists());
-    Some(found.unwrap_or_else(|| panic!("{name} is not in {}", folder.display())))
+    found.unwrap_or_else(|| panic!("{name} is missing; `tests/tools` installs it"))
+}
+
+/// Reports that a run of an outside program is repeated. Bypasses the harness, which hides the output of passed tests.
+pub(crate) fn report_repetition(name: &str, error: &str) {
+    writeln!(std::io::stderr(), "REPEATED: {name}, after this error: {error}").unwrap();
 }
 
 /// A running server, which is killed when this value is dropped.
@@ -63,12 +72,6 @@ impl ToolProcess {
 
 impl Drop for ToolProcess {
     fn drop(&mut self) {
-        shkv_tests::signal(self.0.id(), "TERM");
-        let until = Instant::now() + std::time::Duration::from_secs(5);
-        while matches!(self.0.try_wait(), Ok(None)) && Instant::now() < until {
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
-        let _ = self.0.kill(); // it has usually ended already
-        let _ = self.0.wait();
+        stop_process(&mut self.0);
     }
 }

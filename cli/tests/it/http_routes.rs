@@ -1,19 +1,14 @@
 //! The APIs of shkv, the load balancer and the batch proxy over HTTP with real clusters: the responses and errors of every route.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::disallowed_methods,
-    reason = "tests start tasks, wait, and fail where they cannot go on"
-)]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use shkv_tests::http::{Http, Response};
-use shkv_tests::{Cluster, TIMEOUT};
+use shkv_tests::{Cluster, wait_for, wait_until};
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 fn binary() -> &'static Path {
@@ -179,23 +174,22 @@ async fn timed_out_range_delete_returns_cursor() {
         http.json("POST", "/v1/txn", &json!({ "ops": puts })).await.expect(200);
     }
     let (mut removed, mut cursor, mut pauses) = (0, String::new(), 0);
-    let until = Instant::now() + TIMEOUT;
     let mut wait = 20;
-    loop {
+    wait_until("the deletion completes", async || {
         let path = format!("/v1/kv/default?prefix=k{cursor}");
         let answer = http.send("DELETE", &path, &[("shkv-deadline-ms", &wait.to_string())], b"").await;
-        assert!(Instant::now() < until, "the deletion does not complete: {}", answer.text());
         if answer.status == 503 {
             wait *= 2; // the deadline was too short for this machine
-            continue;
+            return false;
         }
         let body = answer.expect(200);
         removed += body["removed"].as_u64().unwrap();
-        match body["cursor"].as_str() {
-            Some(next) => (cursor, pauses) = (format!("&cursor={next}"), pauses + 1),
-            None => break,
-        }
-    }
+        let Some(next) = body["cursor"].as_str() else { return true };
+        cursor = format!("&cursor={next}");
+        pauses += 1;
+        false
+    })
+    .await;
     assert!(pauses > 0, "no cursor: all {ROWS} rows were removed within {wait} ms");
     assert!(removed > 0 && removed <= ROWS, "{removed} rows: those removed after the deadline are not counted");
     assert_eq!(http.get("/v1/kv/default").await.expect(200)["rows"], json!([]));
@@ -369,10 +363,8 @@ async fn reads_accept_consistency() {
         let was_written = eventual.text().parse().is_ok_and(|found: u32| found <= n);
         assert!(was_written || eventual.status == 404, "{eventual:?}"); // the replica may have an older row, or none yet
     }
-    let until = Instant::now() + TIMEOUT;
-    while http.send("GET", "/v1/kv/default/row", &whatever_there_is, b"").await.text() != "19" {
-        assert!(Instant::now() < until, "eventual reads never return the last write");
-    }
+    let read = async || http.send("GET", "/v1/kv/default/row", &whatever_there_is, b"").await.text();
+    wait_for("an eventual read returns the last write", read, |value| value == "19").await;
 }
 
 #[tokio::test]
@@ -394,15 +386,16 @@ async fn status_and_openapi_routes_respond() {
     assert_eq!(http.send("DELETE", "/v1/nodes/Server2?fewer=true", &[], b"").await.status, 400);
     let accepted = http.send("POST", "/v1/nodes/Server2/drain?fewer_copies=true", &[], b"").await;
     assert!(accepted.status < 300, "{accepted:?}");
-    http.send("DELETE", "/v1/nodes/Server2/drain", &[], b"").await;
+    let undone = http.send("DELETE", "/v1/nodes/Server2/drain", &[], b"").await;
+    assert!(undone.status < 300, "{undone:?}");
     assert_eq!(http.get("/v1/shards").await.expect(200)["shards"].as_array().unwrap().len(), 9);
-    let until = Instant::now() + TIMEOUT; // a shard has no leader for a moment while its leadership moves
-    while http.get("/v1/status").await.expect(200)["ready"] != true {
-        assert!(Instant::now() < until, "{}", http.get("/v1/status").await.text());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    // A shard has no leader for a moment while its leadership moves.
+    let status = async || http.get("/v1/status").await.expect(200);
+    wait_for("the cluster is ready", status, |status| status["ready"] == true).await;
     http.get("/livez").await.expect_text("ok");
-    assert_eq!(http.get("/readyz").await.expect(200)["ready"], true);
+    let ready =
+        wait_for("the balancer is ready", async || http.get("/readyz").await, |ready| ready.status == 200).await;
+    assert_eq!(ready.json()["ready"], true);
     assert!(http.get("/metrics").await.text().ends_with("# EOF\n"));
     let api = http.get("/openapi.json").await.expect(200);
     assert_eq!(api["openapi"], "3.1.0");
@@ -605,18 +598,10 @@ async fn standalone_node_serves_http() {
     let node = shkv_tests::Server::start(binary(), &args);
     let mut balancer = Http::new(cluster.http());
     balancer.send("PUT", "/v1/kv/default/row", &[], b"there").await.expect(200);
-    let until = Instant::now() + TIMEOUT;
-    loop {
-        let mut http = Http::new(node.ready()["http"].as_str().unwrap());
-        let hello = http.get("/home").await;
-        if hello.status == 200 {
-            assert_eq!(http.get("/v1/status").await.expect(200)["node"], "Alone");
-            assert_eq!(http.get("/v1/kv/default/row").await.text(), "there");
-            break;
-        }
-        assert!(Instant::now() < until, "{hello:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let connect = || Http::new(node.ready()["http"].as_str().unwrap());
+    wait_for("the node is ready", async || connect().get("/home").await, |hello| hello.status == 200).await;
+    assert_eq!(connect().get("/v1/status").await.expect(200)["node"], "Alone");
+    assert_eq!(connect().get("/v1/kv/default/row").await.text(), "there");
 }
 
 #[tokio::test]

@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use shkv_node::{Node, NodeConfig};
 use shkv_server::{Balancer, BalancerConfig, Bootstrap, HttpLimits};
 use shkv_tests::http::{Http, Response};
-use shkv_tests::{Cluster, Frozen, Server, TIMEOUT, curl, node_statuses, resident_bytes};
+use shkv_tests::{Cluster, Frozen, Server, TIMEOUT, curl, node_statuses, resident_bytes, wait_for, wait_until};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -233,17 +233,10 @@ async fn requests_without_quorum_return_retry_after() {
     let processes: Vec<u32> = node_statuses(&cluster.client().await).await.iter().map(|node| node.process).collect();
 
     let shards = http.get("/v1/shards").await.expect(200)["shards"].as_array().unwrap().len();
-    let ready = |http: Http, status: u16, leaderless: usize| async move {
-        let (mut http, deadline) = (http, Instant::now() + TIMEOUT);
-        loop {
-            let output = http.get("/readyz").await;
-            let lacking = output.json()["shards_without_leader"].as_array().unwrap().len();
-            if output.status == status && lacking == leaderless {
-                return;
-            }
-            assert!(Instant::now() < deadline, "/readyz does not return {status}: {}", output.text());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+    let ready = async |mut http: Http, status: u16, leaderless: usize| {
+        let lacking = |output: &Response| output.json()["shards_without_leader"].as_array().unwrap().len();
+        let is_done = |output: &Response| output.status == status && lacking(output) == leaderless;
+        wait_for(&format!("/readyz returns {status}"), async || http.get("/readyz").await, is_done).await;
     };
     let frozen = Frozen::new(&processes[1..]);
     // Leaders answer reads until their leases expire, so wait until no shard has a leader. The balancer is then not ready.
@@ -294,12 +287,13 @@ async fn requests_without_quorum_return_retry_after() {
     }
     http.get("/home").await.expect(200); // one node is left, and responds
     let last = Frozen::new(&processes[..1]);
-    for path in ["/home", "/heartbeat"] {
+    let check_silence = async |path: &str| {
         // Enough time for many attempts.
-        let no_response = http.send("GET", path, &[("shkv-deadline-ms", "9000")], b"").await;
+        let no_response = Http::new(cluster.http()).send("GET", path, &[("shkv-deadline-ms", "9000")], b"").await;
         let output = json!({"message": "<Error> Server did not respond", "status": "failure"});
         assert_eq!((no_response.expect(503), no_response.header("retry-after").is_some()), (output, true));
-    }
+    };
+    tokio::join!(check_silence("/home"), check_silence("/heartbeat"));
     drop((frozen, last));
     ready(Http::new(cluster.http()), 200, 0).await;
     http.json("POST", "/write", &json!({"data": [row(9)]})).await.expect(200);
@@ -461,8 +455,17 @@ async fn flood(addr: &str, count: usize, method: &'static str, path: &'static st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn thousand_connections_use_bounded_memory() {
+    check_flood(1_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long; .ci/run runs it"]
 async fn ten_thousand_connections_use_bounded_memory() {
-    const REQUESTS: usize = 10_000;
+    check_flood(10_000).await;
+}
+
+async fn check_flood(requests: usize) {
     let (_data, cluster) = cluster(&["--nodes", "3", "--shards", "1"]);
     let mut http = Http::new(cluster.http());
     let schema = json!({"columns": ["Stud_id", "Stud_name", "Stud_marks"], "dtypes": ["Number", "String", "String"]});
@@ -474,21 +477,21 @@ async fn ten_thousand_connections_use_bounded_memory() {
     let before = resident_bytes(cluster.pid());
 
     let mut counts = BTreeMap::new();
-    for answer in flood(&cluster.http(), REQUESTS, "GET", "/home", b"").await {
+    for answer in flood(&cluster.http(), requests, "GET", "/home", b"").await {
         *counts.entry(answer.expect(200)["message"].as_str().unwrap().to_owned()).or_insert(0) += 1;
     }
     assert_eq!(counts.len(), 3, "{counts:?}");
     // Nodes that are slow under this load get fewer requests. Other tests check the distribution without load.
-    assert!(counts.values().all(|count| *count > REQUESTS / 10), "an uneven spread: {counts:?}");
+    assert!(counts.values().all(|count| *count > requests / 10), "an uneven spread: {counts:?}");
     let range = json!({"Stud_id": {"low": 5, "high": 14}}).to_string();
     let expected = json!({"shards_queried": ["sh1", "sh2"], "data": rows[5..15], "status": "success"});
-    for answer in flood(&cluster.http(), REQUESTS, "POST", "/read", range.as_bytes()).await {
+    for answer in flood(&cluster.http(), requests, "POST", "/read", range.as_bytes()).await {
         assert_eq!(answer.expect(200), expected);
     }
     let grown = resident_bytes(cluster.pid()).saturating_sub(before);
     // Up to 4,096 concurrent requests use about 50 KiB each in a debug build. Waiting connections and reads must not add much to that, as
     // they would with a thread each.
-    assert!(grown < 320 << 20, "{} MiB more", grown >> 20);
+    assert!(grown < requests.min(4_096) as u64 * (80 << 10), "{} MiB more", grown >> 20);
     Http::new(cluster.http()).get("/home").await.expect(200);
 }
 
@@ -574,16 +577,13 @@ async fn stalled_readers_use_bounded_memory() {
     }
     // Connections of stalled readers are closed to free memory for other requests.
     let (held, _) = open_stalled_readers(&addr, READERS, "POST", "/v1/txn", &json!({"ops": reads})).await;
-    let started = Instant::now();
-    loop {
+    wait_until("stalled readers have lost their memory", async || {
         let answer = http.json("POST", "/v1/txn", &json!({"ops": reads})).await;
-        if answer.status == 200 {
-            break;
-        }
-        assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")));
-        assert!(started.elapsed() < TIMEOUT, "stalled readers keep all memory");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        let is_refused = answer.status == 503 && answer.header("retry-after") == Some("1");
+        assert!(answer.status == 200 || is_refused, "{answer:?}");
+        !is_refused
+    })
+    .await;
     drop(held);
     balancer.stop().await;
     node.stop().await;

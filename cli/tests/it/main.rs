@@ -1,16 +1,21 @@
-//! End-to-end tests of `shkv` with real processes. They are one binary to save link time. Tests that put a high load on a cluster for a
-//! long time are separate binaries, which run sequentially.
+//! End-to-end tests of `shkv` with real processes. They are one binary, so that it is linked once, and so that tests
+//! that mostly wait run next to those that compute.
 
 mod backup;
 mod buckets;
 mod causal;
+mod clients;
 mod closed_keyspaces;
 mod commands;
 mod console;
 mod database;
 mod database_changes;
+mod docker;
 mod expiry;
 mod external_tools;
+mod faults;
+mod fleet;
+mod frameworks;
 mod health;
 mod http_routes;
 mod http_rules;
@@ -30,6 +35,7 @@ mod redis;
 mod redis_channels;
 mod redis_collections;
 mod redis_commands;
+mod redis_programs;
 mod redis_scripts;
 mod redis_streams;
 mod redis_swap;
@@ -37,5 +43,6 @@ mod replaced_rows;
 mod reshard;
 mod rows;
 mod security;
+mod transactions;
 mod upgrade;
 mod watch;

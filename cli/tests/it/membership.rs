@@ -7,12 +7,15 @@
 )]
 
 use serde_json::Value;
-use shkv_client::{Client, ClientConfig, NodeHealth, StatusDone};
+use shkv_client::{Client, ClientConfig, NodeHealth, NodeStatus, StatusDone};
 use shkv_proto::map::{NodeState, ShardInfo};
 use shkv_proto::{Map, NodeId};
 use shkv_tests::load::Load;
 use shkv_tests::proxy::Proxy;
-use shkv_tests::{Cluster, Server, TIMEOUT, connect, free_addr, is_fully_replicated, signal, wait_for_status};
+use shkv_tests::{
+    Cluster, Server, captured, connect, free_addr, is_fully_replicated, signal, wait_for, wait_for_blocking,
+    wait_for_status,
+};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -181,8 +184,8 @@ async fn slow_node_is_not_replaced() {
     let before = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
     let load = Load::start(&client, "row", 8);
     let slow = pid_of(&before, live_node_id(&before, "Server2"));
-    let until = Instant::now() + Duration::from_secs(12);
-    while Instant::now() < until {
+    // Longer than the five seconds after which a silent node is down.
+    for _ in 0..8 {
         signal(slow, "STOP"); // the node runs only a fifth of the time
         tokio::time::sleep(Duration::from_millis(800)).await;
         signal(slow, "CONT");
@@ -454,23 +457,26 @@ pub(crate) struct Machines {
 }
 
 impl Machines {
-    /// Returns `None` if this user cannot create network namespaces.
-    pub(crate) fn start(folder: &Path) -> Option<Self> {
+    /// Panics if this user cannot create network namespaces.
+    pub(crate) fn start(folder: &Path) -> Self {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/machines");
         for flags in [&[][..], &["--user", "--map-root-user"]] {
             let folder = tempfile::tempdir_in(folder).unwrap().keep();
             let mut command = Command::new("unshare");
             command.args(["--net", "--mount"]).args(flags).arg(&script).arg(folder);
-            let Ok(mut child) = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else { return None };
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(captured());
+            let mut child = command.spawn().expect("`unshare` is installed");
             let lines = BufReader::new(child.stdout.take().unwrap()).lines();
             let processes: Vec<String> = lines.take(3).map(Result::unwrap).collect();
             let enter: &[&str] = if flags.is_empty() { &[] } else { &["--user", "--preserve-credentials"] };
             let machines = Self { child, processes, flags: enter };
             if machines.processes.len() == 3 {
-                return Some(machines);
+                return machines;
             }
         }
-        None
+        panic!(
+            "cannot create network namespaces: this test needs root or user namespaces, and `ip` from `tests/tools`"
+        );
     }
 
     /// Returns the arguments of `nsenter` that run a shell command on a machine.
@@ -494,22 +500,18 @@ impl Machines {
 
     /// Waits until the cluster has three members and three replicas of each shard.
     fn wait_until_replicated(&self, machine: usize) {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        let read = || {
             let output = self.run(machine, "exec shkv --addr $(hostname):7400 status --output json");
-            if let Ok(status) = output.as_ref().map(|text| serde_json::from_str::<Value>(text).unwrap()) {
-                let all = |what: &str| status[what].as_array().unwrap().clone();
-                let is_fully_replicated = |shard: &Value| shard["replicas"].as_array().unwrap().len() == 3;
-                let up = all("nodes").iter().filter(|node| node["state"] == "up" && node["up"] == true).count();
-                if (up, all("nodes").len(), all("moves").len()) == (3, 3, 0)
-                    && all("shards").iter().all(is_fully_replicated)
-                {
-                    return;
-                }
-            }
-            assert!(Instant::now() < deadline, "the machines do not become one cluster: {output:?}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            output.map(|text| serde_json::from_str::<Value>(&text).unwrap())
+        };
+        let is_complete = |status: &Value| {
+            let all = |what: &str| status[what].as_array().unwrap().clone();
+            let is_fully_replicated = |shard: &Value| shard["replicas"].as_array().unwrap().len() == 3;
+            let up = all("nodes").iter().filter(|node| node["state"] == "up" && node["up"] == true).count();
+            (up, all("nodes").len(), all("moves").len()) == (3, 3, 0) && all("shards").iter().all(is_fully_replicated)
+        };
+        wait_for_blocking("the machines are one cluster", read, |status| status.as_ref().is_ok_and(is_complete))
+            .unwrap();
     }
 }
 
@@ -526,11 +528,10 @@ fn path() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, for network namespaces; .ci/run runs it"]
 async fn same_command_starts_every_member() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(machines) = Machines::start(folder.path()) else {
-        return println!("skipped: this user cannot create network namespaces");
-    };
+    let machines = Machines::start(folder.path());
     let page = include_str!("../../../docs/operate/machines.md");
     let line = page.lines().find(|line| line.starts_with("shkv serve --bootstrap --join a:7400")).unwrap();
     let line = format!("exec {line} --replace-after 5s \"$@\""); // the default is long enough for a reboot
@@ -553,11 +554,8 @@ async fn same_command_starts_every_member() {
     let restarted = start(0);
     assert_eq!(machines.run(0, "exec shkv --addr a:7400 get precious").unwrap().trim(), "data");
     machines.wait_until_replicated(0);
-    let deadline = Instant::now() + TIMEOUT;
-    while !members[0].stderr().contains("a node does not answer: it counts as down") {
-        assert!(Instant::now() < deadline, "b does not log that a is down");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let is_logged = |log: &String| log.contains("a node does not answer: it counts as down");
+    wait_for("b logs that a is down", async || members[0].stderr(), is_logged).await;
 
     // The first machine loses its disk again, and starts without a network. So its member creates a second cluster, and exits when it
     // detects the original one.
@@ -572,22 +570,28 @@ async fn same_command_starts_every_member() {
     assert_eq!(machines.run(0, "exec shkv --addr a:7400 get precious").unwrap().trim(), "data");
 }
 
+/// The simulation `failed_leader_delays_writes_only_briefly` checks how long the writes wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_while_leaders_are_killed() {
     let data = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(binary(), data.path(), &["--spawn", "process", "--shards", "2"]);
     let client = cluster.client().await;
     let load = Load::start(&client, "row", 4);
+    let mut status = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
     for _ in 0..4 {
-        let status = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
-        let leads = |node: &&shkv_client::NodeStatus| node.replicas.iter().any(|replica| replica.leads);
-        let leader = status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok()).find(leads).unwrap();
+        // Shard 1 has half of the rows.
+        let leads = |node: &&NodeStatus| node.replicas.iter().any(|replica| replica.shard.0 == 1 && replica.leads);
+        let leader = status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok()).find(leads).unwrap().clone();
         signal(leader.process, "KILL");
         load.progress(50).await;
+        status = wait_for_status(&client, |status| {
+            is_fully_replicated(status, 3) && pid_of(status, leader.id) != leader.process
+        })
+        .await;
     }
     let report = load.stop().await;
     println!("longest time without an acknowledgement: {:?}", report.longest_gap);
     assert!(report.failed.is_empty(), "{:?}", report.failed);
-    assert!(report.longest_gap < TIMEOUT);
+    assert!(report.unknown.is_empty(), "{:?}", report.unknown);
     report.check(&client).await;
 }

@@ -1,12 +1,11 @@
 //! Metrics of a cluster, and their use in dashboards and alerts.
 
-#![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test waits, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
-use shkv_tests::TIMEOUT;
 use shkv_tests::http::Http;
+use shkv_tests::wait_for;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 /// Returns the sum of a metric over all lines with these labels.
 fn sum(text: &str, name: &str, labels: &[&str]) -> f64 {
@@ -32,18 +31,12 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
     }
     client.put("key/0", "y").if_absent().await.unwrap_err();
     let mut http = Http::new(cluster.http());
-    let began = Instant::now();
-    let text = loop {
-        let text = http.get("/metrics").await.text();
-        let done = |kind, outcome| sum(&text, "shkv_node_requests_total", &[kind, outcome]);
-        if (done("\"get\"", "\"done\""), done("\"put\"", "\"done\""), done("\"put\"", "\"refused\""))
-            == (30.0, 20.0, 1.0)
-        {
-            break text;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{text}");
-        tokio::time::sleep(Duration::from_millis(100)).await; // nodes report their metrics with the next heartbeat
+    let has_all_requests = |text: &String| {
+        let done = |kind, outcome| sum(text, "shkv_node_requests_total", &[kind, outcome]);
+        [done("\"get\"", "\"done\""), done("\"put\"", "\"done\""), done("\"put\"", "\"refused\"")] == [30.0, 20.0, 1.0]
     };
+    let read = async || http.get("/metrics").await.text();
+    let text = wait_for("the nodes report their metrics with a heartbeat", read, has_all_requests).await;
     assert_eq!(sum(&text, "shkv_node_request_seconds_count", &["\"get\""]), 30.0);
     assert_eq!(sum(&text, "shkv_node_request_seconds_bucket", &["\"put\"", "+Inf"]), 21.0);
     assert!(sum(&text, "shkv_node_request_seconds_sum", &["\"put\""]) > 0.0);

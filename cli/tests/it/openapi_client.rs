@@ -35,8 +35,9 @@ print("done")
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn generated_client_reads_and_writes() {
-    let Some(generator) = tool("openapi-python-client") else { return };
+    let generator = tool("openapi-python-client");
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let description = Http::new(cluster.http()).get("/openapi.json").await;
     let (openapi_file, python_dir) = (data.path().join("openapi.json"), data.path().join("python"));

@@ -1,15 +1,14 @@
 //! Tests the commands and the HAProxy configuration in the documentation, as a reader would copy them.
 
-#![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test waits, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::external_tools::{ToolProcess, tool};
 use crate::membership::Machines;
 use shkv_tests::http::Http;
-use shkv_tests::{Frozen, Server, TIMEOUT, free_addr, free_port};
+use shkv_tests::{Frozen, Server, free_addr, free_port, wait_for, wait_until};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -86,9 +85,9 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/operate/containers.md", "kubectl", Manually),
     ("docs/operate/haproxy.md", "", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
     ("docs/operate/security.md", "curl", By("http_port_accepts_tls_and_tokens")),
-    ("docs/operate/security.md", "shkv access certificate", By("closed_cluster_requires_redis_auth")),
+    ("docs/operate/security.md", "shkv access certificate", By("redis_cli_connects_by_tls_with_a_token")),
     ("docs/operate/health.md", "", By("any_member_may_stop_when_all_is_well")),
-    ("docs/operate/monitoring.md", "scrape_configs:", By("http_port_accepts_tls_and_tokens")),
+    ("docs/operate/monitoring.md", "scrape_configs:", By("prometheus_scrapes_closed_members_and_alerts")),
     ("docs/operate/upgrade.md", "for member in", By("tests/upgrade")),
     ("docs/operate/backup.md", "shkv backup /backup/shkv --follow", By("followed_backup_adds_moments")),
     ("docs/operate/backup.md", "export AWS", By("bucket_stores_backups")),
@@ -143,22 +142,14 @@ impl Terminal<'_> {
     }
 }
 
-/// Returns the lines before the first one with a program that is not installed.
-fn runnable(block: &str) -> String {
-    let is_missing = |program: &&str| Command::new(program).arg("--version").output().is_err();
-    let missing: Vec<&str> = ["redis-cli", "jq"].into_iter().filter(is_missing).collect();
-    let uses = |line: &&str| missing.iter().any(|program| line.contains(program));
-    let runnable: Vec<&str> = block.lines().take_while(|line| !uses(line)).collect();
-    block.lines().skip(runnable.len()).for_each(|line| println!("skipped: {line}"));
-    runnable.join("\n")
-}
-
 #[test]
+#[ignore = "needs root, for network namespaces, and tools; .ci/run runs it"]
 fn documented_commands_work() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(machines) = Machines::start(folder.path()) else {
-        return println!("skipped: this user cannot create network namespaces");
-    };
+    for program in ["curl", "jq", "redis-cli"] {
+        tool(program);
+    }
+    let machines = Machines::start(folder.path());
     let folders = ["open", "closed", "other"].map(|name| folder.path().join(name));
     folders.iter().for_each(|folder| std::fs::create_dir(folder).unwrap());
     std::fs::create_dir_all(folders[0].join("target/debug")).unwrap();
@@ -173,7 +164,7 @@ fn documented_commands_work() {
         let On(machine) = tested else { continue };
         for block in blocks(page, start) {
             let block = block.replace("/backup/", "./backup/").replace("other-cluster:", "c:");
-            terminals[machine].type_block(&runnable(&block));
+            terminals[machine].type_block(&block);
         }
     }
     assert!(folders[1].join("prometheus.token").metadata().unwrap().len() > 100);
@@ -203,28 +194,28 @@ fn every_block_of_commands_is_tested() {
 
 /// Sends `request` until the response contains `expected`. Returns the number of reconnects.
 async fn until_answered(stream: &mut TcpStream, addr: &str, request: &[u8], expected: &str) -> u32 {
-    let (until, mut connects) = (Instant::now() + TIMEOUT, 0);
-    loop {
+    let mut connects = 0;
+    let exchange = async || {
         let mut answer = [0; 4_096];
         let answered = async {
             stream.write_all(request).await?;
             stream.read(&mut answer).await
         };
-        match answered.await {
-            Ok(read @ 1..) if String::from_utf8_lossy(&answer[..read]).contains(expected) => return connects,
-            Ok(1..) => tokio::time::sleep(Duration::from_millis(50)).await, // the shard elects a leader
-            Ok(0) | Err(_) => {
-                *stream = TcpStream::connect(addr).await.unwrap();
-                connects += 1;
-            }
+        let read = answered.await.unwrap_or(0);
+        if read == 0 {
+            *stream = TcpStream::connect(addr).await.unwrap();
+            connects += 1;
         }
-        assert!(Instant::now() < until, "no answer from {addr}: {}", String::from_utf8_lossy(&answer));
-    }
+        String::from_utf8_lossy(&answer[..read]).into_owned()
+    };
+    wait_for(&format!("{addr} answers"), exchange, |answer| answer.contains(expected)).await;
+    connects
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
-    let Some(haproxy) = tool("haproxy") else { return };
+    let haproxy = tool("haproxy");
     let data = tempfile::tempdir().unwrap();
     let [port, node, http, redis] = std::array::from_fn(|_| free_port());
     let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"]; // so that the members have the same ports, as on separate machines
@@ -258,14 +249,11 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
     let (_proxy, _) =
         ToolProcess::start(Command::new(haproxy).args(["-db", "-V", "-f"]).arg(file), "as the polling mechanism");
 
-    let until = Instant::now() + TIMEOUT;
     let is_ready = async |host: &&str| Http::new(format!("{host}:{http}")).get("/readyz").await.status == 200;
     for host in &hosts {
-        while !is_ready(host).await || TcpStream::connect(&redis_addr).await.is_err() {
-            assert!(Instant::now() < until, "{host} or HAProxy is not ready");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        wait_until("a member is ready", async || is_ready(host).await).await;
     }
+    wait_until("HAProxy listens", async || TcpStream::connect(&redis_addr).await.is_ok()).await;
     assert_eq!(Http::new(&http_addr).send("PUT", "/v1/kv/default/k", &[], b"found").await.status, 200);
     let get = format!("GET /v1/kv/default/k HTTP/1.1\r\nhost: {http_addr}\r\n\r\n");
     let requests = [(&http_addr, get.as_bytes()), (&redis_addr, b"GET k\r\n")];

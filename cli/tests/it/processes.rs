@@ -13,8 +13,8 @@ use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Get, GetDone, Hello, Role, StatusDone};
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, ShardId};
 use shkv_tests::{
-    Cluster, TIMEOUT, is_alive, is_fully_replicated, node_statuses, outcome, resident_bytes, signal, wait_for_nodes,
-    wait_for_status, wait_until_converged,
+    Cluster, TIMEOUT, is_alive, is_fully_replicated, node_statuses, outcome, resident_bytes, signal, wait_for,
+    wait_for_nodes, wait_for_status, wait_until, wait_until_converged,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -134,11 +134,7 @@ impl Writers {
 
     async fn write_more(&self, count: u64) {
         let goal = self.done.load(Ordering::Relaxed) + count;
-        let deadline = Instant::now() + TIMEOUT;
-        while self.done.load(Ordering::Relaxed) < goal {
-            assert!(Instant::now() < deadline, "writes do not continue");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_until("writes continue", async || self.done.load(Ordering::Relaxed) >= goal).await;
     }
 
     async fn stop(self) -> Arc<Mutex<WriteHistory>> {
@@ -216,16 +212,10 @@ async fn node_behind_log_catches_up_by_snapshot() {
         let others = nodes.iter().filter(|node| node.id != victim.id);
         others.flat_map(|node| &node.replicas).filter(|replica| replica.log_first > received_max + 1).count() > 4
     };
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let status = client.status().await.unwrap();
-        let answering: Vec<_> = status.nodes.into_iter().filter_map(|(_, node)| node.ok()).collect();
-        if others_gave_up(&answering) {
-            break;
-        }
-        assert!(Instant::now() < deadline, "the log is never compacted: {answering:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_status(&client, |status| {
+        others_gave_up(&status.nodes.iter().filter_map(|(_, node)| node.clone().ok()).collect::<Vec<_>>())
+    })
+    .await;
     signal(victim.process, "CONT");
     let caught_up = |nodes: &[shkv_client::NodeStatus]| {
         let node = nodes.iter().find(|node| node.id == victim.id);
@@ -404,8 +394,8 @@ async fn hostile_connections_do_not_affect_clients() {
         stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
         !matches!(stream.read(&mut [0; 1]), Err(error) if error.kind() == std::io::ErrorKind::WouldBlock)
     };
-    let closed = held.iter_mut().map(is_closed).filter(|closed| *closed).count();
-    assert!(closed > targets.len() * 40, "only {closed} connections with invalid frames were closed");
+    let count_closed = async || held.iter_mut().map(is_closed).filter(|closed| *closed).count();
+    wait_for("connections with invalid frames are closed", count_closed, |closed| *closed > targets.len() * 40).await;
     let history = writers.stop().await;
     assert_eq!(history.lock().unwrap().outcomes.keys().copied().collect::<Vec<_>>(), ["done"]);
 }
@@ -480,11 +470,7 @@ async fn corrupt_log_file_is_named() {
         is_fully_replicated(status, 3) && status.map.as_ref().is_some_and(has_one_server1)
     })
     .await;
-    let deadline = Instant::now() + TIMEOUT;
-    while !data.path().join("damaged/Server1/log").exists() {
-        assert!(Instant::now() < deadline, "the damaged data is not kept");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_until("the damaged data is kept", async || data.path().join("damaged/Server1/log").exists()).await;
     assert!(cluster.terminate().success());
 
     // If two nodes are damaged, no data is deleted.
@@ -579,11 +565,10 @@ async fn resumed_leader_serves_no_stale_reads() {
     for round in 0..3 {
         signal(leader.process, "STOP");
         let new = format!("new{round}");
-        let until_done = Instant::now() + TIMEOUT;
         // The frozen leader does not respond. Retries write the same value, so an unknown outcome is harmless.
-        while let Err(error) = client.put("k", new.clone()).deadline(Duration::from_secs(1)).await {
-            assert!(Instant::now() < until_done, "{error}");
-        }
+        let put = async || client.put("k", new.clone()).deadline(Duration::from_secs(1)).await;
+        wait_for("another leader accepts a write", put, Result::is_ok).await.unwrap();
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         let (sender, answer) = tokio::sync::oneshot::channel();
         link.submit(get.clone(), deadline, move |result| drop(sender.send(result))).await;
         signal(leader.process, "CONT");

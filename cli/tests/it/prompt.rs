@@ -1,6 +1,7 @@
 //! The prompt, with commands from a pipe and in a terminal.
 
 use crate::backup::start;
+use shkv_tests::captured;
 use std::io::{Read, Write};
 use std::process::Stdio;
 
@@ -28,7 +29,7 @@ async fn prompt_stops_script_at_first_error() {
     assert!(code == Some(2) && errors.contains("line 2: keyspace \"nope\" does not exist"), "{errors}");
     // A write that succeeded does not stop a script, even if its result cannot be printed.
     let mut command = cluster.command(&["prompt"]);
-    command.stdin(Stdio::piped()).stdout(std::fs::File::create("/dev/full").unwrap());
+    command.stdin(Stdio::piped()).stdout(std::fs::File::create("/dev/full").unwrap()).stderr(captured());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"put first 1\nput second 2\n").unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0));
@@ -43,7 +44,7 @@ async fn prompt_completes_keys_in_terminal() {
     let mut command = std::process::Command::new("timeout");
     command.args(["60", "script", "-qec", env!("CARGO_BIN_EXE_shkv"), "/dev/null"]).env("SHKV_ADDR", cluster.addr());
     command.env("TERM", "xterm").env("XDG_STATE_HOME", data.path().join("state"));
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(captured()).spawn().unwrap();
     let (mut keys, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
     let mut shown = Vec::new();
     let mut until = |text: &str| {

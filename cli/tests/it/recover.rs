@@ -5,14 +5,18 @@
 use crate::backup::{ACCOUNTS, TOTAL_BALANCE, balance, run_json, run_refused, start};
 use shkv_client::Client;
 use shkv_proto::ShardId;
-use shkv_tests::{is_fully_replicated, wait_for_status};
+use shkv_tests::{is_fully_replicated, wait_for_status, wait_until, wait_until_converged};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 const ROWS: u32 = 500;
+/// Number of transfers before the kill. Their records fill more than the last eighth of a log, which a test damages.
+const TRANSFERS_MIN: i64 = 50;
 
-/// Transfers money between accounts, each time in one batch, until the cluster is killed. Returns the number of acknowledged transfers.
-async fn transfer(client: Client) -> i64 {
+/// Transfers money between accounts, each time in one batch, until the cluster is killed. Counts the acknowledged ones.
+async fn transfer(client: Client, acknowledged: Arc<AtomicI64>) {
     for n in 1.. {
         let (from, to) = (n % ACCOUNTS, (n + 1) % ACCOUNTS);
         let moved = async {
@@ -26,10 +30,10 @@ async fn transfer(client: Client) -> i64 {
         };
         let moved: Result<_, shkv_client::Error> = moved.await;
         if moved.is_err() {
-            return n - 1;
+            break;
         }
+        acknowledged.store(n, Ordering::Relaxed);
     }
-    unreachable!("the loop ends when the cluster is killed")
 }
 
 /// Starts a cluster, and kills it during batches over several shards. Returns its data directory, and the number of acknowledged transfers.
@@ -44,10 +48,15 @@ async fn start_and_kill_cluster() -> (tempfile::TempDir, i64) {
     client.put("brief", "x").ttl(Duration::from_secs(3_600)).await.unwrap();
     run_json(&cluster, &["keyspace", "create", "log", "--split", "m"]);
     client.keyspace("log").await.unwrap().put("z", "1").await.unwrap();
-    let transfers = tokio::spawn(transfer(client));
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    wait_until_converged(&client).await; // so that each node alone has these rows
+    let acknowledged = Arc::new(AtomicI64::new(0));
+    let transfers = tokio::spawn(transfer(client, acknowledged.clone()));
+    wait_until("transfers are acknowledged", async || acknowledged.load(Ordering::Relaxed) >= TRANSFERS_MIN).await;
+    assert!(!transfers.is_finished(), "a transfer has failed");
     tokio::task::block_in_place(|| cluster.kill_all(&[]));
-    (data, transfers.await.unwrap())
+    transfers.abort();
+    assert!(!transfers.await.is_err_and(|error| error.is_panic()));
+    (data, acknowledged.load(Ordering::Relaxed))
 }
 
 fn node_dir(data: &tempfile::TempDir, name: &str) -> PathBuf {
@@ -57,7 +66,6 @@ fn node_dir(data: &tempfile::TempDir, name: &str) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_three_nodes_have_all_acknowledged_writes() {
     let (data, acknowledged) = start_and_kill_cluster().await;
-    assert!(acknowledged > 10, "{acknowledged}");
     std::fs::remove_dir_all(node_dir(&data, "Server1")).unwrap();
     let (_other_data, other) = start(&["--shards", "2", "--nodes", "1"]);
     let (remaining, backup) = (data.path().to_str().unwrap(), data.path().join("backup"));

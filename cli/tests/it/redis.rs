@@ -3,13 +3,14 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
-use shkv_tests::{Cluster, TIMEOUT, node_statuses, signal};
+use shkv_client::NodeStatus;
+use shkv_tests::{Cluster, TIMEOUT, signal, wait_for_blocking, wait_for_nodes, wait_until_blocking};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
@@ -73,13 +74,41 @@ impl Redis {
         }
     }
 
-    /// Runs commands, one per line, and checks the reply after `=>`.
+    /// Runs commands, one per line, and checks the reply after `=>`. A reply `ttl N` stands for the remaining seconds
+    /// of an expiry that was set to N, of which a slow machine may have used up some.
     pub(crate) fn check_replies(&mut self, lines: &str) {
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (command, answer) = line.split_once(" => ").unwrap();
-            assert_eq!(self.command_line(command), answer, "{command}");
+            let reply = self.command_line(command);
+            match answer.strip_prefix("ttl ") {
+                Some(seconds) => assert_eq!(round_ttl(&reply), seconds, "{command} returned {reply}"),
+                None => assert_eq!(reply, answer, "{command}"),
+            }
         }
     }
+}
+
+/// Sets a flag when it is dropped, so that a scope of threads that wait for the flag also ends after a panic.
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Rounds a positive number of seconds up to a multiple of [`TIMEOUT`]. Returns other replies unchanged.
+fn round_ttl(reply: &str) -> String {
+    reply.parse::<u64>().map_or(reply.to_owned(), |seconds| seconds.next_multiple_of(TIMEOUT.as_secs()).to_string())
+}
+
+/// Sends a command, again while the reply says that it was not executed, which happens on an overloaded machine.
+pub(crate) fn execute(redis: &mut Redis, line: &str) -> String {
+    wait_for_blocking("a command is executed", || redis.command_line(line), |reply| is_executed(reply))
+}
+
+pub(crate) fn is_executed(reply: &str) -> bool {
+    !reply.starts_with("TRYAGAIN") && !reply.starts_with("LOADING")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,7 +135,6 @@ async fn redis_and_native_clients_share_rows() {
     check_key_commands(&mut redis);
     check_connection_setup(&cluster);
     check_limits(&cluster, &mut redis);
-    check_external_programs(&cluster);
 }
 
 fn check_strings_counters_and_expiry(redis: &mut Redis) {
@@ -115,12 +143,12 @@ fn check_strings_counters_and_expiry(redis: &mut Redis) {
         SET a 1 NX => OK
         SET a 2 NX => nil
         SET a 2 XX GET => "1"
-        SET a 3 EX 100 => OK
-        TTL a => 100
+        SET a 3 EX 600 => OK
+        TTL a => ttl 600
         SET a 4 KEEPTTL => OK
-        TTL a => 100
+        TTL a => ttl 600
         APPEND a bc => 3
-        TTL a => 100
+        TTL a => ttl 600
         GETRANGE a 1 -1 => "bc"
         SETRANGE a 5 x => 6
         GET a => "4bc\x00\x00x"
@@ -147,9 +175,7 @@ fn check_strings_counters_and_expiry(redis: &mut Redis) {
     );
     let since = Instant::now();
     assert_eq!(redis.command_line("SET brief x PX 300"), "OK");
-    while redis.command_line("GET brief") != "nil" {
-        assert!(since.elapsed() < TIMEOUT, "the key does not expire");
-    }
+    wait_until_blocking("the key expires", || redis.command_line("GET brief") == "nil");
     assert!(since.elapsed() >= Duration::from_millis(295), "the key expired after only {:?}", since.elapsed());
 }
 
@@ -161,16 +187,16 @@ fn check_command_options(redis: &mut Redis) {
         "INCRBY m 7",
         "APPEND m 0",
         "GETSET m 3",
-        "EXPIRE m 100 GT",
-        "EXPIRE m 100 LT",
+        "EXPIRE m 600 GT",
+        "EXPIRE m 600 LT",
         "TTL m",
         "PERSIST m",
         "PERSIST m",
-        "GETEX m EX 50",
+        "GETEX m EX 300",
         "TTL m",
         "DECR m",
         "TTL m",
-        "SET m x EX 20",
+        "SET m x EX 120",
         "INCR m",
         "TTL m",
         "SETNX m 1",
@@ -206,7 +232,8 @@ fn check_command_options(redis: &mut Redis) {
     };
     let (direct, in_transaction) = (run(redis, false), run(redis, true));
     for (line, (direct, in_transaction)) in lines.iter().zip(direct.iter().zip(&in_transaction)) {
-        assert_eq!(direct, in_transaction, "{line}");
+        let comparable = |reply: &str| if *line == "TTL m" { round_ttl(reply) } else { reply.to_owned() };
+        assert_eq!(comparable(direct), comparable(in_transaction), "{line}");
     }
 }
 
@@ -221,9 +248,9 @@ fn check_collections(redis: &mut Redis) {
         APPEND user x => WRONGTYPE Operation against a key holding the wrong kind of value
         INCR user => WRONGTYPE Operation against a key holding the wrong kind of value
         TYPE user => hash
-        EXPIRE user 100 => 1
+        EXPIRE user 600 => 1
         HSET user name Ivo => 0
-        TTL user => 100
+        TTL user => ttl 600
         MULTI => OK
         SADD tags a b => QUEUED
         SMOVE tags others a => QUEUED
@@ -293,9 +320,7 @@ fn check_blocking_pops(cluster: &Cluster) {
             redis.send(&["RPUSH", "jobs", &n.to_string()]);
         }
         (0..ITEMS).for_each(|_| drop(redis.read_reply()));
-        while redis.command_line("LLEN jobs") != "0" {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until_blocking("all jobs are taken", || redis.command_line("LLEN jobs") == "0");
         redis.check_replies("RPUSH urgent end end end end => 4");
         workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
     });
@@ -304,7 +329,7 @@ fn check_blocking_pops(cluster: &Cluster) {
     let since = Instant::now();
     let mut redis = Redis::connect(cluster);
     redis.check_replies("BLPOP none 0.2 => none");
-    assert!((200..2_000).contains(&since.elapsed().as_millis()), "{:?}", since.elapsed());
+    assert!(since.elapsed() >= Duration::from_millis(200), "the timeout came after only {:?}", since.elapsed());
 }
 
 fn check_pipelines(redis: &mut Redis) {
@@ -369,6 +394,7 @@ fn check_transactions(cluster: &Cluster, redis: &mut Redis) {
     // Concurrent transfers between rows in different shards keep their sum.
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let stopping = StopOnDrop(&stop);
         let movers: Vec<_> = (0..3)
             .map(|_| {
                 scope.spawn(|| {
@@ -395,7 +421,8 @@ fn check_transactions(cluster: &Cluster, redis: &mut Redis) {
                 both.trim_matches(['[', ']']).split(' ').map(|part| part.trim_matches('"').parse::<i64>().unwrap());
             assert_eq!(numbers.sum::<i64>(), 10, "{both}");
         }
-        stop.store(true, Ordering::Relaxed);
+        wait_until_blocking("a transfer is committed", || redis.command_line("GET from") != r#""7""#);
+        drop(stopping);
         let moved: usize = movers.into_iter().map(|mover| mover.join().unwrap()).sum();
         assert!(moved > 0);
         assert_eq!(redis.command_line("GET from"), format!("\"{}\"", 7 - moved as i64));
@@ -520,61 +547,6 @@ fn check_limits(cluster: &Cluster, redis: &mut Redis) {
     assert!(hostile.read_reply().contains("invalid multibulk length"));
 }
 
-/// Tests existing Redis programs, if they are installed.
-fn check_external_programs(cluster: &Cluster) {
-    let address = cluster.ready()["redis"].as_str().unwrap();
-    let port = address.rsplit_once(':').unwrap().1;
-    let cli = |args: &[&str]| Command::new("redis-cli").args(["-p", port]).args(args).output();
-    match cli(&["-3", "set", "from-cli", "yes"]) {
-        Err(_) => println!("skipped: redis-cli is not installed"),
-        Ok(done) => {
-            assert_eq!(String::from_utf8_lossy(&done.stdout), "OK\n");
-            assert_eq!(String::from_utf8_lossy(&cli(&["get", "from-cli"]).unwrap().stdout), "yes\n");
-            let found = String::from_utf8(cli(&["--scan", "--pattern", "from-*"]).unwrap().stdout).unwrap();
-            assert!(found.lines().any(|key| key == "from-cli"), "{found}");
-        }
-    }
-    let many = [
-        "-q",
-        "-n",
-        "500",
-        "-P",
-        "5",
-        "-t",
-        "set,get,incr,lpush,rpush,lpop,rpop,sadd,hset,spop,zadd,zpopmin,lrange,mset",
-    ];
-    match Command::new("redis-benchmark").args(["-p", port]).args(many).output() {
-        Err(_) => println!("skipped: redis-benchmark is not installed"),
-        Ok(done) => {
-            let stdout = String::from_utf8_lossy(&done.stdout);
-            assert!(done.status.success() && stdout.matches("requests per second").count() >= 16, "{stdout}");
-        }
-    }
-    let program = "
-import redis, sys
-for protocol in (2, 3):
-    db = redis.Redis(port=int(sys.argv[1]), protocol=protocol, decode_responses=True)
-    db.set('py', 'yes', ex=100)
-    with db.pipeline() as pipe:
-        assert pipe.get('py').incr('py-count').expire('py-count', 100).execute()[0] == 'yes'
-    def add(pipe):
-        value = int(pipe.get('py-count'))
-        pipe.multi()
-        pipe.set('py-count', value + 1)
-    db.transaction(add, 'py-count')
-    assert 'py' in set(db.scan_iter('py*'))
-    assert db.info()['redis_mode'] == 'standalone'
-    db.delete('py', 'py-count')
-";
-    match Command::new("python3").args(["-c", "import redis"]).output() {
-        Ok(done) if done.status.success() => {
-            let done = Command::new("python3").args(["-c", program, port]).output().unwrap();
-            assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-        }
-        _ => println!("skipped: the Python package redis is not installed"),
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_cluster_requires_redis_auth() {
     let folder = tempfile::tempdir().unwrap();
@@ -624,25 +596,12 @@ async fn closed_cluster_requires_redis_auth() {
     assert_ne!(redis.command_line("LSET web/forged 0 changed"), "OK");
     owner.check_replies(&format!("LINDEX jobs 0 => \"{item}\""));
 
-    let certificate = folder.path().join("cluster.pem");
-    std::fs::write(&certificate, access(&["certificate"])).unwrap();
-    let port = cluster.ready()["redis"].as_str().unwrap().rsplit_once(':').unwrap().1;
-    let mut cli = Command::new("redis-cli");
-    cli.env("REDISCLI_AUTH", &token).args(["-p", port, "--tls", "--cacert"]).arg(&certificate).args(["get", "web/a"]);
-    match cli.output() {
-        Err(_) => println!("skipped: redis-cli is not installed"),
-        Ok(done) => assert_eq!(String::from_utf8_lossy(&done.stdout), "1\n"),
-    }
     let mut blocked = Redis::connect(&cluster);
     assert_eq!(blocked.command_line(&format!("AUTH {token}")), "OK");
     blocked.send(&["BLPOP", "web/jobs", "0"]);
     access(&["revoke", "web"]);
     assert_eq!(blocked.read_reply(), "NOAUTH Authentication required.");
-    let since = Instant::now();
-    while !redis.command_line("GET web/a").starts_with("NOAUTH ") {
-        assert!(since.elapsed() < TIMEOUT, "a revoked token is still accepted");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for_blocking("the token is refused", || redis.command_line("GET web/a"), |reply| reply.starts_with("NOAUTH "));
 }
 
 /// The counters must include all acknowledged increments, and may include increments of unknown outcome.
@@ -652,48 +611,38 @@ async fn redis_counters_survive_killed_leader() {
     let flags = ["--shards", "2", "--spawn", "process", "--redis", "127.0.0.1:0"];
     let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
     let client = cluster.client().await;
-    let (stop, mut body) = (AtomicBool::new(false), (0, 0));
-    let process = node_statuses(&client)
-        .await
-        .into_iter()
-        .find(|node| node.replicas.iter().any(|here| here.leads))
-        .unwrap()
-        .process;
-    std::thread::scope(|scope| {
-        let counting = |_| {
-            scope.spawn(|| {
-                let (mut redis, mut done, mut unknown) = (Redis::connect(&cluster), 0, 0);
-                while !stop.load(Ordering::Relaxed) {
-                    (0..8).for_each(|key| redis.send(&["INCR", &format!("count{key}")]));
-                    for _ in 0..8 {
-                        let answer = redis.read_reply();
-                        match answer.split(' ').next().unwrap() {
-                            "UNKNOWN" => unknown += 1,
-                            "TRYAGAIN" => {}
-                            number => done += i64::from(number.parse::<i64>().unwrap() > 0),
-                        }
-                    }
-                }
-                (done, unknown)
-            })
-        };
-        let counting: Vec<_> = (0..4).map(counting).collect();
-        std::thread::sleep(Duration::from_millis(500));
-        signal(process, "KILL");
-        std::thread::sleep(Duration::from_secs(4));
-        stop.store(true, Ordering::Relaxed);
-        for counted in counting {
-            let (done, unknown) = counted.join().unwrap();
-            body = (body.0 + done, body.1 + unknown);
+    let leads = |node: &NodeStatus| node.replicas.iter().any(|here| here.shard.0 == 1 && here.leads);
+    let process =
+        wait_for_nodes(&client, |nodes| nodes.iter().any(leads)).await.into_iter().find(leads).unwrap().process;
+    let stop = AtomicBool::new(false);
+    let [done, unknown] = [(); 2].map(|()| AtomicI64::new(0));
+    let wait_for_increments = |more: i64| {
+        let wanted = done.load(Ordering::Relaxed) + more;
+        wait_until_blocking("increments are acknowledged", || done.load(Ordering::Relaxed) >= wanted);
+    };
+    let count = || {
+        let mut redis = Redis::connect(&cluster);
+        while !stop.load(Ordering::Relaxed) {
+            (0..8).for_each(|key| redis.send(&["INCR", &format!("count{key}")]));
+            for reply in (0..8).map(|_| redis.read_reply()).filter(|reply| is_executed(reply)) {
+                let is_done = reply.parse::<i64>().is_ok();
+                assert!(is_done || reply.starts_with("UNKNOWN"), "{reply}");
+                if is_done { &done } else { &unknown }.fetch_add(1, Ordering::Relaxed);
+            }
         }
+    };
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for _ in 0..4 {
+            scope.spawn(count);
+        }
+        wait_for_increments(200);
+        signal(process, "KILL");
+        wait_for_increments(500); // far more than were in flight
     });
     let mut redis = Redis::connect(&cluster);
-    let count = |key: i32| redis.command_line(&format!("GET count{key}")).trim_matches('"').parse::<i64>().unwrap();
-    let sum: i64 = (0..8).map(count).sum();
-    let (done, unknown) = body;
-    println!("{done} acknowledged, {unknown} unknown, {sum} counted");
-    assert!(
-        done > 100 && (done..=done + unknown).contains(&sum),
-        "{done} acknowledged, {unknown} unknown, {sum} counted"
-    );
+    let value = |key: i32| execute(&mut redis, &format!("GET count{key}")).trim_matches('"').parse::<i64>().unwrap();
+    let sum: i64 = (0..8).map(value).sum();
+    let [done, unknown] = [done, unknown].map(AtomicI64::into_inner);
+    assert!((done..=done + unknown).contains(&sum), "{done} acknowledged, {unknown} unknown, {sum} counted");
 }

@@ -1,17 +1,16 @@
 //! Redis channels and keyspace notifications across two balancers, with access tokens, and with a leader that is killed; and commands
 //! for connections.
 
-#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
-use shkv_tests::{Cluster, Server, node_statuses, signal, wait_until};
+use crate::redis::is_executed;
+use shkv_tests::{Cluster, Server, TIMEOUT, node_statuses, signal, wait_for_blocking, wait_until};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client that returns replies as text. An array is in brackets; a push starts with `>`.
 struct Redis(BufReader<TcpStream>);
@@ -47,15 +46,11 @@ impl Redis {
 
     /// Sends a command, again while it is not executed.
     fn command(&mut self, line: &str) -> String {
-        let began = Instant::now();
-        loop {
+        let attempt = || {
             self.send(line);
-            let reply = self.read();
-            if !(reply.starts_with("TRYAGAIN") || reply.starts_with("LOADING")) || began.elapsed() > TIMEOUT {
-                return reply;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
+            self.read()
+        };
+        wait_for_blocking(line, attempt, |reply| is_executed(reply))
     }
 
     /// Checks lines of the form `command => reply`. Without a command, only reads.
@@ -64,8 +59,7 @@ impl Redis {
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (command, expected) = line.split_once("=> ").unwrap();
             let reply = if command.is_empty() { self.read() } else { self.command(command) };
-            // On an overloaded machine a write may time out. It is still executed, as the following replies show.
-            assert!(reply == expected || reply.contains("UNKNOWN "), "{line}, but the reply is {reply}");
+            assert_eq!(reply, expected, "{line}");
         }
     }
 }
@@ -143,7 +137,9 @@ async fn messages_cross_balancers_and_survive_a_failover() {
         if number == 20 {
             signal(leader, "KILL");
         }
-        publisher.check(&format!("PUBLISH news {number} => 1"));
+        // On an overloaded machine the failover may outlast the command. The message must arrive even then.
+        let reply = publisher.command(&format!("PUBLISH news {number}"));
+        assert!(reply == "1" || number >= 20 && reply.starts_with("UNKNOWN "), "message {number}: {reply}");
     }
     (0..40).for_each(|number| remote.check(&format!("=> [message news {number}]")));
 

@@ -1,15 +1,14 @@
 //! Large collections of Redis clients, and the order of the commands of a pipeline.
 
-#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
-use super::redis::Redis;
+use super::redis::{Redis, StopOnDrop, execute};
 use shkv_client::Client;
 use shkv_tests::http::Http;
-use shkv_tests::{Cluster, Server, TIMEOUT};
+use shkv_tests::{Cluster, Server, TIMEOUT, wait_for_blocking, wait_for_within, wait_until};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 /// Start of the keys of hidden rows.
@@ -17,18 +16,6 @@ const HIDDEN: &[u8] = b"\xff\xffshkv";
 
 fn start(folder: &Path) -> Cluster {
     Cluster::start(Path::new(SHKV), folder, &["--nodes", "1", "--shards", "4", "--redis", "127.0.0.1:0"])
-}
-
-/// Repeats a command until it is executed, and returns the reply.
-fn executed(redis: &mut Redis, line: &str) -> String {
-    let started = Instant::now();
-    loop {
-        let reply = redis.command_line(line);
-        if !reply.starts_with("TRYAGAIN") && !reply.starts_with("LOADING") {
-            return reply;
-        }
-        assert!(started.elapsed() < TIMEOUT, "{reply}");
-    }
 }
 
 fn job(number: usize) -> String {
@@ -39,7 +26,7 @@ fn job(number: usize) -> String {
 fn fill(redis: &mut Redis, key: &str) {
     for part in 0..5 {
         let jobs: Vec<String> = (part * 1_000..(part + 1) * 1_000).map(job).collect();
-        assert_eq!(executed(redis, &format!("RPUSH {key} {}", jobs.join(" "))), ((part + 1) * 1_000).to_string());
+        assert_eq!(execute(redis, &format!("RPUSH {key} {}", jobs.join(" "))), ((part + 1) * 1_000).to_string());
     }
 }
 
@@ -64,12 +51,11 @@ async fn queued_pushes_to_a_large_list_have_no_conflicts() {
     let before = refused().await;
     std::thread::scope(|scope| {
         for mut redis in [(); 8].map(|()| Redis::connect(&cluster)) {
-            scope
-                .spawn(move || (0..50).for_each(|number| drop(executed(&mut redis, &format!("RPUSH queue {number}")))));
+            scope.spawn(move || (0..50).for_each(|number| drop(execute(&mut redis, &format!("RPUSH queue {number}")))));
         }
     });
     assert_eq!(refused().await, before);
-    assert_eq!(executed(&mut Redis::connect(&cluster), "LLEN queue"), "5400");
+    assert_eq!(execute(&mut Redis::connect(&cluster), "LLEN queue"), "5400");
 }
 
 #[test]
@@ -80,7 +66,7 @@ fn busy_key_of_one_balancer_does_not_starve_another() {
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
     let other = Server::start(Path::new(SHKV), &args);
     let mut redis = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
-    assert_eq!(executed(&mut redis, "HSET counters busy 0"), "1");
+    assert_eq!(execute(&mut redis, "HSET counters busy 0"), "1");
     let stop = AtomicBool::new(false);
     let failed = std::thread::scope(|scope| {
         for mut busy in [(); 8].map(|()| Redis::connect(&cluster)) {
@@ -91,10 +77,15 @@ fn busy_key_of_one_balancer_does_not_starve_another() {
                 }
             });
         }
-        let replies = (0..COMMANDS).map(|_| redis.command_line("HINCRBY counters rare 1"));
-        let failed = replies.filter(|reply| reply.contains("changed concurrently")).count();
-        stop.store(true, Ordering::Relaxed);
-        failed
+        let _stop = StopOnDrop(&stop);
+        // A command that times out for another reason shows nothing about conflicts.
+        let is_starved = |reply: &String| reply.contains("changed concurrently");
+        let is_decided = |reply: &String| reply.parse::<u64>().is_ok() || is_starved(reply);
+        let mut increment = || redis.command_line("HINCRBY counters rare 1");
+        (0..COMMANDS)
+            .map(|_| wait_for_blocking("a command is decided", &mut increment, is_decided))
+            .filter(is_starved)
+            .count()
     });
     // An overloaded machine may leave a command time for only a few attempts.
     assert!(failed <= COMMANDS / 10, "{failed} of {COMMANDS} commands have lost all their conflicts");
@@ -112,14 +103,14 @@ async fn large_queue_delivers_each_item_once_at_two_balancers() {
     for (line, reply) in
         [("RENAME new queue", "OK"), ("DBSIZE", "1"), ("KEYS *", r#"["queue"]"#), ("RANDOMKEY", r#""queue""#)]
     {
-        assert_eq!(executed(&mut redis, line), reply, "{line}");
+        assert_eq!(execute(&mut redis, line), reply, "{line}");
     }
     assert!(hidden_rows(&cluster.client().await).await > 300);
 
     let consume = |addr: &str| {
         let (mut redis, mut jobs) = (Redis::connect_to(addr), Vec::new());
         loop {
-            match executed(&mut redis, "LPOP queue 100") {
+            match execute(&mut redis, "LPOP queue 100") {
                 reply if reply == "none" => return jobs,
                 reply => {
                     jobs.extend(reply.trim_matches(['[', ']']).split(' ').map(|job| job.trim_matches('"').to_owned()));
@@ -144,23 +135,23 @@ async fn commands_of_a_pipeline_take_effect_in_order() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut redis = Redis::connect(&cluster);
-            let mut number =
-                |key: String| executed(&mut redis, &format!("GET {key}")).trim_matches('"').parse().unwrap_or(0);
+            let mut number = |key: String| match &execute(&mut redis, &format!("GET {key}"))[..] {
+                "nil" => 0,
+                reply => reply.trim_matches('"').parse::<u32>().unwrap_or_else(|_| panic!("{reply}")),
+            };
             for pair in (0..8).cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
                 let (second, first) = (number(format!("second{pair}")), number(format!("first{pair}")));
                 assert!(first >= second, "the second write {second} is visible, and the first is at {first}");
             }
         });
+        let _stop = StopOnDrop(&is_done);
         let mut redis = Redis::connect(&cluster);
         for round in 1..=200 {
             let (number, pair) = (round.to_string(), round % 8);
             redis.send(&["SET", &format!("first{pair}"), &number]);
             redis.send(&["SET", &format!("second{pair}"), &number]);
-            if [redis.read_reply(), redis.read_reply()] != ["OK", "OK"] {
-                break; // after a timeout the first write may be missing
-            }
+            assert_eq!([redis.read_reply(), redis.read_reply()], ["OK", "OK"], "round {round}");
         }
-        is_done.store(true, Ordering::Relaxed);
     });
 }
 
@@ -170,7 +161,7 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
     let cluster = start(folder.path());
     let (mut redis, mut other) = (Redis::connect(&cluster), Redis::connect(&cluster));
     for (key, reply) in [("other", "[OK]"), ("claim", "none")] {
-        assert_eq!(executed(&mut redis, "WATCH claim"), "OK");
+        assert_eq!(execute(&mut redis, "WATCH claim"), "OK");
         other.check_replies(&format!("SET {key} 1 => OK\nDEL {key} => 1"));
         redis.check_replies(&format!("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => {reply}"));
     }
@@ -179,7 +170,7 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
 /// Sets 1,000 fields of a hash, which expire after `ms`.
 fn fill_hash(redis: &mut Redis, key: &str, ms: u64) {
     let fields: Vec<String> = (0..1_000).map(|number| format!("{number} {}", job(number))).collect();
-    assert_eq!(executed(redis, &format!("HSETEX {key} PX {ms} FIELDS 1000 {}", fields.join(" "))), "1");
+    assert_eq!(execute(redis, &format!("HSETEX {key} PX {ms} FIELDS 1000 {}", fields.join(" "))), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,12 +194,8 @@ async fn key_expires_with_the_last_field_of_its_hash() {
         "#,
     );
     let names: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
-    assert!(executed(&mut redis, &format!("HPEXPIRE large 200 FIELDS 1000 {}", names.join(" "))).starts_with("[1 1"));
-    let started = Instant::now();
-    while client.get("large").await.unwrap().is_some() {
-        assert!(started.elapsed() < TIMEOUT, "the row remains");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    assert!(execute(&mut redis, &format!("HPEXPIRE large 200 FIELDS 1000 {}", names.join(" "))).starts_with("[1 1"));
+    wait_until("the row expires", async || client.get("large").await.unwrap().is_none()).await;
     redis.check_replies(
         r#"
         EXISTS large => 0
@@ -222,40 +209,33 @@ async fn key_expires_with_the_last_field_of_its_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for two sweeps, up to a minute; .ci/run runs it"]
+#[ignore = "takes long: waits for two sweeps; .ci/run runs it"]
 async fn pages_of_deleted_collections_are_swept() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let (mut redis, client) = (Redis::connect(&cluster), cluster.client().await);
     fill(&mut redis, "old");
-    assert_eq!(executed(&mut redis, "RENAME old kept"), "OK");
+    assert_eq!(execute(&mut redis, "RENAME old kept"), "OK");
     let kept = hidden_rows(&client).await;
     ["deleted", "overwritten", "expired"].into_iter().for_each(|key| fill(&mut redis, key));
     client.delete("deleted").await.unwrap();
     redis.check_replies("SET overwritten 1 => OK\nPEXPIRE expired 1 => 1");
-    let started = Instant::now();
-    while hidden_rows(&client).await > kept {
-        assert!(started.elapsed() < 4 * TIMEOUT, "unused pages remain");
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    assert_eq!(hidden_rows(&client).await, kept);
-    assert_eq!(executed(&mut redis, "LINDEX kept 2500"), format!("\"{}\"", job(2_500)));
+    let count = async || hidden_rows(&client).await;
+    assert_eq!(wait_for_within(4 * TIMEOUT, "unused pages are deleted", count, |count| *count <= kept).await, kept);
+    assert_eq!(execute(&mut redis, "LINDEX kept 2500"), format!("\"{}\"", job(2_500)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for a sweep, up to a minute; .ci/run runs it"]
+#[ignore = "takes long: waits for a sweep; .ci/run runs it"]
 async fn expired_fields_are_swept() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let (mut redis, client) = (Redis::connect(&cluster), cluster.client().await);
-    assert_eq!(executed(&mut redis, "HSET fields kept 1"), "1");
+    assert_eq!(execute(&mut redis, "HSET fields kept 1"), "1");
     fill_hash(&mut redis, "fields", 3_000);
     assert!(hidden_rows(&client).await > 70);
-    let started = Instant::now();
     // The page of the last field and the row that names the owner may remain.
-    while hidden_rows(&client).await > 2 {
-        assert!(started.elapsed() < 3 * TIMEOUT, "expired fields remain");
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+    let count = async || hidden_rows(&client).await;
+    wait_for_within(3 * TIMEOUT, "expired fields are deleted", count, |count| *count <= 2).await;
     redis.check_replies(r#"HGETALL fields => ["kept" "1"]"#);
 }

@@ -1,21 +1,10 @@
 //! Redis commands that span databases, balancers, or keys that they do not name.
 
-use super::redis::Redis;
+use super::redis::{Redis, execute};
 use shkv_tests::{Cluster, Server, wait_until};
 use std::path::Path;
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
-
-/// Repeats a command until it is executed, and returns the reply.
-async fn executed(redis: &mut Redis, line: &str) -> String {
-    let mut reply = String::new();
-    wait_until(line, async || {
-        reply = redis.command_line(line);
-        !reply.starts_with("TRYAGAIN") && !reply.starts_with("LOADING")
-    })
-    .await;
-    reply
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_span_databases_and_balancers() {
@@ -38,16 +27,16 @@ async fn commands_span_databases_and_balancers() {
         ("PEXPIRETIME sorted", "99999999999999"),
         ("SELECT 0", "OK"),
     ] {
-        assert_eq!(executed(&mut one, line).await, reply, "{line}");
+        assert_eq!(execute(&mut one, line), reply, "{line}");
     }
 
     // A cursor is not shared if its write takes too long.
     let mut cursor = String::new();
     wait_until("a scan continues at the other balancer", async || {
-        cursor = executed(&mut one, "SCAN 0 COUNT 2").await.split('"').nth(1).unwrap().to_owned();
-        executed(&mut two, &format!("SCAN {cursor} COUNT 9")).await == r#"["0" ["c" "l"]]"#
+        cursor = execute(&mut one, "SCAN 0 COUNT 2").split('"').nth(1).unwrap().to_owned();
+        execute(&mut two, &format!("SCAN {cursor} COUNT 9")) == r#"["0" ["c" "l"]]"#
     })
     .await;
-    assert_eq!(executed(&mut two, "SELECT 1").await, "OK");
-    assert!(executed(&mut two, &format!("SCAN {cursor}")).await.starts_with("ERR unknown cursor"));
+    assert_eq!(execute(&mut two, "SELECT 1"), "OK");
+    assert!(execute(&mut two, &format!("SCAN {cursor}")).starts_with("ERR unknown cursor"));
 }

@@ -1,11 +1,8 @@
 //! Lua scripts of Redis clients: the cache, transactions, isolation across shards, and limits.
 
-#![expect(clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
-
-use super::redis::Redis;
-use shkv_tests::{Cluster, TIMEOUT};
+use super::redis::{Redis, is_executed};
+use shkv_tests::{Cluster, wait_for_blocking};
 use std::path::Path;
-use std::time::Instant;
 
 fn start(folder: &Path) -> Cluster {
     let flags = ["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"];
@@ -14,13 +11,8 @@ fn start(folder: &Path) -> Cluster {
 
 /// Sends commands until the last one has a known outcome, and returns its reply. The commands must be idempotent.
 fn reply_to(redis: &mut Redis, commands: &[&[&str]]) -> String {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let reply = commands.iter().fold(String::new(), |_, words| redis.command(words));
-        if !(reply.starts_with("TRYAGAIN") || reply.starts_with("UNKNOWN")) || Instant::now() > deadline {
-            return reply;
-        }
-    }
+    let attempt = || commands.iter().fold(String::new(), |_, words| redis.command(words));
+    wait_for_blocking("the outcome is known", attempt, |reply| is_executed(reply) && !reply.starts_with("UNKNOWN"))
 }
 
 #[test]
@@ -72,9 +64,9 @@ fn script_wakes_a_blocked_client() {
     let cluster = start(folder.path());
     let (mut redis, mut waiting) = (Redis::connect(&cluster), Redis::connect(&cluster));
     waiting.send(&["BLPOP", "jobs", "0"]);
+    wait_for_blocking("the client is blocked", || redis.command_line("CLIENT LIST"), |list| list.contains("flags=b"));
     assert_eq!(reply_to(&mut redis, &[&["EVAL", "redis.call('RPUSH', 'jobs', cjson.encode({7}))", "0"]]), "nil");
-    let reply = waiting.read_reply();
-    assert!(reply == r#"["jobs" "[7]"]"# || reply.starts_with("UNKNOWN") || reply.starts_with("TRYAGAIN"), "{reply}");
+    assert_eq!(waiting.read_reply(), r#"["jobs" "[7]"]"#);
 }
 
 #[test]

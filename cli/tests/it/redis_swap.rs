@@ -1,14 +1,11 @@
 //! SWAPDB: at a balancer that has missed it, for clients that wait or watch, and for other protocols.
 
-#![expect(clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
-
-use super::redis::Redis;
-use shkv_tests::{Cluster, Server, TIMEOUT, signal};
+use super::redis::{Redis, execute};
+use shkv_tests::{Cluster, Server, TIMEOUT, signal, wait_until_blocking};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
@@ -16,27 +13,14 @@ pub(super) fn start(folder: &Path) -> Cluster {
     Cluster::start(Path::new(SHKV), folder, &["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
 }
 
-/// Sends a command, again while it is not executed, which happens on an overloaded machine.
-pub(super) fn execute(redis: &mut Redis, line: &str) -> String {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let reply = redis.command_line(line);
-        if !(reply.starts_with("TRYAGAIN") || reply.starts_with("LOADING")) || Instant::now() > deadline {
-            return reply;
-        }
-    }
-}
-
 /// Swaps databases 0 and 1, after which the key `name` of the connection's database must have this value.
 pub(super) fn swap(redis: &mut Redis, name: &str) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let (reply, found) = (execute(redis, "SWAPDB 0 1"), execute(redis, "GET name"));
-        if found == name {
-            return;
-        }
-        assert!(reply.starts_with("UNKNOWN") && Instant::now() < deadline, "{reply}; name is {found}");
-    }
+    wait_until_blocking("the databases are swapped", || {
+        let reply = execute(redis, "SWAPDB 0 1");
+        let found = execute(redis, "GET name");
+        assert!(reply == "OK" && found == name || reply.starts_with("UNKNOWN"), "{reply}; name is {found}");
+        found == name
+    });
 }
 
 #[test]

@@ -3,8 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
-use super::redis::Redis;
-use super::redis_swap::{execute, start, swap};
+use super::redis::{Redis, execute};
+use super::redis_swap::{start, swap};
 use serde_json::json;
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, TIMEOUT, signal};

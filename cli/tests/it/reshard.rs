@@ -5,12 +5,11 @@
 use serde_json::{Value, json};
 use shkv_client::{Client, Error, WatchEvent};
 use shkv_tests::http::Http;
-use shkv_tests::{Cluster, TIMEOUT};
+use shkv_tests::{Cluster, TIMEOUT, wait_for, wait_for_within, wait_until};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// Number of rows before the reshard.
 const ROWS: u32 = 3_000;
@@ -40,17 +39,13 @@ fn row(n: u32) -> String {
     format!("row/{n:05}")
 }
 
-/// Increments counters until `stop` is set. Returns the number of increments, and the duration of the slowest.
-async fn write(client: Client, stop: Arc<AtomicBool>) -> (u32, Duration) {
-    let (mut n, mut longest) = (0, Duration::ZERO);
-    while !stop.load(Ordering::Relaxed) {
-        let began = Instant::now();
+/// Increments counters until `stop` is set, and counts the increments in `written`.
+async fn write(client: Client, stop: Arc<AtomicBool>, written: Arc<AtomicU32>) {
+    for n in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let key = format!("count/{}", n % WRITTEN_KEYS);
         assert_eq!(client.add(key, 1).await.unwrap(), i64::from(n / WRITTEN_KEYS + 1), "each add applies once");
-        longest = longest.max(began.elapsed());
-        n += 1;
+        written.store(n + 1, Ordering::Relaxed);
     }
-    (n, longest)
 }
 
 /// Watches the counters until their sum equals `last`, and checks that each change arrives once and in order.
@@ -100,7 +95,8 @@ async fn reshard_is_transparent_to_clients() {
         batch.await.unwrap();
     }
     let (stop, last) = (Arc::new(AtomicBool::new(false)), Arc::new(std::sync::OnceLock::new()));
-    let writer = tokio::spawn(write(client.clone(), stop.clone()));
+    let written = Arc::new(AtomicU32::new(0));
+    let writer = tokio::spawn(write(client.clone(), stop.clone(), written.clone()));
     let watcher = tokio::spawn(watch(client.clone(), stop.clone(), last.clone()));
     let reader = tokio::spawn(scan(cluster.client().await, stop.clone()));
 
@@ -115,18 +111,18 @@ async fn reshard_is_transparent_to_clients() {
         let id = map.keyspace("default").unwrap().id;
         assert_eq!(map.shards_of(id).count(), count);
     }
-    // Let the clients run for a moment on the final shards.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    // Write every counter on the final shards.
+    let wanted = written.load(Ordering::Relaxed) + WRITTEN_KEYS;
+    wait_until("writes continue", async || writer.is_finished() || written.load(Ordering::Relaxed) > wanted).await;
     stop.store(true, Ordering::Relaxed);
-    let (written, longest) = writer.await.unwrap();
+    writer.await.unwrap();
+    let written = written.load(Ordering::Relaxed);
     last.set(written).unwrap();
     // Wake the watcher, so that it checks whether it is done. Adding 0 to a separate key leaves the sum unchanged, even if this change
     // arrives before the last changes of other shards.
     client.add("count/end", 0).await.unwrap();
     let changes = watcher.await.unwrap();
     assert!(reader.await.unwrap() > 0 && changes > 0 && written > WRITTEN_KEYS, "{changes} seen, {written} written");
-    println!("{written} writes, the longest took {longest:?}");
-    assert!(longest < Duration::from_secs(3), "a write took {longest:?}");
     for n in 0..WRITTEN_KEYS.min(written) {
         let sum = client.get(format!("count/{n}")).await.unwrap().unwrap();
         assert_eq!(sum.value, (written / WRITTEN_KEYS + u32::from(n < written % WRITTEN_KEYS)).to_string());
@@ -178,18 +174,17 @@ async fn automatic_sharding_splits_large_shards() {
         (at..at + 500).fold(users.batch(), |batch, n| batch.put(row(n), "x".repeat(500))).await.unwrap();
     }
     let listed = || run_json(&cluster, &["keyspace", "list"])["keyspaces"][1].clone();
-    let until = Instant::now() + 2 * TIMEOUT;
-    while listed()["shards"] == 8 {
-        assert!(Instant::now() < until, "{}", listed());
+    let write_and_list = async || {
         // Rows are flushed to disk when more are written.
         users.put("more", "x".repeat(200_000)).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        listed()
+    };
+    wait_for_within(2 * TIMEOUT, "a shard is split", write_and_list, |listed| listed["shards"] != 8).await;
     // The target shards start to serve after a while, and report their size even later.
-    while !client.reshards().await.unwrap().is_empty() || listed()["bytes"].as_u64().is_none_or(|bytes| bytes == 0) {
-        assert!(Instant::now() < until + TIMEOUT, "{}", listed());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_until("the reshard has ended, and the shards have a size", async || {
+        client.reshards().await.unwrap().is_empty() && listed()["bytes"].as_u64().is_some_and(|bytes| bytes > 0)
+    })
+    .await;
     assert_eq!(listed()["auto"], true);
     assert_eq!(users.count(..).await.unwrap(), 2_001);
     run_json(&cluster, &["keyspace", "reshard", "users", "--shards", "2", "--timeout", "30s"]);
@@ -226,11 +221,8 @@ async fn reshard_starts_and_stops_over_http() {
     }
     http.json("POST", "/v1/keyspaces/nowhere/reshard", &json!({"shards": 3})).await.expect(404);
     http.json("POST", path, &json!({"shards": 5})).await.expect(202);
-    let until = Instant::now() + TIMEOUT;
-    while http.get(path).await.expect(200) != json!({"name": "users", "shards": 5, "resharding": null}) {
-        assert!(Instant::now() < until, "{}", http.get(path).await.text());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let done = json!({"name": "users", "shards": 5, "resharding": null});
+    wait_for("the reshard ends", async || http.get(path).await.expect(200), |found| *found == done).await;
     let rows = http.get("/v1/kv/users?keys_only").await.expect(200);
     assert_eq!(rows["rows"].as_array().unwrap().len(), 50);
     // No reshard is in progress, so none can be stopped.

@@ -15,13 +15,13 @@ use shkv_net::session::{SessionError, connect};
 use shkv_proto::NodeId;
 use shkv_proto::message::{Failure, Hello, Role};
 use shkv_tests::http::Http;
-use shkv_tests::{Server, TIMEOUT, free_addr, is_fully_replicated, wait_for_status};
+use shkv_tests::{Server, free_addr, is_fully_replicated, wait_for, wait_for_status, wait_until};
 use std::io::{BufRead, BufReader, Lines};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
@@ -94,6 +94,16 @@ impl ClosedMembers {
         (0..3).for_each(|member| std::fs::write(self.secret(member), text).unwrap());
     }
 
+    /// Changes the secret files, and waits until every member has read its own.
+    async fn replace_secrets(&mut self, text: &str) {
+        let reloads = |server: &mut Server| server.stderr().matches("the secrets of this member were replaced").count();
+        let before: Vec<usize> = self.servers.iter_mut().flatten().map(reloads).collect();
+        self.set_secrets(text);
+        for (server, before) in self.servers.iter_mut().flatten().zip(before) {
+            wait_until("a member has read the new secrets", async || reloads(server) > before).await;
+        }
+    }
+
     fn args(&self, number: usize, more: &[&str]) -> Vec<String> {
         let (name, data) = (format!("m{number}"), self.folder.path().join(format!("m{number}")));
         let join = self.addrs.join(",");
@@ -147,15 +157,8 @@ fn start_server(line: &[String]) -> Server {
 }
 
 async fn connect_as(addrs: &[String], token: &AccessToken) -> Client {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let config = ClientConfig::default();
-        match Client::connect_as(addrs.iter().cloned(), config, token.clone()).await {
-            Ok(client) => return client,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let attempt = async || Client::connect_as(addrs.to_vec(), ClientConfig::default(), token.clone()).await;
+    wait_for("a member accepts the token", attempt, Result::is_ok).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,8 +233,8 @@ async fn closed_cluster_requires_credentials() {
     changed[last] = if changed[last] == b'A' { b'B' } else { b'A' };
     assert_ne!(exit_code_and_stderr(&with(&String::from_utf8(changed).unwrap(), &["status"])).0, Some(0));
     let short = members.token(&["--admin", "--expires", "1s"]);
-    tokio::time::sleep(Duration::from_millis(1_100)).await;
-    assert!(refused(&short, &["status"]).contains("expired"));
+    let status = async || exit_code_and_stderr(&with(&short, &["status"]));
+    wait_for("the token expires", status, |(code, error)| *code == Some(2) && error.contains("expired")).await;
 
     // Revoking a token also closes its open connections. Running commands then read the replacement token from their token file.
     let revoked = members.token(&["--admin", "--expires", "90d"]);
@@ -252,17 +255,8 @@ async fn closed_cluster_requires_credentials() {
     std::fs::write(file, &renewed).unwrap();
     let revoke = |token: &str| stdout_of(&["access", "revoke", token, "--addr", &addr, "--secret-file", secret]);
     revoke(&revoked);
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match holder.put("k", "v").await {
-            Ok(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            Err(error @ Error::Refused { .. }) => break assert!(error.to_string().contains("revoked"), "{error}"),
-            // The connection was closed, and is opened again.
-            Err(Error::Unavailable { .. } | Error::Unknown { .. }) => {}
-            Err(error) => panic!("{error}"),
-        }
-        assert!(Instant::now() < deadline, "a revoked token is still accepted");
-    }
+    let error = wait_for_refusal(&holder).await;
+    assert!(error.to_string().contains("revoked"), "{error}");
     client.put("after", "1").await.unwrap();
     assert!(changes.any(|line| line.unwrap().contains("after")));
     assert!(!streamed.any(|line| line.unwrap().contains("after")), "a revoked token can still watch over HTTP");
@@ -296,15 +290,28 @@ async fn closed_cluster_requires_credentials() {
             assert!(refused.as_ref().is_some_and(is_clear), "{role:?} at {addr}: {refused:?}");
         }
     }
-    for more in [&[][..], &["--secret-file", other.to_str().unwrap()]] {
-        let data = tempfile::tempdir().unwrap();
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let start_stranger = |data: &TempDir, more: &[&str]| {
         let data = data.path().to_str().unwrap();
         let line = ["node", "--name", "stranger", "--listen", "127.0.0.1:0", "--join", &addr, "--data", data];
-        let _stranger = Server::start(binary(), &[&line, more].concat());
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let map = client.status().await.unwrap().map.unwrap();
+        Server::start(binary(), &[&line, more].concat())
+    };
+    let strangers = [
+        (start_stranger(&folders[0], &[]), "closed"),
+        (start_stranger(&folders[1], &["--secret-file", other.to_str().unwrap()]), "not a member of the cluster"),
+    ];
+    for (mut stranger, reason) in strangers {
+        let is_refusal = |line: &str| line.contains("does not accept the node") && line.contains(reason);
+        wait_for("the node is refused", async || stranger.stderr(), |log| log.lines().any(is_refusal)).await;
+        let map = client.newest_map().await.unwrap();
         assert!(map.nodes.iter().all(|node| node.name != "stranger"), "a node without the secret has joined");
     }
+}
+
+/// Writes until the client is refused, and returns the refusal. Other errors occur when a member closes the connection.
+async fn wait_for_refusal(client: &Client) -> Error {
+    let is_refused = |result: &Result<_, Error>| matches!(result, Err(Error::Refused { .. }));
+    wait_for("the client is refused", async || client.put("k", "v").await, is_refused).await.unwrap_err()
 }
 
 /// Starts a command that runs until it is stopped. Returns the process and the lines that it prints.
@@ -360,13 +367,22 @@ async fn http_port_accepts_tls_and_tokens() {
     std::fs::write(&released, RELEASED_CERTIFICATE).unwrap();
     let trusting_released = ["--cacert", released.to_str().unwrap(), "-H", &bearer, &at("https", row)];
     assert_eq!(curl(&trusting_released), (200, "HR".into()));
-    check_prometheus(&mut members).await;
 }
 
 /// Runs Prometheus with the configuration and the alerts of `docs/operate/monitoring.md`. It must scrape all members,
 /// and raise an alert when they stop.
-async fn check_prometheus(members: &mut ClosedMembers) {
-    let (Some(prometheus), folder) = (tool("prometheus"), members.folder.path()) else { return };
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs tools; .ci/run runs it"]
+async fn prometheus_scrapes_closed_members_and_alerts() {
+    let prometheus = tool("prometheus");
+    let mut members = ClosedMembers::new();
+    members.set_secrets(RELEASED_SECRET);
+    members.start(true);
+    wait_for_status(&members.client().await, |status| is_fully_replicated(status, 3)).await;
+    let folder = members.folder.path();
+    let certificate = stdout_of(&["access", "certificate", "--secret-file", members.secret(0).to_str().unwrap()]);
+    std::fs::write(folder.join("cluster.pem"), certificate).unwrap();
+    std::fs::write(folder.join("released.pem"), RELEASED_CERTIFICATE).unwrap();
     let page = include_str!("../../../docs/operate/monitoring.md");
     let config = page.split("```\n").find(|part| part.starts_with("scrape_configs:")).unwrap();
     let targets = members.http.iter().map(|addr| format!("'{addr}'")).collect::<Vec<_>>().join(", ");
@@ -388,15 +404,7 @@ async fn check_prometheus(members: &mut ClosedMembers) {
     );
     let mut http = Http::new(listen);
     let until = async |http: &mut Http, path: &str, expected: &str| {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let answer = http.get(path).await.text();
-            if answer.contains(expected) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{path}: {answer}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        wait_for(path, async || http.get(path).await.text(), |answer| answer.contains(expected)).await;
     };
     until(&mut http, "/api/v1/query?query=sum(up)", r#","6"]"#).await;
     until(&mut http, "/api/v1/alerts", r#""alerts":[]"#).await;
@@ -436,24 +444,18 @@ async fn listeners_reload_custom_certificate() {
 
     let old = path("old.pem");
     std::fs::copy(&files[0], &old).unwrap();
-    let until = async |message: &str, is_so: &mut dyn FnMut() -> bool| {
-        let deadline = Instant::now() + TIMEOUT;
-        while !is_so() {
-            assert!(Instant::now() < deadline, "{message}");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    };
     std::fs::write(&files[0], "half a certif").unwrap();
-    until("an invalid file is not logged", &mut || server.stderr().contains("what was read before stays in use")).await;
+    wait_until("the invalid file is logged", async || server.stderr().contains("what was read before stays in use"))
+        .await;
     assert!(answers(&old), "an invalid file must change nothing");
     std::fs::remove_file(secret).unwrap(); // a missing secret file must not prevent reloading the certificate
     write_certificate(&files);
-    until("the new certificate is not used", &mut || answers(&files[0])).await;
+    wait_until("the new certificate is used", async || answers(&files[0])).await;
     assert!(!answers(&old));
 
     assert!(stderr_of_refused(&["status", "--addr", &server.addr()]).contains("closed"));
     let audited = |error: &str| error.lines().any(|line| line.contains("shkv::audit") && line.contains("refused"));
-    until("the refusal is not in the audit log", &mut || audited(&server.stderr())).await;
+    wait_until("the refusal is in the audit log", async || audited(&server.stderr())).await;
 }
 
 /// Sends a request to every documented route with a token for a prefix that has no rows. No response may contain rows of other prefixes,
@@ -535,11 +537,8 @@ impl CheckedWriters {
     }
 
     async fn wait_for_progress(&self) {
-        let (before, deadline) = (self.done.load(Ordering::Relaxed), Instant::now() + TIMEOUT);
-        while self.done.load(Ordering::Relaxed) < before + 200 {
-            assert!(Instant::now() < deadline, "writes do not continue");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let wanted = self.done.load(Ordering::Relaxed) + 200;
+        wait_until("writes continue", async || self.done.load(Ordering::Relaxed) >= wanted).await;
     }
 
     async fn stop(self) {
@@ -579,25 +578,20 @@ async fn running_cluster_replaces_its_secret() {
     }
     assert!(Client::connect(members.addrs.iter().cloned()).await.is_err());
 
-    // Replace the secret: first all members accept the new one, then they sign with it, then the old one is removed. The files are
-    // read every 2 seconds.
+    // Replace the secret: first all members accept the new one, then they sign with it, then the old one is removed.
     let second = stdout_of(&["secret"]);
     let (mut watch, mut changes) =
         follow(&members.addrs[0], ["--secret-file", &secrets[0]], &["watch", "--prefix", "last"]);
     assert!(changes.next().unwrap().unwrap().contains("ready"));
-    let wait_for_reload = || tokio::time::sleep(Duration::from_secs(3));
-    members.set_secrets(&format!("{first}{second}"));
-    wait_for_reload().await;
-    members.set_secrets(&format!("{second}{first}"));
-    wait_for_reload().await;
+    members.replace_secrets(&format!("{first}{second}")).await;
+    members.replace_secrets(&format!("{second}{first}")).await;
     let renewed = members.client().await;
     let with_new_token = CheckedWriters::start(&renewed, "renewed");
     with_new_token.wait_for_progress().await;
     with_token.stop().await;
-    members.set_secrets(&second);
-    wait_for_reload().await;
+    members.replace_secrets(&second).await;
     with_new_token.wait_for_progress().await;
-    let error = closed.put("k", "v").deadline(Duration::from_secs(5)).await.unwrap_err();
+    let error = wait_for_refusal(&closed).await;
     assert_eq!(error.code(), Some(RefusalCode::NotAllowed), "{error}");
     renewed.put("last", "1").await.unwrap();
     assert!(changes.next().unwrap().unwrap().contains("last"), "the running watch must use the new secret");

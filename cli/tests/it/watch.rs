@@ -5,7 +5,7 @@
 use serde_json::Value;
 use shkv_client::{Error, RefusalCode, RowChange, WatchEvent, WatchEvents};
 use shkv_tests::http::Http;
-use shkv_tests::{Cluster, TIMEOUT};
+use shkv_tests::{Cluster, TIMEOUT, captured};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -236,8 +236,12 @@ async fn event_source_resumes_after_last_event() {
 async fn watch_command_resumes_after_token() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "2"]);
     let client = cluster.client().await;
-    let mut watch =
-        cluster.command(&["watch", "--output", "jsonl", "--limit", "2"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut watch = cluster
+        .command(&["watch", "--output", "jsonl", "--limit", "2"])
+        .stdout(Stdio::piped())
+        .stderr(captured())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     let mut line = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     assert_eq!(line()["op"], "ready");

@@ -1,7 +1,7 @@
 //! Atomicity and idempotence of writes with real processes: transfers between accounts while processes are killed, crashes of
 //! coordinators and participants at each step of a transaction, lost responses, and invalid input.
 //!
-//! `SHKV_TRANSACTIONS_SECS` sets for how long processes are killed; the default is [`SECS_DEFAULT`].
+//! `SHKV_TRANSACTIONS_SECS` sets for how long processes are killed, at least.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
@@ -13,7 +13,9 @@ use shkv_node::Step;
 use shkv_tests::checkers::bank::{self, Bank, Op};
 use shkv_tests::checkers::linearizability::{Event, Verdict};
 use shkv_tests::proxy::Proxy;
-use shkv_tests::{Cluster, Server, TIMEOUT, connect, free_addr, is_fully_replicated, wait_for_status};
+use shkv_tests::{
+    Cluster, Server, TIMEOUT, connect, free_addr, is_fully_replicated, wait_for, wait_for_status, wait_until,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,7 +25,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const SECS_DEFAULT: u64 = 8;
+/// Minimum number of killed nodes and of killed balancers.
+const KILLS_MIN: [u32; 2] = [2, 1];
 const ACCOUNTS: usize = 8;
 const BALANCE: i64 = 1_000;
 const CLIENTS: u64 = 16;
@@ -259,7 +262,7 @@ fn check_read_order(history: &TransferHistory) -> Verdict {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfers_conserve_balance_under_kills() {
-    let secs = std::env::var("SHKV_TRANSACTIONS_SECS").map_or(SECS_DEFAULT, |text| text.parse().unwrap());
+    let secs = std::env::var("SHKV_TRANSACTIONS_SECS").map_or(0, |text| text.parse().unwrap());
     let seed = std::env::var("SHKV_TRANSACTIONS_SEED").map_or(1, |text| text.parse().unwrap());
     let folder = tempfile::tempdir().unwrap();
     let mut servers = TestCluster::start(folder.path()).await;
@@ -283,8 +286,12 @@ async fn transfers_conserve_balance_under_kills() {
     }
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut kills = [0, 0];
-    while began.elapsed() < Duration::from_secs(secs) {
-        tokio::time::sleep(Duration::from_millis(rng.random_range(300..2_000))).await;
+    let wait_for_transfers = async |more: u64| {
+        let wanted = done.load(Ordering::Relaxed) + more;
+        wait_until("transfers continue", async || done.load(Ordering::Relaxed) >= wanted).await;
+    };
+    while kills[0] < KILLS_MIN[0] || kills[1] < KILLS_MIN[1] || began.elapsed() < Duration::from_secs(secs) {
+        wait_for_transfers(rng.random_range(5..30)).await;
         if rng.random_range(0..3) > 0 {
             let at = rng.random_range(0..3);
             servers.nodes[at].take().unwrap().kill();
@@ -299,11 +306,7 @@ async fn transfers_conserve_balance_under_kills() {
         }
     }
     // Without faults, transfers succeed again.
-    let (done_before_check, until) = (done.load(Ordering::Relaxed), Instant::now() + TIMEOUT);
-    while done.load(Ordering::Relaxed) < done_before_check + 20 {
-        assert!(Instant::now() < until, "transfers do not continue");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_for_transfers(20).await;
     stop.store(true, Ordering::Relaxed);
     let mut history = TransferHistory::default();
     while let Some(one) = workers.join_next().await {
@@ -350,35 +353,27 @@ async fn crash_during_transaction_leaves_no_lock() {
     for step in Step::ALL {
         servers.kill_nodes();
         (0..3).for_each(|at| servers.start_node(at, Some(*step)));
-        let until = Instant::now() + TIMEOUT;
         let mut round = 0;
-        let (keys, writing) = loop {
+        let write_until_crash = async || {
             round += 1;
             let keys = keys_of_several_shards(&client, &format!("{}/{round}", step.name()));
             let batch = keys.iter().fold(client.batch().deadline(2 * TIMEOUT), |batch, key| batch.put(key, "whole"));
             let writing = tokio::spawn(async move { batch.await });
-            while !writing.is_finished() && !servers.nodes.iter_mut().flatten().any(Server::has_exited) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            if servers.nodes.iter_mut().flatten().any(Server::has_exited) {
-                break (keys, writing);
-            }
-            assert!(Instant::now() < until, "{}: no process reaches this step", step.name());
+            let mut has_crashed = || servers.nodes.iter_mut().flatten().any(Server::has_exited);
+            wait_until("the batch ends or a node crashes", async || writing.is_finished() || has_crashed()).await;
+            has_crashed().then_some((keys, writing))
         };
+        let event = format!("a process reaches {}", step.name());
+        let (keys, writing) = wait_for(&event, write_until_crash, Option::is_some).await.unwrap();
         servers.kill_nodes();
         (0..3).for_each(|at| servers.start_node(at, None));
-        let until = Instant::now() + TIMEOUT;
-        loop {
-            let snapshot = keys.iter().fold(client.txn(), |txn, key| txn.read(key)).commit().await;
-            if let Ok(snapshot) = &snapshot {
-                let found = snapshot.rows.iter().flatten().count();
-                assert!(found == 0 || found == keys.len(), "{}: an incomplete batch, {:?}", step.name(), snapshot.rows);
-                if found > 0 {
-                    break;
-                }
-            }
-            assert!(Instant::now() < until, "{}: {snapshot:?}", step.name());
-        }
+        let count_rows = async || {
+            let snapshot = keys.iter().fold(client.txn(), |txn, key| txn.read(key)).commit().await?;
+            Ok::<_, Error>(snapshot.rows.iter().flatten().count())
+        };
+        let event = format!("the batch is visible after {}", step.name());
+        let found = wait_for(&event, count_rows, |found| matches!(found, Ok(1..))).await;
+        assert_eq!(found, Ok(keys.len()), "{}: an incomplete batch", step.name());
         writing.await.unwrap().unwrap_or_else(|error| panic!("{}: {error}", step.name()));
         for key in &keys {
             client.put(key, "free").if_value("whole").deadline(TIMEOUT).await.unwrap();
@@ -389,21 +384,26 @@ async fn crash_during_transaction_leaves_no_lock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retried_write_applies_once() {
+    check_retried_writes(64).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long; .ci/run runs it"]
+async fn ten_thousand_retried_writes_apply_once() {
+    check_retried_writes(320).await;
+}
+
+/// Lets each writer make `writes` writes, half of them conditional, through a proxy that loses responses.
+async fn check_retried_writes(writes: u64) {
     const WRITERS: u64 = 32;
-    const WRITES: u64 = 320; // per writer, of both kinds: 10,240 in total
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "3", "--shards", "4"]);
     let proxy = Proxy::start_losing_responses(40).await;
     proxy.set_target(&cluster.addr());
     let deadline = Duration::from_secs(60);
     let config = ClientConfig { through_balancer: true, deadline, ..ClientConfig::default() };
-    let until = Instant::now() + TIMEOUT;
-    let client = loop {
-        match Client::connect_with([proxy.addr()], config.clone()).await {
-            Ok(client) => break client,
-            Err(error) => assert!(Instant::now() < until, "{error}"),
-        }
-    };
+    let attempt = async || Client::connect_with([proxy.addr()], config.clone()).await;
+    let client = wait_for("the response to a handshake arrives", attempt, Result::is_ok).await.unwrap();
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let client = client.clone();
@@ -412,7 +412,7 @@ async fn retried_write_applies_once() {
             let mut versions = vec![];
             let mut counted = client.put(&counter, "0").if_absent().await.unwrap().version;
             versions.push((counter.clone(), counted));
-            for number in 1..WRITES / 2 {
+            for number in 1..writes / 2 {
                 // Only this writer changes the row, so a write that was applied twice would change the version.
                 counted = client.put(&counter, number.to_string()).if_version(counted).await.unwrap().version;
                 versions.push((counter.clone(), counted));
@@ -431,13 +431,13 @@ async fn retried_write_applies_once() {
             by_shard.entry(keyspace.shard_of(&key).unwrap()).or_default().push(version);
         }
     }
-    assert_eq!(by_shard.values().map(Vec::len).sum::<usize>() as u64, WRITERS * WRITES);
+    assert_eq!(by_shard.values().map(Vec::len).sum::<usize>() as u64, WRITERS * writes);
     for (shard, mut versions) in by_shard {
         versions.sort_unstable();
         let all: Vec<u64> = (1..=versions.len() as u64).collect();
         assert_eq!(versions, all, "shard {shard}: each write must use exactly one revision");
     }
-    println!("{} writes, {} responses were lost", WRITERS * WRITES, proxy.lost_responses());
+    println!("{} writes, {} responses were lost", WRITERS * writes, proxy.lost_responses());
     assert!(proxy.lost_responses() > 10);
 }
 

@@ -7,15 +7,13 @@
 //! Every accepted job must be done. A job may be done twice: Celery, Dramatiq and Laravel deliver it again if its acknowledgement is late.
 //!
 //! A failover normally ends before a command times out. On an overloaded machine it may not, and clients get `UNKNOWN` or `TRYAGAIN`. Most
-//! frameworks then drop the job that they were moving, or exit. A framework that fails after such an error gets another round.
+//! frameworks then drop the job that they were moving, or exit. A framework that fails after such an error gets another round,
+//! which is reported.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
-#[allow(dead_code, reason = "only other tests start external servers")]
-#[path = "it/external_tools.rs"]
-mod external_tools;
-
-use shkv_tests::{Cluster, TIMEOUT, is_fully_replicated, signal, wait_for_status};
+use crate::external_tools::{installed, report_repetition, tools_dir};
+use shkv_tests::{Cluster, TIMEOUT, is_fully_replicated, signal, wait_for_status, wait_for_within};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
@@ -70,8 +68,6 @@ const FIRST_JOBS: usize = 3;
 const JOBS_BEFORE_KILL: usize = 10;
 /// Number of jobs that each framework must accept after the node is killed.
 const JOBS_AFTER_KILL: usize = 20;
-/// Time between two jobs of a framework.
-const JOB_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of each phase of a round. Twenty interpreters start at once.
 const PHASE_TIMEOUT: Duration = TIMEOUT.saturating_mul(2);
 
@@ -140,7 +136,7 @@ impl Run {
     /// Submits a job, unless the producer is behind.
     fn submit(&mut self) {
         if self.submitted < self.answered() + FIRST_JOBS {
-            // If the producer has exited, `wait_for` reports it.
+            // If the producer has exited, `run_phase` reports it.
             let _ = self.producer.0.stdin.as_ref().unwrap().write_all(format!("{}\n", self.submitted).as_bytes());
             self.submitted += 1;
         }
@@ -153,9 +149,9 @@ impl Run {
 }
 
 /// Calls `step` for each framework at intervals, until it returns true for all that have not failed.
-async fn wait_for(runs: &mut [Run], phase: &str, mut step: impl FnMut(&mut Run) -> bool) {
+async fn run_phase(runs: &mut [Run], phase: &str, mut step: impl FnMut(&mut Run) -> bool) {
     let started = Instant::now();
-    loop {
+    let step_all = async || {
         let mut is_finished = true;
         for run in runs.iter_mut().filter(|run| run.failure.is_none()) {
             if run.has_crashed() {
@@ -165,12 +161,11 @@ async fn wait_for(runs: &mut [Run], phase: &str, mut step: impl FnMut(&mut Run) 
                 run.failure = (started.elapsed() > PHASE_TIMEOUT).then(|| format!("timeout {phase}"));
             }
         }
-        if is_finished {
-            println!("waited {:.1?} {phase}", started.elapsed());
-            return;
-        }
-        tokio::time::sleep(JOB_INTERVAL).await;
-    }
+        is_finished
+    };
+    // Each framework has its own timeout, so that all failures are reported together.
+    wait_for_within(2 * PHASE_TIMEOUT, phase, step_all, |is_finished| *is_finished).await;
+    println!("waited {:.1?} {phase}", started.elapsed());
 }
 
 /// Runs frameworks against a new cluster. Returns the frameworks that need another round.
@@ -185,8 +180,8 @@ async fn round(frameworks: &[&'static Framework], tools: &Path, is_last: bool) -
         frameworks.iter().map(|framework| Run::start(framework, tools, folder.path(), port)).collect();
 
     runs.iter_mut().for_each(|run| (0..FIRST_JOBS).for_each(|_| run.submit()));
-    wait_for(&mut runs, "at the start", |run| run.answered() == FIRST_JOBS && run.undone().is_empty()).await;
-    wait_for(&mut runs, "before the kill", |run| {
+    run_phase(&mut runs, "at the start", |run| run.answered() == FIRST_JOBS && run.undone().is_empty()).await;
+    run_phase(&mut runs, "before the kill", |run| {
         run.submit();
         run.answered() >= JOBS_BEFORE_KILL
     })
@@ -199,7 +194,7 @@ async fn round(frameworks: &[&'static Framework], tools: &Path, is_last: bool) -
     runs.iter_mut().for_each(Run::submit);
     signal(leader.process, "KILL");
     runs.iter_mut().for_each(|run| run.submitted_before_kill = run.submitted);
-    wait_for(&mut runs, "after the kill", |run| {
+    run_phase(&mut runs, "after the kill", |run| {
         let accepted = run.jobs("accepted").into_iter().filter(|&job| job >= run.submitted_before_kill).count();
         accepted >= JOBS_AFTER_KILL || {
             run.submit();
@@ -209,7 +204,7 @@ async fn round(frameworks: &[&'static Framework], tools: &Path, is_last: bool) -
     .await;
 
     // At the end of its input, a producer checks the results that the framework has stored, and exits.
-    wait_for(&mut runs, "at the end", |run| {
+    run_phase(&mut runs, "at the end", |run| {
         drop(run.producer.0.stdin.take());
         run.producer.0.try_wait().unwrap().is_some_and(|status| status.success()) && run.undone().is_empty()
     })
@@ -229,7 +224,7 @@ fn judge(runs: &[Run], is_last: bool) -> Vec<&'static Framework> {
         let failure = match &run.failure {
             _ if !wrong.is_empty() => format!("wrong results of the jobs {wrong:?}"),
             Some(failure) if !is_last && let Some(error) = timeout => {
-                println!("{name}: {failure}, and gets another round because of: {error}");
+                report_repetition(name, &format!("{failure}, because of: {error}"));
                 again.push(run.framework);
                 continue;
             }
@@ -245,14 +240,13 @@ fn judge(runs: &[Run], is_last: bool) -> Vec<&'static Framework> {
 }
 
 #[tokio::test]
+#[ignore = "needs tools; .ci/run runs it"]
 async fn accepted_jobs_survive_a_killed_node() {
-    let Some(pip) = external_tools::tool("pip") else { return };
-    let tools = std::path::absolute(pip.ancestors().nth(2).unwrap()).unwrap();
-    let (mut remaining, missing): (Vec<_>, Vec<_>) =
-        FRAMEWORKS.iter().partition(|framework| tools.join(framework.installed).exists());
-    for framework in missing {
-        eprintln!("skipped: `tests/tools` has not installed {}", framework.name);
+    for framework in &FRAMEWORKS {
+        installed(framework.installed);
     }
+    let tools = tools_dir();
+    let mut remaining: Vec<_> = FRAMEWORKS.iter().collect();
     for number in 1..=ROUNDS_MAX {
         if !remaining.is_empty() {
             remaining = round(&remaining, &tools, number == ROUNDS_MAX).await;

@@ -1,9 +1,8 @@
 //! Kills, freezes, disconnects and restarts real processes while clients read and write rows and record the results. At the end the history
 //! of every row is checked for linearizability.
 //!
-//! A run takes [`SECS_DEFAULT`] seconds; `SHKV_FAULTS_SECS=1800` makes it half an hour. `SHKV_FAULTS_SEED` determines the sequence of
-//! faults, but not the timing of the processes, so a seed does not reproduce a run exactly. Full and slow disks need separate file systems,
-//! which only root can mount. Without root these faults are skipped, and the report lists them.
+//! A run injects each kind of fault once, and then random faults for `SHKV_FAULTS_SECS`. `SHKV_FAULTS_SEED` determines
+//! the sequence of faults, but not the timing of the processes, so a seed does not reproduce a run exactly.
 //!
 //! The report contains the number of operations, the number of faults of each kind, and the unavailability: the sum and the maximum of all
 //! periods of at least half a second without an acknowledged operation. The last line has the same report as a JSON object.
@@ -11,17 +10,17 @@
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
 use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use shkv_client::{Client, ClientConfig};
 use shkv_tests::disk::SmallDisk;
 use shkv_tests::proxy::Proxy;
 use shkv_tests::registers::Registers;
-use shkv_tests::{Server, connect, free_addr, is_fully_replicated, signal, wait_for_status};
+use shkv_tests::{Server, connect, free_addr, is_fully_replicated, signal, wait_for, wait_for_status};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const SECS_DEFAULT: u64 = 14;
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// A fault of one node, of the balancer, or of all nodes.
@@ -53,15 +52,21 @@ const FAULT_WEIGHTS: [(Fault, u32); 10] = [
     (Fault::AllKilled, 1),
 ];
 
-fn choose(rng: &mut SmallRng) -> Fault {
-    let mut at = rng.random_range(0..FAULT_WEIGHTS.iter().map(|(_, odds)| odds).sum());
-    for (fault, odds) in FAULT_WEIGHTS {
-        if at < odds {
-            return fault;
-        }
-        at -= odds;
+impl Fault {
+    /// Returns whether the fault needs a separate file system, which only root can mount.
+    fn needs_own_disk(self) -> bool {
+        matches!(self, Self::DiskFilled | Self::DiskSlow)
     }
-    Fault::NodeKilled
+}
+
+/// The extent of a run.
+#[derive(Clone, Copy)]
+struct Plan {
+    has_disk_faults: bool,
+    /// Upper bound of the duration of a fault, in milliseconds.
+    pause_ms_max: u64,
+    /// Default of `SHKV_FAULTS_SECS`.
+    random_secs: u64,
 }
 
 /// A node that can be restarted, behind a proxy that can be disconnected.
@@ -75,11 +80,11 @@ struct RestartableNode {
 }
 
 impl RestartableNode {
-    async fn new(name: &'static str, folder: &Path) -> Self {
+    async fn new(name: &'static str, folder: &Path, plan: Plan) -> Self {
         let (proxy, listen) = (Proxy::start().await, free_addr());
         proxy.set_target(&listen);
         let path = folder.join(format!("disk-{name}"));
-        let disk = SmallDisk::mount(&path);
+        let disk = plan.has_disk_faults.then(|| SmallDisk::mount(&path));
         Self { name, listen, data: path.join("data"), proxy, server: None, disk }
     }
 
@@ -95,6 +100,10 @@ impl RestartableNode {
         self.server.as_ref().unwrap().pid()
     }
 
+    fn disk(&self) -> &SmallDisk {
+        self.disk.as_ref().unwrap()
+    }
+
     fn kill(&mut self) {
         self.server.take().unwrap().kill();
     }
@@ -104,6 +113,7 @@ struct TestCluster {
     balancer_addr: String,
     balancer: Option<Server>,
     members: Vec<RestartableNode>,
+    plan: Plan,
     rng: SmallRng,
     done: BTreeMap<String, u32>,
 }
@@ -115,7 +125,7 @@ impl TestCluster {
     }
 
     async fn pause(&mut self, millis: std::ops::Range<u64>) {
-        let millis = self.rng.random_range(millis);
+        let millis = self.rng.random_range(millis).min(self.plan.pause_ms_max);
         tokio::time::sleep(Duration::from_millis(millis)).await;
     }
 
@@ -129,20 +139,8 @@ impl TestCluster {
         }
     }
 
-    /// Returns the faults that this machine does not support.
-    fn unsupported_faults(&self) -> Vec<String> {
-        let is_unsupported =
-            |able: fn(&SmallDisk) -> bool| !self.members.iter().filter_map(|on| on.disk.as_ref()).any(able);
-        let faults = [
-            (Fault::DiskFilled, is_unsupported(|_| true)),
-            (Fault::DiskSlow, is_unsupported(SmallDisk::can_limit_writes)),
-        ];
-        faults.iter().filter(|(_, is_unsupported)| *is_unsupported).map(|(fault, _)| format!("{fault:?}")).collect()
-    }
-
-    /// Injects a random fault, and repairs it after a random time.
-    async fn inject_fault(&mut self, client: &Client) {
-        let fault = choose(&mut self.rng);
+    /// Injects a fault, repairs it after a random time, and waits until operations succeed again.
+    async fn inject(&mut self, fault: Fault, client: &Client, registers: &Registers) {
         let at = self.rng.random_range(0..self.members.len());
         let balancer = self.balancer_addr.clone();
         self.restart_ended_members();
@@ -180,29 +178,24 @@ impl TestCluster {
             Fault::NodeDrained => {
                 let node = self.members[at].name.to_owned();
                 let drain = |drain| shkv_client::Admin::Drain { node: node.clone(), drain };
-                if client.admin(&drain(true)).await.is_ok() {
-                    self.pause(500..4_000).await;
-                    let until = Instant::now() + shkv_tests::TIMEOUT;
-                    while let Err(error) = client.admin(&drain(false)).await {
-                        assert!(Instant::now() < until, "{node} stays drained: {error}");
-                        self.pause(50..51).await;
-                    }
-                }
+                // A drain that is refused or times out may have taken effect, so it is undone in any case.
+                let _ = client.admin(&drain(true)).await;
+                self.pause(500..4_000).await;
+                let undo = async || client.admin(&drain(false)).await;
+                wait_for("the drain is undone", undo, Result::is_ok).await.unwrap();
             }
             Fault::DiskFilled => {
                 let spare_max = if self.rng.random() { 2 << 20 } else { 32 << 20 };
                 let spare = self.rng.random_range(0..spare_max);
-                let Some(disk) = &self.members[at].disk else { return };
-                disk.fill(spare);
+                self.members[at].disk().fill(spare);
                 self.pause(500..7_000).await;
-                self.members[at].disk.as_ref().unwrap().free();
+                self.members[at].disk().free();
             }
             Fault::DiskSlow => {
                 let writes_a_second = self.rng.random_range(4..60); // an fsync takes two or three writes
-                let Some(disk) = self.members[at].disk.as_ref().filter(|disk| disk.can_limit_writes()) else { return };
-                disk.limit_writes(writes_a_second);
+                self.members[at].disk().limit_writes(writes_a_second);
                 self.pause(500..7_000).await;
-                self.members[at].disk.as_ref().unwrap().limit_writes(0);
+                self.members[at].disk().limit_writes(0);
             }
             Fault::AllKilled => {
                 self.members.iter_mut().for_each(RestartableNode::kill);
@@ -211,6 +204,8 @@ impl TestCluster {
             }
         }
         *self.done.entry(format!("{fault:?}")).or_default() += 1;
+        self.restart_ended_members();
+        registers.progress(50).await;
     }
 }
 
@@ -224,14 +219,26 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_is_linearizable_under_process_faults() {
-    let (secs, seed) = (setting("SHKV_FAULTS_SECS", SECS_DEFAULT), setting("SHKV_FAULTS_SEED", 1));
+    // The longest fault outlasts an election.
+    run(Plan { has_disk_faults: false, pause_ms_max: 1_500, random_secs: 0 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, for file systems that are full or slow; .ci/run runs it"]
+async fn history_is_linearizable_under_long_and_disk_faults() {
+    run(Plan { has_disk_faults: true, pause_ms_max: u64::MAX, random_secs: 15 }).await;
+}
+
+async fn run(plan: Plan) {
+    let seed = setting("SHKV_FAULTS_SEED", 1);
     let data = tempfile::tempdir().unwrap();
     let mut members = Vec::new();
     for name in NAMES {
-        members.push(RestartableNode::new(name, data.path()).await);
+        members.push(RestartableNode::new(name, data.path(), plan).await);
     }
     let rng = SmallRng::seed_from_u64(seed);
-    let mut world = TestCluster { balancer_addr: free_addr(), balancer: None, members, rng, done: BTreeMap::new() };
+    let mut world =
+        TestCluster { balancer_addr: free_addr(), balancer: None, members, plan, rng, done: BTreeMap::new() };
     let balancer = world.balancer_addr.clone();
     world.members.iter_mut().for_each(|member| member.start(&balancer));
     world.start_balancer();
@@ -243,9 +250,17 @@ async fn history_is_linearizable_under_process_faults() {
     }
     let registers = Registers::start(&clients, 3, seed);
     registers.progress(100).await;
-    let end = Instant::now() + Duration::from_secs(secs);
+
+    let mut faults = FAULT_WEIGHTS.to_vec();
+    faults.retain(|(fault, _)| plan.has_disk_faults || !fault.needs_own_disk());
+    faults.shuffle(&mut world.rng);
+    for (fault, _) in &faults {
+        world.inject(*fault, &clients[0], &registers).await;
+    }
+    let end = Instant::now() + Duration::from_secs(setting("SHKV_FAULTS_SECS", plan.random_secs));
     while Instant::now() < end {
-        world.inject_fault(&clients[0]).await;
+        let (fault, _) = faults.choose_weighted(&mut world.rng, |(_, weight)| *weight).unwrap();
+        world.inject(*fault, &clients[0], &registers).await;
         world.pause(50..1_500).await;
     }
 
@@ -253,6 +268,5 @@ async fn history_is_linearizable_under_process_faults() {
     // After the last fault, all shards must get all their replicas again, and operations must succeed.
     wait_for_status(&clients[0], |status| is_fully_replicated(status, 3)).await;
     registers.progress(200).await;
-    let left_out = world.unsupported_faults();
-    registers.check().await.print_and_assert(seed, &world.done, &left_out);
+    registers.check().await.print_and_assert(seed, &world.done);
 }

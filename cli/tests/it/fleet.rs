@@ -1,5 +1,5 @@
-//! Runs a hundred nodes in one process on real disks and sockets. Checks that shards are distributed over all nodes, and that the cluster
-//! recovers when ten of them crash.
+//! Runs many nodes in one process on real disks and sockets. Checks that shards are distributed over all nodes, and
+//! that the cluster recovers when a tenth of them crash.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
@@ -11,9 +11,6 @@ use shkv_tests::{connect, is_fully_replicated, wait_for_status};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-const NODES: usize = 100;
-const LOST: usize = 10;
-
 /// Returns small budgets, because all nodes share one machine.
 fn low_memory_tuning() -> Tuning {
     Tuning { table_bytes: 4 << 20, cache_bytes: 1 << 20, log_segment_bytes: 256 << 10, ..Tuning::default() }
@@ -24,15 +21,15 @@ fn nodes_with_replicas(status: &StatusDone) -> BTreeSet<NodeId> {
     shards.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.node).collect()
 }
 
-/// Returns up to `LOST` nodes, no two of which have replicas of the same shard. With three replicas, a shard survives the loss of one node,
+/// Returns up to `count` nodes, no two of which have replicas of the same shard. With three replicas, a shard survives the loss of one node,
 /// but not of two at the same time.
-fn nodes_without_common_shard(status: &StatusDone) -> BTreeSet<NodeId> {
+fn nodes_without_common_shard(status: &StatusDone, count: usize) -> BTreeSet<NodeId> {
     let shards = &status.map.as_ref().unwrap().shards;
     let mut lost = BTreeSet::new();
     for node in nodes_with_replicas(status) {
         let own_shards = shards.iter().filter(|shard| shard.replica_on(node).is_some());
         let is_alone = own_shards.flat_map(|shard| &shard.replicas).all(|replica| !lost.contains(&replica.node));
-        if is_alone && lost.len() < LOST {
+        if is_alone && lost.len() < count {
             lost.insert(node);
         }
     }
@@ -40,10 +37,20 @@ fn nodes_without_common_shard(status: &StatusDone) -> BTreeSet<NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn twenty_nodes_recover_from_loss_of_two() {
+    check_loss_of_a_tenth(20).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long; .ci/run runs it"]
 async fn hundred_nodes_recover_from_loss_of_ten() {
+    check_loss_of_a_tenth(100).await;
+}
+
+async fn check_loss_of_a_tenth(node_count: usize) {
     let data = tempfile::tempdir().unwrap();
     let mut nodes = Vec::new();
-    for number in 0..NODES {
+    for number in 0..node_count {
         let name = format!("Server{number}");
         let config = NodeConfig {
             tuning: low_memory_tuning(),
@@ -53,7 +60,7 @@ async fn hundred_nodes_recover_from_loss_of_ten() {
     }
     let config = BalancerConfig {
         nodes: nodes.iter().map(|node| node.addr().to_string()).collect(),
-        bootstrap: Some(Bootstrap { shards: 100, replicas: 3 }),
+        bootstrap: Some(Bootstrap { shards: node_count.try_into().unwrap(), replicas: 3 }),
         replace_after: Duration::from_secs(6),
         ..BalancerConfig::new("127.0.0.1:0")
     };
@@ -61,17 +68,17 @@ async fn hundred_nodes_recover_from_loss_of_ten() {
     balancer.ready(Duration::from_secs(120)).await.unwrap();
     let client = connect(&[balancer.addr().to_string()]).await;
     let before = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
-    assert_eq!(nodes_with_replicas(&before).len(), NODES, "some nodes have no replica");
-    for number in 0..500 {
+    assert_eq!(nodes_with_replicas(&before).len(), node_count, "some nodes have no replica");
+    for number in 0..5 * node_count {
         client.put(format!("row/{number}"), number.to_string()).await.unwrap();
     }
 
-    let lost = nodes_without_common_shard(&before);
-    assert_eq!(lost.len(), LOST);
+    let lost = nodes_without_common_shard(&before, node_count / 10);
+    assert_eq!(lost.len(), node_count / 10);
     nodes.retain(|node| !lost.contains(&node.id())); // dropped without a graceful stop, as if they had crashed
     wait_for_status(&client, |status| is_fully_replicated(status, 3) && nodes_with_replicas(status).is_disjoint(&lost))
         .await;
-    for number in 0..500 {
+    for number in 0..5 * node_count {
         let row = client.get(format!("row/{number}")).await.unwrap().unwrap();
         assert_eq!(row.value, number.to_string().as_bytes());
     }

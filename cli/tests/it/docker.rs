@@ -1,6 +1,5 @@
-//! Tests with real containers, which are started by Compose, killed and replaced. `SHKV_DOCKER_IMAGE` names the image, because
-//! building it requires a release build: `docker/build shkv:test && SHKV_DOCKER_IMAGE=shkv:test cargo test --test docker`. Without this
-//! variable the tests are skipped with a message.
+//! Tests with real containers, which are started by Compose, killed and replaced. `SHKV_DOCKER_IMAGE` names the image:
+//! `docker/build shkv:test && SHKV_DOCKER_IMAGE=shkv:test cargo test --workspace --test it -- --ignored docker::`.
 
 #![cfg(feature = "docker")]
 #![expect(
@@ -18,7 +17,7 @@ use shkv_server::provision::docker::{DockerConfig, DockerProvisioner};
 use shkv_server::provision::{InstanceSpec, Provisioner};
 use shkv_tests::load::Load;
 use shkv_tests::registers::Registers;
-use shkv_tests::{Server, TIMEOUT, connect, free_port, is_fully_replicated, wait_for_status};
+use shkv_tests::{Server, connect, free_port, is_fully_replicated, wait_for, wait_for_status};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -28,13 +27,8 @@ fn binary() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_shkv"))
 }
 
-/// Returns the image, or prints that the test is skipped.
-fn image() -> Option<String> {
-    let image = std::env::var("SHKV_DOCKER_IMAGE").ok();
-    if image.is_none() {
-        println!("skipped: SHKV_DOCKER_IMAGE is not set");
-    }
-    image
+fn image() -> String {
+    std::env::var("SHKV_DOCKER_IMAGE").expect("run `docker/build IMAGE`, and set SHKV_DOCKER_IMAGE to IMAGE")
 }
 
 fn docker(args: &[&str]) -> Result<String, String> {
@@ -127,8 +121,9 @@ impl Drop for Deployment {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Docker; .ci/run runs it"]
 async fn compose_cluster_is_reachable_from_host() {
-    let Some(image) = image() else { return };
+    let image = image();
     let deployment = Deployment::new(image, "fixed");
     deployment.compose(&["up", "--detach"]);
     let client = deployment.client().await;
@@ -161,8 +156,9 @@ fn leader_container(status: &StatusDone, group: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Docker; .ci/run runs it"]
 async fn killed_container_loses_no_acknowledged_write() {
-    let Some(image) = image() else { return };
+    let image = image();
     let deployment = Deployment::new(image, "spawn");
     deployment.compose(&["up", "--detach", "spawner"]);
     let client = deployment.client().await;
@@ -203,18 +199,16 @@ async fn killed_container_loses_no_acknowledged_write() {
     report.check(&client).await;
 
     // The dead container and its volume are removed, and nothing else is left.
-    let until = Instant::now() + TIMEOUT;
-    while deployment.spawned_containers().len() != 3 || deployment.spawned_containers().contains(&victim) {
-        assert!(Instant::now() < until, "{:?}", deployment.spawned_containers());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let is_clean = |containers: &Vec<String>| containers.len() == 3 && !containers.contains(&victim);
+    wait_for("the dead container is removed", async || deployment.spawned_containers(), is_clean).await;
     let volumes = docker(&["volume", "ls", "--quiet", "--filter", &deployment.group()]).unwrap();
     assert_eq!(volumes.lines().count(), 3, "{volumes}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Docker; .ci/run runs it"]
 async fn majority_of_stopped_containers_is_started_again() {
-    let Some(image) = image() else { return };
+    let image = image();
     let deployment = Deployment::new(image, "majority");
     deployment.compose(&["up", "--detach", "spawner"]);
     let client = deployment.client().await;
@@ -271,9 +265,10 @@ fn service_container(deployment: &Deployment, service: &str) -> String {
 
 /// Runs for [`FAULT_SECS_DEFAULT`] seconds, or for `SHKV_FAULTS_SECS`; `SHKV_FAULTS_SEED` selects the faults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Docker; .ci/run runs it"]
 async fn history_is_linearizable_under_container_faults() {
     const FAULT_SECS_DEFAULT: u64 = 30;
-    let Some(image) = image() else { return };
+    let image = image();
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (secs, seed) = (setting("SHKV_FAULTS_SECS", FAULT_SECS_DEFAULT), setting("SHKV_FAULTS_SEED", 1));
     let deployment = Deployment::new(image, "faults");
@@ -298,7 +293,7 @@ async fn history_is_linearizable_under_container_faults() {
     }
     wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
     registers.progress(200).await;
-    registers.check().await.print_and_assert(seed, &done, &[]);
+    registers.check().await.print_and_assert(seed, &done);
 }
 
 /// A network that is removed with all containers and volumes of its group when this value is dropped.
@@ -316,8 +311,9 @@ impl Drop for ContainerGroup {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker; .ci/run runs it"]
 async fn restarted_node_moves_to_another_port() {
-    let Some(image) = image() else { return };
+    let image = image();
     let group = ContainerGroup(format!("shkvtestport{}", std::process::id()));
     docker(&["network", "create", &group.0]).unwrap();
     let [port] = reserve_ports();
@@ -342,24 +338,15 @@ async fn restarted_node_moves_to_another_port() {
     let folder = tempfile::tempdir().unwrap();
     let identity = async || {
         let (from, to) = (format!("{container}:/data/identity"), folder.path().join("identity"));
-        let until = Instant::now() + TIMEOUT;
-        while let Err(error) = docker(&["cp", &from, to.to_str().unwrap()]) {
-            assert!(Instant::now() < until, "{error}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let copy = async || docker(&["cp", &from, to.to_str().unwrap()]);
+        wait_for("the node has an identity", copy, Result::is_ok).await.unwrap();
         std::fs::read(to).unwrap()
     };
     let before = identity().await;
 
     docker(&["kill", &container]).unwrap();
-    let until = Instant::now() + TIMEOUT;
-    let taken = loop {
-        match std::net::TcpListener::bind(("127.0.0.1", port)) {
-            Ok(taken) => break taken,
-            Err(error) => assert!(Instant::now() < until, "{error}"), // the engine has not released the port yet
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let bind = async || std::net::TcpListener::bind(("127.0.0.1", port));
+    let taken = wait_for("the engine has released the port", bind, Result::is_ok).await.unwrap();
     provisioner.start(&spec).await.unwrap();
     assert!(!published().ends_with(&format!(":{port}")), "{}", published());
     assert_eq!(identity().await, before, "the restarted node has another identity");
@@ -370,8 +357,9 @@ async fn restarted_node_moves_to_another_port() {
 }
 
 #[test]
+#[ignore = "needs Docker; .ci/run runs it"]
 fn docker_start_errors_name_cause() {
-    let Some(image) = image() else { return };
+    let image = image();
     let network = format!("shkvtestnone{}", std::process::id());
     let start = |more: &[&str]| {
         let line = ["balancer", "--spawn", "docker", "--bootstrap", "--listen", "127.0.0.1:7399"];
