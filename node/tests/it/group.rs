@@ -133,9 +133,7 @@ async fn stopping_node_transfers_its_leadership() {
     group.put("k", "v").await;
     let leader = group.leader().await;
     let node = group.nodes[leader].take().unwrap().0;
-    let before = Instant::now();
-    node.stop().await;
-    assert!(before.elapsed() < TIMEOUT);
+    tokio::time::timeout(TIMEOUT, node.stop()).await.expect("the node stops");
     assert_ne!(group.leader().await, leader);
     assert_eq!(group.get("k").await.as_deref(), Some("v"));
 }

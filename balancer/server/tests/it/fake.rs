@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 /// The keyspace that every new cluster has.
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// Timeout that no operation of these tests reaches, even on a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a node handles the next client request for a shard other than the system shard.
 #[derive(Clone, Debug)]

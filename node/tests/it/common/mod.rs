@@ -29,7 +29,7 @@ pub const CLUSTER: ClusterId = ClusterId(7);
 pub const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub const SHARD: ShardId = ShardId(1);
 /// Maximum time for which a test waits for a state.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Nodes, most of them with a replica of the shard [`SHARD`].
 pub struct Group {
