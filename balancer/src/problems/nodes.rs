@@ -13,9 +13,9 @@ pub(super) fn full_disks(evidence: &Evidence<'_>) -> Vec<String> {
     let nodes = evidence.status.nodes.iter().filter_map(|(_, result)| result.as_ref().ok());
     let names = join_names(nodes.filter(|node| node.disk_full).map(|node| node.name.clone()));
     let effect = "puts are refused unless most copies of their shard have space";
-    Vec::from_iter(
-        names.map(|names| format!("the disk of {names} is full: {effect}; delete rows, or add space or nodes")),
-    )
+    Vec::from_iter(names.map(|names| {
+        format!("the disk of {names} is full: {effect}; delete rows, add space, or add nodes and drain the full ones")
+    }))
 }
 
 pub(super) fn slow_disks(evidence: &Evidence<'_>) -> Vec<String> {

@@ -54,10 +54,18 @@ impl Planner<'_> {
     /// Returns whether a node's clock, disk and links let it lead a shard.
     ///
     /// A leader refuses puts exactly if its own disk is full. So a node with space leads while a majority has space. Otherwise a full
-    /// node leads: further puts would use up the reserve of a majority, and then not even deletes could be committed.
+    /// node leads: further puts would use up the reserve of a majority, and then not even deletes could be committed. The system shard
+    /// accepts puts anywhere, and only prefers a node with space.
     fn is_fit_to_lead(&self, shard: &ShardInfo, node: NodeId) -> bool {
-        let with_space = shard.voters().filter(|replica| !self.observed.has_full_disk(replica.node)).count();
-        let accepts_puts = shard.id == ShardId::SYSTEM || with_space * 2 > shard.voters().count();
-        !self.observed.unfit_leaders.contains(&node) && self.observed.has_full_disk(node) != accepts_puts
+        let is_full = self.observed.has_full_disk(node);
+        let mut with_space = shard.voters().filter(|replica| !self.observed.has_full_disk(replica.node));
+        let has_right_disk = if shard.id == ShardId::SYSTEM {
+            let is_usable = |node| self.before.map.node(node).is_some_and(|node| self.accepts_replicas(node));
+            !is_full || !with_space.any(|replica| is_usable(replica.node))
+        } else {
+            let accepts_puts = with_space.count() * 2 > shard.voters().count();
+            is_full != accepts_puts
+        };
+        has_right_disk && !self.observed.unfit_leaders.contains(&node)
     }
 }

@@ -1,6 +1,7 @@
 //! Scenarios in the simulated cluster of [`super::simulation`], each with lost and delayed requests, and a test for each guard of the
 //! planner.
 
+mod full_disks;
 mod pins;
 
 use super::simulation::{Model, SimulatedNode, join_of, node};
