@@ -7,7 +7,7 @@ use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::Out;
 use serde_json::json;
-use shkv_client::{Error, ReadMode, ReadModeStatus};
+use shkv_client::{Client, Error, ReadMode, ReadModeStatus};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,9 +21,9 @@ pub async fn run(global: &Global, args: &Reads) -> Result<Outcome, CliError> {
         ReadsMode::Quorum => ReadMode::Quorum,
     });
     let client = connect_to_cluster(global).await?;
-    let mut status = client.read_mode(wanted).await?;
+    let deadline = Instant::now() + args.wait;
+    let mut status = request(&client, wanted, deadline).await?;
     if let Some(wanted) = wanted {
-        let deadline = Instant::now() + args.wait;
         while status.mode == wanted && !status.pending.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(POLL_EVERY).await;
             // The mode is stored, so a failed query must not be reported as "nothing was done".
@@ -47,6 +47,17 @@ pub async fn run(global: &Global, args: &Reads) -> Result<Outcome, CliError> {
     }
     out.flush()?;
     Ok(Outcome::Done)
+}
+
+/// Sets or reads the mode. Repeats a request with an unknown outcome until `deadline`, because setting is idempotent.
+async fn request(client: &Client, wanted: Option<ReadMode>, deadline: Instant) -> Result<ReadModeStatus, Error> {
+    let mut response = client.read_mode(wanted).await;
+    while matches!(response, Err(Error::Unknown { .. })) && Instant::now() < deadline {
+        tokio::time::sleep(POLL_EVERY).await;
+        // After another error the outcome of the first request is still unknown.
+        response = client.read_mode(wanted).await.or(response);
+    }
+    response
 }
 
 fn name(status: &ReadModeStatus) -> &'static str {
