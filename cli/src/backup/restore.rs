@@ -48,7 +48,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         .collect();
     if args.start_over && restoring::can_start_over_closed(&client).await.is_ok_and(|can| !can) {
         let text = "below feature level 4, --start-over opens the keyspaces while it deletes their rows: programs can \
-                    read a part of them, and a write makes the restore fail";
+                    read a part of them, and after a write or an interruption they stay open and incomplete";
         outcome::warn(global.output, text);
     }
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
