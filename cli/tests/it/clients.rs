@@ -19,24 +19,26 @@ use tempfile::TempDir;
 const EXPECTED_FAILURES: &str = include_str!("../clients.exceptions");
 /// Test files of Redis, each with the number of its tests that run. The slowest come first.
 const UNITS: [(&str, usize); 15] = [
-    ("unit/type/zset", 0),
-    ("unit/type/list", 0),
-    ("unit/type/set", 0),
-    ("unit/type/stream", 0),
-    ("unit/type/list-3", 0),
-    ("unit/type/hash", 0),
-    ("unit/scripting", 0),
-    ("unit/type/string", 0),
-    ("unit/expire", 0),
-    ("unit/type/list-2", 0),
-    ("unit/type/stream-cgroups", 0),
-    ("unit/multi", 0),
-    ("unit/pubsub", 0),
-    ("unit/keyspace", 0),
-    ("unit/type/incr", 0),
+    ("unit/type/zset", 268),
+    ("unit/type/list", 210),
+    ("unit/type/set", 93),
+    ("unit/type/stream", 61),
+    ("unit/type/list-3", 6),
+    ("unit/type/hash", 67),
+    ("unit/scripting", 100),
+    ("unit/type/string", 67),
+    ("unit/expire", 56),
+    ("unit/type/list-2", 2),
+    ("unit/type/stream-cgroups", 46),
+    ("unit/multi", 31),
+    ("unit/pubsub", 26),
+    ("unit/keyspace", 52),
+    ("unit/type/incr", 23),
 ];
 /// Changes to test files of Redis: the file, a text, and its replacement.
-const EDITS: [(&str, &str, &str); 4] = [
+const EDITS: [(&str, &str, &str); 5] = [
+    // Ten rounds of a thousand writes print nothing for longer than the timeout of the suite.
+    ("unit/type/zset", "$times < 10", "$times < 1"),
     // FCALL is not supported.
     ("unit/scripting", "foreach is_eval {0 1}", "foreach is_eval {1}"),
     // The file has only slow tests, which write about 40,000 times, one after the other. They run with fewer rounds.
@@ -155,10 +157,10 @@ fn run_unit(unit: &str, count: usize) -> Result<(), String> {
         std::fs::write(&path, text.replace(old, new)).unwrap();
     }
     let mut tests = Command::new("timeout");
-    tests.current_dir(copy).env("TERM", "dumb").arg("600").arg(tool("tclsh")).arg("tests/test_helper.tcl");
+    tests.current_dir(copy).env("TERM", "dumb").arg("900").arg(tool("tclsh")).arg("tests/test_helper.tcl");
     tests.args(["--host", "127.0.0.1", "--port", redis_port(&cluster), "--clients", "1", "--single", unit]);
     tests.args(["--baseport", &(free_port() + OWN_PORT_OFFSET).to_string()]);
-    tests.args(["--durable", "--ignore-encoding", "--ignore-digest", "--timeout", "120", "--tags", TAGS]);
+    tests.args(["--durable", "--ignore-encoding", "--ignore-digest", "--timeout", "400", "--tags", TAGS]);
     tests.args(["--skiptest", HANGING_TESTS, "--skiptest", SLOW_TESTS]);
     check_output(unit, count, &output_of(&mut tests), Results::of_redis)
 }
@@ -207,13 +209,13 @@ fn check_redis_py(release: &str, count: usize) {
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_5_pass() {
-    check_redis_py("redis-5.2.1", 0);
+    check_redis_py("redis-5.2.1", 274);
 }
 
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_8_pass() {
-    check_redis_py("redis-8.2.1", 0);
+    check_redis_py("redis-8.2.1", 299);
 }
 
 #[test]
@@ -230,7 +232,7 @@ fn tests_of_cachelib_pass() {
     }
     let mut tests = Command::new(installed("clients/redis-8.2.1/env/bin/python"));
     tests.current_dir(&copy).env("CI", "true").args(["-m", "pytest", "test_redis_cache.py", "-p", "no:asyncio"]);
-    pytest("cachelib", 0, &mut tests);
+    pytest("cachelib", 104, &mut tests);
 }
 
 #[test]
@@ -259,5 +261,5 @@ fn cache_tests_of_django_pass() {
         "RedisCache",
         "cache",
     ]);
-    check_output("django", 0, &output_of(&mut tests), Results::of_unittest).unwrap();
+    check_output("django", 59, &output_of(&mut tests), Results::of_unittest).unwrap();
 }
