@@ -535,8 +535,13 @@ fn check_connection_setup(cluster: &Cluster) {
 fn check_limits(cluster: &Cluster, redis: &mut Redis) {
     let mebibyte = "x".repeat(1 << 20);
     let (longest, longer) = (mebibyte.repeat(16), mebibyte.repeat(17));
-    assert_eq!(redis.command(&["SET", "large", &longest]), "OK");
-    assert_eq!(redis.command_line("STRLEN large"), (16 << 20).to_string());
+    // On a busy machine this can outlast the timeout of a command.
+    let is_known = |reply: &String| is_executed(reply) && !reply.starts_with("UNKNOWN");
+    assert_eq!(
+        wait_for_blocking("the outcome is known", || redis.command(&["SET", "large", &longest]), is_known),
+        "OK"
+    );
+    assert_eq!(execute(redis, "STRLEN large"), (16 << 20).to_string());
     assert!(redis.command(&["SET", "large", &longer]).contains("the limit is"));
     assert!(redis.command_line("APPEND large x").contains("maximum allowed size"));
     assert!(redis.command(&["SET", &"k".repeat(4_097), "x"]).contains("the limit is 4096"));

@@ -17,7 +17,6 @@ use shkv_proto::message::{
 };
 use shkv_proto::{ClusterId, Frame, Header, KeyspaceId, Kind, NodeId, ReplicaId, ShardId};
 use std::time::Duration;
-use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_are_written_read_scanned_and_deleted() {
