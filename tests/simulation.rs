@@ -161,7 +161,7 @@ fn simulated_clusters_keep_all_guarantees() {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/run runs it"]
+#[ignore = "takes long; .ci/run runs it"]
 fn many_simulated_clusters_keep_all_guarantees() {
     let reshards = RESHARDS_FROM + RESHARD_SEEDS..RESHARDS_FROM + RESHARD_SEEDS_LONG;
     let seeds = saved_seeds().into_iter().chain(SEEDS + 1..=SEEDS + SEEDS_LONG).chain(reshards);
@@ -228,7 +228,7 @@ fn guarantees_hold_while_operations_overlap() {
 }
 
 #[test]
-#[ignore = "takes a minute; .ci/run runs it"]
+#[ignore = "takes long; .ci/run runs it"]
 fn guarantees_hold_while_many_operations_overlap() {
     let summary = run_many(COMBINED_FROM..COMBINED_FROM + COMBINED_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
@@ -236,7 +236,7 @@ fn guarantees_hold_while_many_operations_overlap() {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/run runs it"]
+#[ignore = "takes long; .ci/run runs it"]
 fn guarantees_hold_with_raft_rs_replication_only() {
     let summary = run_many(RAFT_ONLY_FROM..RAFT_ONLY_FROM + RAFT_ONLY_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
@@ -427,7 +427,7 @@ fn failed_leader_delays_writes_only_briefly() {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/run runs it"]
+#[ignore = "takes long; .ci/run runs it"]
 fn many_failed_leaders_delay_writes_only_briefly() {
     let reports = (FAULT_KINDS..15 * FAULT_KINDS).map(leader_failure_under_writes);
     let failed = reports.flat_map(|report| report.violations.into_iter().map(move |text| (report.seed, text)));
@@ -501,7 +501,7 @@ fn common_planted_bugs_are_found() {
 }
 
 #[test]
-#[ignore = "takes minutes if many seeds have changed; .ci/run runs it"]
+#[ignore = "takes long; .ci/run runs it"]
 fn every_planted_bug_is_found() {
     let in_backups = PLANTED_IN_BACKUPS.map(|planted| (BACKUPS_FROM, planted));
     let in_reshards = PLANTED_IN_RESHARDS.map(|planted| (RESHARDS_FROM, planted));
