@@ -35,6 +35,7 @@ pub(crate) fn tool(name: &str) -> PathBuf {
 }
 
 /// Reports that a run of an outside program is repeated. Bypasses the harness, which hides the output of passed tests.
+#[expect(clippy::explicit_write, reason = "the harness would capture `eprintln!`")]
 pub(crate) fn report_repetition(name: &str, error: &str) {
     writeln!(std::io::stderr(), "REPEATED: {name}, after this error: {error}").unwrap();
 }

@@ -1,7 +1,5 @@
 //! Tests of a shard on three nodes: reads, writes, failover, restarts, and invalid messages.
 
-#![expect(clippy::disallowed_methods, reason = "a test starts tasks and timers, and panics on errors")]
-
 use crate::common::{CLUSTER, Group, KEYSPACE, SHARD, TIMEOUT, everything, refusal, small, soon};
 use bytes::{Bytes, BytesMut};
 use shkv_net::link::{CallError, Link};
