@@ -222,22 +222,19 @@ async fn console_changes_only_the_opened_row() {
     assert_eq!(client.get("ada").await.unwrap().unwrap().value, "good");
 }
 
-/// Measures the time from the request of the page to its load event. Needs an idle machine.
+/// The page loads quickly because it is small and needs no other file. The time itself depends on the browser's machine.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures a time, so nothing else may run, and needs tools; .ci/run runs it"]
-async fn console_loads_quickly() {
+#[ignore = "needs tools; .ci/run runs it"]
+async fn console_loads_in_one_small_response() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--shards", "2"]);
     page.request("url", json!({"url": format!("http://{}/", cluster.http())})).await;
-    let mut quickest = f64::MAX;
-    for _ in 0..20 {
-        page.wait_for("document.getElementById('state').className === 'good'").await;
-        let load_ms = page.evaluate("performance.getEntriesByType('navigation')[0].loadEventEnd").await;
-        quickest = quickest.min(load_ms.as_f64().unwrap());
-        page.request("refresh", json!({})).await;
-    }
-    println!("the page loads in {quickest} ms");
-    assert!(quickest < 100.0, "the page loads in {quickest} ms");
+    page.wait_for("document.getElementById('state').className === 'good'").await;
+    let files = "performance.getEntriesByType('resource').map(it => it.initiatorType)\
+                 .filter(type => ['script', 'link', 'css', 'img'].includes(type))";
+    assert_eq!(page.evaluate(files).await, json!([]));
+    let bytes = page.evaluate("performance.getEntriesByType('navigation')[0].decodedBodySize").await;
+    assert!(bytes.as_u64().is_some_and(|bytes| (1..64 << 10).contains(&bytes)), "{bytes}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
