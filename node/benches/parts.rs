@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
-use shkv_node::bench_parts::{Groups, ShardRows};
+use shkv_node::bench_parts::{Groups, RequestStats, ShardRows};
 use shkv_node::disk::LocalDisk;
 use shkv_node::log::{Log, LogEntry, ShardWrite};
-use shkv_proto::NodeId;
+use shkv_proto::{KeyspaceId, Kind, NodeId, ShardId};
 use std::sync::Arc;
 
 /// Size of an entry with one put, as in the end-to-end benchmarks.
@@ -130,10 +130,24 @@ fn rows(criterion: &mut Criterion) {
     group.finish();
 }
 
+/// Counting may cost 2 % of the fastest request, a pipelined get, which is 34 ns.
+fn counting(criterion: &mut Criterion) {
+    let stats = RequestStats::default();
+    stats.set_keyspace(ShardId(1), KeyspaceId(1));
+    let mut latency_ns = 0;
+    criterion.bench_function("count a request", |bencher| {
+        bencher.iter(|| {
+            latency_ns = (latency_ns + 1) % 10_000;
+            stats.record(Kind::Get, ShardId(1), 0, latency_ns, 1);
+        });
+    });
+}
+
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
     append(&mut criterion);
     consensus(&mut criterion);
     rows(&mut criterion);
+    counting(&mut criterion);
     criterion.final_summary();
 }

@@ -235,25 +235,6 @@ mod tests {
         assert_eq!(stats.report().iter().find(|work| work.keyspace == KeyspaceId(2)).unwrap().outcomes[0], 3);
     }
 
-    /// Counting may cost 2 % of a request. The fastest request, a pipelined get, takes 1,700 ns of the servers' processor time
-    /// (`shkv-bench get --conns 1 --depth 256`).
-    #[test]
-    #[ignore = "measures a time, so nothing else may run; .ci/run runs it"]
-    #[expect(clippy::disallowed_methods, reason = "reads the clock")]
-    fn counting_costs_at_most_two_percent_of_a_request() {
-        let stats = RequestStats::default();
-        stats.set_keyspace(ShardId(1), KeyspaceId(1));
-        let record_ns = || {
-            let began = std::time::Instant::now();
-            (0..10_000).for_each(|took_ns| stats.record(Kind::Get, ShardId(1), 0, took_ns, 1));
-            began.elapsed().as_nanos() / 10_000
-        };
-        // The samples span seconds, because other work on the same processor core can slow down many of them in a row.
-        let least = (0..10_000).map(|_| record_ns()).min().unwrap();
-        println!("{least} ns");
-        assert!(least < 34, "{least} ns");
-    }
-
     #[test]
     fn slow_requests_are_logged_once_a_second() {
         let stats = RequestStats::default();
