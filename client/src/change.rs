@@ -1,7 +1,7 @@
 //! Modifies a row on the server, without a read by the client: counters, appends and expiry.
 
 use crate::check::{Check, check_condition};
-use crate::connection::{ChangeOutcome, RequestOptions, RowRead};
+use crate::connection::{ChangeOutcome, RowRead};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::{Call, check_key, check_value};
@@ -306,7 +306,7 @@ pub(crate) async fn change(
         let text = format!("{} changes of a row; a request can have 1 to {CHANGE_OPS_MAX}", ops.len());
         return Err(Error::refused(RefusalCode::BatchLimits, text));
     }
-    let options = RequestOptions::within(timeout);
+    let options = keyspace.options(timeout);
     let id = keyspace.id(options.deadline).await?;
     Ok(keyspace.connection().change(id, key, (ops, &tail), check.condition(), &options).await?)
 }

@@ -1,6 +1,5 @@
 //! Counts rows on the server. All shards count concurrently, in steps of limited size.
 
-use crate::connection::RequestOptions;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::Call;
@@ -83,7 +82,7 @@ impl Count {
             return Ok(0);
         }
         let (inner, connection) = (self.keyspace.inner(), self.keyspace.connection());
-        let options = || RequestOptions::within(self.timeout).with(self.consistency);
+        let options = || self.keyspace.options(self.timeout).with(self.consistency);
         let keyspace = self.keyspace.id(options().deadline).await?;
         let range = Scan::range(keyspace, self.range.start.clone(), self.range.end.clone());
         'all: loop {

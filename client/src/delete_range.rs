@@ -1,6 +1,6 @@
 //! Deletes the rows of a range in steps of limited size. Each step scans for keys, and deletes them with one batch per shard.
 
-use crate::connection::RequestOptions;
+use crate::collections::hidden;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::Call;
@@ -81,9 +81,11 @@ impl DeleteRange {
     /// ```
     #[must_use]
     pub fn steps(self) -> DeleteSteps {
+        let skips_pages =
+            self.keyspace.hides_pages && hidden::are_skipped(&self.range.start, self.range.end.as_deref());
         let rows = self.keyspace.scan(self.range).keys_only().deadline(self.timeout).rows();
         let (keyspace, has_empty_prefix, timeout) = (self.keyspace, self.has_empty_prefix, self.timeout);
-        DeleteSteps { keyspace, rows, has_empty_prefix, timeout, found: Vec::new(), removed: 0 }
+        DeleteSteps { keyspace, rows, has_empty_prefix, skips_pages, timeout, found: Vec::new(), removed: 0 }
     }
 
     async fn send(self) -> Result<u64, Error> {
@@ -114,6 +116,8 @@ impl IntoFuture for DeleteRange {
 pub struct DeleteSteps {
     keyspace: Keyspace,
     rows: Rows,
+    /// Whether the range contains pages of Redis collections. Those that are unused are deleted after the last row, and not counted.
+    skips_pages: bool,
     has_empty_prefix: bool,
     timeout: Duration,
     /// The keys of the current step. After an error, some of them may be deleted already.
@@ -148,11 +152,17 @@ impl DeleteSteps {
         {
             self.found.push(row.key);
         }
-        if self.found.is_empty() {
+        if self.found.is_empty() && !self.skips_pages {
             return Ok(None);
         }
-        let options = RequestOptions::within(self.timeout);
+        let options = self.keyspace.options(self.timeout);
         let keyspace = self.keyspace.id(options.deadline).await?;
+        if self.found.is_empty() {
+            let options = || self.keyspace.options(self.timeout);
+            Box::pin(self.keyspace.connection().delete_unused_trees(keyspace, &options)).await?;
+            self.skips_pages = false;
+            return Ok(None);
+        }
         self.keyspace.connection().delete_keys(keyspace, self.found.clone(), &options, &mut self.removed).await?;
         self.found.clear();
         Ok(Some(self.removed))

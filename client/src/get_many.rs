@@ -1,7 +1,6 @@
 //! Reads several rows at once.
 
 use crate::change::ExpiringRow;
-use crate::connection::RequestOptions;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::{Call, check_key};
@@ -92,7 +91,7 @@ impl GetMany {
         if self.keys.is_empty() {
             return Ok(vec![]);
         }
-        let options = RequestOptions::within(self.timeout).with(self.consistency);
+        let options = self.keyspace.options(self.timeout).with(self.consistency);
         let keyspace = self.keyspace.id(options.deadline).await?;
         let mut rows = vec![None; self.keys.len()];
         let mut on_row = |index: usize, read| {

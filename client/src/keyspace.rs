@@ -1,11 +1,12 @@
 //! A keyspace: its id, and the shards of its keys.
 
-use crate::connection::{Connection, Transport};
+use crate::connection::{Connection, RequestOptions, Transport};
 use crate::error::Error;
 use crate::inner::Inner;
 use shkv_proto::ids::KeyspaceId;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A keyspace of a cluster: a named, ordered map of bytes to bytes. Cloning it is cheap.
@@ -24,11 +25,25 @@ pub struct Keyspace {
     inner: Arc<Inner>,
     /// `None` is the default keyspace, which is looked up at its first use.
     id: Option<KeyspaceId>,
+    /// See [`RequestOptions::hides_pages`].
+    pub(crate) hides_pages: bool,
 }
 
 impl Keyspace {
     pub(crate) fn new(inner: Arc<Inner>, id: Option<KeyspaceId>) -> Self {
-        Self { inner, id }
+        Self { inner, id, hides_pages: true }
+    }
+
+    /// Returns the same keyspace, with the roots and the pages of large Redis collections as they are stored. Not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_pages(&self) -> Self {
+        Self { hides_pages: false, ..self.clone() }
+    }
+
+    /// Returns the options of a linearizable request.
+    pub(crate) fn options(&self, timeout: Duration) -> RequestOptions {
+        RequestOptions { hides_pages: self.hides_pages, ..RequestOptions::within(timeout) }
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {

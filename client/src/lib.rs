@@ -42,6 +42,8 @@ pub mod change_stream;
 mod check;
 mod client;
 #[doc(hidden)]
+pub mod collections;
+#[doc(hidden)]
 pub mod connection;
 #[doc(hidden)]
 pub mod copying;

@@ -145,7 +145,7 @@ impl Get {
 
     async fn prepare(&self) -> Result<(KeyspaceId, RequestOptions), Error> {
         check_key(self.keyspace.inner().limits(), &self.key)?;
-        let options = RequestOptions::within(self.timeout).with(self.consistency);
+        let options = self.keyspace.options(self.timeout).with(self.consistency);
         Ok((self.keyspace.id(options.deadline).await?, options))
     }
 }
@@ -365,7 +365,7 @@ async fn write(
 ) -> Result<Written, Error> {
     check_key(keyspace.inner().limits(), key)?;
     check_condition(check)?;
-    let options = RequestOptions::within(timeout);
+    let options = keyspace.options(timeout);
     let id = keyspace.id(options.deadline).await?;
     let done = keyspace.connection().write(id, key, value, check.condition(), &options).await?;
     Ok(Written { version: done.revision, removed: done.removed })

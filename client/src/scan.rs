@@ -8,6 +8,8 @@
 //! for all shards that it leads, and merges their rows. If the node cannot merge them immediately, the shards are read separately.
 
 use crate::call::{attempt, span_of};
+use crate::collections::hidden;
+use crate::collections::whole::Root;
 use crate::connection::{Connection, RequestOptions, Transport, check_progress};
 use crate::error::Error;
 use crate::inner::Inner;
@@ -174,7 +176,7 @@ impl Scan {
     pub fn rows(self) -> Rows {
         let rows_left = self.limit.unwrap_or(u64::MAX);
         let remaining = self.range.clone();
-        Rows { scan: self, state: ScanState::NotStarted, remaining, rows_left, fetches: JoinSet::new() }
+        Rows { scan: self, state: ScanState::NotStarted, remaining, rows_left, root: None, fetches: JoinSet::new() }
     }
 }
 
@@ -200,6 +202,8 @@ pub struct Rows {
     remaining: KeyRange,
     /// Number of rows that may still be returned.
     rows_left: u64,
+    /// The next row, if it is the root of a large Redis collection whose pages are not read yet.
+    root: Option<Row>,
     /// Requests in flight, at most one for each input. They are cancelled when the scan is dropped.
     fetches: JoinSet<(usize, Result<Page, FetchError>)>,
 }
@@ -259,17 +263,55 @@ impl Rows {
     /// # }
     /// ```
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
-        if self.rows_left == 0 {
-            return Ok(None);
+        while self.rows_left > 0 {
+            let stored = if self.root.is_some() { self.root.clone() } else { self.next_stored().await? };
+            let Some(stored) = stored else { break };
+            let Scan { keyspace, range, reverse, .. } = &self.scan;
+            if keyspace.hides_pages
+                && hidden::is_page_row(&stored.key)
+                && hidden::are_skipped(&range.start, range.end.as_deref())
+            {
+                self.skip_pages();
+                continue;
+            }
+            if !keyspace.hides_pages || Root::of(&stored.value).is_none() {
+                self.remaining.skip_past(&stored.key, *reverse);
+                self.rows_left -= 1;
+                return Ok(Some(stored));
+            }
+            self.root = Some(stored.clone()); // stays the next row if the call fails or is cancelled
+            let options = keyspace.options(self.scan.timeout).with(self.scan.consistency);
+            let id = keyspace.id(options.deadline).await?;
+            let whole = Box::pin(keyspace.connection().whole_row(id, stored.clone(), &options)).await?;
+            self.remaining.skip_past(&stored.key, *reverse);
+            self.root = None;
+            if whole.is_some() {
+                self.rows_left -= 1;
+                return Ok(whole);
+            }
         }
+        Ok(None)
+    }
+
+    /// Continues the scan after the pages of Redis collections.
+    fn skip_pages(&mut self) {
+        if self.scan.reverse {
+            self.remaining.end = Some(hidden::START.to_vec());
+        } else {
+            self.remaining.start = hidden::END.to_vec();
+        }
+        self.state = ScanState::NotStarted;
+        self.fetches = JoinSet::new();
+    }
+
+    /// Returns the next row as it is stored. The caller must remove its key from `remaining`.
+    async fn next_stored(&mut self) -> Result<Option<Row>, Error> {
         if matches!(self.state, ScanState::NotStarted) {
             self.start().await?;
         }
         loop {
             let ScanState::Running { head, merge, inputs } = &mut self.state else { return Ok(None) };
             if let Some(row) = merge.pop() {
-                self.rows_left -= 1;
-                self.remaining.skip_past(&row.key, self.scan.reverse);
                 return Ok(Some(row));
             }
             let needs_rows: Vec<usize> = merge.needs_rows().collect();
@@ -489,7 +531,7 @@ async fn fetch(
     match shards {
         InputShards::Sequential(shards) => {
             let options = RequestOptions::until(span.deadline).with(consistency);
-            let page = Connection(Transport::Network(inner)).scan(&scan, Some(shards[0]), &options).await;
+            let page = Connection(Transport::Network(inner)).scan_stored(&scan, Some(shards[0]), &options).await;
             page.map_err(|failure| FetchError::Failed(failure.into()))
         }
         InputShards::Merged(node, shards) => fetch_merged(&inner, node, &shards, &scan, consistency, span).await,

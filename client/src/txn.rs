@@ -2,7 +2,7 @@
 
 use crate::change::expiry_after;
 use crate::check::{Check, check_condition};
-use crate::connection::{Op, RequestOptions};
+use crate::connection::Op;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::{check_key, check_value};
@@ -219,7 +219,7 @@ impl Txn {
         if self.has_misplaced_ttl {
             return Err(Error::refused(RefusalCode::Malformed, "a time to live must directly follow a put"));
         }
-        let options = RequestOptions::within(self.timeout);
+        let options = self.keyspace.options(self.timeout);
         let keyspace = self.keyspace.id(options.deadline).await?;
         let done = self.keyspace.connection().batch(keyspace, &self.ops, &options).await?;
         let keys = self.ops.iter().filter(|op| op.is_read()).map(Op::key);

@@ -175,7 +175,7 @@ impl WatchEvents {
                 let Watch { keyspace, range, from } = self.options.clone();
                 let id = keyspace.id(span_of(keyspace.inner().config.deadline).deadline).await?;
                 let span = stream::Span { start: range.start, end: range.end };
-                self.running.insert(keyspace.connection().watch(id, span, from))
+                self.running.insert(keyspace.connection().watch(id, span, from).hiding_pages(keyspace.hides_pages))
             }
         };
         Ok(match Box::pin(running.next()).await? {

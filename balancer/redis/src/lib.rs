@@ -14,14 +14,13 @@ mod storage;
 
 pub use connection::listen::serve;
 pub use connection::server::Server;
+use shkv_client::collections::page::HIDDEN_PREFIX;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use std::time::Duration;
 pub use storage::{encoding, import};
 
-/// Start of the keys of rows that Redis clients do not see: the pages of large collections. No UTF-8 text starts with it.
-const HIDDEN_PREFIX: &[u8] = b"\xff\xffshkv";
 /// Keyspaces that hold the Redis databases 0 to 15. All but `default` are created at their first write.
-const DATABASES: [&str; 16] = [
+pub const DATABASES: [&str; 16] = [
     "default", "db1", "db2", "db3", "db4", "db5", "db6", "db7", "db8", "db9", "db10", "db11", "db12", "db13", "db14",
     "db15",
 ];

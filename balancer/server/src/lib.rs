@@ -16,7 +16,7 @@ use shkv_net::platform::net::{self, BACKLOG_MAX, TcpListener};
 use shkv_net::tls::WebTls;
 use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
-pub use shkv_redis::{encoding as redis_collections, import as redis_import};
+pub use shkv_redis::{DATABASES as REDIS_DATABASES, encoding as redis_collections, import as redis_import};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;

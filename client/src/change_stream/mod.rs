@@ -6,9 +6,11 @@
 //!
 //! The changes of a key are delivered exactly once and in order. If some are no longer stored, the watch reports it: see [`Event::Reset`].
 
+mod collections;
 mod hub;
 mod shard_watcher;
 
+use collections::Collections;
 pub use hub::Hub;
 use shard_watcher::{ShardWatcher, Start, Update};
 pub use shkv_proto::changes_page::{Change, ChangesPage};
@@ -74,6 +76,14 @@ pub trait Source: Clone + Send + Sync + 'static {
     /// Reads a page of a shard's rows.
     fn page(&self, shard: ShardId, scan: Scan, timeout: Duration)
     -> impl Future<Output = Result<Page, Failure>> + Send;
+
+    /// Replaces the root of a large Redis collection in a change by the whole value, which may be that of a later version. Returns `None`
+    /// if the row was removed since.
+    fn whole(
+        &self,
+        keyspace: KeyspaceId,
+        change: Change,
+    ) -> impl Future<Output = Result<Option<Change>, Failure>> + Send;
 
     /// Returns the shards of a keyspace that may contain keys of the range, according to the latest map.
     ///
@@ -142,6 +152,8 @@ pub struct Watch<S> {
     updates: (mpsc::Sender<Update>, mpsc::Receiver<Update>),
     /// Failure that has ended the watch.
     failure: Option<Failure>,
+    /// `None` if the watch delivers the rows as they are stored.
+    collections: Option<Collections>,
 }
 
 impl<S: Source> Watch<S> {
@@ -164,7 +176,14 @@ impl<S: Source> Watch<S> {
             tasks: JoinSet::new(),
             updates: mpsc::channel(UPDATES_MAX),
             failure: None,
+            collections: None,
         }
+    }
+
+    /// Sets whether a large Redis collection is one row: see [`crate::collections`].
+    #[must_use]
+    pub fn hiding_pages(self, hides_pages: bool) -> Self {
+        Self { collections: hides_pages.then(|| Collections::new(&self.span)), ..self }
     }
 
     /// Returns the position in each shard, from which another watch can continue; `None` until the current rows are complete.
@@ -187,12 +206,21 @@ impl<S: Source> Watch<S> {
     /// any other failure, call this method again: the cluster did not respond for some time, and the watch continues where it was.
     pub async fn next(&mut self) -> Result<Event, Failure> {
         loop {
+            let is_delivered = match (&mut self.collections, self.queue.front_mut()) {
+                (Some(collections), Some(Queued { event: Event::Change(change), .. })) => {
+                    collections.prepare(&self.source, self.keyspace, change).await?
+                }
+                _ => true,
+            };
             if let Some(Queued { event, position }) = self.queue.pop_front() {
                 self.is_ready = (self.is_ready || event == Event::Ready) && event != Event::Reset;
                 if let Some((shard, at)) = position {
                     self.positions.insert(shard, at);
                 }
-                return Ok(event);
+                if is_delivered {
+                    return Ok(event);
+                }
+                continue;
             }
             if let Some(failure) = &self.failure {
                 return Err(failure.clone());
@@ -295,6 +323,7 @@ impl<S: Source> Watch<S> {
                 keyspace: self.keyspace,
                 shard,
                 span: self.span.clone(),
+                skips_pages: self.collections.as_ref().is_some_and(|collections| collections.skips_pages),
                 out: self.updates.0.clone(),
             };
             self.tasks.spawn(watcher.run(start));
@@ -362,6 +391,7 @@ impl<S: Source> Watch<S> {
         (self.is_ready, self.continues, self.has_missed) = (false, false, false);
         self.is_started = false;
         self.queue.clear();
+        self.collections = self.collections.take().map(|_| Collections::new(&self.span));
         if self.from.initial {
             self.queue.push_back(Queued { event: Event::Reset, position: None });
         }
@@ -425,6 +455,10 @@ mod tests {
             Ok(Page { rows: vec![], next: None, revision: 6, other_revisions: vec![] })
         }
 
+        async fn whole(&self, _: KeyspaceId, change: Change) -> Result<Option<Change>, Failure> {
+            Ok(Some(change))
+        }
+
         fn shards(&self, _: KeyspaceId, _: &Span) -> Result<Vec<ShardId>, Failure> {
             Ok(vec![ShardId(2)])
         }
@@ -444,7 +478,7 @@ mod tests {
         (watch.is_started, watch.is_ready) = (true, true);
         watch.watched.insert(ShardId(1));
         let (keyspace, shard, span, out) = (KeyspaceId(1), ShardId(1), Span::default(), watch.updates.0.clone());
-        let watcher = ShardWatcher { source, hub: watch.hub.clone(), keyspace, shard, span, out };
+        let watcher = ShardWatcher { source, hub: watch.hub.clone(), keyspace, shard, span, skips_pages: false, out };
         watch.tasks.spawn(watcher.run(Start::After(4)));
         watch
     }

@@ -8,6 +8,7 @@
 
 use super::hub::{FeedMessage, Hub};
 use super::{Change, ChangesPage, Source, Span};
+use crate::collections::hidden;
 use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::message::{Changes, Consistency, Failure, RefusalCode, Scan};
 use std::convert::Infallible;
@@ -63,6 +64,8 @@ pub(super) struct ShardWatcher<S> {
     pub(super) keyspace: KeyspaceId,
     pub(super) shard: ShardId,
     pub(super) span: Span,
+    /// Whether the watch drops the pages of Redis collections, so that they need not be read.
+    pub(super) skips_pages: bool,
     pub(super) out: mpsc::Sender<Update>,
 }
 
@@ -188,7 +191,10 @@ impl<S: Source> ShardWatcher<S> {
             if !page.rows.is_empty() {
                 self.deliver(page.rows.into_iter().map(row).collect(), None).await?;
             }
-            match page.next {
+            match page
+                .next
+                .and_then(|next| if self.skips_pages { hidden::cursor_past(&scan, next) } else { Some(next) })
+            {
                 Some(next) => scan = scan.resumed(next),
                 None => return Ok(page.revision),
             }

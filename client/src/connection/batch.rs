@@ -2,6 +2,7 @@
 
 use super::{Connection, Request, RequestOptions, RequestTarget, Response, StoredRow};
 use crate::check::Check;
+use crate::collections::hidden::check_write;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_proto::codec;
@@ -104,6 +105,23 @@ impl Connection {
         ops: &[Op],
         options: &RequestOptions,
     ) -> Result<BatchOutcome, Failure> {
+        if options.hides_pages {
+            ops.iter().try_for_each(|op| op.value().map_or(Ok(()), |value| check_write(op.key(), value)))?;
+        }
+        let mut outcome = self.batch_stored(keyspace, ops, options).await?;
+        if options.hides_pages && outcome.rows.iter().flatten().any(StoredRow::is_root) {
+            Box::pin(self.whole_batch_rows(keyspace, ops, &mut outcome.rows, options)).await?;
+        }
+        Ok(outcome)
+    }
+
+    /// Like [`Connection::batch`], on the rows as they are stored.
+    pub(crate) async fn batch_stored(
+        &self,
+        keyspace: KeyspaceId,
+        ops: &[Op],
+        options: &RequestOptions,
+    ) -> Result<BatchOutcome, Failure> {
         let head = |_, id| codec::encode(&Batch { keyspace, ops: ops.iter().map(Op::borrowed).collect(), id });
         let mut request = Request::new(Kind::Batch, keyspace, RequestTarget::Ops(ops), &head);
         if ops.iter().any(|op| matches!(op, Op::PutUntil { .. })) {
@@ -135,7 +153,7 @@ impl Connection {
         });
         let mut in_flight = FuturesUnordered::new();
         for ops in batches.values() {
-            in_flight.push(self.batch(keyspace, ops, options));
+            in_flight.push(self.batch_stored(keyspace, ops, options));
         }
         let mut result = Ok(());
         while let Some(outcome) = in_flight.next().await {

@@ -55,16 +55,36 @@ impl Connection {
         options: &RequestOptions,
         on_row: &mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send),
     ) -> Result<(), Failure> {
+        let mut roots = Vec::new();
+        let mut on_stored = |index: usize, read: RowRead| {
+            if options.hides_pages && read.row.as_ref().is_some_and(StoredRow::is_root) {
+                roots.push((index, read));
+                return Ok(());
+            }
+            on_row(index, read)
+        };
+        self.get_many_stored(keyspace, keys, with_expiry, options, &mut on_stored).await?;
+        for (index, read) in roots {
+            on_row(index, Box::pin(self.whole_read((keyspace, &keys[index]), read, with_expiry, options)).await?)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Connection::get_many`], but returns the rows as they are stored.
+    pub(crate) async fn get_many_stored(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[Bytes],
+        with_expiry: bool,
+        options: &RequestOptions,
+        on_row: &mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send),
+    ) -> Result<(), Failure> {
         let remaining = match options.consistency {
             Consistency::Linearizable if keys.len() > 1 => self.get_by_shard(keyspace, keys, options, on_row).await?,
             _ => (0..keys.len()).collect(),
         };
-        let get = |index: usize| async move {
-            match with_expiry {
-                true => (index, self.get_with_expiry(keyspace, &keys[index], options).await),
-                false => (index, self.get(keyspace, &keys[index], options).await),
-            }
-        };
+        let get =
+            |index: usize| async move { (index, self.get_stored(keyspace, &keys[index], with_expiry, options).await) };
         let (mut remaining, mut in_flight) = (remaining.into_iter(), FuturesUnordered::new());
         let mut concurrency = ReadConcurrency::of(&self.0);
         loop {

@@ -13,11 +13,13 @@ use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Kind, ShardId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 /// Time after which a caller should retry while the balancer has no map or stops, in milliseconds.
 const RETRY_MS: u32 = 100;
+/// Maximum number of large Redis collections that are read as one value at the same time.
+const LARGE_COLLECTIONS_MAX: usize = 2;
 
 /// The state that the clones of an in-process connection share.
 #[derive(Debug)]
@@ -25,13 +27,21 @@ pub(crate) struct InProcess {
     pub(crate) balancer: Arc<dyn LocalBalancer>,
     pub(crate) write_ids: WriteIds,
     pub(crate) watches: Arc<Hub>,
+    /// Permits to read a large Redis collection as one value.
+    pub(crate) large_collections: Semaphore,
     /// Counts requests, to use the links to a node in turn.
     requests: AtomicUsize,
 }
 
 impl InProcess {
     pub(crate) fn new(balancer: Arc<dyn LocalBalancer>) -> Self {
-        Self { balancer, write_ids: WriteIds::default(), watches: Arc::default(), requests: AtomicUsize::new(0) }
+        Self {
+            balancer,
+            write_ids: WriteIds::default(),
+            watches: Arc::default(),
+            large_collections: Semaphore::new(LARGE_COLLECTIONS_MAX),
+            requests: AtomicUsize::new(0),
+        }
     }
 
     /// Returns the cached map, or [`Failure::Busy`] if none has been read yet.

@@ -64,6 +64,8 @@ pub struct RequestOptions {
     /// The epoch of the map in which the keyspace was looked up by name. If set, a get or a write fails with [`Failure::Aborted`] once
     /// the keyspace was swapped with another one. Only for front ends.
     pub resolved_at: Option<Epoch>,
+    /// Whether a large Redis collection is one row: see [`crate::collections`]. Otherwise its root and its pages are rows like any other.
+    pub hides_pages: bool,
 }
 
 impl RequestOptions {
@@ -82,6 +84,7 @@ impl RequestOptions {
             causal_token: BTreeMap::new(),
             caller: Caller::Trusted,
             resolved_at: None,
+            hides_pages: false,
         }
     }
 

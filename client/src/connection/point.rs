@@ -1,13 +1,15 @@
 //! Requests for one row.
 
 use super::{Connection, Request, RequestOptions, RequestTarget, Response};
+use crate::collections::hidden::check_write;
+use crate::collections::whole::Root;
 use bytes::Bytes;
 use shkv_proto::codec;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{
     Change, ChangeDone, ChangeOp, Condition, Consistency, Failure, Get, GetDone, GetWithExpiryDone, Write, WriteDone,
 };
-use shkv_proto::{KeyspaceId, Kind, ShardId};
+use shkv_proto::{Frame, KeyspaceId, Kind, ShardId};
 use std::time::Duration;
 
 /// A row without its key.
@@ -20,6 +22,11 @@ pub struct StoredRow {
 }
 
 impl StoredRow {
+    /// Returns whether the value is the root of a large Redis collection.
+    pub(crate) fn is_root(&self) -> bool {
+        Root::of(&self.value).is_some()
+    }
+
     pub(crate) fn with_key(self, key: Bytes) -> Row {
         Row { key, version: self.version, value: self.value }
     }
@@ -74,29 +81,64 @@ pub struct ChangeOutcome {
 
 impl Connection {
     /// Reads one row.
-    pub async fn get(&self, keyspace: KeyspaceId, key: &[u8], options: &RequestOptions) -> Result<RowRead, Failure> {
-        let head = |consistency, _| codec::encode(&Get { keyspace, key, consistency });
-        let request = Request::new(Kind::Get, keyspace, RequestTarget::Key(key), &head);
-        let Response { head, tail, shard }: Response<GetDone> = self.call(&request, options).await?;
-        self.observe(shard, head.revision);
-        let row = head.version.map(|version| StoredRow { version, value: tail });
-        Ok(RowRead { row, shard, revision: head.revision, consistency: Some(head.consistency), expires: None, now: 0 })
-    }
-
-    /// Reads one row and its expiry.
-    pub async fn get_with_expiry(
+    pub fn get(
         &self,
         keyspace: KeyspaceId,
         key: &[u8],
         options: &RequestOptions,
+    ) -> impl Future<Output = Result<RowRead, Failure>> {
+        self.read(keyspace, key, false, options)
+    }
+
+    /// Reads one row and its expiry.
+    pub fn get_with_expiry(
+        &self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        options: &RequestOptions,
+    ) -> impl Future<Output = Result<RowRead, Failure>> {
+        self.read(keyspace, key, true, options)
+    }
+
+    async fn read(
+        &self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        with_expiry: bool,
+        options: &RequestOptions,
+    ) -> Result<RowRead, Failure> {
+        let read = self.get_stored(keyspace, key, with_expiry, options).await?;
+        if options.hides_pages && read.row.as_ref().is_some_and(StoredRow::is_root) {
+            return Box::pin(self.whole_read((keyspace, key), read, with_expiry, options)).await;
+        }
+        Ok(read)
+    }
+
+    /// Reads one row as it is stored.
+    pub(crate) async fn get_stored(
+        &self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        with_expiry: bool,
+        options: &RequestOptions,
     ) -> Result<RowRead, Failure> {
         let head = |consistency, _| codec::encode(&Get { keyspace, key, consistency });
-        let request = Request::new(Kind::GetWithExpiry, keyspace, RequestTarget::Key(key), &head);
-        let Response { head, tail, shard } = self.call(&request, options).await?;
-        let GetWithExpiryDone { version, revision, expires, now } = head;
-        self.observe(shard, revision);
-        let row = version.map(|version| StoredRow { version, value: tail });
-        Ok(RowRead { row, shard, revision, consistency: None, expires, now })
+        let kind = if with_expiry { Kind::GetWithExpiry } else { Kind::Get };
+        let request = Request::new(kind, keyspace, RequestTarget::Key(key), &head);
+        let decode = |frame: Frame| {
+            let shard = frame.header.shard;
+            let row = |version: Option<u64>| version.map(|version| StoredRow { version, value: frame.tail });
+            Ok(if with_expiry {
+                let GetWithExpiryDone { version, revision, expires, now } = codec::decode(&frame.head)?;
+                RowRead { row: row(version), shard, revision, consistency: None, expires, now }
+            } else {
+                let GetDone { version, revision, consistency } = codec::decode(&frame.head)?;
+                RowRead { row: row(version), shard, revision, consistency: Some(consistency), expires: None, now: 0 }
+            })
+        };
+        let read = self.call_with(&request, options, decode).await?;
+        self.observe(read.shard, read.revision);
+        Ok(read)
     }
 
     /// Writes one row. Fails with [`Failure::Condition`] if the condition does not hold.
@@ -131,6 +173,9 @@ impl Connection {
         condition: Condition<'_>,
         options: &RequestOptions,
     ) -> Result<WriteOutcome, Failure> {
+        if let Some(value) = value.as_ref().filter(|_| options.hides_pages) {
+            check_write(key, value)?;
+        }
         let kind = if value.is_some() { Kind::Put } else { Kind::Delete };
         let head = |_, id| codec::encode(&Write { keyspace, key, condition, id });
         let request =
@@ -150,6 +195,9 @@ impl Connection {
         condition: Condition<'_>,
         options: &RequestOptions,
     ) -> Result<ChangeOutcome, Failure> {
+        if options.hides_pages {
+            check_change(key, ops, values)?;
+        }
         let head = |_, id| codec::encode(&Change { keyspace, key, condition, id, ops: ops.to_vec() });
         let request =
             Request { tail: values.clone(), ..Request::new(Kind::Change, keyspace, RequestTarget::Key(key), &head) };
@@ -160,6 +208,25 @@ impl Connection {
         if done.results.len() != ops.len() || read_bytes != tail.len() as u64 {
             return Err(Failure::unknown("the row was changed, but the response does not match the operations"));
         }
-        Ok(ChangeOutcome { shard, done, values: tail })
+        let mut outcome = ChangeOutcome { shard, done, values: tail };
+        if options.hides_pages && !outcome.values.is_empty() {
+            Box::pin(self.whole_change_values((keyspace, key), ops, &mut outcome, options)).await?;
+        }
+        Ok(outcome)
     }
+}
+
+/// Checks that a client may write each value of a change.
+fn check_change(key: &[u8], ops: &[ChangeOp], values: &Bytes) -> Result<(), Failure> {
+    let mut rest = values.clone();
+    for op in ops {
+        let value = rest.split_to(rest.len().min(op.value_bytes() as usize));
+        match op {
+            ChangeOp::Set { .. } | ChangeOp::Append { .. } | ChangeOp::Splice { .. } | ChangeOp::Add { .. } => {
+                check_write(key, &value)?;
+            }
+            ChangeOp::Remove | ChangeOp::Expire { .. } | ChangeOp::Read | ChangeOp::RefusePrefix { .. } => {}
+        }
+    }
+    Ok(())
 }

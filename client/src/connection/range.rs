@@ -3,7 +3,9 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
 use super::{Connection, Request, RequestOptions, RequestTarget, Response, Transport};
-use crate::change_stream::{ChangesPage, Origin, Source, Span, Watch};
+use crate::change_stream::{Change, ChangesPage, Origin, Source, Span, Watch};
+use crate::collections::hidden;
+use crate::collections::whole::Root;
 use crate::token::Consistency;
 use shkv_proto::codec;
 use shkv_proto::limits::REMOVED_ROWS_MAX;
@@ -40,6 +42,24 @@ pub(crate) fn check_progress(scan: &Scan, next: Option<&Vec<u8>>) -> Result<(), 
 impl Connection {
     /// Reads one page of a range, from one shard or the whole keyspace. The consistency is that of `options`.
     pub async fn scan(&self, scan: &Scan, shard: Option<ShardId>, options: &RequestOptions) -> Result<Page, Failure> {
+        let mut page = self.scan_stored(scan, shard, options).await?;
+        if options.hides_pages && hidden::are_skipped(&scan.start, scan.end.as_deref()) {
+            page.rows.retain(|row| !hidden::is_page_row(&row.key));
+            page.next = page.next.and_then(|next| hidden::cursor_past(scan, next));
+        }
+        if options.hides_pages && page.rows.iter().any(|row| Root::of(&row.value).is_some()) {
+            return Box::pin(self.whole_page(scan, page, options)).await;
+        }
+        Ok(page)
+    }
+
+    /// Like [`Connection::scan`], but returns the rows as they are stored.
+    pub(crate) async fn scan_stored(
+        &self,
+        scan: &Scan,
+        shard: Option<ShardId>,
+        options: &RequestOptions,
+    ) -> Result<Page, Failure> {
         let head = |consistency, _| codec::encode(&Scan { consistency, ..scan.clone() });
         let target = shard.map_or(RequestTarget::Range(scan), RequestTarget::Shard);
         let request = Request::new(Kind::Scan, scan.keyspace, target, &head);
@@ -57,21 +77,22 @@ impl Connection {
     /// Like [`Connection::count`], with any consistency. A shard counts in steps of limited size; `options` is called for each.
     pub(crate) async fn count_in_steps(
         &self,
-        mut scan: Scan,
+        scan: Scan,
         shard: Option<ShardId>,
         options: impl Fn() -> RequestOptions,
     ) -> Result<u64, Failure> {
+        let mut parts = if options().hides_pages { hidden::visible_parts(scan) } else { vec![scan] };
         let mut rows = 0;
-        loop {
+        while let Some(scan) = parts.pop() {
             let head = |consistency, _| codec::encode(&Scan { consistency, ..scan.clone() });
             let target = shard.map_or(RequestTarget::Range(&scan), RequestTarget::Shard);
             let request = Request::new(Kind::Count, scan.keyspace, target, &head);
             let Response { head, .. }: Response<CountDone> = self.call(&request, &options()).await?;
             check_progress(&scan, head.next.as_ref())?;
             rows += head.rows;
-            let Some(next) = head.next else { return Ok(rows) };
-            scan = scan.resumed(next);
+            parts.extend(head.next.map(|next| scan.resumed(next)));
         }
+        Ok(rows)
     }
 
     /// Scans all keys of a partitioned keyspace, and returns the parts of `count` shards with similar numbers of rows. `options` is called
@@ -97,6 +118,23 @@ impl Connection {
     /// Deletes the rows of a range page by page. Starts new pages only during the first half of the time until the deadline, so that the
     /// last page has the second half to complete. If a page fails after rows were deleted, returns `Ok` with the key from which to continue.
     pub async fn delete_range(&self, range: Scan, options: &RequestOptions) -> Result<RemovedRows, Failure> {
+        let keyspace = range.keyspace;
+        let skips_pages = options.hides_pages && hidden::are_skipped(&range.start, range.end.as_deref());
+        let mut removed = self.delete_rows(range, options).await?;
+        if !skips_pages || removed.next.as_ref().is_some_and(|next| next[..] < *hidden::END) {
+            return Ok(removed);
+        }
+        let options = || options.clone().with(Consistency::Linearizable);
+        match Box::pin(self.delete_unused_trees(keyspace, &options)).await {
+            Ok(()) => {}
+            Err(failure) if removed.rows == 0 => return Err(failure),
+            Err(_) => removed.next = Some(hidden::START.to_vec()),
+        }
+        Ok(removed)
+    }
+
+    /// Like [`Connection::delete_range`], but leaves the pages of deleted collections.
+    pub(crate) async fn delete_rows(&self, range: Scan, options: &RequestOptions) -> Result<RemovedRows, Failure> {
         let options = &options.clone().with(Consistency::Linearizable); // a follower may lack rows that were written before this call
         let started = Instant::now();
         let last_start = started + options.deadline.saturating_duration_since(started) / 2;
@@ -145,7 +183,11 @@ impl Source for Connection {
     }
 
     async fn page(&self, shard: ShardId, scan: Scan, timeout: Duration) -> Result<Page, Failure> {
-        Box::pin(self.scan(&scan, Some(shard), &RequestOptions::within(timeout))).await
+        Box::pin(self.scan_stored(&scan, Some(shard), &RequestOptions::within(timeout))).await
+    }
+
+    async fn whole(&self, keyspace: KeyspaceId, change: Change) -> Result<Option<Change>, Failure> {
+        Box::pin(self.whole_event(keyspace, change)).await
     }
 
     fn shards(&self, keyspace: KeyspaceId, span: &Span) -> Result<Vec<ShardId>, Failure> {

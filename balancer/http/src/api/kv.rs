@@ -173,7 +173,8 @@ async fn write_conditionally(
     options: RequestOptions,
 ) -> Result<(WriteOutcome, Condition<'static>), Failure> {
     let options = &options;
-    let linearizable = options.clone().with(Consistency::Linearizable);
+    // Only the version is needed, so the pages of a collection are not read.
+    let linearizable = RequestOptions { hides_pages: false, ..options.clone() }.with(Consistency::Linearizable);
     loop {
         let condition = match shard_condition {
             Some(condition) => condition,

@@ -235,7 +235,7 @@ async fn open(
             && routes.map().keyspaces.iter().all(|info| info.id != keyspace || info.name == name)
             && caller.check_range(routes.map(), keyspace, &range.start, range.end.as_deref()).is_ok()
     };
-    let mut watch = front.store.watch(keyspace, span, from);
+    let mut watch = front.store.watch(keyspace, span, from).hiding_pages(options.hides_pages);
     // Waits for the first event before the response starts, so that an error can still set the status.
     let first = match timeout_at(options.deadline, Box::pin(watch.next())).await {
         Ok(Ok(first)) => first,

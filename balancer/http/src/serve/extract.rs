@@ -444,7 +444,12 @@ fn options_of(headers: &HeaderMap) -> Result<RequestOptions, String> {
             return Err(format!("invalid header {CONSISTENCY}: {other:?}; expected linearizable, causal or eventual"));
         }
     };
-    Ok(RequestOptions { consistency, causal_token: token, ..RequestOptions::until(Instant::now() + timeout) })
+    Ok(RequestOptions {
+        consistency,
+        causal_token: token,
+        hides_pages: true,
+        ..RequestOptions::until(Instant::now() + timeout)
+    })
 }
 
 fn token_of(text: &str) -> Result<BTreeMap<ShardId, u64>, String> {

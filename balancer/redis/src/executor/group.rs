@@ -171,7 +171,7 @@ impl Group {
         let mut rows = RowSet::new(
             platform::unix_time().as_millis() as u64,
             platform::rng().random(),
-            Pages::with_cache(executor.cache.clone()),
+            Pages::with_cache(executor.cache.clone(), access.resolved.keyspace),
         );
         rows.is_flat_only = executor.store.balancer().level() < TREE_LEVEL;
         rows.caller = requests[0].options.caller.clone();

@@ -2,6 +2,7 @@
 
 use super::numbers::{Score, format_float};
 use bytes::{BufMut, Bytes, BytesMut};
+use shkv_client::collections::encoding::Damaged;
 use shkv_proto::message::{Failure, RefusalCode};
 
 /// Protocol version of a connection.
@@ -224,6 +225,12 @@ fn number_line(letter: u8, number: i64, out: &mut BytesMut) {
     at -= 1;
     line[at] = letter;
     out.put_slice(&line[at..]);
+}
+
+impl From<Damaged> for Reply {
+    fn from(error: Damaged) -> Self {
+        Self::error(error)
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Converts a collection or a stream of another server to rows. Pure, except for the random numbers of pages.
 
 use crate::commands::collections::contents::Contents;
-pub use crate::commands::collections::expiring::Field;
+pub use crate::commands::collections::expiring::{Field, last_field_expiry};
 use crate::commands::collections::expiring::{HashFields, stored_row};
 pub use crate::commands::stream::dump::{GroupDump, PendingEntry, StreamDump};
 pub use crate::commands::stream::id::EntryId;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 /// The value of a Redis key.
 #[derive(Clone, Debug)]
 pub enum Imported {
-    /// A flat collection of any size: see [`crate::storage::encoding::Collection`].
+    /// A collection of any size without pages: see [`shkv_client::collections::whole`].
     Flat(Bytes),
     /// A stream.
     Stream(StreamDump),
@@ -23,8 +23,7 @@ pub enum Imported {
 /// The rows that store a Redis key.
 #[derive(Clone, Debug)]
 pub struct ImportedRows {
-    /// Keys and values of hidden rows, which have no expiry. They must be written first, and in this order: the last one names the owner of
-    /// the pages, and from then on balancers delete the pages unless the root follows within half a minute.
+    /// Keys and values of hidden rows, which have no expiry. The last one names the owner of the pages.
     pub hidden: Vec<(Bytes, Bytes)>,
     /// The value of the key's own row.
     pub root: Bytes,

@@ -1,8 +1,9 @@
 //! Rows and pages in which Redis data is stored, and the keyspaces of its databases.
 
-pub mod encoding;
 pub mod import;
 pub(crate) mod names;
 pub(crate) mod rows;
 pub(crate) mod sweep;
 pub(crate) mod tree;
+
+pub use shkv_client::collections::encoding;

@@ -13,12 +13,10 @@ use crate::commands::command::Command;
 use crate::executor::{Executor, Transaction};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use shkv_client::Check;
-use shkv_client::connection::{Op, RequestOptions};
+use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::platform::{self, jitter};
-use shkv_proto::merge::Row;
-use shkv_proto::message::{Condition, Failure, Scan};
+use shkv_proto::message::{Failure, Scan};
 use shkv_proto::{KeyspaceId, keys};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,15 +37,15 @@ const RECLAIMED_FIELDS_MAX: usize = 256;
 /// Maximum number of transactions on one hash in a sweep.
 const RECLAIM_TRANSACTIONS_MAX: usize = 4_000;
 
-/// Sweeps the databases until the future is dropped.
+/// Sweeps all keyspaces, because a load or a restore can put collections into any of them. Runs until the future is dropped.
 pub(crate) async fn run(executor: &Arc<Executor>) {
     let (store, mut suspects) = (&executor.store, BTreeSet::new());
     loop {
         tokio::time::sleep(jitter(SWEEP_PAUSE)).await;
         let mut sweep = Sweep { store, executor, suspects: std::mem::take(&mut suspects), unused: &mut suspects };
         let routes = store.routes();
-        for (database, name) in DATABASES.iter().enumerate() {
-            let Some(keyspace) = routes.map().keyspace(name) else { continue };
+        for keyspace in &routes.map().keyspaces {
+            let database = DATABASES.iter().position(|name| *name == keyspace.name);
             if let Err(failure) = sweep.keyspace(keyspace.id, database).await {
                 tracing::debug!(%failure, keyspace = keyspace.name, "cannot delete unused pages");
             }
@@ -58,18 +56,21 @@ pub(crate) async fn run(executor: &Arc<Executor>) {
 struct Sweep<'a> {
     store: &'a Store,
     executor: &'a Arc<Executor>,
-    /// The trees that were unused in the last sweep. A tree is deleted when it is found unused twice, because `shkv load` may write the rows
-    /// of a collection in any order.
-    suspects: BTreeSet<(KeyspaceId, u64)>,
-    unused: &'a mut BTreeSet<(KeyspaceId, u64)>,
+    /// The trees that were unused in the last sweep. A tree is deleted when it is found unused twice, because `shkv load` writes the root
+    /// last. Until then it keeps changing the version of the owner's row.
+    suspects: BTreeSet<UnusedTree>,
+    unused: &'a mut BTreeSet<UnusedTree>,
 }
+
+/// The keyspace and the id of a tree, and the version of the row that names its owner.
+type UnusedTree = (KeyspaceId, u64, u64);
 
 fn options() -> RequestOptions {
     RequestOptions::within(REQUEST_TIMEOUT)
 }
 
 impl Sweep<'_> {
-    async fn keyspace(&mut self, keyspace: KeyspaceId, database: usize) -> Result<(), Failure> {
+    async fn keyspace(&mut self, keyspace: KeyspaceId, database: Option<usize>) -> Result<(), Failure> {
         let prefix = page::owners_prefix();
         let mut scan = Scan { rows_max: PAGE_ROWS, ..Scan::range(keyspace, prefix.clone(), keys::prefix_end(&prefix)) };
         loop {
@@ -87,22 +88,21 @@ impl Sweep<'_> {
                 })
                 .await?;
             for (row, used) in found.rows.into_iter().zip(used) {
-                let Ok(tree) = row.key[prefix.len()..].try_into().map(u64::from_be_bytes) else { continue };
+                let Some(tree) = page::tree_of_owner(&row.key) else { continue };
                 if used == Some(tree) {
                     continue;
                 }
                 if self.unused.len() < UNUSED_MAX {
-                    self.unused.insert((keyspace, tree));
+                    self.unused.insert((keyspace, tree, row.version));
                 }
-                if self.suspects.contains(&(keyspace, tree)) {
-                    match self.delete(keyspace, tree, row).await {
-                        Ok(()) | Err(Failure::Condition { .. }) => {}
-                        Err(failure) => return Err(failure),
-                    }
+                if self.suspects.contains(&(keyspace, tree, row.version)) {
+                    self.store.delete_tree(keyspace, &row, &options).await?;
                 }
             }
-            for index in expired {
-                self.reclaim(database, &owners[index]).await;
+            if let Some(database) = database {
+                for index in expired {
+                    self.reclaim(database, &owners[index]).await;
+                }
             }
             let Some(next) = found.next else { return Ok(()) };
             scan = scan.resumed(next);
@@ -122,22 +122,5 @@ impl Sweep<'_> {
                 Err(failure) => return tracing::debug!(%failure, "cannot remove expired fields"),
             }
         }
-    }
-
-    /// Deletes a tree if the row that names its owner is unchanged. RENAME writes that row, so the tree had not moved to another key when its
-    /// owner was read. No command refers to an unused tree again.
-    async fn delete(&self, keyspace: KeyspaceId, tree: u64, owner: Row) -> Result<(), Failure> {
-        let check = Op::Check { key: owner.key.clone(), condition: Check::Version(owner.version) };
-        self.store.batch(keyspace, &[check], &options()).await?;
-        let prefix = page::pages_prefix(tree);
-        let mut from = Some(prefix.clone());
-        while let Some(start) = from {
-            from = self
-                .store
-                .delete_range(Scan::range(keyspace, start, keys::prefix_end(&prefix)), &options())
-                .await?
-                .next;
-        }
-        self.store.delete(keyspace, &owner.key, Condition::Always, &options()).await.map(drop)
     }
 }

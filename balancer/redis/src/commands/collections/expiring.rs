@@ -80,6 +80,12 @@ pub(crate) fn first_field_expiry(value: &Bytes) -> Option<u64> {
     Header::in_value(value).map(|(header, _)| header.first)
 }
 
+/// Returns the time at which a value expires as a whole, if it is a hash in which all fields expire.
+#[must_use]
+pub fn last_field_expiry(value: &Bytes) -> Option<u64> {
+    Header::in_value(value).map(|(header, _)| header.last).filter(|last| *last != NEVER)
+}
+
 /// Converts a row that has the expiry of its key to the form in which it is stored.
 pub(crate) fn stored_row(row: Row) -> Row {
     let Some((header, at)) = Header::in_value(&row.value) else { return row };

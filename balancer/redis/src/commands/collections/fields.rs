@@ -5,11 +5,8 @@ use crate::storage::encoding::{Damaged, Items};
 use crate::storage::tree::{self, Item, Pages, Tree};
 use bytes::Bytes;
 use indexmap::{IndexMap, IndexSet};
+use shkv_client::collections::whole::NAME_HASH_BYTES;
 use shkv_proto::hashing::key_hash;
-
-/// Bytes of a name's hash with which its key in a tree starts. The hash is the cursor of a scan, and JavaScript clients represent integers
-/// exactly only up to 53 bits.
-const HASH_BYTES: usize = 6;
 
 /// Names and values.
 #[derive(Clone, Debug)]
@@ -22,12 +19,12 @@ pub(crate) enum Fields {
 
 /// Returns the position of a name in a scan. Its highest bit is 0, so that other keys of the tree can follow all names.
 pub(super) fn cursor_of(name: &[u8]) -> u64 {
-    key_hash(name) >> (65 - 8 * HASH_BYTES)
+    key_hash(name) >> (65 - 8 * NAME_HASH_BYTES)
 }
 
 /// Returns the smallest key in a tree whose name has this position in a scan.
 fn key_at(cursor: u64) -> Vec<u8> {
-    cursor.to_be_bytes()[8 - HASH_BYTES..].to_vec()
+    cursor.to_be_bytes()[8 - NAME_HASH_BYTES..].to_vec()
 }
 
 /// Returns the key of a name in a tree: the name's hash, then the name.
@@ -39,7 +36,7 @@ pub(super) fn hashed(name: &[u8]) -> Bytes {
 
 /// Returns the name and the value of an item whose key is [`hashed`] after a prefix.
 pub(super) fn unhashed(Item { key, value }: Item, prefix_bytes: usize) -> (Bytes, Bytes) {
-    (key.slice((prefix_bytes + HASH_BYTES).min(key.len())..), value)
+    (key.slice((prefix_bytes + NAME_HASH_BYTES).min(key.len())..), value)
 }
 
 /// Returns about `count` items from `cursor` on, and the next cursor, or 0 at the end. It scans the keys that are [`hashed`] after `prefix`,
@@ -50,7 +47,7 @@ pub(super) fn scan_tree(
     length: usize,
     (cursor, count): (u64, usize),
 ) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
-    let rank = |cursor: u64| match cursor >> (8 * HASH_BYTES) {
+    let rank = |cursor: u64| match cursor >> (8 * NAME_HASH_BYTES) {
         0 => tree.rank(&[prefix, &key_at(cursor)].concat()).map(|rank| rank.min(length)),
         _ => Ok(length),
     };

@@ -9,6 +9,7 @@ use crate::resp::reply::Reply;
 use crate::storage::encoding::{Damaged, Items};
 use crate::storage::tree::{self, Item, Pages, Tree};
 use bytes::Bytes;
+use shkv_client::collections::whole::scored_member;
 use std::ops::Range;
 
 /// Start of the keys that are sorted by score. It is greater than the key of every member: see [`cursor_of`].
@@ -190,10 +191,9 @@ impl SortedMembers for Sorted {
 
     fn slice(&self, indexes: Range<usize>) -> Result<Vec<(Bytes, Score)>, Reply> {
         let length = self.len();
-        let member = |Item { key, value }| {
-            let ordinal = u64::from_be_bytes(*key.get(1..).and_then(<[u8]>::first_chunk).ok_or(Damaged)?);
-            let number = f64::from_bits(if ordinal >> 63 == 1 { ordinal ^ 1 << 63 } else { !ordinal });
-            Ok((key.slice(9..), Score::new(if value.is_empty() { number } else { -0.0 })))
+        let member = |item| {
+            let (score, member) = scored_member(&item).ok_or(Damaged)?;
+            Ok((member, Score::new(score)))
         };
         self.0
             .items(length + indexes.start.min(length)..length + indexes.end.min(length))?

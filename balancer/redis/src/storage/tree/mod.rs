@@ -7,7 +7,6 @@
 //! Operations do no I/O. One that needs a page which is not loaded records that in [`Pages`] and fails; the executor loads the page and
 //! evaluates the command again. Nodes are split when they are too large and removed when they are empty, but never merged.
 
-pub(crate) mod page;
 mod pages;
 
 use crate::resp::reply::Reply;
@@ -17,6 +16,7 @@ pub(crate) use page::Item;
 use page::{Child, Link, Node, PageVersion};
 pub(crate) use pages::{PageCache, Pages};
 use rand::RngExt;
+pub(crate) use shkv_client::collections::page;
 use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
 use std::ops::Range;
@@ -269,33 +269,6 @@ impl Tree {
 pub(crate) fn all<T>(results: impl Iterator<Item = Result<T, Reply>>) -> Result<Vec<T>, Reply> {
     let results: Vec<_> = results.collect();
     results.into_iter().collect()
-}
-
-impl Child {
-    fn changed(separator: Bytes, number: Option<u64>, node: Node) -> Self {
-        Self { separator, count: node.count(), link: Link::Changed { number, node: Box::new(node) } }
-    }
-
-    /// Splits a changed child into children of similar weight, about `weight_max` at most. The first keeps the page number. Each inner
-    /// node keeps at least two entries, so that the height stays logarithmic with large separators.
-    fn split(self, weight: impl Fn(&Node, usize) -> usize, weight_max: usize) -> Vec<Self> {
-        let Link::Changed { number, mut node } = self.link else { return vec![self] };
-        let total: usize = (0..node.width()).map(|at| weight(&node, at)).sum();
-        let (target, width_min) = (total / total.div_ceil(weight_max).max(1), if node.height() == 0 { 1 } else { 2 });
-        let (mut pieces, mut sum) = (Vec::new(), 0);
-        for at in (width_min..node.width()).rev() {
-            sum += weight(&node, at);
-            let is_full = sum >= target || sum + weight(&node, at - 1) > weight_max;
-            if total > weight_max && is_full && node.width() - at >= width_min {
-                let (separator, piece) = node.split_off(at);
-                pieces.push(Self::changed(separator, None, piece));
-                sum = 0;
-            }
-        }
-        pieces.push(Self::changed(self.separator, number, *node));
-        pieces.reverse();
-        pieces
-    }
 }
 
 /// Returns the child that contains a place, and the number of items before that child.

@@ -3,6 +3,7 @@
 use super::page::{Node, PageVersion};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use shkv_proto::KeyspaceId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -11,6 +12,9 @@ const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Memory for an entry of a decoded node, besides its key and value.
 const ENTRY_BYTES: usize = 64;
 
+/// A page in the cache. A root that was copied to another keyspace must not find the pages of the original.
+type CacheKey = (KeyspaceId, PageVersion);
+
 /// Recently used pages. A version of a page never changes, so nothing has to be invalidated.
 #[derive(Debug, Default)]
 pub(crate) struct PageCache(Mutex<Generations>);
@@ -18,28 +22,28 @@ pub(crate) struct PageCache(Mutex<Generations>);
 /// When `young` has half of the memory, it replaces `old`.
 #[derive(Debug, Default)]
 struct Generations {
-    young: BTreeMap<PageVersion, Arc<Node>>,
+    young: BTreeMap<CacheKey, Arc<Node>>,
     young_bytes: usize,
-    old: BTreeMap<PageVersion, Arc<Node>>,
+    old: BTreeMap<CacheKey, Arc<Node>>,
 }
 
 impl PageCache {
-    fn get(&self, version: PageVersion) -> Option<Arc<Node>> {
+    fn get(&self, key: CacheKey) -> Option<Arc<Node>> {
         let mut generations = self.0.lock();
-        if let Some(node) = generations.young.get(&version) {
+        if let Some(node) = generations.young.get(&key) {
             return Some(node.clone());
         }
-        let node = generations.old.remove(&version)?;
+        let node = generations.old.remove(&key)?;
         drop(generations);
-        self.insert(version, node.clone());
+        self.insert(key, node.clone());
         Some(node)
     }
 
-    fn insert(&self, version: PageVersion, node: Arc<Node>) {
+    fn insert(&self, key: CacheKey, node: Arc<Node>) {
         let bytes = node.bytes() + node.width() * ENTRY_BYTES;
         let mut generations = self.0.lock();
         generations.young_bytes += bytes;
-        generations.young.insert(version, node);
+        generations.young.insert(key, node);
         if generations.young_bytes > CACHE_BYTES_MAX / 2 {
             let young = std::mem::take(&mut generations.young);
             generations.young_bytes = 0;
@@ -56,7 +60,7 @@ pub(crate) struct Pages(Arc<Mutex<PageTable>>);
 
 #[derive(Debug, Default)]
 struct PageTable {
-    cache: Option<Arc<PageCache>>,
+    cache: Option<(Arc<PageCache>, KeyspaceId)>,
     loaded: BTreeMap<PageVersion, Arc<Node>>,
     /// Pages that were needed but are not loaded, each with the id of its tree.
     missing: BTreeMap<PageVersion, u64>,
@@ -71,9 +75,10 @@ struct PageTable {
 }
 
 impl Pages {
-    /// Returns pages that are also looked up in a cache.
-    pub(crate) fn with_cache(cache: Arc<PageCache>) -> Self {
-        Self(Arc::new(Mutex::new(PageTable { cache: Some(cache), ..PageTable::default() })))
+    /// Returns pages that are also looked up in a cache, if their keyspace exists.
+    pub(crate) fn with_cache(cache: Arc<PageCache>, keyspace: Option<KeyspaceId>) -> Self {
+        let cache = keyspace.map(|keyspace| (cache, keyspace));
+        Self(Arc::new(Mutex::new(PageTable { cache, ..PageTable::default() })))
     }
 
     /// Returns a page, or records that it is missing.
@@ -83,7 +88,7 @@ impl Pages {
         if let Some(node) = table.loaded.get(&version).or_else(|| table.created.get(&version)) {
             return Some(node.clone());
         }
-        let cached = table.cache.as_ref().and_then(|cache| cache.get(version));
+        let cached = table.cache.as_ref().and_then(|(cache, keyspace)| cache.get((*keyspace, version)));
         match &cached {
             Some(node) => drop(table.loaded.insert(version, node.clone())),
             None => drop(table.missing.insert(version, tree)),
@@ -94,7 +99,7 @@ impl Pages {
     /// Adds a page that was read from its row.
     pub(crate) fn load(&self, version: PageVersion, node: Node) {
         let (mut table, node) = (self.0.lock(), Arc::new(node));
-        table.cache.iter().for_each(|cache| cache.insert(version, node.clone()));
+        table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), node.clone()));
         table.loaded.insert(version, node);
     }
 
@@ -145,7 +150,7 @@ impl Pages {
     pub(crate) fn cache_created(&self) {
         let table = &mut *self.0.lock();
         for (version, node) in std::mem::take(&mut table.created) {
-            table.cache.iter().for_each(|cache| cache.insert(version, node.clone()));
+            table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), node.clone()));
         }
     }
 

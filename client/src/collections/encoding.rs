@@ -5,9 +5,8 @@
 //! a sorted set, each member is preceded by its score, a big-endian IEEE 754 double; members are sorted by score, then by bytes.
 //!
 //! From feature level 3 on, a larger collection, every stream and every hash with expiring fields is a *tree*: the type byte is 16 higher,
-//! and the root of the tree follows. Its format is described in `tree/page.rs` and `collections/expiring.rs`.
+//! and the root of the tree follows. Its format is described in `page.rs`, and in the Redis front end's `expiring.rs`.
 
-use crate::resp::reply::Reply;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// First bytes of every collection. No UTF-8 text starts with them.
@@ -65,18 +64,20 @@ impl CollectionType {
     }
 
     /// Returns the start of a value that holds a tree of this type.
-    pub(crate) fn tree_prefix(self) -> BytesMut {
+    #[must_use]
+    pub fn tree_prefix(self) -> BytesMut {
         [&MARK[..], &[self as u8 | TREE_FLAG]].concat()[..].into()
     }
 }
 
 /// Returns the encoded root if a value holds a tree.
-pub(crate) fn tree_in(value: &Bytes) -> Option<Bytes> {
+#[must_use]
+pub fn tree_in(value: &Bytes) -> Option<Bytes> {
     CollectionType::of(value).filter(|_| value[MARK.len()] & TREE_FLAG != 0).map(|_| value.slice(MARK.len() + 1..))
 }
 
 /// Appends an LEB128 varint.
-pub(crate) fn put_varint(mut number: u64, out: &mut BytesMut) {
+pub fn put_varint(mut number: u64, out: &mut BytesMut) {
     while number >= 0x80 {
         out.put_u8(number as u8 | 0x80);
         number >>= 7;
@@ -85,13 +86,13 @@ pub(crate) fn put_varint(mut number: u64, out: &mut BytesMut) {
 }
 
 /// Appends bytes, prefixed with their length.
-pub(crate) fn put_item(item: &[u8], out: &mut BytesMut) {
+pub fn put_item(item: &[u8], out: &mut BytesMut) {
     put_varint(item.len() as u64, out);
     out.put_slice(item);
 }
 
 /// Removes and returns what [`put_varint`] has appended.
-pub(crate) fn take_varint(rest: &mut Bytes) -> Result<u64, Damaged> {
+pub fn take_varint(rest: &mut Bytes) -> Result<u64, Damaged> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let byte = rest.try_get_u8().map_err(|_| Damaged)?;
@@ -104,7 +105,7 @@ pub(crate) fn take_varint(rest: &mut Bytes) -> Result<u64, Damaged> {
 }
 
 /// Removes and returns what [`put_item`] has appended.
-pub(crate) fn take_item(rest: &mut Bytes) -> Result<Bytes, Damaged> {
+pub fn take_item(rest: &mut Bytes) -> Result<Bytes, Damaged> {
     let length = take_varint(rest)?;
     if length > rest.len() as u64 { Err(Damaged) } else { Ok(rest.split_to(length as usize)) }
 }
@@ -113,12 +114,6 @@ pub(crate) fn take_item(rest: &mut Bytes) -> Result<Bytes, Damaged> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the value starts like a collection, but is corrupt")]
 pub struct Damaged;
-
-impl From<Damaged> for Reply {
-    fn from(error: Damaged) -> Self {
-        Self::error(error)
-    }
-}
 
 /// Iterator over the items of a flat collection, without copying them.
 #[derive(Clone, Debug)]

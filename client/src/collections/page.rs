@@ -5,13 +5,14 @@
 //! prefixed with their length; lengths and counts are LEB128 varints; other numbers have 8 bytes, big-endian. A page is a row that holds
 //! its stamp and a node.
 
-use crate::HIDDEN_PREFIX;
-use crate::storage::encoding::{Damaged, put_item, put_varint, take_item, take_varint};
+use super::encoding::{Damaged, put_item, put_varint, take_item, take_varint};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
 
+/// Start of the keys of the Redis front end's internal rows. No UTF-8 text starts with it.
+pub const HIDDEN_PREFIX: &[u8] = b"\xff\xffshkv";
 /// Maximum height of a tree. It limits the recursion if a root is forged.
 const HEIGHT_MAX: u8 = 48;
 /// Maximum number of items below a child, so that sums cannot overflow.
@@ -22,31 +23,31 @@ const SHARED_HASH_BITS: u32 = 10;
 
 /// An entry of a leaf. The items of a list have empty keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Item {
-    pub(crate) key: Bytes,
-    pub(crate) value: Bytes,
+pub struct Item {
+    pub key: Bytes,
+    pub value: Bytes,
 }
 
 /// A node. Inner nodes are never empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Node {
+pub enum Node {
     Leaf(Vec<Item>),
     Inner { height: u8, children: Vec<Child> },
 }
 
 /// An entry of an inner node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Child {
+pub struct Child {
     /// Greater than all keys of earlier children, and not greater than any key of this child. It has no meaning in the first child.
-    pub(super) separator: Bytes,
+    pub separator: Bytes,
     /// Number of items below the child.
-    pub(super) count: usize,
-    pub(super) link: Link,
+    pub count: usize,
+    pub link: Link,
 }
 
 /// Where the node of a child is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Link {
+pub enum Link {
     /// In a page.
     Stored(PageVersion),
     /// In memory. `number` is the page that it will replace.
@@ -55,13 +56,13 @@ pub(super) enum Link {
 
 /// One version of a page. Each write of a page draws a new random stamp, so a version identifies its content and can be cached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct PageVersion {
-    pub(crate) number: u64,
-    pub(crate) stamp: u64,
+pub struct PageVersion {
+    pub number: u64,
+    pub stamp: u64,
 }
 
 impl Node {
-    pub(super) fn height(&self) -> u8 {
+    pub fn height(&self) -> u8 {
         match self {
             Self::Leaf(_) => 0,
             Self::Inner { height, .. } => *height,
@@ -69,7 +70,7 @@ impl Node {
     }
 
     /// Returns the number of items in and below the node.
-    pub(super) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         match self {
             Self::Leaf(items) => items.len(),
             Self::Inner { children, .. } => children.iter().map(|child| child.count).sum(),
@@ -77,7 +78,7 @@ impl Node {
     }
 
     /// Returns the number of entries.
-    pub(super) fn width(&self) -> usize {
+    pub fn width(&self) -> usize {
         match self {
             Self::Leaf(items) => items.len(),
             Self::Inner { children, .. } => children.len(),
@@ -85,7 +86,7 @@ impl Node {
     }
 
     /// Returns the approximate encoded size of an entry.
-    pub(super) fn entry_bytes(&self, at: usize) -> usize {
+    pub fn entry_bytes(&self, at: usize) -> usize {
         match self {
             Self::Leaf(items) => items[at].key.len() + items[at].value.len() + 2,
             Self::Inner { children, .. } => children[at].separator.len() + 19,
@@ -93,12 +94,12 @@ impl Node {
     }
 
     /// Returns the approximate encoded size.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         (0..self.width()).map(|at| self.entry_bytes(at)).sum()
     }
 
     /// Removes the entries from `at` on, and returns their separator and their node. `at` must be inside the node, and not 0.
-    pub(super) fn split_off(&mut self, at: usize) -> (Bytes, Self) {
+    pub fn split_off(&mut self, at: usize) -> (Bytes, Self) {
         match self {
             Self::Leaf(items) => {
                 let (left, right) = (&items[at - 1].key, &items[at].key);
@@ -112,7 +113,7 @@ impl Node {
     }
 
     /// Appends the encoded node. All children must be stored.
-    pub(super) fn encode(&self, out: &mut BytesMut) {
+    pub fn encode(&self, out: &mut BytesMut) {
         out.put_u8(self.height());
         match self {
             Self::Leaf(items) => {
@@ -136,7 +137,7 @@ impl Node {
     }
 
     /// Decodes a node. Its keys and values share the memory of `rest`.
-    pub(super) fn decode(mut rest: Bytes) -> Result<Self, Damaged> {
+    pub fn decode(mut rest: Bytes) -> Result<Self, Damaged> {
         let height = rest.try_get_u8().ok().filter(|height| *height <= HEIGHT_MAX).ok_or(Damaged)?;
         if height == 0 {
             let mut items = Vec::new();
@@ -158,7 +159,7 @@ impl Node {
     }
 
     /// Decodes the value of a page's row. Returns `None` if it holds another version.
-    pub(crate) fn of_page(mut value: Bytes, version: PageVersion) -> Result<Option<Self>, Damaged> {
+    pub fn of_page(mut value: Bytes, version: PageVersion) -> Result<Option<Self>, Damaged> {
         if value.try_get_u64().map_err(|_| Damaged)? == version.stamp {
             Self::decode(value).map(Some)
         } else {
@@ -167,28 +168,72 @@ impl Node {
     }
 }
 
+impl Child {
+    /// Returns a child in memory. `number` is the page that it will replace.
+    pub fn changed(separator: Bytes, number: Option<u64>, node: Node) -> Self {
+        Self { separator, count: node.count(), link: Link::Changed { number, node: Box::new(node) } }
+    }
+
+    /// Splits a changed child into children of similar weight, about `weight_max` at most. The first keeps the page number. Each inner
+    /// node keeps at least two entries, so that the height stays logarithmic with large separators.
+    pub fn split(self, weight: impl Fn(&Node, usize) -> usize, weight_max: usize) -> Vec<Self> {
+        let Link::Changed { number, mut node } = self.link else { return vec![self] };
+        let total: usize = (0..node.width()).map(|at| weight(&node, at)).sum();
+        let (target, width_min) = (total / total.div_ceil(weight_max).max(1), if node.height() == 0 { 1 } else { 2 });
+        let (mut pieces, mut sum) = (Vec::new(), 0);
+        for at in (width_min..node.width()).rev() {
+            sum += weight(&node, at);
+            let is_full = sum >= target || sum + weight(&node, at - 1) > weight_max;
+            if total > weight_max && is_full && node.width() - at >= width_min {
+                let (separator, piece) = node.split_off(at);
+                pieces.push(Self::changed(separator, None, piece));
+                sum = 0;
+            }
+        }
+        pieces.push(Self::changed(self.separator, number, *node));
+        pieces.reverse();
+        pieces
+    }
+}
+
 /// Returns the common prefix of the rows that name the owners of trees. The id of the tree follows it, and the value is the owner's key.
-pub(crate) fn owners_prefix() -> Vec<u8> {
+pub fn owners_prefix() -> Vec<u8> {
     [HIDDEN_PREFIX, b"o"].concat()
 }
 
 /// Returns the key of the row that names the owner of a tree.
-pub(crate) fn owner_key(tree: u64) -> Bytes {
+pub fn owner_key(tree: u64) -> Bytes {
     [&owners_prefix()[..], &tree.to_be_bytes()].concat().into()
 }
 
 /// Returns the common prefix of the pages of a tree.
-pub(crate) fn pages_prefix(tree: u64) -> Vec<u8> {
+pub fn pages_prefix(tree: u64) -> Vec<u8> {
     [HIDDEN_PREFIX, b"p", &tree.to_be_bytes()].concat()
 }
 
 /// Returns the key of a page.
-pub(crate) fn page_key(tree: u64, number: u64) -> Bytes {
+pub fn page_key(tree: u64, number: u64) -> Bytes {
     [&pages_prefix(tree)[..], &number.to_be_bytes()].concat().into()
 }
 
+/// Returns the tree whose owner a row names. Reverses [`owner_key`].
+pub fn tree_of_owner(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.strip_prefix(HIDDEN_PREFIX)?.strip_prefix(b"o")?.try_into().ok()?))
+}
+
+/// Returns the tree and the number of a page. Reverses [`page_key`].
+pub fn page_of(key: &[u8]) -> Option<(u64, u64)> {
+    let (tree, number) = key.strip_prefix(HIDDEN_PREFIX)?.strip_prefix(b"p")?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*tree), u64::from_be_bytes(number.try_into().ok()?)))
+}
+
+/// Returns the key of an empty row that exists while `shkv load` writes a tree in several batches. No page has its number.
+pub fn load_marker_key(tree: u64) -> Bytes {
+    page_key(tree, 0)
+}
+
 /// Returns a random number other than 0 which, appended to `prefix`, gives a key whose hash is near `hash`.
-pub(super) fn number_near(mut prefix: Vec<u8>, hash: u64) -> u64 {
+pub fn number_near(mut prefix: Vec<u8>, hash: u64) -> u64 {
     let (at, mut number) = (prefix.len(), platform::rng().random_range(1..u64::MAX / 2));
     prefix.resize(at + 8, 0);
     // Each attempt succeeds with a probability of 2^-SHARED_HASH_BITS.
