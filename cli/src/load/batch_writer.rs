@@ -1,16 +1,22 @@
-//! Writes rows in concurrent batches, and keeps the order of the rows of each key. Batches contain only puts, which are idempotent,
+//! Writes rows in concurrent batches, and keeps the order of the rows of each key. Batches only set values, which is idempotent,
 //! so they are retried even after an unknown outcome.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock, waits before another try")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::args::{Global, Output};
 use crate::load::Input;
 use crate::load::line_reader::LinePosition;
+use crate::load::paged_export::PagedExport;
+use crate::load::row_writes::{put_collection, put_rows};
 use crate::rows::row_format::Row;
 use crate::terminal::outcome::CliError;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use shkv_client::{Client, Error, Keyspace};
+use shkv_net::platform;
+use shkv_server::REDIS_DATABASES;
+use shkv_server::redis_collections::{CollectionType, FLAT_BYTES_MAX, TREE_LEVEL};
+use shkv_server::redis_import::last_field_expiry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
@@ -22,12 +28,8 @@ const BATCH_ROWS: usize = 2_000;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of batches in flight.
 const IN_FLIGHT_MAX: usize = 8;
-/// Maximum number of attempts to write rows.
-const ATTEMPTS_MAX: u32 = 12;
-/// Initial delay before a retry; it doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay before a retry.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Size from which a batch is sent only when no other one is in flight, in bytes.
+const ALONE_BYTES_MIN: usize = 16 << 20;
 /// Interval at which the progress file is written.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// Maximum time to live of a row: a hundred years.
@@ -45,6 +47,13 @@ pub struct BatchWriter {
     client: Client,
     keyspace: Keyspace,
     timeout: Duration,
+    /// Whether Redis clients can use the keyspace.
+    is_database: bool,
+    /// The cluster's feature level, once a large collection has needed it.
+    level: Option<u32>,
+    export: PagedExport,
+    /// Position before the first line that belongs to `export`.
+    resumable_until: Option<LinePosition>,
     next_batch: NextBatch,
     in_flight: JoinSet<(u64, Result<(), Error>)>,
     in_flight_keys: BTreeSet<Bytes>,
@@ -62,6 +71,8 @@ pub struct BatchWriter {
 #[derive(Default)]
 struct NextBatch {
     rows: BatchRows,
+    /// Keys of the rows that get pages.
+    paged: BTreeSet<Bytes>,
     bytes: usize,
     lines: u64,
     end: LinePosition,
@@ -83,6 +94,10 @@ impl BatchWriter {
             client,
             keyspace,
             timeout: global.timeout,
+            is_database: REDIS_DATABASES.contains(&&global.keyspace[..]),
+            level: None,
+            export: PagedExport::default(),
+            resumable_until: None,
             next_batch: NextBatch::default(),
             in_flight: JoinSet::new(),
             in_flight_keys: BTreeSet::new(),
@@ -102,11 +117,20 @@ impl BatchWriter {
         (self.rows, self.acked_position)
     }
 
+    /// Returns the position from which another load can continue this one.
+    pub fn resume_position(&self) -> LinePosition {
+        self.resumable_until.filter(|until| until.offset < self.acked_position.offset).unwrap_or(self.acked_position)
+    }
+
     /// Loads all lines. If a line is malformed, first loads all rows before it.
     pub async fn write_all(&mut self, input: &mut Input) -> Result<(), CliError> {
         let mut position = input.start;
         let error = loop {
-            match input.lines.next().and_then(|line| line.map(|row| self.check(row)).transpose()) {
+            let line = input.lines.next().and_then(|line| line.map(|row| self.check(row)).transpose());
+            if self.export.is_used() {
+                self.resumable_until.get_or_insert(position);
+            }
+            match line {
                 Ok(None) => break None,
                 Ok(Some(Some(row))) => self.add(row, input.lines.at()).await?,
                 Ok(Some(None)) => {}
@@ -115,7 +139,7 @@ impl BatchWriter {
             position = input.lines.at();
             if self.progress_written.elapsed() > PROGRESS_EVERY {
                 self.progress_written = Instant::now();
-                input.save_progress(self.acked_position);
+                input.save_progress(self.resume_position());
             }
         };
         self.send().await?;
@@ -123,6 +147,9 @@ impl BatchWriter {
             self.wait_for_batch().await?;
         }
         self.acked_position = position;
+        if error.is_none() {
+            self.report_incomplete(input);
+        }
         let error_text = |error| match self.rows {
             0 => format!("line {}: {error}", position.lines + 1),
             rows => format!("line {}: {error}; the {rows} rows before it are loaded", position.lines + 1),
@@ -130,8 +157,21 @@ impl BatchWriter {
         error.map_or(Ok(()), |error| Err(CliError::Usage(error_text(error))))
     }
 
-    /// Checks a row against the size limits before it joins a batch, so that an error can name its line.
-    fn check(&self, row: Option<Row>) -> Result<Option<Row>, String> {
+    /// Reports the collections of which the input has only some rows.
+    fn report_incomplete(&self, input: &Input) {
+        for key in self.export.incomplete_keys() {
+            let reason = "it is a Redis collection whose pages are missing in the input, or have changed during the export; \
+                          export it again with this release";
+            input.warnings.omit(key, reason);
+        }
+        if let count @ 1.. = self.export.trees_without_root() {
+            input.warnings.add(format!("skipped the pages of {count} Redis collections that are not in the input"));
+        }
+    }
+
+    /// Returns the row to write for a line, if any. Checks the size limits before it joins a batch, so that an error can name its line.
+    fn check(&mut self, row: Option<Row>) -> Result<Option<Row>, String> {
+        let row = row.map_or(Ok(None), |row| self.export.add(row))?;
         let limits = self.client.limits();
         let Some((key, value, _)) = &row else { return Ok(None) };
         let too_large = |part, bytes: usize, max| format!("the {part} is {bytes} bytes; the limit is {max}");
@@ -141,7 +181,7 @@ impl BatchWriter {
         if key.len() > limits.key_bytes_max as usize {
             return Err(too_large("key", key.len(), limits.key_bytes_max));
         }
-        if value.len() > limits.value_bytes_max as usize {
+        if value.len() > limits.value_bytes_max as usize && CollectionType::of(value).is_none() {
             return Err(too_large("value", value.len(), limits.value_bytes_max));
         }
         Ok(row)
@@ -152,8 +192,18 @@ impl BatchWriter {
         if self.next_batch.bytes + bytes > BATCH_BYTES {
             self.send().await?;
         }
+        let key = Bytes::from(key);
+        let value = Bytes::from(value);
+        // The expiries of fields are points in time, and the row of a hash must not outlive its last field.
+        let fields_ms = last_field_expiry(&value).map(|at| at.saturating_sub(platform::unix_time().as_millis() as u64));
+        let expires_in_ms = expires_in_ms.into_iter().chain(fields_ms).min();
         let expires = expires_in_ms.map(|ms| Instant::now() + Duration::from_millis(ms.min(EXPIRY_MS_MAX)));
-        self.next_batch.rows.insert(key.into(), (value.into(), expires)); // the last row of a key in a batch replaces earlier ones
+        if self.needs_pages(&value).await? {
+            self.next_batch.paged.insert(key.clone());
+        } else {
+            self.next_batch.paged.remove(&key);
+        }
+        self.next_batch.rows.insert(key, (value, expires)); // the last row of a key in a batch replaces earlier ones
         self.next_batch.bytes += bytes;
         self.next_batch.lines += 1;
         self.next_batch.end = end;
@@ -163,13 +213,26 @@ impl BatchWriter {
         Ok(())
     }
 
+    /// Returns whether a value is a Redis collection that is stored as a tree. Where Redis clients cannot use it, one row is simpler.
+    async fn needs_pages(&mut self, value: &[u8]) -> Result<bool, Error> {
+        let bytes_max = if self.is_database { FLAT_BYTES_MAX } else { self.client.limits().value_bytes_max as usize };
+        if value.len() <= bytes_max || CollectionType::of(value).is_none() {
+            return Ok(false);
+        }
+        if self.level.is_none() {
+            self.level = Some(feature_level(&self.client).await?);
+        }
+        Ok(self.level >= Some(TREE_LEVEL))
+    }
+
     /// Sends the collected rows as soon as fewer than [`IN_FLIGHT_MAX`] batches are in flight and none of them has one of these keys.
     async fn send(&mut self) -> Result<(), CliError> {
-        let NextBatch { rows, lines, end, .. } = std::mem::take(&mut self.next_batch);
+        let NextBatch { rows, paged, bytes, lines, end } = std::mem::take(&mut self.next_batch);
         if rows.is_empty() {
             return Ok(());
         }
-        while self.in_flight.len() >= IN_FLIGHT_MAX || rows.keys().any(|key| self.in_flight_keys.contains(key)) {
+        let in_flight_max = if bytes >= ALONE_BYTES_MIN { 1 } else { IN_FLIGHT_MAX };
+        while self.in_flight.len() >= in_flight_max || rows.keys().any(|key| self.in_flight_keys.contains(key)) {
             self.wait_for_batch().await?;
         }
         let keys: Vec<Bytes> = rows.keys().cloned().collect();
@@ -177,7 +240,7 @@ impl BatchWriter {
         let number = self.first_batch + self.sent.len() as u64;
         self.sent.push_back(SentBatch { keys, rows: lines, end, done: false });
         let (keyspace, timeout) = (self.keyspace.clone(), self.timeout);
-        self.in_flight.spawn(async move { (number, put_all(&keyspace, rows, timeout).await) });
+        self.in_flight.spawn(async move { (number, put_all(&keyspace, rows, &paged, timeout).await) });
         Ok(())
     }
 
@@ -203,16 +266,35 @@ impl BatchWriter {
     }
 }
 
-/// Writes rows with one concurrent batch for each shard, which is cheaper than a batch across shards.
-async fn put_all(keyspace: &Keyspace, rows: BatchRows, timeout: Duration) -> Result<(), Error> {
-    let mut by_shard: BTreeMap<Option<u32>, Vec<_>> = BTreeMap::new();
-    for (key, row) in rows {
-        by_shard.entry(keyspace.shard_of(&key)).or_default().push((key, row));
+/// Returns the feature level of the cluster.
+pub async fn feature_level(client: &Client) -> Result<u32, Error> {
+    match client.feature_level(None).await {
+        Ok(found) => Ok(found.level),
+        Err(Error::Refused { .. }) => Ok(1), // the first release does not know the request
+        Err(error) => Err(error),
     }
+}
+
+/// Writes rows with one concurrent batch for each shard, which is cheaper than a batch across shards. Each key in `paged` has its own.
+async fn put_all(
+    keyspace: &Keyspace,
+    rows: BatchRows,
+    paged: &BTreeSet<Bytes>,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let mut by_shard: BTreeMap<Option<u32>, Vec<_>> = BTreeMap::new();
     let mut parts = JoinSet::new();
+    for (key, row) in rows {
+        if paged.contains(&key) {
+            let keyspace = keyspace.clone();
+            parts.spawn(async move { put_collection(&keyspace, (key, row), timeout).await });
+        } else {
+            by_shard.entry(keyspace.shard_of(&key)).or_default().push((key, row));
+        }
+    }
     for rows in by_shard.into_values() {
         let keyspace = keyspace.clone();
-        parts.spawn(async move { put_shard_rows(&keyspace, &rows, timeout).await });
+        parts.spawn(async move { put_rows(&keyspace, &rows, timeout).await });
     }
     let mut result = Ok(());
     while let Some(joined) = parts.join_next().await {
@@ -222,42 +304,6 @@ async fn put_all(keyspace: &Keyspace, rows: BatchRows, timeout: Duration) -> Res
         }
     }
     result
-}
-
-/// Writes rows atomically. Makes up to [`ATTEMPTS_MAX`] attempts; a refusal is not retried.
-async fn put_shard_rows(
-    keyspace: &Keyspace,
-    rows: &[(Bytes, (Bytes, Option<Instant>))],
-    timeout: Duration,
-) -> Result<(), Error> {
-    let time_left = |at: &Instant| at.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-    let mut tries = 0;
-    loop {
-        let done = match rows {
-            // A single row may exceed the size limit of a batch.
-            [(key, (value, None))] => keyspace.put(key, value.clone()).deadline(timeout).await.map(drop),
-            [(key, (value, Some(at)))] => {
-                keyspace.put(key, value.clone()).ttl(time_left(at)).deadline(timeout).await.map(drop)
-            }
-            rows => {
-                let empty = keyspace.batch().deadline(timeout);
-                let put = |batch: shkv_client::Batch, (key, (value, expires)): &(Bytes, (Bytes, Option<Instant>))| {
-                    let batch = batch.put(key, value.clone());
-                    match expires {
-                        Some(at) => batch.ttl(time_left(at)),
-                        None => batch,
-                    }
-                };
-                rows.iter().fold(empty, put).await.map(drop)
-            }
-        };
-        let Err(error) = done else { return Ok(()) };
-        tries += 1;
-        if matches!(error, Error::Refused { .. }) || tries == ATTEMPTS_MAX {
-            return Err(error);
-        }
-        tokio::time::sleep((PAUSE_MIN * (1 << (tries - 1).min(8))).min(PAUSE_MAX)).await;
-    }
 }
 
 /// Creates a progress bar, which is hidden unless standard error is a terminal and the output is text.

@@ -8,8 +8,8 @@ use crate::terminal::sizes;
 use std::io::{BufRead, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Maximum length of a line: the largest value with every byte escaped as a JSON control character, and a margin.
-const LINE_BYTES_MAX: u64 = 100 << 20;
+/// Maximum length of a line: the largest Redis collection that `range` prints, in base64, and a margin.
+const LINE_BYTES_MAX: u64 = 400 << 20;
 /// Maximum number of bytes after a malformed first line that are inspected to guess the format of the file.
 const AHEAD_BYTES_MAX: usize = 4 << 10;
 

@@ -5,12 +5,14 @@
 pub mod batch_writer;
 pub mod line_reader;
 pub mod load_progress;
+mod paged_export;
+mod row_writes;
 pub mod sources;
 pub mod text_input;
 
 use crate::args::{Format, Global, Load, Output};
 use crate::connection::{connect, with_cause};
-use crate::load::batch_writer::BatchWriter;
+use crate::load::batch_writer::{BatchWriter, feature_level};
 use crate::load::line_reader::{LinePosition, RowReader};
 use crate::load::load_progress::{Identity, Progress, with_suffix};
 use crate::load::sources::{ConvertedLines, Warnings, csv, etcd, redis, resp};
@@ -35,20 +37,17 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     let (client, keyspace) = connect(global).await?;
     let file = match file {
         Some(file) => file,
-        None => match client.feature_level(None).await {
-            Ok(found) => open_input(&args, found.level)?,
-            Err(shkv_client::Error::Refused { .. }) => open_input(&args, 1)?, // the first release does not know the request
-            Err(error) => return Err(CliError::Client(error)),
-        },
+        None => open_input(&args, feature_level(&client).await.map_err(CliError::Client)?)?,
     };
     let began = Instant::now();
     let mut input = Input::new(file, &args, &client, global)?;
     let mut writer = BatchWriter::new(client.clone(), keyspace, global, &input);
     let result = writer.write_all(&mut input).await;
+    let resume_position = writer.resume_position();
     let (rows, position) = writer.finish();
     match &result {
         Ok(()) => input.remove_progress(),
-        Err(_) => input.save_progress(position),
+        Err(_) => input.save_progress(resume_position),
     }
     let (warnings, omitted) = input.warnings.take();
     for warning in input.lines.warning().map(str::to_owned).into_iter().chain(warnings) {
@@ -122,8 +121,8 @@ pub struct Input {
     pub start: LinePosition,
     /// Size of the input in bytes, if it is a file that needs neither decompression nor conversion.
     pub bytes: Option<u64>,
-    /// Warnings of the conversion to lines.
-    warnings: Warnings,
+    /// Warnings about rows that were changed or omitted.
+    pub warnings: Warnings,
     /// Whether the text is identical to the bytes of the file.
     is_plain: bool,
     progress: Option<ProgressFile>,

@@ -7,6 +7,7 @@ use crate::rows::row_format::row_json;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, hint_not_found, is_terminal, print_result};
 use serde_json::json;
+use shkv_client::collections::whole::Root;
 use shkv_client::{Error, KeyRange, Keyspace, RefusalCode, Row, Rows};
 use shkv_proto::keys::bound_after;
 use std::os::unix::ffi::OsStrExt;
@@ -80,7 +81,15 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
                 return with_cause(&client, global, None, Err(error)).await;
             }
         };
-        for (row, expires_in_ms) in page {
+        for stored in page {
+            let (row, expires_in_ms) = match whole_row(stored, &keyspace, global).await {
+                Ok(Some(row)) => row,
+                Ok(None) => continue,
+                Err(error) => {
+                    out.flush()?;
+                    return with_cause(&client, global, None, Err(error)).await;
+                }
+            };
             if global.output == Output::Json && count > 0 {
                 out.bytes(b",")?;
             }
@@ -104,7 +113,7 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
 }
 
 /// Reads the next keys of a scan, then their rows, each with its time to live in milliseconds. Returns `None` at the end. Omits rows
-/// that were deleted since the scan.
+/// that were deleted since the scan. Of a large Redis collection it returns only the root, so that memory stays bounded.
 async fn page_with_expiry(
     keys: &mut Rows,
     keyspace: &Keyspace,
@@ -121,6 +130,7 @@ async fn page_with_expiry(
         return Ok(None);
     }
     *scanned += page.len() as u64;
+    let keyspace = keyspace.with_pages();
     let read = || keyspace.get_many(&page).consistency(global.consistency.into());
     let rows = match read().with_expiry().await {
         // The first release does not support expiry.
@@ -130,6 +140,19 @@ async fn page_with_expiry(
         rows => rows?,
     };
     Ok(Some(rows.into_iter().flatten().map(|row| (row.row, ttl_ms(row.expiry))).collect()))
+}
+
+/// Replaces the root of a large Redis collection by the whole value. Returns `None` if the key was deleted since.
+async fn whole_row(
+    stored: (Row, Option<u64>),
+    keyspace: &Keyspace,
+    global: &Global,
+) -> Result<Option<(Row, Option<u64>)>, Error> {
+    if Root::of(&stored.0.value).is_none() {
+        return Ok(Some(stored));
+    }
+    let whole = keyspace.get(&stored.0.key).consistency(global.consistency.into()).with_expiry().await?;
+    Ok(whole.map(|whole| (whole.row, ttl_ms(whole.expiry))))
 }
 
 /// Prints a row in the chosen format.
