@@ -366,13 +366,18 @@ impl<'a> Planner<'a> {
     /// Returns the report of a shard's leader. Returns `None` if another replica reports a higher term, because that leader is deposed.
     fn leader_report(&self, shard: &ShardInfo) -> Option<LeaderReport<'a>> {
         let reported = self.reported_replicas.get(&shard.id)?;
-        let is_relevant =
-            |status: &ReplicaStatus| status.leads || shard.replicas.iter().any(|replica| replica.id == status.replica);
-        let candidates = reported.iter().filter(|(_, status)| is_relevant(status));
-        let (node, status) = candidates.max_by_key(|(_, status)| (status.term, status.leads))?;
-        let group = status.group.as_ref().filter(|_| status.leads)?;
+        let (node, status) =
+            reported.iter().filter(|(_, status)| status.leads).max_by_key(|(_, status)| status.term)?;
         let ReplicaStatus { replica, term, committed, .. } = **status;
-        Some(LeaderReport { node: *node, replica, term, committed, group })
+        let leader = LeaderReport { node: *node, replica, term, committed, group: status.group.as_ref()? };
+        let deposes = |other: &ReplicaStatus| {
+            let Some(listed) = shard.replicas.iter().find(|listed| listed.id == other.replica) else { return false };
+            // A voter may have raised its term just before the group removed it. The leader never hears of that term.
+            let is_removed =
+                listed.role != ReplicaRole::Learner && !leader.has(listed.id) && other.committed <= committed;
+            other.term > term && !is_removed
+        };
+        (!reported.iter().any(|(_, other)| deposes(other))).then_some(leader)
     }
 
     fn has_replica(&self, node: NodeId, shard: ShardId, id: ReplicaId) -> bool {

@@ -368,6 +368,31 @@ fn dropped_shard_without_quorum_is_removed() {
 }
 
 #[test]
+fn removed_voter_with_a_higher_term_does_not_block() {
+    // The group has removed a voter that the map still lists, and that reports a higher term than the leader.
+    let is_removed_from_map = |committed_ahead: u64| {
+        let mut model = Model::new(3, 1, 3);
+        model.settle();
+        let shard = model.state.map.shards.last().unwrap().id;
+        let group = model.groups.get_mut(&shard).unwrap();
+        let removed = *group.voters.iter().find(|id| Some(**id) != group.leader).unwrap();
+        group.voters.remove(&removed);
+        let (term, at) = (group.term, group.replica_nodes[&removed]);
+        let info = model.state.map.shards.last_mut().unwrap();
+        info.replicas.iter_mut().find(|replica| replica.id == removed).unwrap().role = ReplicaRole::Leaving;
+        model.report_statuses(1);
+        let replicas = &mut model.last_status.get_mut(&at).unwrap().replicas;
+        let status = replicas.iter_mut().find(|status| status.shard == shard).unwrap();
+        status.term = term + 1;
+        status.committed += committed_ahead;
+        let after = plan(&model.state, &model.observed()).after;
+        after.map.shard(shard).unwrap().replicas.iter().all(|replica| replica.id != removed)
+    };
+    assert!(is_removed_from_map(0));
+    assert!(!is_removed_from_map(1), "a replica with later entries proves that the leader is deposed");
+}
+
+#[test]
 fn leaderships_are_balanced_once() {
     let mut model = Model::new(3, 9, 3);
     model.settle();
