@@ -323,6 +323,13 @@ impl ReplicaView {
         self.time.now_ms(clock_ms)
     }
 
+    /// Returns whether a row that was visible at the shard clock `clock_ms` has expired by now. A linearizable read must not return it,
+    /// but must not hide it either before the log has advanced the shard clock: it would reappear at a leader with a slower clock.
+    #[must_use]
+    pub fn is_overdue(&self, expires: u64, clock_ms: u64) -> bool {
+        expires != NEVER && self.expires_rows() && expires <= self.now_ms(clock_ms)
+    }
+
     /// Returns whether a small page can be read without delay: most rows in memory are sorted, and the disk is not slow.
     #[must_use]
     pub fn can_read_page_now(&self) -> bool {
@@ -350,7 +357,7 @@ impl ReplicaView {
         Ok(found.map(|found| Lookup { found, revision: view.revision, is_locked, clock_ms: view.state.clock_ms }))
     }
 
-    /// Looks up several keys. Rows that are locked, large or not available without delay are marked as skipped. Replaces the contents of
+    /// Looks up several keys. Rows that are locked, large, overdue or not available without delay are marked as skipped. Replaces the contents of
     /// `values` with the values of the other rows.
     ///
     /// # Errors
@@ -367,6 +374,10 @@ impl ReplicaView {
                 return Ok(GetManyRow::Skipped);
             }
             Ok(match view.get_if_fast(key, values)? {
+                Some(Some((_, expires, None))) if self.is_overdue(expires, view.state.clock_ms) => {
+                    values.truncate(before);
+                    GetManyRow::Skipped
+                }
                 Some(Some((version, expires, None))) => {
                     let expires = Some(expires).filter(|expires| *expires != NEVER);
                     GetManyRow::Row { version, expires, value_bytes: (values.len() - before) as u32 }

@@ -15,6 +15,12 @@ pub const BATCH_OPS_MAX: usize = 10_000;
 pub const CHANGE_OPS_MAX: usize = 16;
 /// Maximum bytes of keys and values in a batch.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
+/// Feature level from which nodes accept batches up to [`LARGE_BATCH_OPS_MAX`] and [`LARGE_BATCH_BYTES_MAX`].
+pub const LARGE_BATCH_LEVEL: u32 = 4;
+/// Maximum number of operations in a large batch. The handshake does not report it: only the transactions of Redis clients need it.
+pub const LARGE_BATCH_OPS_MAX: usize = 200_000;
+/// Maximum length of the head and the tail of a large batch: 16 MiB of keys and values, and room for the encoding of their operations.
+pub const LARGE_BATCH_BYTES_MAX: usize = (16 << 20) + (7 << 18);
 /// Maximum length of a frame, without its length field of four bytes.
 pub const FRAME_BYTES_MAX: usize = 20 << 20;
 /// Time limit of the handshake.
@@ -81,6 +87,7 @@ const _: () = assert!(FRAME_BYTES_MAX >= VALUE_BYTES_MAX + KEY_BYTES_MAX + (64 <
 const _: () = assert!(FRAME_BYTES_MAX >= BATCH_BYTES_MAX + BATCH_OPS_MAX * 64);
 const _: () = assert!(FRAME_BYTES_MAX >= PAGE_BYTES_MAX + VALUE_BYTES_MAX + KEY_BYTES_MAX + PAGE_ROWS_MAX * 64);
 const _: () = assert!(FRAME_BYTES_MAX >= APPEND_BYTES_MAX + VALUE_BYTES_MAX + KEY_BYTES_MAX + (64 << 10));
+const _: () = assert!(FRAME_BYTES_MAX >= APPEND_BYTES_MAX + LARGE_BATCH_BYTES_MAX + (64 << 10));
 const _: () = assert!(HEAD_BYTES_MAX >= PAGE_BYTES_MAX + PAGE_ROWS_MAX * 64);
 const _: () = assert!(HEAD_BYTES_MAX >= BATCH_BYTES_MAX + BATCH_OPS_MAX * 64);
 const _: () = assert!(GROUP_BYTES_MAX <= APPEND_BYTES_MAX);

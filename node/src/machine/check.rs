@@ -1,10 +1,12 @@
 //! Validation of writes before they are proposed. A write that passes cannot make its log entry invalid. Pure.
 
 use super::WriteKind;
+use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
 use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{
-    BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX,
+    BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX, KEY_BYTES_MAX, LARGE_BATCH_BYTES_MAX,
+    LARGE_BATCH_LEVEL, LARGE_BATCH_OPS_MAX, VALUE_BYTES_MAX,
 };
 use shkv_proto::message::{
     Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Fence, Finish, Prepare, REVISION_JUMP_MAX,
@@ -25,7 +27,27 @@ pub enum WriteScope {
     SeveralShards,
 }
 
-/// Checks a write. `check_key_owner` returns an error if a valid key does not belong to the shard.
+/// The limits of a batch, or of its part in one shard.
+#[derive(Clone, Copy)]
+struct BatchLimits {
+    ops_max: usize,
+    /// Head and tail together.
+    bytes_max: usize,
+}
+
+impl BatchLimits {
+    /// Returns the limits that every feature level has, for this many bytes of keys and values.
+    fn with_bytes(bytes_max: usize) -> Self {
+        Self { ops_max: BATCH_OPS_MAX, bytes_max: bytes_max + BATCH_OPS_MAX * 64 }
+    }
+
+    /// Returns these limits if the feature level allows large batches.
+    fn at_level(self, level: u32) -> Self {
+        if level >= LARGE_BATCH_LEVEL { self } else { Self::with_bytes(BATCH_BYTES_MAX) }
+    }
+}
+
+/// Checks a write at the cluster's feature level. `check_key_owner` returns an error if a valid key does not belong to the shard.
 ///
 /// # Errors
 /// A refusal that names the violated limit and, in a batch, the operation. The error of `check_key_owner` if a key belongs to another
@@ -34,6 +56,7 @@ pub fn check(
     kind: WriteKind,
     head: &[u8],
     tail: &[u8],
+    level: u32,
     check_key_owner: impl Fn(KeyspaceId, &[u8]) -> Result<(), Failure>,
 ) -> Result<WriteScope, Failure> {
     let malformed = |error: CodecError| Failure::malformed(&error);
@@ -53,7 +76,8 @@ pub fn check(
         WriteKind::Batch => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             check_id(batch.id.as_ref())?;
-            check_ops(&batch.ops, head.len(), tail.len(), BATCH_BYTES_MAX)?;
+            let limits = BatchLimits { ops_max: LARGE_BATCH_OPS_MAX, bytes_max: LARGE_BATCH_BYTES_MAX };
+            check_ops(&batch.ops, head.len(), tail.len(), limits.at_level(level))?;
             let remote_ops = batch.ops.iter().filter(|op| check_key_owner(batch.keyspace, op.key()).is_err()).count();
             if remote_ops == batch.ops.len() {
                 check_key_owner(batch.keyspace, batch.ops[0].key())?;
@@ -62,7 +86,9 @@ pub fn check(
         }
         WriteKind::Prepare => {
             let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(malformed)?;
-            check_ops(&prepare.ops, head.len(), tail.len(), BATCH_BYTES_MAX)?;
+            // A larger part would wait for room in the table of locks forever.
+            let limits = BatchLimits { ops_max: LOCKED_KEYS_MAX, bytes_max: PREPARED_BYTES_MAX };
+            check_ops(&prepare.ops, head.len(), tail.len(), limits.at_level(level))?;
             prepare.ops.iter().try_for_each(|op| check_key_owner(prepare.keyspace, op.key()))?;
             Ok(WriteScope::OneShard)
         }
@@ -71,7 +97,7 @@ pub fn check(
             check_id(batch.id.as_ref())?;
             // A row may exceed the size limit of a batch. Such a row is restored in a batch with one operation.
             let bytes_max = if batch.ops.len() == 1 { VALUE_BYTES_MAX + KEY_BYTES_MAX } else { BATCH_BYTES_MAX };
-            check_ops(&batch.ops, head.len(), tail.len(), bytes_max)?;
+            check_ops(&batch.ops, head.len(), tail.len(), BatchLimits::with_bytes(bytes_max))?;
             batch.ops.iter().try_for_each(|op| check_key_owner(batch.keyspace, op.key()))?;
             Ok(WriteScope::OneShard)
         }
@@ -184,12 +210,13 @@ pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
     }
 }
 
-fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, bytes_max: usize) -> Result<(), Failure> {
-    if ops.is_empty() || ops.len() > BATCH_OPS_MAX || head_bytes + tail_bytes > bytes_max + BATCH_OPS_MAX * 64 {
+fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: BatchLimits) -> Result<(), Failure> {
+    let BatchLimits { ops_max, bytes_max } = limits;
+    if ops.is_empty() || ops.len() > ops_max || head_bytes + tail_bytes > bytes_max {
         return Err(Failure::refusal(
             RefusalCode::BatchLimits,
             format!(
-                "the batch has {} operations and {} bytes; it may have 1 to {BATCH_OPS_MAX} operations and {bytes_max} bytes",
+                "the batch has {} operations and {} bytes; it may have 1 to {ops_max} operations and {bytes_max} bytes",
                 ops.len(),
                 head_bytes + tail_bytes
             ),

@@ -14,8 +14,8 @@ use crate::rows::view::View;
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::codec;
 
-/// Minimum interval in nanoseconds between entries that are proposed only for expiry. A row may stay visible for this long after its
-/// expiry time.
+/// Minimum interval in nanoseconds between entries that are proposed only for expiry. Reads that are not linearizable may return a
+/// row for this long after its expiry time.
 const ENTRY_EVERY: u64 = 100_000_000;
 /// Number of rows that an entry without clients' writes removes: the first value if clients have not written since the last such entry,
 /// otherwise the second.

@@ -17,16 +17,18 @@ mod resharded;
 pub mod scan;
 pub mod scrub;
 
+use crate::machine::WriteKind;
 use crate::optimisation::Optimisation;
 use crate::owner::Message;
 use crate::replica_view::{Lookup, ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::{LongestWait, WaitReason};
 use crate::rows::store::StoreError;
-use crate::rows::view::OwnedRow;
+use crate::rows::view::{FastGetResult, OwnedRow};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use crate::txn::call::propose;
 use bytes::Bytes;
 use serde::Serialize;
 use shkv_proto::codec;
@@ -102,12 +104,16 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
     }
     small_value.clear();
     let term = replica_view.term();
+    let must_wait = |lookup: &Lookup<FastGetResult>| {
+        let expires = lookup.found.as_ref().map_or(NEVER, |(_, expires, _)| *expires);
+        lookup.is_locked || replica_view.is_overdue(expires, lookup.clock_ms)
+    };
     match replica_view.try_get(head.key, small_value) {
         Err(error) => reply.failed(&read_failed(&error)),
         Ok(Some(lookup))
             if Optimisation::InlineReads.is_on()
                 && is_consistent(shared, &replica_view, consistency, term, lookup.revision)
-                && (!lookup.is_locked || consistency != Consistency::Linearizable) =>
+                && (consistency != Consistency::Linearizable || !must_wait(&lookup)) =>
         {
             if let Err(failure) = replica_view.check_fence(options.routed_by) {
                 return reply.failed(&failure);
@@ -128,7 +134,7 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
     }
 }
 
-/// Handles a [`Get`] that has to wait for the disk, for the lease or for a transaction.
+/// Handles a [`Get`] that has to wait for the disk, for the lease, for a transaction or for the shard clock.
 async fn get_slow(
     shared: Arc<Shared>,
     replica_view: Arc<ReplicaView>,
@@ -148,7 +154,11 @@ async fn get_slow(
             read_blocking(move || replica_view.get(&key)).await
         }
     };
-    let state = |lookup: &Lookup<_>| ReadState { revision: lookup.revision, is_locked: lookup.is_locked };
+    let state = |lookup: &Lookup| ReadState {
+        revision: lookup.revision,
+        is_locked: lookup.is_locked,
+        first_expiry: lookup.found.as_ref().map(|row| row.expires),
+    };
     let read = read_consistent(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
     match read.await.and_then(|lookup| replica_view.check_fence(options.routed_by).map(|()| lookup)) {
         Ok(lookup) => {
@@ -235,10 +245,33 @@ pub struct ReadState {
     pub revision: u64,
     /// Whether a transaction had locked one of the rows.
     pub is_locked: bool,
+    /// The earliest expiry time of the rows, if there are any.
+    pub first_expiry: Option<u64>,
 }
 
-/// Calls `read` until its result satisfies `consistency`. A linearizable read waits for the lease, and until no transaction locks its rows.
-/// Records in `longest` what it waited for.
+/// Advances the shard clock to the current time, if a row with this expiry time is overdue. Returns whether it has done so.
+async fn expire_if_overdue(
+    shared: &Shared,
+    replica_view: &ReplicaView,
+    expires: Option<u64>,
+    deadline: Instant,
+) -> Result<bool, Failure> {
+    let Some(expires) = expires.filter(|expires| *expires != NEVER) else { return Ok(false) };
+    let clock_ms = replica_view.view.read().state.clock_ms;
+    if !replica_view.is_overdue(expires, clock_ms) {
+        return Ok(false);
+    }
+    let head = codec::encode(&replica_view.now_ms(clock_ms)).map_err(|error| Failure::malformed(&error))?;
+    match propose(shared, replica_view.shard, WriteKind::Clock, head.into(), Bytes::new(), Some(deadline)).await {
+        Ok(_) => Ok(true),
+        // The outcome of the read is certain.
+        Err(Failure::Unknown { text }) => Err(Failure::Busy { retry_after_ms: 50, text }),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Calls `read` until its result satisfies `consistency`. A linearizable read waits for the lease, until no transaction locks its rows,
+/// and until the rows that had expired when it began are invisible. Records in `longest` what it waited for.
 ///
 /// # Errors
 /// Any error of `read`; [`Failure::NotLeader`] and other reasons why the replica cannot serve the read;
@@ -265,6 +298,7 @@ pub async fn read_consistent<T, F: Future<Output = Result<T, Failure>>>(
         longest.add(wait, now.saturating_sub(since));
         since = now;
     };
+    let mut is_clock_advanced = false;
     loop {
         let mut unlocked = pin!(replica_view.unlocked.notified());
         unlocked.as_mut().enable(); // before the rows are read, so that a lock released after that is not missed
@@ -286,7 +320,12 @@ pub async fn read_consistent<T, F: Future<Output = Result<T, Failure>>>(
         if replica_view.is_retired() {
             return Err(Failure::WrongShard { epoch: shared.epoch() });
         }
-        if !state(&result).is_locked {
+        let ReadState { is_locked, first_expiry, .. } = state(&result);
+        if !is_clock_advanced && expire_if_overdue(shared, replica_view, first_expiry, deadline).await? {
+            is_clock_advanced = true;
+            continue;
+        }
+        if !is_locked {
             #[cfg(debug_assertions)]
             faults::served_read(replica_view.shard, replica_view.replica, Consistency::Linearizable, began);
             return Ok(result);

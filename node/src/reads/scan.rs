@@ -106,8 +106,7 @@ async fn closed_page(
     let limits = limits_of(&scan);
     let scan = Arc::new(scan);
     let read = || read_page(replica_view.clone(), scan.clone(), limits);
-    let state = |page: &Page| ReadState { revision: page.revisions[0], is_locked: page.is_locked };
-    read_consistent(shared, &replica_view, scan.consistency, context.deadline, longest, read, state).await
+    read_consistent(shared, &replica_view, scan.consistency, context.deadline, longest, read, state_of).await
 }
 
 /// Handles a [`Scan`] of several shards: the one in the header and those in `scan.other_shards`. Replies with one merged page.
@@ -116,6 +115,10 @@ pub fn merged_scan(shared: &Shared, shard: ShardId, scan: &Scan, reply: Reply) {
         Ok((page, revisions)) => send_page(reply, page, &revisions),
         Err(failure) => reply.failed(&failure),
     }
+}
+
+fn state_of(page: &Page) -> ReadState {
+    ReadState { revision: page.revisions[0], is_locked: page.is_locked, first_expiry: page.first_expiry }
 }
 
 fn limits_of(scan: &Scan) -> PageLimits {
@@ -222,6 +225,11 @@ fn merged(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<(Page, Vec<u64
     if page.is_locked && scan.consistency == Consistency::Linearizable {
         return Err(not_merged("a transaction has locked a key"));
     }
+    if let Some(expires) = page.first_expiry.filter(|_| scan.consistency == Consistency::Linearizable)
+        && replica_views.iter().any(|replica_view| replica_view.is_overdue(expires, 0))
+    {
+        return Err(not_merged("a row has just expired"));
+    }
     #[cfg(debug_assertions)]
     replica_views.iter().for_each(|replica_view| {
         faults::served_read(replica_view.shard, replica_view.replica, scan.consistency, began);
@@ -285,8 +293,7 @@ async fn page(
     let consistency = scan.consistency;
     let scan = Arc::new(scan);
     let read = || read_page(replica_view.clone(), scan.clone(), limits);
-    let state = |page: &Page| ReadState { revision: page.revisions[0], is_locked: page.is_locked };
-    let result = read_consistent(shared, &replica_view, consistency, deadline, longest, read, state).await;
+    let result = read_consistent(shared, &replica_view, consistency, deadline, longest, read, state_of).await;
     if matches!(result, Err(Failure::WrongShard { .. })) && resharded::is_resharded(shared, &replica_view, &scan, epoch)
     {
         return resharded::page(shared.clone(), replica_view, Arc::unwrap_or_clone(scan), limits, deadline).await;

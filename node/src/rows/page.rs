@@ -38,6 +38,8 @@ pub struct Page {
     pub next: Option<Vec<u8>>,
     /// Whether a transaction had locked a key in the key range that the page covers.
     pub is_locked: bool,
+    /// The earliest expiry time of the rows that were read from a shard.
+    pub first_expiry: Option<u64>,
     /// The revision at which each shard was read.
     pub revisions: SmallVec<[u64; SHARDS_INLINE]>,
 }
@@ -68,6 +70,10 @@ impl Page {
         self.keys.extend_from_slice(key);
         self.values.extend_from_slice(value);
         self.rows.push(PageRow { key_bytes: key.len() as u32, version, value_bytes: value.len() as u32 });
+    }
+
+    fn note_expiry(&mut self, expires: u64) {
+        self.first_expiry = Some(self.first_expiry.map_or(expires, |first| first.min(expires)));
     }
 
     /// Reserves memory for the rest of a page, assuming that all rows are as large as the first.
@@ -428,6 +434,7 @@ impl<'a> ShardRows<'a> {
             }
             self.finish_gap();
             self.skip_gaps()?;
+            page.note_expiry(stored.expires);
             page.add(
                 row.key(),
                 stored.version.max(self.source.version_min),
@@ -436,8 +443,9 @@ impl<'a> ShardRows<'a> {
             return Ok(Advanced::Row);
         };
         let advanced = match slot.visible_at(self.source.now) {
-            Slot::Live { version, value, .. } => {
+            Slot::Live { version, value, expires } => {
                 self.finish_gap();
+                page.note_expiry(expires);
                 page.add(key, version.max(self.source.version_min), if keys_only { &[] } else { &value });
                 Advanced::Row
             }

@@ -76,10 +76,10 @@ pub async fn pause_writes(
         }
         #[cfg(debug_assertions)]
         if planted(Bug::MomentInBatch) {
-            return Ok(ReadState { revision: view.revision, is_locked: false });
+            return Ok(ReadState { revision: view.revision, is_locked: false, first_expiry: None });
         }
         let is_locked = !shard_state.locks.is_empty() || !shard_state.decisions.is_empty();
-        Ok(ReadState { revision: view.revision, is_locked })
+        Ok(ReadState { revision: view.revision, is_locked, first_expiry: None })
     };
     let (consistency, mut longest) = (Consistency::Linearizable, LongestWait::default());
     let ReadState { revision, .. } =

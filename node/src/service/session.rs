@@ -261,7 +261,7 @@ impl Connection {
             WriteKind::FillRows => replica_view.check_restored_key(keyspace, key, epoch),
             _ => replica_view.check_owns_key(keyspace, key, epoch),
         };
-        match machine::check(kind, &frame.head, &frame.tail, check_key_owner) {
+        match machine::check(kind, &frame.head, &frame.tail, level, check_key_owner) {
             Ok(WriteScope::OneShard) => {}
             Ok(WriteScope::SeveralShards) => {
                 tokio::spawn(txn::run(self.shared.clone(), replica_view, frame, reply));
