@@ -92,7 +92,8 @@ impl WatchWorkload {
         };
         let client = connect(addrs).await;
         loop {
-            let mut events = client.watch(..).initial().events();
+            // Rows as they are stored, as the polls return them.
+            let mut events = client.default_keyspace().with_pages().watch(..).initial().events();
             self.history.lock().rows[client_id] = (Rows::new(), false);
             loop {
                 match events.next().await {

@@ -342,7 +342,8 @@ impl Workload {
     pub async fn read_all_rows(&self, addrs: &[String]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
         let client = connect(addrs).await;
         let from = self.now();
-        let mut rows = client.scan(..).prefix("").deadline(Duration::from_secs(30)).rows();
+        let keyspace = client.default_keyspace().with_pages(); // as the watchers see it
+        let mut rows = keyspace.scan(..).prefix("").deadline(Duration::from_secs(30)).rows();
         let mut found = BTreeMap::new();
         let mut versions = BTreeMap::new();
         while let Some(row) = rows.next().await? {
