@@ -162,7 +162,7 @@ impl KeyspaceAdmin {
     /// Checks that a keyspace has exactly the rows of its backup, and that Redis clients can read its collections.
     async fn check_restored(&self, keyspace: &Keyspace, backup: &Rows) {
         let mut found = BTreeMap::new();
-        let mut rows = keyspace.scan(..).rows();
+        let mut rows = keyspace.with_pages().scan(..).rows(); // a backup has the rows as they are stored
         loop {
             match rows.next().await {
                 Ok(Some(row)) if row.key.starts_with(NAMED_PREFIX.as_bytes()) => {}
