@@ -422,7 +422,7 @@ impl Nemesis {
             sim.net.reset_all(*follower, *leader);
         }
         cut.extend(reversed(&cut));
-        cut.iter().for_each(|(from, to)| sim.net.cut(*from, *to));
+        self.schedule(sim, 1, Action::CutLinks(cut.clone())); // a cut link would hold back the resets, too
         let until = sim.rng.random_range(300..2500);
         self.schedule(sim, until, Action::HealLinks(cut));
     }
