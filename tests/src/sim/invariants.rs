@@ -24,6 +24,8 @@ pub struct Invariants {
     /// Values that never decrease while a process runs: term, commit index, applied index, shard clock. A restart may lose what was
     /// only in memory.
     per_process: Monotonic<(String, u32, u64, &'static str)>,
+    /// The state of each replica at the last check, by host, incarnation and shard. Most checks find it unchanged.
+    last_states: BTreeMap<(usize, u64, u32), ReplicaState>,
     /// The highest term in which each replica has sent a message, by shard and replica. No restart may lose it.
     sent_terms: BTreeMap<(u64, u64), u64>,
     epochs: Monotonic<String>,
@@ -87,7 +89,12 @@ impl Invariants {
                 self.report(verdict, now);
             }
             for state in replicas {
-                self.check_replica(&process, &state, now);
+                let key = (node.host, incarnation, state.shard);
+                if self.last_states.get(&key) != Some(&state) {
+                    self.check_replica(&process, &state, now);
+                    self.last_states.insert(key, state.clone());
+                }
+                self.check_sent_term(&process, &state, now);
                 if state.may_read {
                     let (shard, leader) = (u64::from(state.shard), state.replica);
                     leases.push((state.shard, process.clone()));
@@ -163,6 +170,15 @@ impl Invariants {
         reached
     }
 
+    fn check_sent_term(&mut self, process: &str, state: &ReplicaState, now: u64) {
+        let &ReplicaState { shard, replica, term, .. } = state;
+        if let Some(sent) = self.sent_terms.get(&(u64::from(shard), replica)).filter(|sent| **sent > term) {
+            let text = format!("{process} has term {term} in shard {shard}, but has sent a message in term {sent}");
+            self.report(Verdict::Invalid(text), now);
+        }
+    }
+
+    /// Checks the invariants that depend only on the states of replicas.
     fn check_replica(&mut self, process: &str, state: &ReplicaState, now: u64) {
         let &ReplicaState { shard, replica, term, leads, committed, applied, shard_clock, .. } = state;
         if leads {
@@ -177,10 +193,6 @@ impl Invariants {
         self.report(verdict, now);
         let verdict = self.per_process.observe(&(process.to_owned(), shard, replica, "shard clock"), shard_clock);
         self.report(verdict, now);
-        if let Some(sent) = self.sent_terms.get(&(u64::from(shard), replica)).filter(|sent| **sent > term) {
-            let text = format!("{process} has term {term} in shard {shard}, but has sent a message in term {sent}");
-            self.report(Verdict::Invalid(text), now);
-        }
         if applied > committed {
             self.report(
                 Verdict::Invalid(format!("{process} has applied {applied} of shard {shard}, committed {committed}")),

@@ -217,6 +217,10 @@ impl Run {
         if !self.wait_for_recovery() {
             return;
         }
+        // The clients of the default keyspace have no part in the swaps, and would take most of the time until these are done.
+        self.workload.stop();
+        self.batches.stop();
+        self.expiry.stop();
         let swaps = self.swaps.swaps() + RECOVERY_SWAPS;
         if swap_workload::are_in(self.sim.seed) && !self.run_until(HEAL_MS_MAX, |run| run.swaps.swaps() >= swaps) {
             return self.violations.push(format!("too few swaps succeeded after the last fault: {}", self.describe()));
