@@ -1,18 +1,16 @@
 //! Simulated clusters under random faults: a fixed set of seeds, the seeds that have found a bug before, and scenarios. Planted bugs in the
-//! nodes show that the checkers find violations.
-//!
-//! If a planted bug is no longer found after a change, measure how many seeds show it (`simulate --plant NAME --count 40 --keep-going`).
-//! If the rate is unchanged, other seeds show the bug now. If it is lower, the simulation has become weaker.
+//! nodes show that the checkers find violations; `src/sim/planted.rs` lists them.
 
-use parking_lot::Mutex;
 use shkv_client::ReadMode;
 use shkv_node::inspect::Bug;
 use shkv_tests::sim::backup_workload::BACKUPS_FROM;
 use shkv_tests::sim::cluster::RAFT_ONLY_FROM;
 use shkv_tests::sim::combined::{COMBINED_FROM, Outcome};
-use shkv_tests::sim::failover::{FAULT_KINDS, leader_failure_under_writes, leader_failure_with_bug};
+use shkv_tests::sim::directed::{self, Scenario};
+use shkv_tests::sim::failover::{FAULT_KINDS, leader_failure_under_writes};
 use shkv_tests::sim::lost_history::{RESHARD_COMPLETED, reshard_after_node_and_history_loss};
 use shkv_tests::sim::lost_responses::{OUTCOME_INHERITED, retry_after_reshard};
+use shkv_tests::sim::planted::{self, Detection};
 use shkv_tests::sim::redis_workload::REDIS_FROM;
 use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
@@ -59,68 +57,8 @@ const RAFT_ONLY_SEEDS: u64 = 40;
 /// Number of threads that run seeds. Each seed runs on a single thread.
 const THREADS: usize = 2;
 
-/// Planted bugs, each with the number of seeds, starting from seed 1, within which it must be found. The comments say how many seeds show
-/// the bug. After a change to the nodes' code, a rare bug can be missed by chance.
-const PLANTED: [(Bug, u64); 32] = [
-    (Bug::LeaseTooLong, 100),
-    (Bug::AckBeforeSync, 10),       // 28 of 40
-    (Bug::VoteForgotten, 10),       // 17 of 40
-    (Bug::AppliedTwice, 10),        // 34 of 40
-    (Bug::StaleMap, 30),            // 5 of 40
-    (Bug::LogCutTooFar, 30),        // 5 of 40
-    (Bug::DeposedLeaderReads, 20),  // 27 of 40
-    (Bug::TornTail, 20),            // 12 of 40
-    (Bug::RevisionLost, 10),        // 35 of 40
-    (Bug::SyncErrorIgnored, 60),    // 8 of 100
-    (Bug::FollowerAcksEarly, 20),   // 25 of 100
-    (Bug::FlushKeepsRemoved, 20),   // 37 of 40
-    (Bug::FlushOverSnapshot, 100),  // 20 of 100
-    (Bug::MergedWithoutLease, 30),  // 14 of 100
-    (Bug::SnapshotShort, 20),       // 16 of 40
-    (Bug::SessionsLost, 20),        // 9 of 40
-    (Bug::LockLeft, 20),            // 23 of 40
-    (Bug::HalfBatch, 20),           // 24 of 40
-    (Bug::LeaseWithoutClock, 40),   // 38 of 100
-    (Bug::LeaseFromAnswer, 40),     // 2 of 40
-    (Bug::LeaseBehindLook, 30),     // 20 of 100
-    (Bug::CacheBelieved, 100),      // 1 of 30
-    (Bug::OtherRules, 5),           // 10 of 10
-    (Bug::OwnCalendar, 10),         // 12 of 24
-    (Bug::CalendarBack, 60),        // 2 of 24
-    (Bug::ExpiredUnseen, 40),       // 4 of 24
-    (Bug::ExpiriesNotSent, 40),     // 3 of 24
-    (Bug::ChangeTwice, 80),         // 1 of 24
-    (Bug::MarkTooEarly, 5),         // all
-    (Bug::ChangeLostAtFlush, 5),    // all
-    (Bug::HistoryOverSnapshot, 40), // 4 of 16
-    (Bug::UndoneTold, 5),           // all
-];
-
-/// Like `PLANTED`, for seeds with reshards.
-const PLANTED_IN_RESHARDS: [(Bug, u64); 7] = [
-    (Bug::ChangesNotInherited, 10),
-    (Bug::RemovalsNotInherited, 20),
-    (Bug::VersionsRestarted, 20),
-    (Bug::CloseSkipped, 20),
-    (Bug::OpenTooEarly, 80),
-    (Bug::EarlierAnswers, 30),
-    (Bug::EarlierRemoved, 30),
-];
-
-/// Like `PLANTED`, for seeds with backups.
-const PLANTED_IN_BACKUPS: [(Bug, u64); 1] = [(Bug::MomentInBatch, 30)];
-
-/// Like `PLANTED`, for seeds with Redis clients.
-const PLANTED_IN_REDIS: [(Bug, u64); 1] = [(Bug::ExecUnchecked, 5)];
-
-/// Like `PLANTED`, for seeds with swaps of Redis databases. About half of the seeds show each bug.
-const PLANTED_IN_SWAPS: [(Bug, u64); 2] = [(Bug::ReadsIgnoreFence, 10), (Bug::WritesIgnoreFence, 10)];
-
-/// Like `PLANTED`, for seeds with all administrative operations.
-const PLANTED_IN_COMBINED: [(Bug, u64); 1] = [(Bug::SwapKeepsVersions, 10)];
-
-/// Number of seeds within which `VoteAtOnce` must be found. This bug lets a restarted voter vote before the lease has expired.
-const VOTE_AT_ONCE_SEEDS: u64 = 10;
+/// Number of seeds of each directed scenario without a planted bug, in the long test.
+const DIRECTED_SEEDS: u64 = 3;
 
 fn failures(summary: &Summary, bug: Option<Bug>) -> String {
     let one =
@@ -187,11 +125,6 @@ fn redis_transactions_are_strictly_serializable() {
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
     assert!(summary.reached.get(REDIS_TXNS).is_some_and(|count| *count > 10 * REDIS_SEEDS), "{:#?}", summary.reached);
     assert!(summary.reached[REDIS_DELIVERIES] > 2 * REDIS_SEEDS, "{:#?}", summary.reached);
-    for (bug, within) in PLANTED_IN_REDIS {
-        let summary =
-            run_many(REDIS_FROM..REDIS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());
-        assert!(!summary.failed.is_empty(), "{bug:?} is not found within {within} seeds: {summary:?}");
-    }
 }
 
 #[test]
@@ -199,20 +132,11 @@ fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
     assert!(summary.reached.get(REDIS_SWAPS).is_some_and(|count| *count > 30 * SWAP_SEEDS), "{:#?}", summary.reached);
-    for (bug, within) in PLANTED_IN_SWAPS {
-        let summary =
-            run_many(SWAPS_FROM..SWAPS_FROM + within, THREADS, Some(bug), |summary| summary.failed.is_empty(), |_| ());
-        assert!(!summary.failed.is_empty(), "{bug:?} is not found within {within} seeds: {summary:?}");
-    }
 }
 
 #[test]
 fn reshard_keeps_the_versions_of_a_swap() {
-    let seeds = SWAPS_FROM..SWAPS_FROM + 2;
     assert_valid(&swaps_during_reshards(SWAPS_FROM, None));
-    let mut violations =
-        seeds.flat_map(|seed| swaps_during_reshards(seed, Some(Bug::RenumberingNotInherited)).violations);
-    assert!(violations.any(|text| text.contains("versions of a row are Ok")), "RenumberingNotInherited is not found");
 }
 
 #[test]
@@ -232,7 +156,6 @@ fn guarantees_hold_while_operations_overlap() {
 fn guarantees_hold_while_many_operations_overlap() {
     let summary = run_many(COMBINED_FROM..COMBINED_FROM + COMBINED_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
-    assert_found(PLANTED_IN_COMBINED.into_iter().map(|planted| (COMBINED_FROM, planted)));
 }
 
 #[test]
@@ -266,8 +189,6 @@ fn node_installing_snapshot_survives_leader_loss() {
         lost += outcome.faults.get("leader lost during snapshot installation").copied().unwrap_or_default();
     }
     assert!(lost >= 2, "only {lost} scenarios installed a snapshot");
-    let is_found = |seed| !leader_loss_during_snapshot(seed, Some(Bug::ElectionInSnapshot)).violations.is_empty();
-    assert!((1..=10).any(is_found), "ElectionInSnapshot is not found within 10 seeds");
 }
 
 #[test]
@@ -280,10 +201,6 @@ fn rolling_upgrade_raises_feature_level_last() {
         holds += outcome.faults.get("member downgraded while the feature level is held").copied().unwrap_or_default();
     }
     assert!((1..4).contains(&holds), "the feature level was held in {holds} of 4 scenarios; expected some, not all");
-    for bug in [Bug::RulesTooEarly, Bug::LevelAlone] {
-        let is_found = |seed| !rolling_upgrade(seed, Some(bug)).violations.is_empty();
-        assert!((1..=3).any(is_found), "{bug:?} is not found within 3 seeds");
-    }
 }
 
 #[test]
@@ -336,8 +253,6 @@ fn write_retried_after_a_reshard_applies_once() {
         inherited += outcome.faults.get(OUTCOME_INHERITED).copied().unwrap_or_default();
     }
     assert!(inherited >= 2, "only {inherited} retries received the outcome of their write");
-    let is_found = |seed| !retry_after_reshard(seed, Some(Bug::OutcomesNotInherited)).violations.is_empty();
-    assert!((1..=12).any(is_found), "OutcomesNotInherited is not found within 12 seeds");
 }
 
 #[test]
@@ -350,8 +265,6 @@ fn restore_neither_loses_writes_nor_repeats_ids() {
         refused += outcome.faults.get(REFUSED).copied().unwrap_or_default();
     }
     assert!(restored >= 1 && refused >= 1, "{restored} restores succeeded, {refused} were refused; expected both");
-    let is_found = |seed| !restore_beside_program(seed, Some(Bug::OpenDuringRestore)).violations.is_empty();
-    assert!((1..=12).any(is_found), "OpenDuringRestore is not found within 12 seeds");
 }
 
 #[test]
@@ -359,8 +272,6 @@ fn keyspace_stays_closed_while_a_restore_starts_over() {
     for seed in 1..=6 {
         assert_valid(&start_over_beside_program(seed, None));
     }
-    let is_found = |seed| !start_over_beside_program(seed, Some(Bug::OpenDuringRestore)).violations.is_empty();
-    assert!((1..=12).any(is_found), "OpenDuringRestore is not found within 12 seeds");
 }
 
 #[test]
@@ -387,26 +298,17 @@ fn restarted_voter_waits_for_lease_to_expire() {
         restarts += outcome.faults.get("voter restarted during lease").copied().unwrap_or_default();
     }
     assert!(restarts >= 8, "only {restarts} restarts happened during a lease");
-    let is_found = |seed| !voter_restart_during_lease(seed, Some(Bug::VoteAtOnce)).violations.is_empty();
-    assert!((1..=VOTE_AT_ONCE_SEEDS).any(is_found), "VoteAtOnce is not found within {VOTE_AT_ONCE_SEEDS} seeds");
 }
 
 #[test]
 fn crash_directly_after_a_restart_loses_nothing() {
     (0..CONFIGURATIONS).for_each(|seed| assert_valid(&crashes_after_restart(seed, None)));
-    let one_voter_one_learner = crashes_after_restart(3, Some(Bug::LeaderSendsEarly));
-    assert!(!one_voter_one_learner.violations.is_empty(), "LeaderSendsEarly is not found");
 }
 
 #[test]
 fn large_value_on_slow_link_delays_no_heartbeat() {
-    for (link, bug) in [
-        (SlowLink::ToFollowers, Bug::HeartbeatsShareLink),
-        (SlowLink::ToReturningFollower, Bug::ProbesRepeatEntries),
-        (SlowLink::FromBalancer, Bug::HeartbeatsShareLink),
-    ] {
+    for link in [SlowLink::ToFollowers, SlowLink::ToReturningFollower, SlowLink::FromBalancer] {
         assert_valid(&large_value_on_slow_link(1, link, None));
-        assert!(!large_value_on_slow_link(1, link, Some(bug)).violations.is_empty(), "{bug:?} is not found: {link:?}");
     }
 }
 
@@ -415,21 +317,17 @@ fn quorum_reads_are_right_after_a_paused_machine() {
     (1..=2).for_each(|seed| assert_valid(&paused_virtual_machine(seed, ReadMode::Quorum, None)));
     let with_leases = paused_virtual_machine(1, ReadMode::Lease, None).violations;
     assert!(with_leases.iter().any(|text| text.starts_with(STALE_READ)), "no stale read with leases: {with_leases:?}");
-    let restarted = paused_virtual_machine(1, ReadMode::Quorum, Some(Bug::LeaseBeforeReadMode));
-    assert!(!restarted.violations.is_empty(), "LeaseBeforeReadMode is not found");
 }
 
 #[test]
 fn failed_leader_delays_writes_only_briefly() {
-    (0..FAULT_KINDS).for_each(|seed| assert_valid(&leader_failure_under_writes(seed)));
-    let all_disks_stall = leader_failure_with_bug(FAULT_KINDS - 1, Bug::HeartbeatAfterSync);
-    assert!(!all_disks_stall.violations.is_empty(), "HeartbeatAfterSync is not found");
+    (0..FAULT_KINDS).for_each(|seed| assert_valid(&leader_failure_under_writes(seed, None)));
 }
 
 #[test]
 #[ignore = "takes long; .ci/run runs it"]
 fn many_failed_leaders_delay_writes_only_briefly() {
-    let reports = (FAULT_KINDS..15 * FAULT_KINDS).map(leader_failure_under_writes);
+    let reports = (FAULT_KINDS..15 * FAULT_KINDS).map(|seed| leader_failure_under_writes(seed, None));
     let failed = reports.flat_map(|report| report.violations.into_iter().map(move |text| (report.seed, text)));
     let failed: Vec<String> = failed.map(|(seed, text)| format!("{text}\n{}", scenarios_command(seed))).collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
@@ -454,57 +352,53 @@ fn any_member_may_stop_when_all_is_well() {
     }
 }
 
-#[test]
-fn wrong_reports_of_health_are_found() {
-    for (bug, first_seed) in wellness::PLANTED {
-        let mut seeds = (first_seed..).step_by(wellness::FAULT_KINDS as usize).take(10);
-        assert!(
-            seeds.any(|seed| !reports_of_health_hold(seed, Some(bug)).violations.is_empty()),
-            "{bug:?} is not found"
-        );
-    }
-}
-
-/// Returns the seed that has shown a planted bug before, from `planted.txt`.
-fn known_seed(bug: Bug) -> Option<u64> {
-    let name = format!("{bug:?}");
-    let mut lines = include_str!("planted.txt").lines().filter_map(|line| line.split_once(' '));
-    lines.find(|(planted, _)| *planted == name).and_then(|(_, seed)| seed.parse().ok())
-}
-
-/// Asserts that each planted bug is found. An item is the first seed, the bug and the number of seeds. The bug's known seed is tried first.
-/// The others are needed because a change to the nodes' code also changes what a seed does.
-fn assert_found(planted: impl Iterator<Item = (u64, (Bug, u64))> + Send) {
-    let planted = Mutex::new(planted);
-    let search = || {
-        loop {
-            let Some((from, (bug, within))) = planted.lock().next() else { return };
-            let known = known_seed(bug);
-            let seeds = known.into_iter().chain((from..from + within).filter(|seed| Some(*seed) != known));
-            let summary = run_many(seeds, 1, Some(bug), |summary| summary.failed.is_empty(), |_| ());
-            let found = summary.failed.first().map(|(seed, _)| *seed);
-            assert!(found.is_some(), "{bug:?} is not found within {within} seeds: {summary:?}");
-            if let Some(seed) = found.filter(|seed| Some(*seed) != known) {
-                println!("to find this bug with the first seed, replace its line in tests/planted.txt: {bug:?} {seed}");
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        let searches: Vec<_> = (0..THREADS).map(|_| scope.spawn(search)).collect();
-        searches.into_iter().for_each(|search| search.join().expect("a planted bug is found"));
-    });
+/// Asserts that the first seeds of a directed scenario violate no guarantee.
+fn assert_directed_valid(scenario: Scenario, seeds: u64) {
+    let summary = run_each(1..=seeds, |seed| (scenario.run)(seed, None), (THREADS, None), |_| true, |_| ());
+    assert!(summary.failed.is_empty(), "{}\nwith --directed {}", failures(&summary, None), scenario.name);
 }
 
 #[test]
-fn common_planted_bugs_are_found() {
-    assert_found(PLANTED.into_iter().filter(|(_, within)| *within <= 5).map(|planted| (1, planted)));
+fn reshard_delays_writes_only_briefly() {
+    assert_directed_valid(directed::RESHARDS_UNDER_WRITES, 2);
+}
+
+#[test]
+fn reshard_to_pinned_nodes_ends_promptly() {
+    assert_directed_valid(directed::PINNED_RESHARD, 2);
 }
 
 #[test]
 #[ignore = "takes long; .ci/run runs it"]
-fn every_planted_bug_is_found() {
-    let in_backups = PLANTED_IN_BACKUPS.map(|planted| (BACKUPS_FROM, planted));
-    let in_reshards = PLANTED_IN_RESHARDS.map(|planted| (RESHARDS_FROM, planted));
-    let planted = PLANTED.map(|planted| (1, planted)).into_iter().chain(in_reshards);
-    assert_found(planted.chain(in_backups));
+fn directed_scenarios_keep_all_guarantees() {
+    directed::ALL.into_iter().for_each(|scenario| assert_directed_valid(scenario, DIRECTED_SEEDS));
+}
+
+/// Asserts that the selected rows of the table of planted bugs find their bugs.
+fn assert_found(is_selected: impl Fn(&Detection) -> bool) {
+    let mut missed = Vec::new();
+    for bug in Bug::ALL {
+        for detection in planted::detections(bug).into_iter().filter(&is_selected) {
+            let is_found = |summary: &Summary| summary.failed.iter().any(|(_, found)| detection.is_among(found));
+            let summary = detection.run_seeds(bug, planted::SEEDS_MAX, 1, |summary| !is_found(summary));
+            if !is_found(&summary) {
+                missed.push(format!(
+                    "{bug:?} causes none of {:?} in {} seeds; see `simulate --hit-rates --plant {bug:?}`",
+                    detection.violations, summary.seeds
+                ));
+            }
+        }
+    }
+    assert!(missed.is_empty(), "{}", missed.join("\n"));
+}
+
+#[test]
+fn planted_bugs_are_found() {
+    assert_found(|detection| !detection.is_long);
+}
+
+#[test]
+#[ignore = "takes long; .ci/run runs it"]
+fn remaining_planted_bugs_are_found() {
+    assert_found(|detection| detection.is_long);
 }

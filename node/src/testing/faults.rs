@@ -7,6 +7,7 @@ use shkv_net::platform::{self, sim};
 use shkv_proto::message::{Consistency, SnapshotHead};
 use shkv_proto::{ReplicaId, ShardId};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Event: an entry was applied. Its fields are this constant, the shard, replica, index and term, and a hash of the entry.
@@ -368,7 +369,8 @@ impl Bug {
 pub(crate) async fn delay_read() {
     let Some(host) = sim::here() else { return };
     let drawn = host.seeded_draw(&[host.elapsed_ms()]);
-    if drawn.is_multiple_of(LONG_PAGE_OF) || host.has_slow_disk() {
+    let is_drawn = drawn.is_multiple_of(LONG_PAGE_OF) && host.delays_reads.load(Ordering::Relaxed);
+    if is_drawn || host.has_slow_disk() {
         tokio::time::sleep(Duration::from_millis(drawn / LONG_PAGE_OF % LONG_PAGE_MS_MAX)).await;
     }
 }
@@ -418,5 +420,5 @@ pub fn planted(bug: Bug) -> bool {
 
 /// Returns whether the simulation makes this process act as if it had lost its change history.
 pub fn has_lost_history() -> bool {
-    sim::here().is_some_and(|host| host.history_lost.load(std::sync::atomic::Ordering::Relaxed))
+    sim::here().is_some_and(|host| host.history_lost.load(Ordering::Relaxed))
 }

@@ -3,9 +3,11 @@
 use clap::Parser;
 use shkv_client::ReadMode;
 use shkv_node::inspect::Bug;
+use shkv_tests::sim::directed;
 use shkv_tests::sim::failover::leader_failure_under_writes;
 use shkv_tests::sim::lost_history::reshard_after_node_and_history_loss;
 use shkv_tests::sim::lost_responses::retry_after_reshard;
+use shkv_tests::sim::planted::{self, Detection};
 use shkv_tests::sim::repartition::repartition_under_batches;
 use shkv_tests::sim::restore::{restore_beside_program, start_over_beside_program};
 use shkv_tests::sim::run::{SeedReport, Setup, run};
@@ -48,11 +50,17 @@ struct Args {
     #[arg(long, requires = "seed")]
     scenarios: bool,
     /// Runs only the scenario in which a leader fails, and checks how long writes wait
-    #[arg(long, conflicts_with_all = ["scenarios", "plant", "trace"])]
+    #[arg(long, conflicts_with_all = ["scenarios", "trace"])]
     failover: bool,
     /// Runs only the scenario that checks what balancers report about health and readiness
     #[arg(long, conflicts_with_all = ["scenarios", "failover", "trace"])]
     health: bool,
+    /// Runs only this directed scenario
+    #[arg(long, value_parser = parse_scenario, conflicts_with_all = ["scenarios", "failover", "health", "trace"])]
+    directed: Option<directed::Scenario>,
+    /// Measures how many seeds find each planted bug, or the one given by --plant
+    #[arg(long, conflicts_with_all = ["seed", "failover", "health", "directed"])]
+    hit_rates: bool,
     /// First of many seeds. From 1099511627776 (2^40) on, nodes replicate all entries through raft-rs
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -75,15 +83,18 @@ struct Args {
 
 impl Args {
     /// Returns the flag that selects a single scenario instead of random faults.
-    fn scenario_flag(&self) -> Option<&'static str> {
-        self.failover.then_some(" --failover").or(self.health.then_some(" --health"))
+    fn scenario_flag(&self) -> Option<String> {
+        let flag = self.failover.then_some(" --failover").or(self.health.then_some(" --health"));
+        flag.map(String::from).or(self.directed.map(|scenario| format!(" --directed {}", scenario.name)))
     }
 
     fn run(&self, seed: u64, lines: bool) -> SeedReport {
         if self.failover {
-            leader_failure_under_writes(seed)
+            leader_failure_under_writes(seed, self.plant)
         } else if self.health {
             reports_of_health_hold(seed, self.plant)
+        } else if let Some(scenario) = self.directed {
+            (scenario.run)(seed, self.plant)
         } else {
             run(Setup { seed, bug: self.plant, lines })
         }
@@ -98,12 +109,48 @@ fn parse_bug(name: &str) -> Result<Bug, String> {
         .ok_or(format!("unknown bug; expected one of {}", all.join(", ")))
 }
 
+fn parse_scenario(name: &str) -> Result<directed::Scenario, String> {
+    let all = directed::ALL.map(|scenario| scenario.name);
+    let found = directed::ALL.into_iter().find(|scenario| scenario.name == name);
+    found.ok_or(format!("unknown scenario; expected one of {}", all.join(", ")))
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
     match args.seed {
         Some(seed) => run_one(&args, seed),
+        None if args.hit_rates => print_hit_rates(&args),
         None => run_seeds(&args),
     }
+}
+
+/// Prints the hit rate of each row of the table of planted bugs. Fails if one is too low.
+fn print_hit_rates(args: &Args) -> ExitCode {
+    let count = args.count.unwrap_or(planted::SEEDS_MAX);
+    let mut exit_code = ExitCode::SUCCESS;
+    for bug in Bug::ALL.into_iter().filter(|bug| args.plant.is_none_or(|wanted| wanted == *bug)) {
+        for detection in planted::detections(bug) {
+            let hits = count_hits(bug, detection, count, args.threads);
+            println!("{bug:?}: {hits} of {count} seeds");
+            if 100 * hits < planted::HIT_PERCENT_MIN * count {
+                exit_code = ExitCode::FAILURE;
+            }
+        }
+    }
+    exit_code
+}
+
+/// Returns how many of `count` seeds have the expected violation. Prints the violations that other seeds have instead.
+fn count_hits(bug: Bug, detection: Detection, count: u64, threads: usize) -> u64 {
+    let summary = detection.run_seeds(bug, count, threads, |_| true);
+    let mut hits = 0;
+    for (seed, violations) in &summary.failed {
+        match detection.is_among(violations) {
+            true => hits += 1,
+            false => println!("  seed {seed} has another violation: {}", violations[0].lines().next().unwrap_or("")),
+        }
+    }
+    hits
 }
 
 fn simulated_time(out: &mut Writer<'_>) -> std::fmt::Result {
@@ -126,7 +173,7 @@ fn run_one(args: &Args, seed: u64) -> ExitCode {
             voter_restart_during_lease(seed, args.plant),
             last_writes_reach_followers(seed),
             retry_after_reshard(seed, args.plant),
-            leader_failure_under_writes(seed),
+            leader_failure_under_writes(seed, args.plant),
             rolling_upgrade(seed, args.plant),
             reports_of_health_hold(seed, args.plant),
             repartition_under_batches(seed),

@@ -85,7 +85,8 @@ pub struct SimCluster {
     pub replace_after: Duration,
     /// The sizes with which nodes start.
     pub tuning: Tuning,
-    shards: u32,
+    /// Number of shards with which the default keyspace is created.
+    pub shards: u32,
     initial_nodes: usize,
     /// Pending provisioning requests, with the simulated millisecond at which each is carried out.
     requests: Vec<(u64, ProvisionRequest)>,
@@ -116,7 +117,7 @@ impl SimCluster {
         let mut cluster = Self {
             nodes: vec![],
             balancers: vec![],
-            running_balancers: (0..balancers).map(|_| Arc::default()).collect(),
+            running_balancers: vec![],
             clients: vec![],
             provisioner,
             replace_after: REPLACE_AFTER,
@@ -129,8 +130,8 @@ impl SimCluster {
             let name = format!("Server{number}");
             cluster.add_node(sim, name.clone(), name);
         }
-        for number in 1..=balancers {
-            cluster.balancers.push(sim.add(format!("balancer-{number}"), 1, number));
+        for _ in 0..balancers {
+            cluster.add_balancer(sim);
         }
         for number in 1..=clients {
             cluster.clients.push(sim.add(format!("client-{number}"), 2, number));
@@ -146,6 +147,14 @@ impl SimCluster {
         let process = Arc::default();
         self.nodes.push(SimNode { host, name, disk, process, instance, retired: None, disk_lost: false, refusals: 0 });
         self.nodes.len() - 1
+    }
+
+    /// Adds a host for a balancer. Returns the balancer's index.
+    pub fn add_balancer(&mut self, sim: &mut Simulator) -> usize {
+        let number = self.balancers.len() as u8 + 1;
+        self.balancers.push(sim.add(format!("balancer-{number}"), 1, number));
+        self.running_balancers.push(Arc::default());
+        self.balancers.len() - 1
     }
 
     /// Carries out the balancers' provisioning requests, each after a delay. Returns a label for each completed request.

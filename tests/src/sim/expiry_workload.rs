@@ -149,7 +149,7 @@ impl ExpiryWorkload {
     }
 
     /// Writes a row with an expiry, and overwrites it without one, before or after it has expired. The new value must not expire.
-    async fn overwrite_expiring(&self, client: &Client) {
+    pub(super) async fn overwrite_expiring(&self, client: &Client) {
         let key = format!("again/{:06}", self.number());
         let ttl = platform::rng().random_range(100..1_500);
         if client.put(&key, "briefly").ttl(ms(ttl)).await.is_err() {

@@ -48,6 +48,8 @@ const STALL_LEAD_MS: Range<u64> = 0..10;
 /// How a leader fails.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
+    /// Its process is stopped gracefully, and starts again. It transfers its leaderships first, so writes wait for no election.
+    GracefulStop,
     /// Its process is killed, so its connections are closed.
     Kill,
     /// Its process is killed and restarted at once, and killed again while it takes its leaderships back.
@@ -73,7 +75,7 @@ enum Fault {
 }
 
 /// The faults, each with the longest time that a write may wait, in milliseconds.
-const FAULTS: [(Fault, u64); 11] = [
+const FAULTS: [(Fault, u64); 12] = [
     (Fault::Kill, 600),
     (Fault::KillTwice, 600),
     (Fault::KillInTransfer, 600),
@@ -84,6 +86,7 @@ const FAULTS: [(Fault, u64); 11] = [
     (Fault::SlowDisk, 1_500),
     (Fault::Overload, 1_500),
     (Fault::KillNext, 900), // the node that has returned must catch up first, possibly by a snapshot
+    (Fault::GracefulStop, 200),
     (Fault::AllDisksStall, STALL_MS + 300),
 ];
 
@@ -92,19 +95,13 @@ pub const FAULT_KINDS: u64 = FAULTS.len() as u64;
 
 /// A leader fails while clients write; the seed selects how. No write may wait much longer than an election.
 #[must_use]
-pub fn leader_failure_under_writes(seed: u64) -> SeedReport {
-    run_scenario(seed, None, Run::run_leader_failure)
-}
-
-/// Like [`leader_failure_under_writes`], with a planted bug.
-#[must_use]
-pub fn leader_failure_with_bug(seed: u64, bug: Bug) -> SeedReport {
-    run_scenario(seed, Some(bug), Run::run_leader_failure)
+pub fn leader_failure_under_writes(seed: u64, bug: Option<Bug>) -> SeedReport {
+    run_scenario(seed, bug, Run::run_leader_failure)
 }
 
 /// What the writers and the scenario share.
 #[derive(Default)]
-struct Writers {
+pub(super) struct Writers {
     /// The longest wait in milliseconds, with the simulated time at which it ended and its writer.
     longest: Mutex<(u64, u64, usize)>,
     running: AtomicU64,
@@ -133,12 +130,7 @@ impl Run {
         if !self.stop_clients() || !self.wait_for_newest_level() {
             return;
         }
-        let writers = Arc::<Writers>::default();
-        for number in 0..WRITERS {
-            let writing = write_until_stopped(self.cluster.addrs(&self.sim), number, writers.clone());
-            self.sim.spawn_on(self.cluster.clients[0], writing);
-        }
-        self.run_until(STOP_MS_MAX, |_| writers.running.load(Ordering::Relaxed) == WRITERS as u64);
+        let writers = self.start_writers();
         (0..self.sim.rng.random_range(500..1_000)).for_each(|_| self.step());
         let leaders = replica_states(&self.sim, &self.cluster);
         let Some((leader, _)) = leaders.iter().find(|(_, state)| state.leads && state.shard != 0) else {
@@ -146,29 +138,46 @@ impl Run {
         };
         let fault_ms = self.sim.now_ms;
         self.inject(fault, *leader);
+        self.stop_writers(&writers, wait_ms_max, &format!("{fault:?} at {fault_ms} ms"));
+        self.check_all();
+    }
+
+    /// Starts clients that measure how long their writes wait.
+    pub(super) fn start_writers(&mut self) -> Arc<Writers> {
+        let writers = Arc::<Writers>::default();
+        for number in 0..WRITERS {
+            let writing = write_until_stopped(self.cluster.addrs(&self.sim), number, writers.clone());
+            self.sim.spawn_on(self.cluster.clients[0], writing);
+        }
+        self.run_until(STOP_MS_MAX, |_| writers.running.load(Ordering::Relaxed) == WRITERS as u64);
+        writers
+    }
+
+    /// Stops these clients, and checks their longest wait.
+    pub(super) fn stop_writers(&mut self, writers: &Writers, wait_ms_max: u64, context: &str) {
         writers.stop.store(true, Ordering::Relaxed);
         self.run_until(STOP_MS_MAX, |_| writers.running.load(Ordering::Relaxed) == 0);
         let (waited_ms, until_ms, writer) = *writers.longest.lock();
         if waited_ms > wait_ms_max || writers.running.load(Ordering::Relaxed) > 0 {
             let wait =
                 format!("writer {writer} waited {waited_ms} ms, until {until_ms} ms; the limit is {wait_ms_max}");
-            self.violations.push(format!("{fault:?} at {fault_ms} ms: {wait}"));
+            self.violations.push(format!("{context}: {wait}"));
         }
-        self.check_all();
     }
 
     /// Waits until all shards are complete and the cluster has the feature level of this build, at which failovers are fastest.
     pub(super) fn wait_for_newest_level(&mut self) -> bool {
-        let has_newest_level = |run: &Self| {
-            let levels = run.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());
-            levels.min() == Some(shkv_proto::message::LEVEL)
-        };
-        let is_complete =
-            self.run_until(HEAL_MS_MAX, |run| run.is_fully_replicated() && run.is_converged() && has_newest_level(run));
+        let is_complete = self
+            .run_until(HEAL_MS_MAX, |run| run.is_fully_replicated() && run.is_converged() && run.has_newest_level());
         if !is_complete {
             self.violations.push(format!("some shards lack a leader or replicas: {}", self.describe()));
         }
         is_complete
+    }
+
+    pub(super) fn has_newest_level(&self) -> bool {
+        let levels = self.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());
+        levels.min() == Some(shkv_proto::message::LEVEL)
     }
 
     /// Requests that a node leads another of its shards, and returns at a random step of the transfer.
@@ -189,6 +198,15 @@ impl Run {
             let states = replica_states(&run.sim, &run.cluster);
             states.iter().filter(|(_, state)| state.shard == shard && state.term > term).count() >= in_new_term
         });
+    }
+
+    /// Asks a node to stop, and waits until it has. [`Run::step`] starts it again.
+    fn stop_gracefully(&mut self, at: usize) {
+        let host = self.cluster.nodes[at].host;
+        self.cluster.nodes[at].process.stop.notify_one();
+        if !self.run_until(FAULT_MS, |run| !run.sim.is_running(host)) {
+            self.violations.push(format!("a node does not stop within {FAULT_MS} ms: {}", self.describe()));
+        }
     }
 
     /// Stops a node other than `at` that has replicas, and returns shortly after it has started again.
@@ -252,6 +270,7 @@ impl Run {
             run.sim.context(host).into_iter().for_each(|context| context.disk_delay_ms.store(ms, Ordering::Relaxed));
         };
         match fault {
+            Fault::GracefulStop => self.stop_gracefully(at),
             Fault::Kill => self.cluster.end_node(&mut self.sim, at, ConnectionLoss::Reset),
             Fault::KillTwice => {
                 self.cluster.end_node(&mut self.sim, at, ConnectionLoss::Reset);
@@ -289,7 +308,7 @@ impl Run {
             Fault::Freeze => self.sim.pause(host, false),
             Fault::LinksCut => self.sim.net.heal_all(),
             Fault::DiskHangs | Fault::SlowDisk => set_disk_delay(self, 0),
-            Fault::Overload | Fault::AllDisksStall => {}
+            Fault::GracefulStop | Fault::Overload | Fault::AllDisksStall => {}
         }
         (0..FAULT_MS / 2).for_each(|_| self.step()); // the node's return must not delay writes either
     }

@@ -88,6 +88,8 @@ impl Run {
             return self.violations.push(format!("the reshard does not complete: {}", self.describe()));
         }
         (0..RETRY_MS_MAX).for_each(|_| self.step());
+        // Otherwise the response to the first attempt, which the cut links have held back, would still arrive.
+        self.sim.hosts.iter().for_each(|host| self.sim.net.reset_all(host.ip, client_ip));
         self.sim.net.heal_all();
         self.run_until(RESHARD_MS_MAX, |_| counter.result.lock().is_some());
         match counter.result.lock().take() {

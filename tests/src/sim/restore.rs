@@ -37,8 +37,12 @@ pub const RESTORED: &str = "backup restored while a program runs";
 /// Label in [`SeedReport::faults`] for runs in which the restore was refused, because the program had already written.
 pub const REFUSED: &str = "restore refused because of newer rows";
 
+/// Number of consecutive seeds that cover all starts of the program: while an interrupted restore has left the keyspace closed, as soon as
+/// the keyspace exists, and a moment later.
+pub const PROGRAM_STARTS: u64 = 3;
+
 /// Restores a counter and rows, while a program increments the counter. Either the restore is refused and changes nothing, or no id is
-/// issued twice.
+/// issued twice. The seed selects when the program starts: see [`PROGRAM_STARTS`].
 #[must_use]
 pub fn restore_beside_program(seed: u64, bug: Option<Bug>) -> SeedReport {
     run_scenario(seed, bug, |run| run.run_restore(false))
@@ -133,6 +137,17 @@ async fn restore(client: &Client, start_over: bool) -> Result<(), Error> {
 }
 
 impl Run {
+    /// Leaves the keyspace closed by an interrupted restore of the backup, before its first row.
+    fn interrupt_restore(&mut self) {
+        let addrs = self.cluster.addrs(&self.sim);
+        let closed = self.start_task(async move {
+            let client = connect(&addrs).await;
+            while client.create_keyspace(KEYSPACE).shards(2).await.is_err_and(|error| error.code().is_none()) {}
+            while restoring::close(&client, KEYSPACE, "noon", 7, false).await.is_err() {}
+        });
+        self.finish_task("closing the keyspace", &closed);
+    }
+
     /// Leaves the keyspace closed, with rows of another moment. Returns whether that has succeeded.
     fn abandon_restore(&mut self) -> bool {
         let is_done = Arc::new(AtomicBool::new(false));
@@ -151,12 +166,20 @@ impl Run {
         if start_over && !self.abandon_restore() {
             return self.violations.push(format!("the first restore does not end: {}", self.describe()));
         }
+        let program_start = (!start_over).then_some(self.sim.seed % PROGRAM_STARTS);
+        let is_interrupted = program_start == Some(0);
+        if is_interrupted {
+            self.interrupt_restore();
+        }
         let shared = Arc::new(RestoreProgress::default());
         let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
         // A program that starts at once usually writes before the keyspace is closed.
-        let is_late = !start_over && self.sim.rng.random_ratio(2, 3);
+        let is_late = program_start == Some(2);
         let delay = Duration::from_millis(if is_late { self.sim.rng.random_range(1..PROGRAM_DELAY_MS_MAX) } else { 0 });
         self.sim.spawn_on(self.cluster.clients[0], async move { take_ids(connect(&addrs).await, state, delay).await });
+        if is_interrupted {
+            self.run_for(PROGRAM_DELAY_MS_MAX);
+        }
         let interrupted_after = Duration::from_millis(self.sim.rng.random_range(1..INTERRUPTED_MS_MAX));
         let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
         self.sim.spawn_on(self.cluster.clients[0], async move {

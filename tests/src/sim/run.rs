@@ -194,16 +194,9 @@ impl Run {
         }
         if swap_workload::are_in(self.sim.seed) {
             self.sim.spawn_on(self.cluster.clients[0], self.swaps.clone().reshard(self.cluster.addrs(&self.sim)));
-            for host in self.cluster.clients.clone() {
-                for addr in self.cluster.redis_addrs(&self.sim) {
-                    self.sim.spawn_on(host, self.swaps.clone().run(addr));
-                }
-            }
+            self.start_swap_clients();
         } else if redis_workload::are_in(self.sim.seed) {
-            let addrs = self.cluster.redis_addrs(&self.sim);
-            for host in self.cluster.clients.clone() {
-                self.sim.spawn_on(host, self.redis.clone().run(addrs.clone()));
-            }
+            self.start_redis_clients();
         }
         let long = if late > 0 || with_reshards { 25_000 } else { 12_000 };
         let until = self.sim.now_ms + self.sim.rng.random_range(4_000..long);
@@ -226,6 +219,21 @@ impl Run {
             return self.violations.push(format!("too few swaps succeeded after the last fault: {}", self.describe()));
         }
         self.check_all();
+    }
+
+    pub(super) fn start_redis_clients(&mut self) {
+        let addrs = self.cluster.redis_addrs(&self.sim);
+        for host in self.cluster.clients.clone() {
+            self.sim.spawn_on(host, self.redis.clone().run(addrs.clone()));
+        }
+    }
+
+    pub(super) fn start_swap_clients(&mut self) {
+        for host in self.cluster.clients.clone() {
+            for addr in self.cluster.redis_addrs(&self.sim) {
+                self.sim.spawn_on(host, self.swaps.clone().run(addr));
+            }
+        }
     }
 
     /// Waits until operations succeed again after the last fault. Returns `false` if too few do.
@@ -327,6 +335,11 @@ impl Run {
             self.step();
         }
         true
+    }
+
+    /// Runs for `ms` simulated milliseconds, or until a violation.
+    pub(super) fn run_for(&mut self, ms: u64) {
+        self.run_until(ms, |_| false);
     }
 
     /// Returns the rows of every replica by shard, with the node's name.

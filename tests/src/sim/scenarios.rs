@@ -216,10 +216,7 @@ impl Run {
     /// usual interval that would mostly be too late for this scenario.
     fn add_balancers(&mut self) {
         for _ in 0..EXTRA_BALANCERS {
-            let at = self.cluster.balancers.len();
-            let number = at as u8 + 1;
-            self.cluster.balancers.push(self.sim.add(format!("balancer-{number}"), 1, number));
-            self.cluster.running_balancers.push(Arc::default());
+            let at = self.cluster.add_balancer(&mut self.sim);
             self.cluster.start_balancer(&mut self.sim, at);
             for _ in 0..HEARTBEAT_SPACING_MS {
                 self.step();

@@ -33,7 +33,7 @@ enum Member {
 }
 
 /// Upgrades a cluster member by member. All guarantees must hold, and the feature level must rise once every member supports the new level,
-/// but not before.
+/// but not before. With an even seed, an operator holds the level for a while.
 #[must_use]
 pub fn rolling_upgrade(seed: u64, bug: Option<Bug>) -> SeedReport {
     let mut run = Run::new(Setup { seed, bug, lines: false });
@@ -62,18 +62,18 @@ impl Run {
                 self.restart(member, LEVEL);
             }
         }
-        let is_held = self.sim.rng.random_bool(0.5);
+        let is_held = self.sim.seed.is_multiple_of(2);
         if is_held && !self.set_hold(true) {
             return;
         }
         // The last member is offline for a while, and still runs the first release afterwards.
         self.cluster.end_node(&mut self.sim, *last, ConnectionLoss::Silence);
-        self.wait(OFFLINE_MS);
+        self.run_for(OFFLINE_MS);
         self.cluster.start_node(&mut self.sim, *last);
-        self.wait(PAUSE_MS.end);
+        self.run_for(PAUSE_MS.end);
         self.restart(Member::Node(*last), LEVEL);
         if is_held {
-            self.wait(HOLD_MS);
+            self.run_for(HOLD_MS);
             if self.levels().iter().any(|level| *level != FIRST) {
                 return self.violations.push("the feature level has risen although it was held".into());
             }
@@ -98,13 +98,6 @@ impl Run {
         nodes.collect()
     }
 
-    fn wait(&mut self, ms: u64) {
-        let until = self.sim.now_ms + ms;
-        while self.sim.now_ms < until && self.has_no_violations() {
-            self.step();
-        }
-    }
-
     /// Restarts a member as a process of another release.
     fn restart(&mut self, member: Member, level: u32) {
         if !self.run_until(HEAL_MS_MAX, Self::is_fully_replicated) {
@@ -123,12 +116,12 @@ impl Run {
         };
         self.sim.hosts[host].level = level;
         let (restart, pause) = (self.sim.rng.random_range(RESTART_MS), self.sim.rng.random_range(PAUSE_MS));
-        self.wait(restart);
+        self.run_for(restart);
         match member {
             Member::Node(at) => self.cluster.start_node(&mut self.sim, at),
             Member::Balancer(at) => self.cluster.start_balancer(&mut self.sim, at),
         }
-        self.wait(pause);
+        self.run_for(pause);
     }
 
     /// Holds the feature level, or lets it rise again. Returns `false` if the command fails.

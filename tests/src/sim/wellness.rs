@@ -45,7 +45,7 @@ const LOAD_PAUSE: Duration = Duration::from_millis(40);
 
 /// What goes wrong with a node.
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub(super) enum Fault {
     /// It is stopped, as in a rolling restart.
     Stopped,
     /// It and another node cannot reach each other. If there is a second balancer, the controller is on the other node's side.
@@ -75,13 +75,6 @@ const FAULTS: [Fault; 7] = [
 
 /// Number of consecutive seeds in which each fault comes first once.
 pub const FAULT_KINDS: u64 = FAULTS.len() as u64;
-
-/// The planted bugs that this scenario finds, each with the first seed that starts with a fault that shows it.
-pub const PLANTED: [(Bug, u64); 3] = [
-    (Bug::LagInEntries, Fault::SlowLinks as u64),
-    (Bug::LinksIgnored, Fault::BrokenLink as u64),
-    (Bug::ReadyWhileCutOff, Fault::CutFromBalancer as u64),
-];
 
 /// Checks what balancers report about the cluster and about themselves. The seed selects the first fault.
 #[must_use]

@@ -144,6 +144,25 @@ impl Workload {
         self.workers.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Runs a client that only scans with a limit, until [`Self::stop`]. It keeps a stale leader until that rejects a merged page.
+    pub(super) async fn run_limited_scans(self: Arc<Self>, addrs: Vec<String>) {
+        self.workers.fetch_add(1, Ordering::Relaxed);
+        let client = connect(&addrs).await;
+        while !self.stop.load(Ordering::Relaxed) {
+            self.scan_with_limit(&client, Some(SCAN_LIMIT_MAX)).await;
+            tokio::time::sleep(Duration::from_millis(platform::rng().random_range(1..READER_PAUSE_MS_MAX))).await;
+        }
+        self.workers.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Starts further clients that send their requests to random replicas.
+    pub(super) async fn add_any_replica_clients(self: Arc<Self>, addrs: Vec<String>, count: u64) {
+        self.workers.fetch_add(count, Ordering::Relaxed);
+        for _ in 0..count {
+            tokio::spawn(self.clone().run_any_replica(RawClient::new(addrs.clone())));
+        }
+    }
+
     /// Sends reads and writes to random replicas, so that a new leader gets requests at once. All replies must be linearizable.
     async fn run_any_replica(self: Arc<Self>, mut sender: RawClient) {
         while !self.stop.load(Ordering::Relaxed) {
@@ -280,11 +299,15 @@ impl Workload {
     }
 
     async fn scan(&self, client: &Client) {
+        // A scan with a limit takes another code path: the nodes merge the rows themselves.
+        let limit = platform::rng().random_bool(0.7).then(|| platform::rng().random_range(1..=SCAN_LIMIT_MAX));
+        self.scan_with_limit(client, limit).await;
+    }
+
+    async fn scan_with_limit(&self, client: &Client, limit: Option<u64>) {
         let generation = self.values.load(Ordering::Relaxed) / WRITES_PER_GENERATION;
         let (mut start, mut end) = (format!("register/{generation:06}/"), format!("register/{generation:06}0"));
         let reverse = platform::rng().random_bool(0.5);
-        // A scan with a limit takes another code path: the nodes merge the rows themselves.
-        let limit = platform::rng().random_bool(0.7).then(|| platform::rng().random_range(1..=SCAN_LIMIT_MAX));
         let from = self.now();
         let scan =
             client.scan(start.as_bytes().to_vec()..end.as_bytes().to_vec()).page_bytes(60).deadline(CALL_TIMEOUT);

@@ -39,6 +39,8 @@ pub struct Host {
     pub disk_delay_ms: AtomicU64,
     /// Whether writes to its log do not end.
     pub log_stalls: AtomicBool,
+    /// Whether some of its reads are delayed by a second or so, although the disk is not slow.
+    pub delays_reads: AtomicBool,
     /// Whether it has lost the change history of its shards, as after a restart.
     pub history_lost: AtomicBool,
     /// Crash point at which the process ends, a number defined by the simulated code; 0 for none.
@@ -68,6 +70,7 @@ impl Host {
             level,
             disk_delay_ms: AtomicU64::new(0),
             log_stalls: AtomicBool::new(false),
+            delays_reads: AtomicBool::new(true),
             history_lost: AtomicBool::new(false),
             crash_at: AtomicU64::new(0),
             slew_ppm: AtomicI64::new(0),

@@ -5,11 +5,11 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The result of a task, once it has ended.
-pub(super) type TaskResult<T> = Arc<Mutex<Option<T>>>;
+pub(in crate::sim) type TaskResult<T> = Arc<Mutex<Option<T>>>;
 
 impl Run {
     /// Starts a task on the first client's host.
-    pub(super) fn start_task<T: Send + 'static>(
+    pub(in crate::sim) fn start_task<T: Send + 'static>(
         &mut self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> TaskResult<T> {
@@ -23,7 +23,7 @@ impl Run {
     }
 
     /// Runs the simulation until a task has ended. Returns `None` after a violation, which a timeout is, too.
-    pub(super) fn finish_task<T>(&mut self, name: &str, result: &TaskResult<T>) -> Option<T> {
+    pub(in crate::sim) fn finish_task<T>(&mut self, name: &str, result: &TaskResult<T>) -> Option<T> {
         if !self.run_until(HEAL_MS_MAX, |_| result.lock().is_some()) {
             self.violations.push(format!("{name} does not end: {}", self.describe()));
         }

@@ -1,0 +1,167 @@
+//! Directed scenarios: the clients and checkers of a random cluster, with one kind of fault that is aimed at one mechanism. Most seeds of
+//! such a scenario find a [planted bug](super::planted) that random faults seldom find.
+
+mod clients;
+mod leaders;
+mod reshards;
+mod storage;
+
+use super::faults::replica_states;
+use super::run::{HEAL_MS_MAX, INITIAL_NODES, Run, SeedReport, Setup};
+use super::workload::connect;
+use shkv_client::Admin;
+use shkv_net::platform::sim::{ConnectionLoss, Link};
+use shkv_node::inspect::Bug;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
+pub use leaders::{DISCONNECTED_LEADER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
+pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
+pub use storage::{
+    CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
+};
+
+/// A simulation with the name by which `simulate --directed` selects it.
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    /// The name.
+    pub name: &'static str,
+    /// Runs a seed, with or without a planted bug.
+    pub run: fn(u64, Option<Bug>) -> SeedReport,
+}
+
+/// All directed scenarios.
+pub const ALL: [Scenario; 23] = [
+    DISCONNECTED_LEADER,
+    FROZEN_LEADER,
+    RESTARTED_VOTERS,
+    SLOW_READS,
+    TRANSFERS,
+    POWER_FAILURES,
+    FAILED_SYNCS,
+    STALLED_FOLLOWERS,
+    RESTARTED_NODE,
+    SNAPSHOTS,
+    RESTART_AFTER_SNAPSHOT,
+    CORRUPTED_LOG,
+    RESHARDS_UNDER_WRITES,
+    RESHARD_WITH_LATE_MAP,
+    LATE_TARGETS,
+    BUSY_RESHARD,
+    PINNED_RESHARD,
+    LATE_MAPS,
+    EXPIRY_OVERWRITES,
+    BACKUPS,
+    REDIS_CONFLICTS,
+    SWAPS,
+    SWAP_OF_EQUALS,
+];
+
+/// Indexes of the nodes that form the cluster.
+const NODES: Range<usize> = 0..INITIAL_NODES as usize;
+/// A change history in which no change of a scenario is evicted.
+const LARGE_HISTORY_BYTES: usize = 4 << 20;
+
+/// Calls `configure`, starts the cluster and its clients, calls `scenario`, repairs the network, and checks all guarantees.
+fn run_directed(seed: u64, bug: Option<Bug>, configure: fn(&mut Run), scenario: fn(&mut Run)) -> SeedReport {
+    let mut run = Run::new(Setup { seed, bug, lines: false });
+    configure(&mut run);
+    if run.start_cluster() {
+        run.wait_for("the cluster is complete", |run| run.is_fully_replicated() && run.has_newest_level());
+        scenario(&mut run);
+        run.sim.net.heal_all();
+        run.workload.stop_faults();
+        if run.has_no_violations() {
+            run.check_all();
+        }
+    }
+    run.into_report()
+}
+
+/// Returns the indexes of the nodes other than `at`.
+fn other_nodes(at: usize) -> Vec<usize> {
+    NODES.filter(|other| *other != at).collect()
+}
+
+/// Ends a node's process, if it has one, and starts another.
+fn restart(run: &mut Run, at: usize, loss: ConnectionLoss) {
+    run.cluster.end_node(&mut run.sim, at, loss);
+    run.cluster.start_node(&mut run.sim, at);
+}
+
+fn delay(ms: Range<u64>) -> Option<Link> {
+    Some(Link { delay_ms_min: ms.start, delay_ms_max: ms.end })
+}
+
+impl Run {
+    /// Runs until `holds` returns true. A timeout is a violation.
+    fn wait_for(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
+        if !self.run_until(HEAL_MS_MAX, holds) {
+            self.violations.push(format!("timed out waiting until {what}: {}", self.describe()));
+        }
+    }
+
+    /// Waits until every shard has a leader with a lease.
+    fn wait_for_leases(&mut self) {
+        self.wait_for("all shards have a lease", |run| {
+            let states = replica_states(&run.sim, &run.cluster);
+            let has_lease = |shard| states.iter().any(|(_, state)| state.shard == shard && state.may_read);
+            run.is_fully_replicated() && states.iter().all(|(_, state)| has_lease(state.shard))
+        });
+    }
+
+    /// Returns the node that leads most shards, not counting the system shard.
+    fn busiest_leader(&self) -> usize {
+        let states = replica_states(&self.sim, &self.cluster);
+        let led = |at: &usize| states.iter().filter(|(on, state)| on == at && state.leads && state.shard != 0).count();
+        NODES.max_by_key(led).expect("a cluster has nodes")
+    }
+
+    fn node_ip(&self, at: usize) -> IpAddr {
+        self.sim.hosts[self.cluster.nodes[at].host].ip
+    }
+
+    /// Cuts the links between a node and the other nodes. Clients and balancers still reach it.
+    fn isolate_node(&self, at: usize) {
+        for other in other_nodes(at) {
+            self.sim.net.cut(self.node_ip(at), self.node_ip(other));
+            self.sim.net.cut(self.node_ip(other), self.node_ip(at));
+        }
+    }
+
+    /// Delays the messages between all nodes.
+    fn delay_nodes(&self, ms: &Range<u64>) {
+        for from in NODES {
+            for to in other_nodes(from) {
+                self.sim.net.set_link(self.node_ip(from), self.node_ip(to), delay(ms.clone()));
+            }
+        }
+    }
+
+    /// Ends the long random delays of reads on the running nodes. With them, a copy of many pages takes seconds longer.
+    fn stop_delaying_reads(&self) {
+        let contexts = self.cluster.nodes.iter().filter_map(|node| self.sim.context(node.host));
+        contexts.for_each(|context| context.delays_reads.store(false, Ordering::Relaxed));
+    }
+
+    /// Sends an admin command, without waiting for its outcome.
+    fn send_command(&mut self, command: Admin) {
+        let addrs = self.cluster.addrs(&self.sim);
+        self.start_task(async move { connect(&addrs).await.admin(&command).await.is_ok() });
+    }
+
+    /// Stops the usual clients, which take most of the time of a seed. Redis clients can start afterwards.
+    fn stop_usual_clients(&mut self) {
+        self.stop_clients();
+        self.redis = Arc::default();
+        self.swaps = Arc::default();
+    }
+
+    /// Adds clients that send their requests to random replicas.
+    fn add_any_replica_clients(&mut self, count: u64) {
+        self.start_task(self.workload.clone().add_any_replica_clients(self.cluster.addrs(&self.sim), count));
+    }
+}

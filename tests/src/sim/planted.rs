@@ -1,0 +1,215 @@
+//! The table of planted bugs: for each, the simulation that must find it, and the violation that it must report.
+//!
+//! The table has no lucky seeds, because any change to simulated code changes what a seed does. Instead, so many seeds find each bug that
+//! one of the first [`SEEDS_MAX`] always does. `simulate --hit-rates` measures that. A bug that random faults seldom find needs a
+//! [directed scenario](super::directed).
+
+use super::directed::{self, Scenario};
+use super::failover::{self, leader_failure_under_writes};
+use super::lost_responses::retry_after_reshard;
+use super::restore::{PROGRAM_STARTS, restore_beside_program, start_over_beside_program};
+use super::run::{SeedReport, Setup, run};
+use super::scenarios::paused_machine::paused_virtual_machine;
+use super::scenarios::restarts::{CONFIGURATIONS, crashes_after_restart};
+use super::scenarios::slow_links::{SlowLink, large_value_on_slow_link};
+use super::scenarios::swap_in_reshard::swaps_during_reshards;
+use super::scenarios::{leader_loss_during_snapshot, voter_restart_during_lease};
+use super::seeds::{Summary, run_each};
+use super::swap_workload::SWAPS_FROM;
+use super::upgrade::rolling_upgrade;
+use super::wellness::{self, Fault, reports_of_health_hold};
+use shkv_client::ReadMode;
+use shkv_node::inspect::Bug;
+
+/// Number of seeds within which a bug must be found.
+pub const SEEDS_MAX: u64 = 20;
+/// Lowest share of seeds that must find a bug, in percent. At this rate, all of [`SEEDS_MAX`] seeds miss it once in 27,000 changes.
+pub const HIT_PERCENT_MIN: u64 = 40;
+
+/// A simulation that finds a planted bug.
+#[derive(Clone, Copy, Debug)]
+pub struct Detection {
+    run: fn(u64, Option<Bug>) -> SeedReport,
+    /// The first seed, and the distance to the next. In some scenarios the seed selects the kind of fault.
+    first_seed: u64,
+    seed_step: u64,
+    /// Parts of the violations that count. Any other violation could be a defect of the scenario.
+    pub violations: &'static [&'static str],
+    /// Whether only `.ci/run` checks it.
+    pub is_long: bool,
+}
+
+impl Detection {
+    /// Runs up to `count` seeds with the bug, until `should_continue` returns false.
+    pub fn run_seeds(
+        &self,
+        bug: Bug,
+        count: u64,
+        threads: usize,
+        should_continue: impl Fn(&Summary) -> bool + Sync,
+    ) -> Summary {
+        let seeds = (0..count).map(|number| self.first_seed + number * self.seed_step);
+        run_each(seeds, |seed| (self.run)(seed, Some(bug)), (threads, Some(bug)), should_continue, |_| ())
+    }
+
+    /// Returns whether one of the violations of a seed is an expected one.
+    #[must_use]
+    pub fn is_among(&self, found: &[String]) -> bool {
+        found.iter().any(|text| self.violations.iter().any(|part| text.contains(part)))
+    }
+
+    fn seeds(self, first_seed: u64, seed_step: u64) -> Self {
+        Self { first_seed, seed_step, ..self }
+    }
+
+    fn long(self) -> Self {
+        Self { is_long: true, ..self }
+    }
+}
+
+type Violations = &'static [&'static str];
+
+fn scenario(run: fn(u64, Option<Bug>) -> SeedReport, violations: Violations) -> Detection {
+    Detection { run, first_seed: 1, seed_step: 1, violations, is_long: false }
+}
+
+fn aimed(directed: Scenario, violations: Violations) -> Detection {
+    scenario(directed.run, violations)
+}
+
+fn random_faults(violations: Violations) -> Detection {
+    scenario(|seed, bug| run(Setup { seed, bug, lines: false }), violations)
+}
+
+fn health(first_fault: Fault, violations: Violations) -> Detection {
+    scenario(reports_of_health_hold, violations).seeds(first_fault as u64, wellness::FAULT_KINDS)
+}
+
+// Parts of the violations that several bugs cause.
+const LOG_DAMAGED: &str = "reports damage, but nothing was corrupted";
+const LOGS_DIFFER: &str = "is Entry {";
+const REPLICAS_DIFFER: &str = ": row ";
+const TWO_LEASES: &str = "hold a lease on shard";
+const NOT_LINEARIZABLE: &str = "operations do not fit";
+const CHANGE_MISSING: &str = "is missing from";
+const RESHARD_STUCK: &str = "the reshard does not end";
+const TERM_LOST: &str = "but has sent a message in term";
+const IDS_REPEATED: &str = "ids were issued twice";
+const WATCH_DIFFERS: &str = "a watch reports";
+const LOG_STARTS_LATE: &str = "but its log starts after entry";
+const TOKEN_NOT_ATOMIC: &str = "token: exactly one row must exist";
+
+/// Returns the simulations that must each find a bug.
+#[must_use]
+pub fn detections(bug: Bug) -> Vec<Detection> {
+    let detection = match bug {
+        // The log, and recovery from it.
+        Bug::AckBeforeSync => aimed(directed::POWER_FAILURES, &[LOG_DAMAGED, LOGS_DIFFER]).long(),
+        Bug::TornTail => aimed(directed::CORRUPTED_LOG, &[LOGS_DIFFER, "log entry cannot be applied"]).long(),
+        Bug::LogCutTooFar => {
+            aimed(directed::POWER_FAILURES, &["the log no longer has the entry", LOG_STARTS_LATE]).long()
+        }
+        Bug::SyncErrorIgnored => aimed(directed::FAILED_SYNCS, &[LOG_DAMAGED]).long(),
+        Bug::CacheBelieved => aimed(directed::FAILED_SYNCS, &[LOG_DAMAGED]).long(),
+        Bug::FollowerAcksEarly => aimed(directed::STALLED_FOLLOWERS, &[LOGS_DIFFER]).long(),
+        Bug::AppliedTwice => aimed(directed::RESTARTED_NODE, &[REPLICAS_DIFFER]).long(),
+        Bug::RevisionLost => aimed(directed::RESTARTED_NODE, &[REPLICAS_DIFFER]).long(),
+        Bug::SessionsLost => aimed(directed::RESTARTED_NODE, &[REPLICAS_DIFFER]).long(),
+        Bug::FlushKeepsRemoved => random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER]).long(),
+
+        // Snapshots.
+        Bug::FlushOverSnapshot => aimed(directed::RESTART_AFTER_SNAPSHOT, &[LOG_STARTS_LATE]).long(),
+        Bug::SnapshotShort => aimed(directed::SNAPSHOTS, &[REPLICAS_DIFFER]).long(),
+        Bug::ExpiriesNotSent => aimed(directed::SNAPSHOTS, &["rows in its expiry index"]).long(),
+        Bug::HistoryOverSnapshot => aimed(directed::SNAPSHOTS, &[CHANGE_MISSING]).long(),
+        Bug::ElectionInSnapshot => scenario(leader_loss_during_snapshot, &["error getting unapplied entries"]),
+
+        // Elections, leases and heartbeats.
+        Bug::VoteForgotten => aimed(directed::RESTARTED_VOTERS, &[TERM_LOST]).long(),
+        Bug::VoteAtOnce => scenario(voter_restart_during_lease, &[TWO_LEASES]),
+        Bug::LeaderSendsEarly => scenario(crashes_after_restart, &[TERM_LOST]).seeds(3, CONFIGURATIONS), // one voter, one learner
+        Bug::LeaseTooLong => aimed(directed::DISCONNECTED_LEADER, &[TWO_LEASES]).long(),
+        Bug::DeposedLeaderReads => aimed(directed::DISCONNECTED_LEADER, &[TWO_LEASES]).long(),
+        Bug::MergedWithoutLease => aimed(directed::DISCONNECTED_LEADER, &[NOT_LINEARIZABLE]).long(),
+        Bug::LeaseWithoutClock => aimed(directed::FROZEN_LEADER, &[TWO_LEASES]).long(),
+        Bug::LeaseFromAnswer => aimed(directed::FROZEN_LEADER, &[TWO_LEASES]).long(),
+        Bug::LeaseBehindLook => aimed(directed::SLOW_READS, &[NOT_LINEARIZABLE]).long(),
+        Bug::LeaseBeforeReadMode => scenario(
+            |seed, bug| paused_virtual_machine(seed, ReadMode::Quorum, bug),
+            &["uses a lease despite the read mode"],
+        ),
+        Bug::HeartbeatAfterSync => {
+            scenario(leader_failure_under_writes, &["a stall of all disks has caused an election"])
+                .seeds(failover::FAULT_KINDS - 1, failover::FAULT_KINDS)
+        }
+        Bug::ProbesRepeatEntries => scenario(
+            |seed, bug| large_value_on_slow_link(seed, SlowLink::ToReturningFollower, bug),
+            &["the network has carried the value"],
+        ),
+        Bug::HeartbeatsShareLink => {
+            return vec![
+                scenario(
+                    |seed, bug| large_value_on_slow_link(seed, SlowLink::ToFollowers, bug),
+                    &["a large value has caused an election"],
+                ),
+                scenario(
+                    |seed, bug| large_value_on_slow_link(seed, SlowLink::FromBalancer, bug),
+                    &["has made a node seem unreachable"],
+                ),
+            ];
+        }
+
+        // Transactions, retries, expiry and watches.
+        Bug::LockLeft => aimed(directed::BACKUPS, &["the final rows cannot be read"]).long(),
+        Bug::HalfBatch => aimed(directed::BACKUPS, &["bank: the total has changed", TOKEN_NOT_ATOMIC]).long(),
+        Bug::ChangeTwice => scenario(retry_after_reshard, &["1 was added to 1 once"]).long(),
+        Bug::OwnCalendar => aimed(directed::TRANSFERS, &[REPLICAS_DIFFER]).long(),
+        Bug::CalendarBack => aimed(directed::TRANSFERS, &[r#""shard clock") has decreased"#]).long(),
+        Bug::ExpiredUnseen => {
+            aimed(directed::EXPIRY_OVERWRITES, &["overwritten without an expiry, but has expired"]).long()
+        }
+        Bug::MarkTooEarly => random_faults(&[CHANGE_MISSING]),
+        Bug::ChangeLostAtFlush => random_faults(&[WATCH_DIFFERS, CHANGE_MISSING]),
+        Bug::UndoneTold => random_faults(&[WATCH_DIFFERS, "watch: "]),
+
+        // Maps and reshards.
+        Bug::StaleMap => aimed(directed::LATE_MAPS, &[r#")" has decreased"#]).long(),
+        Bug::ChangesNotInherited => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
+        Bug::RemovalsNotInherited => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
+        Bug::VersionsRestarted => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
+        Bug::CloseSkipped => aimed(directed::RESHARD_WITH_LATE_MAP, &[RESHARD_STUCK]).long(),
+        Bug::OpenTooEarly => {
+            aimed(directed::BUSY_RESHARD, &[NOT_LINEARIZABLE, "was acknowledged, but is missing"]).long()
+        }
+        Bug::EarlierAnswers => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
+        Bug::EarlierRemoved => aimed(directed::LATE_TARGETS, &[RESHARD_STUCK]).long(),
+        Bug::OutcomesNotInherited => scenario(retry_after_reshard, &["1 was added to 1 once"]),
+
+        // Backups and restores.
+        Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC]).long(),
+        Bug::OpenDuringRestore => {
+            return vec![
+                scenario(restore_beside_program, &[IDS_REPEATED]).seeds(0, PROGRAM_STARTS),
+                scenario(start_over_beside_program, &[IDS_REPEATED]),
+            ];
+        }
+
+        // Redis.
+        Bug::ExecUnchecked => aimed(directed::REDIS_CONFLICTS, &["redis: "]),
+        Bug::ReadsIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
+        Bug::WritesIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
+        Bug::SwapKeepsVersions => aimed(directed::SWAP_OF_EQUALS, &["identifies two rows"]),
+        Bug::RenumberingNotInherited => {
+            scenario(swaps_during_reshards, &["versions of a row are Ok"]).seeds(SWAPS_FROM, 1)
+        }
+
+        // Upgrades and reports of health.
+        Bug::OtherRules => random_faults(&[REPLICAS_DIFFER]),
+        Bug::RulesTooEarly => scenario(rolling_upgrade, &["a write of unknown kind"]),
+        Bug::LevelAlone => scenario(rolling_upgrade, &["supports only"]).seeds(1, 2), // the level is not held
+        Bug::LagInEntries => health(Fault::SlowLinks, &["but writes wait for more than"]),
+        Bug::LinksIgnored => health(Fault::BrokenLink, &["leaders stay at the link"]),
+        Bug::ReadyWhileCutOff => health(Fault::CutFromBalancer, &["is ready, but writes fail"]),
+    };
+    vec![detection]
+}
