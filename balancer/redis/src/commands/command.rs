@@ -3,7 +3,7 @@
 use super::collections::CollectionCommand;
 use super::collections::field_expiry::FieldExpiryOp;
 use super::extra::ExtraCommand;
-use super::key_listing::KeyListing;
+use super::key_listing::Listing;
 use super::stream::StreamCommand;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
@@ -66,11 +66,11 @@ pub(crate) enum Command {
     Stream(StreamCommand),
     /// EVAL and its variants.
     Script(ScriptCall),
-    /// KEYS, SCAN, RANDOMKEY and DBSIZE in a transaction.
-    Listing(KeyListing),
+    /// KEYS, SCAN, RANDOMKEY, DBSIZE and PUBSUB in a transaction.
+    Listing(Listing),
     /// PUBLISH, SPUBLISH.
     Publish(Message),
-    /// TIME in a transaction: the time by which its rows expire.
+    /// TIME in a transaction: a microsecond of its own, near the time by which its rows expire.
     Time,
     /// The first half of a copy to another database. The reply is null, or the value and the expiry.
     Export { key: Bytes },

@@ -64,7 +64,7 @@ impl RowSet {
                 Reply::Int(0)
             }
             Command::Time => Reply::bulks(
-                [self.now / 1_000, self.now % 1_000 * 1_000].into_iter().map(|part| part.to_string().into()),
+                [self.time_us / 1_000_000, self.time_us % 1_000_000].into_iter().map(|part| part.to_string().into()),
             ),
             Command::Export { key } => self.export(key)?.map_or(Reply::Null, |Row { value, expires }| {
                 Reply::Array(vec![Reply::Bulk(value), Reply::Int(expires as i64)])

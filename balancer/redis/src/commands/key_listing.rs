@@ -1,4 +1,4 @@
-//! Commands that list or count the keys of a database. Pure.
+//! Commands that list or count the keys of a database, or channels. Pure.
 
 use super::glob::Glob;
 use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
@@ -9,6 +9,14 @@ use shkv_proto::limits::PAGE_ROWS_MAX;
 
 /// Number of keys that SCAN reads if COUNT is missing.
 const COUNT_DEFAULT: u32 = 10;
+
+/// A command in a transaction whose reply does not come from its rows.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Listing {
+    Keys(KeyListing),
+    /// PUBSUB, with its arguments.
+    Channels(Vec<Bytes>),
+}
 
 /// A read-only command on all keys of a database.
 #[derive(Clone, PartialEq, Eq, Debug)]

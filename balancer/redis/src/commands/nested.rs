@@ -2,7 +2,7 @@
 
 use super::blocking::BlockingCommand;
 use super::command::Command;
-use super::key_listing::KeyListing;
+use super::key_listing::{KeyListing, Listing};
 use super::table;
 use crate::resp::arguments::wrong_argument_count;
 use crate::resp::reply::Reply;
@@ -21,7 +21,8 @@ pub(crate) fn parse(name: &str, words: &[Bytes]) -> Result<Option<Command>, Repl
         ("PING" | "ECHO", [word]) => Some(Command::Reply(Reply::Bulk(word.clone()))),
         ("TIME", []) => Some(Command::Time),
         ("PING" | "ECHO" | "TIME", _) => return Err(wrong_argument_count(name)),
-        _ => KeyListing::parse(name, words)?.map(Command::Listing),
+        ("PUBSUB", _) => Some(Command::Listing(Listing::Channels(words.to_vec()))),
+        _ => KeyListing::parse(name, words)?.map(|listing| Command::Listing(Listing::Keys(listing))),
     })
 }
 

@@ -76,8 +76,11 @@ const COMMANDS: &[CommandSpec] = &[
     spec("expire", -3, REMOVE, ONE),
     spec("expireat", -3, REMOVE, ONE),
     spec("expiretime", 2, READ, ONE),
+    spec("fcall", -3, SCRIPT, NO_KEYS),
+    spec("fcall_ro", -3, NUMBERED_READ, NO_KEYS),
     spec("flushall", -1, &["write"], NO_KEYS),
     spec("flushdb", -1, &["write"], NO_KEYS),
+    spec("function", -2, OTHER, NO_KEYS),
     spec("geoadd", -5, SLOW_WRITE, ONE),
     spec("geodist", -4, SLOW_READ, ONE),
     spec("geohash", -2, SLOW_READ, ONE),
@@ -272,9 +275,6 @@ const COMMANDS: &[CommandSpec] = &[
     spec("zunionstore", -4, NUMBERED_WRITE, ONE),
 ];
 
-/// Name prefixes of commands that shkv does not support, each with the missing feature. The first match is used.
-const UNSUPPORTED: &[(&str, &str)] = &[("FUNCTION", "functions; use EVAL"), ("FCALL", "functions; use EVAL")];
-
 /// The number of words that a command accepts, including its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arity(i64);
@@ -307,10 +307,6 @@ const SHOWN_BYTES_MAX: usize = 128;
 /// Returns the error for an unknown command. It starts like the error of Redis, because clients match the text.
 pub(crate) fn unknown_command(name: &[u8], arguments: &[Bytes]) -> Reply {
     let shown = |word: &[u8]| word[..word.len().min(SHOWN_BYTES_MAX)].escape_ascii().to_string();
-    let upper = name.to_ascii_uppercase();
-    if let Some((_, feature)) = UNSUPPORTED.iter().find(|(start, _)| upper.starts_with(start.as_bytes())) {
-        return Reply::error(format_args!("unknown command '{}': shkv has no {feature}", shown(name)));
-    }
     let mut text = format!("unknown command '{}', with args beginning with: ", shown(name));
     for argument in arguments {
         if text.len() > SHOWN_BYTES_MAX {
@@ -392,14 +388,11 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_command_names_the_missing_feature() {
+    fn error_quotes_little_of_an_unknown_command() {
         let text = |name: &str, arguments: &[Bytes]| match unknown_command(name.as_bytes(), arguments) {
             Reply::Error(text) => text,
             other => panic!("{other:?}"),
         };
-        for (name, feature) in [("function", "functions; use EVAL"), ("FCALL", "functions; use EVAL")] {
-            assert_eq!(text(name, &[]), format!("ERR unknown command '{name}': shkv has no {feature}"));
-        }
         let arguments = [Bytes::from_static(b"bar"), Bytes::from(vec![0; 10_000])];
         let text = text("foo", &arguments);
         assert!(text.starts_with("ERR unknown command 'foo', with args beginning with: 'bar' '") && text.len() < 1_000);

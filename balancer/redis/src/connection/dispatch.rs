@@ -90,7 +90,7 @@ impl Segment {
         let only_reads = !self.entries.iter().any(Entry::writes);
         let is_put = last.plain_set().is_some_and(|last| {
             self.entries.iter().all(|entry| entry.plain_set().is_some_and(|set| set.key == last.key))
-                && !server.executor.is_contended(key_id(self.database, &last.key))
+                && server.executor.allows_direct_write(key_id(self.database, &last.key))
         });
         let path = match (only_reads, is_put) {
             _ if is_behind_queued => Path::Queued,
@@ -179,7 +179,8 @@ impl Segment {
                 Entry::Exec(transaction) => (transaction, true),
             };
             let slot = Slot { connection: connection.clone(), number, is_exec, writes, options: options.clone() };
-            requests.push(Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome)));
+            let request = Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome));
+            requests.push(request.allowing_parts(!is_exec));
         }
         // A read of a contended key waits for its turn, so that it sees what blocked clients have taken from an earlier push.
         if path == Path::Read && !requests.iter().any(|request| request.has_key(|key| executor.is_contended(key))) {

@@ -16,12 +16,9 @@ use tokio_util::sync::CancellationToken;
 pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: CancellationToken) {
     let process = server.store.process();
     let executor = server.executor.clone();
-    process.tasks.spawn(
-        process
-            .stop
-            .clone()
-            .run_until_cancelled_owned(async move { Box::pin(crate::storage::sweep::run(&executor)).await }),
-    );
+    process.tasks.spawn(process.stop.clone().run_until_cancelled_owned(async move {
+        tokio::join!(Box::pin(crate::storage::sweep::run(&executor)), Box::pin(executor.keep_fair()))
+    }));
     let mut id = 0;
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a Redis client");

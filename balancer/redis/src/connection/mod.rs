@@ -2,6 +2,7 @@
 
 pub(crate) mod clients;
 pub(crate) mod dispatch;
+mod functions;
 pub(crate) mod listen;
 pub(crate) mod pending;
 pub(crate) mod pipeline;

@@ -5,6 +5,7 @@
 use super::Connection;
 use super::clients::ClientState;
 use super::dispatch::{Entry, Segment};
+use super::functions::FunctionContext;
 use super::pending::Path;
 use super::read_ahead::ReadAhead;
 use super::session::{Action, Session};
@@ -18,6 +19,7 @@ use crate::commands::key_listing::KeyListing;
 use crate::executor::Transaction;
 use crate::resp::parse::{Parser, Request};
 use crate::resp::reply::Reply;
+use crate::script::{self, Preparation};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT, DATABASES};
 use bytes::{Bytes, BytesMut};
 use shkv_net::platform;
@@ -70,7 +72,7 @@ impl Reader {
     /// Creates a reader for a connection from which nothing has been read yet.
     pub(crate) fn new(connection: Arc<Connection>) -> Self {
         let mut session = Session::new(connection.process().keyring.clone());
-        session.scripts = connection.server.scripts.clone();
+        session.scripts.cache = connection.server.scripts.clone();
         let segment = Segment::default();
         let reader = Self { connection, session, segment, replied_bytes: 0, published_bytes: 0, subscriptions: None };
         reader.share_state();
@@ -168,6 +170,8 @@ impl Reader {
 
     /// Starts the complete commands in the buffer. Stops at the first blocking command.
     async fn process_buffer(&mut self, parser: &mut Parser, buffer: &mut BytesMut) -> ReadOutcome {
+        // All commands in the buffer were sent before the libraries are read, so once is enough for them.
+        let mut has_libraries = false;
         loop {
             if self.replied_bytes > OUTBOX_BYTES_SOFT || (self.segment.is_full() && buffer.len() > READ_BYTES) {
                 return ReadOutcome::Backpressure;
@@ -185,7 +189,16 @@ impl Reader {
                 }
             };
             let action = match request {
-                Request::Command(words) => self.session.next_action(words),
+                Request::Command(words) => {
+                    let prepared = match Preparation::of(&words, &self.session.scripts.cache) {
+                        Some(Preparation::Libraries) if has_libraries => Ok(()),
+                        Some(preparation) if !self.session.is_unauthenticated() => {
+                            Box::pin(self.prepare(preparation, &mut has_libraries)).await
+                        }
+                        Some(_) | None => Ok(()),
+                    };
+                    prepared.map_or_else(Action::Reply, |()| self.session.next_action(words))
+                }
                 Request::TooLarge(bytes) => {
                     self.session.abort_transaction();
                     Action::Reply(Reply::error(format_args!(
@@ -193,6 +206,7 @@ impl Reader {
                     )))
                 }
             };
+            has_libraries &= !matches!(action, Action::Function(_));
             if std::mem::take(&mut self.session.has_changed) {
                 self.share_state();
             }
@@ -210,6 +224,27 @@ impl Reader {
                 return ReadOutcome::Close;
             }
         }
+    }
+
+    /// Does what parsing a call of a script needs, and must not do on this thread. An error is the reply to the command.
+    async fn prepare(&mut self, preparation: Preparation, has_libraries: &mut bool) -> Result<(), Reply> {
+        let (server, options) =
+            (&self.connection.server, self.connection.request_options(&self.caller(), COMMAND_TIMEOUT));
+        let prepared = match preparation {
+            Preparation::Libraries => {
+                let context = FunctionContext { executor: &server.executor, options: &options };
+                server.functions.libraries(&context).await.map(|libraries| {
+                    self.session.scripts.libraries = libraries;
+                    *has_libraries = true;
+                })
+            }
+            Preparation::Compile(text) => {
+                let cache = server.scripts.clone();
+                let compiled = server.executor.on_thread(options.deadline, move || script::precompile(&text, &cache));
+                compiled.await.unwrap_or_else(|failure| Err(Reply::from_failure(&failure)))
+            }
+        };
+        prepared.inspect_err(|_| self.session.abort_transaction())
     }
 
     /// Returns the identity with which commands are executed. An unauthenticated client gets no command executed.
@@ -263,6 +298,13 @@ impl Reader {
             }
             Action::Client(words) => {
                 let reply = self.client(&words).unwrap_or_else(|error| error);
+                self.reply(reply).await;
+            }
+            Action::Function(words) => {
+                self.finish_earlier().await;
+                let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT);
+                let context = FunctionContext { executor: &server.executor, options: &options };
+                let reply = server.functions.run(&words, &context).await.unwrap_or_else(|error| error);
                 self.reply(reply).await;
             }
             Action::Config(config) => {

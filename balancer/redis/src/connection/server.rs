@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the uptime")]
 
 use super::clients::Clients;
+use super::functions::Functions;
 use super::read_ahead::ReadAheadBudget;
 use crate::channels::Channels;
 use crate::executor::Executor;
@@ -29,6 +30,8 @@ pub struct Server {
     pub(crate) read_ahead: ReadAheadBudget,
     /// The scripts that clients have sent.
     pub(crate) scripts: Arc<ScriptCache>,
+    /// The libraries of functions.
+    pub(crate) functions: Functions,
     /// Version of shkv.
     pub(crate) build: String,
     /// Address of the listener.
@@ -43,8 +46,9 @@ impl Server {
     /// Creates the state of a listener at `addr`. Without `tls` the port accepts plain connections only.
     #[must_use]
     pub fn new(store: Store, addr: SocketAddr, tls: Option<Arc<WebTls>>) -> Arc<Self> {
-        let (executor, build, started) = (Executor::new(store.clone()), BuildInfo::current().build, Instant::now());
         let (channels, clients, read_ahead) = (Channels::start(&store), Clients::default(), ReadAheadBudget::default());
+        let executor = Executor::new(store.clone(), channels.clone());
+        let (build, started) = (BuildInfo::current().build, Instant::now());
         Arc::new(Self {
             store,
             executor,
@@ -52,6 +56,7 @@ impl Server {
             clients,
             read_ahead,
             scripts: Arc::default(),
+            functions: Functions::default(),
             build,
             addr,
             started,

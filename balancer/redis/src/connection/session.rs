@@ -12,7 +12,7 @@ use crate::executor::Watched;
 use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::{Protocol, Reply};
-use crate::script::{ScriptCache, ScriptCommand};
+use crate::script::{ScriptCommand, Scripts};
 use crate::{COMMAND_BYTES_MAX, DATABASES};
 use bytes::Bytes;
 use shkv_net::access::{AccessCheck, Keyring, Proof};
@@ -38,8 +38,8 @@ pub(crate) struct Session {
     pub(crate) name: Bytes,
     /// Watched keys.
     pub(crate) watched: Vec<Watched>,
-    /// The balancer's scripts.
-    pub(crate) scripts: Arc<ScriptCache>,
+    /// The code that the connection can call.
+    pub(crate) scripts: Scripts,
     /// Numbers of subscribed channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
     /// Whether the database, protocol version, name or identity may have changed since the reader last reset this.
@@ -86,6 +86,8 @@ pub(crate) enum Action {
     Info(Vec<Bytes>),
     /// Reply to CLIENT.
     Client(Vec<Bytes>),
+    /// Execute FUNCTION.
+    Function(Vec<Bytes>),
     /// Execute CONFIG.
     Config(Config),
     /// Execute a command for subscriptions, or PUBSUB.
@@ -122,7 +124,7 @@ impl Session {
             protocol: Protocol::Resp2,
             name: Bytes::new(),
             watched: vec![],
-            scripts: Arc::default(),
+            scripts: Scripts::default(),
             subscriptions: [0; 3],
             has_changed: false,
             is_killed: false,
@@ -220,7 +222,7 @@ impl Session {
         }
     }
 
-    /// Makes EXEC fail, because a command was too large to be read.
+    /// Makes EXEC fail, because a command was refused before it was parsed.
     pub(crate) fn abort_transaction(&mut self) {
         if let Some(txn) = &mut self.txn {
             txn.is_aborted = true;
@@ -344,8 +346,7 @@ impl Session {
             }
             // Every acknowledged write is on disk.
             ("LASTSAVE", []) => Action::Reply(Reply::Int(shkv_net::platform::unix_time().as_secs() as i64)),
-            // shkv has no functions, so flushing them trivially succeeds.
-            ("FUNCTION", [subcommand, ..]) if subcommand.eq_ignore_ascii_case(b"FLUSH") => Action::Reply(Reply::OK),
+            ("FUNCTION", _) => Action::Function(words),
             ("INFO", _) => Action::Info(words),
             ("ROLE", []) => {
                 Action::Reply(Reply::Array(vec![Reply::text("master"), Reply::Int(0), Reply::Array(vec![])]))
@@ -453,7 +454,7 @@ impl Session {
 }
 
 fn is_connection_command(name: &str) -> bool {
-    let names = "ACL AUTH CLIENT CLUSTER COMMAND CONFIG DISCARD EXEC HELLO INFO LASTSAVE LATENCY MULTI PSUBSCRIBE PUBSUB PUNSUBSCRIBE \
+    let names = "ACL AUTH CLIENT CLUSTER COMMAND CONFIG DISCARD EXEC FUNCTION HELLO INFO LASTSAVE LATENCY MULTI PSUBSCRIBE PUNSUBSCRIBE \
                  READONLY READWRITE RESET ROLE SELECT SLOWLOG SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH";
     names.split(' ').any(|known| known == name)
 }

@@ -1,28 +1,38 @@
 //! The requests of a round: reads of rows and pages, and the conditional write of the results.
 
 use super::Executor;
+use super::deadline::Deadline;
+use super::memory::Reservation;
 use super::transaction::{Committed, Request};
+use crate::channels::ChannelCommand;
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
 use crate::commands::evaluate::to_expiry;
+use crate::commands::key_listing::Listing;
 use crate::commands::keys;
 use crate::resp::reply::Reply;
+use crate::storage::capacity::ROW_STATE_BYTES;
 use crate::storage::encoding::CollectionType;
+use crate::storage::loader::Needed;
 use crate::storage::names::{self, Resolved};
 use crate::storage::rows::{Row, RowSet, RowState};
+use crate::storage::tree::PAGE_BYTES;
 use crate::storage::tree::page::{Node, page_key};
 use bytes::Bytes;
 use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
 use shkv_net::platform;
 use shkv_proto::access::Caller;
-use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX};
+use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, LARGE_BATCH_LEVEL};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Maximum total size of the rows and pages that a round reads, in bytes.
 const READ_BYTES_MAX: usize = 64 << 20;
+/// Number of keys up to which DEL and MSET are atomic, if the feature level allows large batches.
+const ATOMIC_KEYS_MAX: usize = 100_000;
 /// Minimum size of a value for which a write sends only the changed part.
 const SPLICED_BYTES_MIN: usize = 128;
 /// Maximum number of unused pages that a commit deletes. Further ones are deleted afterwards.
@@ -37,28 +47,68 @@ pub(super) enum Loaded {
 
 /// A database, and the options of a round's requests to it.
 pub(super) struct Access<'a> {
-    executor: &'a Executor,
+    pub(super) executor: &'a Executor,
+    pub(super) memory: Reservation<'a>,
+    deadline: Deadline,
     database: usize,
     pub(super) resolved: Resolved,
     /// Requests with these options fail once the keyspace was swapped.
     options: RequestOptions,
     read_bytes: usize,
+    /// Exceeds [`READ_BYTES_MAX`] by the size of the rows that were read in case a script needs them.
+    read_bytes_max: usize,
     /// Whether a shard has reported its time.
     has_time: bool,
 }
 
 impl<'a> Access<'a> {
+    /// Looks up the database of a round's first request.
     pub(super) async fn open(
         executor: &'a Executor,
-        database: usize,
-        options: RequestOptions,
+        first: &Request,
+        deadline: Deadline,
+        memory: Reservation<'a>,
     ) -> Result<Self, Failure> {
+        let database = first.transaction.database;
+        let options = RequestOptions { deadline: deadline.at(), ..first.options.clone() };
         let resolved = names::resolve(&executor.store, database, &options).await?;
-        Ok(Self { executor, database, options: resolved.guard(options), resolved, read_bytes: 0, has_time: false })
+        Ok(Self {
+            executor,
+            memory,
+            deadline,
+            database,
+            options: resolved.guard(options),
+            resolved,
+            read_bytes: 0,
+            read_bytes_max: READ_BYTES_MAX,
+            has_time: false,
+        })
     }
 
-    pub(super) fn deadline(&self) -> tokio::time::Instant {
-        self.options.deadline
+    pub(super) fn deadline(&self) -> Deadline {
+        self.deadline
+    }
+
+    /// Moves the deadline for this many rows, and for this many bytes besides those that were read.
+    pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
+        self.deadline.allow_size(rows, self.read_bytes + bytes);
+        self.options.deadline = self.deadline.at();
+    }
+
+    /// Moves the deadline by the time of the evaluations.
+    pub(super) fn set_worked(&mut self, worked: Duration) {
+        self.deadline.worked = worked;
+        self.options.deadline = self.deadline.at();
+    }
+
+    /// Reserves memory for the rows that were read, and for `bytes` more.
+    pub(super) fn reserve(&mut self, rows: &RowSet, bytes: usize) -> Result<(), Failure> {
+        self.memory.cover(self.read_bytes + rows.states.len() * ROW_STATE_BYTES + bytes)
+    }
+
+    /// Returns the first of the microseconds of `count` transactions.
+    pub(super) fn draw_time(&self, shard_ms: u64, count: usize) -> u64 {
+        self.executor.clock.draw(shard_ms, platform::unix_time().as_micros() as u64, count)
     }
 
     /// Returns the options for hidden rows. The right to a collection's key includes its pages.
@@ -96,13 +146,14 @@ impl<'a> Access<'a> {
                 let ops = keys.iter().map(|key| Op::Delete { key: key.clone(), condition: Check::Always });
                 vec![Reply::Int(self.write_in_parts(keyspace, ops.collect(), &self.options).await?)]
             }
-            Command::SetMany { rows, only_absent: false } if count == 1 && rows.len() > BATCH_OPS_MAX => {
+            Command::SetMany { rows, only_absent: false } if count == 1 && rows.len() > self.part_keys_max() => {
                 let ops = rows.iter().map(|(key, value)| Op::Put {
                     key: key.clone(),
                     value: value.clone(),
                     condition: Check::Always,
                 });
                 let keyspace = self.create().await?;
+                self.allow_size(rows.len(), rows.iter().map(|(_, value)| value.len()).sum());
                 self.write_in_parts(keyspace, ops.collect(), &self.options).await?;
                 vec![Reply::OK]
             }
@@ -153,6 +204,10 @@ impl<'a> Access<'a> {
         }
     }
 
+    fn part_keys_max(&self) -> usize {
+        if self.executor.store.balancer().level() >= LARGE_BATCH_LEVEL { ATOMIC_KEYS_MAX } else { BATCH_OPS_MAX }
+    }
+
     /// Writes unconditional operations, of which the last one for a key counts. They are atomic only if they fit into one batch. Returns the
     /// number of removed rows.
     async fn write_in_parts(
@@ -171,7 +226,7 @@ impl<'a> Access<'a> {
                 bytes += op.key().len() + if let Op::Put { value, .. } = op { value.len() } else { 0 };
                 bytes <= BATCH_BYTES_MAX
             };
-            let count = rest.iter().take(BATCH_OPS_MAX).take_while(fits).count().max(1);
+            let count = rest.iter().take(self.part_keys_max()).take_while(fits).count().max(1);
             match self.executor.store.batch(keyspace, &rest[..count], &options).await {
                 Ok(done) => removed += i64::from(done.removed),
                 Err(failure) if rest.len() == ops.len() => return Err(failure),
@@ -187,13 +242,14 @@ impl<'a> Access<'a> {
     async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
         let mut reads: Vec<Option<RowRead>> = keys.iter().map(|_| None).collect();
         let Some(keyspace) = self.resolved.keyspace.filter(|_| !keys.is_empty()) else { return Ok(reads) };
-        let (store, bytes) = (&self.executor.store, &mut self.read_bytes);
+        let Self { executor: Executor { store, .. }, read_bytes: bytes, read_bytes_max, memory, .. } = self;
         let mut on_row = |index: usize, read: RowRead| {
             *bytes += read.row.as_ref().map_or(0, |row| row.value.len());
-            if *bytes > READ_BYTES_MAX {
+            if *bytes > *read_bytes_max {
                 let text = format!("the rows that the command reads are more than {READ_BYTES_MAX} bytes");
                 return Err(Failure::refusal(RefusalCode::BatchLimits, text));
             }
+            memory.cover(*bytes)?;
             reads[index] = Some(read);
             Ok(())
         };
@@ -217,17 +273,75 @@ impl<'a> Access<'a> {
     }
 
     /// Loads rows. The first read replaces the time of this balancer by that of the shards, by which rows expire.
-    pub(super) async fn read(&mut self, keys: &[Bytes], rows: &mut RowSet) -> Result<(), Failure> {
+    async fn read(&mut self, keys: &[Bytes], rows: &mut RowSet) -> Result<(), Failure> {
+        self.memory.cover(self.read_bytes + (rows.states.len() + keys.len()) * ROW_STATE_BYTES)?;
+        self.allow_size(rows.states.len() + keys.len(), 0);
         for (key, read) in keys.iter().zip(self.read_each(keys, self.options.clone()).await?) {
             if let Some(RowRead { now: now @ 1.., .. }) = read {
                 rows.now = if std::mem::replace(&mut self.has_time, true) { rows.now.max(now) } else { now };
             }
-            let stored = read.and_then(|RowRead { row, expires, .. }| {
-                row.map(|row| (row.version, Row { value: row.value, expires: expires.unwrap_or(NEVER) }))
-            });
-            rows.load(key.clone(), stored);
+            rows.load(key.clone(), read.and_then(stored_row));
+        }
+        rows.loaded_bytes = self.read_bytes;
+        Ok(())
+    }
+
+    /// Loads the rows of `keys`, which are sorted, together with those that a script is likely to need and the caller may read.
+    pub(super) async fn read_with_likely(
+        &mut self,
+        keys: &[Bytes],
+        mut likely: Vec<Bytes>,
+        rows: &mut RowSet,
+    ) -> Result<(), Failure> {
+        let (caller, map) = (&self.options.caller, self.resolved.routes.map());
+        let may_read =
+            |key: &Bytes| self.resolved.keyspace.is_some_and(|id| caller.check_key(map, id, key, false).is_ok());
+        likely.retain(|key| keys.binary_search(key).is_err() && may_read(key));
+        if likely.is_empty() {
+            return self.read(keys, rows).await;
+        }
+        match self.read(&[keys, &likely].concat(), rows).await {
+            Err(Failure::Refusal { .. }) => {
+                self.read_bytes = 0;
+                return self.read(keys, rows).await;
+            }
+            result => result?,
+        }
+        let values = likely.iter().filter_map(|key| rows.states.get(key)?.before.as_ref());
+        self.read_bytes_max += values.map(|row| row.value.len()).sum::<usize>();
+        Ok(())
+    }
+
+    /// Reads what a running evaluation waits for. Does not answer if a page does not match its root.
+    pub(super) async fn load_needed(&mut self, needed: Needed) -> Result<(), Failure> {
+        // Sending fails only if the evaluation has panicked.
+        match needed {
+            Needed::Row(key, sender) => {
+                let read = self.read_each(&[key], self.options.clone()).await?.pop().flatten();
+                drop(sender.send(read.and_then(stored_row)));
+            }
+            Needed::Page(tree, version, sender) => {
+                let read = self.read_each(&[page_key(tree, version.number)], self.trusted()).await?.pop().flatten();
+                if let Some(Ok(Some(node))) =
+                    read.and_then(|read| read.row).map(|row| Node::of_page(row.value, version))
+                {
+                    drop(sender.send(node));
+                }
+            }
         }
         Ok(())
+    }
+
+    async fn list(&self, listing: &Listing) -> Result<Reply, Failure> {
+        let Executor { store, cursors, channels, .. } = self.executor;
+        match listing {
+            Listing::Keys(listing) => keys::list(listing.clone(), store, cursors, self.database, &self.options).await,
+            Listing::Channels(words) => match ChannelCommand::parse("PUBSUB", words) {
+                Ok(Some(ChannelCommand::Query(query))) => channels.query(&query, &self.options).await,
+                Ok(_) => unreachable!("PUBSUB is a query"),
+                Err(reply) => Ok(reply),
+            },
+        }
     }
 
     /// Loads the rows, pages and listings that an evaluation has missed.
@@ -235,18 +349,19 @@ impl<'a> Access<'a> {
         let missing = rows.states.iter().filter(|(_, state)| state.is_read && !state.is_loaded);
         self.read(&missing.map(|(key, _)| key.clone()).collect::<Vec<_>>(), rows).await?;
         for (listing, reply) in rows.listings.iter_mut().filter(|(_, reply)| reply.is_none()) {
-            let Executor { store, cursors, .. } = self.executor;
-            *reply = Some(Box::pin(keys::list(listing.clone(), store, cursors, self.database, &self.options)).await?);
+            *reply = Some(Box::pin(self.list(listing)).await?);
         }
         let missing = rows.pages.take_missing();
         let keys: Vec<Bytes> = missing.iter().map(|(version, tree)| page_key(*tree, version.number)).collect();
         let mut loaded = Loaded::Consistent;
+        self.allow_size(rows.states.len(), keys.len() * PAGE_BYTES);
         for (version, read) in missing.into_keys().zip(self.read_each(&keys, self.trusted()).await?) {
             match read.and_then(|read| read.row).map(|row| Node::of_page(row.value, version)) {
                 Some(Ok(Some(node))) => rows.pages.load(version, node),
                 Some(Ok(None) | Err(_)) | None => loaded = Loaded::Outdated,
             }
         }
+        rows.loaded_bytes = self.read_bytes;
         if loaded == Loaded::Outdated {
             self.check_roots_changed(rows).await?;
         }
@@ -277,6 +392,9 @@ impl<'a> Access<'a> {
             return Ok(None); // all rows were absent when the map was read
         }
         let (keyspace, store, hidden) = (self.create().await?, &self.executor.store, rows.pages.take_writes());
+        let values = rows.states.values().filter(|state| state.is_written).filter_map(|state| state.row.as_ref());
+        let bytes = values.map(|row| &row.value).chain(hidden.values().flatten()).map(Bytes::len).sum();
+        self.allow_size(rows.states.len() + hidden.len(), bytes);
         let states: Vec<(&Bytes, &RowState)> =
             rows.states.iter().filter(|(_, state)| state.is_read || state.is_written).collect();
         let condition = |state: &RowState| match state.version {
@@ -334,6 +452,11 @@ impl<'a> Access<'a> {
         }
         Ok(if let [(_, revision)] = done.revisions[..] { Some(revision) } else { None })
     }
+}
+
+/// Returns a row that was read, with its version.
+fn stored_row(RowRead { row, expires, .. }: RowRead) -> Option<(u64, Row)> {
+    row.map(|row| (row.version, Row { value: row.value, expires: expires.unwrap_or(NEVER) }))
 }
 
 /// Returns whether a simulation has injected the fault that rows are written without checking their versions.

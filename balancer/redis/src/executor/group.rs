@@ -1,23 +1,23 @@
 //! Executes a batch of requests in rounds. A round evaluates some of the requests and commits their results together.
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "reads the clock: backs off after conflicts; starts tasks: for long evaluations"
-)]
+#![expect(clippy::disallowed_methods, reason = "reads the clock: backs off after conflicts")]
 
 use super::Executor;
-use super::commit::{Access, Loaded};
+use super::commit::Access;
 use super::contention::Contention;
+use super::deadline::Deadline;
+use super::evaluation::{Evaluated, evaluate};
 use super::queues::Batch;
 use super::transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
+use super::turns::{CLAIMED_KEYS_MAX, Claim};
+use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::commands::evaluate::needs_row;
+use crate::script::Digest;
 use crate::storage::encoding::{CollectionType, TREE_LEVEL};
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Pages;
 use bytes::Bytes;
-use rand::RngExt;
-use shkv_client::connection::RequestOptions;
 use shkv_net::platform::{self, jitter};
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::{Failure, RefusalCode};
@@ -32,12 +32,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// Number of successive conflicts from which a round touches the contended row. With fewer, balancers interrupt each other too often.
 const TOUCH_CONFLICTS_MIN: u32 = 4;
-/// Maximum size of the replies and the new values of one transaction, in bytes.
-const REPLY_BYTES_MAX: usize = 64 << 20;
-/// Size of the replies and the new values from which a round takes no further transaction.
-const ROUND_REPLY_BYTES_MAX: usize = 16 << 20;
-/// Bytes that an evaluation may process on a thread of the runtime. They take a few milliseconds.
-const INLINE_BYTES_MAX: usize = 8 << 20;
+/// Time without a successful round from which a batch claims its keys from other balancers. A claim stops them for about as long.
+const CLAIM_AFTER: Duration = Duration::from_millis(150);
 
 /// A running batch.
 pub(super) struct Group {
@@ -48,6 +44,8 @@ pub(super) struct Group {
     /// The row that the last round has written, if that was its only one. It saves the next round a read.
     last_written: Option<WrittenRow>,
     contention: Contention,
+    /// When the batch was started.
+    started: Instant,
 }
 
 struct WrittenRow {
@@ -57,10 +55,23 @@ struct WrittenRow {
     row: Row,
 }
 
+/// The failed rounds since a request was last finished.
+struct Retries {
+    since: Instant,
+    conflicts: u32,
+    /// The memory that the next round reserves at its start.
+    memory_bytes: usize,
+    claim: Option<Claim>,
+}
+
 /// Why a round has committed nothing.
 enum RoundError {
     /// A row has changed since it was read, or the database was swapped.
     Conflict,
+    /// The round has used keys that another batch holds or waits for. The batch must wait in their queues.
+    NotHeld,
+    /// The round must start again, with this much memory.
+    Repeat(usize),
     /// The request at this index fails, and the others must be evaluated again.
     Aborted(usize, Failure),
     Failure(Failure),
@@ -75,73 +86,170 @@ impl From<Failure> for RoundError {
     }
 }
 
+impl Retries {
+    fn none() -> Self {
+        Self { since: Instant::now(), conflicts: 0, memory_bytes: 0, claim: None }
+    }
+}
+
 impl Group {
     pub(super) fn new(executor: Arc<Executor>, Batch { requests, keys }: Batch) -> Self {
-        Self { executor, requests, keys, last_written: None, contention: Contention::default() }
+        Self {
+            executor,
+            requests,
+            keys,
+            last_written: None,
+            contention: Contention::default(),
+            started: Instant::now(),
+        }
     }
 
     /// Executes the batch, and then one of the batches that have waited for it, as long as there is one.
     pub(super) async fn run(mut self) {
         loop {
             self.run_batch().await;
-            let mut next = self.executor.queues.release(&std::mem::take(&mut self.keys)).into_iter();
+            let unfinished =
+                Batch { requests: std::mem::take(&mut self.requests), keys: std::mem::take(&mut self.keys) };
+            let mut next = self.executor.release(unfinished).into_iter();
             let Some(batch) = next.next() else { return };
             (self.requests, self.keys) = (batch.requests, batch.keys);
-            next.for_each(|batch| self.executor.start(Self::new(self.executor.clone(), batch)));
+            next.for_each(|batch| self.executor.start(batch));
         }
     }
 
+    /// Executes rounds until all requests are finished, or must wait in the queues again.
     async fn run_batch(&mut self) {
-        let (mut count_max, mut conflicts) = (usize::MAX, 0);
+        let (mut count_max, mut retries) = (usize::MAX, Retries::none());
+        self.started = retries.since;
         loop {
-            let now = Instant::now();
-            while self.requests.front().is_some_and(|request| request.options.deadline <= now) {
-                let text = if conflicts > 0 {
-                    "the rows were changed concurrently in each attempt"
-                } else {
-                    "earlier commands took too long"
-                };
-                self.finish(0, Err(Failure::Busy { retry_after_ms: 0, text: text.into() }));
-            }
-            let count = self.requests.len().min(count_max);
-            if count == 0 {
-                return;
-            }
-            if conflicts < TOUCH_CONFLICTS_MIN {
+            self.finish_late_requests(retries.conflicts);
+            let Some(first) = self.requests.front() else { return };
+            let count = if first.parts.is_some() { 1 } else { self.requests.len().min(count_max) };
+            if retries.conflicts < TOUCH_CONFLICTS_MIN {
                 self.contention.contended = None;
             }
-            match self.round(count).await {
-                Ok(()) => (count_max, conflicts) = (count_max.saturating_mul(2), 0),
-                Err(RoundError::Aborted(index, failure)) => self.finish(index, Err(failure)),
+            match self.round(count, retries.memory_bytes).await {
+                Ok(()) => {
+                    count_max = count_max.saturating_mul(2);
+                    retries = Retries::none();
+                    self.contention.forget_changes();
+                }
+                Err(RoundError::NotHeld) => return,
+                Err(RoundError::Repeat(memory_bytes)) => retries.memory_bytes = memory_bytes,
                 // A smaller round reads fewer rows that others may change. A single command on a string has no conflicts at all.
                 Err(RoundError::Conflict) => {
-                    conflicts += 1;
-                    if conflicts > 1 {
-                        count_max = if conflicts > 3 { count.div_ceil(2) } else { count_max };
-                        tokio::time::sleep(jitter(BACKOFF_MAX.min(BACKOFF_MIN * (1 << (conflicts - 2).min(7))))).await;
-                    }
+                    retries.conflicts += 1;
+                    count_max = if retries.conflicts > 3 { count.div_ceil(2) } else { count_max };
+                    Box::pin(self.back_off(&mut retries)).await;
                 }
+                Err(RoundError::Aborted(index @ 1.., _)) if self.requests[index].can_split() => count_max = index,
                 // Nothing was written. Smaller rounds find the request that is refused, or stay within the limits of a batch.
                 Err(RoundError::Failure(Failure::Refusal { .. })) if count > 1 => count_max = count / 2,
-                Err(RoundError::Failure(failure)) => (0..count).for_each(|_| self.finish(0, Err(failure.clone()))),
+                Err(
+                    RoundError::Aborted(0, _)
+                    | RoundError::Failure(Failure::Refusal { code: RefusalCode::BatchLimits, .. }),
+                ) if self.requests[0].can_split() => {
+                    self.requests[0].split();
+                    retries = Retries::none();
+                }
+                Err(RoundError::Aborted(index, failure)) => {
+                    self.finish(index, Err(failure));
+                    retries.memory_bytes = 0;
+                }
+                Err(RoundError::Failure(failure)) => {
+                    (0..count).for_each(|_| self.finish(0, Err(failure.clone())));
+                    retries = Retries::none();
+                }
             }
         }
     }
 
-    fn finish(&mut self, index: usize, outcome: Outcome) {
-        if let Some(request) = self.requests.remove(index) {
-            (request.on_done)(outcome);
+    fn finish_late_requests(&mut self, conflicts: u32) {
+        let now = Instant::now();
+        while self.requests.front().is_some_and(|request| request.deadline.at() <= now) {
+            let text = "the rows were changed concurrently in each attempt".into();
+            self.finish(
+                0,
+                Err(if conflicts > 0 { Failure::Busy { retry_after_ms: 0, text } } else { Request::late() }),
+            );
         }
+    }
+
+    /// Waits after a conflict. If retries alone have not helped, makes the other balancers wait instead.
+    async fn back_off(&self, retries: &mut Retries) {
+        if retries.conflicts < 2 {
+            return;
+        }
+        let keys = self.contention.keys_to_claim(self.requests[0].transaction.database, CLAIMED_KEYS_MAX);
+        if retries.since.elapsed() >= CLAIM_AFTER && !keys.is_empty() {
+            retries.claim = Some(self.executor.turns.claim(&self.executor.store, &keys, self.due()).await);
+        } else {
+            tokio::time::sleep(jitter(BACKOFF_MAX.min(BACKOFF_MIN * (1 << (retries.conflicts - 2).min(7))))).await;
+        }
+    }
+
+    /// Returns the time by which the batch is ordered among those of other balancers.
+    fn due(&self) -> Instant {
+        self.requests[0].options.deadline.min(self.started + COMMAND_TIMEOUT)
+    }
+
+    /// Finishes a request, unless it has another part.
+    fn finish(&mut self, index: usize, outcome: Outcome) {
+        let Some(mut request) = self.requests.remove(index) else { return };
+        let deadline = request.deadline;
+        match request.advance(outcome) {
+            Some(outcome) => {
+                self.delay_followers(&request, deadline.extra_time());
+                (request.on_done)(outcome);
+            }
+            None => {
+                request.deadline = Deadline::new(Instant::now() + COMMAND_TIMEOUT);
+                self.delay_followers(&request, request.deadline.due.saturating_duration_since(deadline.due));
+                self.requests.insert(index, request);
+            }
+        }
+    }
+
+    /// Gives the later commands of a request's connection the time that they have waited for it beyond the usual.
+    fn delay_followers(&mut self, request: &Request, time: Duration) {
+        let Some(connection) = request.connection.filter(|_| !time.is_zero()) else { return };
+        let followers = self.requests.iter_mut().filter(|other| other.connection == Some(connection));
+        followers.for_each(|other| other.deadline.due += time);
+        self.executor.queues.delay(connection, time);
     }
 
     /// Executes up to `count` requests, and finishes them.
-    async fn round(&mut self, count: usize) -> Result<(), RoundError> {
-        let (executor, last_written) = (self.executor.clone(), self.last_written.take());
+    async fn round(&mut self, count: usize, memory_bytes: usize) -> Result<(), RoundError> {
+        let executor = self.executor.clone();
+        let requests = &self.requests.make_contiguous()[..count];
+        let latest = requests.iter().map(|request| request.deadline).max_by_key(|deadline| deadline.at());
+        let mut deadline = latest.expect("a round is not empty");
+        deadline.allow_size(requests.iter().map(Request::size).sum(), 0);
+        if requests.iter().any(|request| request.transaction.writes())
+            && executor.turns.must_wait(&self.keys, self.due())
+        {
+            Box::pin(executor.turns.wait(&self.keys, self.due(), self.requests[0].deadline.at())).await;
+            return Err(RoundError::Repeat(memory_bytes));
+        }
+        let memory = executor.memory.reserve(memory_bytes, deadline.at()).await?;
+        let mut access = Access::open(&executor, &self.requests[0], deadline, memory).await?;
+        let result = self.execute(count, &mut access).await;
+        if result.is_err() {
+            self.share_extra_time(count, access.deadline());
+        }
+        result.map_err(|error| access.memory.lacking().map_or(error, RoundError::Repeat))
+    }
+
+    /// Records the extra time of a round in its first `count` requests.
+    fn share_extra_time(&mut self, count: usize, deadline: Deadline) {
+        let requests = self.requests.iter_mut().take(count);
+        requests.for_each(|request| request.deadline = request.deadline.with_extra_time_of(deadline));
+    }
+
+    async fn execute(&mut self, count: usize, access: &mut Access<'_>) -> Result<(), RoundError> {
+        let (executor, last_written) = (access.executor, self.last_written.take());
         let requests = &self.requests.make_contiguous()[..count];
         let database = requests[0].transaction.database;
-        let deadline = requests.iter().map(|request| request.options.deadline).max().expect("a round is not empty");
-        let options = RequestOptions { deadline, ..requests[0].options.clone() };
-        let mut access = Access::open(&executor, database, options).await?;
 
         // The versions of watched rows say nothing about the rows of another keyspace.
         let is_swapped = |watched: &Watched| access.resolved.was_swapped_since(watched.resolved_at);
@@ -150,7 +258,7 @@ impl Group {
             return Ok(());
         }
         if let Some(committed) = access.read_strings(requests).await? {
-            self.finish(0, Ok(Some(committed)));
+            self.finish_all(vec![Some(committed)], access.deadline(), std::iter::empty());
             return Ok(());
         }
         if let Some(committed) = access.write_without_reading(requests).await? {
@@ -158,8 +266,7 @@ impl Group {
             requests
                 .iter()
                 .for_each(|request| request.transaction.each_key(|key| written.push((key_id(database, key), None))));
-            committed.into_iter().for_each(|committed| self.finish(0, Ok(Some(committed))));
-            executor.wake(written.into_iter());
+            self.finish_all(committed.into_iter().map(Some).collect(), access.deadline(), written.into_iter());
             return Ok(());
         }
 
@@ -168,11 +275,8 @@ impl Group {
         {
             Box::pin(access.touch(&key)).await;
         }
-        let mut rows = RowSet::new(
-            platform::unix_time().as_millis() as u64,
-            platform::rng().random(),
-            Pages::with_cache(executor.cache.clone(), access.resolved.keyspace),
-        );
+        let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
+        let mut rows = RowSet::new(platform::unix_time().as_millis() as u64, 0, pages);
         rows.is_flat_only = executor.store.balancer().level() < TREE_LEVEL;
         rows.caller = requests[0].options.caller.clone();
         let mut keys = rows_to_read(requests);
@@ -187,19 +291,43 @@ impl Group {
             rows.load(key, Some((version, row)));
             keys.clear();
         }
-        access.read(&keys, &mut rows).await?;
-        let outcomes = self.evaluate_completely(count, &mut access, &mut rows).await?;
+        let script = first_script(requests);
+        let likely = script.map(|script| executor.used_keys.likely(database, script)).unwrap_or_default();
+        // The likely keys may be the reason for a failure, although this call does not need them.
+        let forget = |_: &Failure| script.into_iter().for_each(|it| executor.used_keys.record(database, it, [].iter()));
+        access.read_with_likely(&keys, likely, &mut rows).await.inspect_err(forget)?;
+
+        let outcomes = match evaluate(requests, access, &mut rows).await? {
+            Evaluated::Complete(outcomes) => outcomes,
+            Evaluated::Aborted(index, failure) => return Err(RoundError::Aborted(index, failure)),
+            Evaluated::Outdated => {
+                self.hold(&rows)?;
+                self.contention.record(&rows);
+                return Err(RoundError::Conflict);
+            }
+        };
+        if let Some(script) = script {
+            let undeclared =
+                rows.states.iter().filter(|(key, state)| state.is_read && keys.binary_search(key).is_err());
+            executor.used_keys.record(database, script, undeclared.map(|(key, _)| key));
+        }
         let is_written = rows.states.values().any(|state| state.is_written);
         if is_reused && !is_written {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
         }
-        let needs_snapshot =
-            self.requests.iter().take(outcomes.len()).any(|request| request.transaction.needs_snapshot());
+        let needs_snapshot = requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot());
         let mut version = None;
         if is_written || (needs_snapshot && rows.states.values().filter(|state| state.is_read).count() > 1) {
-            version = access.commit(&rows).await.inspect_err(|_| self.claim(&rows))?;
+            if self.hold(&rows)? && is_written && executor.turns.must_wait(&self.keys, self.due()) {
+                return Err(RoundError::Repeat(0));
+            }
+            version = access.commit(&rows).await.inspect_err(|_| self.contention.record(&rows))?;
         }
-        self.finish_round(outcomes, &rows);
+        let written = rows.states.iter().filter(|(_, state)| state.is_written).map(|(key, state)| {
+            let kind = state.row.as_ref().and_then(|row| CollectionType::of(&row.value));
+            (key_id(database, key), kind.map(|kind| (kind, state.items.unwrap_or(usize::MAX))))
+        });
+        self.finish_all(outcomes, access.deadline(), written);
         if let (Some(keyspace), Some(version), 1) = (access.resolved.keyspace, version, rows.states.len())
             && let Some((key, state)) = rows.states.pop_first()
         {
@@ -209,77 +337,47 @@ impl Group {
         Ok(())
     }
 
-    /// Evaluates up to `count` requests, and loads what they miss, until nothing is missing.
-    async fn evaluate_completely(
-        &mut self,
-        count: usize,
-        access: &mut Access<'_>,
-        rows: &mut RowSet,
-    ) -> Result<Vec<Option<Committed>>, RoundError> {
-        let outcomes = loop {
-            let outcomes = self.evaluate(count, rows, access.deadline()).await?;
-            if rows.needs_own_thread && !rows.is_on_own_thread {
-                rows.is_on_own_thread = true;
-            } else if !rows.is_incomplete() {
-                break outcomes;
-            }
-            if access.load_missing(rows).await? == Loaded::Outdated || Instant::now() >= access.deadline() {
-                self.claim(rows);
-                return Err(RoundError::Conflict);
-            }
-            rows.reset();
-        };
-        if let Some(text) = rows.abort.take() {
-            let failure = Failure::refusal(RefusalCode::BatchLimits, text);
-            return Err(if rows.is_encoded {
-                RoundError::Failure(failure)
-            } else {
-                RoundError::Aborted(outcomes.len(), failure)
-            });
-        }
-        Ok(outcomes)
-    }
-
     /// Finishes the first requests after their commit, and wakes the clients that wait for the written keys.
-    fn finish_round(&mut self, outcomes: Vec<Option<Committed>>, rows: &RowSet) {
-        let database = self.requests[0].transaction.database;
+    fn finish_all(
+        &mut self,
+        outcomes: Vec<Option<Committed>>,
+        deadline: Deadline,
+        written: impl Iterator<Item = (u64, Option<(CollectionType, usize)>)>,
+    ) {
+        if self.requests[0].parts.is_some() {
+            self.share_extra_time(1, deadline);
+            return self.finish(0, Ok(outcomes.into_iter().next().flatten()));
+        }
+        let finished: Vec<Request> = self.requests.drain(..outcomes.len()).collect();
+        if !deadline.extra_time().is_zero() {
+            let mut delayed = BTreeSet::new();
+            let first_of_each = finished.iter().filter(|request| delayed.insert(request.connection));
+            first_of_each.for_each(|request| self.delay_followers(request, deadline.extra_time()));
+        }
         // Waiters that were served must not be woken. The others are queued before a writer gets its reply and can send its next command.
         let (attempts, others): (Vec<_>, Vec<_>) =
-            self.requests.drain(..outcomes.len()).zip(outcomes).partition(|(request, _)| request.is_attempt);
+            finished.into_iter().zip(outcomes).partition(|(request, _)| request.is_attempt);
         attempts.into_iter().for_each(|(request, outcome)| (request.on_done)(Ok(outcome)));
-        self.executor.wake(rows.states.iter().filter(|(_, state)| state.is_written).map(|(key, state)| {
-            let kind = state.row.as_ref().and_then(|row| CollectionType::of(&row.value));
-            (key_id(database, key), kind.map(|kind| (kind, state.items.unwrap_or(usize::MAX))))
-        }));
+        self.executor.wake(written);
         others.into_iter().for_each(|(request, outcome)| (request.on_done)(Ok(outcome)));
     }
 
-    /// Prepares the retry of a failed round: holds all keys that it has read, including undeclared keys of scripts.
-    fn claim(&mut self, rows: &RowSet) {
-        self.contention.record(rows);
-        let database = self.requests[0].transaction.database;
-        let read = rows.states.iter().filter(|(_, state)| state.is_read);
-        read.for_each(|(key, _)| self.executor.queues.claim(&mut self.keys, key_id(database, key)));
-    }
-
-    /// Evaluates up to `count` requests, on a separate thread if `rows.is_on_own_thread` is set.
-    async fn evaluate(
-        &self,
-        count: usize,
-        rows: &mut RowSet,
-        deadline: Instant,
-    ) -> Result<Vec<Option<Committed>>, Failure> {
-        let transactions = self.requests.iter().take(count).map(|request| &request.transaction);
-        if !rows.is_on_own_thread || platform::is_simulated() {
-            return evaluate(transactions, rows, deadline);
+    /// Holds all keys that an evaluation has used, including undeclared keys of scripts. Returns whether it has added any.
+    fn hold(&mut self, rows: &RowSet) -> Result<bool, RoundError> {
+        let first = &mut self.requests[0];
+        let used = rows.states.iter().filter(|(_, state)| state.is_read || state.is_written);
+        let ids = used.map(|(key, _)| key_id(first.transaction.database, key));
+        let undeclared: Vec<u64> = ids.filter(|id| !self.keys.contains(id)).collect();
+        if undeclared.is_empty() || platform::has_fault(platform::FAULT_UNDECLARED_KEYS_NOT_HELD) {
+            return Ok(false);
         }
-        let (transactions, mut moved): (Vec<Transaction>, _) = (transactions.cloned().collect(), std::mem::take(rows));
-        let _permit = self.executor.threads.acquire().await;
-        let evaluated =
-            tokio::task::spawn_blocking(move || (evaluate(transactions.iter(), &mut moved, deadline), moved)).await;
-        let outcomes;
-        (outcomes, *rows) = evaluated.map_err(|error| Failure::Busy { retry_after_ms: 0, text: error.to_string() })?;
-        outcomes
+        // If the batch has to wait later, it keeps its place in these queues, too. The other requests follow the first one.
+        first.add_keys(&undeclared);
+        if self.executor.queues.try_hold(&mut self.keys, &undeclared, first.ticket) {
+            Ok(true)
+        } else {
+            Err(RoundError::NotHeld)
+        }
     }
 }
 
@@ -298,57 +396,13 @@ fn rows_to_read(requests: &[Request]) -> Vec<Bytes> {
     keys
 }
 
+/// Returns the script to which the undeclared keys of a round are attributed.
+fn first_script(requests: &[Request]) -> Option<Digest> {
+    let mut commands = requests.iter().flat_map(|request| &request.transaction.commands);
+    commands.find_map(|command| if let Command::Script(call) = command { Some(call.id()) } else { None })
+}
+
 /// Returns whether a request is independent of the time, if its row has no expiry.
 fn ignores_time(request: &Request) -> bool {
     request.transaction.commands.iter().all(|command| matches!(command, Command::Collection(_) | Command::Add { .. }))
-}
-
-/// Evaluates transactions in order, and encodes the changed collections. Returns the outcomes of the first ones: it stops when the replies
-/// are large, or before a transaction that has set `abort` or `needs_own_thread`. Fails after the deadline.
-fn evaluate<'a>(
-    transactions: impl Iterator<Item = &'a Transaction>,
-    rows: &mut RowSet,
-    deadline: Instant,
-) -> Result<Vec<Option<Committed>>, Failure> {
-    let (mut outcomes, mut round_bytes) = (Vec::new(), 0);
-    for Transaction { commands, watched, .. } in transactions {
-        let is_changed = |rows: &mut RowSet, key, version| {
-            let state = rows.read(key);
-            state.is_written || state.version != version
-        };
-        if watched.iter().any(|watched| is_changed(rows, &watched.key, watched.version)) {
-            outcomes.push(None);
-            continue;
-        }
-        let (mut committed, mut bytes) =
-            (Committed { replies: Vec::with_capacity(commands.len()), messages: vec![] }, 0);
-        for command in commands {
-            // Without this, a MULTI block of slow commands would occupy its thread for hours.
-            if rows.is_on_own_thread && Instant::now() > deadline {
-                return Err(Failure::Busy { retry_after_ms: 0, text: "the commands took too long".into() });
-            }
-            let (added_before, reply) = (rows.added_bytes, rows.run(command));
-            bytes += reply.bytes() + (rows.added_bytes - added_before);
-            if bytes > REPLY_BYTES_MAX {
-                rows.abort = Some(format!("the replies and the new values are more than {REPLY_BYTES_MAX} bytes"));
-            }
-            rows.needs_own_thread |=
-                !rows.is_on_own_thread && rows.processed_bytes + rows.pages.accessed_bytes() > INLINE_BYTES_MAX;
-            if rows.abort.is_some() || (rows.needs_own_thread && !rows.is_on_own_thread) {
-                return Ok(outcomes);
-            }
-            let index = matches!(command, Command::Publish(_)).then_some(committed.replies.len());
-            committed.messages.extend(rows.messages.drain(..).map(|message| (message, index)));
-            committed.replies.push(reply);
-        }
-        outcomes.push(Some(committed));
-        round_bytes += bytes;
-        if round_bytes > ROUND_REPLY_BYTES_MAX {
-            break;
-        }
-    }
-    if !rows.is_incomplete() {
-        rows.write_back_all();
-    }
-    Ok(outcomes)
 }

@@ -5,6 +5,14 @@
 //! all that have waited are evaluated in order and committed together. A contended key therefore costs one write per round
 //! trip, however many clients use it.
 //!
+//! # Fairness
+//! * In one balancer, the commands on a key take effect in the order of their arrival. A script that turns out to use a key that it has
+//!   not declared takes its place of arrival in that key's queue, too.
+//! * Between balancers, a command that has lost conflicts for 150 ms stops the later commands of the others on its keys (`turns`).
+//! * A command waits at most [`crate::COMMAND_TIMEOUT`] for other clients, memory and shards. Its own size and evaluations add to that,
+//!   up to 30 s in all (`deadline`).
+//!
+//! # Where commands are evaluated
 //! The alternative is to evaluate commands in the state machine of a shard. That saves the read, and has no conflicts between balancers.
 //! A prototype that applies `LPUSH` and `RPOP` of short lists in the shard compares as follows: commands per second of 16 clients that
 //! push and pop items of 100 bytes in turn; three nodes, 2 cores for everything, medians of three noisy runs of 5 s.
@@ -20,27 +28,48 @@
 //! which no release may change, and one slow script would stop a shard. Scripts also use keys of several shards, some of them
 //! undeclared, which needs this optimistic protocol anyway. Only the few operations of [`crate::commands::change`] run in the shard.
 
+#![expect(clippy::disallowed_methods, reason = "reads the clock and waits: ends requests that wait too long")]
+
+mod clock;
 mod commit;
 mod contention;
+mod deadline;
+mod evaluation;
 mod group;
+mod memory;
+mod parts;
 mod queues;
 mod transaction;
+mod turns;
+mod used_keys;
 mod waiters;
 
+use crate::channels::Channels;
 use crate::commands::cursors::Cursors;
+use crate::storage::capacity::Capacity;
 use crate::storage::tree::PageCache;
+use clock::TransactionClock;
 use group::Group;
-use queues::Queues;
+use memory::{MemoryBudget, exhausted};
+use queues::{Batch, Queues};
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_proto::message::Failure;
 use std::sync::Arc;
-use tokio::sync::{Semaphore, oneshot};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
 pub(crate) use transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
+use turns::Turns;
+use used_keys::UsedKeys;
 pub(crate) use waiters::Waiter;
 use waiters::Waiters;
 
 /// Maximum number of evaluations that run on separate threads.
 const THREADS_MAX: usize = 4;
+/// Interval at which the deadlines of waiting requests are checked.
+const LATE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The queues, caches and blocked clients of a balancer.
 #[derive(Debug)]
@@ -54,29 +83,51 @@ pub(crate) struct Executor {
     queues: Queues,
     cache: Arc<PageCache>,
     threads: Semaphore,
+    memory: MemoryBudget,
+    turns: Turns,
+    clock: TransactionClock,
+    used_keys: UsedKeys,
+    channels: Channels,
+    /// Whether [`Executor::end_late_requests`] is awake, or has been woken.
+    checks_deadlines: AtomicBool,
+    first_request: Notify,
 }
 
 impl Executor {
-    pub(crate) fn new(store: Store) -> Arc<Self> {
-        let (cursors, waiters, queues, cache) = Default::default();
-        Arc::new(Self { store, cursors, waiters, queues, cache, threads: Semaphore::new(THREADS_MAX) })
+    pub(crate) fn new(store: Store, channels: Channels) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            cursors: Cursors::default(),
+            waiters: Waiters::default(),
+            queues: Queues::default(),
+            cache: Arc::default(),
+            threads: Semaphore::new(THREADS_MAX),
+            memory: MemoryBudget::default(),
+            turns: Turns::new(),
+            clock: TransactionClock::default(),
+            used_keys: UsedKeys::default(),
+            channels,
+            checks_deadlines: AtomicBool::new(false),
+            first_request: Notify::new(),
+        })
     }
 
     /// Queues requests. Requests that share a key take effect in the order in which they were queued.
     pub(crate) fn submit(self: &Arc<Self>, requests: Vec<Request>) {
-        self.queues.push(requests).into_iter().for_each(|group| self.start(Group::new(self.clone(), group)));
+        self.queues.push(requests).into_iter().for_each(|batch| self.start(batch));
+        self.check_deadlines();
     }
 
     /// Executes read-only requests of one caller and database at once, without waiting for queued writes.
     pub(crate) fn submit_reads(self: &Arc<Self>, requests: Vec<Request>) {
-        self.start(Group::new(self.clone(), queues::Batch { requests: requests.into(), ..queues::Batch::default() }));
+        self.start(Batch { requests: requests.into(), ..Batch::default() });
     }
 
     /// Queues one transaction and waits for its outcome.
     pub(crate) async fn execute(self: &Arc<Self>, transaction: Transaction, options: RequestOptions) -> Outcome {
         let (sender, receiver) = oneshot::channel();
         self.submit(vec![Request::new(transaction, options, move |outcome| drop(sender.send(outcome)))]);
-        receiver.await.unwrap_or_else(|_| Err(shkv_proto::message::Failure::unknown("the balancer is shutting down")))
+        receiver.await.unwrap_or_else(|_| Err(Failure::unknown("the balancer is shutting down")))
     }
 
     /// Returns whether a transaction on this key runs or waits. A write that bypassed the queue would make it fail.
@@ -84,7 +135,58 @@ impl Executor {
         self.queues.has(key)
     }
 
-    fn start(&self, group: Group) {
-        self.store.process().tasks.spawn(Box::pin(group.run()));
+    /// Returns whether a write of this key may bypass the queues: no transaction of this or another balancer waits for the key.
+    pub(crate) fn allows_direct_write(&self, key: u64) -> bool {
+        !self.turns.is_claimed(key) && !self.is_contended(key)
+    }
+
+    /// Runs work that is no transaction, such as the compilation of a script, on a separate thread and within the budgets.
+    pub(crate) async fn on_thread<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let _memory = self.memory.reserve(Capacity::Thread.memory_bytes(), deadline).await?;
+        let _permit = timeout_at(deadline, self.threads.acquire()).await.map_err(|_| exhausted())?;
+        let panicked = |error: tokio::task::JoinError| Failure::Busy { retry_after_ms: 0, text: error.to_string() };
+        shkv_net::platform::blocking(work).await.map_err(panicked)
+    }
+
+    /// Checks deadlines and reads the claims of other balancers, until the future is dropped.
+    pub(crate) async fn keep_fair(self: &Arc<Self>) {
+        tokio::join!(self.end_late_requests(), self.turns.poll(&self.store));
+    }
+
+    /// Fails the requests that are still waiting at their deadlines. Sleeps while the queues are empty.
+    async fn end_late_requests(self: &Arc<Self>) {
+        loop {
+            tokio::time::sleep(LATE_CHECK_INTERVAL).await;
+            let (late, batches) = self.queues.remove_late(Instant::now());
+            late.into_iter().for_each(|request| (request.on_done)(Err(Request::late())));
+            batches.into_iter().for_each(|batch| self.start(batch));
+            // The flag is cleared first: a request that is queued after the check finds it cleared, and notifies.
+            self.checks_deadlines.store(false, Ordering::SeqCst);
+            if !self.queues.is_in_use() {
+                self.first_request.notified().await;
+            }
+        }
+    }
+
+    fn check_deadlines(&self) {
+        if !self.checks_deadlines.load(Ordering::SeqCst) {
+            self.checks_deadlines.store(true, Ordering::SeqCst);
+            self.first_request.notify_one();
+        }
+    }
+
+    /// Ends a batch. Returns the batches that can start.
+    fn release(&self, unfinished: Batch) -> Vec<Batch> {
+        let batches = self.queues.release(unfinished);
+        self.check_deadlines();
+        batches
+    }
+
+    fn start(self: &Arc<Self>, batch: Batch) {
+        self.store.process().tasks.spawn(Box::pin(Group::new(self.clone(), batch).run()));
     }
 }

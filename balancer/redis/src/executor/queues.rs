@@ -1,12 +1,14 @@
 //! One queue per key. A request may start when it is the first in the queues of all its keys, and no batch holds one of them. All queues
-//! have the order of arrival, so there is neither deadlock nor starvation. Pure.
+//! have the order of arrival, so there is neither deadlock nor starvation. A request that turns out to need more keys returns to the
+//! queues at the place of its arrival. Pure.
 
-use super::transaction::Request;
+use super::transaction::{NO_TICKET, Request};
 use parking_lot::Mutex;
 use shkv_proto::access::Caller;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of requests in a batch.
 const BATCH_REQUESTS_MAX: usize = 1_024;
@@ -28,7 +30,7 @@ pub(super) struct Queues(Mutex<Table>);
 
 /// # Invariants
 /// * A waiting request is in the queue of each of its keys.
-/// * Each queue has a holder or a request.
+/// * Each queue is held or has a request, and its tickets ascend.
 /// * No waiting request may start.
 #[derive(Debug, Default)]
 struct Table {
@@ -39,8 +41,8 @@ struct Table {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Number of running batches that hold the key; more than one only after [`Queues::claim`].
-    holders: usize,
+    /// Whether a running batch holds the key.
+    is_held: bool,
     tickets: VecDeque<u64>,
 }
 
@@ -50,37 +52,61 @@ impl Queues {
         let table = &mut *self.0.lock();
         let first = table.next_ticket;
         for request in requests {
-            request
-                .keys
-                .iter()
-                .for_each(|key| table.queues.entry(*key).or_default().tickets.push_back(table.next_ticket));
-            table.waiting.insert(table.next_ticket, request);
-            table.next_ticket += 1;
+            table.insert(request);
         }
         (first..table.next_ticket).filter_map(|ticket| table.start(ticket)).collect()
     }
 
-    /// Adds a key to those that a batch holds, without waiting for other holders. They finish, and no further batch starts on the key, so
-    /// a script that uses a contended key without naming it succeeds at a later attempt.
-    pub(super) fn claim(&self, held: &mut BTreeSet<u64>, key: u64) {
-        if held.insert(key) {
-            self.0.lock().queues.entry(key).or_default().holders += 1;
+    /// Adds keys to those that the batch of `ticket` holds, unless one is held, or an earlier request waits for it. Returns whether it has.
+    pub(super) fn try_hold(&self, held: &mut BTreeSet<u64>, keys: &[u64], ticket: u64) -> bool {
+        let queues = &mut self.0.lock().queues;
+        let is_free = |queue: &Queue| !queue.is_held && queue.tickets.front().is_none_or(|first| *first > ticket);
+        if !keys.iter().filter_map(|key| queues.get(key)).all(is_free) {
+            return false;
+        }
+        keys.iter().for_each(|key| queues.entry(*key).or_default().is_held = true);
+        held.extend(keys);
+        true
+    }
+
+    /// Releases the keys of a batch, and returns its unfinished requests to the queues. Returns the batches that can start.
+    pub(super) fn release(&self, Batch { requests, keys }: Batch) -> Vec<Batch> {
+        let table = &mut *self.0.lock();
+        let mut tickets: BTreeSet<u64> = requests.into_iter().map(|request| table.insert(request)).collect();
+        tickets.extend(keys.into_iter().filter_map(|key| table.change(key, |queue| queue.is_held = false)));
+        tickets.into_iter().filter_map(|ticket| table.start(ticket)).collect()
+    }
+
+    /// Removes the requests whose deadline has passed, except those behind a running command of their own connection: replies are sent in
+    /// order anyway. Returns them, and the batches that can start.
+    pub(super) fn remove_late(&self, now: Instant) -> (Vec<Request>, Vec<Batch>) {
+        let table = &mut *self.0.lock();
+        let is_late = |_: &u64, request: &mut Request| {
+            request.deadline.at() <= now
+                && request.connection.is_none_or(|connection| !table.queues[&connection].is_held)
+        };
+        let late: Vec<Request> = table.waiting.extract_if(.., is_late).map(|(_, request)| request).collect();
+        let mut tickets = BTreeSet::new();
+        for request in &late {
+            let leave = |queue: &mut Queue| {
+                queue.tickets.remove(queue.tickets.partition_point(|other| *other < request.ticket));
+            };
+            tickets.extend(request.keys.iter().filter_map(|key| table.change(*key, leave)));
+        }
+        (late, tickets.into_iter().filter_map(|ticket| table.start(ticket)).collect())
+    }
+
+    /// Moves the deadlines of the waiting requests of a connection.
+    pub(super) fn delay(&self, connection: u64, time: Duration) {
+        let Table { waiting, queues, .. } = &mut *self.0.lock();
+        for ticket in queues.get(&connection).into_iter().flat_map(|queue| &queue.tickets) {
+            waiting.get_mut(ticket).into_iter().for_each(|request| request.deadline.due += time);
         }
     }
 
-    /// Releases the keys of a batch. Returns the batches that can start.
-    pub(super) fn release(&self, keys: &BTreeSet<u64>) -> Vec<Batch> {
-        let table = &mut *self.0.lock();
-        let mut tickets = BTreeSet::new();
-        for key in keys {
-            let Entry::Occupied(mut queue) = table.queues.entry(*key) else { unreachable!("a held key has a queue") };
-            queue.get_mut().holders -= 1;
-            tickets.extend(queue.get().tickets.front());
-            if queue.get().holders == 0 && queue.get().tickets.is_empty() {
-                queue.remove();
-            }
-        }
-        tickets.into_iter().filter_map(|ticket| table.start(ticket)).collect()
+    /// Returns whether any request runs or waits.
+    pub(super) fn is_in_use(&self) -> bool {
+        !self.0.lock().queues.is_empty()
     }
 
     /// Returns whether a batch holds a key, or a request waits for it.
@@ -90,6 +116,37 @@ impl Queues {
 }
 
 impl Table {
+    /// Adds a request to the queues of its keys. Returns its ticket, which is new unless the request has been queued before.
+    fn insert(&mut self, mut request: Request) -> u64 {
+        if request.ticket == NO_TICKET {
+            request.ticket = self.next_ticket;
+            self.next_ticket += 1;
+        }
+        let ticket = request.ticket;
+        for key in &request.keys {
+            let tickets = &mut self.queues.entry(*key).or_default().tickets;
+            match tickets.back() {
+                Some(last) if *last > ticket => {
+                    tickets.insert(tickets.partition_point(|other| *other < ticket), ticket)
+                }
+                Some(_) | None => tickets.push_back(ticket),
+            }
+        }
+        self.waiting.insert(ticket, request);
+        ticket
+    }
+
+    /// Changes the queue of a key, and removes it if it is unused. Returns its first ticket.
+    fn change(&mut self, key: u64, change: impl FnOnce(&mut Queue)) -> Option<u64> {
+        let Entry::Occupied(mut queue) = self.queues.entry(key) else { unreachable!("a key in use has a queue") };
+        change(queue.get_mut());
+        let first = queue.get().tickets.front().copied();
+        if first.is_none() && !queue.get().is_held {
+            queue.remove();
+        }
+        first
+    }
+
     /// Starts a batch with a request, if that may start, and with the later requests that wait for nothing but this batch.
     fn start(&mut self, ticket: u64) -> Option<Batch> {
         let (mut batch, mut candidates) = (Batch::default(), BTreeSet::from([ticket]));
@@ -97,7 +154,7 @@ impl Table {
             let Entry::Occupied(waiting) = self.waiting.entry(ticket) else { continue };
             let is_next = |key: &u64| {
                 let queue = &self.queues[key];
-                queue.tickets.front() == Some(&ticket) && queue.holders == usize::from(batch.keys.contains(key))
+                queue.tickets.front() == Some(&ticket) && queue.is_held == batch.keys.contains(key)
             };
             if !waiting.get().keys.iter().all(is_next) || !batch.accepts(waiting.get()) {
                 continue;
@@ -106,7 +163,8 @@ impl Table {
             for key in &request.keys {
                 let queue = self.queues.get_mut(key).expect("checked above");
                 queue.tickets.pop_front();
-                queue.holders += usize::from(batch.keys.insert(*key));
+                queue.is_held = true;
+                batch.keys.insert(*key);
                 candidates.extend(queue.tickets.front());
             }
             batch.requests.push_back(request);
@@ -125,7 +183,7 @@ impl Batch {
         };
         has_same_caller
             && first.transaction.database == request.transaction.database
-            && request.options.deadline <= first.options.deadline + DEADLINE_SPREAD_MAX
+            && request.deadline.at() <= first.deadline.at() + DEADLINE_SPREAD_MAX
             && self.requests.len() < BATCH_REQUESTS_MAX
             && self.keys.len() + request.keys.len() <= BATCH_KEYS_MAX
     }
@@ -133,7 +191,7 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
-    use super::super::transaction::Transaction;
+    use super::super::transaction::{Transaction, key_id};
     use super::*;
     use crate::commands::command::Command;
     use crate::commands::command::tests::parsed;
@@ -146,14 +204,44 @@ mod tests {
         Request::new(Transaction::of(0, parsed(line).unwrap().unwrap()), OPTIONS.clone(), drop)
     }
 
+    fn finish(queues: &Queues, batch: &Batch) -> Vec<Batch> {
+        queues.release(Batch { keys: batch.keys.clone(), ..Batch::default() })
+    }
+
+    #[test]
+    fn request_that_needs_another_key_keeps_its_place() {
+        let (queues, tags) = (Queues::default(), [key_id(0, b"tags")]);
+        let mut running = queues.push(vec![request("INCR tags"), request("INCR own")]);
+        assert!(queues.push(vec![request("GET tags")]).is_empty());
+        let mut script = running.pop().unwrap();
+        assert!(!queues.try_hold(&mut script.keys, &tags, 1));
+        script.requests[0].add_keys(&tags);
+        assert!(queues.release(script).is_empty());
+        let next = finish(&queues, &running[0]);
+        assert_eq!(next[0].requests.iter().map(|request| request.ticket).collect::<Vec<_>>(), [1, 2]);
+    }
+
+    #[test]
+    fn late_requests_leave_the_queues() {
+        let queues = Queues::default();
+        let running = queues.push(vec![request("INCR a").in_order_of(1)]);
+        let now = running[0].requests[0].deadline.at();
+        let mut patient = request("INCR b").in_order_of(3);
+        patient.deadline.due += Duration::from_secs(1);
+        let waiting = vec![request("RENAME a b").in_order_of(2), patient, request("INCR c").in_order_of(1)];
+        assert!(queues.push(waiting).is_empty());
+        let (late, started) = queues.remove_late(now);
+        assert_eq!((late.len(), late[0].ticket, started.len(), started[0].requests[0].ticket), (1, 1, 1, 2));
+    }
+
     #[test]
     fn waiting_requests_share_the_next_batch() {
         let queues = Queues::default();
         let running = queues.push(vec![request("INCR a"), request("INCR b")]);
         assert_eq!(running.len(), 2);
         assert!(queues.push(vec![request("INCR a"), request("RENAME a b"), request("INCR b")]).is_empty());
-        assert_eq!(queues.release(&running[1].keys).len(), 0, "the last request must not overtake RENAME");
-        let next = queues.release(&running[0].keys);
+        assert_eq!(finish(&queues, &running[1]).len(), 0, "the last request must not overtake RENAME");
+        let next = finish(&queues, &running[0]);
         assert_eq!(next.iter().map(|batch| batch.requests.len()).collect::<Vec<_>>(), [3]);
     }
 
@@ -178,11 +266,11 @@ mod tests {
                 check(&mut running, queues.push(vec![request]));
                 if finished.index(3) == 0 {
                     let batch = running.remove(finished.index(running.len()));
-                    check(&mut running, queues.release(&batch.keys));
+                    check(&mut running, finish(&queues, &batch));
                 }
             }
             while let Some(batch) = running.pop() {
-                check(&mut running, queues.release(&batch.keys));
+                check(&mut running, finish(&queues, &batch));
             }
             prop_assert_eq!(started, steps.len());
             prop_assert!(queues.0.lock().queues.is_empty());

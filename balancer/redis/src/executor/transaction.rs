@@ -1,10 +1,14 @@
 //! Transactions, their requests and their results.
 
+use super::deadline::Deadline;
+use super::parts::Parts;
 use crate::commands::command::Command;
 use crate::resp::reply::Reply;
 use crate::storage::rows::Message;
 use bytes::Bytes;
+use rand::RngExt;
 use shkv_client::connection::RequestOptions;
+use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, ShardId};
@@ -75,10 +79,24 @@ pub(crate) fn key_id(database: usize, key: &[u8]) -> u64 {
     key_hash(key).wrapping_add(database as u64)
 }
 
+/// The ticket of a request that has not been queued. It is later than all others.
+pub(super) const NO_TICKET: u64 = u64::MAX;
+
 /// A transaction that waits for its execution.
 pub(crate) struct Request {
     pub(super) transaction: Transaction,
+    /// The caller, and the deadline that it has set.
     pub(super) options: RequestOptions,
+    pub(super) deadline: Deadline,
+    /// Its place in the queues; [`NO_TICKET`] if it has not been queued.
+    pub(super) ticket: u64,
+    /// Seed of its random selections. All its evaluations select the same, and so need the same rows.
+    pub(super) seed: u64,
+    /// Id of the queue of its connection, if it is ordered by one.
+    pub(super) connection: Option<u64>,
+    /// Whether it need not be atomic if it removes too much for one transaction.
+    pub(super) allows_parts: bool,
+    pub(super) parts: Option<Box<Parts>>,
     /// Ids of the queues in which the request waits, sorted and distinct.
     pub(super) keys: Vec<u64>,
     /// Whether it is the attempt of a blocked client.
@@ -97,7 +115,41 @@ impl Request {
         transaction.each_key(|key| keys.push(key_id(transaction.database, key)));
         keys.sort_unstable();
         keys.dedup();
-        Self { transaction, options, keys, is_attempt: false, on_done: Box::new(on_done) }
+        Self {
+            transaction,
+            deadline: Deadline::new(options.deadline),
+            options,
+            ticket: NO_TICKET,
+            seed: platform::rng().random(),
+            connection: None,
+            allows_parts: false,
+            parts: None,
+            keys,
+            is_attempt: false,
+            on_done: Box::new(on_done),
+        }
+    }
+
+    /// Sets whether a removal that exceeds the limits of a transaction proceeds in parts.
+    pub(crate) fn allowing_parts(self, allows_parts: bool) -> Self {
+        Self { allows_parts, ..self }
+    }
+
+    /// Returns the failure of a request whose deadline has passed before its turn.
+    pub(super) fn late() -> Failure {
+        Failure::Busy { retry_after_ms: 0, text: "earlier commands took too long".into() }
+    }
+
+    /// Returns the number of its commands or keys, whichever is larger.
+    pub(super) fn size(&self) -> usize {
+        self.keys.len().max(self.transaction.commands.len())
+    }
+
+    /// Adds keys that it has turned out to use. It must not be in the queues.
+    pub(super) fn add_keys(&mut self, keys: &[u64]) {
+        self.keys.extend(keys);
+        self.keys.sort_unstable();
+        self.keys.dedup();
     }
 
     /// Makes the request take effect after the earlier requests of a connection, whatever their keys are.
@@ -105,6 +157,7 @@ impl Request {
         if let Err(at) = self.keys.binary_search(&connection) {
             self.keys.insert(at, connection);
         }
+        self.connection = Some(connection);
         self
     }
 

@@ -1,7 +1,7 @@
 //! The `bit` library, the small functions of the `redis` library, and the check of `loadstring`.
 
 use super::native::{Call, Native};
-use super::source::{Digest, check_jumps};
+use super::source::{Digest, check_jumps, compile_steps};
 use mlua::{Error, Result, Value};
 
 /// The functions of `bit`. They compute with 32 bits, and return signed numbers.
@@ -22,11 +22,16 @@ pub(super) const BIT: [(&str, Native); 12] = [
 /// The functions of `redis` that `sandbox.lua` does not define.
 pub(super) const REDIS: [(&str, Native); 2] = [("sha1hex", sha1_hex), ("log", log)];
 /// The check of the code that `loadstring` compiles.
-pub(super) const COMPILER: [(&str, Native); 1] =
-    [("check", |call| check_jumps(&call.string(1)?.as_bytes()).map(|()| Value::Nil).map_err(Error::RuntimeError))];
+pub(super) const COMPILER: [(&str, Native); 1] = [("check", check_code)];
 
 /// Maximum length of a message in the log.
 const LOG_BYTES_MAX: usize = 1024;
+
+fn check_code(call: &Call<'_>) -> Result<Value> {
+    let code = call.string(1)?;
+    check_jumps(&code.as_bytes()).map_err(Error::RuntimeError)?;
+    call.meter.charge(call.lua, compile_steps(&code.as_bytes())).map(|()| Value::Nil)
+}
 
 fn bits(call: &Call<'_>, position: usize) -> Result<u32> {
     Ok(call.number(position)?.round_ties_even() as i128 as u32)

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: one Lua instruction can take long")]
 
+use crate::storage::capacity::Capacity;
 use mlua::Lua;
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Budget {
     pub(super) steps: u64,
-    /// Steps that remain after a command has missed a row. They only serve to find more missing rows.
+    /// Steps that remain after a command has missed a row, or as many as were executed before. They only serve to find more missing rows.
     pub(super) speculative_steps: u64,
     /// Bounds instructions that count as one step but copy or sort much data. A simulation's clock stands still, so only steps apply there.
     pub(super) time: Duration,
@@ -21,15 +22,26 @@ pub(super) struct Budget {
 
 impl Budget {
     /// For a thread that also serves connections.
-    pub(super) const INLINE: Self =
-        Self { steps: 300_000, speculative_steps: 100_000, time: Duration::from_millis(10), memory_bytes: 8 << 20 };
-    /// For a blocking thread. The time leaves room for the commit within [`crate::COMMAND_TIMEOUT`].
+    pub(super) const INLINE: Self = Self {
+        steps: 300_000,
+        speculative_steps: 100_000,
+        time: Duration::from_millis(10),
+        memory_bytes: Capacity::Inline.memory_bytes(),
+    };
+    /// For a blocking thread. A script gets more time for many rows; see [`Meter::allow_time`].
     pub(super) const LARGE: Self = Self {
         steps: 500_000_000,
         speculative_steps: 2_000_000,
         time: Duration::from_secs(2),
-        memory_bytes: 256 << 20,
+        memory_bytes: Capacity::Large.memory_bytes(),
     };
+
+    pub(super) fn of(capacity: Capacity) -> Self {
+        match capacity {
+            Capacity::Inline => Self::INLINE,
+            Capacity::Thread | Capacity::Large => Self { memory_bytes: capacity.memory_bytes(), ..Self::LARGE },
+        }
+    }
 }
 
 /// The reason why an evaluation was stopped. A script cannot catch it.
@@ -51,7 +63,10 @@ pub(super) struct Meter {
     budget: Cell<Budget>,
     steps: Cell<u64>,
     steps_since_clock: Cell<u64>,
+    /// Steps that were taken from the budget without being executed.
+    steps_cut: Cell<Option<u64>>,
     deadline: Cell<Instant>,
+    extra_time: Cell<Duration>,
     memory_limit: Cell<usize>,
     stop: Cell<Option<Stop>>,
 }
@@ -62,7 +77,9 @@ impl Meter {
             budget: Cell::new(Budget::LARGE),
             steps: Cell::new(0),
             steps_since_clock: Cell::new(0),
+            steps_cut: Cell::new(None),
             deadline: Cell::new(Instant::now()),
+            extra_time: Cell::new(Duration::ZERO),
             memory_limit: Cell::new(0),
             stop: Cell::new(None),
         }
@@ -73,7 +90,9 @@ impl Meter {
         self.budget.set(budget);
         self.steps.set(budget.steps);
         self.steps_since_clock.set(0);
+        self.steps_cut.set(None);
         self.deadline.set(Instant::now() + budget.time);
+        self.extra_time.set(Duration::ZERO);
         self.memory_limit.set(lua.used_memory() + budget.memory_bytes);
         self.stop.set(None);
     }
@@ -90,7 +109,19 @@ impl Meter {
 
     /// Shortens the evaluation, because its result will be discarded.
     pub(super) fn speculate(&self) {
-        self.steps.set(self.steps.get().min(self.budget.get().speculative_steps));
+        if self.steps_cut.get().is_none() {
+            let steps = self.steps.get().min(self.budget.get().speculative_steps.max(self.executed_steps()));
+            self.steps_cut.set(Some(self.steps.replace(steps) - steps));
+        }
+    }
+
+    pub(super) fn executed_steps(&self) -> u64 {
+        self.budget.get().steps - self.steps.get() - self.steps_cut.get().unwrap_or(0)
+    }
+
+    /// Sets the time that the evaluation has besides that of its budget.
+    pub(super) fn allow_time(&self, extra_time: Duration) {
+        self.extra_time.set(extra_time);
     }
 
     /// Counts work.
@@ -108,7 +139,7 @@ impl Meter {
         self.steps_since_clock.set(self.steps_since_clock.get() + steps);
         if self.steps_since_clock.get() >= CLOCK_STEPS {
             self.steps_since_clock.set(0);
-            if Instant::now() > self.deadline.get() {
+            if Instant::now() > self.deadline.get() + self.extra_time.get() {
                 return Err(self.stop(Stop::Time));
             }
             self.check_memory(lua, 0)?;

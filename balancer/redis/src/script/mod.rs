@@ -1,10 +1,11 @@
-//! Lua scripts: EVAL, its variants, and SCRIPT.
+//! Lua scripts: EVAL, FCALL, their variants, and SCRIPT.
 //!
 //! A script is a function over a [`RowSet`], like any command. It is evaluated again when it has missed rows or lost a conflict, so it has no
 //! effects outside of the rows. `sandbox` runs it, `meter` limits it, and `source` caches its text.
 
 mod binary;
 mod convert;
+mod function;
 mod json;
 mod library;
 mod meter;
@@ -19,18 +20,70 @@ use crate::commands::table::unknown_subcommand;
 use crate::resp::arguments::{Arguments, not_an_integer, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::capacity::{Capacity, ROW_STATE_BYTES};
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
+pub(crate) use function::{Libraries, Library};
 use meter::{Budget, Stop};
-pub(crate) use source::ScriptCache;
-use source::{Digest, Script};
+use sandbox::Entry;
+use shkv_proto::limits::LARGE_BATCH_OPS_MAX;
+pub(crate) use source::{Digest, ScriptCache};
+use source::{Script, compile_steps};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// Size up to which every script compiles quickly.
+const FAST_TO_COMPILE_BYTES_MAX: usize = 3_000;
+/// Number of rows at which a script is stopped. It could not commit them, even if many were only read in advance.
+const ROWS_MAX: usize = LARGE_BATCH_OPS_MAX * 5 / 4;
 
 /// Parses and evaluates one command, given as words. The flag says whether it may write.
 type RunCommand = fn(&mut RowSet, &[Bytes], bool) -> Reply;
 
-/// A parsed EVAL, EVALSHA or SCRIPT.
+/// The code that a connection can call.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Scripts {
+    /// The scripts of the balancer.
+    pub(crate) cache: Arc<ScriptCache>,
+    /// The libraries of the cluster. The connection reads them before it parses FCALL.
+    pub(crate) libraries: Arc<Libraries>,
+}
+
+/// What must be done before a command is parsed.
+pub(crate) enum Preparation {
+    /// Read the libraries.
+    Libraries,
+    /// Call [`precompile`] with this text on a separate thread.
+    Compile(Bytes),
+}
+
+impl Preparation {
+    /// Returns what a command needs. `words` start with its name.
+    pub(crate) fn of(words: &[Bytes], cache: &ScriptCache) -> Option<Self> {
+        let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        let text = match words {
+            [name, _, _, ..] if is(name, "FCALL") || is(name, "FCALL_RO") => return Some(Self::Libraries),
+            [name, text, _, ..] if is(name, "EVAL") || is(name, "EVAL_RO") => text,
+            [name, subcommand, text] if is(name, "SCRIPT") && is(subcommand, "LOAD") => text,
+            _ => return None,
+        };
+        let is_slow = text.len() > FAST_TO_COMPILE_BYTES_MAX
+            && cache.get(Digest::of(text)).is_none()
+            && compile_steps(text) > Budget::INLINE.steps;
+        is_slow.then(|| Self::Compile(text.clone()))
+    }
+}
+
+/// Checks the syntax of a script and adds it to the cache.
+///
+/// # Errors
+/// The script is invalid.
+pub(crate) fn precompile(text: &[u8], cache: &ScriptCache) -> Result<(), Reply> {
+    load(text, cache).map(drop)
+}
+
+/// A parsed EVAL, EVALSHA, FCALL or SCRIPT.
 pub(crate) enum ScriptCommand {
     /// A script to evaluate.
     Call(ScriptCall),
@@ -45,13 +98,14 @@ impl ScriptCommand {
     ///
     /// # Errors
     /// The number of arguments is wrong.
-    pub(crate) fn parse(name: &str, words: &[Bytes], cache: &ScriptCache) -> Result<Option<Self>, Reply> {
+    pub(crate) fn parse(name: &str, words: &[Bytes], scripts: &Scripts) -> Result<Option<Self>, Reply> {
+        let is_call = matches!(name, "EVAL" | "EVAL_RO" | "EVALSHA" | "EVALSHA_RO" | "FCALL" | "FCALL_RO");
         Ok(Some(match (name, words) {
-            ("EVAL" | "EVAL_RO" | "EVALSHA" | "EVALSHA_RO", [script, key_count, rest @ ..]) => {
-                ScriptCall::parse(name, script, integer(key_count), rest, cache).map_or_else(Self::Reply, Self::Call)
+            (_, [script, key_count, rest @ ..]) if is_call => {
+                ScriptCall::parse(name, script, integer(key_count), rest, scripts).map_or_else(Self::Reply, Self::Call)
             }
-            ("SCRIPT", [subcommand, rest @ ..]) => Self::Reply(run_subcommand(subcommand, rest, cache)),
-            ("EVAL" | "EVAL_RO" | "EVALSHA" | "EVALSHA_RO" | "SCRIPT", _) => return Err(wrong_argument_count(name)),
+            ("SCRIPT", [subcommand, rest @ ..]) => Self::Reply(run_subcommand(subcommand, rest, &scripts.cache)),
+            _ if is_call || name == "SCRIPT" => return Err(wrong_argument_count(name)),
             _ => return Ok(None),
         }))
     }
@@ -110,6 +164,8 @@ pub(crate) struct ScriptCall {
     /// Whether the script may write.
     pub(crate) writes: bool,
     script: Arc<Script>,
+    /// The name of the function, if the script is a library.
+    function: Option<Bytes>,
     /// The items of `KEYS`, followed by the items of `ARGV`.
     words: Box<[Bytes]>,
     key_count: usize,
@@ -118,42 +174,58 @@ pub(crate) struct ScriptCall {
 impl ScriptCall {
     fn parse(
         name: &str,
-        script: &[u8],
+        code: &Bytes,
         key_count: Option<i64>,
         words: &[Bytes],
-        cache: &ScriptCache,
+        Scripts { cache, libraries }: &Scripts,
     ) -> Result<Self, Reply> {
         let key_count = usize::try_from(key_count.ok_or_else(not_an_integer)?);
         let key_count = key_count.map_err(|_| Reply::error("Number of keys can't be negative"))?;
         let keys = words
             .get(..key_count)
             .ok_or_else(|| Reply::error("Number of keys can't be greater than number of args"))?;
-        let script = if name.starts_with("EVALSHA") { find(script, cache)? } else { load(script, cache)? };
+        let function = name.starts_with("FCALL").then(|| code.clone());
+        let (no_writes, script) = if function.is_some() {
+            let library = libraries.of_function(code).ok_or_else(|| Reply::error("Function not found"))?;
+            (Some(library.is_read_only(code)), library.script.clone())
+        } else {
+            let script = if name.starts_with("EVALSHA") { find(code, cache)? } else { load(code, cache)? };
+            (script.no_writes, script)
+        };
         let is_read_only = name.ends_with("_RO");
-        if is_read_only && script.no_writes == Some(false) {
+        if is_read_only && no_writes == Some(false) {
             return Err(Reply::error("Can not execute a script with write flag using *_ro command."));
         }
         let keys = keys.chunks(1).filter_map(|key| Arguments::new(name, key).key().ok()).collect();
         Ok(Self {
             keys,
-            writes: !is_read_only && script.no_writes != Some(true),
+            writes: !is_read_only && no_writes != Some(true),
             script,
+            function,
             words: words.into(),
             key_count,
         })
     }
 
+    /// Returns what identifies the code that is called.
+    pub(crate) fn id(&self) -> Digest {
+        self.function.as_ref().map_or(self.script.digest, |name| Digest::of(name))
+    }
+
     /// Evaluates the script.
     ///
-    /// A script that exceeds [`Budget::INLINE`] sets `rows.needs_own_thread`, and one that exceeds [`Budget::LARGE`] sets `rows.abort`. It
-    /// sets neither while `rows.is_incomplete()`: absent rows may be the reason why it does not end.
+    /// A script that exceeds its budget raises `rows.needed_capacity`, or sets `rows.abort` if no capacity has more. It
+    /// does neither while `rows.is_incomplete()`: absent rows may be the reason why it does not end.
     #[expect(clippy::disallowed_methods, reason = "reads the clock: counts the work of the script")]
     pub(crate) fn run(&self, rows: &mut RowSet, run_command: RunCommand) -> Reply {
         let (keys, arguments) = self.words.split_at(self.key_count);
-        let budget = if rows.is_on_own_thread { Budget::LARGE } else { Budget::INLINE };
-        let input = sandbox::Input { script: &self.script, keys, arguments, seed: rows.next_seed(), budget };
+        let budget = Budget::of(rows.capacity);
+        let entry = self.function.as_deref().map_or(Entry::Script, Entry::Function);
+        let input = sandbox::Input { script: &self.script, entry, keys, arguments, seed: rows.next_seed(), budget };
         let began = Instant::now();
-        let result = sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes });
+        let waited_before = rows.waited();
+        let result =
+            sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes, waited_before });
         // A nanosecond counts as a byte, so that many short scripts together also move to a separate thread.
         rows.processed_bytes += began.elapsed().as_nanos() as usize;
         let stop = match result {
@@ -161,14 +233,14 @@ impl ScriptCall {
             Err(stop) => stop,
         };
         let limit = match stop {
-            Stop::Time => format!("{:?}", budget.time),
+            Stop::Time => format!("{:.1?}", budget.time + rows.time_for_size()),
             Stop::Memory => format!("{} MiB of memory", budget.memory_bytes >> 20),
         };
         let text = format!("the script needs more than {limit}; it was stopped, and nothing was written");
-        match (rows.is_incomplete(), rows.is_on_own_thread) {
-            (true, _) => {}
-            (false, false) => rows.needs_own_thread = true,
-            (false, true) => rows.abort = Some(text.clone()),
+        match rows.capacity.next().filter(|_| stop == Stop::Memory || rows.capacity == Capacity::Inline) {
+            _ if rows.is_incomplete() || rows.abort.is_some() => {}
+            Some(next) => rows.needed_capacity = next,
+            None => rows.abort = Some(text.clone()),
         }
         Reply::error(text)
     }
@@ -179,10 +251,17 @@ struct Commands<'a> {
     rows: &'a mut RowSet,
     run_command: RunCommand,
     may_write: bool,
+    waited_before: Duration,
 }
 
 impl sandbox::Host for Commands<'_> {
     fn run(&mut self, words: &[Bytes]) -> Reply {
+        if self.rows.states.len() > ROWS_MAX {
+            let text = format!(
+                "the script uses more than {LARGE_BATCH_OPS_MAX} keys; it was stopped, and nothing was written"
+            );
+            return Reply::error(self.rows.abort.insert(text));
+        }
         match (self.run_command)(self.rows, words, self.may_write) {
             Reply::Error(text) if text.starts_with("ERR wrong number of arguments") => {
                 Reply::error("Wrong number of args calling Redis command from script")
@@ -192,7 +271,18 @@ impl sandbox::Host for Commands<'_> {
     }
 
     fn added_bytes(&self) -> usize {
-        self.rows.added_bytes
+        self.rows.added_bytes + self.rows.states.len() * ROW_STATE_BYTES
+    }
+
+    fn extra_time(&self) -> Duration {
+        match self.rows.capacity {
+            Capacity::Inline => Duration::ZERO,
+            Capacity::Thread | Capacity::Large => self.rows.time_for_size() + (self.rows.waited() - self.waited_before),
+        }
+    }
+
+    fn count_steps(&mut self, steps: u64) {
+        self.rows.script_steps += steps;
     }
 
     fn is_speculative(&self) -> bool {
@@ -207,7 +297,7 @@ mod tests {
 
     fn run(words: &[&'static str], rows: &mut RowSet) -> Reply {
         let arguments: Vec<Bytes> = words[1..].iter().map(|&word| word.into()).collect();
-        match ScriptCommand::parse(words[0], &arguments, &ScriptCache::default()) {
+        match ScriptCommand::parse(words[0], &arguments, &Scripts::default()) {
             Ok(Some(ScriptCommand::Call(call))) => rows.run(&Command::Script(call)),
             Ok(Some(ScriptCommand::Reply(reply))) | Err(reply) => reply,
             Ok(None) => panic!("{words:?} is unknown"),
@@ -220,11 +310,11 @@ mod tests {
         let mut rows = RowSet::default();
         rows.row(&"a".into());
         run(&words, &mut rows);
-        assert!(!rows.needs_own_thread && rows.abort.is_none());
+        assert!(rows.needed_capacity == Capacity::Inline && rows.abort.is_none());
         rows.load("a".into(), None);
         rows.reset();
         run(&words, &mut rows);
-        assert!(rows.needs_own_thread && rows.abort.is_none());
+        assert!(rows.needed_capacity == Capacity::Thread && rows.abort.is_none());
     }
 
     #[test]
@@ -256,7 +346,7 @@ mod tests {
             (&["SCRIPT", "load"], "ERR wrong number of arguments for 'script|load' command"),
         ] {
             let mut rows = RowSet::default();
-            rows.is_on_own_thread = true; // the inline budget may be too short on a busy machine
+            rows.capacity = Capacity::Thread; // the inline budget may be too short on a busy machine
             let reply = run(words, &mut rows);
             assert!(matches!(&reply, Reply::Error(text) if text.starts_with(start)), "{words:?}: {reply:?}");
         }

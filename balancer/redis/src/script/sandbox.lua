@@ -21,6 +21,8 @@ local HOOK_STEPS = native.hook_steps
 local READONLY = 'Attempt to modify a readonly table'
 
 local run_command, is_resp3, json_settings, gsub_depth, error_line
+-- The functions of a library by name, and what FUNCTION LIST shows of them. They are set only while the library registers them.
+local callbacks, registered
 
 local globals = {_VERSION = _VERSION, string = string, table = table, math = math, coroutine = coroutine}
 for name in string.gmatch('assert error gcinfo getmetatable ipairs next pairs rawequal rawget select tonumber tostring type', '%S+') do
@@ -97,9 +99,8 @@ end
 -- Lua does not verify bytecode.
 function globals.loadstring(text, name)
   if byte(text) == 27 then return nil, 'attempt to load a binary chunk' end
-  charge(10 * #text)
   local _, refusal = native.compiler.check({text}, 1)
-  if refusal then return nil, refusal end
+  if refusal then return nil, select(2, caught(false, refusal)) end
   local compiled, failure = loadstring(text, name)
   if compiled then return compiled end
   caught(false, failure)
@@ -300,6 +301,24 @@ function redis.set_repl(flags)
   end
 end
 
+local REGISTRATION_TYPES = {function_name = 'string', callback = 'function', description = 'string', flags = 'table'}
+
+function redis.register_function(name, callback)
+  if not callbacks then error('redis.register_function can only be called on FUNCTION LOAD command', 2) end
+  local given = type(name) == 'table' and name or {function_name = name, callback = callback}
+  for field, value in next, given do
+    local wanted = REGISTRATION_TYPES[field]
+    if not wanted then error('unknown argument given to redis.register_function', 2) end
+    if type(value) ~= wanted then error(field .. ' argument given to redis.register_function must be a ' .. wanted, 2) end
+  end
+  if not (given.function_name and given.callback) then
+    error('redis.register_function must get a function name and a callback', 2)
+  end
+  if callbacks[given.function_name] then error('Function already exists in the library', 2) end
+  callbacks[given.function_name] = given.callback
+  registered[#registered + 1] = {given.function_name, given.description or false, given.flags or {}}
+end
+
 function redis.breakpoint() return false end
 function redis.debug() end
 
@@ -322,12 +341,31 @@ local function note_line(failure)
   return failure
 end
 
+local function refuse_command() return nil, 'a library cannot call commands while it is loaded' end
+
+-- Runs a library, and then its function `entry`. If `entry` is true, returns what the library has registered instead.
+local function run_library(script, keys, arguments, run, entry)
+  callbacks, registered, run_command = {}, {}, refuse_command
+  script()
+  if entry == true then return registered end
+  local callback = callbacks[entry]
+  callbacks, run_command, is_resp3 = nil, run, false
+  if not callback then error('the library has not registered the function this time', 0) end
+  return (callback(keys, arguments))
+end
+
 -- Returns whether the script has succeeded, its result or error, the line of the error, whether it uses RESP3, and whether the interpreter
 -- can be used again.
-return function(script, keys, arguments, run)
-  globals.KEYS, globals.ARGV = keys, arguments
+return function(script, keys, arguments, run, entry)
+  local body = script
+  if entry then
+    body = function() return run_library(script, keys, arguments, run, entry) end
+  else
+    globals.KEYS, globals.ARGV = keys, arguments
+  end
   run_command, is_resp3, json_settings, gsub_depth, error_line = run, false, nil, 0, nil
-  local ok, result = caught(xpcall(script, note_line))
+  local ok, result = caught(xpcall(body, note_line))
+  callbacks, registered = nil, nil
   globals.KEYS, globals.ARGV, run_command, json_settings = nil, nil, nil, nil
   -- Functions such as `table.insert` ignore metatables.
   local is_clean = true

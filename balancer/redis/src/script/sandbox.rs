@@ -3,7 +3,7 @@
 use super::convert::{Converter, command_words};
 use super::meter::{Budget, Meter, Stop};
 use super::native::{Call, Native};
-use super::source::{Digest, Script, check_jumps};
+use super::source::{Digest, Script, check_jumps, compile_steps};
 use super::{binary, json, library, pattern};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use mlua::{ChunkMode, Error, Function, HookTriggers, Lua, LuaOptions, Result, St
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// Number of Lua instructions between two checks of the budget.
 const HOOK_STEPS: u32 = 200;
@@ -36,15 +37,33 @@ thread_local! {
 pub(super) trait Host {
     /// Executes a command. There is at least one word.
     fn run(&mut self, words: &[Bytes]) -> Reply;
-    /// Returns the number of bytes by which commands have enlarged values so far.
+    /// Returns the memory that commands have taken so far, for new values and for the states of rows.
     fn added_bytes(&self) -> usize;
+    /// Returns the time that the script has besides that of its budget.
+    fn extra_time(&self) -> Duration {
+        Duration::ZERO
+    }
+    /// Receives the number of steps of a finished evaluation.
+    fn count_steps(&mut self, _steps: u64) {}
     /// Returns whether a command has missed a row, so that the result of the evaluation will be discarded.
     fn is_speculative(&self) -> bool;
+}
+
+/// What an evaluation does with its script.
+#[derive(Clone, Copy)]
+pub(super) enum Entry<'a> {
+    /// Runs it.
+    Script,
+    /// Runs it as a library, and replies with the functions that it registers.
+    Registration,
+    /// Runs it as a library, and then calls the function of this name.
+    Function(&'a [u8]),
 }
 
 /// The input of an evaluation. With equal replies to its commands, equal inputs give equal results.
 pub(super) struct Input<'a> {
     pub(super) script: &'a Script,
+    pub(super) entry: Entry<'a>,
     pub(super) keys: &'a [Bytes],
     pub(super) arguments: &'a [Bytes],
     /// Seed of `math.random`.
@@ -73,7 +92,9 @@ pub(super) fn evaluate(input: &Input<'_>, host: &mut dyn Host) -> std::result::R
         Err(error) => return Ok(error_reply(&error)),
     };
     // After a stop or an error outside of the script, the interpreter is dropped: it may have been interrupted anywhere.
-    match (sandbox.evaluate(input, host), sandbox.meter.stopped()) {
+    let result = sandbox.evaluate(input, host);
+    host.count_steps(sandbox.meter.executed_steps());
+    match (result, sandbox.meter.stopped()) {
         (_, Some(stop)) => Err(stop),
         (Err(Error::MemoryError(_)), None) => Err(Stop::Memory),
         (Err(error), None) => Ok(error_reply(&error)),
@@ -144,15 +165,25 @@ impl Sandbox {
 
     /// Returns the reply, and whether the interpreter can be used again.
     fn evaluate(&mut self, input: &Input<'_>, host: &mut dyn Host) -> Result<(Reply, bool)> {
+        self.meter.start(&self.lua, input.budget);
+        if !self.compiled.contains_key(&input.script.digest) {
+            self.meter.charge(&self.lua, compile_steps(&input.script.code))?;
+        }
         let script = self.compiled(input.script)?;
         let (lua, meter) = (&self.lua, &*self.meter);
         meter.start(lua, input.budget);
+        meter.allow_time(host.extra_time());
         if host.is_speculative() {
             meter.speculate();
         }
         self.random.set(input.seed);
         let converter = Converter::new(lua, meter, false);
         let (keys, arguments) = (converter.strings(input.keys)?, converter.strings(input.arguments)?);
+        let (entry, name) = match input.entry {
+            Entry::Script => (Value::Nil, None),
+            Entry::Registration => (Value::Boolean(true), None),
+            Entry::Function(name) => (Value::String(lua.create_string(name)?), Some(name)),
+        };
 
         // Setting the hook also resets its counter, so that earlier scripts do not affect when this one is stopped.
         let hook_meter = Rc::clone(&self.meter);
@@ -165,7 +196,7 @@ impl Sandbox {
                     Call { lua, meter, name: "call", arguments, count }.run(|call| run_command(call, host, is_resp3))
                 })?;
                 meter.enforce_memory(lua, true)?;
-                let results = self.evaluate.call((script, keys, arguments, run));
+                let results = self.evaluate.call((script, keys, arguments, run, entry));
                 meter.enforce_memory(lua, false)?;
                 results
             })?;
@@ -173,7 +204,8 @@ impl Sandbox {
             Converter::new(lua, meter, is_resp3).reply(&result, 0)?
         } else {
             let place = line.map(|line| format!(", on {CHUNK_NAME}:{line}.")).unwrap_or_default();
-            Reply::Error(format!("{} script: {}{place}", error_text(lua, result)?, input.script.digest))
+            let name = name.map_or_else(|| input.script.digest.to_string(), |name| name.escape_ascii().to_string());
+            Reply::Error(format!("{} script: {name}{place}", error_text(lua, result)?))
         };
         Ok((reply, is_clean))
     }
@@ -183,6 +215,7 @@ fn run_command(call: &Call<'_>, host: &mut dyn Host, is_resp3: bool) -> Result<V
     call.meter.charge(call.lua, COMMAND_STEPS)?;
     let added_before = host.added_bytes();
     let reply = command_words(call)?.map_or_else(|error| error, |words| host.run(&words));
+    call.meter.allow_time(host.extra_time());
     call.meter.retain(call.lua, host.added_bytes() - added_before)?;
     if host.is_speculative() {
         call.meter.speculate();

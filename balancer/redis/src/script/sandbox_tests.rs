@@ -1,7 +1,7 @@
 //! Tests of the interpreter and its libraries, without rows.
 
 use super::meter::{Budget, Stop};
-use super::sandbox::{Host, Input, evaluate};
+use super::sandbox::{Entry, Host, Input, evaluate};
 use super::source::Script;
 use crate::resp::reply::{Protocol, Reply};
 use bytes::{Bytes, BytesMut};
@@ -36,7 +36,14 @@ fn run(code: &str) -> Result<Reply, Stop> {
         Ok(script) => script,
         Err(reply) => return Ok(reply),
     };
-    let input = Input { script: &script, keys: &["k".into()], arguments: &["a".into()], seed: 1, budget: BUDGET };
+    let input = Input {
+        script: &script,
+        entry: Entry::Script,
+        keys: &["k".into()],
+        arguments: &["a".into()],
+        seed: 1,
+        budget: BUDGET,
+    };
     evaluate(&input, &mut Echo::default())
 }
 

@@ -18,10 +18,11 @@ const CACHED_BYTES_MAX: usize = 64 << 20;
 
 /// The SHA-1 digest that names a script.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct Digest([u8; 20]);
+pub(crate) struct Digest([u8; 20]);
 
 impl Digest {
-    pub(super) fn of(bytes: &[u8]) -> Self {
+    /// Returns the digest of these bytes.
+    pub(crate) fn of(bytes: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, bytes);
         Self(digest.as_ref().try_into().expect("SHA-1 has 20 bytes"))
     }
@@ -58,12 +59,7 @@ impl Script {
     /// # Errors
     /// The script is too large, or its shebang is invalid.
     pub(super) fn new(text: &[u8]) -> Result<Self, Reply> {
-        if text.len() > SCRIPT_BYTES_MAX {
-            return Err(Reply::error(format_args!(
-                "the script is {} bytes; the limit is {SCRIPT_BYTES_MAX}",
-                text.len()
-            )));
-        }
+        check_size(text)?;
         let (mut code, mut no_writes) = (text, None);
         if text.starts_with(b"#!") {
             let end =
@@ -73,6 +69,32 @@ impl Script {
         }
         Ok(Self { digest: Digest::of(text), code: Bytes::copy_from_slice(code), no_writes })
     }
+
+    /// Copies a library of functions, whose shebang has this length.
+    ///
+    /// # Errors
+    /// The library is too large.
+    pub(super) fn of_library(text: &[u8], shebang_bytes: usize) -> Result<Self, Reply> {
+        check_size(text)?;
+        Ok(Self { digest: Digest::of(text), code: Bytes::copy_from_slice(&text[shebang_bytes..]), no_writes: None })
+    }
+}
+
+fn check_size(text: &[u8]) -> Result<(), Reply> {
+    match text.len() {
+        0..=SCRIPT_BYTES_MAX => Ok(()),
+        bytes => Err(Reply::error(format_args!("the script is {bytes} bytes; the limit is {SCRIPT_BYTES_MAX}"))),
+    }
+}
+
+fn count_jumps(code: &[u8]) -> usize {
+    let words = code.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+    words.filter(|word| matches!(*word, b"and" | b"or" | b"elseif" | b"break")).count()
+}
+
+/// Returns the work of compiling code, in the steps of a [`Budget`](super::meter::Budget).
+pub(super) fn compile_steps(code: &[u8]) -> u64 {
+    (code.len() as u64 * 3).saturating_add((count_jumps(code) as u64).saturating_pow(2) / 4)
 }
 
 /// Checks that code compiles in a fraction of a second.
@@ -80,8 +102,7 @@ impl Script {
 /// # Errors
 /// The code has too many jumps. Words in comments and strings count too.
 pub(super) fn check_jumps(code: &[u8]) -> Result<(), String> {
-    let words = code.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
-    match words.filter(|word| matches!(*word, b"and" | b"or" | b"elseif" | b"break")).count() {
+    match count_jumps(code) {
         0..=JUMPS_MAX => Ok(()),
         count => {
             Err(format!("the script has {count} of the words and, or, elseif and break; the limit is {JUMPS_MAX}"))

@@ -1,16 +1,23 @@
 //! The rows that an evaluation reads and changes. Pure.
 
+use super::capacity::{Capacity, time_for_size};
 use super::encoding::{CollectionType, FLAT_BYTES_MAX, tree_in};
+use super::loader::{Loader, Needed};
 use super::tree::{Pages, Tree};
 use crate::commands::collections::contents::{Contents, OpResult};
 use crate::commands::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
 use crate::commands::collections::fields::Fields;
 use crate::commands::collections::scores::Sorted;
-use crate::commands::key_listing::KeyListing;
+use crate::commands::key_listing::Listing;
 use crate::resp::reply::{Reply, wrong_type};
 use bytes::Bytes;
 use shkv_proto::message::NEVER;
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Memory for an item of a decoded collection, besides its bytes.
+const ITEM_BYTES: usize = 32;
 
 /// The value and expiry of a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,6 +52,8 @@ pub(crate) struct RowState {
     pub(crate) is_written: bool,
     /// Number of items after a collection was written, if known.
     pub(crate) items: Option<usize>,
+    /// Size of the largest new collection that a command has stored in the row.
+    collection_bytes: usize,
 }
 
 /// A message to publish after the commit.
@@ -67,26 +76,32 @@ pub(crate) struct RowSet {
     pub(crate) now: u64,
     /// Whether the cluster's feature level is too low for trees.
     pub(crate) is_flat_only: bool,
-    /// Whether the evaluation runs on a separate thread, and may take long.
-    pub(crate) is_on_own_thread: bool,
+    /// The reply to TIME in the current transaction, in microseconds since 1970.
+    pub(crate) time_us: u64,
+    /// The memory and the time that the evaluation has.
+    pub(crate) capacity: Capacity,
     /// Seed of random selections. It is the same for each evaluation of a command, so that they need the same pages.
     pub(crate) seed: u64,
+    /// Size of the rows and pages that were read from shards.
+    pub(crate) loaded_bytes: usize,
+    /// Steps that scripts have executed.
+    pub(crate) script_steps: u64,
     /// States of the rows by key.
     pub(crate) states: BTreeMap<Bytes, RowState>,
     /// The pages of large collections.
     pub(crate) pages: Pages,
-    /// Listings of keys that commands need, with their replies once they are loaded.
-    pub(crate) listings: Vec<(KeyListing, Option<Reply>)>,
+    /// Listings that commands need, with their replies once they are loaded.
+    pub(crate) listings: Vec<(Listing, Option<Reply>)>,
     /// The client, whose rights to channels are checked.
     pub(crate) caller: shkv_proto::access::Caller,
     /// Messages to publish.
     pub(crate) messages: Vec<Message>,
     /// Bytes of rows that commands have processed.
     pub(crate) processed_bytes: usize,
-    /// Bytes by which writes have enlarged values. A short command such as SETRANGE can add 16 MiB.
+    /// Bytes by which writes have enlarged values. A short command such as SETRANGE or COPY can add 16 MiB.
     pub(crate) added_bytes: usize,
-    /// Set by a command that needs more time than a task of the runtime may take. The evaluation is repeated on a separate thread.
-    pub(crate) needs_own_thread: bool,
+    /// Raised above `capacity` by a command that needs more time or memory. The evaluation is then repeated.
+    pub(crate) needed_capacity: Capacity,
     /// Set by a command to fail its whole transaction without any effect. The text is the reply, without the code `ERR`.
     pub(crate) abort: Option<String>,
     /// Whether all commands have run, and the collections are encoded. An `abort` then cannot be attributed to one transaction.
@@ -95,12 +110,41 @@ pub(crate) struct RowSet {
     decoded: BTreeMap<Bytes, (Contents, bool)>,
     seeds_drawn: u64,
     lacks_rows: bool,
+    loader: Option<Arc<Loader>>,
 }
 
 impl RowSet {
     /// Returns an empty set of rows.
     pub(crate) fn new(now: u64, seed: u64, pages: Pages) -> Self {
-        Self { now, seed, pages, ..Self::default() }
+        Self { now, time_us: now * 1_000, seed, pages, ..Self::default() }
+    }
+
+    /// Sets the seed and the time of the next commands.
+    pub(crate) fn begin_transaction(&mut self, seed: u64, time_us: u64) {
+        self.seed = seed;
+        self.seeds_drawn = 0;
+        self.time_us = time_us;
+    }
+
+    /// Sets whether commands wait for rows and pages that are not loaded.
+    pub(crate) fn set_loader(&mut self, loader: Option<Arc<Loader>>) {
+        self.pages.set_loader(loader.clone());
+        self.loader = loader;
+    }
+
+    /// Returns the time for which the evaluation has waited for rows and pages.
+    pub(crate) fn waited(&self) -> Duration {
+        self.loader.as_ref().map_or(Duration::ZERO, |loader| loader.waited())
+    }
+
+    /// Returns the extra time that an evaluation gets for its rows. It leaves as much for reading and committing them.
+    pub(crate) fn time_for_size(&self) -> Duration {
+        time_for_size(self.states.len(), self.loaded_bytes + self.added_bytes) / 2
+    }
+
+    /// Returns the time that the evaluation takes in a simulation, whose clock stands still while code runs; otherwise zero.
+    pub(crate) fn simulated_time(&self) -> Duration {
+        if shkv_net::platform::is_simulated() { Duration::from_micros(self.script_steps) } else { Duration::ZERO }
     }
 
     /// Adds a row that was read from its shard.
@@ -116,13 +160,16 @@ impl RowSet {
         for state in self.states.values_mut() {
             state.row = state.before.clone().map(visible_row);
             (state.is_read, state.is_written, state.items) = (false, false, None);
+            state.collection_bytes = 0;
         }
         self.pages.reset();
         self.listings.retain(|(_, reply)| reply.is_some());
         self.messages.clear();
         self.decoded.clear();
         (self.processed_bytes, self.added_bytes, self.seeds_drawn, self.abort) = (0, 0, 0, None);
-        (self.needs_own_thread, self.lacks_rows, self.is_encoded) = (false, false, false);
+        (self.lacks_rows, self.is_encoded) = (false, false);
+        self.needed_capacity = Capacity::Inline;
+        self.script_steps = 0;
     }
 
     /// Returns whether a command has needed a row, a page or a listing that is not loaded.
@@ -136,8 +183,8 @@ impl RowSet {
         self.seed.wrapping_add(self.seeds_drawn)
     }
 
-    /// Returns the reply to KEYS, SCAN or a similar command. It is not isolated: the commit does not check it.
-    pub(crate) fn listing(&mut self, listing: &KeyListing) -> Reply {
+    /// Returns the reply to KEYS, PUBSUB or a similar command. It is not isolated: the commit does not check it.
+    pub(crate) fn listing(&mut self, listing: &Listing) -> Reply {
         match self.listings.iter().find(|(other, _)| other == listing) {
             Some((_, Some(reply))) => return reply.clone(),
             Some((_, None)) => {}
@@ -149,6 +196,11 @@ impl RowSet {
 
     /// Returns the state of a row, and records that the results depend on it.
     pub(crate) fn read(&mut self, key: &Bytes) -> &mut RowState {
+        if let Some(loader) = self.loader.as_ref().filter(|_| !self.states.contains_key(key))
+            && let Some(stored) = loader.wait(|sender| Needed::Row(key.clone(), sender))
+        {
+            self.load(key.clone(), stored);
+        }
         let state = self.states.entry(key.clone()).or_default();
         if !state.is_written {
             state.is_read = true;
@@ -294,6 +346,11 @@ impl RowSet {
         let count = contents.len();
         if contents.exists() {
             self.put(key, contents.kind().tree_prefix().freeze(), NEVER);
+            let bytes = contents.whole_value().map_or(0, |value| value.len()) + count * ITEM_BYTES;
+            let state = self.states.entry(key.clone()).or_default();
+            self.added_bytes += bytes.saturating_sub(state.collection_bytes);
+            self.processed_bytes += bytes;
+            state.collection_bytes = state.collection_bytes.max(bytes);
             self.decoded.insert(key.clone(), (contents, true));
         } else {
             self.remove(key);

@@ -55,10 +55,10 @@ pub const FAULT_SOURCES_REMOVED_EARLY: u64 = 1_001;
 /// Fault for [`has_fault`]: the balancer applies a Redis transaction without checking that its rows are unchanged.
 pub const FAULT_EXEC_WITHOUT_CHECK: u64 = 1_002;
 
-/// Planted fault: scripts of Redis clients do not queue for the keys that they have not declared.
+/// Fault for [`has_fault`]: scripts of Redis clients do not queue for the keys that they have not declared.
 pub const FAULT_UNDECLARED_KEYS_NOT_HELD: u64 = 1_003;
 
-/// Planted fault: a balancer writes keys that another one has claimed for a Redis command.
+/// Fault for [`has_fault`]: the balancer writes keys that another one has claimed for a Redis command.
 pub const FAULT_CLAIMS_IGNORED: u64 = 1_004;
 
 /// Fault for [`has_fault`]: the balancer takes a copy for complete if it lacks few log entries, however old they are.

@@ -9,6 +9,7 @@ pub(crate) mod fields;
 mod hash;
 mod list;
 mod lookup;
+mod parts;
 mod range;
 pub(crate) mod scores;
 mod set;
@@ -120,7 +121,11 @@ impl CollectionCommand {
         match self {
             Self::Hash(key, op) => rows.with_hash(key, |hash| op.run(hash, seed)),
             Self::Set(key, op) => rows.with_set(key, |members| op.run(members, seed)),
-            Self::Sorted(key, op) => rows.with_sorted(key, |sorted| op.run(sorted, seed)),
+            Self::Sorted(key, op) => rows.with_sorted(key, |sorted| op.run(sorted, seed)).inspect_err(|reply| {
+                if *reply == Reply::error(sorted::TOO_MANY_REMOVED) {
+                    rows.abort = Some(sorted::TOO_MANY_REMOVED.into()); // outside a transaction, it proceeds in parts
+                }
+            }),
             Self::List(key, op) => rows.with_list(key, |list| op.run(list)),
             Self::MultiKey(command) => command.run(rows),
         }

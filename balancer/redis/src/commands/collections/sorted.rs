@@ -9,6 +9,9 @@ use crate::resp::reply::Reply;
 use crate::storage::tree;
 use bytes::Bytes;
 
+/// The error of a removal of more than [`tree::ITEMS_MAX`] members.
+pub(super) const TOO_MANY_REMOVED: &str = "the command removes too many members for one transaction";
+
 /// Returns the reply with these members, with or without their scores.
 pub(super) fn member_replies(found: Vec<(Bytes, Score)>, with_scores: bool) -> Reply {
     if with_scores {
@@ -52,8 +55,8 @@ pub(crate) enum SortedOp {
     Rank { member: Bytes, is_reverse: bool, with_score: bool },
     /// ZRANGE, ZREVRANGE, ZRANGEBYSCORE, ZREVRANGEBYSCORE, ZRANGEBYLEX, ZREVRANGEBYLEX.
     Range(RangeQuery),
-    /// ZREMRANGEBYRANK, ZREMRANGEBYSCORE, ZREMRANGEBYLEX.
-    RemoveRange { range: Range },
+    /// ZREMRANGEBYRANK, ZREMRANGEBYSCORE, ZREMRANGEBYLEX. Removes only the first `count_max` members of the range.
+    RemoveRange { range: Range, count_max: usize },
     /// ZPOPMIN, ZPOPMAX.
     Pop { is_highest: bool, count: Option<usize> },
     /// ZRANDMEMBER.
@@ -65,6 +68,7 @@ pub(crate) enum SortedOp {
 impl SortedOp {
     pub(super) fn parse(rest: &mut Arguments<'_>) -> Result<Option<(Bytes, Self)>, Reply> {
         let (name, key) = (rest.name, rest.key()?);
+        let remove_range = |range| Self::RemoveRange { range, count_max: usize::MAX };
         let op = match name {
             "ZADD" => Self::Add(Add::parse(rest)?),
             "ZINCRBY" => {
@@ -91,10 +95,10 @@ impl SortedOp {
             }
             "ZREMRANGEBYRANK" => {
                 let range = Range::Rank { first: rest.integer()?, last: rest.integer()?, is_reverse: false };
-                Self::RemoveRange { range }
+                remove_range(range)
             }
-            "ZREMRANGEBYSCORE" => Self::RemoveRange { range: Range::scores(&rest.next()?, &rest.next()?)? },
-            "ZREMRANGEBYLEX" => Self::RemoveRange { range: Range::members(&rest.next()?, &rest.next()?)? },
+            "ZREMRANGEBYSCORE" => remove_range(Range::scores(&rest.next()?, &rest.next()?)?),
+            "ZREMRANGEBYLEX" => remove_range(Range::members(&rest.next()?, &rest.next()?)?),
             "ZPOPMIN" | "ZPOPMAX" => {
                 let count = match rest.is_empty() {
                     true => None,
@@ -157,7 +161,14 @@ impl SortedOp {
                 OpResult::unchanged(Self::rank(sorted.rank(member)?, sorted.len(), *is_reverse, *with_score))
             }
             Self::Range(query) => OpResult::unchanged(member_replies(query.of(sorted)?, query.with_scores)),
-            Self::RemoveRange { range } => OpResult::count(sorted.take(range.indexes(sorted)?)?.len()),
+            Self::RemoveRange { range, count_max } => {
+                let indexes = range.indexes(sorted)?;
+                let count = indexes.len().min(*count_max);
+                if count > tree::ITEMS_MAX {
+                    return Err(Reply::error(TOO_MANY_REMOVED));
+                }
+                OpResult::count(sorted.take(indexes.start..indexes.start + count)?.len())
+            }
             Self::Pop { is_highest, count } => {
                 let popped = sorted.pop(*is_highest, count.unwrap_or(1))?;
                 let is_changed = !popped.is_empty();

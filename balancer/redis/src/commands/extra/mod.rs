@@ -12,6 +12,7 @@ mod sort;
 use crate::commands::table;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
+use crate::storage::capacity::Capacity;
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
 use std::ops::Range;
@@ -95,8 +96,8 @@ const INLINE_WORK_MAX: usize = 4 << 20;
 /// Accounts for work that is about to start. Fails if the evaluation must be repeated on a separate thread.
 fn reserve_work(rows: &mut RowSet, bytes: usize) -> Result<(), Reply> {
     rows.processed_bytes += bytes;
-    if bytes > INLINE_WORK_MAX && !rows.is_on_own_thread {
-        rows.needs_own_thread = true;
+    if bytes > INLINE_WORK_MAX && rows.capacity == Capacity::Inline {
+        rows.needed_capacity = rows.needed_capacity.max(Capacity::Thread);
         return Err(Reply::error("the command needs a separate thread"));
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! The pages that an evaluation can read, and the cache of pages that all evaluations share.
 
 use super::page::{Node, PageVersion};
+use crate::storage::loader::{Loader, Needed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_proto::KeyspaceId;
@@ -72,6 +73,7 @@ struct PageTable {
     owners: BTreeMap<Bytes, Bytes>,
     /// Size of the pages that were read, counted for each access.
     accessed_bytes: usize,
+    loader: Option<Arc<Loader>>,
 }
 
 impl Pages {
@@ -81,8 +83,23 @@ impl Pages {
         Self(Arc::new(Mutex::new(PageTable { cache, ..PageTable::default() })))
     }
 
+    /// Sets whether commands wait for pages that are not loaded.
+    pub(crate) fn set_loader(&self, loader: Option<Arc<Loader>>) {
+        self.0.lock().loader = loader;
+    }
+
     /// Returns a page, or records that it is missing.
     pub(super) fn get(&self, tree: u64, version: PageVersion) -> Option<Arc<Node>> {
+        if let Some(node) = self.get_loaded(tree, version) {
+            return Some(node);
+        }
+        let loader = self.0.lock().loader.clone()?;
+        self.load(version, loader.wait(|sender| Needed::Page(tree, version, sender))?);
+        self.0.lock().missing.remove(&version);
+        self.get_loaded(tree, version)
+    }
+
+    fn get_loaded(&self, tree: u64, version: PageVersion) -> Option<Arc<Node>> {
         let table = &mut *self.0.lock();
         table.accessed_bytes += super::PAGE_BYTES / 4; // most accesses are searches, which do not read the whole page
         if let Some(node) = table.loaded.get(&version).or_else(|| table.created.get(&version)) {

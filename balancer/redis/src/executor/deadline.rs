@@ -1,0 +1,49 @@
+//! The deadline of a round. It grows with the size of the round and the time of its evaluations, so that every transaction within the
+//! limits can finish. It does not grow while the round waits for a shard or for other commands. Pure.
+
+use crate::storage::capacity::{EXTRA_TIME_MAX, time_for_size};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Extra time below which the deadline does not move.
+const EXTRA_TIME_MIN: Duration = Duration::from_millis(10);
+
+/// When a request must end.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Deadline {
+    /// The deadline without extra time. Balancers give way to the command that is due first.
+    pub(super) due: Instant,
+    /// Time of the evaluations on separate threads.
+    pub(super) worked: Duration,
+    /// Extra time for the rows and bytes.
+    for_size: Duration,
+}
+
+impl Deadline {
+    pub(super) fn new(due: Instant) -> Self {
+        Self { due, worked: Duration::ZERO, for_size: Duration::ZERO }
+    }
+
+    pub(super) fn at(self) -> Instant {
+        self.due + self.extra_time()
+    }
+
+    pub(super) fn extra_time(self) -> Duration {
+        Some(EXTRA_TIME_MAX.min(self.worked + self.for_size)).filter(|time| *time >= EXTRA_TIME_MIN).unwrap_or_default()
+    }
+
+    /// Returns whether more work would not move the deadline.
+    pub(super) fn is_longest(self) -> bool {
+        self.extra_time() == EXTRA_TIME_MAX
+    }
+
+    /// Makes room for this many commands and rows, and bytes.
+    pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
+        self.for_size = self.for_size.max(time_for_size(rows, bytes));
+    }
+
+    /// Returns this deadline with the extra time of another one, if that is longer.
+    pub(super) fn with_extra_time_of(self, other: Self) -> Self {
+        Self { due: self.due, worked: self.worked.max(other.worked), for_size: self.for_size.max(other.for_size) }
+    }
+}

@@ -1,0 +1,195 @@
+//! Evaluates the transactions of a round until no row is missing, with as much memory and time as they turn out to need.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: limits the time of a round")]
+
+use super::commit::{Access, Loaded};
+use super::memory::exhausted;
+use super::transaction::{Committed, Request, Transaction};
+use crate::COMMAND_TIMEOUT;
+use crate::commands::command::Command;
+use crate::storage::capacity::{Capacity, EXTRA_TIME_MAX, time_for_size};
+use crate::storage::loader::Loader;
+use crate::storage::rows::RowSet;
+use shkv_net::platform;
+use shkv_proto::message::{Failure, RefusalCode};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum size of the replies and the new values of one transaction, in bytes.
+const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Size of the replies and the new values from which a round takes no further transaction.
+const ROUND_REPLY_BYTES_MAX: usize = 4 << 20;
+/// Time of an evaluation from which a round takes no further transaction, so that the first ones need not wait for all others.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(100);
+/// Bytes that an evaluation may process on a thread of the runtime. They take a few milliseconds.
+const INLINE_BYTES_MAX: usize = 8 << 20;
+/// Number of evaluations that only collect what they miss. That is enough for a few lookups in large collections.
+const SPECULATIVE_PASSES: u32 = 5;
+/// Number of rows and pages for which the next evaluation waits. Each further one waits for four times as many, so all evaluations
+/// together take time in proportion to the last, even if a script fails at each row that is missing.
+const WAITS_MIN: usize = 64;
+
+/// The result of evaluating a round.
+pub(super) enum Evaluated {
+    /// The outcomes of the first transactions, at least one. `None` is the outcome of a transaction whose watched row has changed.
+    Complete(Vec<Option<Committed>>),
+    /// A collection has changed since its root was read.
+    Outdated,
+    /// The transaction at this index fails, and the others must be evaluated again.
+    Aborted(usize, Failure),
+}
+
+/// The result of one evaluation.
+struct Pass {
+    outcomes: Vec<Option<Committed>>,
+    /// Size of the replies and the new values.
+    bytes: usize,
+    /// Whether the round is large or slow enough without the remaining transactions.
+    is_full: bool,
+}
+
+/// Evaluates requests in order, and loads what they miss, until nothing is missing.
+pub(super) async fn evaluate(
+    mut requests: &[Request],
+    access: &mut Access<'_>,
+    rows: &mut RowSet,
+) -> Result<Evaluated, Failure> {
+    let first_us = access.draw_time(rows.now, requests.len());
+    let mut misses = 0_u32;
+    loop {
+        let pass = match rows.capacity {
+            Capacity::Inline => run(requests.iter().map(|it| (&it.transaction, it.seed)), first_us, rows),
+            Capacity::Thread | Capacity::Large => {
+                let waits = misses.checked_sub(SPECULATIVE_PASSES).map_or(0, |late| WAITS_MIN << (2 * late).min(20));
+                Box::pin(run_on_thread(requests, first_us, waits, access, rows)).await?
+            }
+        };
+        access.allow_size(rows.states.len(), pass.bytes);
+        if pass.is_full {
+            requests = &requests[..pass.outcomes.len()];
+        }
+        if rows.needed_capacity <= rows.capacity && !rows.is_incomplete() {
+            let Some(text) = rows.abort.take() else {
+                access.reserve(rows, pass.bytes)?;
+                return Ok(Evaluated::Complete(pass.outcomes));
+            };
+            let failure = Failure::refusal(RefusalCode::BatchLimits, text);
+            return if rows.is_encoded { Err(failure) } else { Ok(Evaluated::Aborted(pass.outcomes.len(), failure)) };
+        }
+        drop(pass);
+        misses += u32::from(rows.is_incomplete());
+        rows.capacity = rows.capacity.max(rows.needed_capacity);
+        if misses >= SPECULATIVE_PASSES {
+            rows.capacity = rows.capacity.max(Capacity::Thread);
+        }
+        if Instant::now() >= access.deadline().at() {
+            return Err(if access.deadline().is_longest() { too_long() } else { out_of_time() });
+        }
+        if access.load_missing(rows).await? == Loaded::Outdated {
+            return Ok(Evaluated::Outdated);
+        }
+        rows.reset();
+    }
+}
+
+fn too_long() -> Failure {
+    let time = COMMAND_TIMEOUT + EXTRA_TIME_MAX;
+    Failure::refusal(RefusalCode::BatchLimits, format!("the command needs more than {time:?}; nothing was written"))
+}
+
+fn out_of_time() -> Failure {
+    Failure::Busy { retry_after_ms: 0, text: "its rows were not read in time".into() }
+}
+
+/// Evaluates requests on a separate thread, and reads up to `waits` rows and pages for it meanwhile.
+async fn run_on_thread(
+    requests: &[Request],
+    first_us: u64,
+    waits: usize,
+    access: &mut Access<'_>,
+    rows: &mut RowSet,
+) -> Result<Pass, Failure> {
+    access.reserve(rows, rows.capacity.memory_bytes())?;
+    let _permit =
+        timeout_at(access.deadline().at(), access.executor.threads.acquire()).await.map_err(|_| exhausted())?;
+    let (began, worked_before) = (Instant::now(), access.deadline().worked);
+    if platform::is_simulated() {
+        let pass = run(requests.iter().map(|request| (&request.transaction, request.seed)), first_us, rows);
+        tokio::time::sleep(rows.simulated_time()).await;
+        access.set_worked(worked_before + began.elapsed());
+        return Ok(pass);
+    }
+    let transactions: Vec<_> = requests.iter().map(|request| (request.transaction.clone(), request.seed)).collect();
+    let ((loader, mut needs), mut moved) = (Loader::new(waits), std::mem::take(rows));
+    moved.set_loader(Some(Arc::new(loader)));
+    let thread = tokio::task::spawn_blocking(move || {
+        let pass = run(transactions.iter().map(|(transaction, seed)| (transaction, *seed)), first_us, &mut moved);
+        moved.set_loader(None); // closes the channel
+        (pass, moved)
+    });
+    let mut loaded = Ok(());
+    while let Some(needed) = needs.recv().await {
+        access.set_worked(worked_before + began.elapsed());
+        loaded = loaded.and(access.load_needed(needed).await);
+    }
+    let pass;
+    (pass, *rows) = thread.await.map_err(|error| Failure::Busy { retry_after_ms: 0, text: error.to_string() })?;
+    loaded?;
+    access.set_worked(worked_before + began.elapsed());
+    Ok(pass)
+}
+
+/// Evaluates transactions in order, each with its seed, and encodes the changed collections. Returns the outcomes of the first ones: it
+/// stops when the round is full, or before a transaction that has set `abort` or needs more capacity.
+fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us: u64, rows: &mut RowSet) -> Pass {
+    let mut pass = Pass { outcomes: Vec::new(), bytes: 0, is_full: false };
+    let began = (rows.capacity > Capacity::Inline).then(Instant::now);
+    let worked = |rows: &RowSet| began.map_or(Duration::ZERO, |began| began.elapsed().saturating_sub(rows.waited()));
+    for ((Transaction { commands, watched, .. }, seed), time_us) in transactions.zip(first_us..) {
+        let is_changed = |rows: &mut RowSet, key, version| {
+            let state = rows.read(key);
+            state.is_written || state.version != version
+        };
+        if watched.iter().any(|watched| is_changed(rows, &watched.key, watched.version)) {
+            pass.outcomes.push(None);
+            continue;
+        }
+        rows.begin_transaction(seed, time_us);
+        let mut committed = Committed { replies: Vec::with_capacity(commands.len()), messages: vec![] };
+        let bytes_before = pass.bytes;
+        for command in commands {
+            // Without this, a MULTI block of slow commands would occupy its thread for hours.
+            let time_max = || COMMAND_TIMEOUT + time_for_size(commands.len(), 0) + rows.time_for_size();
+            if began.is_some() && worked(rows) > time_max() {
+                let text = format!("the commands need more than {:.1?}; nothing was written", time_max());
+                rows.abort = Some(text);
+                return pass;
+            }
+            let (added_before, reply) = (rows.added_bytes, rows.run(command));
+            pass.bytes += reply.bytes() + (rows.added_bytes - added_before);
+            if pass.bytes - bytes_before > REPLY_BYTES_MAX {
+                rows.abort = Some(format!("the replies and the new values are more than {REPLY_BYTES_MAX} bytes"));
+            } else if pass.bytes > rows.capacity.memory_bytes() {
+                rows.needed_capacity = rows.capacity.next().unwrap_or(Capacity::Large);
+            } else if began.is_none() && rows.processed_bytes + rows.pages.accessed_bytes() > INLINE_BYTES_MAX {
+                rows.needed_capacity = rows.needed_capacity.max(Capacity::Thread);
+            }
+            if rows.abort.is_some() || rows.needed_capacity > rows.capacity {
+                return pass;
+            }
+            let index = matches!(command, Command::Publish(_)).then_some(committed.replies.len());
+            committed.messages.extend(rows.messages.drain(..).map(|message| (message, index)));
+            committed.replies.push(reply);
+        }
+        pass.outcomes.push(Some(committed));
+        pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX || worked(rows) + rows.simulated_time() > ROUND_TIME_MAX;
+        if pass.is_full {
+            break;
+        }
+    }
+    if !rows.is_incomplete() {
+        rows.write_back_all();
+    }
+    pass
+}

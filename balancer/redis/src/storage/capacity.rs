@@ -1,0 +1,50 @@
+//! The memory and the time that an evaluation gets. Pure.
+
+use std::time::Duration;
+
+/// Memory for the state of a row in an evaluation, besides its value.
+pub(crate) const ROW_STATE_BYTES: usize = 256;
+/// Maximum time that a command gets for its size and its evaluations, besides [`crate::COMMAND_TIMEOUT`].
+pub(crate) const EXTRA_TIME_MAX: Duration = Duration::from_millis(27_500);
+/// Extra time for each command of a transaction, and for each row.
+const ROW_TIME: Duration = Duration::from_micros(100);
+/// Bytes for which a transaction gets the time of one row. That is a second for 4 MB.
+const BYTES_PER_ROW: usize = 400;
+
+/// Where an evaluation runs. It starts with the least capacity, and is repeated with the next if that is not enough.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Capacity {
+    /// On a thread that also serves connections, for a few milliseconds.
+    #[default]
+    Inline,
+    /// On a thread of its own.
+    Thread,
+    /// On a thread of its own, with as much memory as a script may use. One such evaluation runs at a time.
+    Large,
+}
+
+impl Capacity {
+    /// Returns the memory for the interpreter, the replies and the new values.
+    pub(crate) const fn memory_bytes(self) -> usize {
+        match self {
+            Self::Inline => 8 << 20,
+            Self::Thread => 16 << 20,
+            Self::Large => 256 << 20,
+        }
+    }
+
+    /// Returns the capacity with more memory, if there is one.
+    pub(crate) fn next(self) -> Option<Self> {
+        match self {
+            Self::Inline => Some(Self::Thread),
+            Self::Thread => Some(Self::Large),
+            Self::Large => None,
+        }
+    }
+}
+
+/// Returns the extra time for a transaction with this many commands and rows, which reads and writes this many bytes.
+pub(crate) fn time_for_size(rows: usize, bytes: usize) -> Duration {
+    let units = u32::try_from(rows + bytes / BYTES_PER_ROW).unwrap_or(u32::MAX);
+    EXTRA_TIME_MAX.min(ROW_TIME * units)
+}
