@@ -1,5 +1,6 @@
 //! Numbers as in Redis: strict parsing of integers, scores and their formatting, and exact sums of decimal fractions. Pure.
 
+use super::grisu::{Digits, digits_of};
 use std::cmp::Ordering;
 
 /// Maximum number of decimal places of a sum, as in Redis.
@@ -28,20 +29,31 @@ pub(crate) fn float(text: &[u8]) -> Option<f64> {
     std::str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| !number.is_nan())
 }
 
-/// Formats a number as Redis does: with the fewest digits that identify it, and with an exponent if it is very large or small.
+/// Formats a number as Redis and Valkey do.
 pub(crate) fn format_float(number: f64) -> String {
-    let size = number.abs();
-    if !number.is_finite() || size == 0.0 || (1e-4..1e17).contains(&size) {
+    if !number.is_finite() || number == 0.0 {
         return number.to_string();
     }
-    let text = format!("{number:e}");
-    match text.split_once('e') {
-        Some((digits, exponent)) => {
-            let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
-            format!("{digits}e{sign}{exponent:0>2}")
-        }
-        None => text,
+    if number.fract() == 0.0 && number.abs() <= (1_u64 << 62) as f64 {
+        return (number as i64).to_string();
     }
+    let sign = if number < 0.0 { "-" } else { "" };
+    let Digits { digits, exponent } = digits_of(number.abs());
+    let digits = digits.to_string();
+    let whole_digits = digits.len() as i32 + exponent;
+    let magnitude = whole_digits - 1;
+    if exponent >= 0 && magnitude < digits.len() as i32 + 7 {
+        return format!("{sign}{digits}{}", "0".repeat(exponent as usize));
+    }
+    if exponent < 0 && (exponent > -7 || magnitude.abs() < 4) {
+        return match whole_digits {
+            ..=0 => format!("{sign}0.{}{digits}", "0".repeat(-whole_digits as usize)),
+            at => format!("{sign}{}.{}", &digits[..at as usize], &digits[at as usize..]),
+        };
+    }
+    let (first, rest) = digits.split_at(1);
+    let point = if rest.is_empty() { "" } else { "." };
+    format!("{sign}{first}{point}{rest}e{magnitude:+}")
 }
 
 /// The score of a member of a sorted set. It may be infinite, but is never NaN, so that scores have a total order.
@@ -190,14 +202,30 @@ mod tests {
             (f64::INFINITY, "inf"),
             (f64::NEG_INFINITY, "-inf"),
             (1e16, "10000000000000000"),
-            (1.5e17, "1.5e+17"),
-            (1e-5, "1e-05"),
+            (1.5e17, "150000000000000000"),
+            (1e19, "1e+19"),
+            (1e-5, "0.00001"),
+            (1e-7, "1e-7"),
+            (0.000_123_45, "1.2345e-4"),
+            (1_766_240_000.123_456_7, "1.7662400001234567e+9"),
+            (1e23, "99999999999999990000000"),
+            (5e-324, "5e-324"),
+            (f64::MAX, "1.7976931348623157e+308"),
             (0.0, "0"),
         ] {
             assert_eq!(format_float(number), text);
             assert_eq!(float(text.as_bytes()), Some(number));
         }
         assert_eq!((float(b"nan"), float(b""), float(b" 1")), (None, None, None));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn formatted_float_is_parsed_as_the_same_number(bits: u64, shift in 0..64_u32) {
+            for number in [bits, bits >> shift, bits << shift].map(f64::from_bits).into_iter().filter(|it| !it.is_nan()) {
+                assert_eq!(float(format_float(number).as_bytes()).map(f64::to_bits), Some(number.to_bits()));
+            }
+        }
     }
 
     #[test]
