@@ -65,7 +65,7 @@ groups:
           summary: 'the cluster has a problem of kind {{ $labels.kind }}'
           description: '`shkv status` says what to do. Until then, stop no member.'
       - alert: ShkvSlowWrites
-        expr: histogram_quantile(0.99, sum by (le) (rate(shkv_node_request_seconds_bucket{kind=~"put|batch"}[5m]))) > 0.25
+        expr: histogram_quantile(0.99, sum by (le) (rate(shkv_node_request_seconds_bucket{kind=~"put|delete|batch|change"}[5m]))) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
