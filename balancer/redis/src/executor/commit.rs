@@ -20,13 +20,13 @@ use crate::storage::tree::PAGE_BYTES;
 use crate::storage::tree::page::{Node, page_key};
 use bytes::Bytes;
 use shkv_client::Check;
+use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
 use shkv_net::platform;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, LARGE_BATCH_LEVEL};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Maximum total size of the rows and pages that a round reads, in bytes.
@@ -427,8 +427,8 @@ impl<'a> Access<'a> {
                 Some(Row { value, expires }) => Op::PutUntil { key, value, condition, expiry: to_expiry(expires) },
             });
         }
-        // A caller with limited rights could store a forged root under one of its own keys, to change the pages of another key.
-        let mut owners = if self.options.caller.is_trusted() { BTreeMap::new() } else { rows.pages.take_owners() };
+        // A forged root, or one that an old export has restored after a RENAME, must not change the pages of another key.
+        let mut owners = rows.pages.take_owners();
         for (key, value) in hidden {
             let condition = owners.remove(&key).map_or(Check::Always, Check::Value);
             match value {
@@ -439,7 +439,13 @@ impl<'a> Access<'a> {
         ops.extend(deletes.drain(..deletes.len().min(DELETED_PAGES_MAX)));
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
-        let done = store.batch(keyspace, &ops, &self.trusted()).await.map_err(|failure| match failure {
+        let done = store.batch(keyspace, &ops, &self.trusted()).await;
+        if let Err(Failure::Condition { operation, .. }) = done
+            && ops.get(operation as usize).is_some_and(|op| is_page_row(op.key()))
+        {
+            Box::pin(self.check_roots_changed(rows)).await?;
+        }
+        let done = done.map_err(|failure| match failure {
             Failure::Refusal { code: code @ RefusalCode::BatchLimits, text } => {
                 Failure::refusal(code, format!("the command changes too many keys or pages at once; split it: {text}"))
             }
