@@ -58,8 +58,8 @@ fn row_key(scope: &str, cursor: u64) -> Bytes {
 
 impl Default for Cursors {
     fn default() -> Self {
-        // JavaScript clients represent integers exactly only up to 53 bits.
-        let next = platform::rng().random_range(1..1 << 52);
+        // Lua writes numbers with 14 digits.
+        let next = platform::rng().random_range(1..1 << 46);
         Self(Mutex::new(CursorTable { next, cursors: BTreeMap::new() }))
     }
 }

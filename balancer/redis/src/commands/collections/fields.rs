@@ -8,6 +8,9 @@ use indexmap::{IndexMap, IndexSet};
 use shkv_client::collections::whole::NAME_HASH_BYTES;
 use shkv_proto::hashing::key_hash;
 
+/// Number of low bits that are 0 in the position at which a page of a scan ends. A client's cursor leaves them out.
+pub(super) const BUCKET_SHIFT: u32 = 23;
+
 /// Names and values.
 #[derive(Clone, Debug)]
 pub(crate) enum Fields {
@@ -20,6 +23,11 @@ pub(crate) enum Fields {
 /// Returns the position of a name in a scan. Its highest bit is 0, so that other keys of the tree can follow all names.
 pub(super) fn cursor_of(name: &[u8]) -> u64 {
     key_hash(name) >> (65 - 8 * NAME_HASH_BYTES)
+}
+
+/// Returns the first position after this one at which a page of a scan can end.
+fn bucket_end(position: u64) -> u64 {
+    ((position >> BUCKET_SHIFT) + 1) << BUCKET_SHIFT
 }
 
 /// Returns the smallest key in a tree whose name has this position in a scan.
@@ -53,9 +61,9 @@ pub(super) fn scan_tree(
     };
     let start = rank(cursor)?;
     let mut items = tree.items(start..start.saturating_add(count).min(length))?;
-    let next = items.last().map_or(0, |last| cursor_of(&unhashed(last.clone(), prefix.len()).0) + 1);
+    let next = items.last().map_or(0, |last| bucket_end(cursor_of(&unhashed(last.clone(), prefix.len()).0)));
     if start + items.len() < length {
-        items.extend(tree.items(start + items.len()..rank(next)?)?); // names with the same hash as the last one
+        items.extend(tree.items(start + items.len()..rank(next)?)?); // names in the same bucket as the last one
     }
     let next = if start + items.len() < length { next } else { 0 };
     Ok((items.into_iter().map(|item| unhashed(item, prefix.len())).collect(), next))

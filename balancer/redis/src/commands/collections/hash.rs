@@ -1,7 +1,7 @@
 //! Commands on hashes. Pure, except for HRANDFIELD.
 
 use super::expiring::{Field, HashFields};
-use super::{OpResult, Scan, parse_random_count, random_indexes};
+use super::{OpResult, Scan, flat_bytes, parse_random_count, random_indexes};
 use crate::resp::arguments::Arguments;
 use crate::resp::numbers::{self, SumError, integer};
 use crate::resp::reply::Reply;
@@ -151,7 +151,10 @@ impl HashOp {
                     Some(_) => Reply::bulks(chosen.map(|(name, _)| name)),
                 })
             }
-            Self::Scan(scan) => scan.reply(hash.scan(scan.page)?, |field| scan.has_values.then_some(field.value))?,
+            Self::Scan(scan) => {
+                let page = scan.read(hash.count()?, |page| hash.scan(page), |field| flat_bytes(&field.value))?;
+                scan.reply(page, |field| scan.has_values.then_some(field.value))?
+            }
         })
     }
 }

@@ -20,10 +20,12 @@ use super::table;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::encoding::COLLECTION_BYTES_MAX;
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
 pub(crate) use combine::MultiKeyCommand;
 pub(crate) use contents::OpResult;
+use fields::BUCKET_SHIFT;
 use hash::HashOp;
 use list::ListOp;
 use rand::{RngExt, SeedableRng};
@@ -36,6 +38,16 @@ const RANDOM_ITEMS_MAX: u64 = 1 << 18;
 const MATCH_COMPARISONS_MAX: usize = 256 << 20;
 /// Maximum number of items that one call of HSCAN, SSCAN or ZSCAN reads.
 const SCAN_ITEMS_MAX: i64 = 100_000;
+/// Greatest cursor that names a bucket of positions. Such cursors survive as numbers in Lua, which writes 14 digits. A greater one is a
+/// position, as earlier releases issue them.
+const BUCKET_CURSOR_MAX: u64 = 1 << 24;
+/// More distinct names than fit into [`COLLECTION_BYTES_MAX`].
+const WHOLE_ITEMS_MAX: usize = 300_000;
+/// Number of items that a scan reads first to find out whether a collection fits into one reply.
+const WHOLE_ITEMS_MIN: usize = 64;
+
+/// The names of a page of a scan with their values or scores, and the next position, or 0 at the end.
+type ScanPage<T> = (Vec<(Bytes, T)>, u64);
 
 /// A command on collections.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -169,7 +181,7 @@ fn parse_random_count(rest: &mut Arguments<'_>, with: &str) -> Result<(Option<i6
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Scan {
     pattern: Option<Glob>,
-    /// The cursor, and the number of items to read.
+    /// The position, and the number of items to read.
     page: (u64, usize),
     /// Whether the reply contains the values of a hash.
     has_values: bool,
@@ -178,8 +190,9 @@ pub(crate) struct Scan {
 impl Scan {
     fn parse(rest: &mut Arguments<'_>) -> Result<Self, Reply> {
         let cursor = std::str::from_utf8(&rest.next()?).ok().and_then(|text| text.parse::<u64>().ok());
-        let mut scan =
-            Self { pattern: None, page: (cursor.ok_or_else(|| Reply::error("invalid cursor"))?, 10), has_values: true };
+        let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
+        let position = if cursor <= BUCKET_CURSOR_MAX { cursor << BUCKET_SHIFT } else { cursor };
+        let mut scan = Self { pattern: None, page: (position, 10), has_values: true };
         while let Some(option) = rest.option() {
             match &option[..] {
                 "NOVALUES" if rest.name == "HSCAN" => scan.has_values = false,
@@ -195,20 +208,46 @@ impl Scan {
         Ok(scan)
     }
 
-    /// Returns the reply for the items of a page and the next cursor. `value` returns what follows a name in the reply.
-    fn reply<T>(
+    /// Reads the requested page of a collection with `length` items. The first page is the whole collection if its flat form has at most
+    /// [`COLLECTION_BYTES_MAX`]: programs from the time of that limit do not follow the cursor. `value_bytes` returns the size of what
+    /// follows a name in that form.
+    fn read<T>(
         &self,
-        (items, next): (Vec<(Bytes, T)>, u64),
-        value: impl Fn(T) -> Option<Bytes>,
-    ) -> Result<OpResult, Reply> {
+        length: usize,
+        read_page: impl Fn((u64, usize)) -> Result<ScanPage<T>, Reply>,
+        value_bytes: impl Fn(&T) -> usize,
+    ) -> Result<ScanPage<T>, Reply> {
+        let mut count = self.page.1.max(WHOLE_ITEMS_MIN);
+        while self.page.0 == 0 && length <= WHOLE_ITEMS_MAX {
+            let (items, next) = read_page((0, count))?;
+            let bytes: usize = items.iter().map(|(name, value)| flat_bytes(name) + value_bytes(value)).sum();
+            if bytes <= COLLECTION_BYTES_MAX && next == 0 {
+                return Ok((items, next));
+            }
+            if bytes > COLLECTION_BYTES_MAX || count >= WHOLE_ITEMS_MAX {
+                break;
+            }
+            // Aims at a little more than the limit, so that a much larger collection is not read completely.
+            count = (count * (COLLECTION_BYTES_MAX / bytes.max(1) + 1).min(16)).min(WHOLE_ITEMS_MAX);
+        }
+        read_page(self.page)
+    }
+
+    /// Returns the reply for the items of a page and the next position. `value` returns what follows a name in the reply.
+    fn reply<T>(&self, (items, next): ScanPage<T>, value: impl Fn(T) -> Option<Bytes>) -> Result<OpResult, Reply> {
         let bytes: usize = items.iter().map(|(name, _)| name.len()).sum();
         if self.pattern.as_ref().is_some_and(|pattern| pattern.bytes() * bytes > MATCH_COMPARISONS_MAX) {
             return Err(Reply::error("the pattern is too long for a collection of this size"));
         }
         let found = items.into_iter().filter(|(name, _)| self.pattern.as_ref().is_none_or(|it| it.matches(name)));
         let found = Reply::bulks(found.flat_map(|(name, found)| std::iter::once(name).chain(value(found))));
-        Ok(OpResult::unchanged(Reply::Array(vec![Reply::Bulk(next.to_string().into()), found])))
+        Ok(OpResult::unchanged(Reply::Array(vec![Reply::Bulk((next >> BUCKET_SHIFT).to_string().into()), found])))
     }
+}
+
+/// Returns the size of an item in a flat collection, with its length.
+fn flat_bytes(item: &[u8]) -> usize {
+    item.len() + item.len().max(1).ilog2() as usize / 7 + 1
 }
 
 #[cfg(test)]

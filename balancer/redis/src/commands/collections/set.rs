@@ -90,7 +90,7 @@ impl SetOp {
                     Some(_) => Reply::Array(chosen.collect()),
                 })
             }
-            Self::Scan(scan) => scan.reply(set.scan(scan.page)?, |_| None)?,
+            Self::Scan(scan) => scan.reply(scan.read(set.len(), |page| set.scan(page), |_| 0)?, |_| None)?,
         })
     }
 }

@@ -191,7 +191,8 @@ impl SortedOp {
                 })
             }
             Self::Scan(scan) => {
-                scan.reply(sorted.scan(scan.page)?, |score| Some(format_float(score.number()).into()))?
+                let page = scan.read(sorted.len(), |page| sorted.scan(page), |_| size_of::<f64>())?;
+                scan.reply(page, |score| Some(format_float(score.number()).into()))?
             }
         })
     }

@@ -78,7 +78,7 @@ impl Shard {
 
     /// Returns the sorted names of a complete scan. Calls `between` after each page.
     fn scan(&mut self, mut between: impl FnMut(&mut Self)) -> Vec<String> {
-        let (mut cursor, mut names) = ("0".to_owned(), Vec::new());
+        let (mut cursor, mut names) = ("1".to_owned(), Vec::new()); // cursor 0 would return all fields at once
         loop {
             let mut page = self.strings(&format!("HSCAN h {cursor} COUNT 3 NOVALUES"));
             cursor = page.remove(0);
