@@ -129,10 +129,7 @@ impl RowSet {
                 None => "none",
                 Some(row) => CollectionType::of(&row.value).map_or("string", CollectionType::name),
             }),
-            Command::MemoryUsage { key } => {
-                self.write_back(key);
-                self.row(key).map_or(Reply::Null, |row| Reply::Int((key.len() + row.value.len()) as i64))
-            }
+            Command::MemoryUsage { key } => super::extra::object::memory_usage(self, key)?,
             Command::Rename { from, to, only_absent } => {
                 self.row(from).ok_or_else(|| Reply::error("no such key"))?;
                 if *only_absent && self.row(to).is_some() {

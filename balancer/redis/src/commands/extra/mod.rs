@@ -6,7 +6,7 @@ mod geo;
 mod geohash;
 mod hyperloglog;
 mod lcs;
-mod object;
+pub(super) mod object;
 mod sort;
 
 use crate::commands::table;

@@ -1,4 +1,4 @@
-//! OBJECT, DUMP and RESTORE. Pure.
+//! OBJECT, MEMORY USAGE, DUMP and RESTORE. Pure.
 //!
 //! The payload of DUMP is the value as [`RowSet::export`] returns it, then [`FORMAT`], then the [`key_hash`] of the value, big-endian.
 
@@ -7,6 +7,7 @@ use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
 use crate::storage::encoding::{CollectionType, tree_in};
 use crate::storage::rows::{Row, RowSet};
+use crate::storage::tree::Tree;
 use bytes::Bytes;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::NEVER;
@@ -44,6 +45,14 @@ pub(super) fn describe(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Re
         b"refcount" => Ok(Reply::Int(1)),
         _ => Err(Reply::error("idle time and access frequency are not tracked, because shkv evicts no keys")),
     }
+}
+
+/// MEMORY USAGE.
+pub(crate) fn memory_usage(rows: &mut RowSet, key: &Bytes) -> Result<Reply, Reply> {
+    rows.write_back(key);
+    let Some(Row { value, .. }) = rows.row(key).cloned() else { return Ok(Reply::Null) };
+    let page_bytes = tree_in(&value).map_or(Ok(0), |root| Tree::decode(key, root, &rows.pages)?.page_bytes())?;
+    Ok(Reply::Int((key.len() + value.len() + page_bytes) as i64))
 }
 
 /// DUMP.

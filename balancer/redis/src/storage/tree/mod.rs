@@ -28,6 +28,9 @@ const WIDTH_MAX: usize = 512;
 /// Maximum number of items that one call returns.
 pub(crate) const ITEMS_MAX: usize = 2_000_000;
 
+/// Number of children of the root, and of another node, from which the size of a tree is estimated.
+const SAMPLED_CHILDREN: [usize; 2] = [32, 4];
+
 /// A sequence of items. If they have keys, it is sorted by them.
 ///
 /// # Invariants
@@ -102,6 +105,11 @@ impl Tree {
     /// Returns the number of items.
     pub(crate) fn len(&self) -> usize {
         self.root.count()
+    }
+
+    /// Returns the size of the pages in bytes, as estimated from a sample of them.
+    pub(crate) fn page_bytes(&self) -> Result<usize, Reply> {
+        self.source.bytes_below(&self.root, SAMPLED_CHILDREN[0])
     }
 
     /// Returns the number of items whose key is less than `key`.
@@ -326,6 +334,17 @@ impl Source {
             Link::Changed { node, .. } => Ok(node),
             Link::Stored(_) => unreachable!("the link was replaced above"),
         }
+    }
+
+    /// Estimates the size of the nodes below a node from up to `count` evenly spaced children.
+    fn bytes_below(&self, node: &Node, count: usize) -> Result<usize, Reply> {
+        let Node::Inner { height, children } = node else { return Ok(0) };
+        let count = count.min(children.len());
+        let sizes = all((0..count).map(|at| {
+            let child = &children[(2 * at + 1) * children.len() / (2 * count)];
+            self.read(child, *height, |node| Ok(node.bytes() + self.bytes_below(node, SAMPLED_CHILDREN[1])?))
+        }))?;
+        Ok(sizes.into_iter().sum::<usize>() * children.len() / count.max(1))
     }
 
     /// Returns the number of smaller keys, and the value of the key.
