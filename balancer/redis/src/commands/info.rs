@@ -49,6 +49,50 @@ pub(crate) struct ServerInfo {
     pub(crate) protocol: Protocol,
 }
 
+/// The memory of the process, and the counters of its listener.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) resident_bytes: u64,
+    pub(crate) resident_bytes_max: u64,
+    pub(crate) connections: u64,
+    pub(crate) rejected_connections: u64,
+    pub(crate) commands: u64,
+    pub(crate) commands_per_second: u64,
+    /// Keys that GET and MGET have found.
+    pub(crate) hits: u64,
+    /// Keys that they have not found.
+    pub(crate) misses: u64,
+}
+
+impl Usage {
+    fn memory(&self) -> String {
+        let size = |name: &str, bytes: u64| {
+            format!("{name}:{bytes}\r\n{name}_human:{:.2}M\r\n", bytes as f64 / f64::from(1 << 20))
+        };
+        [
+            size("used_memory", self.resident_bytes),
+            size("used_memory_rss", self.resident_bytes),
+            size("used_memory_peak", self.resident_bytes_max),
+            "maxmemory:0\r\nmaxmemory_human:0B\r\nmaxmemory_policy:noeviction\r\n".into(),
+        ]
+        .concat()
+    }
+
+    fn stats(&self) -> String {
+        let counters = [
+            ("total_connections_received", self.connections),
+            ("total_commands_processed", self.commands),
+            ("instantaneous_ops_per_sec", self.commands_per_second),
+            ("rejected_connections", self.rejected_connections),
+            ("expired_keys", 0), // nodes remove expired rows, not the listener
+            ("evicted_keys", 0),
+            ("keyspace_hits", self.hits),
+            ("keyspace_misses", self.misses),
+        ];
+        counters.map(|(name, count)| format!("{name}:{count}\r\n")).concat()
+    }
+}
+
 impl ServerInfo {
     /// Returns the reply to HELLO.
     pub(crate) fn hello(&self) -> Reply {
@@ -65,14 +109,7 @@ impl ServerInfo {
     }
 
     /// Returns the reply to INFO. `keys` lists each database with its key count; it is empty if the keys were not counted.
-    pub(crate) fn info(&self, sections: &[Bytes], keys: &[(usize, u64)], resident_bytes: u64) -> Reply {
-        let wants = |section: &str| {
-            let is_all = |name: &Bytes| {
-                ["default", "all", "everything"].iter().any(|all| name.eq_ignore_ascii_case(all.as_bytes()))
-            };
-            sections.is_empty()
-                || sections.iter().any(|name| is_all(name) || name.eq_ignore_ascii_case(section.as_bytes()))
-        };
+    pub(crate) fn info(&self, sections: &[Bytes], run_id: &str, keys: &[(usize, u64)], usage: &Usage) -> Reply {
         let Self { build, process_id, port, uptime, clients, blocked, .. } = self;
         let (seconds, days) = (uptime.as_secs(), uptime.as_secs() / 86_400);
         let parts = [
@@ -80,27 +117,21 @@ impl ServerInfo {
                 "Server",
                 format!(
                     "redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\nserver_name:shkv\r\nshkv_version:{build}\r\n\
-                     os:{}\r\narch_bits:{}\r\nprocess_id:{process_id}\r\ntcp_port:{port}\r\nuptime_in_seconds:{seconds}\r\n\
-                     uptime_in_days:{days}\r\n",
+                     os:{}\r\narch_bits:{}\r\nprocess_id:{process_id}\r\nrun_id:{run_id}\r\ntcp_port:{port}\r\n\
+                     uptime_in_seconds:{seconds}\r\nuptime_in_days:{days}\r\n",
                     std::env::consts::OS,
                     usize::BITS
                 ),
             ),
             ("Clients", format!("connected_clients:{clients}\r\nblocked_clients:{blocked}\r\n")),
-            (
-                "Memory",
-                format!(
-                    "used_memory:{resident_bytes}\r\nused_memory_human:{:.2}M\r\nused_memory_rss:{resident_bytes}\r\nmaxmemory:0\r\n\
-                     maxmemory_human:0B\r\nmaxmemory_policy:noeviction\r\n",
-                    resident_bytes as f64 / f64::from(1 << 20)
-                ),
-            ),
+            ("Memory", usage.memory()),
             ("Persistence", "loading:0\r\nasync_loading:0\r\naof_enabled:1\r\naof_last_write_status:ok\r\n".into()),
+            ("Stats", usage.stats()),
             ("Replication", "role:master\r\nconnected_slaves:0\r\n".into()),
             ("Cluster", "cluster_enabled:0\r\n".into()),
             ("Keyspace", keys.iter().map(|(db, keys)| format!("db{db}:keys={keys},expires=0,avg_ttl=0\r\n")).collect()),
         ];
-        let wanted = parts.iter().filter(|(name, _)| wants(name));
+        let wanted = parts.iter().filter(|(name, _)| includes(sections, name));
         let parts: Vec<String> = wanted.map(|(name, lines)| format!("# {name}\r\n{lines}")).collect();
         Reply::Bulk(parts.join("\r\n").into())
     }
@@ -135,9 +166,14 @@ pub(crate) fn monitoring(name: &str, arguments: &[Bytes], user: &str) -> Reply {
     }
 }
 
-/// Returns whether INFO must count the keys. Counting is slow, so it is done only if the section `keyspace` is requested by name.
-pub(crate) fn includes_keyspace(sections: &[Bytes]) -> bool {
-    sections.iter().any(|name| name.eq_ignore_ascii_case(b"keyspace"))
+/// Returns whether the arguments of INFO contain the name of a section.
+pub(crate) fn names(sections: &[Bytes], section: &str) -> bool {
+    sections.iter().any(|name| name.eq_ignore_ascii_case(section.as_bytes()))
+}
+
+/// Returns whether the reply to INFO with these arguments has a section.
+pub(crate) fn includes(sections: &[Bytes], section: &str) -> bool {
+    sections.is_empty() || [section, "default", "all", "everything"].iter().any(|name| names(sections, name))
 }
 
 /// Returns whether `CONFIG SET` may succeed without effect: the setting has this value already, or only tunes how Redis stores collections.
@@ -158,6 +194,8 @@ pub(crate) enum Config {
     GetEventFlags(Vec<(Reply, Reply)>),
     /// Change `notify-keyspace-events`.
     SetEventFlags(EventFlags),
+    /// Reset the counters of INFO.
+    ResetStats,
 }
 
 /// Returns the reply to a CONFIG GET that includes `notify-keyspace-events`.
@@ -195,7 +233,7 @@ pub(crate) fn config(arguments: &[Bytes]) -> Result<Config, Reply> {
             [name, value] if accepts_value(name, value) => Ok(config),
             _ => Err(refusal()),
         }),
-        (b"RESETSTAT", []) => Ok(Config::Reply(Reply::OK)), // INFO has no counters
+        (b"RESETSTAT", []) => Ok(Config::ResetStats),
         (b"SET" | b"REWRITE", _) => Err(refusal()),
         _ => Err(unknown_subcommand("CONFIG", first)),
     }
@@ -219,8 +257,7 @@ mod tests {
         };
         let info = |sections: &[&'static str]| {
             let sections: Vec<Bytes> = sections.iter().map(|name| Bytes::from_static(name.as_bytes())).collect();
-            assert_eq!(includes_keyspace(&sections), sections.iter().any(|name| name == "keyspace"));
-            match server.info(&sections, &[(1, 3)], 1 << 20) {
+            match server.info(&sections, "id", &[(1, 3)], &Usage { resident_bytes: 1 << 20, ..Usage::default() }) {
                 Reply::Bulk(text) => String::from_utf8(text.to_vec()).unwrap(),
                 other => panic!("{other:?}"),
             }

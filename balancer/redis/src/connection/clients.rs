@@ -8,6 +8,7 @@ use crate::resp::reply::{Protocol, Reply};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_proto::access::{Caller, Rights};
+use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use tokio::sync::oneshot;
@@ -49,6 +50,18 @@ pub(crate) struct ClientGuard<'a>(&'a Clients, u64);
 impl Drop for ClientGuard<'_> {
     fn drop(&mut self) {
         self.0.0.lock().remove(&self.1);
+    }
+}
+
+/// Checks that a caller has a right to write some rows, which it needs for an action that affects other clients.
+pub(crate) fn check_writer(caller: &Caller, action: &str) -> Result<(), Failure> {
+    let Caller::Token(grant) = caller else { return Ok(()) };
+    match &grant.rights {
+        Rights::Rows(rights) if !rights.iter().any(|right| right.writes) => {
+            let text = format!("the access token {} may not {action}; its rights are: {}", grant.name, grant.rights);
+            Err(Failure::refusal(RefusalCode::NotAllowed, text))
+        }
+        Rights::Rows(_) | Rights::Admin => Ok(()),
     }
 }
 

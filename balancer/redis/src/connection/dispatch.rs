@@ -170,6 +170,7 @@ impl Segment {
         let mut requests = Vec::with_capacity(self.entries.len());
         for (number, entry) in (first..).zip(self.entries.drain(..)) {
             let writes = entry.writes();
+            let is_lookup = matches!(entry, Entry::Command(Command::Get { .. } | Command::GetMany { .. }));
             let (transaction, is_exec) = match entry {
                 Entry::Reply(reply) => {
                     connection.complete(number, [reply]);
@@ -178,7 +179,8 @@ impl Segment {
                 Entry::Command(command) => (Transaction::of(self.database, command), false),
                 Entry::Exec(transaction) => (transaction, true),
             };
-            let slot = Slot { connection: connection.clone(), number, is_exec, writes, options: options.clone() };
+            let slot =
+                Slot { connection: connection.clone(), number, is_exec, is_lookup, writes, options: options.clone() };
             let request = Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome));
             requests.push(request.allowing_parts(!is_exec));
         }
@@ -196,6 +198,8 @@ struct Slot {
     connection: Arc<Connection>,
     number: u64,
     is_exec: bool,
+    /// Whether the reply counts as hits and misses in INFO.
+    is_lookup: bool,
     writes: bool,
     options: RequestOptions,
 }
@@ -230,6 +234,9 @@ impl Slot {
 
     fn reply(&self, mut replies: Vec<Reply>) {
         let reply = if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) };
+        if self.is_lookup {
+            self.connection.server.stats.count_lookups(&reply, 1);
+        }
         // The reply to a write cannot be replaced by an error, because the client would retry it.
         self.connection
             .complete(self.number, [if self.writes { reply } else { self.connection.within_budget(reply, 1) }]);

@@ -45,7 +45,9 @@ async fn serve_connection(
     kill: CancellationToken,
 ) -> io::Result<()> {
     let peer_addr = stream.peer_addr().ok();
-    let _permit = match admission::admit(Role::Client) {
+    let admitted = admission::admit(Role::Client);
+    server.stats.count_connection(admitted.is_ok());
+    let _permit = match admitted {
         Ok(permit) => permit,
         Err(failure) => {
             tracing::debug!(%failure, "rejected a Redis connection");

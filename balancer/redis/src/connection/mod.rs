@@ -3,6 +3,7 @@
 pub(crate) mod clients;
 pub(crate) mod dispatch;
 mod functions;
+mod key_counts;
 pub(crate) mod listen;
 pub(crate) mod pending;
 pub(crate) mod pipeline;
@@ -10,6 +11,7 @@ pub(crate) mod read_ahead;
 pub(crate) mod reader;
 pub(crate) mod server;
 pub(crate) mod session;
+mod stats;
 pub(crate) mod waiting;
 pub(crate) mod watch;
 
@@ -327,6 +329,7 @@ impl RequestKind {
                     Ok((Err(error), _)) => Reply::from_failure(&undecodable_read(error)),
                     Err(failure) => Reply::from_failure(&failure),
                 };
+                connection.server.stats.count_lookups(&reply, count);
                 match count {
                     1 => connection.complete(first, [reply]),
                     count => connection.complete(first, std::iter::repeat_n(reply, count)),

@@ -132,6 +132,7 @@ impl ShardBatch {
                 Some((GetManyRow::Skipped, _)) | None => missing.push(row),
             }
         }
+        replies.iter().for_each(|(_, reply)| connection.server.stats.count_lookups(reply, 1));
         connection.complete_all(replies);
         if !missing.is_empty() {
             Self { rows: missing, ..self }.retry_each(connection);

@@ -3,19 +3,18 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for timeouts")]
 
 use super::Connection;
-use super::clients::ClientState;
+use super::clients::{ClientState, check_writer};
 use super::dispatch::{Entry, Segment};
 use super::functions::FunctionContext;
 use super::pending::Path;
 use super::read_ahead::ReadAhead;
 use super::session::{Action, Session};
-use super::{waiting, watch};
+use super::{key_counts, waiting, watch};
 use crate::channels::{ChannelCommand, Identity, Subscriptions};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
-use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
+use crate::commands::databases::LONG_COMMAND_TIMEOUT;
 use crate::commands::info::{self, Config, ServerInfo};
-use crate::commands::key_listing::KeyListing;
 use crate::executor::Transaction;
 use crate::resp::parse::{Parser, Request};
 use crate::resp::reply::Reply;
@@ -188,6 +187,7 @@ impl Reader {
                     return ReadOutcome::Close;
                 }
             };
+            self.connection.server.stats.count_command();
             let action = match request {
                 Request::Command(words) => {
                     let prepared = match Preparation::of(&words, &self.session.scripts.cache) {
@@ -325,19 +325,7 @@ impl Reader {
                 self.reply(Reply::Simple("RESET")).await;
             }
             Action::Info(sections) => {
-                let mut keys = vec![];
-                if info::includes_keyspace(&sections) {
-                    self.finish_earlier().await;
-                    let options = connection.request_options(&self.caller(), LONG_COMMAND_TIMEOUT);
-                    for database in 0..DATABASES.len() {
-                        let size =
-                            DatabaseCommand::List(KeyListing::Size).run(&server.executor, database, &options).await;
-                        if let Ok(Reply::Int(size @ 1..)) = size {
-                            keys.push((database, size as u64));
-                        }
-                    }
-                }
-                let reply = self.server_info().info(&sections, &keys, resident_bytes());
+                let reply = self.info(&sections).await;
                 self.reply(reply).await;
             }
             Action::Wait { is_for_disk } => {
@@ -417,12 +405,31 @@ impl Reader {
         reply
     }
 
+    async fn info(&mut self, sections: &[Bytes]) -> Reply {
+        self.finish_earlier().await;
+        let server = self.connection.server.clone();
+        let options = self.connection.request_options(&self.caller(), LONG_COMMAND_TIMEOUT);
+        let keys = if info::names(sections, "keyspace") {
+            key_counts::exact(&server.executor, &options).await
+        } else if info::includes(sections, "keyspace") {
+            server.key_counts.recent(&server.executor, &options.caller).await
+        } else {
+            vec![]
+        };
+        self.server_info().info(sections, server.run_id(), &keys, &server.stats.usage(server.started.elapsed()))
+    }
+
     async fn config(&mut self, config: Config) -> Result<Reply, Failure> {
         self.finish_earlier().await;
         let channels = &self.connection.server.channels;
         let options = self.connection.request_options(&self.caller(), COMMAND_TIMEOUT);
         match config {
             Config::Reply(reply) => Ok(reply),
+            Config::ResetStats => {
+                check_writer(&options.caller, "reset the statistics")?;
+                self.connection.server.stats.reset();
+                Ok(Reply::OK)
+            }
             Config::GetEventFlags(others) => Ok(info::with_event_flags(others, channels.event_flags(&options).await?)),
             Config::SetEventFlags(flags) => channels.set_event_flags(flags, &options.caller).await.map(|()| Reply::OK),
         }
@@ -473,14 +480,4 @@ impl Reader {
             protocol: self.session.protocol,
         }
     }
-}
-
-/// Returns the resident memory of the process; 0 if the system does not report it, and in a simulation.
-fn resident_bytes() -> u64 {
-    if platform::is_simulated() {
-        return 0;
-    }
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default(); // never waits for a disk
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.parse().ok());
-    kib.unwrap_or(0_u64) << 10
 }

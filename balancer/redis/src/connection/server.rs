@@ -4,15 +4,19 @@
 
 use super::clients::Clients;
 use super::functions::Functions;
+use super::key_counts::KeyCounts;
 use super::read_ahead::ReadAheadBudget;
+use super::stats::Stats;
 use crate::channels::Channels;
 use crate::executor::Executor;
 use crate::script::ScriptCache;
+use rand::RngExt;
 use shkv_client::store::Store;
+use shkv_net::platform;
 use shkv_net::tls::WebTls;
 use shkv_proto::message::BuildInfo;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 /// State that all connections share.
@@ -38,6 +42,11 @@ pub struct Server {
     pub(crate) addr: SocketAddr,
     /// Start time, for the uptime in `INFO`.
     pub(crate) started: Instant,
+    /// Counters for `INFO`.
+    pub(super) stats: Stats,
+    /// Numbers of keys for `INFO`.
+    pub(super) key_counts: KeyCounts,
+    run_id: OnceLock<String>,
     /// Settings of TLS; `None` if the port accepts plain connections only.
     pub(crate) tls: Option<Arc<WebTls>>,
 }
@@ -60,8 +69,16 @@ impl Server {
             build,
             addr,
             started,
+            stats: Stats::default(),
+            key_counts: KeyCounts::default(),
+            run_id: OnceLock::new(),
             tls,
         })
+    }
+
+    /// Returns 40 random hexadecimal digits, by which clients notice a restart.
+    pub(super) fn run_id(&self) -> &str {
+        self.run_id.get_or_init(|| [(); 5].map(|()| format!("{:08x}", platform::rng().random::<u32>())).concat())
     }
 
     /// Returns the minimum number of replicas besides the leader that store each acknowledged write of a keyspace.

@@ -1,7 +1,7 @@
 //! Connection state: database, protocol version, client identity, and an open transaction. Decides how each command is executed, but does
 //! not execute it.
 
-use super::clients::user_name;
+use super::clients::{check_writer, user_name};
 use crate::channels::ChannelCommand;
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
@@ -188,6 +188,13 @@ impl Session {
             && let Some(reply) = ChannelCommand::reply_while_subscribed(name, &first, &words)
         {
             return Action::Reply(reply);
+        }
+        if name == "SCRIPT"
+            && words.first().is_some_and(|word| word.eq_ignore_ascii_case(b"FLUSH"))
+            && let Some(Err(failure)) = self.caller().map(|caller| check_writer(caller, "flush the scripts"))
+        {
+            self.abort_transaction();
+            return Action::Reply(Reply::from_failure(&failure));
         }
         if self.txn.is_some() && !["EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"].contains(&name) {
             return Action::Reply(self.queue(name, &first, &words));

@@ -1,0 +1,113 @@
+//! The numbers of keys in the databases, for INFO. Many clients send INFO whenever they connect, so it must neither count a large database
+//! each time, nor wait for a shard that is unavailable.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the age of the counts")]
+
+use crate::DATABASES;
+use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
+use crate::commands::key_listing::KeyListing;
+use crate::executor::Executor;
+use crate::resp::reply::Reply;
+use shkv_client::connection::RequestOptions;
+use shkv_proto::access::Caller;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// Number of keys up to which each INFO counts them again.
+const EXACT_KEYS_MAX: u64 = 10_000;
+/// Minimum time for which larger counts are reused, and between two attempts after a failure.
+const REUSE_TIME_MIN: Duration = Duration::from_secs(10);
+/// Factor by which they are reused longer than it took to count them.
+const REUSE_FACTOR: u32 = 50;
+/// Time for which INFO waits for a count. It then reports the previous one.
+const WAIT_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The latest counts of a balancer. At most one count runs at a time.
+#[derive(Debug, Default)]
+pub(crate) struct KeyCounts(watch::Sender<Counts>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    keys: [u64; DATABASES.len()],
+    /// A request until this time is answered by `keys`.
+    valid_until: Option<Instant>,
+    /// Start of the count that is running.
+    running_since: Option<Instant>,
+}
+
+impl KeyCounts {
+    /// Returns each database that has keys and that the caller may read, with their number.
+    pub(crate) async fn recent(&self, executor: &Arc<Executor>, caller: &Caller) -> Vec<(usize, u64)> {
+        let requested = Instant::now();
+        let mut counts = self.0.subscribe();
+        while counts.borrow_and_update().valid_until.is_none_or(|until| until < requested) {
+            let since = self.start(executor);
+            if timeout_at(since.min(requested) + WAIT_TIME_MAX, counts.changed()).await.is_err() {
+                break;
+            }
+        }
+        let may_read = |database: usize| match caller {
+            Caller::Trusted => true,
+            Caller::Token(grant) => grant.rights.cover(DATABASES[database], b"", None, false),
+        };
+        let keys = counts.borrow().keys;
+        keys.into_iter().enumerate().filter(|(database, keys)| *keys > 0 && may_read(*database)).collect()
+    }
+
+    /// Starts a count unless one is running. Returns the start of the running one.
+    fn start(&self, executor: &Arc<Executor>) -> Instant {
+        let now = Instant::now();
+        let mut running_since = None;
+        self.0.send_if_modified(|counts| {
+            running_since = counts.running_since;
+            counts.running_since.get_or_insert(now);
+            false
+        });
+        if running_since.is_none() {
+            let counting = Box::pin(count(self.0.clone(), executor.clone(), now));
+            let process = executor.store.process();
+            process.tasks.spawn(process.stop.clone().run_until_cancelled_owned(counting));
+        }
+        running_since.unwrap_or(now)
+    }
+}
+
+async fn count(counts: watch::Sender<Counts>, executor: Arc<Executor>, started: Instant) {
+    let mut keys = counts.borrow().keys;
+    let mut has_failed = false;
+    let routes = executor.store.routes();
+    for (database, name) in DATABASES.iter().enumerate() {
+        if routes.map().keyspace(name).is_none() {
+            keys[database] = 0;
+            continue;
+        }
+        match size(&executor, database, &RequestOptions::within(LONG_COMMAND_TIMEOUT)).await {
+            Some(size) => keys[database] = size,
+            None => has_failed = true,
+        }
+    }
+    let valid_until = match keys.iter().sum() {
+        _ if has_failed => Instant::now() + REUSE_TIME_MIN,
+        0..=EXACT_KEYS_MAX => started,
+        _ => Instant::now() + REUSE_TIME_MIN.max(started.elapsed() * REUSE_FACTOR),
+    };
+    counts.send_replace(Counts { keys, valid_until: Some(valid_until), running_since: None });
+}
+
+async fn size(executor: &Arc<Executor>, database: usize, options: &RequestOptions) -> Option<u64> {
+    match DatabaseCommand::List(KeyListing::Size).run(executor, database, options).await {
+        Ok(Reply::Int(size)) => Some(size as u64),
+        _ => None,
+    }
+}
+
+/// Like [`KeyCounts::recent`], but counts the keys now, however long that takes.
+pub(crate) async fn exact(executor: &Arc<Executor>, options: &RequestOptions) -> Vec<(usize, u64)> {
+    let mut keys = vec![];
+    for database in 0..DATABASES.len() {
+        keys.extend(size(executor, database, options).await.filter(|size| *size > 0).map(|size| (database, size)));
+    }
+    keys
+}
