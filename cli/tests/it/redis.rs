@@ -3,7 +3,7 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
-use shkv_client::NodeStatus;
+use shkv_client::{Client, ClientConfig, NodeStatus};
 use shkv_tests::{Cluster, TIMEOUT, signal, wait_for_blocking, wait_for_nodes, wait_until_blocking};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -589,7 +589,9 @@ async fn closed_cluster_requires_redis_auth() {
     redis.check_replies(&format!(
         "RPUSH web/jobs {item} {item} => 2\nRENAME web/jobs web/old => OK\nRPUSH web/old a => 3"
     ));
-    let mut root = cluster.command(&["get", "jobs", "--secret-file", secret]).output().unwrap().stdout;
+    let client = Client::connect_as([cluster.addr()], ClientConfig::default(), admin.parse().unwrap()).await.unwrap();
+    let mut root =
+        client.keyspace("default").await.unwrap().with_pages().get("jobs").await.unwrap().unwrap().value.to_vec();
     root[6..14].copy_from_slice(&shkv_proto::hashing::key_hash(b"web/forged").to_be_bytes());
     redis
         .0
@@ -598,7 +600,7 @@ async fn closed_cluster_requires_redis_auth() {
         .unwrap();
     redis.0.get_mut().write_all(&[&root[..], b"\r\n"].concat()).unwrap();
     assert_eq!([redis.read_reply(), redis.command_line("LLEN web/forged")], ["OK", "2"]);
-    assert_ne!(redis.command_line("LSET web/forged 0 changed"), "OK");
+    assert!(execute(&mut redis, "LSET web/forged 0 changed").starts_with("ERR "));
     owner.check_replies(&format!("LINDEX jobs 0 => \"{item}\""));
 
     let mut blocked = Redis::connect(&cluster);
