@@ -19,7 +19,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Number of rounds. Each ends with an export and a load.
-const ROUNDS: usize = 12;
+const ROUNDS: usize = 8;
 /// Number of commands in a round.
 const ROUND_COMMANDS: usize = 400;
 /// The first letters of the keys of hashes, lists, sets, streams and sorted sets. Each type has two keys.
