@@ -128,6 +128,12 @@ fn redis_transactions_are_strictly_serializable() {
 }
 
 #[test]
+fn redis_commands_on_a_busy_key_end_in_time() {
+    assert_directed_valid(directed::BUSY_KEY, 2);
+    assert_directed_valid(directed::BUSY_KEY_AT_TWO_BALANCERS, 2);
+}
+
+#[test]
 fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));

@@ -94,8 +94,30 @@ fn transaction_has_limits_on_time_and_memory() {
     let reply = reply_to(&mut redis, &commands.iter().map(Vec::as_slice).collect::<Vec<_>>());
     assert!(reply.starts_with("ERR the replies and the new values are more than"), "{reply}");
 
-    // Each script is far below its own limit. Together they would take minutes.
+    // Each script is far below its own limit. Together they would take half a minute.
     redis.command(&["MULTI"]);
-    (0..2_000).for_each(|_| assert_eq!(redis.command(&["EVAL", "for i = 1, 1e7 do end", "0"]), "QUEUED"));
-    assert_eq!(redis.command(&["EXEC"]), "TRYAGAIN it was not executed: busy: the commands took too long");
+    (0..300).for_each(|_| assert_eq!(redis.command(&["EVAL", "for i = 1, 2e7 do end", "0"]), "QUEUED"));
+    let reply = redis.command(&["EXEC"]);
+    assert!(reply.starts_with("ERR the commands need more than"), "{reply}");
+}
+
+#[test]
+fn script_counts_the_subscribers_of_a_channel() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let (mut redis, mut subscriber) = (Redis::connect(&cluster), Redis::connect(&cluster));
+    subscriber.command(&["SUBSCRIBE", "news"]);
+    let script = "return {redis.call('PUBSUB', 'NUMSUB', 'news'), redis.call('PUBSUB', 'CHANNELS')}";
+    assert_eq!(reply_to(&mut redis, &[&["EVAL", script, "0"]]), r#"[["news" 1] ["news"]]"#);
+}
+
+#[test]
+fn script_that_compiles_slowly_works() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let mut redis = Redis::connect(&cluster);
+    let script = format!("local a return a{} or 7", " or a".repeat(5_000));
+    assert_eq!(reply_to(&mut redis, &[&["EVAL", &script, "0"]]), "7");
+    let reply = reply_to(&mut redis, &[&["SCRIPT", "LOAD", &format!("{script} or")]]);
+    assert!(reply.starts_with("ERR Error compiling script"), "{reply}");
 }

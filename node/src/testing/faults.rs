@@ -290,6 +290,10 @@ pub enum Bug {
     HeartbeatsShareLink = shkv_net::pool::FAULT_HEARTBEATS_SHARE_LINK,
     /// A Redis command writes its result without checking that the rows it has read are unchanged.
     ExecUnchecked = platform::FAULT_EXEC_WITHOUT_CHECK,
+    /// A Redis script does not queue for the keys that it has not declared.
+    UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
+    /// A balancer writes keys that another one has claimed.
+    ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
     LagInEntries = platform::FAULT_LAG_IN_ENTRIES,
     /// Balancers ignore what nodes report about their links.
@@ -300,7 +304,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 59] = [
+    pub const ALL: [Self; 61] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -357,6 +361,8 @@ impl Bug {
         Self::LevelAlone,
         Self::EarlierRemoved,
         Self::ExecUnchecked,
+        Self::UndeclaredKeysNotHeld,
+        Self::ClaimsIgnored,
         Self::LagInEntries,
         Self::LinksIgnored,
         Self::ReadyWhileCutOff,

@@ -7,7 +7,7 @@ use super::memory::exhausted;
 use super::transaction::{Committed, Request, Transaction};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
-use crate::storage::capacity::{Capacity, EXTRA_TIME_MAX, time_for_size};
+use crate::storage::capacity::{Capacity, EXTRA_TIME_MAX, thread_time, time_for_size};
 use crate::storage::loader::Loader;
 use crate::storage::rows::RowSet;
 use shkv_net::platform;
@@ -24,6 +24,8 @@ const ROUND_REPLY_BYTES_MAX: usize = 4 << 20;
 const ROUND_TIME_MAX: Duration = Duration::from_millis(100);
 /// Bytes that an evaluation may process on a thread of the runtime. They take a few milliseconds.
 const INLINE_BYTES_MAX: usize = 8 << 20;
+/// Number of commands for which a script in a transaction gets time.
+const SCRIPT_COMMANDS: usize = 15;
 /// Number of evaluations that only collect what they miss. That is enough for a few lookups in large collections.
 const SPECULATIVE_PASSES: u32 = 5;
 /// Number of rows and pages for which the next evaluation waits. Each further one waits for four times as many, so all evaluations
@@ -144,8 +146,9 @@ async fn run_on_thread(
 /// stops when the round is full, or before a transaction that has set `abort` or needs more capacity.
 fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us: u64, rows: &mut RowSet) -> Pass {
     let mut pass = Pass { outcomes: Vec::new(), bytes: 0, is_full: false };
-    let began = (rows.capacity > Capacity::Inline).then(Instant::now);
-    let worked = |rows: &RowSet| began.map_or(Duration::ZERO, |began| began.elapsed().saturating_sub(rows.waited()));
+    // The limits count processor time: a transaction that is refused must not fit on a quiet machine either.
+    let began = (rows.capacity > Capacity::Inline).then(thread_time);
+    let worked = || began.map_or(Duration::ZERO, |began| thread_time().saturating_sub(began));
     for ((Transaction { commands, watched, .. }, seed), time_us) in transactions.zip(first_us..) {
         let is_changed = |rows: &mut RowSet, key, version| {
             let state = rows.read(key);
@@ -158,10 +161,12 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
         rows.begin_transaction(seed, time_us);
         let mut committed = Committed { replies: Vec::with_capacity(commands.len()), messages: vec![] };
         let bytes_before = pass.bytes;
+        let scripts = commands.iter().filter(|command| matches!(command, Command::Script(_))).count();
+        let time_for_commands = COMMAND_TIMEOUT + time_for_size(commands.len() + scripts * SCRIPT_COMMANDS, 0);
         for command in commands {
             // Without this, a MULTI block of slow commands would occupy its thread for hours.
-            let time_max = || COMMAND_TIMEOUT + time_for_size(commands.len(), 0) + rows.time_for_size();
-            if began.is_some() && worked(rows) > time_max() {
+            let time_max = || time_for_commands + rows.time_for_size();
+            if began.is_some() && worked() > time_max() {
                 let text = format!("the commands need more than {:.1?}; nothing was written", time_max());
                 rows.abort = Some(text);
                 return pass;
@@ -183,7 +188,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
             committed.replies.push(reply);
         }
         pass.outcomes.push(Some(committed));
-        pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX || worked(rows) + rows.simulated_time() > ROUND_TIME_MAX;
+        pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX || worked() + rows.simulated_time() > ROUND_TIME_MAX;
         if pass.is_full {
             break;
         }

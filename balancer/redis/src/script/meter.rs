@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: one Lua instruction can take long")]
 
-use crate::storage::capacity::Capacity;
+use crate::storage::capacity::{Capacity, thread_time};
 use mlua::Lua;
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,6 +16,8 @@ pub(super) struct Budget {
     pub(super) speculative_steps: u64,
     /// Bounds instructions that count as one step but copy or sort much data. A simulation's clock stands still, so only steps apply there.
     pub(super) time: Duration,
+    /// Whether `time` is processor time, which excludes waiting for rows and for a processor.
+    pub(super) is_thread_time: bool,
     /// Includes garbage that is not collected yet.
     pub(super) memory_bytes: usize,
 }
@@ -26,6 +28,7 @@ impl Budget {
         steps: 300_000,
         speculative_steps: 100_000,
         time: Duration::from_millis(10),
+        is_thread_time: false,
         memory_bytes: Capacity::Inline.memory_bytes(),
     };
     /// For a blocking thread. A script gets more time for many rows; see [`Meter::allow_time`].
@@ -33,6 +36,7 @@ impl Budget {
         steps: 500_000_000,
         speculative_steps: 2_000_000,
         time: Duration::from_secs(2),
+        is_thread_time: true,
         memory_bytes: Capacity::Large.memory_bytes(),
     };
 
@@ -65,7 +69,9 @@ pub(super) struct Meter {
     steps_since_clock: Cell<u64>,
     /// Steps that were taken from the budget without being executed.
     steps_cut: Cell<Option<u64>>,
+    /// The time at which `budget.time` is used up, if the thread has been running since the last check.
     deadline: Cell<Instant>,
+    thread_time_at_start: Cell<Duration>,
     extra_time: Cell<Duration>,
     memory_limit: Cell<usize>,
     stop: Cell<Option<Stop>>,
@@ -79,6 +85,7 @@ impl Meter {
             steps_since_clock: Cell::new(0),
             steps_cut: Cell::new(None),
             deadline: Cell::new(Instant::now()),
+            thread_time_at_start: Cell::new(Duration::ZERO),
             extra_time: Cell::new(Duration::ZERO),
             memory_limit: Cell::new(0),
             stop: Cell::new(None),
@@ -93,6 +100,9 @@ impl Meter {
         self.steps_cut.set(None);
         self.deadline.set(Instant::now() + budget.time);
         self.extra_time.set(Duration::ZERO);
+        if budget.is_thread_time {
+            self.thread_time_at_start.set(thread_time());
+        }
         self.memory_limit.set(lua.used_memory() + budget.memory_bytes);
         self.stop.set(None);
     }
@@ -139,12 +149,24 @@ impl Meter {
         self.steps_since_clock.set(self.steps_since_clock.get() + steps);
         if self.steps_since_clock.get() >= CLOCK_STEPS {
             self.steps_since_clock.set(0);
-            if Instant::now() > self.deadline.get() + self.extra_time.get() {
+            if self.is_out_of_time() {
                 return Err(self.stop(Stop::Time));
             }
             self.check_memory(lua, 0)?;
         }
         Ok(())
+    }
+
+    fn is_out_of_time(&self) -> bool {
+        let (budget, now) = (self.budget.get(), Instant::now());
+        let is_late = now > self.deadline.get() + self.extra_time.get();
+        if !is_late || !budget.is_thread_time {
+            return is_late;
+        }
+        // The processor time needs a system call, so it is read only now.
+        let used = thread_time().saturating_sub(self.thread_time_at_start.get());
+        self.deadline.set(now + budget.time - used.min(budget.time + self.extra_time.get()));
+        used > budget.time + self.extra_time.get()
     }
 
     /// Counts the conversion of one value of `bytes` bytes.

@@ -223,9 +223,7 @@ impl ScriptCall {
         let entry = self.function.as_deref().map_or(Entry::Script, Entry::Function);
         let input = sandbox::Input { script: &self.script, entry, keys, arguments, seed: rows.next_seed(), budget };
         let began = Instant::now();
-        let waited_before = rows.waited();
-        let result =
-            sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes, waited_before });
+        let result = sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes });
         // A nanosecond counts as a byte, so that many short scripts together also move to a separate thread.
         rows.processed_bytes += began.elapsed().as_nanos() as usize;
         let stop = match result {
@@ -251,7 +249,6 @@ struct Commands<'a> {
     rows: &'a mut RowSet,
     run_command: RunCommand,
     may_write: bool,
-    waited_before: Duration,
 }
 
 impl sandbox::Host for Commands<'_> {
@@ -277,7 +274,7 @@ impl sandbox::Host for Commands<'_> {
     fn extra_time(&self) -> Duration {
         match self.rows.capacity {
             Capacity::Inline => Duration::ZERO,
-            Capacity::Thread | Capacity::Large => self.rows.time_for_size() + (self.rows.waited() - self.waited_before),
+            Capacity::Thread | Capacity::Large => self.rows.time_for_size(),
         }
     }
 

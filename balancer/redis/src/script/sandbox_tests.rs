@@ -179,8 +179,31 @@ fn loops_of_library_functions_are_stopped() {
 }
 
 #[test]
+fn slow_instructions_count_as_several() {
+    check(
+        r"local s = ('x'):rep(1e5) for i = 1, 2e4 do local t = s .. 'y' end => Time
+        for i = 1, 2e5 do rawequal(i, i) end => Time
+        return {tonumber((' '):rep(4000) .. '1'), tonumber((' '):rep(5000) .. '1') == nil} => *2 :1 :1
+        return {'a\0b' < 'a\0c', 'a' < 'a\0', 'a\0' <= 'a\0', 'a\255' > 'ab', '' < 'a', not ('b' < 'a\0')} => *6 :1 :1 :1 :1 :1 :1",
+    );
+}
+
+#[test]
+fn hash_of_a_string_depends_on_all_its_bytes() {
+    // A table returns keys with equal hashes in the order of their insertion, or in the reverse, except for the first.
+    for bytes in [100, 1_000] {
+        check(&format!(
+            "local t, last, turns = {{}}, {{0, 0}}, 0 for i = 1, 100 do t[('x'):rep({bytes}) .. string.char(i) .. 'y'] = i end \
+            for _, i in pairs(t) do if (i > last[2]) ~= (last[2] > last[1]) then turns = turns + 1 end last = {{last[2], i}} end \
+            return turns > 20 => :1"
+        ));
+    }
+}
+
+#[test]
 fn code_that_compiles_slowly_is_refused() {
     check(&format!("local a return a{} => -ERR Error compiling …has 10001 of the words…", " or a".repeat(10_001)));
+    check("loadstring('return a' .. (' or a'):rep(9000)) => Time");
     check("return select(2, loadstring(('break '):rep(10001))) => the script has 10001 of the words…");
 }
 

@@ -1,4 +1,4 @@
-//! The memory and the time that an evaluation gets. Pure.
+//! The memory and the time that an evaluation gets.
 
 use std::time::Duration;
 
@@ -47,4 +47,9 @@ impl Capacity {
 pub(crate) fn time_for_size(rows: usize, bytes: usize) -> Duration {
     let units = u32::try_from(rows + bytes / BYTES_PER_ROW).unwrap_or(u32::MAX);
     EXTRA_TIME_MAX.min(ROW_TIME * units)
+}
+
+/// Returns the processor time of this thread.
+pub(crate) fn thread_time() -> Duration {
+    Duration::from_micros(shkv_net::platform::thread_us())
 }

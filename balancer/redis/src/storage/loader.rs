@@ -1,14 +1,10 @@
 //! Lets an evaluation on its own thread wait for a row or a page, instead of missing it and starting again.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: waiting does not count as the work of a script")]
-
 use super::rows::Row;
 use super::tree::page::{Node, PageVersion};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 
 /// What an evaluation waits for. Dropping the sender makes it continue without.
 #[derive(Debug)]
@@ -23,13 +19,7 @@ pub(crate) enum Needed {
 #[derive(Debug)]
 pub(crate) struct Loader {
     requests: mpsc::Sender<Needed>,
-    waits: Mutex<Waits>,
-}
-
-#[derive(Debug)]
-struct Waits {
-    left: usize,
-    time: Duration,
+    waits_left: AtomicUsize,
 }
 
 impl Loader {
@@ -37,22 +27,16 @@ impl Loader {
     /// missed are read together.
     pub(crate) fn new(waits_max: usize) -> (Self, mpsc::Receiver<Needed>) {
         let (requests, receiver) = mpsc::channel(1);
-        (Self { requests, waits: Mutex::new(Waits { left: waits_max, time: Duration::ZERO }) }, receiver)
+        (Self { requests, waits_left: AtomicUsize::new(waits_max) }, receiver)
     }
 
     /// Blocks the thread until a request is answered. Returns `None` if it is not, and from then on.
     pub(crate) fn wait<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Needed) -> Option<T> {
-        let mut waits = self.waits.lock();
-        let left = std::mem::take(&mut waits.left).checked_sub(1)?;
-        let ((sender, answer), began) = (oneshot::channel(), Instant::now());
+        let left = self.waits_left.swap(0, Ordering::Relaxed).checked_sub(1)?;
+        let (sender, answer) = oneshot::channel();
         self.requests.blocking_send(request(sender)).ok()?;
         let answer = answer.blocking_recv().ok()?;
-        *waits = Waits { left, time: waits.time + began.elapsed() };
+        self.waits_left.store(left, Ordering::Relaxed);
         Some(answer)
-    }
-
-    /// Returns the time for which the evaluation has waited.
-    pub(crate) fn waited(&self) -> Duration {
-        self.waits.lock().time
     }
 }

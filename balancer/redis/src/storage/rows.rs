@@ -132,11 +132,6 @@ impl RowSet {
         self.loader = loader;
     }
 
-    /// Returns the time for which the evaluation has waited for rows and pages.
-    pub(crate) fn waited(&self) -> Duration {
-        self.loader.as_ref().map_or(Duration::ZERO, |loader| loader.waited())
-    }
-
     /// Returns the extra time that an evaluation gets for its rows. It leaves as much for reading and committing them.
     pub(crate) fn time_for_size(&self) -> Duration {
         time_for_size(self.states.len(), self.loaded_bytes + self.added_bytes) / 2

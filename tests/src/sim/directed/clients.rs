@@ -90,7 +90,7 @@ fn back_up_during_transactions(run: &mut Run) {
 }
 
 /// Runs a scenario without the usual clients, with the seed moved to those whose two balancers serve Redis clients.
-fn run_with_redis(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
+pub(super) fn run_with_redis(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
     run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| (), scenario)
 }
 

@@ -2,6 +2,7 @@
 //! such a scenario find a [planted bug](super::planted) that random faults seldom find.
 
 mod clients;
+mod fairness;
 mod leaders;
 mod reshards;
 mod storage;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
+pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS};
 pub use leaders::{DISCONNECTED_LEADER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use storage::{
@@ -34,7 +36,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 23] = [
+pub const ALL: [Scenario; 25] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -56,6 +58,8 @@ pub const ALL: [Scenario; 23] = [
     EXPIRY_OVERWRITES,
     BACKUPS,
     REDIS_CONFLICTS,
+    BUSY_KEY,
+    BUSY_KEY_AT_TWO_BALANCERS,
     SWAPS,
     SWAP_OF_EQUALS,
 ];
