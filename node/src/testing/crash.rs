@@ -20,7 +20,7 @@ use shkv_proto::{KeyspaceId, NodeId, ReplicaId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 const NODE: NodeId = NodeId(5);
 const SEGMENT: u64 = 16 << 10;
@@ -329,9 +329,12 @@ fn key_of(index: u64) -> Vec<u8> {
     format!("key{:03}", index * 7 % 40).into_bytes()
 }
 
+/// Returns the data of an entry. It is cut from a pattern, because a loop over bytes is slow without optimisation.
 fn data_of(shard: u32, index: u64) -> Vec<u8> {
+    static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| (0..=u8::MAX).cycle().take(256 + 920).collect());
     let bytes = 20 + (index as usize * 97 + shard as usize * 31) % 900;
-    (0..bytes).map(|at| (at as u64 ^ index ^ u64::from(shard)) as u8).collect()
+    let start = (index as usize ^ shard as usize) % 256;
+    PATTERN[start..start + bytes].to_vec()
 }
 
 /// The parts of a node that write to the disk, called in the same order as in a node.
