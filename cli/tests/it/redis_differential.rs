@@ -244,7 +244,7 @@ impl Comparison {
     fn run_commands(&mut self, is_growing: bool) {
         for number in 0..ROUND_COMMANDS {
             let line = self.generator.command(is_growing);
-            if number % 10 > 0 {
+            if !number.is_multiple_of(10) {
                 self.compare(&[&line], None);
                 continue;
             }
@@ -309,7 +309,7 @@ fn random_commands_agree_with_valkey() {
             output_of(&cluster, keyspaces[database], &["range", "--output", "jsonl", "--prefix", &kind.to_string()])
         };
         std::fs::write(&export, TYPES.map(by_prefix).concat()).unwrap();
-        if round % 3 == 0 {
+        if round.is_multiple_of(3) {
             // The copy must not need the original.
             output_of(&cluster, keyspaces[database], &["del", "--all"]);
             database = 1 - database;

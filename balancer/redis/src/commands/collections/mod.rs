@@ -217,20 +217,22 @@ impl Scan {
         read_page: impl Fn((u64, usize)) -> Result<ScanPage<T>, Reply>,
         value_bytes: impl Fn(&T) -> usize,
     ) -> Result<ScanPage<T>, Reply> {
+        if self.page.0 != 0 || length > WHOLE_ITEMS_MAX {
+            return read_page(self.page);
+        }
         let mut count = self.page.1.max(WHOLE_ITEMS_MIN);
-        while self.page.0 == 0 && length <= WHOLE_ITEMS_MAX {
+        loop {
             let (items, next) = read_page((0, count))?;
             let bytes: usize = items.iter().map(|(name, value)| flat_bytes(name) + value_bytes(value)).sum();
             if bytes <= COLLECTION_BYTES_MAX && next == 0 {
                 return Ok((items, next));
             }
             if bytes > COLLECTION_BYTES_MAX || count >= WHOLE_ITEMS_MAX {
-                break;
+                return read_page(self.page);
             }
             // Aims at a little more than the limit, so that a much larger collection is not read completely.
             count = (count * (COLLECTION_BYTES_MAX / bytes.max(1) + 1).min(16)).min(WHOLE_ITEMS_MAX);
         }
-        read_page(self.page)
     }
 
     /// Returns the reply for the items of a page and the next position. `value` returns what follows a name in the reply.
