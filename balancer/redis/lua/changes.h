@@ -16,6 +16,7 @@
 #if defined(ldo_c)
 /* Runs before each call of a C function, which may loop over a whole table or string. */
 #define lua_unlock(L) shkv_count(L, 20)
+#define lua_lock(L) ((void)0)
 #endif
 
 #if defined(lobject_c)

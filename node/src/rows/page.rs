@@ -9,7 +9,7 @@ use bytes::Bytes;
 use shkv_proto::keys;
 use shkv_proto::limits::MERGED_ROWS_MAX;
 use shkv_proto::merge::rows_per_shard;
-use shkv_proto::message::Scan;
+use shkv_proto::message::{NEVER, Scan};
 use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -150,6 +150,8 @@ pub struct PageReader {
     gaps: Vec<Gap>,
     now: u64,
     version_min: u64,
+    /// The earliest expiry time in `memory`, whose rows have none of their own.
+    first_expiry: u64,
 }
 
 impl PageReader {
@@ -158,7 +160,7 @@ impl PageReader {
     pub fn begin(view: &View, scan: &Scan, limits: PageLimits) -> Self {
         let mut memory = Arena::default();
         let (mut rows, mut deleted, mut bytes) = (0, 0, 0);
-        let mut truncated = false;
+        let (mut truncated, mut first_expiry) = (false, NEVER);
         let gaps = view.gaps.list();
         if let Some(range) = range_of(scan) {
             let empty = Memtable::default();
@@ -178,7 +180,10 @@ impl PageReader {
                 let slot = slot.visible_at(view.state.clock_ms);
                 bytes += key.len() + slot.value_bytes();
                 match slot {
-                    Slot::Live { .. } => rows += 1,
+                    Slot::Live { expires, .. } => {
+                        rows += 1;
+                        first_expiry = first_expiry.min(expires);
+                    }
                     Slot::Tombstone => deleted += 1,
                 }
                 match slot {
@@ -190,7 +195,7 @@ impl PageReader {
         }
         let (base, revision, locked) = (view.base.clone(), view.revision, first_locked_key(view, scan));
         let version_min = view.state.version_min;
-        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms, version_min }
+        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms, version_min, first_expiry }
     }
 
     /// Reads the page. A `keys_only` scan returns no values.
@@ -198,7 +203,8 @@ impl PageReader {
     /// # Errors
     /// [`StoreError`].
     pub fn read(&self, scan: &Scan, limits: PageLimits) -> Result<Page, StoreError> {
-        let page = Page { revisions: SmallVec::from_slice(&[self.revision]), ..Page::default() };
+        let mut page = Page { revisions: SmallVec::from_slice(&[self.revision]), ..Page::default() };
+        page.note_expiry(self.first_expiry);
         let Some(range) = range_of(scan) else { return Ok(page) };
         let memory = Memory::Copied(&self.memory, self.memory.offsets(RowOffset::default()));
         let (gaps, now) = (self.gaps.clone(), self.now);

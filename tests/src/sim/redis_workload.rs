@@ -278,6 +278,15 @@ impl RedisWorkload {
 
 /// Sends commands as one pipeline, and returns the last reply.
 pub(super) async fn send_pipeline(server: &mut BufReader<TcpStream>, lines: &[String]) -> Reply {
+    send_pipeline_within(server, lines, REPLY_TIMEOUT).await
+}
+
+/// Like [`send_pipeline`], with a timeout after which the outcome is unknown.
+pub(super) async fn send_pipeline_within(
+    server: &mut BufReader<TcpStream>,
+    lines: &[String],
+    timeout: Duration,
+) -> Reply {
     let text = lines.iter().fold(String::new(), |mut text, line| {
         let words: Vec<&str> = line.split(' ').collect();
         let _ = write!(text, "*{}\r\n", words.len());
@@ -293,7 +302,7 @@ pub(super) async fn send_pipeline(server: &mut BufReader<TcpStream>, lines: &[St
         }
         read(server).await
     };
-    match tokio::time::timeout(REPLY_TIMEOUT, asking).await {
+    match tokio::time::timeout(timeout, asking).await {
         Ok(Ok(Ok(words))) => Reply::Values(words),
         Ok(Ok(Err(error))) if error.starts_with("UNKNOWN") => Reply::Unknown,
         Ok(Ok(Err(error))) => Reply::Failed(error),

@@ -2,6 +2,7 @@
 
 use super::Executor;
 use super::deadline::Deadline;
+use super::heavy::Heavy;
 use super::memory::Reservation;
 use super::transaction::{Committed, Request};
 use crate::channels::ChannelCommand;
@@ -49,6 +50,7 @@ pub(super) enum Loaded {
 pub(super) struct Access<'a> {
     pub(super) executor: &'a Executor,
     pub(super) memory: Reservation<'a>,
+    pub(super) heavy: &'a Heavy,
     deadline: Deadline,
     database: usize,
     pub(super) resolved: Resolved,
@@ -68,6 +70,7 @@ impl<'a> Access<'a> {
         first: &Request,
         deadline: Deadline,
         memory: Reservation<'a>,
+        heavy: &'a Heavy,
     ) -> Result<Self, Failure> {
         let database = first.transaction.database;
         let options = RequestOptions { deadline: deadline.at(), ..first.options.clone() };
@@ -75,6 +78,7 @@ impl<'a> Access<'a> {
         Ok(Self {
             executor,
             memory,
+            heavy,
             deadline,
             database,
             options: resolved.guard(options),
@@ -91,6 +95,7 @@ impl<'a> Access<'a> {
 
     /// Moves the deadline for this many rows, and for this many bytes besides those that were read.
     pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
+        self.heavy.set(rows, self.read_bytes + bytes);
         self.deadline.allow_size(rows, self.read_bytes + bytes);
         self.options.deadline = self.deadline.at();
     }

@@ -131,12 +131,15 @@ async fn run_on_thread(
         (pass, moved)
     });
     let mut loaded = Ok(());
+    access.heavy.set(0, 0); // each wait is a short step
     while let Some(needed) = needs.recv().await {
         access.set_worked(worked_before + began.elapsed());
         loaded = loaded.and(access.load_needed(needed).await);
     }
     let pass;
     (pass, *rows) = thread.await.map_err(|error| Failure::Busy { retry_after_ms: 0, text: error.to_string() })?;
+    access.heavy.set(rows.states.len(), pass.bytes);
+    tokio::task::yield_now().await; // the next step is run as that requires
     loaded?;
     access.set_worked(worked_before + began.elapsed());
     Ok(pass)

@@ -7,6 +7,7 @@ use super::commit::Access;
 use super::contention::Contention;
 use super::deadline::Deadline;
 use super::evaluation::{Evaluated, evaluate};
+use super::heavy::Heavy;
 use super::queues::Batch;
 use super::transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
@@ -182,6 +183,7 @@ impl Group {
         }
         let keys = self.contention.keys_to_claim(self.requests[0].transaction.database, CLAIMED_KEYS_MAX);
         if retries.since.elapsed() >= CLAIM_AFTER && !keys.is_empty() {
+            tracing::debug!(keys = keys.len(), retries.conflicts, waited = ?retries.since.elapsed(), "claims contended keys");
             retries.claim = Some(self.executor.turns.claim(&self.executor.store, &keys, self.due()).await);
         } else {
             tokio::time::sleep(jitter(BACKOFF_MAX.min(BACKOFF_MIN * (1 << (retries.conflicts - 2).min(7))))).await;
@@ -232,8 +234,13 @@ impl Group {
             return Err(RoundError::Repeat(memory_bytes));
         }
         let memory = executor.memory.reserve(memory_bytes, deadline.at()).await?;
-        let mut access = Access::open(&executor, &self.requests[0], deadline, memory).await?;
-        let result = self.execute(count, &mut access).await;
+        let heavy = Heavy::default();
+        heavy.set(self.keys.len(), 0);
+        let mut access = Access::open(&executor, &self.requests[0], deadline, memory, &heavy).await?;
+        let result = {
+            let execution = std::pin::pin!(self.execute(count, &mut access));
+            heavy.run(execution).await
+        };
         if result.is_err() {
             self.share_extra_time(count, access.deadline());
         }

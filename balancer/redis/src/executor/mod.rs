@@ -36,6 +36,7 @@ mod contention;
 mod deadline;
 mod evaluation;
 mod group;
+mod heavy;
 mod memory;
 mod parts;
 mod queues;

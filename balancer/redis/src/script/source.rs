@@ -94,7 +94,9 @@ fn count_jumps(code: &[u8]) -> usize {
 
 /// Returns the work of compiling code, in the steps of a [`Budget`](super::meter::Budget).
 pub(super) fn compile_steps(code: &[u8]) -> u64 {
-    (code.len() as u64 * 3).saturating_add((count_jumps(code) as u64).saturating_pow(2) / 4)
+    // Code with too many jumps is refused without being compiled.
+    let jumps = Some(count_jumps(code)).filter(|jumps| *jumps <= JUMPS_MAX).unwrap_or(0);
+    code.len() as u64 * 3 + (jumps as u64).pow(2) / 4
 }
 
 /// Checks that code compiles in a fraction of a second.

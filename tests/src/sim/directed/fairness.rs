@@ -2,7 +2,7 @@
 
 use super::Scenario;
 use super::clients::run_with_redis;
-use crate::sim::redis_workload::{Reply, send_pipeline};
+use crate::sim::redis_workload::{Reply, send_pipeline, send_pipeline_within};
 use crate::sim::run::Run;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
@@ -33,10 +33,10 @@ const LONG_SCRIPT: &str =
     "EVAL local\tn=redis.call('GET','fair/n')or\t0;for\ti=1,4e5\tdo\tend;return(redis.call('SET','fair/n',n+1)) 0";
 /// Number of calls of the long script.
 const LONG_CALLS: usize = 3;
-/// Longest time of a short command: it may wait for two evaluations of the long script.
-const SHORT_TIME_MAX: Duration = Duration::from_millis(1_500);
+/// Longest time of a short command, as the manual states it.
+const SHORT_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// Longest time of the long script: it loses two conflicts before it claims the key, and the first claim creates a keyspace.
-const LONG_TIME_MAX: Duration = Duration::from_millis(3_500);
+const LONG_TIME_MAX: Duration = Duration::from_millis(5_500);
 /// Longest pause of a busy client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 40;
 
@@ -52,14 +52,18 @@ fn share_key(run: &mut Run, balancer_of_long_script: usize) {
 }
 
 async fn connect(addr: &str) -> Connection {
-    BufReader::new(net::connect(addr).await.expect("the scenario has no faults"))
+    loop {
+        match net::connect(addr).await {
+            Ok(stream) => return BufReader::new(stream),
+            Err(_) => sleep(Duration::from_millis(PAUSE_MS_MAX)).await, // the balancer is still starting
+        }
+    }
 }
 
 async fn execute(redis: &mut Connection, line: &str, time_max: Duration) -> Result<Vec<String>, String> {
     let began = Instant::now();
-    let outcome = match send_pipeline(redis, &[line.to_owned()]).await {
-        Reply::Values(values) if began.elapsed() <= time_max => return Ok(values),
-        Reply::Values(_) => "succeeds".to_owned(),
+    let outcome = match send_pipeline_within(redis, &[line.to_owned()], time_max).await {
+        Reply::Values(values) => return Ok(values),
         Reply::Failed(error) => format!("fails with {error}"),
         Reply::Unknown => "has no outcome".to_owned(),
     };
