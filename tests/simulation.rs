@@ -298,7 +298,7 @@ fn idle_followers_apply_last_write_promptly() {
 #[test]
 fn restarted_voter_waits_for_lease_to_expire() {
     let mut restarts = 0;
-    for seed in 1..=4 {
+    for seed in 1..=2 {
         let outcome = voter_restart_during_lease(seed, None);
         assert_valid(&outcome);
         restarts += outcome.faults.get("voter restarted during lease").copied().unwrap_or_default();

@@ -59,7 +59,7 @@ struct Args {
     #[arg(long, value_parser = parse_scenario, conflicts_with_all = ["scenarios", "failover", "health", "trace"])]
     directed: Option<directed::Scenario>,
     /// Measures how many seeds find each planted bug, or the one given by --plant
-    #[arg(long, conflicts_with_all = ["seed", "failover", "health", "directed"])]
+    #[arg(long, conflicts_with_all = ["seed", "from", "secs", "failover", "health", "directed"])]
     hit_rates: bool,
     /// First of many seeds. From 1099511627776 (2^40) on, nodes replicate all entries through raft-rs
     #[arg(long, default_value_t = 1)]

@@ -1,7 +1,7 @@
 //! The table of planted bugs: for each, the simulation that must find it, and the violation that it must report.
 //!
-//! The table has no lucky seeds, because any change to simulated code changes what a seed does. Instead, so many seeds find each bug that
-//! one of the first [`SEEDS_MAX`] always does. `simulate --hit-rates` measures that. A bug that random faults seldom find needs a
+//! The table has no lucky seeds, because any change to simulated code changes what a seed does. Instead, a large share of all seeds
+//! finds each bug, so one of the first [`SEEDS_MAX`] does. `simulate --hit-rates` measures the share. A bug that random faults seldom find needs a
 //! [directed scenario](super::directed).
 
 use super::directed::{self, Scenario};
@@ -26,6 +26,9 @@ pub const SEEDS_MAX: u64 = 20;
 /// Lowest share of seeds that must find a bug, in percent. At this rate, all of [`SEEDS_MAX`] seeds miss it once in 27,000 changes.
 pub const HIT_PERCENT_MIN: u64 = 40;
 
+/// Parts of the texts of violations.
+pub type Violations = &'static [&'static str];
+
 /// A simulation that finds a planted bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Detection {
@@ -33,8 +36,8 @@ pub struct Detection {
     /// The first seed, and the distance to the next. In some scenarios the seed selects the kind of fault.
     first_seed: u64,
     seed_step: u64,
-    /// Parts of the violations that count. Any other violation could be a defect of the scenario.
-    pub violations: &'static [&'static str],
+    /// The violations that count. Any other violation could be a defect of the scenario.
+    pub violations: Violations,
     /// Whether only `.ci/run` checks it.
     pub is_long: bool,
 }
@@ -66,8 +69,6 @@ impl Detection {
         Self { is_long: true, ..self }
     }
 }
-
-type Violations = &'static [&'static str];
 
 fn scenario(run: fn(u64, Option<Bug>) -> SeedReport, violations: Violations) -> Detection {
     Detection { run, first_seed: 1, seed_step: 1, violations, is_long: false }
@@ -105,7 +106,10 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
     let detection = match bug {
         // The log, and recovery from it.
         Bug::AckBeforeSync => aimed(directed::POWER_FAILURES, &[LOG_DAMAGED, LOGS_DIFFER]).long(),
-        Bug::TornTail => aimed(directed::CORRUPTED_LOG, &[LOGS_DIFFER, "log entry cannot be applied"]).long(),
+        Bug::TornTail => {
+            aimed(directed::CORRUPTED_LOG, &[LOGS_DIFFER, "log entry cannot be applied", "written by a newer release"])
+                .long()
+        }
         Bug::LogCutTooFar => {
             aimed(directed::POWER_FAILURES, &["the log no longer has the entry", LOG_STARTS_LATE]).long()
         }
@@ -127,7 +131,8 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Elections, leases and heartbeats.
         Bug::VoteForgotten => aimed(directed::RESTARTED_VOTERS, &[TERM_LOST]).long(),
         Bug::VoteAtOnce => scenario(voter_restart_during_lease, &[TWO_LEASES]),
-        Bug::LeaderSendsEarly => scenario(crashes_after_restart, &[TERM_LOST]).seeds(3, CONFIGURATIONS), // one voter, one learner
+        // These seeds have one voter and one learner.
+        Bug::LeaderSendsEarly => scenario(crashes_after_restart, &[TERM_LOST]).seeds(3, CONFIGURATIONS),
         Bug::LeaseTooLong => aimed(directed::DISCONNECTED_LEADER, &[TWO_LEASES]).long(),
         Bug::DeposedLeaderReads => aimed(directed::DISCONNECTED_LEADER, &[TWO_LEASES]).long(),
         Bug::MergedWithoutLease => aimed(directed::DISCONNECTED_LEADER, &[NOT_LINEARIZABLE]).long(),
@@ -166,7 +171,8 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::OwnCalendar => aimed(directed::TRANSFERS, &[REPLICAS_DIFFER]).long(),
         Bug::CalendarBack => aimed(directed::TRANSFERS, &[r#""shard clock") has decreased"#]).long(),
         Bug::ExpiredUnseen => {
-            aimed(directed::EXPIRY_OVERWRITES, &["overwritten without an expiry, but has expired"]).long()
+            aimed(directed::EXPIRY_OVERWRITES, &["overwritten without an expiry, but has expired", REPLICAS_DIFFER])
+                .long()
         }
         Bug::MarkTooEarly => random_faults(&[CHANGE_MISSING]),
         Bug::ChangeLostAtFlush => random_faults(&[WATCH_DIFFERS, CHANGE_MISSING]),
@@ -175,7 +181,9 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Maps and reshards.
         Bug::StaleMap => aimed(directed::LATE_MAPS, &[r#")" has decreased"#]).long(),
         Bug::ChangesNotInherited => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
-        Bug::RemovalsNotInherited => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
+        Bug::RemovalsNotInherited => {
+            aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE, TOKEN_NOT_ATOMIC]).long()
+        }
         Bug::VersionsRestarted => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
         Bug::CloseSkipped => aimed(directed::RESHARD_WITH_LATE_MAP, &[RESHARD_STUCK]).long(),
         Bug::OpenTooEarly => {
@@ -186,7 +194,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::OutcomesNotInherited => scenario(retry_after_reshard, &["1 was added to 1 once"]),
 
         // Backups and restores.
-        Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC]).long(),
+        Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer"]).long(),
         Bug::OpenDuringRestore => {
             return vec![
                 scenario(restore_beside_program, &[IDS_REPEATED]).seeds(0, PROGRAM_STARTS),

@@ -43,8 +43,8 @@ const SYSTEM: u32 = 0;
 /// Extra balancers, and the time between their starts: together they send a heartbeat every 80 ms instead of every 500 ms.
 const EXTRA_BALANCERS: usize = 6;
 const HEARTBEAT_SPACING_MS: u64 = 80;
-/// Number of voter restarts in one scenario.
-const ROUNDS: u32 = 6;
+/// Number of voter restarts in one scenario. Only about one in twelve coincides with a vote request.
+const ROUNDS: u32 = 16;
 /// Number of rounds, each of which ends with a write to an otherwise idle cluster, and the longest pause before that write, in
 /// milliseconds.
 const LAST_WRITES: u32 = 40;

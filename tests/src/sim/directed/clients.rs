@@ -103,7 +103,7 @@ fn run_redis_clients(run: &mut Run) {
 fn run_swap_clients(run: &mut Run) {
     run.stop_usual_clients();
     run.start_swap_clients();
-    run.wait_for("swaps succeed", |run| run.swaps.swaps() >= 20);
+    run.wait_for("swaps succeed", |run| run.swaps.swaps() >= 35);
 }
 
 fn swap_equal_databases(run: &mut Run) {

@@ -92,13 +92,16 @@ fn reshard_under_large_writes(run: &mut Run) {
 fn cut_target_from_source(run: &mut Run) {
     run.stop_usual_clients();
     let source = run.busiest_leader();
-    let target = other_nodes(source)[0];
+    // The controller would switch and remove shards late if the system shard's leader were delayed.
+    let states = replica_states(&run.sim, &run.cluster);
+    let leads_system = |node: &usize| states.iter().any(|(at, state)| at == node && state.shard == 0 && state.leads);
+    let target = other_nodes(source).into_iter().min_by_key(leads_system).expect("a cluster has three nodes");
     delay_maps(run, target);
     let pins = vec![vec![]; 6];
     let started = start_reshard(run, &pins);
     run.wait_for("the source is closed", |run| run.invariants.count(Point::ShardClosed) > 0);
     run.sim.net.cut(run.node_ip(target), run.node_ip(source));
-    run.run_for(4_000);
+    run.run_for(4_500);
     run.sim.net.heal_all();
     finish_reshard(run, &started, &pins);
 }

@@ -20,6 +20,7 @@ pub const POWER_FAILURES: Scenario = Scenario {
     run: |seed, bug| {
         let configure = |run: &mut Run| {
             run.cluster.shards = 3;
+            run.cluster.tuning.table_bytes = 24 << 10; // more than a segment
             compact_early(run);
         };
         run_directed(seed, bug, configure, lose_power_during_writes)
@@ -36,7 +37,7 @@ pub const FAILED_SYNCS: Scenario = Scenario {
 pub const STALLED_FOLLOWERS: Scenario =
     Scenario { name: "stalled-followers", run: |seed, bug| run_directed(seed, bug, |_| (), restart_stalled_followers) };
 
-/// A node restarts after a flush. Its state must equal that of the other nodes, which have kept theirs in memory.
+/// A node restarts after a flush. It must have the same state as the other nodes, which have kept theirs in memory.
 pub const RESTARTED_NODE: Scenario = Scenario {
     name: "restarted-node",
     run: |seed, bug| run_directed(seed, bug, |run| run.with_expiry = true, restart_after_flush),
@@ -65,14 +66,14 @@ fn compact_early(run: &mut Run) {
     run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES;
 }
 
-/// Makes memtables so large that all syncs are those of the log, and recovery needs the whole log.
+/// Makes memtables so large that only the log is synced, and recovery needs the whole log.
 fn avoid_flushes(run: &mut Run) {
     run.cluster.tuning.table_bytes = 1 << 20;
     run.cluster.tuning.log_retain_bytes = 1 << 20;
 }
 
 fn lose_power_during_writes(run: &mut Run) {
-    for _ in 0..2 {
+    for _ in 0..3 {
         run.wait_for_leases();
         run.run_for(LOAD_MS);
         for at in NODES {
