@@ -169,7 +169,7 @@ pub enum Command {
     Nodes,
     /// Show the shards
     Shards,
-    /// Create, drop and list keyspaces
+    /// Create, drop, list and reshard keyspaces
     #[command(subcommand)]
     Keyspace(KeyspaceCommand),
     /// Print a new secret; a cluster that uses it requires the secret or an access token

@@ -37,7 +37,7 @@ pub struct Incr {
     /// Amount to add
     #[arg(allow_negative_numbers = true, default_value_t = 1)]
     pub by: i64,
-    /// Remove the row after this time, counted from when the counter was created
+    /// Remove the row after this time, unless it has an expiry already
     #[arg(long, value_name = "TIME", value_parser = timeout)]
     pub ttl: Option<Duration>,
 }

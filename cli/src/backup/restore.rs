@@ -90,7 +90,11 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     bar.finish_and_clear();
     if !restore_point.access_tokens.is_empty() {
         let names: Vec<&str> = restore_point.access_tokens.iter().map(|token| &token.name[..]).collect();
-        let text = format!("backups contain no access tokens: create the needed ones again ({})", names.join(", "));
+        let text = format!(
+            "backups contain no access tokens: create the needed ones again ({}). In a new cluster with the old secret, \
+             revoked tokens work again: change the secret",
+            names.join(", ")
+        );
         outcome::warn(global.output, &text);
     }
     let seconds = began.elapsed().as_secs_f64();

@@ -66,10 +66,13 @@ impl SecretSource {
 }
 
 fn keyring(global: &Global) -> Result<Arc<Keyring>, CliError> {
-    let source = SecretSource::of(global).ok_or_else(|| {
+    read_keyring(&secret_source(global)?)
+}
+
+fn secret_source(global: &Global) -> Result<SecretSource, CliError> {
+    SecretSource::of(global).ok_or_else(|| {
         CliError::Usage("this needs the cluster's secret: name its file with --secret-file or SHKV_SECRET_FILE".into())
-    })?;
-    read_keyring(&source)
+    })
 }
 
 fn read_keyring(source: &SecretSource) -> Result<Arc<Keyring>, CliError> {
@@ -154,7 +157,12 @@ pub async fn run(global: &Global, args: AccessCommand) -> Result<Outcome, CliErr
         AccessCommand::Revoke(args) => revoke(global, &args.which).await,
         AccessCommand::Certificate => {
             let mut out = Out::new();
-            out.bytes(keyring(global)?.with_authority(|authority| authority.certificate()).as_bytes())?;
+            // While the secret is being changed, members use the certificate of either line.
+            for secret in secret_source(global)?.read().map_err(CliError::Failed)?.iter() {
+                let keyring = Keyring::new(secret.clone().into(), false);
+                let keyring = keyring.map_err(|error| CliError::Failed(error.to_string()))?;
+                out.bytes(keyring.with_authority(|authority| authority.certificate()).as_bytes())?;
+            }
             out.flush()?;
             Ok(Outcome::Done)
         }

@@ -39,7 +39,7 @@ const UNITS: [(&str, usize); 15] = [
 const EDITS: [(&str, &str, &str); 5] = [
     // Ten rounds of a thousand writes print nothing for longer than the timeout of the suite.
     ("unit/type/zset", "$times < 10", "$times < 1"),
-    // FCALL is not supported.
+    // With FCALL, one test would load a library ten thousand times.
     ("unit/scripting", "foreach is_eval {0 1}", "foreach is_eval {1}"),
     // The file has only slow tests, which write about 40,000 times, one after the other. They run with fewer rounds.
     ("unit/type/list-2", "$i < 1000", "$i < 50"),

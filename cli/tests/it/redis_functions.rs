@@ -34,10 +34,11 @@ fn functions_are_shared_and_survive_a_restart() {
     assert_eq!([(); 3].map(|()| other.read_reply()), ["3", r#""sums""#, "13"]);
     redis.check_replies(
         r#"MULTI => OK
-        FCALL add 1 n 1 => QUEUED
+        FCALL Add 1 n 1 => QUEUED
         FCALL none 0 => QUEUED
         EXEC => [23 ERR Function not found]
         FCALL_RO add 1 n 1 => ERR Can not execute a script with write flag using *_ro command.
+        COMMAND GETKEYS FCALL add 1 n 1 => ["n"]
         FUNCTION LIST LIBRARYNAME x* => []
         FUNCTION LIST => [["library_name" "sums" "engine" "LUA" "functions" [["name" "add" "description" nil "flags" []] ["name" "cheat" "description" "d" "flags" [no-writes]]]]]"#,
     );

@@ -363,6 +363,12 @@ async fn http_port_accepts_tls_and_tokens() {
     assert_eq!(curl(&[&trust_options[..], &["-u", &user, &at("https", row)]].concat()), (200, "HR".into()));
     let tls_1_2 = ["--tls-max", "1.2", "-H", &bearer, &at("https", row)];
     assert_eq!(curl(&[&trust_options[..], &tls_1_2].concat()), (200, "HR".into()));
+    // A certificate that was exported during a change of the secret is valid whichever line is the first.
+    let both = members.folder.path().join("both.secret");
+    std::fs::write(&both, stdout_of(&["secret"]) + &std::fs::read_to_string(&secret).unwrap()).unwrap();
+    let exported = stdout_of(&["access", "certificate", "--secret-file", both.to_str().unwrap()]);
+    std::fs::write(&certificate, exported).unwrap();
+    assert_eq!(curl(&[&trust_options[..], &["-H", &bearer, &at("https", row)]].concat()), (200, "HR".into()));
     let released = members.folder.path().join("released.pem");
     std::fs::write(&released, RELEASED_CERTIFICATE).unwrap();
     let trusting_released = ["--cacert", released.to_str().unwrap(), "-H", &bearer, &at("https", row)];

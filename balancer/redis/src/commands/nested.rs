@@ -5,6 +5,7 @@ use super::command::Command;
 use super::key_listing::{KeyListing, Listing};
 use super::table;
 use crate::resp::arguments::wrong_argument_count;
+use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -44,6 +45,11 @@ pub(crate) fn keys_of(words: &[Bytes]) -> Reply {
     let (name, mut keys) = (String::from_utf8_lossy(first).to_ascii_uppercase(), vec![]);
     match parse(&name, words) {
         Ok(Some(command)) => command.each_key(|key| keys.push(Reply::Bulk(key.clone()))),
+        Ok(None) if name.starts_with("EVAL") || name.starts_with("FCALL") => {
+            let count = words.get(1).and_then(|count| usize::try_from(integer(count)?).ok());
+            let declared = count.and_then(|count| words[2..].get(..count)).unwrap_or_default();
+            keys.extend(declared.iter().cloned().map(Reply::Bulk));
+        }
         Ok(None) if table::is_known(&name) => {}
         Ok(None) => return Reply::error("Invalid command specified"),
         Err(_) => return Reply::error("Invalid arguments specified for command"),

@@ -28,11 +28,13 @@ pub(crate) struct Library {
     /// The code as it was loaded, with its shebang.
     pub(crate) text: Bytes,
     pub(super) script: Arc<Script>,
+    /// By their names in lower case, because the case of a function's name does not matter.
     functions: BTreeMap<Bytes, Function>,
 }
 
 #[derive(Debug)]
 struct Function {
+    name: Bytes,
     description: Reply,
     flags: Vec<&'static str>,
 }
@@ -109,7 +111,10 @@ impl Library {
         let registered = match sandbox::evaluate(&input, &mut NoRows) {
             Ok(Reply::Array(registered)) if registered.is_empty() => Err(Reply::error("No functions registered")),
             Ok(Reply::Array(registered)) => Ok(registered),
-            Ok(error) => Err(error),
+            Ok(Reply::Error(text)) => {
+                Err(Reply::Error(text.replacen("compiling script (new function)", "compiling function", 1)))
+            }
+            Ok(other) => Err(other),
             Err(_) => Err(Reply::error("FUNCTION LOAD timeout, or the library needs too much memory")),
         }?;
         let functions = registered.into_iter().map(Function::parse).collect::<Result<_, _>>()?;
@@ -118,11 +123,13 @@ impl Library {
 
     /// Returns whether a function of this library has the flag `no-writes`.
     pub(super) fn is_read_only(&self, function: &[u8]) -> bool {
-        self.functions.get(function).is_some_and(|function| function.flags.contains(&FLAGS[0]))
+        self.functions
+            .get(&function.to_ascii_lowercase()[..])
+            .is_some_and(|function| function.flags.contains(&FLAGS[0]))
     }
 
     fn describe(&self, with_code: bool) -> Reply {
-        let describe = |(name, Function { description, flags }): (&Bytes, &Function)| {
+        let describe = |Function { name, description, flags }: &Function| {
             Reply::Map(vec![
                 (Reply::text("name"), Reply::Bulk(name.clone())),
                 (Reply::text("description"), description.clone()),
@@ -132,7 +139,7 @@ impl Library {
         let mut fields = vec![
             (Reply::text("library_name"), Reply::Bulk(self.name.clone())),
             (Reply::text("engine"), Reply::text("LUA")),
-            (Reply::text("functions"), Reply::Array(self.functions.iter().map(describe).collect())),
+            (Reply::text("functions"), Reply::Array(self.functions.values().map(describe).collect())),
         ];
         fields.extend(with_code.then(|| (Reply::text("library_code"), Reply::Bulk(self.text.clone()))));
         Reply::Map(fields)
@@ -149,7 +156,7 @@ impl Function {
         let known =
             |flag: &Reply| FLAGS.into_iter().find(|known| *flag == Reply::text(*known)).ok_or_else(unknown_flag);
         let flags = flags.iter().map(known).collect::<Result<_, _>>()?;
-        Ok((name.clone(), Self { description: description.clone(), flags }))
+        Ok((name.to_ascii_lowercase().into(), Self { name: name.clone(), description: description.clone(), flags }))
     }
 }
 
@@ -166,7 +173,7 @@ impl Libraries {
 
     /// Returns the library of a function.
     pub(super) fn of_function(&self, function: &[u8]) -> Option<&Arc<Library>> {
-        self.by_function.get(function)
+        self.by_function.get(&function.to_ascii_lowercase()[..])
     }
 
     /// Adds a library, or replaces the one of the same name.
@@ -227,9 +234,14 @@ mod tests {
             ("#!lua name=a", "return 1", "No functions registered"),
             ("#!lua name=a", "return (", "Error compiling"),
             ("#!lua name=a", "redis.call('GET', 'a')", "cannot call commands"),
-            ("#!lua name=a", &format!("{register} {register}"), "Function already exists in the library"),
+            (
+                "#!lua name=a",
+                &format!("{register} {}", register.replace("'f'", "'F'")),
+                "Function already exists in the library",
+            ),
             ("#!lua name=a", "redis.register_function('f g', function() end)", "Function names can only"),
             ("#!lua name=a", "redis.register_function('f', 1)", "must be a function"),
+            ("#!lua name=a", "redis.register_function('f', error, {'no-writes'})", "wrong number of arguments"),
             ("#!lua name=a", "redis.register_function{function_name='f', callback=error, flags={'x'}}", "unknown flag"),
             ("#!lua name=a", "redis.register_function{function_name='f', callback=error, flag={}}", "unknown argument"),
         ] {

@@ -179,13 +179,15 @@ impl ScriptCall {
         words: &[Bytes],
         Scripts { cache, libraries }: &Scripts,
     ) -> Result<Self, Reply> {
-        let key_count = usize::try_from(key_count.ok_or_else(not_an_integer)?);
+        let is_function = name.starts_with("FCALL");
+        let invalid = || if is_function { Reply::error("Bad number of keys provided") } else { not_an_integer() };
+        let key_count = usize::try_from(key_count.ok_or_else(invalid)?);
         let key_count = key_count.map_err(|_| Reply::error("Number of keys can't be negative"))?;
         let keys = words
             .get(..key_count)
             .ok_or_else(|| Reply::error("Number of keys can't be greater than number of args"))?;
-        let function = name.starts_with("FCALL").then(|| code.clone());
-        let (no_writes, script) = if function.is_some() {
+        let function = is_function.then(|| code.clone());
+        let (no_writes, script) = if is_function {
             let library = libraries.of_function(code).ok_or_else(|| Reply::error("Function not found"))?;
             (Some(library.is_read_only(code)), library.script.clone())
         } else {

@@ -303,8 +303,9 @@ end
 
 local REGISTRATION_TYPES = {function_name = 'string', callback = 'function', description = 'string', flags = 'table'}
 
-function redis.register_function(name, callback)
+function redis.register_function(name, callback, ...)
   if not callbacks then error('redis.register_function can only be called on FUNCTION LOAD command', 2) end
+  if select('#', ...) > 0 then error('wrong number of arguments to redis.register_function', 2) end
   local given = type(name) == 'table' and name or {function_name = name, callback = callback}
   for field, value in next, given do
     local wanted = REGISTRATION_TYPES[field]
@@ -314,8 +315,9 @@ function redis.register_function(name, callback)
   if not (given.function_name and given.callback) then
     error('redis.register_function must get a function name and a callback', 2)
   end
-  if callbacks[given.function_name] then error('Function already exists in the library', 2) end
-  callbacks[given.function_name] = given.callback
+  local key = string.lower(given.function_name)
+  if callbacks[key] then error('Function already exists in the library', 2) end
+  callbacks[key] = given.callback
   registered[#registered + 1] = {given.function_name, given.description or false, given.flags or {}}
 end
 
@@ -348,7 +350,7 @@ local function run_library(script, keys, arguments, run, entry)
   callbacks, registered, run_command = {}, {}, refuse_command
   script()
   if entry == true then return registered end
-  local callback = callbacks[entry]
+  local callback = callbacks[string.lower(entry)]
   callbacks, run_command, is_resp3 = nil, run, false
   if not callback then error('the library has not registered the function this time', 0) end
   return (callback(keys, arguments))
