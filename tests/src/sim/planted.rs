@@ -99,6 +99,9 @@ const IDS_REPEATED: &str = "ids were issued twice";
 const WATCH_DIFFERS: &str = "a watch reports";
 const LOG_STARTS_LATE: &str = "but its log starts after entry";
 const TOKEN_NOT_ATOMIC: &str = "token: exactly one row must exist";
+/// A node ends because it lacks entries, or its shard gets no leader any more.
+const ENTRIES_LOST: Violations =
+    &["the log no longer has the entry", LOG_STARTS_LATE, "until all shards have a lease", "some shards lack a leader"];
 
 /// Returns the simulations that must each find a bug.
 #[must_use]
@@ -110,9 +113,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             aimed(directed::CORRUPTED_LOG, &[LOGS_DIFFER, "log entry cannot be applied", "written by a newer release"])
                 .long()
         }
-        Bug::LogCutTooFar => {
-            aimed(directed::POWER_FAILURES, &["the log no longer has the entry", LOG_STARTS_LATE]).long()
-        }
+        Bug::LogCutTooFar => aimed(directed::POWER_FAILURES, ENTRIES_LOST).long(),
         Bug::SyncErrorIgnored => aimed(directed::FAILED_SYNCS, &[LOG_DAMAGED]).long(),
         Bug::CacheBelieved => aimed(directed::FAILED_SYNCS, &[LOG_DAMAGED]).long(),
         Bug::FollowerAcksEarly => aimed(directed::STALLED_FOLLOWERS, &[LOGS_DIFFER]).long(),

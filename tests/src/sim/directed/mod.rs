@@ -74,7 +74,10 @@ fn run_directed(seed: u64, bug: Option<Bug>, configure: fn(&mut Run), scenario: 
     let mut run = Run::new(Setup { seed, bug, lines: false });
     configure(&mut run);
     if run.start_cluster() {
-        run.wait_for("the cluster is complete", |run| run.is_fully_replicated() && run.has_newest_level());
+        run.wait_for("the cluster is complete", |run| {
+            let have_started = run.cluster.running_balancers.iter().all(|balancer| balancer.lock().strong_count() > 0);
+            have_started && run.is_fully_replicated() && run.has_newest_level()
+        });
         scenario(&mut run);
         run.sim.net.heal_all();
         run.workload.stop_faults();
