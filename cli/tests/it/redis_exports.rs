@@ -112,8 +112,10 @@ async fn paged_collection_is_one_row_in_every_read() {
         let name = std::str::from_utf8(key).unwrap();
         // The front end encodes the payload of DUMP from its own view of the tree.
         let dump = execute(&mut redis, &format!("DUMP {name}"));
-        let header_bytes = if name == "c:expiring" { 55 } else { 0 }; // DUMP leaves out the expiry of the key
-        assert!(dump.contains(&format!("{}shkv\\x01", value[header_bytes..].escape_ascii())), "{name}");
+        let header_bytes = if name == "c:expiring" { 55 } else { 1 }; // DUMP leaves out the expiry of the key
+        assert!(dump.contains(&format!("{}shkv\\x02", value[header_bytes..].escape_ascii())), "{name}");
+        let refused = client.change(key).append("x").await.unwrap_err().to_string();
+        assert!(refused.contains("the row is a Redis collection"), "{name}: {refused}");
         assert!(client.get(key).await.unwrap().unwrap().value == value, "{name}");
         assert!(client.change(key).read().await.unwrap().values == [Some(value.clone())], "{name}");
         assert!(client.txn().read(key).commit().await.unwrap().row(key).unwrap().value == value, "{name}");

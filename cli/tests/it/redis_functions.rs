@@ -45,12 +45,17 @@ fn functions_are_shared_and_survive_a_restart() {
     let refused = execute(&mut redis, "FCALL cheat 1 n 1");
     assert!(refused.starts_with("ERR Write commands are not allowed from read-only scripts"), "{refused}");
 
+    // EXEC calls the code that is current then.
+    other.check_replies("MULTI => OK\nFCALL add 1 n 1 => QUEUED");
+    assert_eq!(redis.command(&["FUNCTION", "LOAD", "REPLACE", &library("sums", 100)]), r#""sums""#);
+    other.check_replies("EXEC => [123]");
+
     balancer.kill();
     cluster.terminate();
     cluster.restart();
     let mut redis = Redis::connect(&cluster);
     for (line, reply) in [
-        ("FCALL add 1 n 1", "33"),
+        ("FCALL add 1 n 1", "223"),
         ("DBSIZE", "1"),
         ("FUNCTION DELETE none", "ERR Library not found"),
         ("FUNCTION DELETE sums", "OK"),

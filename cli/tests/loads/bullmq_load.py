@@ -35,14 +35,15 @@ async def run_jobs(queue, connection):
 
 async def main(url):
     # The default timeout of redis-py is too short for a transaction of 12,000 scripts in a debug build.
-    connection = {"connection": f"{url}?socket_timeout=60"}
+    connection = {"connection": f"{url}?socket_timeout=120"}
     queue = Queue("load", connection)
     await add(queue, JOBS, {})
     assert await queue.getWaitingCount() == JOBS
     await queue.drain()
     assert await queue.getWaitingCount() == 0
 
-    await add(queue, JOBS, {"delay": 3_600_000})
+    for _ in range(4):
+        await add(queue, JOBS // 4, {"delay": 3_600_000})
     assert await queue.getDelayedCount() == JOBS
     assert len(await queue.clean(0, 0, "delayed")) == JOBS
 

@@ -1,10 +1,12 @@
 //! Requests for one row.
 
 use super::{Connection, Request, RequestOptions, RequestTarget, Response};
+use crate::collections::encoding::MARK;
 use crate::collections::hidden::check_write;
 use crate::collections::whole::Root;
 use bytes::Bytes;
 use shkv_proto::codec;
+use shkv_proto::limits::CHANGE_OPS_MAX;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{
     Change, ChangeDone, ChangeOp, Condition, Consistency, Failure, Get, GetDone, GetWithExpiryDone, Write, WriteDone,
@@ -198,10 +200,24 @@ impl Connection {
         if options.hides_pages {
             check_change(key, ops, values)?;
         }
-        let head = |_, id| codec::encode(&Change { keyspace, key, condition, id, ops: ops.to_vec() });
-        let request =
-            Request { tail: values.clone(), ..Request::new(Kind::Change, keyspace, RequestTarget::Key(key), &head) };
-        let Response { head: done, tail, shard }: Response<ChangeDone> = self.call(&request, options).await?;
+        let is_guarded = options.hides_pages && edits_stored_value(ops) && ops.len() < CHANGE_OPS_MAX;
+        let guard = is_guarded.then_some(ChangeOp::RefusePrefix { value_bytes: MARK.len() as u32 });
+        let all_ops = || guard.into_iter().chain(ops.iter().copied()).collect();
+        let head = |_, id| codec::encode(&Change { keyspace, key, condition, id, ops: all_ops() });
+        let tail = if is_guarded { [&MARK[..], values].concat().into() } else { values.clone() };
+        let request = Request { tail, ..Request::new(Kind::Change, keyspace, RequestTarget::Key(key), &head) };
+        let response = self.call(&request, options).await;
+        let Response { head: mut done, tail, shard }: Response<ChangeDone> =
+            response.map_err(|failure| match failure {
+                Failure::Refusal { code, text } if is_guarded && text.contains(&MARK.escape_ascii().to_string()) => {
+                    Failure::refusal(
+                        code,
+                        "the row is a Redis collection, which this would corrupt; use Redis commands",
+                    )
+                }
+                failure => failure,
+            })?;
+        done.results.drain(..done.results.len().min(is_guarded.into()));
         self.observe(shard, done.revision);
         let reads = ops.iter().zip(&done.results).filter(|(op, _)| **op == ChangeOp::Read);
         let read_bytes = reads.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(u64::try_from(*bytes).unwrap_or(0)));
@@ -214,6 +230,12 @@ impl Connection {
         }
         Ok(outcome)
     }
+}
+
+/// Returns whether a change keeps a part of the value that the row has before it, and adds to that.
+fn edits_stored_value(ops: &[ChangeOp]) -> bool {
+    let mut on_stored = ops.iter().take_while(|op| !matches!(op, ChangeOp::Set { .. } | ChangeOp::Remove));
+    on_stored.any(|op| matches!(op, ChangeOp::Append { .. } | ChangeOp::Splice { .. }))
 }
 
 /// Checks that a client may write each value of a change.

@@ -17,7 +17,7 @@ use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
 use shkv_net::platform;
 use shkv_proto::limits::REPLICAS_DEFAULT;
-use shkv_proto::message::{Failure, Scan};
+use shkv_proto::message::{Failure, RefusalCode, Scan};
 use shkv_proto::{KeyspaceId, keys};
 use std::sync::Arc;
 
@@ -67,7 +67,10 @@ fn library_key(name: &[u8]) -> Bytes {
 async fn read_stamp(store: &Store, options: &RequestOptions) -> Result<(Option<KeyspaceId>, Option<Bytes>), Failure> {
     let options = RequestOptions::until(options.deadline);
     let Some(keyspace) = store.find_keyspace(KEYSPACE, &options).await? else { return Ok((None, None)) };
-    Ok((Some(keyspace), store.get(keyspace, STAMP, &options).await?.row.map(|row| Bytes::copy_from_slice(&row.value))))
+    match store.get(keyspace, STAMP, &options).await {
+        Err(Failure::Refusal { code: RefusalCode::UnknownKeyspace, .. }) => Ok((None, None)), // it was just dropped
+        read => Ok((Some(keyspace), read?.row.map(|row| Bytes::copy_from_slice(&row.value)))),
+    }
 }
 
 impl Functions {
@@ -170,7 +173,7 @@ impl Functions {
                     rest
                 }
                 (b"LIBRARYNAME", [name, rest @ ..]) if pattern.is_none() => {
-                    pattern = Some(Glob::parse(name)?);
+                    pattern = Some(Glob::parse(&name.to_ascii_lowercase())?);
                     rest
                 }
                 (b"LIBRARYNAME", []) => return Err(Reply::error("library name argument was not given")),

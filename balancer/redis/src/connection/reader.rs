@@ -190,13 +190,12 @@ impl Reader {
             self.connection.server.stats.count_command();
             let action = match request {
                 Request::Command(words) => {
-                    let prepared = match Preparation::of(&words, &self.session.scripts.cache) {
+                    let prepared = match self.session.preparation(&words) {
                         Some(Preparation::Libraries) if has_libraries => Ok(()),
-                        Some(preparation) if !self.session.is_unauthenticated() => {
-                            Box::pin(self.prepare(preparation, &mut has_libraries)).await
-                        }
-                        Some(_) | None => Ok(()),
+                        Some(preparation) => Box::pin(self.prepare(preparation, &mut has_libraries)).await,
+                        None => Ok(()),
                     };
+                    let prepared = prepared.inspect_err(|_| self.session.refuse(&words));
                     prepared.map_or_else(Action::Reply, |()| self.session.next_action(words))
                 }
                 Request::TooLarge(bytes) => {
@@ -230,7 +229,7 @@ impl Reader {
     async fn prepare(&mut self, preparation: Preparation, has_libraries: &mut bool) -> Result<(), Reply> {
         let (server, options) =
             (&self.connection.server, self.connection.request_options(&self.caller(), COMMAND_TIMEOUT));
-        let prepared = match preparation {
+        match preparation {
             Preparation::Libraries => {
                 let context = FunctionContext { executor: &server.executor, options: &options };
                 server.functions.libraries(&context).await.map(|libraries| {
@@ -243,8 +242,7 @@ impl Reader {
                 let compiled = server.executor.on_thread(options.deadline, move || script::precompile(&text, &cache));
                 compiled.await.unwrap_or_else(|failure| Err(Reply::from_failure(&failure)))
             }
-        };
-        prepared.inspect_err(|_| self.session.abort_transaction())
+        }
     }
 
     /// Returns the identity with which commands are executed. An unauthenticated client gets no command executed.

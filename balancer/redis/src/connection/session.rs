@@ -12,7 +12,7 @@ use crate::executor::Watched;
 use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::{Protocol, Reply};
-use crate::script::{ScriptCommand, Scripts};
+use crate::script::{Preparation, ScriptCommand, Scripts};
 use crate::{COMMAND_BYTES_MAX, DATABASES};
 use bytes::Bytes;
 use shkv_net::access::{AccessCheck, Keyring, Proof};
@@ -71,6 +71,8 @@ enum ReplyMode {
 struct OpenTransaction {
     commands: Vec<Command>,
     bytes: usize,
+    /// The index, the name and the arguments of each FCALL. It calls the code that is current at EXEC.
+    function_calls: Vec<(usize, String, Vec<Bytes>)>,
     /// Whether a command was refused, so that EXEC fails.
     is_aborted: bool,
 }
@@ -236,13 +238,29 @@ impl Session {
         }
     }
 
+    /// Returns what must be done before a command is parsed. `words` start with its name.
+    pub(crate) fn preparation(&self, words: &[Bytes]) -> Option<Preparation> {
+        match (&self.txn, Preparation::of(words, &self.scripts.cache)) {
+            _ if self.is_unauthenticated() => None,
+            (Some(txn), _) if is_exec(words) => (!txn.function_calls.is_empty()).then_some(Preparation::Libraries),
+            (Some(_), Some(Preparation::Libraries)) => None,
+            (_, preparation) => preparation,
+        }
+    }
+
+    /// Records that the preparation of a command has failed.
+    pub(crate) fn refuse(&mut self, words: &[Bytes]) {
+        self.abort_transaction();
+        if is_exec(words) {
+            self.txn = None;
+            self.watched.clear();
+        }
+    }
+
     fn queue(&mut self, name: &str, first: &Bytes, words: &[Bytes]) -> Reply {
         let command = nested::parse(name, words).and_then(|command| match (command, name) {
             (Some(command), _) => Ok(command),
-            (None, _) if let Some(command) = ScriptCommand::parse(name, words, &self.scripts)? => Ok(match command {
-                ScriptCommand::Call(call) => Command::Script(call),
-                ScriptCommand::Reply(reply) => Command::Reply(reply),
-            }),
+            (None, _) if let Some(command) = ScriptCommand::parse(name, words, &self.scripts)? => Ok(queued(command)),
             (None, "UNWATCH") if words.is_empty() => Ok(Command::Reply(Reply::OK)), // EXEC unwatches all keys anyway
             (None, _) if DatabaseCommand::parse(name, words)?.is_some() || is_connection_command(name) => {
                 Err(Reply::error(format_args!("{name} is not possible between MULTI and EXEC")))
@@ -262,6 +280,9 @@ impl Session {
         });
         match command {
             Ok(command) => {
+                if name.starts_with("FCALL") {
+                    txn.function_calls.push((txn.commands.len(), name.to_owned(), words.to_vec()));
+                }
                 txn.commands.push(command);
                 Reply::Simple("QUEUED")
             }
@@ -290,7 +311,14 @@ impl Session {
                     self.watched.clear();
                     Action::Reply(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()))
                 }
-                Some(OpenTransaction { commands, .. }) => Action::Exec(commands),
+                Some(OpenTransaction { mut commands, function_calls, .. }) => {
+                    for (index, name, words) in function_calls {
+                        if let Ok(Some(call)) = ScriptCommand::parse(&name, &words, &self.scripts) {
+                            commands[index] = queued(call);
+                        }
+                    }
+                    Action::Exec(commands)
+                }
             },
             ("DISCARD", []) if self.txn.is_none() => error("DISCARD without MULTI"),
             ("DISCARD" | "UNWATCH", []) => {
@@ -457,6 +485,17 @@ impl Session {
         }
         self.name = Bytes::copy_from_slice(name);
         Ok(())
+    }
+}
+
+fn is_exec(words: &[Bytes]) -> bool {
+    matches!(words, [name] if name.eq_ignore_ascii_case(b"EXEC"))
+}
+
+fn queued(command: ScriptCommand) -> Command {
+    match command {
+        ScriptCommand::Call(call) => Command::Script(call),
+        ScriptCommand::Reply(reply) => Command::Reply(reply),
     }
 }
 

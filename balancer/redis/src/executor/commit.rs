@@ -12,7 +12,7 @@ use crate::commands::evaluate::to_expiry;
 use crate::commands::key_listing::Listing;
 use crate::commands::keys;
 use crate::resp::reply::Reply;
-use crate::storage::capacity::ROW_STATE_BYTES;
+use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
 use crate::storage::encoding::CollectionType;
 use crate::storage::loader::Needed;
 use crate::storage::names::{self, Resolved};
@@ -29,9 +29,12 @@ use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, LARGE_B
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum total size of the rows and pages that a round reads, in bytes.
 const READ_BYTES_MAX: usize = 64 << 20;
+/// Minimum timeout of a request. A write that starts just before the deadline would otherwise have an unknown outcome.
+const REQUEST_TIME_MIN: Duration = Duration::from_millis(300);
 /// Number of keys up to which DEL and MSET are atomic, if the feature level allows large batches.
 const ATOMIC_KEYS_MAX: usize = 100_000;
 /// Minimum size of a value for which a write sends only the changed part.
@@ -73,7 +76,8 @@ impl<'a> Access<'a> {
         heavy: &'a Heavy,
     ) -> Result<Self, Failure> {
         let database = first.transaction.database;
-        let options = RequestOptions { deadline: deadline.at(), ..first.options.clone() };
+        let options =
+            RequestOptions { deadline: request_deadline(deadline, REQUEST_TIME_MIN), ..first.options.clone() };
         let resolved = names::resolve(&executor.store, database, &options).await?;
         Ok(Self {
             executor,
@@ -97,13 +101,13 @@ impl<'a> Access<'a> {
     pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
         self.heavy.set(rows, self.read_bytes + bytes);
         self.deadline.allow_size(rows, self.read_bytes + bytes);
-        self.options.deadline = self.deadline.at();
+        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN);
     }
 
     /// Moves the deadline by the time of the evaluations.
     pub(super) fn set_worked(&mut self, worked: Duration) {
         self.deadline.worked = worked;
-        self.options.deadline = self.deadline.at();
+        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN);
     }
 
     /// Reserves memory for the rows that were read, and for `bytes` more.
@@ -400,6 +404,8 @@ impl<'a> Access<'a> {
         let values = rows.states.values().filter(|state| state.is_written).filter_map(|state| state.row.as_ref());
         let bytes = values.map(|row| &row.value).chain(hidden.values().flatten()).map(Bytes::len).sum();
         self.allow_size(rows.states.len() + hidden.len(), bytes);
+        let time_min = REQUEST_TIME_MIN + time_for_size(rows.states.len() + hidden.len(), bytes) / 2;
+        self.options.deadline = request_deadline(self.deadline, time_min);
         let states: Vec<(&Bytes, &RowState)> =
             rows.states.iter().filter(|(_, state)| state.is_read || state.is_written).collect();
         let condition = |state: &RowState| match state.version {
@@ -463,6 +469,12 @@ impl<'a> Access<'a> {
         }
         Ok(if let [(_, revision)] = done.revisions[..] { Some(revision) } else { None })
     }
+}
+
+/// Returns the deadline of a request that starts now.
+#[expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
+fn request_deadline(deadline: Deadline, time_min: Duration) -> Instant {
+    deadline.at().max(Instant::now() + time_min)
 }
 
 /// Returns a row that was read, with its version.

@@ -168,7 +168,7 @@ impl Group {
     fn finish_late_requests(&mut self, conflicts: u32) {
         let now = Instant::now();
         while self.requests.front().is_some_and(|request| request.deadline.at() <= now) {
-            let text = "the rows were changed concurrently in each attempt".into();
+            let text = "rows that it has read were changed or expired in each attempt".into();
             self.finish(
                 0,
                 Err(if conflicts > 0 { Failure::Busy { retry_after_ms: 0, text } } else { Request::late() }),

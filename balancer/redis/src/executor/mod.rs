@@ -10,7 +10,7 @@
 //!   not declared takes its place of arrival in that key's queue, too.
 //! * Between balancers, a command that has lost conflicts for 150 ms stops the later commands of the others on its keys (`turns`).
 //! * A command waits at most [`crate::COMMAND_TIMEOUT`] for other clients, memory and shards. Its own size and evaluations add to that,
-//!   up to 30 s in all (`deadline`).
+//!   up to 60 s in all (`deadline`).
 //!
 //! # Where commands are evaluated
 //! The alternative is to evaluate commands in the state machine of a shard. That saves the read, and has no conflicts between balancers.

@@ -198,10 +198,12 @@ impl Libraries {
         Ok(())
     }
 
-    /// Returns the reply to FUNCTION LIST.
+    /// Returns the reply to FUNCTION LIST. The pattern is in lower case.
     pub(crate) fn list(&self, pattern: Option<&Glob>, with_code: bool) -> Reply {
-        let listed =
-            self.by_name.values().filter(|library| pattern.is_none_or(|pattern| pattern.matches(&library.name)));
+        let listed = self
+            .by_name
+            .values()
+            .filter(|library| pattern.is_none_or(|pattern| pattern.matches(&library.name.to_ascii_lowercase())));
         Reply::Array(listed.map(|library| library.describe(with_code)).collect())
     }
 

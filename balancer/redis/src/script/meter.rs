@@ -14,10 +14,9 @@ pub(super) struct Budget {
     pub(super) steps: u64,
     /// Steps that remain after a command has missed a row, or as many as were executed before. They only serve to find more missing rows.
     pub(super) speculative_steps: u64,
-    /// Bounds instructions that count as one step but copy or sort much data. A simulation's clock stands still, so only steps apply there.
+    /// Processor time, which excludes waiting for rows and for a processor. It bounds instructions that count as one step but copy or
+    /// sort much data. A simulation's clock stands still, so only steps apply there.
     pub(super) time: Duration,
-    /// Whether `time` is processor time, which excludes waiting for rows and for a processor.
-    pub(super) is_thread_time: bool,
     /// Includes garbage that is not collected yet.
     pub(super) memory_bytes: usize,
 }
@@ -28,7 +27,6 @@ impl Budget {
         steps: 300_000,
         speculative_steps: 100_000,
         time: Duration::from_millis(10),
-        is_thread_time: false,
         memory_bytes: Capacity::Inline.memory_bytes(),
     };
     /// For a blocking thread. A script gets more time for many rows; see [`Meter::allow_time`].
@@ -36,7 +34,6 @@ impl Budget {
         steps: 500_000_000,
         speculative_steps: 2_000_000,
         time: Duration::from_secs(2),
-        is_thread_time: true,
         memory_bytes: Capacity::Large.memory_bytes(),
     };
 
@@ -100,9 +97,7 @@ impl Meter {
         self.steps_cut.set(None);
         self.deadline.set(Instant::now() + budget.time);
         self.extra_time.set(Duration::ZERO);
-        if budget.is_thread_time {
-            self.thread_time_at_start.set(thread_time());
-        }
+        self.thread_time_at_start.set(thread_time());
         self.memory_limit.set(lua.used_memory() + budget.memory_bytes);
         self.stop.set(None);
     }
@@ -159,9 +154,8 @@ impl Meter {
 
     fn is_out_of_time(&self) -> bool {
         let (budget, now) = (self.budget.get(), Instant::now());
-        let is_late = now > self.deadline.get() + self.extra_time.get();
-        if !is_late || !budget.is_thread_time {
-            return is_late;
+        if now <= self.deadline.get() + self.extra_time.get() {
+            return false;
         }
         // The processor time needs a system call, so it is read only now.
         let used = thread_time().saturating_sub(self.thread_time_at_start.get());

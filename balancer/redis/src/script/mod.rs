@@ -20,7 +20,7 @@ use crate::commands::table::unknown_subcommand;
 use crate::resp::arguments::{Arguments, not_an_integer, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
-use crate::storage::capacity::{Capacity, ROW_STATE_BYTES};
+use crate::storage::capacity::{Capacity, ROW_STATE_BYTES, thread_time};
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
 pub(crate) use function::{Libraries, Library};
@@ -31,7 +31,6 @@ pub(crate) use source::{Digest, ScriptCache};
 use source::{Script, compile_steps};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Size up to which every script compiles quickly.
 const FAST_TO_COMPILE_BYTES_MAX: usize = 3_000;
@@ -218,16 +217,15 @@ impl ScriptCall {
     ///
     /// A script that exceeds its budget raises `rows.needed_capacity`, or sets `rows.abort` if no capacity has more. It
     /// does neither while `rows.is_incomplete()`: absent rows may be the reason why it does not end.
-    #[expect(clippy::disallowed_methods, reason = "reads the clock: counts the work of the script")]
     pub(crate) fn run(&self, rows: &mut RowSet, run_command: RunCommand) -> Reply {
         let (keys, arguments) = self.words.split_at(self.key_count);
         let budget = Budget::of(rows.capacity);
         let entry = self.function.as_deref().map_or(Entry::Script, Entry::Function);
         let input = sandbox::Input { script: &self.script, entry, keys, arguments, seed: rows.next_seed(), budget };
-        let began = Instant::now();
+        let began = thread_time();
         let result = sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes });
         // A nanosecond counts as a byte, so that many short scripts together also move to a separate thread.
-        rows.processed_bytes += began.elapsed().as_nanos() as usize;
+        rows.processed_bytes += thread_time().saturating_sub(began).as_nanos() as usize;
         let stop = match result {
             Ok(reply) => return reply,
             Err(stop) => stop,

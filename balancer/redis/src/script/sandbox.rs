@@ -165,8 +165,8 @@ impl Sandbox {
 
     /// Returns the reply, and whether the interpreter can be used again.
     fn evaluate(&mut self, input: &Input<'_>, host: &mut dyn Host) -> Result<(Reply, bool)> {
-        self.meter.start(&self.lua, input.budget);
         if !self.compiled.contains_key(&input.script.digest) {
+            self.meter.start(&self.lua, input.budget);
             self.meter.charge(&self.lua, compile_steps(&input.script.code))?;
         }
         let script = self.compiled(input.script)?;

@@ -5,7 +5,9 @@ use std::time::Duration;
 /// Memory for the state of a row in an evaluation, besides its value.
 pub(crate) const ROW_STATE_BYTES: usize = 256;
 /// Maximum time that a command gets for its size and its evaluations, besides [`crate::COMMAND_TIMEOUT`].
-pub(crate) const EXTRA_TIME_MAX: Duration = Duration::from_millis(27_500);
+pub(crate) const EXTRA_TIME_MAX: Duration = Duration::from_millis(57_500);
+/// The part of it that the size alone can give.
+const SIZE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Extra time for each command of a transaction, and for each row.
 const ROW_TIME: Duration = Duration::from_micros(100);
 /// Bytes for which a transaction gets the time of one row. That is a second for 4 MB.
@@ -46,7 +48,7 @@ impl Capacity {
 /// Returns the extra time for a transaction with this many commands and rows, which reads and writes this many bytes.
 pub(crate) fn time_for_size(rows: usize, bytes: usize) -> Duration {
     let units = u32::try_from(rows + bytes / BYTES_PER_ROW).unwrap_or(u32::MAX);
-    EXTRA_TIME_MAX.min(ROW_TIME * units)
+    SIZE_TIME_MAX.min(ROW_TIME * units)
 }
 
 /// Returns the processor time of this thread.

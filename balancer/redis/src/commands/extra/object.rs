@@ -1,11 +1,12 @@
 //! OBJECT, MEMORY USAGE, DUMP and RESTORE. Pure.
 //!
 //! The payload of DUMP is the value as [`RowSet::export`] returns it, then [`FORMAT`], then the [`key_hash`] of the value, big-endian.
+//! A collection lacks its first byte and has [`COLLECTION_FORMAT`], so that its payload is no collection if it is stored as a string.
 
 use super::reserve_work;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
-use crate::storage::encoding::{CollectionType, tree_in};
+use crate::storage::encoding::{CollectionType, MARK, tree_in};
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Tree;
 use bytes::Bytes;
@@ -14,9 +15,11 @@ use shkv_proto::message::NEVER;
 
 /// The name and the version of the payload's format.
 const FORMAT: &[u8] = b"shkv\x01";
+/// The same for a collection. Earlier releases have dumped collections like strings.
+const COLLECTION_FORMAT: &[u8] = b"shkv\x02";
 
-fn trailer(value: &[u8]) -> Vec<u8> {
-    [FORMAT, &key_hash(value).to_be_bytes()].concat()
+fn trailer(format: &[u8], value: &[u8]) -> Vec<u8> {
+    [format, &key_hash(value).to_be_bytes()].concat()
 }
 
 /// OBJECT.
@@ -57,8 +60,10 @@ pub(crate) fn memory_usage(rows: &mut RowSet, key: &Bytes) -> Result<Reply, Repl
 
 /// DUMP.
 pub(super) fn dump(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Reply, Reply> {
-    let row = rows.export(&rest.key()?)?;
-    Ok(row.map_or(Reply::Null, |Row { value, .. }| Reply::Bulk([&value[..], &trailer(&value)].concat().into())))
+    let Some(Row { value, .. }) = rows.export(&rest.key()?)? else { return Ok(Reply::Null) };
+    let (format, value) =
+        if CollectionType::of(&value).is_some() { (COLLECTION_FORMAT, &value[1..]) } else { (FORMAT, &value[..]) };
+    Ok(Reply::Bulk([value, &trailer(format, value)].concat().into()))
 }
 
 /// RESTORE.
@@ -90,7 +95,8 @@ fn value_in(payload: &Bytes) -> Result<Bytes, Reply> {
     const INVALID: &str = "DUMP payload version or checksum are wrong";
     let (value, found) = payload.split_at(payload.len().saturating_sub(FORMAT.len() + size_of::<u64>()));
     match payload.last_chunk() {
-        _ if found == trailer(value) => Ok(payload.slice_ref(value)),
+        _ if found == trailer(FORMAT, value) => Ok(payload.slice_ref(value)),
+        _ if found == trailer(COLLECTION_FORMAT, value) => Ok([&MARK[..1], value].concat().into()),
         // Redis ends its payload with a version of two bytes, little-endian, and a checksum of eight.
         Some::<&[u8; 10]>([1..=255, 0, ..]) => Err(Reply::error(format_args!(
             "{INVALID}: it is in the format of Redis; copy keys from Redis with `shkv import`"

@@ -123,7 +123,13 @@ fn sort_and_lcs_follow_redis() {
 fn restore_accepts_only_an_intact_dump() {
     let mut rows = check_transcript("RPUSH l a b => 2");
     let Reply::Bulk(payload) = run(&mut rows, "DUMP", &[b"l"]) else { panic!("no payload") };
-    assert_eq!(&payload[..15], b"\xffshkv\x04\x01a\x01bshkv\x01");
+    assert_eq!(&payload[..14], b"shkv\x04\x01a\x01bshkv\x02");
+    run(&mut rows, "SET", &[b"saved", &payload]);
+    assert_eq!(run(&mut rows, "GET", &[b"saved"]), Reply::Bulk(payload.clone()));
+    let list = b"\xffshkv\x04\x01a\x01b";
+    let released = [&list[..], b"shkv\x01", &shkv_proto::hashing::key_hash(list).to_be_bytes()].concat();
+    assert_eq!(run(&mut rows, "RESTORE", &[b"old", b"0", &released]), Reply::OK);
+    assert_eq!(shown(&run(&mut rows, "LRANGE", &[b"old", b"0", b"-1"])), r#"["a" "b"]"#);
     let mut restore = |payload: &[u8]| shown(&run(&mut rows, "RESTORE", &[b"copy", b"500", payload]));
     assert_eq!(restore(&payload[1..]), "ERR DUMP payload version or checksum are wrong");
     assert_eq!(restore(b""), "ERR DUMP payload version or checksum are wrong");
