@@ -127,7 +127,7 @@ impl Table {
             let tickets = &mut self.queues.entry(*key).or_default().tickets;
             match tickets.back() {
                 Some(last) if *last > ticket => {
-                    tickets.insert(tickets.partition_point(|other| *other < ticket), ticket)
+                    tickets.insert(tickets.partition_point(|other| *other < ticket), ticket);
                 }
                 Some(_) | None => tickets.push_back(ticket),
             }

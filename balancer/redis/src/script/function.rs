@@ -153,8 +153,7 @@ impl Function {
         let Reply::Array(parts) = registered else { return Err(unknown_flag()) };
         let [Reply::Bulk(name), description, Reply::Array(flags)] = &parts[..] else { return Err(unknown_flag()) };
         check_name("Function", name)?;
-        let known =
-            |flag: &Reply| FLAGS.into_iter().find(|known| *flag == Reply::text(*known)).ok_or_else(unknown_flag);
+        let known = |flag: &Reply| FLAGS.into_iter().find(|known| *flag == Reply::text(known)).ok_or_else(unknown_flag);
         let flags = flags.iter().map(known).collect::<Result<_, _>>()?;
         Ok((name.to_ascii_lowercase().into(), Self { name: name.clone(), description: description.clone(), flags }))
     }
