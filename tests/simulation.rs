@@ -108,9 +108,7 @@ fn many_simulated_clusters_keep_all_guarantees() {
     assert!(summary.operations > 50 * SEEDS_LONG, "{summary:?}");
     assert!(summary.faults.len() > 25 && summary.faults.values().all(|count| *count > 0), "{summary:?}");
     // All crash points were reached, and crashes interrupted many kinds of operations.
-    // A saved seed may have Redis clients, whose deliveries another test counts.
-    let mut reached = summary.reached.iter().filter(|(what, _)| **what != REDIS_DELIVERIES);
-    assert!(reached.all(|(_, count)| *count > 0), "{:#?}", summary.reached);
+    assert!(summary.reached.values().all(|count| *count > 0), "{:#?}", summary.reached);
     assert!(summary.crashes.len() > 15, "{:#?}", summary.crashes);
 }
 

@@ -170,7 +170,7 @@ fn check_strings_counters_and_expiry(redis: &mut Redis) {
         COPY d e => 1
         TYPE e => string
         DEL c d e none => 3
-        FCALL f 0 => ERR unknown command 'FCALL': shkv has no functions; use EVAL
+        FCALL f 0 => ERR Function not found
         "#,
     );
     let since = Instant::now();

@@ -65,6 +65,7 @@ fn limits_are_documented() {
         ("BATCH_OPS_MAX", BATCH_OPS_MAX as u64),
         ("CHANGE_OPS_MAX", CHANGE_OPS_MAX as u64),
         ("BATCH_BYTES_MAX", BATCH_BYTES_MAX as u64),
+        ("LARGE_BATCH_LEVEL", u64::from(LARGE_BATCH_LEVEL)),
         ("LARGE_BATCH_OPS_MAX", LARGE_BATCH_OPS_MAX as u64),
         ("LARGE_BATCH_BYTES_MAX", LARGE_BATCH_BYTES_MAX as u64),
         ("FRAME_BYTES_MAX", FRAME_BYTES_MAX as u64),
