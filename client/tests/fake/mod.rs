@@ -54,11 +54,22 @@ pub struct Fake {
     pub causal_revision: Mutex<Option<u64>>,
 }
 
+/// Listens on a port that stays reserved when the listener is closed. Otherwise the fake of another test could get it, together with the
+/// requests of this test's client.
+async fn listen() -> TcpListener {
+    let reservation = tokio::net::TcpSocket::new_v4().unwrap();
+    reservation.set_reuseaddr(true).unwrap();
+    reservation.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = TcpListener::bind(reservation.local_addr().unwrap()).await.unwrap();
+    std::mem::forget(reservation);
+    listener
+}
+
 impl Fake {
     /// Starts a balancer, and a node if `node_is_up` is set. Returns the mock and the balancer's address.
     pub async fn start(shards: u32, node_is_up: bool) -> (Arc<Self>, String) {
-        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let node = listen().await;
+        let balancer = listen().await;
         let map = Map {
             epoch: Epoch(1),
             nodes: vec![NodeInfo::new(NodeId(1), "Server0", node.local_addr().unwrap().to_string())],
