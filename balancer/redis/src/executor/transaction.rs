@@ -115,9 +115,12 @@ impl Request {
         transaction.each_key(|key| keys.push(key_id(transaction.database, key)));
         keys.sort_unstable();
         keys.dedup();
+        // Queueing a large request takes time, too.
+        let mut deadline = Deadline::new(options.deadline);
+        deadline.allow_size(keys.len().max(transaction.commands.len()), 0);
         Self {
             transaction,
-            deadline: Deadline::new(options.deadline),
+            deadline,
             options,
             ticket: NO_TICKET,
             seed: platform::rng().random(),
