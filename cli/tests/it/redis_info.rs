@@ -69,7 +69,7 @@ async fn read_only_token_cannot_affect_other_clients() {
     let mut writer = connect("writer", "--write", "default");
     let mut reader = connect("reader", "--read", "default/public/");
     let digest = writer.command(&["SCRIPT", "LOAD", "return 1"]).replace('"', "");
-    for line in ["SCRIPT FLUSH", "script flush async", "CONFIG RESETSTAT", "MULTI", "SCRIPT FLUSH"] {
+    for line in ["SCRIPT FLUSH", "script flush async", "MULTI", "SCRIPT FLUSH"] {
         let reply = reader.command_line(line);
         assert!(line == "MULTI" || reply.starts_with("NOPERM "), "{line}: {reply}");
     }

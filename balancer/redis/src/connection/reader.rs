@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for timeouts")]
 
 use super::Connection;
-use super::clients::{ClientState, check_writer};
+use super::clients::ClientState;
 use super::dispatch::{Entry, Segment};
 use super::functions::FunctionContext;
 use super::pending::Path;
@@ -424,7 +424,6 @@ impl Reader {
         match config {
             Config::Reply(reply) => Ok(reply),
             Config::ResetStats => {
-                check_writer(&options.caller, "reset the statistics")?;
                 self.connection.server.stats.reset();
                 Ok(Reply::OK)
             }

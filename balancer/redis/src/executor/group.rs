@@ -36,6 +36,9 @@ const TOUCH_CONFLICTS_MIN: u32 = 4;
 /// Time without a successful round from which a batch claims its keys from other balancers. A claim stops them for about as long.
 const CLAIM_AFTER: Duration = Duration::from_millis(150);
 
+/// Feature level from which DUMP has a separate format for collections.
+const COLLECTION_DUMP_LEVEL: u32 = 4;
+
 /// A running batch.
 pub(super) struct Group {
     executor: Arc<Executor>,
@@ -285,6 +288,7 @@ impl Group {
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(platform::unix_time().as_millis() as u64, 0, pages);
         rows.is_flat_only = executor.store.balancer().level() < TREE_LEVEL;
+        rows.dumps_released_format = executor.store.balancer().level() < COLLECTION_DUMP_LEVEL;
         rows.caller = requests[0].options.caller.clone();
         let mut keys = rows_to_read(requests);
         // The clock of the shard comes with a read, so the last row is reused only by commands that need no clock.

@@ -76,6 +76,8 @@ pub(crate) struct RowSet {
     pub(crate) now: u64,
     /// Whether the cluster's feature level is too low for trees.
     pub(crate) is_flat_only: bool,
+    /// Whether DUMP must return payloads that the releases below level 4 can restore.
+    pub(crate) dumps_released_format: bool,
     /// The reply to TIME in the current transaction, in microseconds since 1970.
     pub(crate) time_us: u64,
     /// The memory and the time that the evaluation has.
