@@ -83,11 +83,9 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
 
 /// Returns the lowest shard of a batch's keys. Its leader coordinates the batch.
 fn lowest_shard(routes: &Routes, batch: &Batch<'_>) -> Result<ShardId, Failure> {
-    let mut lowest = None;
-    for op in &batch.ops {
-        let shard =
-            routes.shard_of(batch.keyspace, op.key()).ok_or_else(|| Failure::unknown_keyspace(batch.keyspace))?;
-        lowest = Some(lowest.map_or(shard.id, |lowest: ShardId| lowest.min(shard.id)));
+    if batch.ops.is_empty() {
+        return Err(Failure::refusal(RefusalCode::BatchLimits, "a batch needs at least one operation"));
     }
-    lowest.ok_or_else(|| Failure::refusal(RefusalCode::BatchLimits, "a batch needs at least one operation"))
+    shkv_proto::message::coordinating_shard(routes, batch.keyspace, &batch.ops)
+        .ok_or_else(|| Failure::unknown_keyspace(batch.keyspace))
 }

@@ -256,6 +256,7 @@ impl ProxyConnection {
             | Kind::Count
             | Kind::ScanClosed
             | Kind::GetMany
+            | Kind::Validate
             | Kind::CopyRows
             | Kind::PauseWrites
             | Kind::Advance

@@ -60,7 +60,11 @@ pub(crate) async fn read_shards(
         let head = codec::encode(&CountDone { rows, next: None }).map_err(encoding)?;
         return Ok(Frame::new(header, head, Bytes::new()));
     }
-    let (page, tail) = page(cluster, &read, &shards).await?;
+    let mut revisions = BTreeMap::new();
+    let (mut page, tail) = page(cluster, &read, &shards, &mut revisions).await?;
+    if cluster.level() >= Kind::Validate.since() {
+        page.other_revisions = revisions.into_iter().flat_map(|(shard, revision)| [shard.0.into(), revision]).collect();
+    }
     Ok(Frame::new(header, codec::encode(&page).map_err(encoding)?, tail))
 }
 
@@ -90,7 +94,13 @@ impl PageLimits {
     }
 }
 
-async fn page(cluster: &Arc<Cluster>, read: &MultiShardRead, shards: &[ShardId]) -> Result<(ScanDone, Bytes), Failure> {
+/// Reads a page. `revisions` receives the revision at which each shard was read first.
+async fn page(
+    cluster: &Arc<Cluster>,
+    read: &MultiShardRead,
+    shards: &[ShardId],
+    revisions: &mut BTreeMap<ShardId, u64>,
+) -> Result<(ScanDone, Bytes), Failure> {
     let limits = PageLimits::of_page(&read.scan);
     let groups = groups_of(&cluster.routes(), read.scan.consistency, shards, limits);
     let share = limits.share(groups.len().max(1));
@@ -103,7 +113,7 @@ async fn page(cluster: &Arc<Cluster>, read: &MultiShardRead, shards: &[ShardId])
     let mut out = MergedPage::default();
     loop {
         let needs_rows: Vec<usize> = merge.needs_rows().collect();
-        match fetch(cluster, read, &mut shard_groups, &mut merge, &needs_rows).await {
+        match fetch(cluster, read, &mut shard_groups, &mut merge, &needs_rows, revisions).await {
             Ok(()) => {}
             // The rows merged so far are complete and in order. The client's next request retries the rest.
             Err(_) if !out.rows.is_empty() => return Ok(out.end(read.scan.reverse)),
@@ -159,6 +169,7 @@ async fn fetch(
     shard_groups: &mut Vec<ShardGroup>,
     merge: &mut Merge,
     needs_rows: &[usize],
+    revisions: &mut BTreeMap<ShardId, u64>,
 ) -> Result<(), Failure> {
     for chunk in needs_rows.chunks(FETCHES_MAX) {
         let mut fetches = JoinSet::new();
@@ -198,6 +209,11 @@ async fn fetch(
             let page = merge::Page::decode(&answer.head, answer.tail).map_err(undecodable)?;
             if page.other_revisions.len() + 1 != shard_groups[index].shards.len() {
                 return Err(busy("a node returned a page of other shards than requested".into()));
+            }
+            for (shard, revision) in
+                shard_groups[index].shards.iter().zip([&page.revision].into_iter().chain(&page.other_revisions))
+            {
+                revisions.entry(*shard).or_insert(*revision);
             }
             merge.feed(index, page.rows, page.next.is_none());
             if let Some(next) = page.next {

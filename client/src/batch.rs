@@ -10,7 +10,7 @@ use std::time::Duration;
 /// An atomic batch of puts and deletes; see [`crate::Client::batch`]. It is sent when awaited, and returns [`Committed`].
 ///
 /// Either all operations are applied or none, even if the keys are in different shards, and no reader sees only some of them. A batch has 1
-/// to 10,000 operations and at most 8 MiB, and may contain each key only once.
+/// to 10,000 operations and at most 8 MiB, and may write each key only once.
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Reads of several rows; see [`crate::Client::get_many`]. They are sent when awaited, and return a row or `None` for
 /// each key, in the same order.
 ///
-/// The rows are not a snapshot; use [`crate::Txn::read`] for that. The number of keys is not limited, and all rows are kept in memory.
+/// Linearizable reads are atomic: they return the rows of one moment, and so never a part of a transaction. The number of keys is not limited, and all rows are kept in memory.
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -29,13 +29,14 @@ pub struct GetMany {
     keys: Vec<Bytes>,
     consistency: Consistency,
     timeout: Duration,
+    is_atomic: bool,
 }
 
 impl GetMany {
     pub(crate) fn new<K: AsRef<[u8]>>(keyspace: Keyspace, keys: impl IntoIterator<Item = K>) -> Self {
         let timeout = keyspace.inner().config.deadline;
         let keys = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
-        Self { keyspace, keys, consistency: Consistency::default(), timeout }
+        Self { keyspace, keys, consistency: Consistency::default(), timeout, is_atomic: true }
     }
 
     /// Sets the consistency; the default is linearizable.
@@ -48,6 +49,19 @@ impl GetMany {
     /// ```
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
+        self
+    }
+
+    /// Allows the rows to be from different moments during the call, which saves a round trip. Each row is still linearizable.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let rows = client.get_many(["thumbnail/1", "thumbnail/2"]).not_atomic().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn not_atomic(mut self) -> Self {
+        self.is_atomic = false;
         self
     }
 
@@ -98,7 +112,12 @@ impl GetMany {
             rows[index] = ExpiringRow::of(self.keys[index].clone(), read);
             Ok(())
         };
-        self.keyspace.connection().get_many(keyspace, &self.keys, with_expiry, &options, &mut on_row).await?;
+        let connection = self.keyspace.connection();
+        if self.is_atomic {
+            connection.get_many_atomic(keyspace, &self.keys, with_expiry, &options, &mut on_row).await?;
+        } else {
+            connection.get_many(keyspace, &self.keys, with_expiry, &options, &mut on_row).await?;
+        }
         Ok(rows)
     }
 }

@@ -59,6 +59,8 @@ pub(crate) struct Inner {
     pub(crate) write_ids: WriteIds,
     /// Requests that are shared by watches.
     pub(crate) watches: Arc<Hub>,
+    /// The highest feature level that the cluster has reported to this client.
+    pub(crate) level: std::sync::atomic::AtomicU32,
     refreshing: AtomicBool,
     refreshing_in_background: AtomicBool,
 }
@@ -100,6 +102,7 @@ impl Inner {
             names: Mutex::default(),
             write_ids: WriteIds::default(),
             watches: Arc::default(),
+            level: 1.into(),
             refreshing: AtomicBool::new(false),
             refreshing_in_background: AtomicBool::new(false),
             seeds,

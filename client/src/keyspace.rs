@@ -41,6 +41,14 @@ impl Keyspace {
         Self { hides_pages: false, ..self.clone() }
     }
 
+    /// Reads the first rows of a range as one response of an HTTP list does. Not a stable API.
+    #[doc(hidden)]
+    pub async fn scan_atomic(&self, range: crate::KeyRange, rows_max: usize) -> Result<Vec<crate::Row>, Error> {
+        let options = self.options(self.inner.config.deadline);
+        let scan = shkv_proto::message::Scan::range(self.id(options.deadline).await?, range.start, range.end);
+        Ok(self.connection().scan_atomic(&scan, rows_max, &options).await?.rows)
+    }
+
     /// Returns the options of a linearizable request.
     pub(crate) fn options(&self, timeout: Duration) -> RequestOptions {
         RequestOptions { hides_pages: self.hides_pages, ..RequestOptions::within(timeout) }

@@ -11,6 +11,7 @@
 //!
 //! * Conditional writes: [`Put::if_version`] and similar methods
 //! * Atomic writes to several rows, in any shards: [`Client::batch`], and with conditions and reads [`Client::txn`]
+//! * Transactions that read rows and ranges, and retry after conflicts: [`Client::transact`]
 //! * Expiry: [`Put::ttl`]; counters and appends on the server: [`Client::change`]
 //! * Rows with a common prefix in one shard: [`NewKeyspace::partition_by`]
 //! * Rows with typed columns: [`table::Table`]
@@ -59,6 +60,7 @@ mod operations;
 mod partitions;
 mod point;
 mod range;
+mod range_check;
 mod read_mode;
 mod reshard;
 #[doc(hidden)]
@@ -68,6 +70,7 @@ mod scan;
 pub mod store;
 pub mod table;
 mod token;
+mod transact;
 mod txn;
 mod view;
 mod watch;
@@ -86,11 +89,13 @@ pub use keyspace::Keyspace;
 pub use operate::{FeatureLevel, ping};
 pub use point::{Answer, Delete, Get, Put, Written};
 pub use range::KeyRange;
+pub use range_check::RangeCheck;
 pub use read_mode::ReadModeStatus;
 pub use reshard::Reshard;
 pub use scan::{Rows, Scan};
 pub use token::{Consistency, Token, TokenError};
-pub use txn::{Committed, Txn};
+pub use transact::Transaction;
+pub use txn::{Committed, Txn, WrittenRow};
 /// Compiles the example in `docs/use/library.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/use/library.md")]

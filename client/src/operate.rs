@@ -17,6 +17,7 @@ use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::message::{
     Admin, AdminDone, AdminOptions, Failure, Hello, LevelDone, LevelRequest, RefusalCode, Role, Welcome,
 };
+use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 /// The feature level of a cluster. The first release has level 1.
@@ -100,6 +101,18 @@ impl Client {
         let LevelDone { level, hold, highest, behind } =
             self.call_balancer(Kind::Level, &LevelRequest { hold }).await?;
         Ok(FeatureLevel { level, hold, highest, behind })
+    }
+
+    /// Returns whether the cluster is known to have a feature level. Asks a balancer until it has reported that level once.
+    pub(crate) async fn has_level(&self, wanted: u32) -> bool {
+        let inner = self.inner();
+        if inner.level.load(Ordering::Relaxed) < wanted
+            && inner.may_have_balancer()
+            && let Ok(found) = self.feature_level(None).await
+        {
+            inner.level.fetch_max(found.level, Ordering::Relaxed);
+        }
+        inner.level.load(Ordering::Relaxed) >= wanted
     }
 
     /// Sends an administrative request to a balancer. Retries it until the deadline, unless it may have been executed.

@@ -11,6 +11,7 @@ use crate::keyspace::Keyspace;
 use crate::point::{Delete, Get, Put};
 use crate::range::KeyRange;
 use crate::scan::Scan;
+use crate::transact::Transaction;
 use crate::txn::Txn;
 use crate::watch::Watch;
 use bytes::Bytes;
@@ -46,7 +47,7 @@ macro_rules! operations {
                 Get::new($keyspace_of(self), key.as_ref())
             }
 
-            /// Reads several rows at once when awaited. Returns a result for each key, in the same order.
+            /// Reads several rows atomically when awaited. Returns a result for each key, in the same order.
             ///
             /// ```no_run
             #[doc = concat!("# async fn example(", $example, ") -> Result<(), shkv_client::Error> {")]
@@ -180,6 +181,58 @@ macro_rules! operations {
             /// ```
             pub fn txn(&self) -> Txn {
                 Txn::new($keyspace_of(self))
+            }
+
+            /// Runs a function as a strictly serializable transaction, and returns its result. See [`Transaction`].
+            ///
+            /// If another client has changed what the function has read, the function runs again, until the client's deadline. So it must
+            /// have no other effects. An attempt that is repeated may have seen rows of different moments, so it must not panic at them.
+            ///
+            /// # Errors
+            /// The function's error, after which nothing is written; [`Error::Unavailable`] if all attempts had conflicts; otherwise the
+            /// errors of [`Txn::commit`], except [`Error::Condition`].
+            ///
+            /// ```no_run
+            #[doc = concat!("# async fn example(", $example, ") -> Result<(), shkv_client::Error> {")]
+            /// kv.transact(|txn| async move {
+            ///     for job in txn.first("todo/".."todo0", 1).await? {
+            ///         txn.delete(&job.key);
+            ///         txn.put("current", job.value);
+            ///     }
+            ///     Ok(())
+            /// })
+            /// .await?;
+            /// # Ok(())
+            /// # }
+            /// ```
+            pub async fn transact<T, F>(&self, function: impl FnMut(Transaction) -> F) -> Result<T, Error>
+            where
+                F: Future<Output = Result<T, Error>>,
+            {
+                self.transact_within($keyspace_of(self).inner().config.deadline, function).await
+            }
+
+            /// Like [`Self::transact`], with a timeout for all attempts together, of at most an hour.
+            ///
+            /// # Errors
+            /// The same as [`Self::transact`].
+            ///
+            /// ```no_run
+            #[doc = concat!("# async fn example(", $example, ") -> Result<(), shkv_client::Error> {")]
+            /// let minute = std::time::Duration::from_secs(60);
+            /// let rows = kv.transact_within(minute, |txn| async move { txn.scan("a".."b").await }).await?;
+            /// # Ok(())
+            /// # }
+            /// ```
+            pub async fn transact_within<T, F>(
+                &self,
+                timeout: std::time::Duration,
+                function: impl FnMut(Transaction) -> F,
+            ) -> Result<T, Error>
+            where
+                F: Future<Output = Result<T, Error>>,
+            {
+                crate::transact::run($keyspace_of(self), timeout, function).await
             }
         }
     };

@@ -2,12 +2,15 @@
 
 use crate::change::expiry_after;
 use crate::check::{Check, check_condition};
-use crate::connection::Op;
+use crate::client::Client;
+use crate::connection::{BatchOutcome, Op};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::{check_key, check_value};
+use crate::range_check::RangeCheck;
 use bytes::Bytes;
-use shkv_proto::limits::Limits;
+use shkv_proto::KeyspaceId;
+use shkv_proto::limits::{ATOMIC_READS_LEVEL, Limits};
 use shkv_proto::merge::Row;
 use shkv_proto::message::RefusalCode;
 use std::collections::BTreeMap;
@@ -16,8 +19,8 @@ use std::time::Duration;
 /// An atomic transaction of checks, reads and writes; see [`crate::Client::txn`]. [`Txn::commit`] sends it.
 ///
 /// If all checks hold, all writes are applied, even if the keys are in different shards; otherwise none is. Checks and reads see the rows
-/// as they were before the transaction. A transaction has 1 to 10,000 operations and at most 8 MiB, and may contain each key only once: use
-/// [`Txn::put_if`] and [`Txn::delete_if`] to check and write the same row.
+/// as they were before the transaction. A transaction has 1 to 10,000 operations and at most 8 MiB, and may write each key only once.
+/// To compute writes from rows that are read first, [`crate::Client::transact`] is simpler.
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -67,6 +70,21 @@ pub struct Committed {
     pub rows: Vec<Option<Row>>,
 }
 
+/// The result of a write in a transaction; see [`Txn::commit_with_writes`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WrittenRow {
+    /// The key.
+    pub key: Bytes,
+    /// The new version of the row, or the revision of a delete. `None` if its shard has not reported it, which can happen in a transaction
+    /// over several shards: during a failover or a reshard, below feature level 4, or if the client knows no balancer.
+    pub version: Option<u64>,
+    /// The result of [`Txn::add`].
+    pub sum: Option<i64>,
+    /// The length of the value after [`Txn::append`].
+    pub length: Option<u64>,
+}
+
 impl Committed {
     /// Returns the row of a key; `None` if it was not read or does not exist.
     ///
@@ -85,8 +103,12 @@ impl Committed {
 
 impl Txn {
     pub(crate) fn new(keyspace: Keyspace) -> Self {
+        Self::of(keyspace, Vec::new())
+    }
+
+    pub(crate) fn of(keyspace: Keyspace, ops: Vec<Op>) -> Self {
         let timeout = keyspace.inner().config.deadline;
-        Self { keyspace, ops: Vec::new(), timeout, has_misplaced_ttl: false }
+        Self { keyspace, ops, timeout, has_misplaced_ttl: false }
     }
 
     fn with(mut self, key: impl AsRef<[u8]>, op: impl FnOnce(Bytes) -> Op) -> Self {
@@ -94,7 +116,7 @@ impl Txn {
         self
     }
 
-    /// Adds a check of a row that the transaction does not write.
+    /// Adds a check of a row.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -104,6 +126,56 @@ impl Txn {
     /// ```
     pub fn check(self, key: impl AsRef<[u8]>, check: Check) -> Self {
         self.with(key, |key| Op::Check { key, condition: check })
+    }
+
+    /// Adds the check that a range has exactly the expected rows. A transaction can check 100 ranges with 10,000 rows in all. In a keyspace
+    /// that is sharded by hash, a range involves all shards.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let is_empty = shkv_client::RangeCheck::new("folder/7/".."folder/70");
+    /// client.txn().check_range(is_empty).delete("folder/7").commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn check_range(mut self, check: RangeCheck) -> Self {
+        self.ops.push(Op::CheckRange(check));
+        self
+    }
+
+    /// Adds `by` to the integer in a row. A missing row counts as 0, and an existing one keeps its expiry. The transaction is refused if the
+    /// value is not an integer, or if the sum exceeds 64 bits.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.txn().add("ada", -10).add("bob", 10).commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn add(self, key: impl AsRef<[u8]>, by: i64) -> Self {
+        self.add_if(key, by, Check::Always)
+    }
+
+    /// Like [`Txn::add`], with a condition on the row before it.
+    pub fn add_if(self, key: impl AsRef<[u8]>, by: i64, check: Check) -> Self {
+        self.with(key, |key| Op::Add { key, by, condition: check })
+    }
+
+    /// Appends to the value of a row. A missing row counts as empty, and an existing one keeps its expiry.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.txn().delete("job/7").append("done", "7\n").commit().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn append(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.append_if(key, value, Check::Always)
+    }
+
+    /// Like [`Txn::append`], with a condition on the row before it.
+    pub fn append_if(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, check: Check) -> Self {
+        self.with(key, |key| Op::Append { key, value: value.into(), condition: check })
     }
 
     /// Adds a put.
@@ -205,7 +277,8 @@ impl Txn {
     /// Sends the transaction. After a conflict with another transaction, retries until the deadline.
     ///
     /// # Errors
-    /// [`Error::Condition`] with the index of the operation whose check does not hold, and the row's version; [`Error::Refused`], for
+    /// [`Error::Condition`] with the index of the operation whose check does not hold, and the row's version, which is `None` for a range;
+    /// [`Error::Refused`], for
     /// example if an operation is invalid or a limit is exceeded; [`Error::Unavailable`]; [`Error::Unknown`].
     ///
     /// ```no_run
@@ -215,17 +288,47 @@ impl Txn {
     /// # }
     /// ```
     pub async fn commit(self) -> Result<Committed, Error> {
+        let (_, done) = self.send().await?;
+        Ok(self.committed(done))
+    }
+
+    /// Like [`Txn::commit`], but also returns the result of each put, delete, add and append, in order.
+    ///
+    /// # Errors
+    /// The same as [`Txn::commit`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let (_, written) = client.txn().put("order/7", "new").add("orders", 1).commit_with_writes().await?;
+    /// println!("version {:?}, {:?} orders", written[0].version, written[1].sum);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn commit_with_writes(self) -> Result<(Committed, Vec<WrittenRow>), Error> {
+        let (keyspace, done) = self.send().await?;
+        let client = Client { inner: self.keyspace.inner().clone() };
+        let trusts_participants =
+            done.revisions.len() > 1 && self.ops.iter().any(Op::is_write) && client.has_level(ATOMIC_READS_LEVEL).await;
+        let written = self.keyspace.connection().written_rows(keyspace, &self.ops, &done, trusts_participants);
+        Ok((self.committed(done), written))
+    }
+
+    async fn send(&self) -> Result<(KeyspaceId, BatchOutcome), Error> {
         check_ops(self.keyspace.inner().limits(), &self.ops)?;
         if self.has_misplaced_ttl {
             return Err(Error::refused(RefusalCode::Malformed, "a time to live must directly follow a put"));
         }
         let options = self.keyspace.options(self.timeout);
         let keyspace = self.keyspace.id(options.deadline).await?;
-        let done = self.keyspace.connection().batch(keyspace, &self.ops, &options).await?;
-        let keys = self.ops.iter().filter(|op| op.is_read()).map(Op::key);
-        let rows = keys.zip(done.rows).map(|(key, row)| row.map(|row| row.with_key(key.clone()))).collect();
+        Ok((keyspace, self.keyspace.connection().batch(keyspace, &self.ops, &options).await?))
+    }
+
+    fn committed(&self, done: BatchOutcome) -> Committed {
+        let results = self.ops.iter().filter(|op| op.is_read()).zip(done.rows);
+        let reads = results.filter(|(op, _)| !op.is_write());
+        let rows = reads.map(|(op, row)| row.map(|row| row.with_key(op.key().clone()))).collect();
         let revisions = done.revisions.iter().map(|(shard, revision)| (shard.0, *revision)).collect();
-        Ok(Committed { removed: done.removed, revisions, rows })
+        Committed { removed: done.removed, revisions, rows }
     }
 }
 
@@ -246,14 +349,18 @@ fn check_ops(limits: &Limits, ops: &[Op]) -> Result<(), Error> {
             Error::Refused { code, text } => Error::Refused { code, text: format!("operation {at}: {text}") },
             other => other,
         };
-        check_key(limits, key).map_err(with_index)?;
+        if !matches!(op, Op::CheckRange(_)) {
+            check_key(limits, key).map_err(with_index)?;
+        }
         check_value(limits, value).map_err(with_index)?;
         check_condition(op.condition()).map_err(with_index)?;
         bytes += key.len() + value.len() + op.condition().bytes();
-        if let Some(first) = seen.insert(key, at) {
+        if op.is_write()
+            && let Some(first) = seen.insert(key, at)
+        {
             let key_text = String::from_utf8_lossy(key);
             return refused(format!(
-                "operation {at}: operation {first} has the same key {key_text:?}; each key may be in a batch once"
+                "operation {at}: operation {first} has the same key {key_text:?}; a batch may write each key only once"
             ));
         }
     }

@@ -25,6 +25,8 @@ pub enum NeededRight {
     Keys,
     /// The key of each operation of a [`Batch`](crate::message::Batch), for reading or writing as the operation does.
     Ops,
+    /// The keys and ranges of a [`Validate`](crate::message::Validate).
+    EarlierReads,
     /// The range of a [`Scan`](crate::message::Scan).
     ScanRange,
     /// The range of a [`Changes`](crate::message::Changes).
@@ -213,6 +215,8 @@ kinds! {
     Fence = 73: 3, Members, Write(Idempotent), Slow;
     /// Reads a page of keys, also of a shard that a restore has closed.
     ScanClosed = 74: 4, Anyone(Admin), Read, Slow;
+    /// Checks that rows are unchanged since they were read.
+    Validate = 80: 4, Anyone(NeededRight::EarlierReads), Query, Prompt;
 }
 
 impl Kind {

@@ -21,6 +21,14 @@ pub const LARGE_BATCH_LEVEL: u32 = 4;
 pub const LARGE_BATCH_OPS_MAX: usize = 200_000;
 /// Maximum length of the head and the tail of a large batch: 16 MiB of keys and values, and room for the encoding of their operations.
 pub const LARGE_BATCH_BYTES_MAX: usize = (16 << 20) + (7 << 18);
+/// Feature level from which reads of several rows are atomic, and nodes accept ranges, adds, appends, shared reads and repeated keys in a batch.
+pub const ATOMIC_READS_LEVEL: u32 = 4;
+/// Maximum number of ranges in a batch.
+pub const BATCH_RANGES_MAX: usize = 100;
+/// Maximum number of rows in all ranges of a batch together, and in a range that is validated.
+pub const RANGE_ROWS_MAX: usize = 10_000;
+/// Maximum number of reads that one request validates.
+pub const VALIDATED_READS_MAX: usize = 1_000;
 /// Maximum length of a frame, without its length field of four bytes.
 pub const FRAME_BYTES_MAX: usize = 20 << 20;
 /// Time limit of the handshake.

@@ -7,6 +7,7 @@ mod api;
 mod cluster;
 mod compat;
 pub mod nullable;
+pub mod range_token;
 mod serve;
 
 pub use compat::causal::members::CausalMember;

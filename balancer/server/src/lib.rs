@@ -8,7 +8,9 @@ use shkv_balancer::provision::{NoProvisioner, Provisioner};
 pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, problems, provision};
 use shkv_balancer::{CoreConfig, Local};
 use shkv_client::store::Store;
-pub use shkv_http::{CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable};
+pub use shkv_http::{
+    CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable, range_token,
+};
 use shkv_http::{Front, HttpConfig, HttpServer};
 use shkv_net::access::Keyring;
 use shkv_net::local::LocalBalancer;

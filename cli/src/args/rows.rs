@@ -3,11 +3,15 @@
 use super::*;
 
 /// Description of the input of `txn`, for the help.
-pub const TXN_HELP: &str = r#"Standard input is a list of operations, each with its own key:
+pub const TXN_HELP: &str = r#"Standard input is a list of operations, which may write each key once:
   [{"op": "check", "key": "a", "if_value": "1"},
    {"op": "put", "key": "b", "value": "2", "if_absent": true},
    {"op": "delete", "key": "c", "if_version": 7},
-   {"op": "read", "key": "d"}]
+   {"op": "read", "key": "d"},
+   {"op": "add", "key": "e", "by": -5},
+   {"op": "append", "key": "f", "value": "more"}]
+{"op": "check", "range": RANGE} checks that the rows which `shkv range --check`
+has printed are unchanged, and that no row was added among them.
 Conditions are "if_absent": true, "if_present": true, "if_version" and
 "if_value". A check needs one, a read takes none. Bytes that are not UTF-8 are
 given as base64, in "key_b64", "value_b64" and "if_value_b64". A value that is a
@@ -165,6 +169,9 @@ pub struct Range {
     /// Print keys without values
     #[arg(long)]
     pub keys_only: bool,
+    /// Also print a range with which `shkv txn` checks that these rows are unchanged
+    #[arg(long)]
+    pub check: bool,
 }
 
 #[derive(Debug, Args)]

@@ -71,9 +71,10 @@ pub async fn expire(global: &Global, args: Expire) -> Result<Outcome, CliError> 
 pub async fn print_ttl(global: &Global, keys: &[OsString]) -> Result<Outcome, CliError> {
     let (client, keyspace) = connect(global).await?;
     let mut outcome = Outcome::Done;
-    for key in keys {
-        let row = keyspace.get(key.as_bytes()).consistency(global.consistency.into()).with_expiry().await;
-        let row = with_cause(&client, global, Some(key.as_bytes()), row).await?;
+    let rows = keyspace.get_many(keys.iter().map(|key| key.as_bytes())).consistency(global.consistency.into());
+    let only_key = keys.first().filter(|_| keys.len() == 1).map(|key| key.as_bytes());
+    let rows = with_cause(&client, global, only_key, rows.with_expiry().await).await?;
+    for (key, row) in keys.iter().zip(rows) {
         let Some(row) = row else {
             report_missing(global, key)?;
             outcome = Outcome::NotFound;

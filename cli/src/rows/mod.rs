@@ -2,6 +2,7 @@
 
 pub mod atomic_ops;
 pub mod delete_many;
+mod listed_range;
 pub mod range;
 pub mod row_format;
 pub mod single_row;

@@ -3,6 +3,7 @@
 use crate::args::{Bounds, Count, Global, Output, Range};
 use crate::connection::{connect, with_cause};
 use crate::rows::atomic_ops::ttl_ms;
+use crate::rows::listed_range::ListedRange;
 use crate::rows::row_format::row_json;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, hint_not_found, is_terminal, print_result};
@@ -51,6 +52,7 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
     // JSON output includes the time to live, which only reads by key return. So the scan reads only keys, and their rows are read
     // separately.
     let with_expiry = global.output != Output::Text && !args.keys_only;
+    let mut listed = args.check.then(|| ListedRange::new(range.clone(), &args));
     let mut scan = keyspace.scan(range).consistency(global.consistency.into());
     if args.reverse {
         scan = scan.reverse();
@@ -90,6 +92,9 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
                     return with_cause(&client, global, None, Err(error)).await;
                 }
             };
+            if let Some(listed) = &mut listed {
+                listed.add(&row)?;
+            }
             if global.output == Output::Json && count > 0 {
                 out.bytes(b",")?;
             }
@@ -100,10 +105,17 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
             out.flush()?;
         }
     }
+    let listed = listed.map(|listed| listed.into_text(&global.keyspace, count.max(scanned)));
+    match (global.output, &listed) {
+        (Output::Text, Some(range)) => out.line(&format!("range {range}"))?,
+        (Output::Jsonl, Some(range)) => out.json_line(&json!({"range": range}))?,
+        (Output::Json, _) | (_, None) => {}
+    }
     if global.output == Output::Json {
+        let range = listed.map(|range| format!(",\"range\":{}", json!(range))).unwrap_or_default();
         let more = args.limit.is_some_and(|limit| count.max(scanned) >= limit) && rows.cursor().is_some();
         let token = json!(client.token().to_string());
-        out.line(&format!("],\"count\":{count},\"more\":{more},\"token\":{token}}}"))?;
+        out.line(&format!("],\"count\":{count},\"more\":{more}{range},\"token\":{token}}}"))?;
     }
     out.flush()?;
     if count == 0 && global.output == Output::Text {
@@ -131,7 +143,7 @@ async fn page_with_expiry(
     }
     *scanned += page.len() as u64;
     let keyspace = keyspace.with_pages();
-    let read = || keyspace.get_many(&page).consistency(global.consistency.into());
+    let read = || keyspace.get_many(&page).not_atomic().consistency(global.consistency.into());
     let rows = match read().with_expiry().await {
         // The first release does not support expiry.
         Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {

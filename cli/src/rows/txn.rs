@@ -3,14 +3,15 @@
 use crate::args::{Global, Output};
 use crate::connection::{connect, with_cause};
 use crate::load::text_input;
-use crate::rows::row_format::{decode_field, decode_value, lookup_json, raw_value};
+use crate::rows::row_format::{decode_field, decode_value, lookup_json, raw_value, row_json};
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, after_write};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use shkv_client::{Check, Committed, Keyspace, Token, Txn};
+use shkv_client::{Check, Committed, Error, Keyspace, RangeCheck, Token, Txn, WrittenRow};
 use shkv_server::nullable::{Nullable, null_condition};
+use shkv_server::range_token;
 use std::borrow::Cow;
 use std::io::Read;
 
@@ -24,6 +25,8 @@ enum OpKind {
     Put,
     Delete,
     Read,
+    Add,
+    Append,
 }
 
 /// An operation as it is written in the input.
@@ -39,6 +42,10 @@ struct OpInput<'a> {
     value: Option<&'a RawValue>,
     #[serde(borrow, default)]
     value_b64: Option<Cow<'a, str>>,
+    #[serde(default)]
+    by: Option<i64>,
+    #[serde(borrow, default)]
+    range: Option<Cow<'a, str>>,
     #[serde(default)]
     if_absent: Nullable<bool>,
     #[serde(default)]
@@ -57,7 +64,10 @@ struct ParsedOp {
     kind: OpKind,
     key: Vec<u8>,
     value: Vec<u8>,
+    by: i64,
     check: Check,
+    /// Set in the check of a range, which has no key.
+    range: Option<RangeCheck>,
 }
 
 /// Runs the command `txn`.
@@ -69,34 +79,62 @@ pub async fn run(global: &Global) -> Result<Outcome, CliError> {
     if input.len() as u64 > INPUT_BYTES_MAX {
         return Err(CliError::Usage(format!("the operations take more than {INPUT_BYTES_MAX} bytes of JSON")));
     }
-    let ops = parse(&input).map_err(CliError::Usage)?;
+    let ops = parse(&input, &global.keyspace).map_err(CliError::Usage)?;
     let (client, keyspace) = connect(global).await?;
     let reads: Vec<Vec<u8>> = ops.iter().filter(|op| op.kind == OpKind::Read).map(|op| op.key.clone()).collect();
-    let writes = ops.iter().any(|op| matches!(op.kind, OpKind::Put | OpKind::Delete));
-    let done = with_cause(&client, global, None, build_txn(&keyspace, ops).commit().await).await?;
+    let is_range: Vec<bool> = ops.iter().map(|op| op.range.is_some()).collect();
+    let (done, written) = match build_txn(&keyspace, ops).commit_with_writes().await {
+        Err(Error::Condition { operation, .. }) if is_range.get(operation as usize) == Some(&true) => {
+            return Err(CliError::RangeChanged(operation));
+        }
+        result => with_cause(&client, global, None, result).await?,
+    };
     let found = done.rows.iter().flatten().count();
     let text = format!("{} removed, {found} of {} found", done.removed, reads.len());
-    let printed = print(global.output, &text, &done, &reads, &client.token());
-    if writes { after_write(&text, printed) } else { printed }
+    let printed = print(global.output, &text, &done, &reads, &written, &client.token());
+    if written.is_empty() { printed } else { after_write(&text, printed) }
 }
 
-fn print(format: Output, text: &str, done: &Committed, reads: &[Vec<u8>], token: &Token) -> Result<Outcome, CliError> {
+fn print(
+    format: Output,
+    text: &str,
+    done: &Committed,
+    reads: &[Vec<u8>],
+    written: &[WrittenRow],
+    token: &Token,
+) -> Result<Outcome, CliError> {
     let mut out = Out::new();
     match format {
         Output::Text => {
             for row in done.rows.iter().flatten() {
                 out.row(&row.key, Some(&row.value), row.version)?;
             }
+            for (row, sum) in written.iter().filter_map(|row| Some((row, row.sum?))) {
+                out.row(&row.key, Some(sum.to_string().as_bytes()), row.version.unwrap_or(0))?;
+            }
             out.line(&format!("done, {text}"))?;
         }
         Output::Json | Output::Jsonl => {
             let mut json = result_json(done, reads);
+            json["written"] = written.iter().map(written_json).collect();
             json["token"] = json!(token.to_string());
             out.json_line(&json)?;
         }
     }
     out.flush()?;
     Ok(Outcome::Done)
+}
+
+fn written_json(row: &WrittenRow) -> Value {
+    let mut json = json!(row_json(&row.key, None, 0));
+    json["version"] = json!(row.version);
+    if let Some(sum) = row.sum {
+        json["sum"] = json!(sum);
+    }
+    if let Some(length) = row.length {
+        json["length"] = json!(length);
+    }
+    json
 }
 
 fn result_json(done: &Committed, reads: &[Vec<u8>]) -> Value {
@@ -110,7 +148,12 @@ fn result_json(done: &Committed, reads: &[Vec<u8>]) -> Value {
 
 fn build_txn(keyspace: &Keyspace, ops: Vec<ParsedOp>) -> Txn {
     ops.into_iter().fold(keyspace.txn(), |txn, op| match op.kind {
-        OpKind::Check => txn.check(op.key, op.check),
+        OpKind::Check => match op.range {
+            Some(range) => txn.check_range(range),
+            None => txn.check(op.key, op.check),
+        },
+        OpKind::Add => txn.add_if(op.key, op.by, op.check),
+        OpKind::Append => txn.append_if(op.key, op.value, op.check),
         OpKind::Put => txn.put_if(op.key, op.value, op.check),
         OpKind::Delete => txn.delete_if(op.key, op.check),
         OpKind::Read => txn.read(op.key),
@@ -118,25 +161,34 @@ fn build_txn(keyspace: &Keyspace, ops: Vec<ParsedOp>) -> Txn {
 }
 
 /// Parses the operations. Error messages contain the index of the invalid operation.
-fn parse(input: &[u8]) -> Result<Vec<ParsedOp>, String> {
+fn parse(input: &[u8], keyspace: &str) -> Result<Vec<ParsedOp>, String> {
     let items: Vec<&RawValue> = serde_json::from_slice(input).map_err(|error| {
         format!("standard input is not a list of operations in JSON: {error}; see `shkv txn --help`")
     })?;
     let op = |(at, item): (usize, &&RawValue)| {
-        let op = serde_json::from_str::<OpInput<'_>>(item.get()).map_err(|error| error.to_string()).and_then(parse_op);
+        let op = serde_json::from_str::<OpInput<'_>>(item.get())
+            .map_err(|error| error.to_string())
+            .and_then(|op| parse_op(op, keyspace));
         op.map_err(|reason| format!("operation {at}: {reason}"))
     };
     items.iter().enumerate().map(op).collect()
 }
 
-fn parse_op(input: OpInput<'_>) -> Result<ParsedOp, String> {
+fn parse_op(input: OpInput<'_>, keyspace: &str) -> Result<ParsedOp, String> {
     let kind = input.op;
-    let key = decode_field("key", input.key, input.key_b64)?;
-    let is_value = |value: &&RawValue| kind == OpKind::Put || value.get() != "null";
-    let value = match (kind, input.value.filter(is_value), input.value_b64) {
-        (OpKind::Put, json, base64) => decode_value("value", json, base64)?,
-        (_, None, None) => Vec::new(),
-        (_, _, _) => return Err("only a put has a value".into()),
+    let range = input.range.map(|text| range_token::decode(keyspace, &text)).transpose()?;
+    let has_key = input.key.is_some() || input.key_b64.is_some();
+    let key = if range.is_some() { Vec::new() } else { decode_field("key", input.key, input.key_b64)? };
+    let has_value = matches!(kind, OpKind::Put | OpKind::Append);
+    let value = match (has_value, input.value.filter(|value| has_value || value.get() != "null"), input.value_b64) {
+        (true, json, base64) => decode_value("value", json, base64)?,
+        (false, None, None) => Vec::new(),
+        (false, _, _) => return Err("only a put or an append has a value".into()),
+    };
+    let by = match (kind, input.by) {
+        (OpKind::Add, by) => by.ok_or("an add needs \"by\", the integer to add")?,
+        (_, None) => 0,
+        (_, Some(_)) => return Err("only an add has \"by\"".into()),
     };
     let null_condition = null_condition(&[
         ("if_version", input.if_version.is_null()),
@@ -154,6 +206,12 @@ fn parse_op(input: OpInput<'_>) -> Result<ParsedOp, String> {
     if if_value.is_some() || if_value_b64.is_some() {
         checks.push(Check::Value(decode_value("if_value", if_value, if_value_b64)?.into()));
     }
+    if range.is_some() {
+        if kind != OpKind::Check || has_key || !checks.is_empty() {
+            return Err("only a check without a key and without a condition has a range".into());
+        }
+        return Ok(ParsedOp { kind, key, value, by, check: Check::Always, range });
+    }
     if let Some(text) = null_condition.filter(|_| checks.is_empty() && kind != OpKind::Read) {
         return Err(text);
     }
@@ -162,10 +220,10 @@ fn parse_op(input: OpInput<'_>) -> Result<ParsedOp, String> {
         (OpKind::Check, None, _) => {
             return Err("a check needs a condition: if_absent, if_present, if_version, if_value".into());
         }
-        (OpKind::Read, Some(_), _) => return Err("a read takes no condition; use a check of another key".into()),
+        (OpKind::Read, Some(_), _) => return Err("a read takes no condition; add a check".into()),
         (_, check, _) => check.unwrap_or_default(),
     };
-    Ok(ParsedOp { kind, key, value, check })
+    Ok(ParsedOp { kind, key, value, by, check, range })
 }
 
 #[cfg(test)]
@@ -173,14 +231,18 @@ mod tests {
     use super::*;
     use crate::args::TXN_HELP;
 
+    fn parse(input: &[u8]) -> Result<Vec<ParsedOp>, String> {
+        super::parse(input, "default")
+    }
+
     #[test]
     fn help_example_of_txn_parses() {
         let example = &TXN_HELP[TXN_HELP.find('[').unwrap()..=TXN_HELP.find(']').unwrap()];
         let ops = parse(example.as_bytes()).unwrap();
         let kinds: Vec<OpKind> = ops.iter().map(|op| op.kind).collect();
-        assert_eq!(kinds, [OpKind::Check, OpKind::Put, OpKind::Delete, OpKind::Read]);
+        assert_eq!(kinds, [OpKind::Check, OpKind::Put, OpKind::Delete, OpKind::Read, OpKind::Add, OpKind::Append]);
         let checks: Vec<&Check> = ops.iter().map(|op| &op.check).collect();
-        assert_eq!(checks, [&Check::Value("1".into()), &Check::Absent, &Check::Version(7), &Check::Always]);
+        assert_eq!(checks[..4], [&Check::Value("1".into()), &Check::Absent, &Check::Version(7), &Check::Always]);
         assert_eq!((&ops[1].key[..], &ops[1].value[..]), (&b"b"[..], &b"2"[..]));
         let bytes = parse(br#"[{"op":"put","key_b64":"/w==","value_b64":"/g==","if_value_b64":"/Q=="}]"#).unwrap();
         assert_eq!((&bytes[0].key[..], &bytes[0].value[..]), (&[0xff][..], &[0xfe][..]));
@@ -204,6 +266,10 @@ mod tests {
             (r#"[{"op":"check","key":"a"}]"#, "operation 0: a check needs"),
             (r#"[{"op":"read","key":"a","if_absent":true}]"#, "operation 0: a read takes no condition"),
             (r#"[{"op":"delete","key":"a","if_absent":true,"if_version":1}]"#, "operation 0: more than one"),
+            (r#"[{"op":"add","key":"a"}]"#, "operation 0: an add needs"),
+            (r#"[{"op":"put","key":"a","value":"1","by":1}]"#, "operation 0: only an add"),
+            (r#"[{"op":"check","range":"a"}]"#, "operation 0: an invalid range"),
+            (r#"[{"op":"delete","range":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"}]"#, "operation 0: only a check"),
             (r#"[{"op":"read"}]"#, "operation 0: neither key"),
             (r#"[{"op":"read","key":"a","colour":"red"}]"#, "operation 0: unknown field `colour`"),
             (r#"[{"op":"put","key":"a","value":null}]"#, "operation 0: value is null"),

@@ -40,6 +40,8 @@ pub enum Outcome {
 pub enum CliError {
     /// An error of the client library.
     Client(Error),
+    /// The range that the operation with this index checks has changed.
+    RangeChanged(u32),
     /// No server accepts connections at any of the addresses.
     NoServer(String),
     /// The arguments or the input are invalid.
@@ -97,7 +99,7 @@ impl CliError {
         match self {
             Self::AtLine(_, error) => error.exit_code(),
             Self::Client(Error::Refused { .. }) | Self::Usage(_) | Self::Failed(_) | Self::Output(_) => EXIT_REFUSED,
-            Self::Client(Error::Condition { .. }) => EXIT_CONDITION,
+            Self::Client(Error::Condition { .. }) | Self::RangeChanged(_) => EXIT_CONDITION,
             Self::Client(Error::Unavailable { .. }) | Self::NoServer(_) | Self::Unavailable(_) | Self::Stopped(_) => {
                 EXIT_UNAVAILABLE
             }
@@ -110,7 +112,7 @@ impl CliError {
         match self {
             Self::AtLine(_, error) => error.kind(),
             Self::Client(Error::Refused { .. }) => "refused",
-            Self::Client(Error::Condition { .. }) => "condition",
+            Self::Client(Error::Condition { .. }) | Self::RangeChanged(_) => "condition",
             Self::Client(Error::Unavailable { .. }) | Self::NoServer(_) | Self::Unavailable(_) => "unavailable",
             Self::Client(Error::Unknown { .. }) | Self::InProgress(_) => "unknown",
             Self::Usage(_) => "usage",
@@ -126,6 +128,9 @@ impl CliError {
         match self {
             Self::AtLine(number, error) => format!("line {number}: {}", error.text()),
             Self::Client(error) => error.to_string(),
+            Self::RangeChanged(operation) => {
+                format!("operation {operation}: {}", shkv_server::range_token::RANGE_CHANGED)
+            }
             Self::NoServer(text) => text.clone(),
             Self::Usage(text)
             | Self::Failed(text)
@@ -147,6 +152,7 @@ impl CliError {
             }
             Self::Client(error) => error.code().map(code_name),
             Self::NoServer(_)
+            | Self::RangeChanged(_)
             | Self::Usage(_)
             | Self::Failed(_)
             | Self::Unavailable(_)
@@ -160,6 +166,10 @@ impl CliError {
         if let Self::Client(Error::Condition { operation, version }) = self {
             json["error"]["operation"] = json!(operation);
             json["error"]["version"] = json!(version);
+        }
+        if let Self::RangeChanged(operation) = self {
+            json["error"]["operation"] = json!(operation);
+            json["error"]["version"] = Value::Null;
         }
         json
     }

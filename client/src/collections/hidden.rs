@@ -2,12 +2,13 @@
 
 use super::whole::Root;
 use bytes::Bytes;
+use shkv_proto::keys::PAGE_ROWS;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
 
 /// First key of the range, inclusive: the prefix of the rows that name owners.
-pub(crate) const START: &[u8] = b"\xff\xffshkvo";
+pub(crate) const START: &[u8] = PAGE_ROWS.start;
 /// End of the range, exclusive: the key after the prefix of pages.
-pub(crate) const END: &[u8] = b"\xff\xffshkvq";
+pub(crate) const END: &[u8] = PAGE_ROWS.end;
 /// The prefix of all internal rows of the Redis front end, and the key after it.
 const INTERNAL: [&[u8]; 2] = [super::page::HIDDEN_PREFIX, b"\xff\xffshkw"];
 

@@ -374,7 +374,7 @@ impl Connection {
     }
 
     /// Returns the whole value of a root that a row had at the revision `version`.
-    async fn exact_value(
+    pub(crate) async fn exact_value(
         &self,
         (keyspace, key): (KeyspaceId, &[u8]),
         root: &Root,

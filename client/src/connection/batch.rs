@@ -2,7 +2,10 @@
 
 use super::{Connection, Request, RequestOptions, RequestTarget, Response, StoredRow};
 use crate::check::Check;
+use crate::collections::encoding::MARK;
 use crate::collections::hidden::check_write;
+use crate::range_check::RangeCheck;
+use crate::txn::WrittenRow;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_proto::codec;
@@ -10,7 +13,7 @@ use shkv_proto::message::{Batch, BatchDone, BatchOp, Expiry, Failure};
 use shkv_proto::{KeyspaceId, Kind, ShardId};
 use std::collections::BTreeMap;
 
-/// An operation of a batch. The keys of a batch must differ.
+/// An operation of a batch. A batch may write a key only once.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "the names of the fields say everything")]
 pub enum Op {
@@ -24,35 +27,46 @@ pub enum Op {
     Check { key: Bytes, condition: Check },
     /// Returns the row as it was before the batch.
     Read { key: Bytes },
+    /// Adds to the integer in a row. Returns a row whose value is the sum.
+    Add { key: Bytes, by: i64, condition: Check },
+    /// Appends to the value of a row. Returns a row whose value is the new length.
+    Append { key: Bytes, value: Bytes, condition: Check },
+    /// Changes nothing; the batch is applied only if the range has the expected rows.
+    CheckRange(RangeCheck),
 }
 
 impl Op {
-    /// Returns the key.
+    /// Returns the key, or the start of a range.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put { key, .. }
             | Self::PutUntil { key, .. }
             | Self::Delete { key, .. }
             | Self::Check { key, .. }
+            | Self::Add { key, .. }
+            | Self::Append { key, .. }
             | Self::Read { key } => key,
+            Self::CheckRange(check) => &check.start,
         }
     }
 
     /// Returns whether the response to the batch contains a row for this operation.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Read { .. })
+        self.borrowed(false).has_result()
     }
 
     /// Returns whether the operation may change a row.
     pub fn is_write(&self) -> bool {
-        matches!(self, Self::Put { .. } | Self::PutUntil { .. } | Self::Delete { .. })
+        self.borrowed(false).is_write()
     }
 
     /// Returns the value that the operation writes, if any.
     pub(crate) fn value(&self) -> Option<&Bytes> {
         match self {
-            Self::Put { value, .. } | Self::PutUntil { value, .. } => Some(value),
-            Self::Delete { .. } | Self::Check { .. } | Self::Read { .. } => None,
+            Self::Put { value, .. } | Self::PutUntil { value, .. } | Self::Append { value, .. } => Some(value),
+            Self::Delete { .. } | Self::Check { .. } | Self::Read { .. } | Self::Add { .. } | Self::CheckRange(_) => {
+                None
+            }
         }
     }
 
@@ -62,12 +76,14 @@ impl Op {
             Self::Put { condition, .. }
             | Self::PutUntil { condition, .. }
             | Self::Delete { condition, .. }
+            | Self::Add { condition, .. }
+            | Self::Append { condition, .. }
             | Self::Check { condition, .. } => condition,
-            Self::Read { .. } => &Check::Always,
+            Self::Read { .. } | Self::CheckRange(_) => &Check::Always,
         }
     }
 
-    fn borrowed(&self) -> BatchOp<'_> {
+    fn borrowed(&self, hides_pages: bool) -> BatchOp<'_> {
         match self {
             Self::Put { key, value, condition } => {
                 BatchOp::Put { key, value_bytes: value.len() as u32, condition: condition.condition() }
@@ -81,6 +97,14 @@ impl Op {
             Self::Delete { key, condition } => BatchOp::Delete { key, condition: condition.condition() },
             Self::Check { key, condition } => BatchOp::Check { key, condition: condition.condition() },
             Self::Read { key } => BatchOp::Read { key },
+            Self::Add { key, by, condition } => BatchOp::Add { key, by: *by, condition: condition.condition() },
+            Self::Append { key, value, condition } => BatchOp::Append {
+                key,
+                value_bytes: value.len() as u32,
+                condition: condition.condition(),
+                refused_prefix: if hides_pages { &MARK[..] } else { &[] },
+            },
+            Self::CheckRange(check) => BatchOp::CheckRange { range: check.span(hides_pages), rows: check.rows },
         }
     }
 }
@@ -92,7 +116,7 @@ pub struct BatchOutcome {
     pub removed: u32,
     /// The participating shards, each with its revision after the batch.
     pub revisions: Vec<(ShardId, u64)>,
-    /// The results of the reads, in the order of the operations.
+    /// The results of the reads, adds and appends, in the order of the operations.
     pub rows: Vec<Option<StoredRow>>,
 }
 
@@ -106,7 +130,8 @@ impl Connection {
         options: &RequestOptions,
     ) -> Result<BatchOutcome, Failure> {
         if options.hides_pages {
-            ops.iter().try_for_each(|op| op.value().map_or(Ok(()), |value| check_write(op.key(), value)))?;
+            let mut writes = ops.iter().filter(|op| op.is_write() && !matches!(op, Op::Delete { .. }));
+            writes.try_for_each(|op| check_write(op.key(), op.value().unwrap_or(&Bytes::new())))?;
         }
         let mut outcome = self.batch_stored(keyspace, ops, options).await?;
         if options.hides_pages && outcome.rows.iter().flatten().any(StoredRow::is_root) {
@@ -122,18 +147,56 @@ impl Connection {
         ops: &[Op],
         options: &RequestOptions,
     ) -> Result<BatchOutcome, Failure> {
-        let head = |_, id| codec::encode(&Batch { keyspace, ops: ops.iter().map(Op::borrowed).collect(), id });
-        let mut request = Request::new(Kind::Batch, keyspace, RequestTarget::Ops(ops), &head);
-        if ops.iter().any(|op| matches!(op, Op::PutUntil { .. })) {
-            request.level = Kind::Change.since();
-        }
+        let borrowed: Vec<BatchOp<'_>> = ops.iter().map(|op| op.borrowed(options.hides_pages)).collect();
+        let head = |_, id| codec::encode(&Batch { keyspace, ops: borrowed.clone(), id });
+        let mut request = Request::new(Kind::Batch, keyspace, RequestTarget::Ops(&borrowed), &head);
+        request.level = borrowed.iter().map(BatchOp::since).fold(request.level, u32::max);
         request.tail = concatenate_values(ops);
-        let Response { head, tail, .. }: Response<BatchDone> = self.call(&request, options).await?;
+        let Response { head, tail, .. }: Response<BatchDone> =
+            self.call(&request, options).await.map_err(explain_refused_prefix)?;
         head.revisions.iter().for_each(|(shard, revision)| self.observe(*shard, *revision));
         let rows = rows_of(&head, tail).filter(|rows| rows.len() == ops.iter().filter(|op| op.is_read()).count());
         let text = "the transaction was committed, but the response does not match its reads";
         let rows = rows.ok_or_else(|| Failure::unknown(text))?;
         Ok(BatchOutcome { removed: head.removed, revisions: head.revisions, rows })
+    }
+
+    /// Returns the result of each write of a batch that was applied, in order.
+    ///
+    /// Each write takes the next revision of its shard, so the versions follow from the revisions after the batch. Only from level 4 on
+    /// is that certain for other shards than the coordinator's, which `trusts_participants` states.
+    #[must_use]
+    pub fn written_rows(
+        &self,
+        keyspace: KeyspaceId,
+        ops: &[Op],
+        outcome: &BatchOutcome,
+        trusts_participants: bool,
+    ) -> Vec<WrittenRow> {
+        let revisions = outcome.revisions.iter().take(if trusts_participants { usize::MAX } else { 1 });
+        let mut revisions: BTreeMap<ShardId, u64> = revisions.copied().collect();
+        let mut results = outcome.rows.iter().rev();
+        let mut written = Vec::new();
+        self.with_routes(|routes| {
+            for op in ops.iter().rev() {
+                let result = op.is_read().then(|| results.next()?.as_ref()).flatten();
+                if !op.is_write() {
+                    continue;
+                }
+                // After a reshard the map may have another shard for the key. That shard has no revision here.
+                let revision = routes.shard_of(keyspace, op.key()).and_then(|shard| revisions.get_mut(&shard.id));
+                let version = revision.filter(|revision| **revision > 0).map(|revision| {
+                    *revision -= 1;
+                    *revision + 1
+                });
+                let number = result.and_then(|row| std::str::from_utf8(&row.value).ok()?.parse::<i64>().ok());
+                let sum = number.filter(|_| matches!(op, Op::Add { .. }));
+                let length = number.filter(|_| sum.is_none()).map(i64::unsigned_abs);
+                written.push(WrittenRow { key: op.key().clone(), version, sum, length });
+            }
+        });
+        written.reverse();
+        written
     }
 
     /// Deletes rows with one batch per shard, and adds the number of rows that existed to `removed`, even if some batches fail.
@@ -166,6 +229,16 @@ impl Connection {
     }
 }
 
+/// Replaces the text with which a shard refuses an append to a Redis collection.
+pub(super) fn explain_refused_prefix(failure: Failure) -> Failure {
+    match failure {
+        Failure::Refusal { code, text } if text.contains(&format!("begins with \"{}\"", MARK.escape_ascii())) => {
+            Failure::refusal(code, "the row is a Redis collection, which this would corrupt; use Redis commands")
+        }
+        failure => failure,
+    }
+}
+
 /// Concatenates the values of all puts. A single value is not copied.
 fn concatenate_values(ops: &[Op]) -> Bytes {
     let values: Vec<&Bytes> = ops.iter().filter_map(Op::value).collect();
@@ -176,7 +249,7 @@ fn concatenate_values(ops: &[Op]) -> Bytes {
 }
 
 /// Returns the rows that a batch has read, or `None` if `values` does not have their length.
-fn rows_of(done: &BatchDone, mut values: Bytes) -> Option<Vec<Option<StoredRow>>> {
+pub(super) fn rows_of(done: &BatchDone, mut values: Bytes) -> Option<Vec<Option<StoredRow>>> {
     let mut rows = Vec::with_capacity(done.rows.len());
     for row in &done.rows {
         rows.push(match row {

@@ -5,6 +5,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
+mod atomic_keys;
+mod atomic_range;
 mod batch;
 mod get_many;
 mod in_process;
@@ -12,7 +14,9 @@ mod network;
 mod point;
 mod range;
 mod request;
+mod validate;
 
+pub use atomic_range::{ATOMIC_RANGE_BYTES_MAX, FirstRows};
 pub use batch::{BatchOutcome, Op, add_failure};
 pub use point::{ChangeOutcome, RowRead, StoredRow, WriteOutcome};
 pub use range::RemovedRows;

@@ -123,8 +123,10 @@ async fn check_level(link: &Link, level: u32, until: Instant) -> Result<(), Fail
 fn locate(inner: &Inner, view: &View, request: &Request<'_>) -> Result<ShardId, Failure> {
     let shard = request.shard(&view.routes).ok_or_else(|| inner.dropped_keyspace(request.keyspace))?;
     if matches!(request.target, RequestTarget::Shard(_)) && shard != ShardId::UNROUTED {
-        // After a reshard, the old shards stay in the map for a while. They serve scans and watches, but not `GetMany`.
-        let serves = |info: &ShardInfo| request.kind != Kind::GetMany || info.keyspace == request.keyspace;
+        // After a reshard, the old shards stay in the map for a while. They serve scans and watches, but not `GetMany` and `Validate`.
+        let serves = |info: &ShardInfo| {
+            !matches!(request.kind, Kind::GetMany | Kind::Validate) || info.keyspace == request.keyspace
+        };
         if !view.routes.map().shard(shard).is_some_and(serves) {
             let text = format!("shard {shard} was replaced or removed; send the request again");
             return Err(Failure::Busy { retry_after_ms: 0, text });

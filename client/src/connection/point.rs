@@ -207,16 +207,8 @@ impl Connection {
         let tail = if is_guarded { [&MARK[..], values].concat().into() } else { values.clone() };
         let request = Request { tail, ..Request::new(Kind::Change, keyspace, RequestTarget::Key(key), &head) };
         let response = self.call(&request, options).await;
-        let Response { head: mut done, tail, shard }: Response<ChangeDone> =
-            response.map_err(|failure| match failure {
-                Failure::Refusal { code, text } if is_guarded && text.contains(&MARK.escape_ascii().to_string()) => {
-                    Failure::refusal(
-                        code,
-                        "the row is a Redis collection, which this would corrupt; use Redis commands",
-                    )
-                }
-                failure => failure,
-            })?;
+        let Response { head: mut done, tail, shard }: Response<ChangeDone> = response
+            .map_err(|failure| if is_guarded { super::batch::explain_refused_prefix(failure) } else { failure })?;
         done.results.drain(..done.results.len().min(is_guarded.into()));
         self.observe(shard, done.revision);
         let reads = ops.iter().zip(&done.results).filter(|(op, _)| **op == ChangeOp::Read);

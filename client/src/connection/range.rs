@@ -42,7 +42,17 @@ pub(crate) fn check_progress(scan: &Scan, next: Option<&Vec<u8>>) -> Result<(), 
 impl Connection {
     /// Reads one page of a range, from one shard or the whole keyspace. The consistency is that of `options`.
     pub async fn scan(&self, scan: &Scan, shard: Option<ShardId>, options: &RequestOptions) -> Result<Page, Failure> {
-        let mut page = self.scan_stored(scan, shard, options).await?;
+        let page = self.scan_stored(scan, shard, options).await?;
+        self.visible_page(scan, page, options).await
+    }
+
+    /// Converts a page of stored rows to the rows that the caller sees.
+    pub(super) async fn visible_page(
+        &self,
+        scan: &Scan,
+        mut page: Page,
+        options: &RequestOptions,
+    ) -> Result<Page, Failure> {
         if options.hides_pages && hidden::are_skipped(&scan.start, scan.end.as_deref()) {
             page.rows.retain(|row| !hidden::is_page_row(&row.key));
             page.next = page.next.and_then(|next| hidden::cursor_past(scan, next));

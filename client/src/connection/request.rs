@@ -1,11 +1,10 @@
 //! A request that can be sent several times: its shard and its frame are determined again for each attempt. Pure.
 
-use super::Op;
 use crate::token::Consistency;
 use bytes::Bytes;
 use shkv_proto::codec::CodecError;
 use shkv_proto::limits::BATCH_BYTES_MAX;
-use shkv_proto::message::{self, Failure, RefusalCode, Scan, WriteId};
+use shkv_proto::message::{self, BatchOp, Failure, RefusalCode, Scan, WriteId};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, ShardId};
 
@@ -28,8 +27,8 @@ pub(crate) struct Request<'a> {
 pub(crate) enum RequestTarget<'a> {
     /// The shard with this key.
     Key(&'a [u8]),
-    /// The lowest-numbered of the shards with the keys of these operations.
-    Ops(&'a [Op]),
+    /// The lowest-numbered of the shards that these operations involve.
+    Ops(&'a [BatchOp<'a>]),
     /// The shard with this range. If it spans several shards, a balancer merges them.
     Range(&'a Scan),
     /// This shard. With [`ShardId::UNROUTED`], a balancer selects the shards of a range.
@@ -52,14 +51,8 @@ impl<'a> Request<'a> {
         let shard_of = |key: &[u8]| routes.shard_of(self.keyspace, key).map(|shard| shard.id);
         match self.target {
             RequestTarget::Key(key) => shard_of(key),
-            RequestTarget::Ops(ops) => {
-                let mut lowest = None;
-                for op in ops {
-                    let shard = shard_of(op.key())?;
-                    lowest = Some(lowest.map_or(shard, |lowest: ShardId| lowest.min(shard)));
-                }
-                Some(lowest.unwrap_or(ShardId::UNROUTED))
-            }
+            RequestTarget::Ops([]) => Some(ShardId::UNROUTED),
+            RequestTarget::Ops(ops) => message::coordinating_shard(routes, self.keyspace, ops),
             RequestTarget::Range(scan) => match scan.shards(routes.map())?[..] {
                 [only] => Some(only),
                 _ => Some(ShardId::UNROUTED),

@@ -265,8 +265,8 @@ impl Fake {
                 *revision += 1;
                 u32::from(rows.remove(key).is_some())
             }
-            BatchOp::PutUntil { .. } => unreachable!("no test sends PutUntil"),
             BatchOp::Check { .. } | BatchOp::Read { .. } => 0,
+            other => unreachable!("no test sends {other:?}"),
         }
     }
 

@@ -75,11 +75,7 @@ impl RowChange {
                 Ok(i64::from(existed))
             }
             ChangeOp::Add { by } => {
-                let sum = self.value.as_deref().map_or(Ok(0), number)?.checked_add(by);
-                let sum = sum.ok_or_else(|| {
-                    let text = format!("the sum would be beyond {} or {}; nothing was added", i64::MIN, i64::MAX);
-                    Failure::refusal(RefusalCode::Conflict, text)
-                })?;
+                let sum = sum_of(self.value.as_deref(), by)?;
                 self.set(sum.to_string().into());
                 Ok(sum)
             }
@@ -137,7 +133,15 @@ impl RowChange {
     }
 }
 
-fn too_large(length: usize) -> Failure {
+/// Adds to a value that is an integer. A missing value counts as 0.
+pub(super) fn sum_of(value: Option<&[u8]>, by: i64) -> Result<i64, Failure> {
+    value.map_or(Ok(0), number)?.checked_add(by).ok_or_else(|| {
+        let text = format!("the sum would be beyond {} or {}; nothing was added", i64::MIN, i64::MAX);
+        Failure::refusal(RefusalCode::Conflict, text)
+    })
+}
+
+pub(super) fn too_large(length: usize) -> Failure {
     let text = format!("the value would be {length} bytes; the limit is {VALUE_BYTES_MAX}");
     Failure::refusal(RefusalCode::ValueTooLarge, text)
 }
@@ -161,7 +165,7 @@ impl AppliedWrite<'_> {
         if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Change) {
             return Ok(earlier);
         }
-        if let Some(by) = self.view.state.locks.holder(key) {
+        if let Some(by) = self.view.state.locks.write_blocker(key) {
             return Ok(Err(self.locked(by, WriteKind::Change, head, tail)));
         }
         let now = self.view.state.clock_ms;

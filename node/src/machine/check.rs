@@ -5,9 +5,10 @@ use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
 use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{
-    BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX, KEY_BYTES_MAX, LARGE_BATCH_BYTES_MAX,
-    LARGE_BATCH_LEVEL, LARGE_BATCH_OPS_MAX, VALUE_BYTES_MAX,
+    ATOMIC_READS_LEVEL, BATCH_BYTES_MAX, BATCH_OPS_MAX, BATCH_RANGES_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX,
+    KEY_BYTES_MAX, LARGE_BATCH_BYTES_MAX, LARGE_BATCH_LEVEL, LARGE_BATCH_OPS_MAX, RANGE_ROWS_MAX, VALUE_BYTES_MAX,
 };
+use shkv_proto::map::Part;
 use shkv_proto::message::{
     Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Fence, Finish, Prepare, REVISION_JUMP_MAX,
     RefusalCode, Renumber, Restore, Write, WriteId,
@@ -25,6 +26,8 @@ pub enum WriteScope {
     OneShard,
     /// Some keys are in other shards, so the batch needs two-phase commit.
     SeveralShards,
+    /// The write has ranges of this keyspace, so it depends on the shard's part: see [`scope_with_ranges`].
+    WithRanges(KeyspaceId),
 }
 
 /// The limits of a batch, or of its part in one shard.
@@ -33,12 +36,14 @@ struct BatchLimits {
     ops_max: usize,
     /// Head and tail together.
     bytes_max: usize,
+    /// Whether the operations of [`ATOMIC_READS_LEVEL`] are allowed, and a key may occur in several operations.
+    allows_ranges: bool,
 }
 
 impl BatchLimits {
     /// Returns the limits that every feature level has, for this many bytes of keys and values.
     fn with_bytes(bytes_max: usize) -> Self {
-        Self { ops_max: BATCH_OPS_MAX, bytes_max: bytes_max + BATCH_OPS_MAX * 64 }
+        Self { ops_max: BATCH_OPS_MAX, bytes_max: bytes_max + BATCH_OPS_MAX * 64, allows_ranges: false }
     }
 
     /// Returns these limits if the feature level allows large batches.
@@ -76,8 +81,15 @@ pub fn check(
         WriteKind::Batch => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             check_id(batch.id.as_ref())?;
-            let limits = BatchLimits { ops_max: LARGE_BATCH_OPS_MAX, bytes_max: LARGE_BATCH_BYTES_MAX };
+            let limits = BatchLimits {
+                ops_max: LARGE_BATCH_OPS_MAX,
+                bytes_max: LARGE_BATCH_BYTES_MAX,
+                allows_ranges: level >= ATOMIC_READS_LEVEL,
+            };
             check_ops(&batch.ops, head.len(), tail.len(), limits.at_level(level))?;
+            if batch.ops.iter().any(|op| op.range().is_some()) {
+                return Ok(WriteScope::WithRanges(batch.keyspace));
+            }
             let remote_ops = batch.ops.iter().filter(|op| check_key_owner(batch.keyspace, op.key()).is_err()).count();
             if remote_ops == batch.ops.len() {
                 check_key_owner(batch.keyspace, batch.ops[0].key())?;
@@ -87,10 +99,16 @@ pub fn check(
         WriteKind::Prepare => {
             let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             // A larger part would wait for room in the table of locks forever.
-            let limits = BatchLimits { ops_max: LOCKED_KEYS_MAX, bytes_max: PREPARED_BYTES_MAX };
+            let limits = BatchLimits {
+                ops_max: LOCKED_KEYS_MAX,
+                bytes_max: PREPARED_BYTES_MAX,
+                allows_ranges: level >= ATOMIC_READS_LEVEL,
+            };
             check_ops(&prepare.ops, head.len(), tail.len(), limits.at_level(level))?;
-            prepare.ops.iter().try_for_each(|op| check_key_owner(prepare.keyspace, op.key()))?;
-            Ok(WriteScope::OneShard)
+            let mut key_ops = prepare.ops.iter().filter(|op| op.range().is_none());
+            key_ops.try_for_each(|op| check_key_owner(prepare.keyspace, op.key()))?;
+            let has_ranges = prepare.ops.iter().any(|op| op.range().is_some());
+            Ok(if has_ranges { WriteScope::WithRanges(prepare.keyspace) } else { WriteScope::OneShard })
         }
         WriteKind::FillRows => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
@@ -156,6 +174,27 @@ pub fn check(
     }
 }
 
+/// Returns the scope of a write that has passed [`check`] with [`WriteScope::WithRanges`], in a shard with this part.
+#[must_use]
+pub fn scope_with_ranges(kind: WriteKind, head: &[u8], part: &Part) -> WriteScope {
+    let is_local = |op: &BatchOp<'_>| op.range().map_or_else(|| part.contains(op.key()), |range| range.is_within(part));
+    if kind == WriteKind::Prepare
+        || codec::decode_borrowed::<Batch<'_>>(head).is_ok_and(|batch| batch.ops.iter().all(is_local))
+    {
+        WriteScope::OneShard
+    } else {
+        WriteScope::SeveralShards
+    }
+}
+
+/// Returns whether a write takes shared locks.
+#[must_use]
+pub fn takes_shared_locks(kind: WriteKind, head: &[u8]) -> bool {
+    let is_shared = |op: &BatchOp<'_>| op.range().is_some() || op.is_shared_read();
+    kind == WriteKind::Prepare
+        && codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| prepare.ops.iter().any(is_shared))
+}
+
 fn check_changes(ops: &[ChangeOp], tail_bytes: usize) -> Result<(), Failure> {
     if ops.is_empty() || ops.len() > CHANGE_OPS_MAX {
         let text = format!("{} changes of a row; 1 to {CHANGE_OPS_MAX} can be done in one step", ops.len());
@@ -183,7 +222,7 @@ fn check_expiry(expiry: Expiry) -> Result<(), Failure> {
 /// Returns whether a write may need more disk space, because it writes rows. Such writes are refused on a full disk.
 #[must_use]
 pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
-    let puts = |ops: &[BatchOp<'_>]| ops.iter().any(|op| op.value_bytes().is_some());
+    let puts = |ops: &[BatchOp<'_>]| ops.iter().any(|op| op.is_write() && !matches!(op, BatchOp::Delete { .. }));
     let grows = |op: &ChangeOp| !matches!(op, ChangeOp::Remove | ChangeOp::Read | ChangeOp::RefusePrefix { .. });
     match kind {
         WriteKind::Put | WriteKind::Decide | WriteKind::ReshardCopy => true,
@@ -211,7 +250,7 @@ pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
 }
 
 fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: BatchLimits) -> Result<(), Failure> {
-    let BatchLimits { ops_max, bytes_max } = limits;
+    let BatchLimits { ops_max, bytes_max, allows_ranges } = limits;
     if ops.is_empty() || ops.len() > ops_max || head_bytes + tail_bytes > bytes_max {
         return Err(Failure::refusal(
             RefusalCode::BatchLimits,
@@ -228,7 +267,21 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
             Failure::Refusal { code, text } => Failure::Refusal { code, text: format!("operation {at}: {text}") },
             other => other,
         };
-        check_key(op.key()).map_err(item)?;
+        if op.since() >= ATOMIC_READS_LEVEL && !allows_ranges {
+            let text = format!(
+                "ranges, add and append in a transaction need feature level {ATOMIC_READS_LEVEL} (see shkv cluster level)"
+            );
+            return Err(item(Failure::refusal(RefusalCode::Unsupported, text)));
+        }
+        if op.is_shared_read() != ops[0].is_shared_read() {
+            return Err(item(Failure::refusal(
+                RefusalCode::Malformed,
+                "shared reads cannot be combined with other operations",
+            )));
+        }
+        if op.range().is_none() {
+            check_key(op.key()).map_err(item)?;
+        }
         check_condition(op.condition()).map_err(item)?;
         if let Some(bytes) = op.value_bytes() {
             check_value(bytes).map_err(item)?;
@@ -238,10 +291,12 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
             check_expiry(*expiry).map_err(item)?;
         }
     }
-    if let Some((first, second)) = duplicate_key(ops) {
+    check_ranges(ops)?;
+    if let Some((first, second)) = duplicate_key(ops, |op| op.is_write() || !allows_ranges) {
+        let verb = if allows_ranges { "write" } else { "name" };
         return Err(Failure::refusal(
             RefusalCode::BatchLimits,
-            format!("operation {second} has the key of operation {first}; a batch may name a key only once"),
+            format!("operation {second} has the key of operation {first}; a batch may {verb} a key only once"),
         ));
     }
     if values != tail_bytes {
@@ -253,13 +308,49 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
     Ok(())
 }
 
-/// Returns the first two operations with the same key.
-fn duplicate_key(ops: &[BatchOp<'_>]) -> Option<(usize, usize)> {
+fn check_ranges(ops: &[BatchOp<'_>]) -> Result<(), Failure> {
+    let (mut ranges, mut rows) = (0, 0_usize);
+    for op in ops {
+        let (range, range_rows) = match *op {
+            BatchOp::CheckRange { range, rows } => (range, rows.rows),
+            BatchOp::ReadRange { range, rows_max, bytes_max, .. }
+                if rows_max > 0 && bytes_max as usize <= BATCH_BYTES_MAX =>
+            {
+                (range, rows_max)
+            }
+            BatchOp::ReadRange { .. } => {
+                let text =
+                    format!("a range is read with a limit of at least 1 row and at most {BATCH_BYTES_MAX} bytes");
+                return Err(Failure::refusal(RefusalCode::BatchLimits, text));
+            }
+            _ => continue,
+        };
+        // A bound may be one byte longer than a key: a zero byte is appended to continue after a key.
+        if range.start.len().max(range.end.map_or(0, <[u8]>::len)) > KEY_BYTES_MAX + 1 {
+            let text = format!("a bound of a range is longer than {KEY_BYTES_MAX} bytes");
+            return Err(Failure::refusal(RefusalCode::KeyTooLarge, text));
+        }
+        ranges += 1;
+        rows = rows.saturating_add(range_rows as usize);
+    }
+    if ranges > BATCH_RANGES_MAX || rows > RANGE_ROWS_MAX {
+        let text = format!(
+            "the transaction has {ranges} ranges with {rows} rows; the limits are {BATCH_RANGES_MAX} ranges and {RANGE_ROWS_MAX} rows"
+        );
+        return Err(Failure::refusal(RefusalCode::BatchLimits, text));
+    }
+    Ok(())
+}
+
+/// Returns the first two operations with the same key, among those that `counts` selects.
+fn duplicate_key(ops: &[BatchOp<'_>], counts: impl Fn(&BatchOp<'_>) -> bool) -> Option<(usize, usize)> {
     if ops.len() <= FEW_OPS {
-        let earlier = |at: usize| ops[..at].iter().position(|op| op.key() == ops[at].key());
+        let earlier =
+            |at: usize| ops[..at].iter().position(|op| op.key() == ops[at].key() && counts(op) && counts(&ops[at]));
         return (1..ops.len()).find_map(|at| Some((earlier(at)?, at)));
     }
-    let mut keys: Vec<(&[u8], usize)> = ops.iter().map(BatchOp::key).zip(0..).collect();
+    let mut keys: Vec<(&[u8], usize)> =
+        ops.iter().zip(0..).filter(|(op, _)| counts(op)).map(|(op, at)| (op.key(), at)).collect();
     keys.sort_unstable();
     let duplicates = keys.windows(2).filter(|pair| pair[0].0 == pair[1].0);
     duplicates.map(|pair| (pair[0].1, pair[1].1)).min_by_key(|(_, second)| *second)

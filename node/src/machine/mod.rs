@@ -5,8 +5,10 @@
 
 mod change;
 mod check;
+mod edits;
 mod fence;
 mod ops;
+mod ranges;
 mod reshard;
 mod restore;
 #[cfg(test)]
@@ -15,7 +17,7 @@ mod write_kind;
 
 pub use crate::rows::items::BadEntry;
 pub use change::{Expire, depends_on_clock};
-pub use check::{WriteScope, check, check_key, needs_disk_space};
+pub use check::{WriteScope, check, check_key, needs_disk_space, scope_with_ranges, takes_shared_locks};
 pub use ops::check_read_bytes;
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
 pub use restore::being_restored;
@@ -29,6 +31,7 @@ use crate::rows::write_outcomes::{Outcome, WriteStatus};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::{BufMut, Bytes, BytesMut};
+use ops::ReadContext;
 use serde::{Deserialize, Serialize};
 use shkv_proto::ShardId;
 use shkv_proto::codec;
@@ -50,7 +53,7 @@ const ENTRIES_BYTES: usize = 16 << 10;
 pub struct Decide<'a> {
     /// The transaction.
     pub txn: TxnId,
-    /// The operations on the coordinator's shard.
+    /// The operations on the coordinator's shard. A checked range expects the rows that the other participants do not have.
     #[serde(borrow)]
     pub ops: Vec<BatchOp<'a>>,
     /// Write id of the batch.
@@ -162,6 +165,8 @@ pub enum NotDone {
 pub struct Locked {
     /// The transaction that holds the lock.
     pub by: TxnId,
+    /// Whether the shard had shared locks, and the write is not part of a transaction over several shards. New shared locks could starve it.
+    pub waits_for_readers: bool,
     /// Kind of the write.
     pub kind: WriteKind,
     /// Its head.
@@ -276,11 +281,26 @@ struct AppliedWrite<'a> {
     wants_answer: bool,
 }
 
+/// The result of [`AppliedWrite::execute`].
+struct Executed {
+    removed: u32,
+    rows: Vec<Option<RowRead>>,
+    values: Bytes,
+    /// What follows the values of the operations.
+    rest_of_tail: Bytes,
+}
+
+const LOCKED_TEXT: &str = "a key of the batch is locked by another transaction";
+
 type Answer = Result<Result<Done, NotDone>, BadEntry>;
 
 fn evicted() -> NotDone {
     let text = "the write was sent before, but its outcome is no longer kept: it may have been applied";
     Failure::refusal(RefusalCode::Forgotten, text).into()
+}
+
+fn too_many_transactions() -> NotDone {
+    Failure::Busy { retry_after_ms: 50, text: "too many transactions are in progress in this shard".into() }.into()
 }
 
 fn aborted(text: &str) -> NotDone {
@@ -361,17 +381,57 @@ impl AppliedWrite<'_> {
         failure.into()
     }
 
-    /// Returns the transaction that holds the lock of the first locked key in `keys`.
-    fn lock_holder<'a>(&self, mut keys: impl Iterator<Item = &'a [u8]>) -> Option<TxnId> {
-        if self.view.state.locks.is_empty() {
-            return None;
-        }
-        keys.find_map(|key| self.view.state.locks.holder(key))
+    fn locked(&self, by: TxnId, kind: WriteKind, head: &[u8], tail: &[u8]) -> NotDone {
+        let waits_for_readers =
+            self.view.state.locks.has_shared() && !matches!(kind, WriteKind::Prepare | WriteKind::Decide);
+        let [head, tail] = [head, tail].map(|part| self.data.slice_ref(part));
+        NotDone::Locked(Box::new(Locked { by, waits_for_readers, kind, head, tail }))
     }
 
-    fn locked(&self, by: TxnId, kind: WriteKind, head: &[u8], tail: &[u8]) -> NotDone {
-        let [head, tail] = [head, tail].map(|part| self.data.slice_ref(part));
-        NotDone::Locked(Box::new(Locked { by, kind, head, tail }))
+    /// Returns why a part of a transaction cannot proceed, if another transaction holds a conflicting lock.
+    ///
+    /// Only shared reads wait, and only for exclusive locks, whose holders never wait. So there are no deadlocks.
+    fn conflict(&self, ops: &[BatchOp<'_>], kind: WriteKind, head: &[u8], tail: &[u8]) -> Option<NotDone> {
+        let by = self.view.state.locks.blocker(ops)?;
+        Some(if ops.iter().all(BatchOp::is_shared_read) {
+            self.locked(by, kind, head, tail)
+        } else {
+            aborted(LOCKED_TEXT)
+        })
+    }
+
+    /// Checks all conditions of a batch, or of its part in the deciding shard, and then applies it as the transaction `txn`.
+    fn execute(
+        &mut self,
+        ops: &[BatchOp<'_>],
+        tail: &[u8],
+        txn: Option<TxnId>,
+        other_bytes: usize,
+        counts_deleted: bool,
+    ) -> Result<Result<Executed, Failure>, BadEntry> {
+        if let Some(failure) = ops::check_conditions(self.view, ops)? {
+            return Ok(Err(failure));
+        }
+        if let Some(failure) = ranges::check(self.view, ops)? {
+            return Ok(Err(failure));
+        }
+        let resolved = match edits::resolve(self.view, ops, tail)? {
+            Ok(resolved) => resolved,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        let (writes, mut tail, edit_results) = match &resolved {
+            Some(resolved) => (&resolved.ops[..], resolved.tail.clone(), &resolved.results[..]),
+            None => (ops, self.data.slice_ref(tail), &[][..]),
+        };
+        let (rows, values) =
+            match ops::read_ops(self.view, ops, ReadContext { other_bytes, edit_results, returns_digests: false })? {
+                Ok(read) => read,
+                Err(failure) => return Ok(Err(failure)),
+            };
+        self.view.history.set_txn(txn);
+        let removed = ops::write_ops(self.view, writes, &mut tail, counts_deleted)?;
+        self.view.history.set_txn(None);
+        Ok(Ok(Executed { removed, rows, values: values.freeze(), rest_of_tail: tail }))
     }
 
     fn write(&mut self, kind: WriteKind, head: &[u8], tail: &[u8]) -> Answer {
@@ -380,7 +440,7 @@ impl AppliedWrite<'_> {
         if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Write) {
             return Ok(earlier);
         }
-        if let Some(by) = self.view.state.locks.holder(write.key) {
+        if let Some(by) = self.view.state.locks.write_blocker(write.key) {
             return Ok(Err(self.locked(by, kind, head, tail)));
         }
         if let Some(failure) = ops::check_condition(self.view, 0, write.key, write.condition)? {
@@ -405,66 +465,64 @@ impl AppliedWrite<'_> {
         if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Batch) {
             return Ok(earlier);
         }
-        if let Some(by) = self.lock_holder(batch.ops.iter().map(BatchOp::key)) {
+        if let Some(by) = self.view.state.locks.blocker(&batch.ops) {
             return Ok(Err(self.locked(by, WriteKind::Batch, head, tail)));
         }
-        if let Some(failure) = ops::check_conditions(self.view, &batch.ops)? {
-            return Ok(Err(self.record_refusal(id, failure)));
-        }
-        let (rows, values) = match ops::read_ops(self.view, &batch.ops, 0)? {
-            Ok(read) => read,
-            Err(failure) => return Ok(Err(failure.into())),
-        };
-        let mut tail = self.data.slice_ref(tail);
-        let txn = TxnId { shard: self.origin.shard, term: 0, number: self.view.revision + 1 };
-        self.view.history.set_txn((batch.ops.len() > 1).then_some(txn));
-        let removed = ops::write_ops(self.view, &batch.ops, &mut tail, self.wants_answer || id.is_some())?;
-        self.view.history.set_txn(None);
-        let done = BatchDone { removed, revisions: vec![(self.origin.shard, self.view.revision)], rows };
-        let (done, values) = (Box::new(done), values.freeze());
+        let txn = (batch.ops.len() > 1).then_some(TxnId {
+            shard: self.origin.shard,
+            term: 0,
+            number: self.view.revision + 1,
+        });
+        let Executed { removed, rows, values, .. } =
+            match self.execute(&batch.ops, tail, txn, 0, self.wants_answer || id.is_some())? {
+                Ok(executed) => executed,
+                Err(failure) => return Ok(Err(self.record_refusal(id, failure))),
+            };
+        let done = Box::new(BatchDone { removed, revisions: vec![(self.origin.shard, self.view.revision)], rows });
         self.record(id, || Outcome::Batch(done.clone(), values.clone()));
         Ok(Ok(Done::Batch(done, values, true)))
     }
 
     fn prepare(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
-        let Prepare { txn, ops, .. } = prepare;
-        let locks = &self.view.state.locks;
-        // A transaction never waits for another one, so there are no deadlocks.
-        if locks.is_held_by(&txn) || self.lock_holder(ops.iter().map(BatchOp::key)).is_some() {
-            return Ok(Err(aborted("a key of the batch is locked by another transaction")));
+        let Prepare { txn, keyspace, ops } = prepare;
+        if self.view.state.locks.is_held_by(&txn) {
+            return Ok(Err(aborted(LOCKED_TEXT)));
         }
-        if !locks.has_room(ops.len(), head.len() + tail.len()) {
-            let text = "too many transactions are in progress in this shard".to_owned();
-            return Ok(Err(Failure::Busy { retry_after_ms: 50, text }.into()));
+        if let Some(conflict) = self.conflict(&ops, WriteKind::Prepare, head, tail) {
+            return Ok(Err(conflict));
+        }
+        if !self.view.state.locks.has_room(&ops, head.len() + tail.len()) {
+            return Ok(Err(too_many_transactions()));
         }
         if let Some(failure) = ops::check_conditions(self.view, &ops)? {
             return Ok(Err(failure.into()));
         }
-        let (mut done, mut values) = (PrepareDone { removed: 0, rows: vec![] }, BytesMut::new());
-        // Only the result depends on `wants_answer`, not the state.
-        if self.wants_answer {
-            match ops::read_ops(self.view, &ops, 0)? {
-                Ok((rows, bytes)) => {
-                    values = bytes;
-                    done = PrepareDone { removed: ops::count_removed(self.view, &ops)?, rows };
-                }
-                Err(failure) => {
-                    // The other replicas skip the reads, so they lock the keys, and this replica must do the same. The coordinator releases
-                    // the locks.
-                    self.lock(txn, &ops, head, tail);
-                    return Ok(Err(failure.into()));
-                }
+        let (part, edit_results) = match edits::resolve(self.view, &ops, tail)? {
+            Ok(None) => {
+                (PreparedPart { head: Bytes::copy_from_slice(head), tail: Bytes::copy_from_slice(tail) }, vec![])
             }
+            Ok(Some(edits::Resolved { ops, tail, results })) => match codec::encode(&Prepare { txn, keyspace, ops }) {
+                Ok(head) => (PreparedPart { head: head.into(), tail }, results),
+                Err(error) => return Ok(Err(Failure::refusal(RefusalCode::BatchLimits, error.to_string()).into())),
+            },
+            Err(failure) => return Ok(Err(failure.into())),
+        };
+        if !self.view.state.locks.has_room(&ops, part.head.len() + part.tail.len()) {
+            return Ok(Err(too_many_transactions()));
         }
-        self.lock(txn, &ops, head, tail);
-        Ok(Ok(Done::Prepare(done, values.freeze())))
-    }
-
-    /// Stores the writes of a transaction and locks their keys.
-    fn lock(&mut self, txn: TxnId, ops: &[BatchOp<'_>], head: &[u8], tail: &[u8]) {
-        let part = PreparedPart { head: Bytes::copy_from_slice(head), tail: Bytes::copy_from_slice(tail) };
-        self.view.state.locks.acquire(txn, ops.iter().map(BatchOp::key), part);
+        // The locks are taken even if the reads fail, because the other replicas skip the reads. The coordinator releases the locks.
+        self.view.state.locks.acquire(txn, &ops, part);
+        if !self.wants_answer {
+            return Ok(Ok(Done::Prepare(PrepareDone { removed: 0, rows: vec![] }, Bytes::new())));
+        }
+        let context = ReadContext { other_bytes: 0, edit_results: &edit_results, returns_digests: true };
+        Ok(match ops::read_ops(self.view, &ops, context)? {
+            Ok((rows, values)) => {
+                Ok(Done::Prepare(PrepareDone { removed: ops::count_removed(self.view, &ops)?, rows }, values.freeze()))
+            }
+            Err(failure) => Err(failure.into()),
+        })
     }
 
     fn finish(&mut self, head: &[u8]) -> Answer {
@@ -476,14 +534,20 @@ impl AppliedWrite<'_> {
         };
         if let Some(part) = self.view.state.locks.remove_prepared(&finish.txn) {
             let prepare: Prepare<'_> = codec::decode_borrowed(&part.head).map_err(BadEntry::from)?;
-            prepare.ops.iter().for_each(|op| self.view.state.locks.release(op.key()));
+            self.view.state.locks.release(finish.txn, &prepare.ops);
             if finish.commit {
                 self.view.history.set_txn(Some(finish.txn));
                 ops::write_ops(self.view, &prepare.ops, &mut part.tail.clone(), false)?;
                 self.view.history.set_txn(None);
+                self.view.finished.add(finish.txn, self.view.revision);
             }
         }
-        Ok(Ok(Done::Finish(FinishDone { revision: self.view.revision })))
+        let revision = if finish.commit && self.wants_answer {
+            self.view.finished.revision_of(finish.txn).unwrap_or(0)
+        } else {
+            self.view.revision
+        };
+        Ok(Ok(Done::Finish(FinishDone { revision })))
     }
 
     fn decide(&mut self, head: &[u8], tail: &[u8]) -> Answer {
@@ -497,26 +561,19 @@ impl AppliedWrite<'_> {
         if let Some(earlier) = self.earlier_outcome(id.as_ref(), RetriedKind::Batch) {
             return Ok(earlier);
         }
-        if self.lock_holder(ops.iter().map(BatchOp::key)).is_some() {
-            return Ok(Err(aborted("a key of the batch is locked by another transaction")));
+        if let Some(conflict) = self.conflict(&ops, WriteKind::Decide, head, tail) {
+            return Ok(Err(conflict));
         }
         if self.view.state.decisions.len() >= DECISIONS_MAX {
-            let text = "too many transactions are in progress in this shard".to_owned();
-            return Ok(Err(Failure::Busy { retry_after_ms: 50, text }.into()));
-        }
-        if let Some(failure) = ops::check_conditions(self.view, &ops)? {
-            return Ok(Err(failure.into()));
+            return Ok(Err(too_many_transactions()));
         }
         let other_bytes: usize = reads.iter().flatten().flatten().map(|row| row.value_bytes as usize).sum();
-        let (own_rows, own_values) = match ops::read_ops(self.view, &ops, other_bytes)? {
-            Ok(read) => read,
+        let own = match self.execute(&ops, tail, Some(txn), other_bytes, true)? {
+            Ok(executed) => executed,
             Err(failure) => return Ok(Err(failure.into())),
         };
-        let mut tail = self.data.slice_ref(tail);
-        self.view.history.set_txn(Some(txn));
-        let removed = removed + ops::write_ops(self.view, &ops, &mut tail, true)?;
-        self.view.history.set_txn(None);
-        let (rows, values) = merge_reads(reads, tail, own_rows, own_values.freeze())?;
+        let removed = removed + own.removed;
+        let (rows, values) = merge_reads(reads, own.rest_of_tail, own.rows, own.values)?;
         let done = Box::new(BatchDone { removed, revisions: vec![(self.origin.shard, self.view.revision)], rows });
         self.record(id.as_ref(), || Outcome::Batch(done.clone(), values.clone()));
         let id = id.map(|id| (id.client, id.sequence));

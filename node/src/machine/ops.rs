@@ -1,8 +1,10 @@
 //! Operations on the rows of a shard. Deterministic: they have the same result on every replica.
 
-use super::BadEntry;
+use super::{BadEntry, ranges};
+use crate::rows::range_rows::RangeRows;
 use crate::rows::view::View;
 use bytes::{BufMut, Bytes, BytesMut};
+use shkv_proto::codec;
 use shkv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
 use shkv_proto::message::{BatchOp, Condition, Failure, NEVER, RefusalCode, RowRead};
 
@@ -47,19 +49,64 @@ pub fn check_condition_of(operation: u32, condition: Condition<'_>, found: Optio
     (!holds).then_some(Failure::Condition { operation, version })
 }
 
-/// Runs the reads of a batch. Returns an error if their values, together with `before` bytes from other shards, exceed the limit of a
-/// batch.
-pub fn read_ops(view: &View, ops: &[BatchOp<'_>], before: usize) -> Result<Result<Reads, Failure>, BadEntry> {
+/// What the results of a batch depend on besides its operations.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadContext<'a> {
+    /// Bytes that were read from other shards.
+    pub other_bytes: usize,
+    /// The results of the adds and appends.
+    pub edit_results: &'a [i64],
+    /// Whether a checked range has the digest of its rows as its result, which the coordinator compares.
+    pub returns_digests: bool,
+}
+
+/// Returns the results of a batch's operations. Returns an error if their values, together with those from other shards, exceed the limit
+/// of a batch.
+pub fn read_ops(
+    view: &View,
+    ops: &[BatchOp<'_>],
+    context: ReadContext<'_>,
+) -> Result<Result<Reads, Failure>, BadEntry> {
     let (mut rows, mut values) = (Vec::new(), BytesMut::new());
+    let mut edit_results = context.edit_results.iter();
     for op in ops {
-        let BatchOp::Read { key } = op else { continue };
-        let found = view.get(key).map_err(|error| BadEntry::new(error.to_string()))?;
-        let row = found.map(|(version, value)| {
-            values.put_slice(&value);
-            RowRead { version, value_bytes: value.len() as u32 }
-        });
+        let start = values.len();
+        let version = match *op {
+            BatchOp::Read { key } => {
+                view.get(key).map_err(|error| BadEntry::new(error.to_string()))?.map(|(version, value)| {
+                    values.put_slice(&value);
+                    version
+                })
+            }
+            BatchOp::ReadShared { key } => {
+                view.row(key).map_err(|error| BadEntry::new(error.to_string()))?.map(|row| {
+                    values.put_u64_le(row.expires);
+                    values.put_slice(&row.value);
+                    row.version
+                })
+            }
+            BatchOp::Add { .. } | BatchOp::Append { .. } => edit_results.next().map(|result| {
+                values.put_slice(result.to_string().as_bytes());
+                0
+            }),
+            BatchOp::ReadRange { range, reverse, keys_only, rows_max, bytes_max } => {
+                let rows = RangeRows { range, reverse, keys_only, rows_max: rows_max as usize };
+                ranges::read(view, rows, bytes_max as usize, &mut values)?;
+                Some(0)
+            }
+            BatchOp::CheckRange { range, rows: expected } if context.returns_digests => {
+                values.put_slice(&codec::encode(&ranges::digest(view, range, expected)?)?);
+                Some(0)
+            }
+            BatchOp::CheckRange { .. }
+            | BatchOp::Put { .. }
+            | BatchOp::PutUntil { .. }
+            | BatchOp::Delete { .. }
+            | BatchOp::Check { .. } => continue,
+        };
+        let row = version.map(|version| RowRead { version, value_bytes: (values.len() - start) as u32 });
         rows.push(row);
-        if let Err(failure) = check_read_bytes(before + values.len()) {
+        if let Err(failure) = check_read_bytes(context.other_bytes + values.len()) {
             return Ok(Err(failure));
         }
     }
@@ -106,7 +153,12 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
                 put_until(view, key, expiry.at(view.state.clock_ms), &value, || value.clone())?;
             }
             BatchOp::Delete { key, .. } => removed += delete(view, key, count_deleted)?,
-            BatchOp::Check { .. } | BatchOp::Read { .. } => {}
+            BatchOp::Add { .. } | BatchOp::Append { .. } => unreachable!("`edits::resolve` has replaced them by puts"),
+            BatchOp::Check { .. }
+            | BatchOp::Read { .. }
+            | BatchOp::CheckRange { .. }
+            | BatchOp::ReadShared { .. }
+            | BatchOp::ReadRange { .. } => {}
         }
     }
     Ok(removed)

@@ -50,6 +50,7 @@ const LEASE_RENEWAL_MARGIN: Duration = Duration::from_millis(LEASE.as_millis() a
 #[derive(Debug)]
 struct LockedWrite {
     by: TxnId,
+    waits_for_readers: bool,
     job: WriteJob,
 }
 
@@ -428,10 +429,8 @@ impl Shard {
         if !self.replica.leads() || self.replica.is_transferring_leadership() {
             return job.waiter.failed(&self.not_leader());
         }
-        if self.queued_bytes > QUEUED_BYTES_MAX {
-            return job
-                .waiter
-                .failed(&Failure::Busy { retry_after_ms: 50, text: "too many writes wait for this shard".into() });
+        if let Err(failure) = self.admit(&job) {
+            return job.waiter.failed(&failure);
         }
         self.expiry.record_write(job.kind, &job.head, self.shard_clock);
         self.queued_bytes += job.head.len() + job.tail.len();

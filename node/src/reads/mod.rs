@@ -16,6 +16,7 @@ pub mod get_many;
 mod resharded;
 pub mod scan;
 pub mod scrub;
+pub mod validate;
 
 use crate::machine::WriteKind;
 use crate::optimisation::Optimisation;

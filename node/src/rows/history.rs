@@ -219,6 +219,20 @@ impl ChangeHistory {
         self.budget.written += (bytes + size_of::<HistoryEntryHead>()) as u64;
     }
 
+    /// Returns revision and key of the changes after the revision `after` that were not evicted.
+    pub fn keys_after(&self, after: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        let from = self.blocks.partition_point(|block| block.heads.last().is_none_or(|head| head.revision <= after));
+        self.blocks.range(from..).flat_map(move |block| {
+            (block.heads.partition_point(|head| head.revision <= after)..block.heads.len()).map(|at| {
+                let head = &block.heads[at];
+                let start = at.checked_sub(1).map_or(0, |before| block.heads[before].end as usize);
+                let key_start =
+                    start + usize::from(head.expires) * EXPIRY_BYTES + usize::from(head.has_txn) * TXN_BYTES;
+                (head.revision, &block.bytes[key_start..][..head.key_bytes as usize])
+            })
+        })
+    }
+
     /// Returns the changes after the revision `after` to keys from `start` (inclusive) to `end` (exclusive), or `None` if changes after
     /// that revision were evicted. Changes of one transaction are never split, so the page may exceed `bytes_max`.
     #[must_use]

@@ -1,8 +1,13 @@
 //! Locks of a shard: which transaction has locked which keys, and the writes that it has prepared. Pure.
+//!
+//! Ranges and shared reads take shared locks, which delay only writes. All other operations lock their key exclusively, which also delays
+//! linearizable reads.
 
 use crate::rows::memtable::Key;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
-use shkv_proto::message::TxnId;
+use shkv_proto::message::{BatchOp, KeySpan, TxnId};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -10,6 +15,9 @@ use std::ops::Bound;
 pub const PREPARED_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of locked keys in a shard; a prepare that would exceed it is refused as busy.
 pub const LOCKED_KEYS_MAX: usize = 100_000;
+/// Maximum number of locked ranges in a shard, because each write is compared with all of them. A prepare that would exceed it is refused
+/// as busy.
+const LOCKED_RANGES_MAX: usize = 1_000;
 
 /// The writes that a transaction has prepared in this shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,15 +31,26 @@ pub struct PreparedPart {
 /// The locks of a shard.
 ///
 /// # Invariants
-/// * `keys` has each key of the operations in `prepared` once: no two transactions lock the same key. Between
-///   [`Locks::remove_prepared`] and the last [`Locks::release`] it also has the keys that are still to be released.
+/// * `keys`, `shared_keys` and `ranges` have the locks of the operations in `prepared`. Between [`Locks::remove_prepared`] and
+///   [`Locks::release`] they also have those that are still to be released.
+/// * No two transactions lock a key exclusively, and none writes a key on which another has a shared lock.
 /// * `bytes` is the size of all prepared parts, and at most [`PREPARED_BYTES_MAX`].
 /// * At most [`LOCKED_KEYS_MAX`] keys are locked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Locks {
     keys: BTreeMap<Key, TxnId>,
+    /// The holders of each key's shared lock, in ascending order. No list is empty.
+    shared_keys: BTreeMap<Key, Vec<TxnId>>,
+    ranges: BTreeMap<TxnId, Vec<LockedRange>>,
     prepared: BTreeMap<TxnId, PreparedPart>,
     bytes: usize,
+}
+
+/// A contiguous range of keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct LockedRange {
+    start: Key,
+    end: Option<Key>,
 }
 
 impl Locks {
@@ -41,10 +60,51 @@ impl Locks {
         self.prepared.is_empty()
     }
 
-    /// Returns the transaction that has locked a key.
+    /// Returns the transaction that has locked a key exclusively.
     #[must_use]
     pub fn holder(&self, key: &[u8]) -> Option<TxnId> {
         if self.keys.is_empty() { None } else { self.keys.get(key).copied() }
+    }
+
+    /// Returns a transaction that has locked a key of a range exclusively.
+    #[must_use]
+    pub fn holder_in(&self, range: KeySpan<'_>) -> Option<TxnId> {
+        range.parts().find_map(|(start, end)| {
+            let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
+            self.keys.range::<[u8], _>(bounds).next().map(|(_, txn)| *txn)
+        })
+    }
+
+    /// Returns whether any transaction holds a shared lock.
+    #[must_use]
+    pub fn has_shared(&self) -> bool {
+        !self.shared_keys.is_empty() || !self.ranges.is_empty()
+    }
+
+    /// Returns a transaction whose lock, exclusive or shared, keeps a key from being written.
+    #[must_use]
+    pub fn write_blocker(&self, key: &[u8]) -> Option<TxnId> {
+        if self.is_empty() {
+            return None;
+        }
+        let has_key =
+            |range: &LockedRange| key >= &range.start[..] && range.end.as_ref().is_none_or(|end| key < &end[..]);
+        self.holder(key)
+            .or_else(|| self.shared_keys.get(key)?.first().copied())
+            .or_else(|| self.ranges.iter().find(|(_, ranges)| ranges.iter().any(has_key)).map(|(txn, _)| *txn))
+    }
+
+    /// Returns a transaction with a lock that conflicts with one of the operations.
+    #[must_use]
+    pub fn blocker(&self, ops: &[BatchOp<'_>]) -> Option<TxnId> {
+        if self.is_empty() {
+            return None;
+        }
+        ops.iter().find_map(|op| match op.range() {
+            Some(range) => self.holder_in(range),
+            None if op.is_write() => self.write_blocker(op.key()),
+            None => self.holder(op.key()),
+        })
     }
 
     /// Returns whether a transaction has prepared writes here.
@@ -69,29 +129,62 @@ impl Locks {
         first.map(|(key, _)| &key[..])
     }
 
-    /// Returns whether a part of this many keys and bytes stays within the limits.
+    /// Returns whether a part with these operations and this many bytes stays within the limits.
     #[must_use]
-    pub fn has_room(&self, keys: usize, bytes: usize) -> bool {
-        self.keys.len() + keys <= LOCKED_KEYS_MAX && self.bytes + bytes <= PREPARED_BYTES_MAX
+    pub fn has_room(&self, ops: &[BatchOp<'_>], bytes: usize) -> bool {
+        let new_ranges = ops.iter().filter(|op| op.range().is_some()).count();
+        self.keys.len() + self.shared_keys.len() + ops.len() <= LOCKED_KEYS_MAX
+            && self.bytes + bytes <= PREPARED_BYTES_MAX
+            && (new_ranges == 0 || self.ranges.values().map(Vec::len).sum::<usize>() + new_ranges <= LOCKED_RANGES_MAX)
     }
 
-    /// Stores a prepared part and locks its keys. None of them may be locked, and the transaction must not have a part here.
-    pub fn acquire<'a>(&mut self, txn: TxnId, keys: impl Iterator<Item = &'a [u8]>, part: PreparedPart) {
-        self.keys.extend(keys.map(|key| (Key::from_slice(key), txn)));
+    /// Stores a prepared part and takes the locks of its operations. They must have no [blocker](Locks::blocker), and the transaction must
+    /// not have a part here.
+    pub fn acquire(&mut self, txn: TxnId, ops: &[BatchOp<'_>], part: PreparedPart) {
+        for op in ops {
+            if let Some(range) = op.range() {
+                #[cfg(debug_assertions)]
+                if planted(Bug::RangeNotLocked) {
+                    continue;
+                }
+                let owned = |(start, end): (&[u8], Option<&[u8]>)| LockedRange {
+                    start: Key::from_slice(start),
+                    end: end.map(Key::from_slice),
+                };
+                self.ranges.entry(txn).or_default().extend(range.parts().map(owned));
+            } else if op.is_shared_read() {
+                let holders = self.shared_keys.entry(Key::from_slice(op.key())).or_default();
+                if let Err(at) = holders.binary_search(&txn) {
+                    holders.insert(at, txn);
+                }
+            } else {
+                self.keys.insert(Key::from_slice(op.key()), txn);
+            }
+        }
         self.bytes += part.head.len() + part.tail.len();
         self.prepared.insert(txn, part);
     }
 
-    /// Removes a prepared part. The caller then [releases](Locks::release) its keys.
+    /// Removes a prepared part. The caller then [releases](Locks::release) its locks.
     pub fn remove_prepared(&mut self, txn: &TxnId) -> Option<PreparedPart> {
         let part = self.prepared.remove(txn)?;
         self.bytes -= part.head.len() + part.tail.len();
         Some(part)
     }
 
-    /// Unlocks a key.
-    pub fn release(&mut self, key: &[u8]) {
-        self.keys.remove(key);
+    /// Releases the locks that a transaction has taken for these operations.
+    pub fn release(&mut self, txn: TxnId, ops: &[BatchOp<'_>]) {
+        self.ranges.remove(&txn);
+        for op in ops.iter().filter(|op| op.range().is_none()) {
+            if !op.is_shared_read() {
+                self.keys.remove(op.key());
+            } else if let Some(holders) = self.shared_keys.get_mut(op.key()) {
+                holders.retain(|holder| *holder != txn);
+                if holders.is_empty() {
+                    self.shared_keys.remove(op.key());
+                }
+            }
+        }
     }
 
     /// Returns the prepared parts in ascending order of their transactions.
@@ -107,6 +200,7 @@ impl Locks {
             self.keys.len()
         );
         debug_assert!(!self.prepared.is_empty() || self.bytes == 0, "{} bytes but no prepared part", self.bytes);
+        debug_assert!(!self.prepared.is_empty() || !self.has_shared(), "no transaction holds the shared locks");
         debug_assert!(self.bytes <= PREPARED_BYTES_MAX, "{} bytes are prepared", self.bytes);
         debug_assert!(self.keys.len() <= LOCKED_KEYS_MAX, "{} keys are locked", self.keys.len());
     }

@@ -232,14 +232,20 @@ impl Memtable {
         }
         let old = std::mem::take(&mut order.rows);
         order.rows.reserve_exact(old.len() + new.len());
-        let mut new = self.sort_by_key(&new).into_iter().peekable();
-        for at in old {
-            while let Some(before) = new.next_if(|before| key(*before) < key(at)) {
-                order.rows.push(before);
+        // Comparing a key costs a cache miss, and the new rows are usually few. So their positions are found by exponential search.
+        let mut rest = &old[..];
+        for at in self.sort_by_key(&new) {
+            let is_before = |other: &RowOffset| key(*other) < key(at);
+            let mut bound = 1;
+            while rest.get(bound - 1).is_some_and(is_before) {
+                bound *= 2;
             }
+            let position = bound / 2 + rest[bound / 2..rest.len().min(bound - 1)].partition_point(is_before);
+            order.rows.extend_from_slice(&rest[..position]);
             order.rows.push(at);
+            rest = &rest[position..];
         }
-        order.rows.extend(new);
+        order.rows.extend_from_slice(rest);
         debug_assert!(order.rows.is_sorted_by(|one, next| key(*one) < key(*next)), "rows are not sorted");
     }
 

@@ -5,6 +5,7 @@ pub mod arena;
 pub mod chunk;
 #[cfg(test)]
 mod expiry_tests;
+pub mod finished;
 pub mod flusher;
 pub mod gaps;
 pub mod history;
@@ -12,6 +13,7 @@ pub mod items;
 pub mod locks;
 pub mod memtable;
 pub mod page;
+pub mod range_rows;
 pub mod reshard_target;
 pub mod shard_state;
 pub mod store;

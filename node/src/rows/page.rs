@@ -593,7 +593,7 @@ mod tests {
                    let mut shard_state = ShardState::default();
                    if let Some(key) = locked.filter(|key| key % shards == number) {
                        let (txn, part) = (TxnId { shard, term: 1, number: 1 }, locks::PreparedPart { head: Bytes::new(), tail: Bytes::new() });
-                       shard_state.locks.acquire(txn, std::iter::once(&[key][..]), part);
+                       shard_state.locks.acquire(txn, &[shkv_proto::message::BatchOp::Read { key: &[key] }], part);
                    }
                    views.push(View { active, sealed: tables[1].take(), ..View::new(base, shard_state, EntryId::default(), revision) });
                }

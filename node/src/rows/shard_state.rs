@@ -187,7 +187,7 @@ impl ShardState {
                 Record::Part(head) => {
                     let part = PreparedPart { head: Bytes::copy_from_slice(head), tail: Bytes::copy_from_slice(tail) };
                     let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
-                    state.locks.acquire(prepare.txn, prepare.ops.iter().map(|op| op.key()), part);
+                    state.locks.acquire(prepare.txn, &prepare.ops, part);
                 }
                 Record::Decision(txn, decision) => drop(state.decisions.insert(txn, decision)),
                 Record::Rules(number) => state.rules = Rules::from_level(number)?,

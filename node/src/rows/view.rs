@@ -3,6 +3,7 @@
 
 use crate::log::EntryId;
 use crate::rows::arena::Slot;
+use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
 use crate::rows::memtable::Memtable;
@@ -61,6 +62,8 @@ pub struct View {
     pub revision: u64,
     /// State that is replicated in addition to the rows.
     pub state: ShardState,
+    /// The latest transactions over several shards that were committed here.
+    pub finished: FinishedTxns,
     /// Key ranges in which scans found only deleted rows.
     pub gaps: Gaps,
     /// The last changes, for watches.
@@ -83,6 +86,7 @@ impl View {
             applied,
             revision,
             state,
+            finished: FinishedTxns::default(),
             gaps,
             history,
             opened_keyspace: None,

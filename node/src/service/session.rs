@@ -261,9 +261,14 @@ impl Connection {
             WriteKind::FillRows => replica_view.check_restored_key(keyspace, key, epoch),
             _ => replica_view.check_owns_key(keyspace, key, epoch),
         };
-        match machine::check(kind, &frame.head, &frame.tail, level, check_key_owner) {
+        let scope = machine::check(kind, &frame.head, &frame.tail, level, check_key_owner).and_then(|scope| {
+            let WriteScope::WithRanges(keyspace) = scope else { return Ok(scope) };
+            replica_view.check_serves(keyspace, epoch)?;
+            Ok(machine::scope_with_ranges(kind, &frame.head, &replica_view.part))
+        });
+        match scope {
             Ok(WriteScope::OneShard) => {}
-            Ok(WriteScope::SeveralShards) => {
+            Ok(WriteScope::SeveralShards | WriteScope::WithRanges(_)) => {
                 tokio::spawn(txn::run(self.shared.clone(), replica_view, frame, reply));
                 return Ok(());
             }
@@ -339,6 +344,7 @@ impl Connection {
         match frame.header.kind {
             Kind::Get | Kind::GetWithExpiry => reads::get(shared, &frame, reply, &mut self.value),
             Kind::GetMany => reads::get_many::get_many(shared, &frame, reply, &mut self.value),
+            Kind::Validate => reads::validate::validate(shared, &frame, reply),
             Kind::Scan => {
                 let context = scan::ScanContext::of(&frame);
                 let Some((scan, reply)) = head_of::<Scan>(&frame, reply) else { return };

@@ -216,6 +216,12 @@ pub enum Bug {
     LockLeft,
     /// Only the coordinator's shard applies a batch over several shards.
     HalfBatch,
+    /// A prepared transaction does not lock the ranges that it has checked or read.
+    RangeNotLocked,
+    /// The check of a range holds although the range has more rows than expected.
+    RangeNotCounted,
+    /// Every read counts as unchanged when it is validated.
+    ReadsNotValidated,
     /// A restarted replica votes at once, although it may have promised a leader not to.
     VoteAtOnce,
     /// A leader's lease outlasts the time for which followers that have lost their connection to it reject other candidates.
@@ -304,7 +310,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 61] = [
+    pub const ALL: [Self; 64] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -324,6 +330,9 @@ impl Bug {
         Self::SessionsLost,
         Self::LockLeft,
         Self::HalfBatch,
+        Self::RangeNotLocked,
+        Self::RangeNotCounted,
+        Self::ReadsNotValidated,
         Self::VoteAtOnce,
         Self::LeaseTooLong,
         Self::LeaseBehindLook,

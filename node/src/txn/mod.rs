@@ -29,7 +29,7 @@ use crate::reshard::target;
 use crate::shared::Shared;
 use crate::testing::txn_points::Step;
 use bytes::Bytes;
-use partition::ShardBatch;
+use partition::{GatheredReads, ShardBatch};
 use shkv_proto::codec;
 use shkv_proto::message::{Batch, BatchDone, Failure, Finish, FinishDone, Prepare, PrepareDone, TxnId};
 use shkv_proto::{Epoch, Frame, Kind, ShardId};
@@ -315,15 +315,10 @@ impl Coordinator {
             .into_iter()
             .filter_map(|(shard, (done, values))| Some((parts.get(&shard)?, done, values)))
             .collect();
-        let (reads, read_values) = partition::gather_reads(batch, own_part, &responses)?;
-        let decide = Decide {
-            txn: self.txn,
-            ops: own_part.ops.clone(),
-            id: batch.id,
-            others: self.participants.clone(),
-            removed,
-            reads,
-        };
+        let GatheredReads { reads, values: read_values, own_ops } =
+            partition::gather_reads(batch, own_part, &responses)?;
+        let decide =
+            Decide { txn: self.txn, ops: own_ops, id: batch.id, others: self.participants.clone(), removed, reads };
         let head = codec::encode(&decide).map_err(|error| Failure::malformed(&error))?;
         let mut values = own_part.values.clone();
         values.extend_from_slice(&read_values);

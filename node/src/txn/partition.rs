@@ -2,9 +2,9 @@
 
 use crate::machine::check_read_bytes;
 use bytes::{Bytes, BytesMut};
-use shkv_proto::ShardId;
-use shkv_proto::message::{Batch, BatchOp, Failure, PrepareDone, RefusalCode, RowRead};
+use shkv_proto::message::{Batch, BatchOp, Failure, PrepareDone, RefusalCode, RowRead, RowsDigest, coordinating_shard};
 use shkv_proto::route::Routes;
+use shkv_proto::{ShardId, codec};
 use std::collections::BTreeMap;
 
 /// The operations of a batch that belong to one shard.
@@ -36,12 +36,19 @@ impl ShardBatch<'_> {
     }
 }
 
-/// The reads of a batch in the form in which its decision stores them. The first field has an element for each read, in the order of the
-/// batch: the result that a participant returned, or `None` if the key belongs to the coordinator's shard, which reads it later. The second
-/// field has the values of the rows.
-pub type GatheredReads = (Vec<Option<Option<RowRead>>>, BytesMut);
+/// The results of the participants, in the form in which the decision stores them.
+#[derive(Debug)]
+pub struct GatheredReads<'a> {
+    /// The results in the order of the batch: what a participant has returned, or `None` for the coordinator's shard, which reads later.
+    pub reads: Vec<Option<Option<RowRead>>>,
+    /// The values of the rows.
+    pub values: BytesMut,
+    /// The operations of the coordinator's shard. Its checked ranges expect only the rows that the participants do not have.
+    pub own_ops: Vec<BatchOp<'a>>,
+}
 
-/// Partitions a batch, which must have passed [`check`](crate::machine::check), by the shards of its keys.
+/// Partitions a batch, which must have passed [`check`](crate::machine::check), by the shards of its keys and ranges. The
+/// lowest shard gets every checked range, because it compares the rows of all shards.
 ///
 /// # Errors
 /// A refusal if the map does not have the keyspace.
@@ -51,11 +58,23 @@ pub fn by_shard<'a>(
     mut values: Bytes,
 ) -> Result<BTreeMap<ShardId, ShardBatch<'a>>, Failure> {
     let mut parts: BTreeMap<ShardId, ShardBatch<'a>> = BTreeMap::new();
+    let mut coordinator = None;
     for (op, position) in batch.ops.iter().zip(0..) {
         let Some(shard) = routes.shard_of(batch.keyspace, op.key()) else {
             let text = format!("keyspace {} does not exist", batch.keyspace);
             return Err(Failure::refusal(RefusalCode::UnknownKeyspace, text));
         };
+        if let Some(range) = op.range() {
+            coordinator = coordinator.or_else(|| coordinating_shard(routes, batch.keyspace, &batch.ops));
+            let compares = |shard| !op.has_result() && Some(shard) == coordinator;
+            for shard in routes.map().shards_of(batch.keyspace).filter(|it| range.involves(&it.part) || compares(it.id))
+            {
+                let part = parts.entry(shard.id).or_default();
+                part.ops.push(*op);
+                part.positions.push(position);
+            }
+            continue;
+        }
         let part = parts.entry(shard.id).or_default();
         if let Some(bytes) = op.value_bytes() {
             let length = bytes.min(values.len()); // `check` has verified that `values` is long enough
@@ -69,43 +88,54 @@ pub fn by_shard<'a>(
     Ok(parts)
 }
 
-/// Gathers the rows that the participants have read, in the order of the batch.
+/// Gathers the results of the participants, in the order of the batch.
 ///
 /// # Errors
-/// A refusal if their values are larger than a batch may read; [`Failure::Aborted`] if a response does not match its request.
-pub fn gather_reads(
+/// A refusal if their values are larger than a batch may read; [`Failure::Condition`] if they have more rows in a range than it expects;
+/// [`Failure::Aborted`] if a response does not match its request.
+pub fn gather_reads<'a>(
     batch: &Batch<'_>,
-    own_part: &ShardBatch<'_>,
+    own_part: &ShardBatch<'a>,
     responses: &[(&ShardBatch<'_>, PrepareDone, Bytes)],
-) -> Result<GatheredReads, Failure> {
+) -> Result<GatheredReads<'a>, Failure> {
     let invalid = || Failure::Aborted { text: "unexpected answer of a shard".into() };
-    let mut found: BTreeMap<u32, (Option<RowRead>, Bytes)> = BTreeMap::new();
+    let mut own_ops = own_part.ops.clone();
+    let mut found: Vec<(u32, Option<RowRead>, Bytes)> = Vec::new();
     for (part, done, values) in responses {
         let (mut rows, mut values) = (done.rows.iter(), values.clone());
-        for (op, position) in part.ops.iter().zip(&part.positions) {
-            if let BatchOp::Read { .. } = op {
-                let row = *rows.next().ok_or_else(invalid)?;
-                let length = row.map_or(0, |row| row.value_bytes as usize);
-                if length > values.len() {
-                    return Err(invalid());
-                }
-                found.insert(*position, (row, values.split_to(length)));
+        for (op, position) in
+            part.ops.iter().zip(&part.positions).filter(|(op, _)| op.has_result() || op.range().is_some())
+        {
+            let row = *rows.next().ok_or_else(invalid)?;
+            let length = row.map_or(0, |row| row.value_bytes as usize);
+            if length > values.len() {
+                return Err(invalid());
             }
+            let value = values.split_to(length);
+            if op.has_result() {
+                found.push((*position, row, value));
+                continue;
+            }
+            let own_op = own_part.positions.binary_search(position).map(|at| &mut own_ops[at]);
+            let Ok(BatchOp::CheckRange { rows: expected, .. }) = own_op else { return Err(invalid()) };
+            let digest: RowsDigest = codec::decode(&value).map_err(|_| invalid())?;
+            let differs = Failure::Condition { operation: *position, version: None };
+            *expected = expected.without(digest).ok_or(differs)?;
         }
     }
+    found.sort_by_key(|(position, ..)| *position);
+    let mut found = found.into_iter().peekable();
     let (mut reads, mut values) = (Vec::new(), BytesMut::new());
-    for (op, position) in batch.ops.iter().zip(0_u32..) {
-        let BatchOp::Read { .. } = op else { continue };
-        match found.remove(&position) {
-            Some((row, bytes)) => {
-                values.extend_from_slice(&bytes);
-                check_read_bytes(values.len())?;
-                reads.push(Some(row));
-            }
-            None if own_part.positions.binary_search(&position).is_ok() => reads.push(None),
-            None => return Err(invalid()),
+    for (_, position) in batch.ops.iter().zip(0_u32..).filter(|(op, _)| op.has_result()) {
+        if own_part.positions.binary_search(&position).is_ok() {
+            reads.push(None);
+        }
+        while let Some((_, row, bytes)) = found.next_if(|(at, ..)| *at == position) {
+            values.extend_from_slice(&bytes);
+            check_read_bytes(values.len())?;
+            reads.push(Some(row));
         }
     }
-    debug_assert!(found.is_empty(), "rows were read for operations that read nothing: {:?}", found.keys());
-    Ok((reads, values))
+    debug_assert!(found.peek().is_none(), "a row was read for an operation that reads nothing: {:?}", found.peek());
+    Ok(GatheredReads { reads, values, own_ops })
 }

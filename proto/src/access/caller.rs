@@ -6,7 +6,8 @@ use crate::frame::Frame;
 use crate::ids::KeyspaceId;
 use crate::kind::{NeededRight, Senders};
 use crate::map::Map;
-use crate::message::{Batch, BatchOp, Changes, CopyRows, Failure, GetMany, KeyPrefix, LevelRequest, RefusalCode, Scan};
+use crate::message::{Batch, Changes, CopyRows, Failure, GetMany, KeyPrefix, LevelRequest, RefusalCode, Scan};
+use crate::message::{EarlierRead, Validate};
 use std::sync::Arc;
 
 /// Maximum length of a key in a refusal message.
@@ -75,13 +76,17 @@ impl Caller {
             NeededRight::Ops => {
                 let batch: Batch<'_> = codec::decode_borrowed(&frame.head).map_err(malformed)?;
                 let map = map()?;
-                batch.ops.iter().try_for_each(|op| match op {
-                    BatchOp::Put { key, .. } | BatchOp::PutUntil { key, .. } | BatchOp::Delete { key, .. } => {
-                        self.check_key(map, batch.keyspace, key, true)
-                    }
-                    BatchOp::Check { key, .. } | BatchOp::Read { key } => {
-                        self.check_key(map, batch.keyspace, key, false)
-                    }
+                batch.ops.iter().try_for_each(|op| match op.range() {
+                    Some(range) => self.check_range(map, batch.keyspace, range.start, range.end),
+                    None => self.check_key(map, batch.keyspace, op.key(), op.is_write()),
+                })
+            }
+            NeededRight::EarlierReads => {
+                let request: Validate<'_> = codec::decode_borrowed(&frame.head).map_err(malformed)?;
+                let map = map()?;
+                request.shards.iter().flat_map(|shard| &shard.reads).try_for_each(|read| match read {
+                    EarlierRead::Key { key, .. } => self.check_key(map, request.keyspace, key, false),
+                    EarlierRead::Range { range, .. } => self.check_range(map, request.keyspace, range.start, range.end),
                 })
             }
             NeededRight::ScanRange => {
@@ -197,6 +202,7 @@ mod tests {
     use crate::frame::{Header, Kind};
     use crate::ids::{ClusterId, Epoch};
     use crate::map::KeyspaceInfo;
+    use crate::message::{BatchOp, KeySpan, RowsDigest, ShardReads};
     use crate::message::{Condition, Consistency, CopyProgress, Get, Write};
 
     fn map() -> Map {
@@ -255,6 +261,30 @@ mod tests {
                             BatchOp::Read { key },
                         ];
                         frame(*kind, &Batch { keyspace, ops, id: None })
+                    }
+                    Kind::Validate => {
+                        let end = crate::keys::prefix_end(key);
+                        let range = KeySpan { start: key, end: end.as_deref(), skips_pages: false };
+                        let validate = |read| {
+                            let shards = vec![ShardReads { shard: crate::ShardId(1), reads: vec![read] }];
+                            frame(*kind, &Validate { keyspace, shards })
+                        };
+                        let batch = |op| frame(Kind::Batch, &Batch { keyspace, ops: vec![op], id: None });
+                        for request in [
+                            validate(EarlierRead::Range { range, rows: 0, revision: 0 }),
+                            batch(BatchOp::CheckRange { range, rows: RowsDigest::default() }),
+                            batch(BatchOp::ReadRange {
+                                range,
+                                reverse: false,
+                                keys_only: false,
+                                rows_max: 1,
+                                bytes_max: 1,
+                            }),
+                            batch(BatchOp::Add { key, by: 1, condition: Condition::Always }),
+                        ] {
+                            assert_eq!(is_refused(narrow.check(&request, Some(&map))), !is_ours);
+                        }
+                        validate(EarlierRead::Key { key, version: None, revision: 0 })
                     }
                     Kind::Scan | Kind::Count => {
                         let end = crate::keys::prefix_end(key);

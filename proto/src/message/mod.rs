@@ -11,6 +11,7 @@ mod changes;
 mod cluster;
 mod consensus;
 mod health;
+mod ranges;
 mod read_mode;
 mod reshard;
 mod write;
@@ -23,6 +24,7 @@ pub use changes::*;
 pub use cluster::*;
 pub use consensus::*;
 pub use health::*;
+pub use ranges::*;
 pub use read_mode::*;
 pub use reshard::*;
 pub use write::*;
@@ -313,7 +315,8 @@ pub struct ScanDone {
     pub next: Option<Vec<u8>>,
     /// Revision of the shard at which the page was read; 0 if a balancer merged several shards.
     pub revision: u64,
-    /// Revisions of the shards in [`Scan::other_shards`].
+    /// Revisions of the shards in [`Scan::other_shards`]. In a page that a balancer has merged, since level 4: the id of each shard,
+    /// followed by the revision at which its first rows were read.
     pub other_revisions: Vec<u64>,
 }
 

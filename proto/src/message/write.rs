@@ -3,8 +3,10 @@
 //! A batch is a mini-transaction (Aguilera et al., Sinfonia, SOSP 2007, section 2.2): it atomically compares, reads and writes, or
 //! does nothing.
 
-use super::{Expiry, Failure};
+use super::{Expiry, Failure, KeySpan, RowsDigest};
 use crate::ids::{Epoch, KeyspaceId, ShardId};
+use crate::limits::ATOMIC_READS_LEVEL;
+use crate::route::Routes;
 use serde::{Deserialize, Serialize};
 
 /// Id of a write. A shard stores the write's outcome under this id, and answers a retry with the stored outcome instead of applying the
@@ -58,7 +60,8 @@ pub struct Write<'a> {
 pub struct Batch<'a> {
     /// The keyspace.
     pub keyspace: KeyspaceId,
-    /// The operations, applied atomically if the rows meet all conditions before the batch. Their keys are distinct.
+    /// The operations, applied atomically if the rows meet all conditions before the batch. A key is written at most once.
+    /// Below level 4, all keys are distinct.
     #[serde(borrow)]
     pub ops: Vec<BatchOp<'a>>,
     /// Makes a retry idempotent; without an id, a repeated request may apply twice.
@@ -111,10 +114,60 @@ pub enum BatchOp<'a> {
         /// Expiry of the row.
         expiry: Expiry,
     },
+    /// Adds to a row as [`ChangeOp::Add`](super::ChangeOp::Add) does. Its result is a row with the sum in decimal digits. Since level 4.
+    Add {
+        /// The key.
+        key: &'a [u8],
+        /// Amount to add; may be negative.
+        by: i64,
+        /// Condition on the row.
+        #[serde(borrow)]
+        condition: Condition<'a>,
+    },
+    /// Appends to a row's value. Its result is a row with the new length in decimal digits. Since level 4.
+    Append {
+        /// The key.
+        key: &'a [u8],
+        /// Bytes to append, in the tail.
+        value_bytes: u32,
+        /// Condition on the row.
+        #[serde(borrow)]
+        condition: Condition<'a>,
+        /// The batch is refused if this is not empty, and the value starts with it.
+        refused_prefix: &'a [u8],
+    },
+    /// Checks that a range has exactly these rows, in all shards together. Since level 4.
+    CheckRange {
+        /// The range.
+        #[serde(borrow)]
+        range: KeySpan<'a>,
+        /// The expected rows.
+        rows: RowsDigest,
+    },
+    /// Returns a row under a shared lock. The value is preceded by the expiry time, in 8 bytes. Since level 4.
+    ReadShared {
+        /// The key.
+        key: &'a [u8],
+    },
+    /// Reads a range under a shared lock. Each of its shards returns a row whose value is the length of a
+    /// [`ScanDone`](super::ScanDone) in 4 bytes, that message, and its values. Since level 4.
+    ReadRange {
+        /// The range.
+        #[serde(borrow)]
+        range: KeySpan<'a>,
+        /// Starts at the last key.
+        reverse: bool,
+        /// Omits the values.
+        keys_only: bool,
+        /// Maximum number of rows from each shard.
+        rows_max: u32,
+        /// Maximum bytes of keys and values from each shard; the last row may exceed it.
+        bytes_max: u32,
+    },
 }
 
 impl<'a> BatchOp<'a> {
-    /// Returns the key.
+    /// Returns the key, or the start of the [range](BatchOp::range).
     #[must_use]
     pub fn key(&self) -> &'a [u8] {
         match self {
@@ -122,16 +175,34 @@ impl<'a> BatchOp<'a> {
             | Self::Delete { key, .. }
             | Self::Check { key, .. }
             | Self::Read { key }
-            | Self::PutUntil { key, .. } => key,
+            | Self::PutUntil { key, .. }
+            | Self::Add { key, .. }
+            | Self::Append { key, .. }
+            | Self::ReadShared { key } => key,
+            Self::CheckRange { range, .. } | Self::ReadRange { range, .. } => range.start,
         }
     }
 
-    /// Returns the length of the value in the tail; `None` if the operation writes no value.
+    /// Returns the range; `None` if the operation is on one key.
+    #[must_use]
+    pub fn range(&self) -> Option<KeySpan<'a>> {
+        if let Self::CheckRange { range, .. } | Self::ReadRange { range, .. } = self { Some(*range) } else { None }
+    }
+
+    /// Returns the length of the operation's value in the tail; `None` if it has none.
     #[must_use]
     pub fn value_bytes(&self) -> Option<usize> {
         match self {
-            Self::Put { value_bytes, .. } | Self::PutUntil { value_bytes, .. } => Some(*value_bytes as usize),
-            Self::Delete { .. } | Self::Check { .. } | Self::Read { .. } => None,
+            Self::Put { value_bytes, .. } | Self::PutUntil { value_bytes, .. } | Self::Append { value_bytes, .. } => {
+                Some(*value_bytes as usize)
+            }
+            Self::Delete { .. }
+            | Self::Check { .. }
+            | Self::Read { .. }
+            | Self::Add { .. }
+            | Self::CheckRange { .. }
+            | Self::ReadShared { .. }
+            | Self::ReadRange { .. } => None,
         }
     }
 
@@ -142,10 +213,62 @@ impl<'a> BatchOp<'a> {
             Self::Put { condition, .. }
             | Self::Delete { condition, .. }
             | Self::Check { condition, .. }
-            | Self::PutUntil { condition, .. } => *condition,
-            Self::Read { .. } => Condition::Always,
+            | Self::PutUntil { condition, .. }
+            | Self::Add { condition, .. }
+            | Self::Append { condition, .. } => *condition,
+            Self::Read { .. } | Self::CheckRange { .. } | Self::ReadShared { .. } | Self::ReadRange { .. } => {
+                Condition::Always
+            }
         }
     }
+
+    /// Returns the feature level that introduced the operation, whether it writes its row, and whether it has a result in the response.
+    fn properties(&self) -> (u32, bool, bool) {
+        match self {
+            Self::Put { .. } | Self::Delete { .. } => (1, true, false),
+            Self::Check { .. } => (1, false, false),
+            Self::Read { .. } => (1, false, true),
+            Self::PutUntil { .. } => (2, true, false),
+            Self::Add { .. } | Self::Append { .. } => (ATOMIC_READS_LEVEL, true, true),
+            Self::CheckRange { .. } => (ATOMIC_READS_LEVEL, false, false),
+            Self::ReadShared { .. } | Self::ReadRange { .. } => (ATOMIC_READS_LEVEL, false, true),
+        }
+    }
+
+    /// Returns the feature level that introduced the operation.
+    #[must_use]
+    pub fn since(&self) -> u32 {
+        self.properties().0
+    }
+
+    /// Returns whether the operation writes its row, and so takes one revision of its shard.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        self.properties().1
+    }
+
+    /// Returns whether the operation has a result in [`BatchDone::rows`].
+    #[must_use]
+    pub fn has_result(&self) -> bool {
+        self.properties().2
+    }
+
+    /// Returns whether the operation is a read under a shared lock. A batch with such a read has no other operations.
+    #[must_use]
+    pub fn is_shared_read(&self) -> bool {
+        matches!(self, Self::ReadShared { .. } | Self::ReadRange { .. })
+    }
+}
+
+/// Returns the lowest shard that the operations of a batch involve, whose leader coordinates it. `None` if there are no operations, or if
+/// the keyspace is not in the map.
+#[must_use]
+pub fn coordinating_shard(routes: &Routes, keyspace: KeyspaceId, ops: &[BatchOp<'_>]) -> Option<ShardId> {
+    let lowest_of = |op: &BatchOp<'_>| match op.range() {
+        Some(range) => routes.map().shards_of(keyspace).filter(|it| range.involves(&it.part)).map(|it| it.id).min(),
+        None => routes.shard_of(keyspace, op.key()).map(|shard| shard.id),
+    };
+    ops.iter().map(lowest_of).min()?
 }
 
 /// Response head of a put or a delete.
@@ -162,9 +285,9 @@ pub struct WriteDone {
 pub struct BatchDone {
     /// Number of rows that its deletes removed.
     pub removed: u32,
-    /// Revision of each shard that it touched, which is the version of the last row written there.
+    /// Revision of each shard that it touched, which is the version of the last row written there; 0 if it is unknown.
     pub revisions: Vec<(ShardId, u64)>,
-    /// Results of the [`BatchOp::Read`] operations, in order; `None` for a row that does not exist.
+    /// Results of the operations that [have one](BatchOp::has_result), in order; `None` for a row that does not exist.
     pub rows: Vec<Option<RowRead>>,
 }
 
@@ -214,7 +337,7 @@ pub struct Prepare<'a> {
 pub struct PrepareDone {
     /// Number of rows that the deletes will remove.
     pub removed: u32,
-    /// Results of the [`BatchOp::Read`] operations, in order.
+    /// Results of the operations, in order. That of a [`BatchOp::CheckRange`] is a row whose value is the shard's [`RowsDigest`].
     pub rows: Vec<Option<RowRead>>,
 }
 
@@ -230,7 +353,7 @@ pub struct Finish {
 /// Response head of a [`Finish`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishDone {
-    /// Revision of the shard afterwards.
+    /// Revision of the shard directly after the transaction; 0 if it was committed earlier, and the replica no longer has that revision.
     pub revision: u64,
 }
 

@@ -67,7 +67,7 @@ async fn commit_by_library(client: &Client, ops: &[BatchOp<'_>], values: &[u8]) 
             BatchOp::Delete { key, condition } => txn.delete_if(key, check(&condition)),
             BatchOp::Check { key, condition } => txn.check(key, check(&condition)),
             BatchOp::Read { key } => txn.read(key),
-            BatchOp::PutUntil { .. } => unreachable!("the workloads write no rows that expire"),
+            _ => unreachable!("no workload sends {op:?} as a plain batch"),
         };
     }
     match txn.commit().await {

@@ -3,6 +3,7 @@
 
 use super::backup_workload::Rows;
 use super::batch_client::{BatchClient, BatchOutcome};
+use super::range_workload::RangeWorkload;
 use crate::checkers::append::{self, Appends};
 use crate::checkers::bank::{self, Bank};
 use crate::checkers::counter::{self, Increments};
@@ -10,6 +11,7 @@ use crate::checkers::linearizability::{Event, Verdict};
 use crate::checkers::single_row;
 use parking_lot::Mutex;
 use rand::RngExt;
+use shkv_client::{Client, KeyRange, Row};
 use shkv_net::platform;
 use shkv_proto::message::{BatchOp, Condition};
 use std::collections::BTreeMap;
@@ -36,6 +38,9 @@ pub struct BatchWorkload {
     next_element: AtomicU64,
     stop: AtomicBool,
     workers: AtomicU64,
+    /// Set once all members know that the cluster has the feature level of atomic reads.
+    pub(super) has_atomic_reads: AtomicBool,
+    pub(super) ranges: RangeWorkload,
 }
 
 #[derive(Default)]
@@ -92,7 +97,14 @@ impl BatchWorkload {
         let mut client = if by_library { BatchClient::library(&addrs).await } else { BatchClient::raw(addrs) };
         self.create_accounts(&mut client).await;
         while !self.stop.load(Ordering::Relaxed) {
-            match platform::rng().random_range(0..12) {
+            let library = match &client {
+                BatchClient::Library(client) if self.has_atomic_reads.load(Ordering::Relaxed) => Some(client.clone()),
+                BatchClient::Library(_) | BatchClient::Raw(_) => None,
+            };
+            let choice = platform::rng().random_range(0..if library.is_some() { 18 } else { 12 });
+            match choice {
+                12..15 if let Some(client) = &library => Box::pin(self.read_atomically(client)).await,
+                15.. if let Some(client) = &library => Box::pin(self.ranges.step(client)).await,
                 0..4 => self.transfer(&mut client).await,
                 4..6 => self.read_balances(&mut client).await,
                 6..8 => self.append(&mut client).await,
@@ -139,6 +151,29 @@ impl BatchWorkload {
         let mut history = self.history.lock();
         history.done += 1;
         history.bank.push(Event { op, from, until });
+    }
+
+    /// Reads the balances or the slots without a batch: by their keys, or as a range.
+    pub(super) async fn read_atomically(&self, client: &Client) {
+        let (of_bank, by_keys): (bool, bool) = platform::rng().random();
+        let keys: Vec<Vec<u8>> =
+            if of_bank { (0..ACCOUNTS).map(account).collect() } else { (0..SLOTS).map(slot).collect() };
+        let from = self.now();
+        let rows: Result<Vec<Row>, _> = if by_keys {
+            client.get_many(&keys).await.map(|rows| rows.into_iter().flatten().collect())
+        } else {
+            client.default_keyspace().scan_atomic(KeyRange::prefix(if of_bank { "bank/" } else { "place/" }), 100).await
+        };
+        let Ok(rows) = rows else { return };
+        let until = Some(self.now());
+        let found =
+            rows.iter().filter_map(|row| Some((keys.iter().position(|key| row.key == *key)?, number(&row.value))));
+        let mut history = self.history.lock();
+        if of_bank {
+            history.bank.push(Event { op: bank::Op::Read(found.collect()), from, until });
+        } else {
+            history.slots.push(found.map(|(at, _)| at).collect());
+        }
     }
 
     async fn transfer(&self, client: &mut BatchClient) {
@@ -255,7 +290,7 @@ impl BatchWorkload {
     #[must_use]
     pub fn check(&self, found: &BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<String> {
         let history = self.history.lock();
-        let mut violations = Vec::new();
+        let mut violations = self.ranges.check(found);
         let mut report = |what: &str, verdict: Verdict| match verdict {
             Verdict::Valid => {}
             Verdict::Invalid(why) => violations.push(format!("{what}: {why}")),

@@ -23,6 +23,7 @@ pub mod operator;
 pub mod panics;
 pub mod planted;
 pub mod provisioner;
+mod range_workload;
 mod redis_history;
 pub mod redis_workload;
 pub mod repartition;

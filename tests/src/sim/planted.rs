@@ -99,6 +99,7 @@ const IDS_REPEATED: &str = "ids were issued twice";
 const WATCH_DIFFERS: &str = "a watch reports";
 const LOG_STARTS_LATE: &str = "but its log starts after entry";
 const TOKEN_NOT_ATOMIC: &str = "token: exactly one row must exist";
+const TOO_MANY_SEATS: &str = "are taken; the limit is";
 /// A node ends because it lacks entries, or its shard gets no leader any more.
 const ENTRIES_LOST: Violations =
     &["the log no longer has the entry", LOG_STARTS_LATE, "until all shards have a lease", "some shards lack a leader"];
@@ -168,6 +169,11 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Transactions, retries, expiry and watches.
         Bug::LockLeft => aimed(directed::BACKUPS, &["the final rows cannot be read"]).long(),
         Bug::HalfBatch => aimed(directed::BACKUPS, &["bank: the total has changed", TOKEN_NOT_ATOMIC]).long(),
+        Bug::RangeNotLocked => aimed(directed::RANGES, &[TOO_MANY_SEATS]),
+        Bug::RangeNotCounted => aimed(directed::RANGES, &[TOO_MANY_SEATS]),
+        Bug::ReadsNotValidated => {
+            aimed(directed::RANGES, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer", "but their counter is"])
+        }
         Bug::ChangeTwice => scenario(retry_after_reshard, &["1 was added to 1 once"]).long(),
         Bug::OwnCalendar => aimed(directed::TRANSFERS, &[REPLICAS_DIFFER]).long(),
         Bug::CalendarBack => aimed(directed::TRANSFERS, &[r#""shard clock") has decreased"#]).long(),

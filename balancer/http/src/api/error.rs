@@ -40,12 +40,17 @@ impl IntoResponse for ApiError {
 /// Returns the response to a failed request. If a condition did not hold, the response contains the current version of the row.
 pub(super) fn failure_response(failure: &Failure) -> Response {
     let Failure::Condition { operation, version } = failure else { return ErrorFormat::Own.failure(failure) };
-    let mut body = ErrorFormat::Own.body("condition", &failure.to_string());
+    condition_response(*operation, *version, &failure.to_string())
+}
+
+/// Returns the response to a request whose condition did not hold.
+pub(super) fn condition_response(operation: u32, version: Option<u64>, text: &str) -> Response {
+    let mut body = ErrorFormat::Own.body("condition", text);
     body["error"]["operation"] = json!(operation);
     body["error"]["version"] = json!(version);
     let mut answer = json_answer(StatusCode::PRECONDITION_FAILED, &body);
     if let Some(version) = version {
-        answer.headers_mut().insert(header::ETAG, etag(*version));
+        answer.headers_mut().insert(header::ETAG, etag(version));
     }
     answer
 }

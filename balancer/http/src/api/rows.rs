@@ -4,7 +4,8 @@ use crate::Front;
 use crate::api::by_name::on_keyspace;
 use crate::api::cursor::{Cursor, keyspace_for};
 use crate::api::error::ApiResult;
-use crate::api::kv::{check_length, get_budgeted, parse_path};
+use crate::api::kv::{check_length, parse_path};
+use crate::range_token;
 use crate::serve::extract::{CONSISTENCY, DEADLINE, Query};
 use crate::serve::response::{json_answer, json_bytes};
 use crate::serve::route::{Route, route};
@@ -16,11 +17,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use shkv_client::connection::{RequestOptions, RowRead, StoredRow};
+use shkv_client::connection::{ATOMIC_RANGE_BYTES_MAX, FirstRows, RequestOptions, RowRead, StoredRow};
 use shkv_client::store::Store;
+use shkv_client::{KeyRange, RangeCheck, WrittenRow};
 use shkv_proto::KeyspaceId;
 use shkv_proto::keys::prefix_end;
-use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT};
+use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, RANGE_ROWS_MAX};
 use shkv_proto::merge::Page;
 use shkv_proto::message::{Failure, Scan};
 
@@ -38,10 +40,10 @@ pub(super) const ROUTES: &[Route] = &[
             "Lists rows in key order, with a cursor for the next page. With `key` parameters, reads only those rows",
             &[200, 400, 404, 410, 503],
         )
-        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry"])
+        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry", "check"])
         .headers(&[CONSISTENCY, DEADLINE])
         .response(
-            r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","version":7,"shkv_ttl_ms?":60000}],"cursor":null}"#,
+            r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","version":7,"shkv_ttl_ms?":60000}],"cursor":null,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"}"#,
         ),
     route!(Native, DELETE, "/v1/kv/{keyspace}", Rows, remove)
         .alias("/v1/kv/{keyspace}/")
@@ -65,6 +67,15 @@ pub(crate) fn row_json(key: &[u8], value: Option<&[u8]>, version: u64) -> Map<St
         };
     }
     object.insert("version".into(), json!(version));
+    object
+}
+
+/// Returns the result of a transaction's write as JSON.
+pub(super) fn written_json(row: &WrittenRow) -> Map<String, Value> {
+    let mut object = row_json(&row.key, None, 0);
+    object.insert("version".into(), json!(row.version));
+    object.extend(row.sum.map(|sum| ("sum".to_owned(), json!(sum))));
+    object.extend(row.length.map(|length| ("length".to_owned(), json!(length))));
     object
 }
 
@@ -116,22 +127,28 @@ fn is_empty(range: &Scan) -> bool {
 struct ListState {
     scan: Scan,
     limit: u64,
+    /// The name of the keyspace, if the response must have a range for transactions.
+    checked_in: Option<String>,
     /// Whether the start of the JSON text was written.
     is_started: bool,
     /// Whether a row was written.
     has_rows: bool,
 }
 
-fn parse_list(mut query: Query) -> Result<ListState, String> {
+fn parse_list(mut query: Query, keyspace: &str) -> Result<ListState, String> {
     let limit = query.parsed("limit")?.unwrap_or(LIMIT_DEFAULT);
     let reverse = flag(&mut query, "reverse")?;
     let keys_only = flag(&mut query, "keys_only")?;
+    let checked_in = flag(&mut query, "check")?.then(|| keyspace.to_owned());
     let scan = Scan { keys_only, ..range_of(&mut query, reverse)? };
     query.finish()?;
     if limit == 0 {
         return Err("limit must be at least 1".into());
     }
-    Ok(ListState { scan, limit, is_started: false, has_rows: false })
+    if checked_in.is_some() && limit > RANGE_ROWS_MAX as u64 {
+        return Err(format!("limit is {limit}; a transaction can check at most {RANGE_ROWS_MAX} rows"));
+    }
+    Ok(ListState { scan, limit, checked_in, is_started: false, has_rows: false })
 }
 
 /// Checks the `key` parameters of a request. They cannot be combined with the parameters of a range.
@@ -171,17 +188,14 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
     let (keyspace, _) = parse_path(&uri)?;
     if keys.is_empty() {
         let cursor = Cursor::of(&query)?;
-        let mut state = parse_list(query)?;
+        let mut state = parse_list(query, &keyspace)?;
         state.scan.keyspace = keyspace_for(&front.store, &keyspace, cursor, &options).await?;
         return Ok(list_range(&front, state, options).await?);
     }
     let with_expiry = flag(&mut query, "expiry")?;
     check_keys(&keys, query)?;
-    if with_expiry {
-        let get = |keyspace, options| get_with_expiry(&front, keyspace, &keys, options);
-        return Ok(on_keyspace(&front.store, &keyspace, &options, get).await?);
-    }
-    let get = |keyspace, options| get_by_keys(&front, keyspace, keys.clone(), options);
+    let keys: Vec<Bytes> = keys.into_iter().map(Bytes::from).collect();
+    let get = |keyspace, options| get_by_keys(&front, keyspace, &keys, with_expiry, options);
     Ok(on_keyspace(&front.store, &keyspace, &options, get).await?)
 }
 
@@ -236,49 +250,37 @@ pub(crate) async fn read_in_order<K, T: Send>(
     }
 }
 
-/// Returns the rows with these keys, in the order of `keys`. Missing rows are omitted.
+/// Returns the rows with these keys, in the order of `keys`. Missing rows are omitted. With `with_expiry`, adds the remaining time to live to
+/// the rows that expire.
 async fn get_by_keys(
     front: &Front,
     keyspace: KeyspaceId,
-    keys: Vec<Vec<u8>>,
+    keys: &[Bytes],
+    with_expiry: bool,
     options: RequestOptions,
 ) -> Result<Response, Failure> {
-    let (mut text, mut separator) = (front.response_budget.text(), "{\"rows\":[");
-    let write_row = |key: Vec<u8>, row: Option<StoredRow>| {
-        let Some(row) = row else { return Ok(()) };
-        text.push(std::mem::replace(&mut separator, ","))?;
-        text.json(&row_json(&key, Some(&row.value), row.version))
+    let mut rows = vec![None; keys.len()];
+    let mut on_row = |index: usize, read: RowRead| {
+        let ttl = read.ttl().filter(|_| with_expiry);
+        rows[index] = None; // returns the memory of an outdated row to the budget
+        if let Some(row) = read.row {
+            rows[index] = Some((front.response_budget.attach(row.value)?, row.version, ttl));
+        }
+        Ok(())
     };
-    let keys = keys.into_iter().map(|key| (key.clone(), Some(key)));
-    let budget = front.response_budget.clone();
-    let attach = move |row: StoredRow| Ok(StoredRow { value: budget.attach(row.value)?, ..row });
-    read_in_order(&front.store, keyspace, keys, &options, attach, write_row).await?;
-    if text.is_empty() {
-        text.push(separator)?;
-    }
-    text.push(&end_of_list(None))?;
-    Ok(text.answer(StatusCode::OK))
-}
-
-/// Like [`get_by_keys`], but adds the remaining time to live to the rows that expire.
-async fn get_with_expiry(
-    front: &Front,
-    keyspace: KeyspaceId,
-    keys: &[Vec<u8>],
-    options: RequestOptions,
-) -> Result<Response, Failure> {
+    front.store.get_many_atomic(keyspace, keys, with_expiry, &options, &mut on_row).await?;
     let mut text = front.response_budget.text();
     text.push("{\"rows\":[")?;
     let mut separator = "";
-    for key in keys {
-        let read = get_budgeted(front, keyspace, key, options.clone(), true).await?;
-        let Some(row) = &read.row else { continue };
-        let mut object = row_json(key, Some(&row.value), row.version);
-        object.extend(read.ttl().map(|ttl| ("shkv_ttl_ms".to_owned(), json!(ttl.as_millis() as u64))));
+    for (key, row) in keys.iter().zip(rows) {
+        let Some((value, version, ttl)) = row else { continue };
+        let mut object = row_json(key, Some(&value), version);
+        drop(value);
+        object.extend(ttl.map(|ttl| ("shkv_ttl_ms".to_owned(), json!(ttl.as_millis() as u64))));
         text.push(std::mem::replace(&mut separator, ","))?;
         text.json(&object)?;
     }
-    text.push(&end_of_list(None))?;
+    text.push(&end_of_list(None, None))?;
     Ok(text.answer(StatusCode::OK))
 }
 
@@ -286,7 +288,11 @@ async fn get_with_expiry(
 
 async fn list_range(front: &Front, state: ListState, options: RequestOptions) -> Result<Response, Failure> {
     if is_empty(&state.scan) {
-        return Ok(json_answer(StatusCode::OK, &json!({"rows": [], "cursor": null})));
+        let mut list = json!({"rows": [], "cursor": null});
+        if let Some(range) = range_for_check(&state, &[], None) {
+            list["range"] = json!(range);
+        }
+        return Ok(json_answer(StatusCode::OK, &list));
     }
     // Reads the first page before the response starts, so that an error can still set the status.
     let first = page(front, &state, &options).await?;
@@ -306,7 +312,17 @@ struct PageEnd {
 async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Result<(Bytes, PageEnd), Failure> {
     let scan = &Scan { rows_max: state.limit.min(PAGE_ROWS) as u32, ..state.scan.clone() };
     let read = || async move {
-        let Page { rows, mut next, .. } = front.store.scan(scan, None, options).await?;
+        let (rows, mut next, may_continue) = if state.is_started {
+            let Page { rows, next, .. } = front.store.scan(scan, None, options).await?;
+            (rows, next, true)
+        } else {
+            let rows_max = state.limit.min(RANGE_ROWS_MAX as u64) as usize;
+            let FirstRows { rows, next, bytes } = front.store.scan_atomic(scan, rows_max, options).await?;
+            // Only a list that is too large to be atomic continues in the same response.
+            let is_large = rows.len() >= RANGE_ROWS_MAX || bytes >= ATOMIC_RANGE_BYTES_MAX;
+            (rows, next, is_large && state.checked_in.is_none())
+        };
+        let range = range_for_check(state, &rows, next.as_ref());
         let mut text = String::from(if state.is_started { "" } else { "{\"rows\":[" });
         for (at, row) in rows.iter().enumerate() {
             if state.has_rows || at > 0 {
@@ -316,18 +332,29 @@ async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Res
             text.push_str(&Value::Object(row_json(&row.key, value, row.version)).to_string());
         }
         let rows = rows.len() as u64;
-        if next.is_none() || rows >= state.limit {
-            text.push_str(&end_of_list(
-                next.take().map(|next| Cursor::text(&front.store, scan.keyspace, &next)).as_deref(),
-            ));
+        if next.is_none() || rows >= state.limit || !may_continue {
+            let cursor = next.take().map(|next| Cursor::text(&front.store, scan.keyspace, &next));
+            text.push_str(&end_of_list(cursor.as_deref(), range.as_deref()));
         }
         Ok((text.into(), PageEnd { rows, next }))
     };
     front.response_budget.read_budgeted(options.deadline, read).await
 }
 
-fn end_of_list(cursor: Option<&str>) -> String {
-    format!("],\"cursor\":{}}}", json!(cursor))
+/// Returns the text with which a transaction checks the rows of a list up to the cursor `next`, if the request asks for it.
+fn range_for_check(state: &ListState, rows: &[shkv_client::Row], next: Option<&Vec<u8>>) -> Option<String> {
+    let name = state.checked_in.as_ref()?;
+    let mut check = RangeCheck::new(KeyRange { start: state.scan.start.clone(), end: state.scan.end.clone() });
+    rows.iter().for_each(|row| check.add(row));
+    if let Some(next) = next {
+        check.end_at(next.clone(), state.scan.reverse);
+    }
+    Some(range_token::encode(name, &check))
+}
+
+fn end_of_list(cursor: Option<&str>, range: Option<&str>) -> String {
+    let range = range.map(|range| format!(",\"range\":{}", json!(range))).unwrap_or_default();
+    format!("],\"cursor\":{}{range}}}", json!(cursor))
 }
 
 /// Sends a list page by page until it is complete or the client disconnects. If a page cannot be read, the list ends early with a cursor,
@@ -345,6 +372,7 @@ async fn write_list(
         state = ListState {
             scan: state.scan.resumed(next.clone()),
             limit: state.limit - page_end.rows,
+            checked_in: None,
             is_started: true,
             has_rows: state.has_rows || page_end.rows > 0,
         };
@@ -353,7 +381,7 @@ async fn write_list(
             Err(failure) => {
                 tracing::debug!(%failure, "a list ends early");
                 let cursor = Cursor::text(&front.store, state.scan.keyspace, &next);
-                (end_of_list(Some(&cursor)).into(), PageEnd { rows: 0, next: None })
+                (end_of_list(Some(&cursor), None).into(), PageEnd { rows: 0, next: None })
             }
         };
     }
@@ -370,7 +398,7 @@ mod tests {
 
     #[test]
     fn prefix_start_and_end_are_combined() {
-        let state = parse_list(query(&[("prefix", "ab"), ("start", "abc"), ("end", "b")])).unwrap();
+        let state = parse_list(query(&[("prefix", "ab"), ("start", "abc"), ("end", "b")]), "default").unwrap();
         assert_eq!((&state.scan.start[..], state.scan.end.as_deref()), (&b"abc"[..], Some(&b"ac"[..])));
     }
 
@@ -379,7 +407,7 @@ mod tests {
         for bad in
             [("limit", "0"), ("limit", "x"), ("reverse", "2"), ("cursor", "*"), ("cursor", "YWI.x"), ("other", "")]
         {
-            assert!(parse_list(query(&[bad])).is_err(), "{bad:?}");
+            assert!(parse_list(query(&[bad]), "default").is_err(), "{bad:?}");
         }
     }
 

@@ -3,9 +3,10 @@
 use crate::Front;
 use crate::api::atomic_ops::ttl;
 use crate::api::by_name::on_keyspace;
-use crate::api::error::ApiResult;
+use crate::api::error::{ApiResult, condition_response};
 use crate::api::rows;
 use crate::nullable::{Nullable, null_condition};
+use crate::range_token::{self, RANGE_CHANGED};
 use crate::serve::extract::{DEADLINE, RawBody};
 use crate::serve::response_budget::BudgetedText;
 use crate::serve::route::{Route, route};
@@ -17,20 +18,20 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use serde_json::value::RawValue;
-use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions, StoredRow};
+use shkv_client::{Check, WrittenRow};
 use shkv_proto::ShardId;
-use shkv_proto::limits::BATCH_OPS_MAX;
+use shkv_proto::limits::{ATOMIC_READS_LEVEL, BATCH_OPS_MAX};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::Failure;
 use std::collections::BTreeMap;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, POST, "/v1/txn", Rows, transact)
-        .doc("Runs a transaction: applies several operations to rows of one keyspace atomically", &[200, 400, 404, 408, 412, 413, 503, 507])
+        .doc("Runs a transaction: applies several operations to rows of one keyspace atomically", &[200, 400, 404, 408, 409, 412, 413, 501, 503, 507])
         .headers(&[DEADLINE])
-        .body(r#"{"keyspace?":"default","ops":[{"op":"put|delete|check|read","key":"a","*value?":"1","if_absent?":true,"ttl?":"60s"}]}"#)
-        .response(r#"{"removed":0,"revisions":{},"rows":[null]}"#),
+        .body(r#"{"keyspace?":"default","ops":[{"op":"put|delete|check|read|add|append","key?":"a","*value?":"1","by?":1,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA","if_absent?":true,"ttl?":"60s"}]}"#)
+        .response(r#"{"removed":0,"revisions":{},"rows":[null],"written":[{"key?":"a","key_b64?":"/w==","version":null,"sum?":1,"length?":1}]}"#),
 ];
 
 #[derive(Debug, Deserialize)]
@@ -50,6 +51,8 @@ struct OpBody {
     #[serde(default, deserialize_with = "raw_value")]
     value: Option<Box<RawValue>>,
     value_b64: Option<String>,
+    by: Option<i64>,
+    range: Option<String>,
     #[serde(default)]
     if_absent: Nullable<bool>,
     #[serde(default)]
@@ -76,11 +79,14 @@ enum OpKind {
     Delete,
     Check,
     Read,
+    Add,
+    Append,
 }
 
 impl OpBody {
-    fn op(self) -> Result<Op, String> {
-        let key = bytes("key", self.key, self.key_b64)?.ok_or("has no key")?;
+    /// Converts the operation of a transaction on the keyspace `name`.
+    fn op(self, name: &str) -> Result<Op, String> {
+        let key = bytes("key", self.key, self.key_b64)?;
         let is_null = self.value.as_ref().is_some_and(|value| value.get() == "null");
         let value = bytes("value", text_of(self.value)?, self.value_b64)?;
         let null_condition = null_condition(&[
@@ -100,16 +106,36 @@ impl OpBody {
             return Err("has more than one condition".into());
         }
         let condition = conditions.pop();
-        if let Some(text) = null_condition.filter(|_| condition.is_none() && self.op != OpKind::Read) {
+        let range = self.range;
+        if let Some(text) = null_condition.filter(|_| condition.is_none() && range.is_none() && self.op != OpKind::Read)
+        {
             return Err(format!("has {text}"));
         }
-        if self.op != OpKind::Put && value.is_some() {
-            return Err("has a value and is not a put".into());
+        if !matches!(self.op, OpKind::Put | OpKind::Append) && value.is_some() {
+            return Err("has a value and is not a put or an append".into());
+        }
+        if self.op != OpKind::Add && self.by.is_some() {
+            return Err("has the field by and is not an add".into());
         }
         if self.op != OpKind::Put && matches!(self.ttl, Nullable::Given(_)) {
             return Err("has a ttl and is not a put".into());
         }
+        if let Some(range) = range {
+            if self.op != OpKind::Check || key.is_some() || condition.is_some() {
+                return Err("has a range, so it must be a check without a key and without a condition".into());
+            }
+            return range_token::decode(name, &range).map(Op::CheckRange).map_err(|text| format!("has {text}"));
+        }
+        let key = key.ok_or(if self.op == OpKind::Check { "has no key and no range" } else { "has no key" })?;
         match self.op {
+            OpKind::Add => {
+                let by = self.by.ok_or("is an add and has no field by, the integer to add")?;
+                Ok(Op::Add { key, by, condition: condition.unwrap_or_default() })
+            }
+            OpKind::Append => {
+                let value = value.ok_or("is an append and has no value")?;
+                Ok(Op::Append { key, value, condition: condition.unwrap_or_default() })
+            }
             OpKind::Put => {
                 let missing = if is_null { "has the invalid value null" } else { "is a put and has no value" };
                 let value = value.ok_or(missing)?;
@@ -165,17 +191,28 @@ async fn transact(State(front): State<Front>, options: RequestOptions, raw: RawB
     if txn.ops.is_empty() || txn.ops.len() > BATCH_OPS_MAX {
         return Err(format!("invalid number of operations: {}; expected 1 to {BATCH_OPS_MAX}", txn.ops.len()).into());
     }
+    let name = txn.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE);
     let mut ops = Vec::with_capacity(txn.ops.len());
     for (at, body) in txn.ops.into_iter().enumerate() {
-        ops.push(body.op().map_err(|text| format!("operation {at} {text}"))?);
+        ops.push(body.op(name).map_err(|text| format!("operation {at} {text}"))?);
     }
     let options = raw.extend_deadline(options);
     let (store, ops) = (&front.store, &ops);
-    let batch = |keyspace, options| async move { store.batch(keyspace, ops, &options).await };
-    let done = on_keyspace(store, txn.keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE), &options, batch).await?;
-    let keys = ops.iter().filter(|op| op.is_read()).map(Op::key);
-    let text = front.response_budget.text().for_completed_write(ops.iter().any(Op::is_write));
-    Ok(write_outcome(text, &done.revisions, done.removed, keys.zip(done.rows))?.answer(StatusCode::OK))
+    let trusts_participants = store.balancer().level() >= ATOMIC_READS_LEVEL;
+    let batch = |keyspace, options| async move {
+        let done = store.batch(keyspace, ops, &options).await?;
+        Ok((store.written_rows(keyspace, ops, &done, trusts_participants), done))
+    };
+    let (written, done) = match on_keyspace(store, name, &options, batch).await {
+        Err(Failure::Condition { operation, .. }) if matches!(ops.get(operation as usize), Some(Op::CheckRange(_))) => {
+            return Ok(condition_response(operation, None, &format!("operation {operation}: {RANGE_CHANGED}")));
+        }
+        result => result?,
+    };
+    let results = ops.iter().filter(|op| op.is_read()).zip(done.rows);
+    let reads = results.filter(|(op, _)| !op.is_write()).map(|(op, row)| (op.key(), row));
+    let text = front.response_budget.text().for_completed_write(!written.is_empty());
+    Ok(write_outcome(text, &done.revisions, done.removed, reads, &written)?.answer(StatusCode::OK))
 }
 
 /// Writes the response body. Drops each row after it is written, to limit memory usage.
@@ -184,6 +221,7 @@ fn write_outcome<'a>(
     revisions: &[(ShardId, u64)],
     removed: u32,
     rows: impl Iterator<Item = (&'a Bytes, Option<StoredRow>)>,
+    written: &[WrittenRow],
 ) -> Result<BudgetedText, Failure> {
     let revisions: BTreeMap<String, u64> =
         revisions.iter().map(|(shard, revision)| (shard.0.to_string(), *revision)).collect();
@@ -193,6 +231,13 @@ fn write_outcome<'a>(
             text.push(",")?;
         }
         text.json(&row.map(|row| rows::row_json(key, Some(&row.value), row.version)))?;
+    }
+    text.push("],\"written\":[")?;
+    for (at, row) in written.iter().enumerate() {
+        if at > 0 {
+            text.push(",")?;
+        }
+        text.json(&rows::written_json(row))?;
     }
     text.push("]}")?;
     Ok(text)
@@ -208,7 +253,7 @@ mod tests {
     }
 
     fn read(json: &str) -> Result<Op, String> {
-        serde_json::from_str::<OpBody>(json).map_err(|error| error.to_string())?.op()
+        serde_json::from_str::<OpBody>(json).map_err(|error| error.to_string())?.op(DEFAULT_KEYSPACE)
     }
 
     #[test]
@@ -263,6 +308,8 @@ mod tests {
         assert_eq!(op(&json!({"op": "put", "key_b64": "aw==", "value_b64": "/w==", "if_version": 3})), Ok(put));
         let check = Op::Check { key: key(), condition: Check::Absent };
         assert_eq!(op(&json!({"op": "check", "key": "k", "if_absent": true})), Ok(check));
+        let range = Op::CheckRange(shkv_client::RangeCheck::new("a".."b"));
+        assert_eq!(op(&json!({"op": "check", "range": "shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"})), Ok(range));
         for bad in [
             json!({"op": "put", "key": "k"}),
             json!({"op": "put", "value": "v"}),
@@ -273,6 +320,15 @@ mod tests {
             json!({"op": "put", "key": "k", "key_b64": "aw==", "value": "v"}),
             json!({"op": "put", "key_b64": "?", "value": "v"}),
             json!({"op": "move", "key": "k"}),
+            json!({"op": "add", "key": "k"}),
+            json!({"op": "add", "key": "k", "by": 1.5}),
+            json!({"op": "add", "key": "k", "by": 1, "ttl": "5s"}),
+            json!({"op": "add", "key": "k", "value": 1}),
+            json!({"op": "append", "key": "k"}),
+            json!({"op": "put", "key": "k", "value": "v", "by": 1}),
+            json!({"op": "check", "range": null}),
+            json!({"op": "check", "range": "a..b"}),
+            json!({"op": "delete", "key": "k", "range": "shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"}),
             json!({"op": "read", "key": "k", "other": 1}),
             json!({"op": "delete", "key": "k", "ttl": "5s"}),
             json!({"op": "put", "key": "k", "value": "v", "ttl": "soon"}),

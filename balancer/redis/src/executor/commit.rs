@@ -64,6 +64,8 @@ pub(super) struct Access<'a> {
     read_bytes_max: usize,
     /// Whether a shard has reported its time.
     has_time: bool,
+    /// Whether the next read must return the rows of one moment, because no commit will check them.
+    pub(super) reads_atomically: bool,
 }
 
 impl<'a> Access<'a> {
@@ -90,6 +92,7 @@ impl<'a> Access<'a> {
             read_bytes: 0,
             read_bytes_max: READ_BYTES_MAX,
             has_time: false,
+            reads_atomically: false,
         })
     }
 
@@ -247,13 +250,15 @@ impl<'a> Access<'a> {
         Ok(removed)
     }
 
-    /// Reads rows and counts their size. The result is not a snapshot: the rows may be read at different times.
+    /// Reads rows and counts their size. Unless `reads_atomically` is set, the rows may be read at different times.
     async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
         let mut reads: Vec<Option<RowRead>> = keys.iter().map(|_| None).collect();
         let Some(keyspace) = self.resolved.keyspace.filter(|_| !keys.is_empty()) else { return Ok(reads) };
+        let is_atomic = std::mem::take(&mut self.reads_atomically);
         let Self { executor: Executor { store, .. }, read_bytes: bytes, read_bytes_max, memory, .. } = self;
         let mut on_row = |index: usize, read: RowRead| {
-            *bytes += read.row.as_ref().map_or(0, |row| row.value.len());
+            let value_bytes = |read: &RowRead| read.row.as_ref().map_or(0, |row| row.value.len());
+            *bytes = *bytes + value_bytes(&read) - reads[index].as_ref().map_or(0, value_bytes);
             if *bytes > *read_bytes_max {
                 let text = format!("the rows that the command reads are more than {READ_BYTES_MAX} bytes");
                 return Err(Failure::refusal(RefusalCode::BatchLimits, text));
@@ -262,7 +267,12 @@ impl<'a> Access<'a> {
             reads[index] = Some(read);
             Ok(())
         };
-        store.get_many(keyspace, keys, store.balancer().level() >= Kind::Change.since(), &options, &mut on_row).await?;
+        let with_expiry = store.balancer().level() >= Kind::Change.since();
+        if is_atomic {
+            store.get_many_atomic(keyspace, keys, with_expiry, &options, &mut on_row).await?;
+        } else {
+            store.get_many(keyspace, keys, with_expiry, &options, &mut on_row).await?;
+        }
         Ok(reads)
     }
 

@@ -267,6 +267,7 @@ impl Group {
             self.finish(index, Ok(None));
             return Ok(());
         }
+        access.reads_atomically = requests.iter().any(|request| request.transaction.is_read_of_several_keys());
         if let Some(committed) = access.read_strings(requests).await? {
             self.finish_all(vec![Some(committed)], access.deadline(), std::iter::empty());
             return Ok(());
@@ -326,7 +327,9 @@ impl Group {
         if is_reused && !is_written {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
         }
-        let needs_snapshot = requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot());
+        // Rows that a command has not named, as with the patterns of SORT, were read later than the others.
+        let needs_snapshot = requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot())
+            || rows.states.iter().any(|(key, state)| state.is_read && keys.binary_search(key).is_err());
         let mut version = None;
         if is_written || (needs_snapshot && rows.states.values().filter(|state| state.is_read).count() > 1) {
             if self.hold(&rows)? && is_written && executor.turns.must_wait(&self.keys, self.due()) {

@@ -54,7 +54,17 @@ impl Transaction {
         self.commands.iter().for_each(|command| command.each_key(&mut visit));
     }
 
-    /// Returns whether all rows must be read at one moment. A single read-only command such as MGET may read them at different times.
+    /// Returns whether it is a single read-only command with several keys, such as MGET. Its rows are validated without a commit.
+    pub(super) fn is_read_of_several_keys(&self) -> bool {
+        if self.needs_snapshot() {
+            return false;
+        }
+        let mut keys = 0;
+        self.each_key(|_| keys += 1);
+        keys > 1
+    }
+
+    /// Returns whether a commit must check the rows that were read, even if none is written.
     pub(super) fn needs_snapshot(&self) -> bool {
         !self.watched.is_empty()
             || !matches!(&self.commands[..], [only] if !only.writes() && !matches!(only, Command::Script(_)))

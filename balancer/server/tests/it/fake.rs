@@ -620,8 +620,8 @@ fn write_batch(shard: &mut Shard, batch: &Batch<'_>, mut values: Bytes) -> Resul
                 shard.revision += 1;
                 shard.rows.remove(*key);
             }
-            BatchOp::PutUntil { .. } => unreachable!("no test sends `PutUntil` to a simulated node"),
             BatchOp::Check { .. } | BatchOp::Read { .. } => {}
+            other => unreachable!("no test sends {other:?} to a simulated node"),
         }
     }
     Ok(())

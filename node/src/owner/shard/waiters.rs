@@ -1,8 +1,8 @@
 //! Responds to the clients that wait for writes of a shard.
 
-use super::{LockedWrite, Shard, Waiters};
+use super::{LockedWrite, QUEUED_BYTES_MAX, Shard, Waiters};
 use crate::log::{EntryId, LogEntry};
-use crate::machine::Locked;
+use crate::machine::{self, Locked};
 use crate::owner::{Waiter, WriteJob};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -12,6 +12,20 @@ use shkv_proto::message::Failure;
 const LOCKED_TEXT: &str = "a transaction kept a key locked until the deadline";
 
 impl Shard {
+    /// Checks that a write may be queued. No new shared locks are taken while a write waits for such locks: they could overlap forever.
+    pub(super) fn admit(&self, job: &WriteJob) -> Result<(), Failure> {
+        if self.queued_bytes > QUEUED_BYTES_MAX {
+            return Err(Failure::Busy { retry_after_ms: 50, text: "too many writes wait for this shard".into() });
+        }
+        if job.kind == machine::WriteKind::Prepare
+            && self.locked_writes.iter().any(|locked_write| locked_write.waits_for_readers)
+            && machine::takes_shared_locks(job.kind, &job.head)
+        {
+            return Err(Failure::Aborted { text: "a write waits for the shared locks of other transactions".into() });
+        }
+        Ok(())
+    }
+
     /// Responds with `NotLeader` to the writes that are queued or wait for a lock. They have certainly not been applied.
     pub(super) fn reject_queue(&mut self) {
         if self.queue.is_empty() && self.locked_writes.is_empty() {
@@ -55,10 +69,10 @@ impl Shard {
 
     /// Keeps a write that was blocked by a lock until the lock is released. Drops it if no caller waits for the response.
     pub(super) fn wait_for_lock(&mut self, locked: Locked, waiter: Waiter) {
-        let Locked { by, kind, head, tail } = locked;
+        let Locked { by, waits_for_readers, kind, head, tail } = locked;
         if waiter.caller.is_some() {
             self.queued_bytes += head.len() + tail.len();
-            self.locked_writes.push(LockedWrite { by, job: WriteJob { kind, head, tail, waiter } });
+            self.locked_writes.push(LockedWrite { by, waits_for_readers, job: WriteJob { kind, head, tail, waiter } });
         }
     }
 
@@ -68,8 +82,10 @@ impl Shard {
             return;
         }
         let view = self.replica_view.view.read();
-        let (locked, unlocked) =
-            self.locked_writes.drain(..).partition(|locked_write| view.state.locks.is_held_by(&locked_write.by));
+        let locks = &view.state.locks;
+        let must_wait =
+            |write: &LockedWrite| locks.is_held_by(&write.by) || (write.waits_for_readers && locks.has_shared());
+        let (locked, unlocked) = self.locked_writes.drain(..).partition(must_wait);
         self.locked_writes = locked;
         let unlocked: Vec<LockedWrite> = unlocked;
         for locked_write in unlocked.into_iter().rev() {

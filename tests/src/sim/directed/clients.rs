@@ -34,6 +34,12 @@ pub const BACKUPS: Scenario = Scenario {
     },
 };
 
+/// Clients read rows atomically, and insert rows into ranges that they have counted, while slow links prolong transactions.
+pub const RANGES: Scenario = Scenario {
+    name: "ranges",
+    run: |seed, bug| run_directed(seed, bug, |run| run.cluster.shards = 4, use_ranges_during_transactions),
+};
+
 /// Redis clients change the same rows through two balancers, so no scheduling within a balancer can prevent their conflicts.
 pub const REDIS_CONFLICTS: Scenario =
     Scenario { name: "redis-conflicts", run: |seed, bug| run_with_redis(seed, bug, run_redis_clients) };
@@ -87,6 +93,26 @@ fn back_up_during_transactions(run: &mut Run) {
     let backups = backup_workload::run(run.workload.clone(), run.batches.clone(), run.cluster.addrs(&run.sim));
     run.start_task(backups);
     run.run_for(4_000);
+}
+
+fn use_ranges_during_transactions(run: &mut Run) {
+    run.stop_delaying_reads();
+    run.delay_nodes(&(1..8));
+    let (batches, addrs) = (run.batches.clone(), run.cluster.addrs(&run.sim));
+    // Requests of one read reach the shards far apart.
+    for host in run.cluster.clients.clone().into_iter().chain(run.cluster.balancers.clone()) {
+        run.sim.net.set_link(run.sim.hosts[host].ip, run.node_ip(0), delay(10..60));
+    }
+    let done = run.start_task(async move {
+        let client = connect(&addrs).await;
+        let reads = async {
+            for _ in 0..20 {
+                join_all((0..2).map(|_| batches.read_atomically(&client))).await;
+            }
+        };
+        tokio::join!(reads, join_all((0..4).map(|room| batches.ranges.crowd(&client, room))));
+    });
+    run.finish_task("the transactions and reads", &done);
 }
 
 /// Runs a scenario without the usual clients, with the seed moved to those whose two balancers serve Redis clients.

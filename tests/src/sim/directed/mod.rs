@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
+pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS};
 pub use leaders::{DISCONNECTED_LEADER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
@@ -36,7 +36,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 25] = [
+pub const ALL: [Scenario; 26] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -57,6 +57,7 @@ pub const ALL: [Scenario; 25] = [
     LATE_MAPS,
     EXPIRY_OVERWRITES,
     BACKUPS,
+    RANGES,
     REDIS_CONFLICTS,
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,

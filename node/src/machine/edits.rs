@@ -1,0 +1,95 @@
+//! Operations of a batch whose new value depends on the old one: adds and appends. Deterministic.
+//!
+//! They are replaced by puts before anything is written or locked. So a prepared transaction cannot fail later, and writes the values
+//! that it has reported, even if a row expires in between.
+
+use super::BadEntry;
+use super::change::{sum_of, too_large};
+use crate::rows::view::View;
+use bytes::{BufMut, Bytes, BytesMut};
+use shkv_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
+use shkv_proto::message::{BatchOp, Condition, Expiry, Failure, NEVER, RefusalCode};
+
+/// Maximum length of a key in a refusal.
+const SHOWN_BYTES_MAX: usize = 64;
+
+/// The operations of a batch and its tail, with a put in place of each add and append.
+#[derive(Debug)]
+pub struct Resolved<'a> {
+    /// The operations.
+    pub ops: Vec<BatchOp<'a>>,
+    /// The values of the puts, then what followed the values in the original tail.
+    pub tail: Bytes,
+    /// The result of each add and append, in order: the sum, or the new length.
+    pub results: Vec<i64>,
+}
+
+/// Replaces adds and appends by puts. Returns `None` if there are none, and a refusal if a row's value does not allow its operation.
+pub fn resolve<'a>(
+    view: &View,
+    ops: &[BatchOp<'a>],
+    mut tail: &[u8],
+) -> Result<Result<Option<Resolved<'a>>, Failure>, BadEntry> {
+    if !ops.iter().any(|op| matches!(op, BatchOp::Add { .. } | BatchOp::Append { .. })) {
+        return Ok(Ok(None));
+    }
+    let (mut puts, mut values, mut results) = (Vec::with_capacity(ops.len()), BytesMut::new(), Vec::new());
+    for op in ops {
+        let operand = tail.split_off(..op.value_bytes().unwrap_or(0));
+        let operand =
+            operand.ok_or_else(|| BadEntry::new("its values have fewer bytes than its operations declare"))?;
+        let (BatchOp::Add { key, .. } | BatchOp::Append { key, .. }) = *op else {
+            values.put_slice(operand);
+            puts.push(*op);
+            continue;
+        };
+        let row = view.row(key).map_err(|error| BadEntry::new(error.to_string()))?;
+        let start = values.len();
+        match edit(op, row.as_ref().map(|row| &row.value[..]), operand, &mut values) {
+            Ok(result) => results.push(result),
+            Err(failure) => return Ok(Err(with_key(failure, key))),
+        }
+        if values.len() > BATCH_BYTES_MAX {
+            let text = format!("the rows that the batch writes would have more than {BATCH_BYTES_MAX} bytes");
+            return Ok(Err(Failure::refusal(RefusalCode::BatchLimits, text)));
+        }
+        let (value_bytes, condition) = ((values.len() - start) as u32, Condition::Always);
+        puts.push(match row.map_or(NEVER, |row| row.expires) {
+            NEVER => BatchOp::Put { key, value_bytes, condition },
+            unix_ms => BatchOp::PutUntil { key, value_bytes, condition, expiry: Expiry::At { unix_ms } },
+        });
+    }
+    values.put_slice(tail);
+    Ok(Ok(Some(Resolved { ops: puts, tail: values.freeze(), results })))
+}
+
+/// Appends the new value of a row to `out`, and returns the result of the operation.
+fn edit(op: &BatchOp<'_>, before: Option<&[u8]>, operand: &[u8], out: &mut BytesMut) -> Result<i64, Failure> {
+    if let BatchOp::Add { by, .. } = op {
+        let sum = sum_of(before, *by)?;
+        out.put_slice(sum.to_string().as_bytes());
+        return Ok(sum);
+    }
+    let before = before.unwrap_or_default();
+    if let BatchOp::Append { refused_prefix: prefix @ [_, ..], .. } = op
+        && before.starts_with(prefix)
+    {
+        return Err(Failure::refusal(
+            RefusalCode::Conflict,
+            format!("the value begins with \"{}\"", prefix.escape_ascii()),
+        ));
+    }
+    let length = before.len() + operand.len();
+    if length > VALUE_BYTES_MAX {
+        return Err(too_large(length));
+    }
+    out.put_slice(before);
+    out.put_slice(operand);
+    Ok(length as i64)
+}
+
+/// Adds the key to a refusal. The index of the operation would be that in this shard's part of the batch.
+fn with_key(failure: Failure, key: &[u8]) -> Failure {
+    let Failure::Refusal { code, text } = failure else { return failure };
+    Failure::refusal(code, format!("key \"{}\": {text}", key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii()))
+}
