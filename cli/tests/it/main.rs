@@ -29,6 +29,7 @@ mod pages;
 mod partitions;
 mod processes;
 mod prompt;
+mod ranges;
 mod read_mode;
 mod recover;
 mod redis;

@@ -10,7 +10,7 @@ use shkv_proto::{Epoch, Kind, codec};
 
 const DOCUMENT: &str = include_str!("../../../proto.md");
 const LIMITS: &str = include_str!("../../src/limits.rs");
-const SOURCES: [&str; 14] = [
+const SOURCES: [&str; 15] = [
     include_str!("../../src/message/mod.rs"),
     include_str!("../../src/message/about.rs"),
     include_str!("../../src/message/access.rs"),
@@ -20,6 +20,7 @@ const SOURCES: [&str; 14] = [
     include_str!("../../src/message/cluster.rs"),
     include_str!("../../src/message/consensus.rs"),
     include_str!("../../src/message/health.rs"),
+    include_str!("../../src/message/ranges.rs"),
     include_str!("../../src/message/read_mode.rs"),
     include_str!("../../src/message/reshard.rs"),
     include_str!("../../src/message/write.rs"),
@@ -68,6 +69,10 @@ fn limits_are_documented() {
         ("LARGE_BATCH_LEVEL", u64::from(LARGE_BATCH_LEVEL)),
         ("LARGE_BATCH_OPS_MAX", LARGE_BATCH_OPS_MAX as u64),
         ("LARGE_BATCH_BYTES_MAX", LARGE_BATCH_BYTES_MAX as u64),
+        ("ATOMIC_READS_LEVEL", u64::from(ATOMIC_READS_LEVEL)),
+        ("BATCH_RANGES_MAX", BATCH_RANGES_MAX as u64),
+        ("RANGE_ROWS_MAX", RANGE_ROWS_MAX as u64),
+        ("VALIDATED_READS_MAX", VALIDATED_READS_MAX as u64),
         ("FRAME_BYTES_MAX", FRAME_BYTES_MAX as u64),
         ("HANDSHAKE_BYTES_MAX", HANDSHAKE_BYTES_MAX as u64),
         ("HEAD_BYTES_MAX", HEAD_BYTES_MAX as u64),
