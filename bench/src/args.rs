@@ -109,6 +109,8 @@ pub enum Mode {
     Put,
     /// Only reads; missing keys are loaded first
     Get,
+    /// Only atomic reads of --scan-rows rows by their keys
+    GetMany,
     /// Reads and writes
     Mixed,
     /// Only scans of several rows
@@ -220,6 +222,7 @@ impl Args {
             }
             Mode::Get | Mode::Web => plain(Mix { get: 1.0, ..none }),
             Mode::Mixed => plain(Mix { get: self.read_ratio, put: 1.0 - self.read_ratio, ..none }),
+            Mode::GetMany => plain(Mix { get_many: 1.0, ..none }),
             Mode::Scan => plain(Mix { scan: 1.0, ..none }),
             Mode::Batch => plain(Mix { batch: 1.0, ..none }),
             Mode::Incr => plain(Mix { incr: 1.0, ..none }),

@@ -143,7 +143,9 @@ async fn work(
                 tally.scanned(&window, rows.len() as u64);
                 rows.len()
             }),
-            Op::Batch(..) | Op::Incr(_) => bail!("batches and increments are not measured for etcd"),
+            Op::Batch(..) | Op::GetMany(..) | Op::Incr(_) => {
+                bail!("batches, reads of several keys and increments are not measured for etcd")
+            }
             Op::ReadModifyWrite(key) => match server.range(&key, None).await {
                 Ok(rows) => server.put(&key, &value).await.map(|()| rows.len()),
                 Err(error) => Err(error),

@@ -209,7 +209,7 @@ impl RedisWorker {
                 send(&key(first), &words, SentCommand::Set);
             }
             Op::Incr(key) => send(&key, &[b"INCR", &key], SentCommand::Set),
-            Op::Scan(..) => bail!("scans are not measured for Redis"),
+            Op::Scan(..) | Op::GetMany(..) => bail!("scans and reads of several keys are not measured for Redis"),
         }
         self.in_flight += 1;
         Ok(())

@@ -146,6 +146,10 @@ impl StoreWorker {
                 };
                 numbers.fold(self.keyspace.batch(), put).await.map(|_| true)
             }
+            Op::GetMany(first, rows) => {
+                let keys = (first..first + u64::from(rows)).map(crate::workload::key);
+                Ok(self.keyspace.get_many(keys).consistency(self.consistency).await?.iter().all(Option::is_some))
+            }
             Op::Scan(key, rows) => {
                 let scan = self.keyspace.scan(key.to_vec()..).consistency(self.consistency);
                 let (mut rows_found, mut count) = (scan.limit(u64::from(rows)).rows(), 0);

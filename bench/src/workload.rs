@@ -18,6 +18,8 @@ const ZIPF_EXPONENT: f64 = 0.99;
 pub struct Mix {
     /// Reads of a row.
     pub get: f64,
+    /// Share of atomic reads of several rows.
+    pub get_many: f64,
     /// Writes of one of the initial keys.
     pub put: f64,
     /// Writes of a new row.
@@ -48,6 +50,8 @@ pub enum KeyDistribution {
 pub enum Op {
     /// Read this key.
     Get([u8; KEY_BYTES]),
+    /// Read this many rows atomically. Their keys have consecutive numbers, starting at the first argument.
+    GetMany(u64, u32),
     /// Write this key.
     Put([u8; KEY_BYTES]),
     /// Read up to this many rows, starting at this key.
@@ -94,7 +98,7 @@ impl Workload {
 
     /// Returns whether there are reads, which need existing keys.
     pub fn reads(&self) -> bool {
-        self.mix.get + self.mix.scan + self.mix.read_modify_write > 0.0
+        self.mix.get + self.mix.get_many + self.mix.scan + self.mix.read_modify_write > 0.0
     }
 
     /// Creates a generator of operations. Generators that share `inserted` insert different keys.
@@ -122,7 +126,7 @@ pub struct OpGenerator {
 impl OpGenerator {
     /// Returns the next operation.
     pub fn next_op(&mut self) -> Op {
-        let Mix { get, put, insert, scan, batch, read_modify_write, .. } = self.workload.mix;
+        let Mix { get, put, insert, scan, batch, read_modify_write, get_many, .. } = self.workload.mix;
         let random = self.rng.random::<f64>();
         if random < get {
             Op::Get(key(self.number()))
@@ -140,6 +144,9 @@ impl OpGenerator {
             Op::Batch(self.number() / u64::from(rows) * u64::from(rows), rows)
         } else if random < get + put + insert + scan + batch + read_modify_write {
             Op::ReadModifyWrite(key(self.number()))
+        } else if random < get + put + insert + scan + batch + read_modify_write + get_many {
+            let rows = self.workload.scan_rows;
+            Op::GetMany(self.number().min(self.workload.keys.saturating_sub(rows.into())), rows)
         } else {
             Op::Incr(key(COUNTER))
         }
@@ -201,7 +208,7 @@ mod tests {
     fn ycsb_workloads_have_stated_operation_mix() {
         for letter in 'a'..='f' {
             let workload = Workload::ycsb(letter, 1_000).unwrap();
-            let Mix { get, put, insert, scan, batch, read_modify_write, incr } = workload.mix;
+            let Mix { get, put, insert, scan, batch, read_modify_write, incr, .. } = workload.mix;
             assert!((get + put + insert + scan + batch + read_modify_write + incr - 1.0).abs() < 1e-9, "{letter}");
             let ops = generate(&workload, 20_000);
             let share = |is: fn(&Op) -> bool| ops.iter().filter(|op| is(op)).count() as f64 / ops.len() as f64;
