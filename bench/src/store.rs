@@ -147,7 +147,7 @@ impl StoreWorker {
                 numbers.fold(self.keyspace.batch(), put).await.map(|_| true)
             }
             Op::GetMany(first, rows) => {
-                let keys = (first..first + u64::from(rows)).map(crate::workload::key);
+                let keys = (first..first + u64::from(rows)).map(key);
                 Ok(self.keyspace.get_many(keys).consistency(self.consistency).await?.iter().all(Option::is_some))
             }
             Op::Scan(key, rows) => {

@@ -34,12 +34,13 @@ async fn get_many_returns_rows_in_the_order_of_the_keys() {
     all.await.unwrap();
     let requested = keys.iter().rev().map(String::as_str).chain(["none", "k7", "k7"]);
     let before = fake.requests.load(Ordering::SeqCst);
-    let rows = client.get_many(requested.clone()).await.unwrap();
+    let rows = client.get_many(requested.clone()).not_atomic().await.unwrap();
     let values: Vec<Option<&[u8]>> = rows.iter().map(|row| row.as_ref().map(|row| &row.value[..])).collect();
     let expected: Vec<Option<&[u8]>> = requested.map(|key| (key != "none").then_some(key.as_bytes())).collect();
     assert_eq!(values, expected);
     let requests = fake.requests.load(Ordering::SeqCst) - before;
     assert_eq!(requests, 102 + 4, "one request per row that is not in memory, and one per shard");
+    assert_eq!(client.get_many(&keys).await.unwrap().iter().flatten().count(), 1_000, "old servers do not validate");
 
     let before = fake.requests.load(Ordering::SeqCst);
     assert_eq!(client.get_many::<&str>([]).await.unwrap(), []);
@@ -199,7 +200,7 @@ async fn invalid_transaction_is_refused_before_it_is_sent() {
     let compared = Check::Value(vec![0; (1 << 20) + 1].into());
     let wrong = [
         (client.txn(), RefusalCode::BatchLimits, "empty"),
-        (client.txn().put("a", "1").read("b").check("a", Check::Absent), RefusalCode::BatchLimits, "operation 2"),
+        (client.txn().put("a", "1").read("b").delete("a"), RefusalCode::BatchLimits, "operation 2"),
         (client.txn().put("a", "1").delete(""), RefusalCode::KeyEmpty, "operation 1"),
         (client.txn().read("a").read(&long_key), RefusalCode::KeyTooLarge, "operation 1"),
         (client.txn().read("a").put("b", long_value), RefusalCode::ValueTooLarge, "operation 1"),

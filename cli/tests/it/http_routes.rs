@@ -253,7 +253,7 @@ async fn transaction_is_atomic() {
         json!({"ops": [{"op": "put", "key": "a"}]}),
         json!({"ops": [{"op": "put", "key": "a", "value": null}]}),
         json!({"ops": [{"op": "delete", "key": "b", "if_version": null}]}),
-        json!({"ops": [{"op": "read", "key": "a"}, {"op": "put", "key": "a", "value": "1"}]}),
+        json!({"ops": [{"op": "delete", "key": "a"}, {"op": "put", "key": "a", "value": "1"}]}),
         json!([]),
         json!({"ops": [{"op": "read", "key": ""}]}),
     ] {

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 const ACCOUNTS: usize = 8;
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn reads_are_atomic_and_transactions_check_ranges() {
     let (_folder, cluster) = start(&["--shards", "4", "--redis", "127.0.0.1:0"]);
     let (client, mut http) = (cluster.client().await, Http::new(cluster.http()));

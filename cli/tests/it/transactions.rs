@@ -474,7 +474,7 @@ async fn invalid_database_request_changes_nothing() {
     let wrong = run(&cluster, &["txn"], r#"[{"op":"read","key":"a"},{"op":"put","key":"b"}]"#);
     assert_eq!(wrong.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&wrong.stderr).contains("operation 1: neither value"));
-    let twice = run(&cluster, &["txn"], r#"[{"op":"read","key":"a"},{"op":"delete","key":"a"}]"#);
+    let twice = run(&cluster, &["txn"], r#"[{"op":"delete","key":"a"},{"op":"delete","key":"a"}]"#);
     assert_eq!(twice.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&twice.stderr).contains("operation 1"));
     let failed_condition =

@@ -83,6 +83,36 @@ impl RangeWorkload {
         }
     }
 
+    /// Closes a new room with a transaction that counts its seats, while others take seats on condition that the room is open.
+    pub async fn close_room(&self, client: &Client, room: u32) {
+        let prefix = &format!("door/{room}/");
+        // The coordinator's shard writes this key last, without a lock. So only the locks on the range protect the count.
+        let keys = (0..32).map(|number| format!("closed/{room}/{number}"));
+        let closed = &keys.min_by_key(|key| client.default_keyspace().shard_of(key)).expect("there are keys");
+        let close = client.transact(|txn| async move {
+            txn.put(closed, "");
+            txn.count(KeyRange::prefix(prefix)).await
+        });
+        let enter = async {
+            for seat in 0..4 {
+                let pause = platform::rng().random_range(0..150);
+                tokio::time::sleep(std::time::Duration::from_millis(pause)).await;
+                let txn = client.txn().check(closed, shkv_client::Check::Absent).put(format!("{prefix}{seat}"), "");
+                if txn.commit().await.is_err() {
+                    break;
+                }
+            }
+        };
+        if let (Ok(counted), ()) = tokio::join!(close, enter)
+            && let Ok(seats) = client.count(KeyRange::prefix(prefix)).await
+            && seats != counted
+        {
+            self.0
+                .lock()
+                .push(format!("seats: {seats} are taken; the limit is {counted}, at which the room was closed"));
+        }
+    }
+
     /// Returns the violations. `found` holds the final rows.
     #[must_use]
     pub fn check(&self, found: &BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<String> {

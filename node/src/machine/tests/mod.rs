@@ -410,8 +410,8 @@ fn prepared_keys_stay_locked_until_finish() {
     assert_eq!(revision(apply_one(&mut view, WriteKind::Put, head(b"a"), b"after")), 4);
     assert_eq!(
         revision(apply_one(&mut view, WriteKind::Finish, finish(txn(1), true), b"")),
-        4,
-        "a second finish changes nothing"
+        3,
+        "a second finish changes nothing, and returns the revision of the first"
     );
     assert_eq!(get(&view, b"a"), Some((4, b"after".to_vec())));
     // An aborted transaction writes nothing. A prepare whose condition does not hold locks nothing.

@@ -106,13 +106,31 @@ fn use_ranges_during_transactions(run: &mut Run) {
     let done = run.start_task(async move {
         let client = connect(&addrs).await;
         let reads = async {
-            for _ in 0..20 {
-                join_all((0..2).map(|_| batches.read_atomically(&client))).await;
+            for _ in 0..15 {
+                join_all((0..6).map(|_| batches.read_atomically(&client))).await;
             }
         };
         tokio::join!(reads, join_all((0..4).map(|room| batches.ranges.crowd(&client, room))));
     });
     run.finish_task("the transactions and reads", &done);
+
+    // A slow participant leaves time for other transactions between the prepares of a transaction and its decision.
+    let states = replica_states(&run.sim, &run.cluster);
+    let mut leaders: Vec<_> =
+        states.iter().filter(|(_, it)| it.leads && it.shard != 0).map(|(at, it)| (it.shard, *at)).collect();
+    leaders.sort_unstable();
+    if let Some((_, slow)) = leaders.iter().find(|(_, at)| *at != leaders[0].1) {
+        for other in super::other_nodes(*slow) {
+            run.sim.net.set_link(run.node_ip(other), run.node_ip(*slow), delay(40..50));
+        }
+    }
+    let (batches, addrs) = (run.batches.clone(), run.cluster.addrs(&run.sim));
+    let done = run.start_task(async move {
+        let client = connect(&addrs).await;
+        drop(client.get("closed").await); // looks up the keyspace
+        join_all((0..10).map(|room| batches.ranges.close_room(&client, room))).await;
+    });
+    run.finish_task("closing the rooms", &done);
 }
 
 /// Runs a scenario without the usual clients, with the seed moved to those whose two balancers serve Redis clients.
