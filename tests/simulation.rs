@@ -399,6 +399,16 @@ fn assert_found(is_selected: impl Fn(&Detection) -> bool) {
 }
 
 #[test]
+fn snapshots_have_whole_transactions() {
+    assert_directed_valid(directed::MOMENTS, 2);
+}
+
+#[test]
+fn history_survives_a_crash_of_all_nodes() {
+    assert_directed_valid(directed::HISTORY, 2);
+}
+
+#[test]
 fn planted_bugs_are_found() {
     assert_found(|detection| !detection.is_long);
 }

@@ -286,6 +286,7 @@ impl Cluster {
             health.record_load(node, tail.load);
             health.record_notice(node, tail.notice.unwrap_or_default());
             health.record_details(node, tail.details);
+            health.record_history(node, tail.history);
             health.record_status(node, status, Instant::now())
         };
         if !self.has_map() {

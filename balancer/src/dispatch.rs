@@ -5,7 +5,9 @@ use crate::forward::{self, Completion, Request, ShardSelector};
 use crate::scan::{self, MultiShardRead};
 use shkv_net::pool::LinksByNode;
 use shkv_proto::codec;
-use shkv_proto::message::{Batch, Changes, Consistency, Failure, RefusalCode, Scan, check_changes_supported};
+use shkv_proto::message::{
+    Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan, check_changes_supported,
+};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
 
@@ -71,6 +73,10 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
             }
         }
         Kind::Changes => (header.shard, codec::decode::<Changes>(head).map_err(malformed)?.consistency),
+        Kind::GetManyAt => {
+            let GetManyAt { id, .. } = codec::decode_borrowed(head).map_err(malformed)?;
+            (header.shard, Consistency::Snapshot { id })
+        }
         Kind::CopyRows => (header.shard, Consistency::Eventual),
         _ => (header.shard, Consistency::Linearizable),
     };

@@ -11,7 +11,9 @@ use copies::LeaderReports;
 use links::FailingLinks;
 use shkv_net::local::{ClusterReadiness, ShardProgress};
 use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole};
-use shkv_proto::message::{MemberLevels, NodeDetails, NodeHealth, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus};
+use shkv_proto::message::{
+    MemberLevels, NodeDetails, NodeHealth, NodeHistory, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus,
+};
 use shkv_proto::{Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +48,8 @@ pub struct Health {
     notices: BTreeMap<NodeId, NodeNotice>,
     /// The last details of each node that reports them.
     details: BTreeMap<NodeId, NodeDetails>,
+    /// What each node last reported about snapshots and histories.
+    histories: BTreeMap<NodeId, NodeHistory>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
     earlier_sync_us: BTreeMap<NodeId, u32>,
     /// Nodes without an open connection when this was last checked.
@@ -82,6 +86,7 @@ impl Health {
             clocks: ClockSkew::default(),
             notices: BTreeMap::new(),
             details: BTreeMap::new(),
+            histories: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
             first_sent: BTreeMap::new(),
@@ -192,6 +197,18 @@ impl Health {
             Some(details) => drop(self.details.insert(node, details)),
             None => drop(self.details.remove(&node)),
         }
+    }
+
+    /// Records what a node reported about snapshots and histories. Earlier releases report nothing.
+    pub(crate) fn record_history(&mut self, node: NodeId, history: Option<NodeHistory>) {
+        self.histories.remove(&node);
+        self.histories.extend(history.map(|history| (node, history)));
+    }
+
+    /// Returns what the live nodes last reported about snapshots and histories.
+    pub(crate) fn histories(&self, now: Instant) -> Vec<(NodeId, NodeHistory)> {
+        let live = self.histories.iter().filter(|(node, _)| self.is_live(**node, now));
+        live.map(|(node, history)| (*node, history.clone())).collect()
     }
 
     /// Returns whether a node has announced that it is about to stop.

@@ -257,6 +257,10 @@ impl ProxyConnection {
             | Kind::ScanClosed
             | Kind::GetMany
             | Kind::Validate
+            | Kind::GetManyAt
+            | Kind::TakeSnapshot
+            | Kind::KeepSnapshot
+            | Kind::SetHistory
             | Kind::CopyRows
             | Kind::PauseWrites
             | Kind::Advance
@@ -353,7 +357,9 @@ impl ProxyConnection {
             | Kind::Raft
             | Kind::SnapshotBegin
             | Kind::SnapshotChunk
+            | Kind::SnapshotHistory
             | Kind::SnapshotEnd
+            | Kind::MarkShard
             | Kind::Prepare
             | Kind::Finish
             | Kind::Resolve

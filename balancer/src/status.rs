@@ -9,7 +9,8 @@ use crate::problems::{self, Evidence};
 use crate::reshards::Reshard;
 use shkv_proto::codec::CodecError;
 use shkv_proto::message::{
-    Problem, StatusClocks, StatusDone, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
+    Problem, StatusClocks, StatusDone, StatusHistories, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
+    StatusSeparators,
 };
 use shkv_proto::tail::StatusTail;
 use shkv_proto::{Epoch, NodeId};
@@ -41,7 +42,8 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
     let separators = StatusSeparators { all: state.iter().flat_map(|state| state.separators.clone()).collect() };
     let problems = Some(StatusProblems { all: problems_in(cluster, status) });
     let loads = StatusLoads { auto, nodes };
-    StatusTail { clocks, reshards, loads, notices: notices(cluster), separators, problems }.encode()
+    let histories = StatusHistories { nodes: cluster.health(Health::histories) };
+    StatusTail { clocks, reshards, loads, notices: notices(cluster), separators, problems, histories }.encode()
 }
 
 /// Returns why the cluster is not well, the most severe problem first.

@@ -14,7 +14,7 @@ mod terminal;
 
 use args::{Cli, ClusterCommand, Command};
 use cluster::{access, admin, feature_level, hashing, read_mode};
-use rows::{atomic_ops, range, single_row, txn, watch};
+use rows::{atomic_ops, range, single_row, snapshot, txn, watch};
 use server::process;
 use shkv_proto::message::BuildInfo;
 use status::{StatusView, top};
@@ -86,6 +86,7 @@ async fn run(cli: Cli) -> Result<Outcome, CliError> {
         Command::Txn => txn::run(global).await,
         Command::Range(args) => range::range(global, args).await,
         Command::Count(args) => range::count(global, args).await,
+        Command::Snapshot(args) => snapshot::run(global, args).await,
         Command::Watch(args) => watch::run(global, args).await,
         Command::Load(args) => load::run(global, args).await,
         Command::Backup(args) => backup::run(global, args).await,

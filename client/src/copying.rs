@@ -21,6 +21,7 @@ use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::limits::WRITE_PAUSE_MS_MAX;
 use shkv_proto::map::{Map, ShardInfo};
 use shkv_proto::message::{CopiedRow, CopyProgress, CopyRows, FetchRowsDone, PauseWrites, PauseWritesDone};
+use shkv_proto::message::{RefusalCode, SnapshotPurpose};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -30,6 +31,8 @@ use tokio::time::Instant;
 pub(crate) const PAGE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum time to find a moment without writes.
 const MOMENT_TIME_MAX: Duration = Duration::from_secs(60);
+/// Timeout of one request for a snapshot.
+const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Delay before a retry. Between attempts to pause writes, it doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay between attempts to pause writes.
@@ -61,7 +64,7 @@ impl Page {
     }
 }
 
-/// A moment at which no write was in flight in the whole cluster.
+/// The state of the whole cluster at one instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Moment {
     /// Its time, in milliseconds since 1970.
@@ -111,7 +114,7 @@ impl Client {
     /// Returns the next page of a shard's rows. `progress` is the state of the copy after the last page.
     ///
     /// # Errors
-    /// [`Error::Refused`] with [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten) if the shard must be copied again from the
+    /// [`Error::Refused`] with [`RefusalCode::Forgotten`] if the shard must be copied again from the
     /// beginning; other refusals; [`Error::Unavailable`], also if a reshard has replaced the shard.
     pub async fn copy_rows(&self, shard: (KeyspaceId, ShardId), progress: &CopyProgress) -> Result<Page, Error> {
         let request = CopyRows { keyspace: shard.0, progress: progress.clone() };
@@ -119,7 +122,8 @@ impl Client {
         Ok(Page { head: response.head, values: response.tail })
     }
 
-    /// Finds a moment without writes. Each attempt pauses clients' writes for up to 100 ms, usually for a few milliseconds.
+    /// Finds a moment with all or nothing of each transaction, by a snapshot that keeps no rows. Below feature level 4 it pauses clients'
+    /// writes instead, for up to 100 ms in each attempt.
     ///
     /// # Errors
     /// [`Error::Refused`]; [`Error::Unavailable`] if every attempt within a minute fails, because a shard has no leader or always has
@@ -136,8 +140,15 @@ impl Client {
         let (until, mut delay) = (Instant::now() + MOMENT_TIME_MAX, RETRY_DELAY);
         loop {
             let map = self.newest_map().await?;
-            let found = self.try_moment(&map, omitted).await;
-            self.pause_writes(&map, omitted, Duration::ZERO).await.ok(); // ends the pause; if this fails, the pause times out
+            let found = match self.snapshot_moment(&map, omitted).await {
+                Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {
+                    let found = self.try_moment(&map, omitted).await;
+                    self.pause_writes(&map, omitted, Duration::ZERO).await.ok(); // ends the pause; if this fails, the pause times out
+                    found
+                }
+                Err(Error::Refused { code: RefusalCode::UnknownKeyspace, text }) => Err(Error::Unavailable { text }),
+                found => found,
+            };
             let why = match found {
                 // A keyspace created during the pause may have rows already.
                 Ok(moment) if self.newest_map().await?.epoch == map.epoch => return Ok(moment),
@@ -151,6 +162,21 @@ impl Client {
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(RETRY_DELAY_MAX);
         }
+    }
+
+    async fn snapshot_moment(&self, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
+        let keyspaces: Vec<_> = map.keyspaces.iter().map(|info| info.id).filter(|id| !omitted.contains(id)).collect();
+        if keyspaces.is_empty() {
+            return self.try_moment(map, omitted).await;
+        }
+        let options = RequestOptions::within(SNAPSHOT_TIME_MAX);
+        let done = self.connection().take_snapshot(&keyspaces, SnapshotPurpose::Backup, &options).await?;
+        let revisions = BTreeMap::from_iter(done.revisions);
+        let expected = shards(map).filter(|info| !omitted.contains(&info.keyspace)).map(|info| info.id);
+        if !revisions.keys().copied().eq(expected) {
+            return Err(Error::unavailable("a node has another map"));
+        }
+        Ok(Moment { unix_ms: done.unix_ms, map: map.clone(), revisions })
     }
 
     /// Reads the revisions of all shards until two consecutive results are equal: between the two reads, all shards were at these revisions

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A count of rows; see [`crate::Client::count`]. It is sent when awaited, and returns the number of rows.
 ///
-/// It is not a snapshot: rows that are written during the count may be included or not.
+/// Rows that are written during the count may be included or not, unless it counts a [`crate::Snapshot`].
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {

@@ -8,9 +8,10 @@ use crate::point::Call;
 use crate::table::Shards;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, NewShard, PartitionRule, RefusalCode};
+use shkv_proto::message::{Admin, NewShard, PartitionRule, RefusalCode, check_history, check_history_supported};
 use shkv_proto::partition::Separator;
 use std::future::IntoFuture;
+use std::time::Duration;
 
 /// Options of a new keyspace; see [`Client::create_keyspace`]. Awaiting it creates the keyspace and returns the [`Keyspace`].
 ///
@@ -30,6 +31,7 @@ pub struct NewKeyspace {
     /// `None` for the default, which depends on `separator`.
     partitioning: Option<Partitioning>,
     separator: Option<String>,
+    history: Duration,
 }
 
 /// How the keys are divided into shards.
@@ -118,6 +120,19 @@ impl NewKeyspace {
         self
     }
 
+    /// Keeps a history of this length; see [`Client::set_history`]. The default is none.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let users = client.create_keyspace("users").history(std::time::Duration::from_secs(600)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn history(mut self, length: Duration) -> Self {
+        self.history = length;
+        self
+    }
+
     /// Sets the replication factor, 1 to 9; the default is 3. If the cluster has fewer nodes than that, shards have fewer replicas until
     /// nodes are added.
     ///
@@ -133,6 +148,10 @@ impl NewKeyspace {
     }
 
     async fn create(self) -> Result<Keyspace, Error> {
+        if !self.history.is_zero() {
+            check_history(self.history.as_millis().max(1))?;
+            check_history_supported(self.client.feature_level(None).await?.level)?;
+        }
         let parts = match &self.partitioning {
             None if self.separator.is_none() => Part::by_hash(SHARDS_DEFAULT),
             None | Some(Partitioning::Auto) => Ok(vec![]),
@@ -156,6 +175,11 @@ impl NewKeyspace {
         let fetched = inner.fetch_map(inner.view().routes.map().epoch, deadline).await;
         let text = "the keyspace was created, but the new map was not received; open the keyspace later";
         fetched.map_err(|_| Error::Unknown { text: text.into() })?;
+        if !self.history.is_zero() {
+            self.client.set_history(&self.name, self.history).await.map_err(|error| Error::Unknown {
+                text: format!("the keyspace was created, but may have no history yet: {error}"),
+            })?;
+        }
         self.client.keyspace(&self.name).await
     }
 }
@@ -189,6 +213,7 @@ impl Client {
             replicas: REPLICAS_DEFAULT,
             partitioning: None,
             separator: None,
+            history: Duration::ZERO,
         }
     }
 

@@ -1,8 +1,9 @@
 //! A keyspace: its id, and the shards of its keys.
 
-use crate::connection::{Connection, RequestOptions, Transport};
+use crate::connection::{Connection, RequestOptions, SnapshotRead, Transport};
 use crate::error::Error;
 use crate::inner::Inner;
+use crate::snapshot::OpenSnapshot;
 use shkv_proto::ids::KeyspaceId;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use std::sync::Arc;
@@ -27,11 +28,23 @@ pub struct Keyspace {
     id: Option<KeyspaceId>,
     /// See [`RequestOptions::hides_pages`].
     pub(crate) hides_pages: bool,
+    /// The snapshot that reads use.
+    snapshot: Option<Arc<OpenSnapshot>>,
 }
 
 impl Keyspace {
     pub(crate) fn new(inner: Arc<Inner>, id: Option<KeyspaceId>) -> Self {
-        Self { inner, id, hides_pages: true }
+        Self { inner, id, hides_pages: true, snapshot: None }
+    }
+
+    /// Returns a keyspace of the same client whose reads use a snapshot.
+    pub(crate) fn at(&self, id: KeyspaceId, snapshot: Arc<OpenSnapshot>) -> Self {
+        Self { id: Some(id), snapshot: Some(snapshot), ..self.clone() }
+    }
+
+    /// Returns the snapshot that reads use.
+    pub(crate) fn snapshot_read(&self) -> Option<SnapshotRead> {
+        Some(SnapshotRead { id: self.snapshot.as_ref()?.id(), keyspace: self.id? })
     }
 
     /// Returns the same keyspace, with the roots and the pages of large Redis collections as they are stored. Not a stable API.
@@ -49,9 +62,13 @@ impl Keyspace {
         Ok(self.connection().scan_atomic(&scan, rows_max, &options).await?.rows)
     }
 
-    /// Returns the options of a linearizable request.
+    /// Returns the options of a linearizable request, or of one at the snapshot.
     pub(crate) fn options(&self, timeout: Duration) -> RequestOptions {
-        RequestOptions { hides_pages: self.hides_pages, ..RequestOptions::within(timeout) }
+        let options = RequestOptions { hides_pages: self.hides_pages, ..RequestOptions::within(timeout) };
+        match self.snapshot_read() {
+            Some(snapshot) => options.at(snapshot),
+            None => options,
+        }
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {

@@ -12,6 +12,7 @@
 //! * Conditional writes: [`Put::if_version`] and similar methods
 //! * Atomic writes to several rows, in any shards: [`Client::batch`], and with conditions and reads [`Client::txn`]
 //! * Transactions that read rows and ranges, and retry after conflicts: [`Client::transact`]
+//! * The rows of one moment, now or in the past: [`Client::snapshot`]
 //! * Expiry: [`Put::ttl`]; counters and appends on the server: [`Client::change`]
 //! * Rows with a common prefix in one shard: [`NewKeyspace::partition_by`]
 //! * Rows with typed columns: [`table::Table`]
@@ -66,6 +67,7 @@ mod reshard;
 #[doc(hidden)]
 pub mod restoring;
 mod scan;
+mod snapshot;
 #[doc(hidden)]
 pub mod store;
 pub mod table;
@@ -93,6 +95,7 @@ pub use range_check::RangeCheck;
 pub use read_mode::ReadModeStatus;
 pub use reshard::Reshard;
 pub use scan::{Rows, Scan};
+pub use snapshot::{NewSnapshot, Snapshot};
 pub use token::{Consistency, Token, TokenError};
 pub use transact::Transaction;
 pub use txn::{Committed, Txn, WrittenRow};

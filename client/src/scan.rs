@@ -10,7 +10,7 @@
 use crate::call::{attempt, span_of};
 use crate::collections::hidden;
 use crate::collections::whole::Root;
-use crate::connection::{Connection, RequestOptions, Transport, check_progress};
+use crate::connection::{Connection, RequestOptions, SnapshotRead, Transport, check_progress};
 use crate::error::Error;
 use crate::inner::Inner;
 use crate::keyspace::Keyspace;
@@ -138,7 +138,7 @@ impl Scan {
         self
     }
 
-    /// Sets the consistency of each page; the default is linearizable. The pages together are not a snapshot.
+    /// Sets the consistency of each page; the default is linearizable. For pages of one moment, scan a [`crate::Snapshot`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -338,7 +338,8 @@ impl Rows {
                     let (inner, scan) =
                         (self.scan.keyspace.inner().clone(), message::Scan { rows_max, ..scan.clone() });
                     let span = input.span.take().unwrap_or_else(|| span_of(self.scan.timeout));
-                    let page = fetch(inner, input.shards.clone(), scan, self.scan.consistency, span);
+                    let snapshot = self.scan.keyspace.snapshot_read();
+                    let page = fetch(inner, input.shards.clone(), scan, self.scan.consistency, snapshot, span);
                     self.fetches.spawn(async move { (at, page.await) });
                 }
             }
@@ -405,6 +406,7 @@ impl Rows {
             Some(shards).filter(|shards| !shards.is_empty()).map(InputShards::Sequential).into_iter().collect()
         } else {
             group_by_node(&inner, &shards, self.scan.consistency, self.rows_left, span.started)
+                .filter(|_| self.scan.keyspace.snapshot_read().is_none())
                 .unwrap_or_else(|| shards.into_iter().map(InputShards::single).collect())
         };
         let page_bytes_default = (PAGE_BYTES_DEFAULT / inputs.len().max(1)).max(PAGE_BYTES_MIN) as u32;
@@ -526,11 +528,13 @@ async fn fetch(
     shards: InputShards,
     scan: message::Scan,
     consistency: Consistency,
+    snapshot: Option<SnapshotRead>,
     span: Span,
 ) -> Result<Page, FetchError> {
     match shards {
         InputShards::Sequential(shards) => {
             let options = RequestOptions::until(span.deadline).with(consistency);
+            let options = snapshot.into_iter().fold(options, RequestOptions::at);
             let page = Connection(Transport::Network(inner)).scan_stored(&scan, Some(shards[0]), &options).await;
             page.map_err(|failure| FetchError::Failed(failure.into()))
         }

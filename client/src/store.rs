@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
-use crate::connection::{Connection, InProcess, RequestOptions, Transport};
+use crate::connection::{Connection, InProcess, RequestOptions, SnapshotRead, Transport, keyspace_dropped};
 use shkv_net::local::{LocalBalancer, Process};
 use shkv_net::write_ids::WriteTicket;
 use shkv_proto::KeyspaceId;
@@ -67,8 +67,14 @@ impl Store {
         self.balancer().catch_up(options.deadline).await
     }
 
-    /// Returns the id of a keyspace, or a refusal if it does not exist.
+    /// Returns the id of a keyspace, or a refusal if it does not exist. At a snapshot, it is the keyspace that had the name then.
     pub async fn keyspace(&self, name: &str, options: &RequestOptions) -> Result<KeyspaceId, Failure> {
+        if let Some(SnapshotRead { keyspace, .. }) = options.snapshot {
+            if !self.local.routes()?.has(keyspace) {
+                self.catch_up(options).await?;
+            }
+            return if self.routes().has(keyspace) { Ok(keyspace) } else { Err(keyspace_dropped()) };
+        }
         self.find_keyspace(name, options).await?.ok_or_else(|| {
             Failure::refusal(RefusalCode::UnknownKeyspace, format!("there is no keyspace {name:?}: create it first"))
         })

@@ -32,7 +32,8 @@ impl From<message::Consistency> for Consistency {
         match consistency {
             message::Consistency::Linearizable => Self::Linearizable,
             message::Consistency::Causal { .. } => Self::Causal,
-            message::Consistency::Eventual => Self::Eventual,
+            // A snapshot may be arbitrarily old.
+            message::Consistency::Eventual | message::Consistency::Snapshot { .. } => Self::Eventual,
         }
     }
 }

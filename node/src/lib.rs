@@ -31,6 +31,8 @@ mod rows;
 mod server;
 mod service;
 mod shared;
+mod snapshot_queues;
+mod snapshots;
 mod targets;
 mod testing;
 mod txn;
@@ -114,6 +116,8 @@ pub struct Tuning {
     pub cache_bytes: usize,
     /// Bytes of change history for watches; 0 disables watches.
     pub history_bytes: usize,
+    /// Bytes on disk for the old rows of snapshots and histories, and for the changes of histories.
+    pub history_disk_bytes: u64,
     /// Bytes per log segment.
     pub log_segment_bytes: u64,
     /// Bytes of log retained for followers that have fallen behind; a follower that is further behind receives a snapshot. Entries are
@@ -133,6 +137,7 @@ impl Default for Tuning {
             table_bytes: 64 << 20,
             cache_bytes: 64 << 20,
             history_bytes: 32 << 20,
+            history_disk_bytes: 8 << 30,
             log_segment_bytes: 16 << 20,
             log_retain_bytes: 256 << 20,
             disk_reserve_bytes: 128 << 20,

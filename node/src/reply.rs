@@ -122,6 +122,11 @@ impl Reply {
         }
     }
 
+    /// Responds with success and a head that is already encoded.
+    pub fn done_encoded(self, head: Vec<u8>) {
+        self.conn.outbox.push(&Frame::new(self.header.answer(Kind::Done), head, Bytes::new()));
+    }
+
     /// Responds to a read, or with `Busy` if too many responses wait for the client to read them. Must not be used for writes: `Busy` would
     /// be wrong for a write that was applied.
     pub fn rows<T: Serialize>(self, head: &T, tail: Bytes) {

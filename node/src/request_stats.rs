@@ -12,7 +12,7 @@ const KINDS: [&str; 7] = ["get", "put", "delete", "batch", "change", "scan", "co
 /// Returns the index in [`KINDS`] of a frame's kind.
 const fn kind_index(kind: Kind) -> Option<usize> {
     match kind {
-        Kind::Get | Kind::GetWithExpiry | Kind::GetMany => Some(0),
+        Kind::Get | Kind::GetWithExpiry | Kind::GetMany | Kind::GetManyAt => Some(0),
         Kind::Put => Some(1),
         Kind::Delete => Some(2),
         Kind::Batch => Some(3),

@@ -17,6 +17,7 @@ use crate::request_stats::RequestStats;
 use crate::rows::flusher::Flusher;
 use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::{PageChecksums, ShardSize, ShardSizes};
+use crate::snapshot_queues::SnapshotQueues;
 use crate::targets::ReshardTargets;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -90,6 +91,8 @@ pub struct Shared {
     pub reshard_targets: ReshardTargets,
     /// The pause of clients' writes during a backup.
     pub write_pause: WritePause,
+    /// Requests for snapshots that this node coordinates.
+    pub snapshot_queues: SnapshotQueues,
     /// Transactions that this node coordinates and that are not decided yet.
     pub txns: Mutex<BTreeSet<TxnId>>,
     /// The number of the next transaction.
@@ -155,6 +158,7 @@ impl Shared {
             replica_guards: ReplicaGuards::default(),
             reshard_targets: ReshardTargets::default(),
             write_pause: WritePause::default(),
+            snapshot_queues: SnapshotQueues::default(),
             txns: Mutex::default(),
             txn_numbers: AtomicU64::new(1),
             client_frames: AtomicU64::new(0),

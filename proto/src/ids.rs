@@ -44,6 +44,10 @@ id!(
     #[derive(Default)]
     Epoch(u64), "{}"
 );
+id!(
+    /// Id of a snapshot of keyspaces: random, and chosen by its coordinator.
+    SnapshotId(u64), "{:016x}"
+);
 
 impl ShardId {
     /// The system shard, which stores the metadata of the cluster.

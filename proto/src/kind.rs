@@ -33,6 +33,9 @@ pub enum NeededRight {
     ChangesRange,
     /// The whole keyspace of a [`CopyRows`](crate::message::CopyRows).
     Keyspace,
+    /// Some keys of each keyspace of a [`TakeSnapshot`](crate::message::TakeSnapshot) or a
+    /// [`KeepSnapshot`](crate::message::KeepSnapshot); the right `admin` for a backup.
+    Snapshot,
     /// The right `admin` if the [`LevelRequest`](crate::message::LevelRequest) changes the hold, otherwise nothing.
     AdminToHold,
     /// The right `admin`.
@@ -112,6 +115,7 @@ macro_rules! kinds {
                 use Deduplication::{IdInBatch, IdInChange, IdInWrite, Idempotent};
                 use Latency::{Prompt, Slow};
                 use NeededRight::{Admin, AdminToHold, ChangesRange, Key, Keys, Keyspace, Nothing, Ops, ScanRange};
+                use NeededRight::Snapshot;
                 use Senders::{Anyone, Members, Nodes};
                 match self {
                     // No build has this level, so the request is refused as unsupported.
@@ -217,6 +221,18 @@ kinds! {
     ScanClosed = 74: 4, Anyone(Admin), Read, Slow;
     /// Checks that rows are unchanged since they were read.
     Validate = 80: 4, Anyone(NeededRight::EarlierReads), Query, Prompt;
+    /// Takes a snapshot of keyspaces. It expires by itself, so it counts as no change.
+    TakeSnapshot = 90: 4, Anyone(Snapshot), Query, Slow;
+    /// Renews or releases a snapshot.
+    KeepSnapshot = 91: 4, Anyone(Snapshot), Query, Slow;
+    /// Sets how long a keyspace keeps its history. Repeating it has no further effect.
+    SetHistory = 92: 4, Anyone(Admin), Query, Slow;
+    /// Reads several rows of a shard at a snapshot.
+    GetManyAt = 93: 4, Anyone(Keys), Read, Prompt;
+    /// Holds back the writes of a shard, or changes its marks.
+    MarkShard = 94: 4, Nodes, Command, Slow;
+    /// Old rows and changes in the stream of a Raft snapshot.
+    SnapshotHistory = 95: 4, Nodes, Command, Slow;
 }
 
 impl Kind {

@@ -20,6 +20,6 @@ pub mod tail;
 pub mod token;
 
 pub use frame::{Frame, Header, Kind};
-pub use ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
+pub use ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId, SnapshotId};
 pub use routing::map::Map;
 pub use routing::{hashing, map, merge, partition, repartition, ring, route};

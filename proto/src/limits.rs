@@ -76,6 +76,16 @@ pub const CAPACITY_MAX: u32 = 10_000;
 pub const CONDITION_BYTES_MAX: usize = 1 << 20;
 /// Maximum duration of a write pause in milliseconds.
 pub const WRITE_PAUSE_MS_MAX: u32 = 100;
+/// Maximum number of snapshots of a keyspace.
+pub const SNAPSHOTS_MAX: usize = 1_000;
+/// Age in milliseconds at which a snapshot expires, however often it is renewed: 24 hours.
+pub const SNAPSHOT_AGE_MS_MAX: u32 = 86_400_000;
+/// Maximum time in milliseconds for which a shard holds back writes for one attempt at a snapshot.
+pub const HOLD_MS_MAX: u32 = 1_000;
+/// Minimum length of a keyspace's history in milliseconds.
+pub const HISTORY_MS_MIN: u64 = 1_000;
+/// Maximum length of a keyspace's history in milliseconds: 30 days.
+pub const HISTORY_MS_MAX: u64 = 2_592_000_000;
 /// Maximum number of requests in flight on a connection. Beyond it the receiver stops reading until it has sent responses.
 pub const CREDIT_REQUESTS: u32 = 1_024;
 /// Bytes of responses that may be queued for a connection before the receiver stops reading requests from it.

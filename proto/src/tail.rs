@@ -6,8 +6,8 @@
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
 use crate::message::{
-    HeartbeatLevel, MemberLevels, NodeDetails, NodeLoad, NodeNotice, StatusClocks, StatusLoads, StatusNotices,
-    StatusProblems, StatusReshards, StatusSeparators,
+    HeartbeatLevel, MemberLevels, NodeDetails, NodeHistory, NodeLoad, NodeNotice, StatusClocks, StatusHistories,
+    StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -62,6 +62,8 @@ pub struct StatusTail {
     pub separators: StatusSeparators,
     /// Why the cluster is not well; `None` before level 4, where an empty list would claim that it is.
     pub problems: Option<StatusProblems>,
+    /// Snapshots and histories; since level 4.
+    pub histories: StatusHistories,
 }
 
 impl StatusTail {
@@ -70,7 +72,7 @@ impl StatusTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { clocks, reshards, loads, notices, separators, problems } = self;
+        let Self { clocks, reshards, loads, notices, separators, problems, histories } = self;
         let mut tail = Encoder::default();
         tail.push(Some(clocks))?;
         tail.push(Some(reshards))?;
@@ -78,6 +80,7 @@ impl StatusTail {
         tail.push(Some(notices))?;
         tail.push(Some(separators))?;
         tail.push(problems.as_ref())?;
+        tail.push(problems.as_ref().map(|_| histories))?;
         Ok(tail.bytes)
     }
 
@@ -92,6 +95,7 @@ impl StatusTail {
             notices: parts.next().unwrap_or_default(),
             separators: parts.next().unwrap_or_default(),
             problems: parts.next(),
+            histories: parts.next().unwrap_or_default(),
         }
     }
 }
@@ -148,6 +152,8 @@ pub struct HeartbeatDoneTail {
     pub notice: Option<NodeNotice>,
     /// Its options, and which peers it reaches; since level 4.
     pub details: Option<NodeDetails>,
+    /// Its snapshots and histories; since level 4.
+    pub history: Option<NodeHistory>,
 }
 
 impl HeartbeatDoneTail {
@@ -156,12 +162,13 @@ impl HeartbeatDoneTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { levels, load, notice, details } = self;
+        let Self { levels, load, notice, details, history } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
         tail.push(load.as_ref())?;
         tail.push(notice.as_ref())?;
         tail.push(details.as_ref())?;
+        tail.push(history.as_ref())?;
         Ok(tail.bytes)
     }
 
@@ -169,6 +176,12 @@ impl HeartbeatDoneTail {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Self {
         let mut parts = Parts(bytes);
-        Self { levels: parts.next(), load: parts.next(), notice: parts.next(), details: parts.next() }
+        Self {
+            levels: parts.next(),
+            load: parts.next(),
+            notice: parts.next(),
+            details: parts.next(),
+            history: parts.next(),
+        }
     }
 }

@@ -68,7 +68,7 @@ pub struct Recover {
 }
 
 /// Parses a time such as `2026-04-01T12:00:00+02:00`, `2026-04-01 12:00` or `2026-04-01`. Without an offset it is local time.
-fn time(text: &str) -> Result<SystemTime, String> {
+pub(super) fn time(text: &str) -> Result<SystemTime, String> {
     time_in(text, &Local)
 }
 

@@ -1,8 +1,10 @@
 //! Arguments of the commands for keyspaces.
 
+use super::snapshots::history;
 use clap::{Args, Subcommand};
 use shkv_proto::limits::{MAP_SHARDS_MAX, REPLICAS_DEFAULT, REPLICAS_MAX, SHARDS_DEFAULT};
 use shkv_proto::partition::Separator;
+use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
@@ -10,6 +12,8 @@ pub enum KeyspaceCommand {
     Create(CreateKeyspace),
     /// Change the shards of a keyspace while it is in use
     Reshard(ReshardKeyspace),
+    /// Set how long a keyspace keeps its history, for --as-of and for watches
+    History(HistoryLength),
     /// Drop a keyspace and all its rows
     Drop(DropKeyspace),
     /// List the keyspaces
@@ -34,6 +38,18 @@ pub struct CreateKeyspace {
     /// Replicas of each shard
     #[arg(long, default_value_t = REPLICAS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
     pub replicas: u32,
+    /// Keep earlier rows and changes for this time, such as 10m, for --as-of and for watches
+    #[arg(long, value_name = "TIME", value_parser = history)]
+    pub history: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub struct HistoryLength {
+    /// Name of the keyspace
+    pub name: String,
+    /// Length of the history from now on: 1s to 30d, or off
+    #[arg(value_name = "TIME", value_parser = history)]
+    pub length: Duration,
 }
 
 /// Number of shards of a keyspace.

@@ -8,16 +8,18 @@ mod keyspaces;
 mod line;
 mod rows;
 mod servers;
+mod snapshots;
 mod summary;
 
 pub use access::{AccessCommand, NewAccess, Security};
 pub use backup::{Backup, BackupCommand, Recover, Restore};
 pub use cluster::{ClusterCommand, Level, Reads, ReadsMode, Status};
 pub use dialects::Dialects;
-pub use keyspaces::{KeyspaceCommand, ReshardKeyspace, ShardCount};
+pub use keyspaces::{HistoryLength, KeyspaceCommand, ReshardKeyspace, ShardCount};
 pub use line::{command, parse_line};
 pub use rows::*;
 pub use servers::*;
+pub use snapshots::{Moment, Snapshot};
 pub use summary::summary;
 
 use crate::terminal::outcome;
@@ -150,6 +152,8 @@ pub enum Command {
     Range(Range),
     /// Count rows
     Count(Count),
+    /// Keep the rows of this moment, and print an id by which they are read
+    Snapshot(Snapshot),
     /// Print changes of rows in a range, until it is stopped
     Watch(Watch),
     /// Load the rows of a file, a dump of etcd, or Redis

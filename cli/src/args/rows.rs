@@ -138,6 +138,8 @@ pub struct Get {
     /// Print the row's remaining time to live instead of its value: for example 29s 512ms, or never if it does not expire
     #[arg(long)]
     pub ttl: bool,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 #[derive(Debug, Args)]
@@ -166,6 +168,11 @@ pub struct Range {
     /// Maximum number of rows
     #[arg(long)]
     pub limit: Option<u64>,
+    /// Fail if the rows cannot all be read at one moment, instead of warning
+    #[arg(long)]
+    pub snapshot: bool,
+    #[command(flatten)]
+    pub moment: Moment,
     /// Print keys without values
     #[arg(long)]
     pub keys_only: bool,
@@ -178,6 +185,11 @@ pub struct Range {
 pub struct Count {
     #[command(flatten)]
     pub bounds: Bounds,
+    /// Fail if the rows cannot all be read at one moment, instead of warning
+    #[arg(long)]
+    pub snapshot: bool,
+    #[command(flatten)]
+    pub moment: Moment,
 }
 
 #[derive(Debug, Args)]

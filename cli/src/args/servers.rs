@@ -107,6 +107,9 @@ pub struct Tuning {
     /// Memory for recent changes, which watches need; 0 disables watches
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub history_bytes: Option<u64>,
+    /// Disk space for snapshots and histories of keyspaces; beyond it the oldest rows are given up
+    #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
+    pub history_disk_bytes: Option<u64>,
     /// Size of one segment of the log
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub log_segment_bytes: Option<u64>,
@@ -156,6 +159,7 @@ impl Tuning {
             table_bytes,
             cache_bytes,
             history_bytes,
+            history_disk_bytes,
             log_segment_bytes,
             log_retain_bytes,
             disk_reserve_bytes,
@@ -165,6 +169,7 @@ impl Tuning {
             ("--table-bytes", *table_bytes),
             ("--cache-bytes", *cache_bytes),
             ("--history-bytes", *history_bytes),
+            ("--history-disk-bytes", *history_disk_bytes),
             ("--log-segment-bytes", *log_segment_bytes),
             ("--log-retain-bytes", *log_retain_bytes),
             ("--disk-reserve-bytes", *disk_reserve_bytes),

@@ -123,7 +123,7 @@ async fn find_moment(client: &Client, omitted: &BTreeSet<KeyspaceId>) -> Result<
     };
     tokio::select! {
         moment = client.moment_without(omitted) => moment.map(Some),
-        () = another_closed => Ok(None), // a write pause that is cancelled ends by its timeout
+        () = another_closed => Ok(None), // a write pause or a hold that is cancelled ends by its timeout
     }
 }
 
@@ -296,6 +296,7 @@ async fn finish_copies(
     output: Output,
 ) -> Result<Vec<Keyspace>, CliError> {
     let auto = client.loads().await?.auto;
+    let histories = shkv_proto::message::KeyspaceHistory::of_nodes(&client.histories().await?);
     let mut separators = match crate::keyspaces::separators(client, &moment.map).await {
         Err(Error::Refused { text, .. }) => {
             outcome::warn(output, &format!("the separators of partitioned keyspaces are not saved: {text}"));
@@ -314,7 +315,8 @@ async fn finish_copies(
             shards.push(Shard { part: shard.part.clone(), revision, copy, pages: shard_copy.writer.next });
         }
         let (name, replicas, partition_by) = (info.name.clone(), info.replicas, separators.remove(&info.id));
-        keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), partition_by, shards });
+        let history_ms = histories.get(&info.id).map(|history| history.setting.keep_ms).filter(|ms| *ms > 0);
+        keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), partition_by, history_ms, shards });
     }
     Ok(keyspaces)
 }

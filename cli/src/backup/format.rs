@@ -88,6 +88,9 @@ pub struct Keyspace {
     /// Separator of a partitioned keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<Separator>,
+    /// Length of its history in milliseconds. The history itself is not in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_ms: Option<u64>,
     pub shards: Vec<Shard>,
 }
 
@@ -538,8 +541,14 @@ mod tests {
 
     fn restore_point(copy: &Writer, unix_ms: u64, revision: u64) -> RestorePoint {
         let shard = Shard { part: Part::all(), revision, copy: copy.name.clone(), pages: copy.next };
-        let keyspace =
-            Keyspace { name: "default".into(), replicas: 3, auto: false, partition_by: None, shards: vec![shard] };
+        let keyspace = Keyspace {
+            name: "default".into(),
+            replicas: 3,
+            auto: false,
+            partition_by: None,
+            history_ms: None,
+            shards: vec![shard],
+        };
         RestorePoint::new(unix_ms, vec![keyspace], vec![])
     }
 

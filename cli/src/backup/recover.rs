@@ -92,6 +92,7 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             replicas: *replicas,
             auto: *auto,
             partition_by: keyspace.partition_by.clone(),
+            history_ms: None,
             shards,
         });
     }

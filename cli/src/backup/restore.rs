@@ -88,6 +88,16 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         return Err(error);
     }
     bar.finish_and_clear();
+    for (backup, name) in &targets {
+        if let Some(history_ms) = backup.history_ms
+            && let Err(error) = client.set_history(name, std::time::Duration::from_millis(history_ms)).await
+        {
+            outcome::warn(
+                global.output,
+                &format!("keyspace {name} may keep no history, unlike in the backup: {error}"),
+            );
+        }
+    }
     if !restore_point.access_tokens.is_empty() {
         let names: Vec<&str> = restore_point.access_tokens.iter().map(|token| &token.name[..]).collect();
         let text = format!(

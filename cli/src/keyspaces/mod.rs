@@ -1,25 +1,30 @@
-//! The commands `keyspace create`, `reshard`, `drop` and `list`.
+//! The commands `keyspace create`, `reshard`, `history`, `drop` and `list`.
 
 mod reshard;
 
-use crate::args::{Global, KeyspaceCommand, Output, ShardCount};
+use crate::args::{Global, HistoryLength, KeyspaceCommand, Output, ShardCount};
 use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{Out, after_write, print_result};
+use crate::terminal::sizes;
 use serde_json::json;
 use shkv_client::{Client, Error, StatusLoads};
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::{KeyspaceInfo, Map, Part};
+use shkv_proto::message::KeyspaceHistory;
 use shkv_proto::partition::Separator;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// Runs the command `keyspace create NAME`, `keyspace reshard NAME`, `keyspace drop NAME --yes` or `keyspace list`.
+/// Runs the command `keyspace create NAME`, `keyspace reshard NAME`, `keyspace history NAME TIME`, `keyspace drop NAME --yes` or
+/// `keyspace list`.
 pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
     match args {
         KeyspaceCommand::Create(args) => {
-            let new = client.create_keyspace(&args.name).replicas(args.replicas);
+            let new =
+                client.create_keyspace(&args.name).replicas(args.replicas).history(args.history.unwrap_or_default());
             let (new, shards) = match (&args.split[..], args.shards, &args.partition_by) {
                 (keys, _, Some(separator)) => (new.split_at(keys).partition_by(separator.as_str()), keys.len() + 1),
                 ([], ShardCount::Of(count), None) => (new.shards(count), count as usize),
@@ -39,6 +44,19 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
                 json["auto"] = true.into();
                 text += ", and gets as many as it needs";
             }
+            if let Some(length) = args.history.filter(|length| !length.is_zero()) {
+                json["history_ms"] = (length.as_millis() as u64).into();
+                text += &format!("; it keeps a history of {}", sizes::show_time(length));
+            }
+            after_write(&text, print_result(global.output, &text, &json))
+        }
+        KeyspaceCommand::History(HistoryLength { name, length }) => {
+            client.set_history(&name, length).await?;
+            let text = match length.is_zero() {
+                true => format!("keyspace {name} keeps no history"),
+                false => format!("keyspace {name} keeps a history of {}", sizes::show_time(length)),
+            };
+            let json = json!({ "keyspace": name, "history_ms": length.as_millis() as u64 });
             after_write(&text, print_result(global.output, &text, &json))
         }
         KeyspaceCommand::Reshard(args) => reshard::run(global, &client, args).await,
@@ -56,7 +74,8 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
                     );
                     BTreeMap::new()
                 });
-                list(global.output, &map, &client.loads().await?, &separators)
+                let histories = KeyspaceHistory::of_nodes(&client.histories().await?);
+                list(global.output, &map, &client.loads().await?, &separators, &histories)
             }
             None => Err(CliError::Client(Error::Unavailable { text: "there is no cluster yet".into() })),
         },
@@ -75,7 +94,11 @@ fn list(
     map: &Map,
     loads: &StatusLoads,
     separators: &BTreeMap<KeyspaceId, Separator>,
+    histories: &BTreeMap<KeyspaceId, KeyspaceHistory>,
 ) -> Result<Outcome, CliError> {
+    let history_of = |keyspace: &KeyspaceInfo| histories.get(&keyspace.id).copied().unwrap_or_default();
+    let has_history = map.keyspaces.iter().any(|keyspace| history_of(keyspace).setting.keep_ms > 0);
+    let history_column = |text: &str| if has_history { format!(" {text:>8}") } else { String::new() };
     let mut out = Out::new();
     let all = map.keyspaces.iter().map(|keyspace| {
         let is_auto = loads.auto.contains(&keyspace.id);
@@ -84,10 +107,15 @@ fn list(
     match format {
         Output::Text => {
             let heading = if separators.is_empty() { "" } else { " partition-by" };
-            out.line(&format!("{:<24} {:>6} {:>8}{heading}", "keyspace", "shards", "replicas"))?;
+            let history = history_column("history");
+            out.line(&format!("{:<24} {:>6} {:>8}{history}{heading}", "keyspace", "shards", "replicas"))?;
             for (keyspace, shards, ..) in all {
                 let rule = separators.get(&keyspace.id).map_or_else(String::new, |it| format!(" {:?}", it.as_str()));
-                out.line(&format!("{:<24} {shards:>6} {:>8}{rule}", keyspace.name, keyspace.replicas))?;
+                let history = match history_of(keyspace).setting.keep_ms {
+                    0 => history_column("-"),
+                    keep_ms => history_column(&sizes::show_time(Duration::from_millis(keep_ms))),
+                };
+                out.line(&format!("{:<24} {shards:>6} {:>8}{history}{rule}", keyspace.name, keyspace.replicas))?;
             }
         }
         Output::Json | Output::Jsonl => {
@@ -96,6 +124,8 @@ fn list(
                     json!({
                         "keyspace": keyspace.name, "shards": shards, "replicas": keyspace.replicas, "auto": is_auto,
                         "bytes": bytes, "partition_by": separators.get(&keyspace.id),
+                        "history_ms": history_of(keyspace).setting.keep_ms, "snapshots": history_of(keyspace).snapshots,
+                        "history_start_ms": Some(history_of(keyspace).start_unix_ms).filter(|ms| *ms > 0),
                     })
                 })
                 .collect();

@@ -3,6 +3,7 @@
 use crate::args::{Append, Expire, Global, Incr, Ttl};
 use crate::connection::{connect, with_cause};
 use crate::rows::single_row::read_value;
+use crate::rows::snapshot::RowSource;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{after_write, print_result, report_missing};
 use crate::terminal::sizes;
@@ -68,12 +69,12 @@ pub async fn expire(global: &Global, args: Expire) -> Result<Outcome, CliError> 
 }
 
 /// Runs the command `get --ttl KEY…`.
-pub async fn print_ttl(global: &Global, keys: &[OsString]) -> Result<Outcome, CliError> {
-    let (client, keyspace) = connect(global).await?;
+pub async fn print_ttl(global: &Global, source: &RowSource, keys: &[OsString]) -> Result<Outcome, CliError> {
+    let RowSource { client, keyspace, .. } = source;
     let mut outcome = Outcome::Done;
     let rows = keyspace.get_many(keys.iter().map(|key| key.as_bytes())).consistency(global.consistency.into());
     let only_key = keys.first().filter(|_| keys.len() == 1).map(|key| key.as_bytes());
-    let rows = with_cause(&client, global, only_key, rows.with_expiry().await).await?;
+    let rows = with_cause(client, global, only_key, rows.with_expiry().await).await?;
     for (key, row) in keys.iter().zip(rows) {
         let Some(row) = row else {
             report_missing(global, key)?;

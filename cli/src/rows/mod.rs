@@ -6,5 +6,6 @@ mod listed_range;
 pub mod range;
 pub mod row_format;
 pub mod single_row;
+pub mod snapshot;
 pub mod txn;
 pub mod watch;

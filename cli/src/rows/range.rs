@@ -1,10 +1,11 @@
 //! The commands `range` and `count`.
 
 use crate::args::{Bounds, Count, Global, Output, Range};
-use crate::connection::{connect, with_cause};
+use crate::connection::with_cause;
 use crate::rows::atomic_ops::ttl_ms;
 use crate::rows::listed_range::ListedRange;
 use crate::rows::row_format::row_json;
+use crate::rows::snapshot::{RowSource, SnapshotUse};
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, hint_not_found, is_terminal, print_result};
 use serde_json::json;
@@ -36,15 +37,28 @@ fn range_after(range: KeyRange, key: &[u8], reverse: bool) -> KeyRange {
 
 /// Runs the command `count [START [END]]`.
 pub async fn count(global: &Global, args: Count) -> Result<Outcome, CliError> {
-    let (client, keyspace) = connect(global).await?;
-    let rows = keyspace.count(range_of(&args.bounds)).consistency(global.consistency.into()).await;
-    let rows = with_cause(&client, global, None, rows).await?;
-    print_result(global.output, &rows.to_string(), &json!({"rows": rows, "token": client.token().to_string()}))
+    let mut source = RowSource::open(global, &args.moment, SnapshotUse::of_range(args.snapshot, &args.bounds)?).await?;
+    let rows = loop {
+        match source.keyspace.count(range_of(&args.bounds)).consistency(global.consistency.into()).await {
+            Err(error) if source.falls_back(&error) => {}
+            rows => break with_cause(&source.client, global, None, rows).await,
+        }
+    };
+    let result =
+        rows.and_then(|rows| print_result(global.output, &rows.to_string(), &source.annotated(json!({"rows": rows}))));
+    source.close(global, result).await
 }
 
-/// `range [START] [END]`: prints rows as they are received, without buffering all of them.
+/// Runs the command `range [START] [END]`.
 pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
-    let (client, keyspace) = connect(global).await?;
+    let mut source = RowSource::open(global, &args.moment, SnapshotUse::of_range(args.snapshot, &args.bounds)?).await?;
+    let result = print_range(global, args, &mut source).await;
+    source.close(global, result).await
+}
+
+/// Prints rows as they are received, without buffering all of them.
+async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Result<Outcome, CliError> {
+    let client = source.client.clone();
     let mut range = range_of(&args.bounds);
     if let Some(key) = &args.after {
         range = range_after(range, key.as_bytes(), args.reverse);
@@ -53,17 +67,23 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
     // separately.
     let with_expiry = global.output != Output::Text && !args.keys_only;
     let mut listed = args.check.then(|| ListedRange::new(range.clone(), &args));
-    let mut scan = keyspace.scan(range).consistency(global.consistency.into());
-    if args.reverse {
-        scan = scan.reverse();
-    }
-    if args.keys_only || with_expiry {
-        scan = scan.keys_only();
-    }
-    if let Some(limit) = args.limit {
-        scan = scan.limit(limit);
-    }
-    let mut rows = scan.rows();
+    // Starts the scan, or continues it after some rows.
+    let start_scan = |keyspace: &Keyspace, last_key: Option<&[u8]>, count: u64| {
+        let rest = last_key.map_or_else(|| range.clone(), |key| range_after(range.clone(), key, args.reverse));
+        let mut scan = keyspace.scan(rest).consistency(global.consistency.into());
+        if args.reverse {
+            scan = scan.reverse();
+        }
+        if args.keys_only || with_expiry {
+            scan = scan.keys_only();
+        }
+        if let Some(limit) = args.limit {
+            scan = scan.limit(limit - count);
+        }
+        scan.rows()
+    };
+    let mut rows = start_scan(&source.keyspace, None, 0);
+    let mut last_key: Option<bytes::Bytes> = None;
     let mut out = Out::new();
     let flushes_each_page = is_terminal(); // a terminal shows rows as they arrive
     let (mut scanned, mut count) = (0_u64, 0_u64);
@@ -72,21 +92,31 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
     }
     loop {
         let page = match with_expiry {
-            true => page_with_expiry(&mut rows, &keyspace, global, &mut scanned).await,
+            true => page_with_expiry(&mut rows, &source.keyspace, global, &mut scanned).await,
             false => rows.next().await.map(|row| row.map(|row| vec![(row, None)])),
         };
         let page = match page {
             Ok(Some(page)) => page,
             Ok(None) => break,
+            Err(error) if source.falls_back(&error) => {
+                rows = start_scan(&source.keyspace, last_key.as_deref(), count);
+                scanned = count;
+                continue;
+            }
             Err(error) => {
                 out.flush()?; // print the rows received so far; the JSON is then incomplete
                 return with_cause(&client, global, None, Err(error)).await;
             }
         };
         for stored in page {
-            let (row, expires_in_ms) = match whole_row(stored, &keyspace, global).await {
+            let (row, expires_in_ms) = match whole_row(stored, &source.keyspace, global).await {
                 Ok(Some(row)) => row,
                 Ok(None) => continue,
+                Err(error) if source.falls_back(&error) => {
+                    rows = start_scan(&source.keyspace, last_key.as_deref(), count);
+                    scanned = count;
+                    break;
+                }
                 Err(error) => {
                     out.flush()?;
                     return with_cause(&client, global, None, Err(error)).await;
@@ -100,6 +130,7 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
             }
             print(&mut out, global.output, &row, args.keys_only, expires_in_ms)?;
             count += 1;
+            last_key = Some(row.key);
         }
         if flushes_each_page {
             out.flush()?;
@@ -115,6 +146,8 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
         let range = listed.map(|range| format!(",\"range\":{}", json!(range))).unwrap_or_default();
         let more = args.limit.is_some_and(|limit| count.max(scanned) >= limit) && rows.cursor().is_some();
         let token = json!(client.token().to_string());
+        let token =
+            source.as_of().map_or_else(|| token.to_string(), |time| format!("{token},\"as_of\":{}", json!(time)));
         out.line(&format!("],\"count\":{count},\"more\":{more}{range},\"token\":{token}}}"))?;
     }
     out.flush()?;

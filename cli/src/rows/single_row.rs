@@ -6,6 +6,7 @@ use crate::rows::atomic_ops;
 use crate::rows::delete_many;
 use crate::rows::range::print;
 use crate::rows::row_format::{lookup_json, row_json};
+use crate::rows::snapshot::{RowSource, SnapshotUse};
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, after_write, hint_not_found, is_terminal, print_result, report_missing};
 use serde_json::{Value, json};
@@ -66,14 +67,20 @@ pub async fn del(global: &Global, args: Del) -> Result<Outcome, CliError> {
 
 /// Runs the command `get KEY…`.
 pub async fn get(global: &Global, args: Get) -> Result<Outcome, CliError> {
-    if args.ttl {
-        return atomic_ops::print_ttl(global, &args.keys).await;
-    }
-    let [only] = &args.keys[..] else { return get_many(global, &args.keys).await };
-    let (client, keyspace) = connect(global).await?;
+    let source = RowSource::open(global, &args.moment, SnapshotUse::None).await?;
+    let result = match &args.keys[..] {
+        keys if args.ttl => atomic_ops::print_ttl(global, &source, keys).await,
+        [only] => get_one(global, &source, only).await,
+        keys => get_many(global, &source, keys).await,
+    };
+    source.close(global, result).await
+}
+
+async fn get_one(global: &Global, source: &RowSource, only: &OsStr) -> Result<Outcome, CliError> {
+    let RowSource { client, keyspace, .. } = source;
     let key = only.as_bytes();
     let answer = keyspace.get(key).consistency(global.consistency.into()).answer().await;
-    let answer = with_cause(&client, global, Some(key), answer).await?;
+    let answer = with_cause(client, global, Some(key), answer).await?;
     let mut out = Out::new();
     match (global.output, &answer.row) {
         (Output::Text, Some(row)) => {
@@ -89,9 +96,9 @@ pub async fn get(global: &Global, args: Get) -> Result<Outcome, CliError> {
                 None => json!({}),
             };
             json["found"] = json!(row.is_some());
-            json["consistency"] = json!(consistency_name(answer.consistency));
-            json["token"] = json!(client.token().to_string());
-            out.json_line(&json)?;
+            json["consistency"] =
+                json!(if source.is_snapshot { "snapshot" } else { consistency_name(answer.consistency) });
+            out.json_line(&source.annotated(json))?;
         }
     }
     out.flush()?;
@@ -99,10 +106,10 @@ pub async fn get(global: &Global, args: Get) -> Result<Outcome, CliError> {
 }
 
 /// `get KEY KEY…`: prints rows in the format of `range`. Returns [`Outcome::NotFound`] unless all rows exist.
-async fn get_many(global: &Global, keys: &[OsString]) -> Result<Outcome, CliError> {
-    let (client, keyspace) = connect(global).await?;
+async fn get_many(global: &Global, source: &RowSource, keys: &[OsString]) -> Result<Outcome, CliError> {
+    let RowSource { client, keyspace, .. } = source;
     let rows = keyspace.get_many(keys.iter().map(|key| key.as_bytes())).consistency(global.consistency.into()).await;
-    let rows = with_cause(&client, global, None, rows).await?;
+    let rows = with_cause(client, global, None, rows).await?;
     let all = || keys.iter().zip(&rows);
     let mut out = Out::new();
     match global.output {
@@ -113,7 +120,7 @@ async fn get_many(global: &Global, keys: &[OsString]) -> Result<Outcome, CliErro
         }
         Output::Json => {
             let rows: Vec<Value> = all().map(|(key, row)| lookup_json(key.as_bytes(), row.as_ref())).collect();
-            out.json_line(&json!({"rows": rows, "token": client.token().to_string()}))?;
+            out.json_line(&source.annotated(json!({"rows": rows})))?;
         }
     }
     out.flush()?;

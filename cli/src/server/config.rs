@@ -26,6 +26,7 @@ pub fn node_tuning(args: &args::Tuning) -> Tuning {
         table_bytes: memory(args.table_bytes, defaults.table_bytes),
         cache_bytes: memory(args.cache_bytes, defaults.cache_bytes),
         history_bytes: memory(args.history_bytes, defaults.history_bytes),
+        history_disk_bytes: args.history_disk_bytes.unwrap_or(defaults.history_disk_bytes),
         log_segment_bytes: args.log_segment_bytes.unwrap_or(defaults.log_segment_bytes),
         log_retain_bytes: args.log_retain_bytes.unwrap_or(defaults.log_retain_bytes),
         disk_reserve_bytes: args.disk_reserve_bytes.unwrap_or(defaults.disk_reserve_bytes),

@@ -24,7 +24,7 @@ use shkv_client::{
 use shkv_net::addr;
 use shkv_proto::ids::{NodeId, ShardId};
 use shkv_proto::map::{Map, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
-use shkv_proto::message::{Control, NodeHealth};
+use shkv_proto::message::{Control, NodeHealth, NodeHistory};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -52,6 +52,8 @@ struct StatusDetails {
     reshards: Vec<ReshardStatus>,
     notices: StatusNotices,
     problems: Vec<Problem>,
+    /// What the nodes report about snapshots and histories.
+    histories: Vec<(NodeId, NodeHistory)>,
 }
 
 /// Runs the command `status`, `nodes` or `shards`.
@@ -75,7 +77,8 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
         } else {
             builds::request_builds(&status, token.clone()).await
         };
-        let details = StatusDetails { builds, clocks, level, reshards, notices, problems };
+        let histories = client.histories().await.unwrap_or_default();
+        let details = StatusDetails { builds, clocks, level, reshards, notices, problems, histories };
         // A problem may have appeared since the end of the wait.
         let is_healthy = first_unaccepted(&details.problems, args).is_none();
         if is_healthy || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -247,6 +250,9 @@ fn as_json(status: &StatusDone, details: &StatusDetails) -> Value {
         "nodes": nodes_json(status, details),
         "shards": shards_json(status),
         "moves": moves,
+        "history": details.histories.iter().map(|(node, history)| {
+            json!({"node": node.to_string(), "name": name_of(map, *node), "bytes": history.bytes, "bytes_max": history.bytes_max})
+        }).collect::<Vec<_>>(),
         "resharding": details.reshards.iter().map(reshard_json).collect::<Vec<_>>(),
         "foreign": details.notices.foreign.iter().map(foreign_json).collect::<Vec<_>>(),
         "restores": details.notices.restores.iter().map(|(keyspace, moment)| json!({"keyspace": keyspace.0, "moment": moment}))

@@ -6,7 +6,7 @@ use crate::terminal::sizes;
 use crate::terminal::terminal_table::{COLUMNS, table, wrap};
 use shkv_client::{ReshardStatus, StatusDone};
 use shkv_proto::map::{KeyspaceInfo, Map, ReplicaInfo, ReplicaRole, ShardInfo};
-use shkv_proto::message::{Control, Event};
+use shkv_proto::message::{Control, Event, KeyspaceHistory};
 
 /// Height of a terminal, minus one line for the shell's prompt. `status` prints at most this many lines; `nodes` and `shards` print
 /// everything.
@@ -64,6 +64,7 @@ fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>
     }
     lines.push(String::new());
     wrap(lines, &shard_counts(status), " ", 2);
+    history_text(status, details).iter().for_each(|text| wrap(lines, text, " ", 2));
     in_progress(status, details, lines);
     let events = status.control.iter().flat_map(|control| control.events.iter().rev());
     let mut recent_events: Vec<Vec<String>> = Vec::new();
@@ -79,6 +80,19 @@ fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>
         lines.extend([String::new(), "LAST".to_owned()]);
         lines.extend(recent_events.into_iter().rev().flatten());
     }
+}
+
+/// Returns the disk space of snapshots and histories on the node that has the most, if there are any.
+fn history_text(status: &StatusDone, details: &StatusDetails) -> Option<String> {
+    let keyspaces = KeyspaceHistory::of_nodes(&details.histories);
+    let histories = keyspaces.values().filter(|keyspace| keyspace.setting.keep_ms > 0).count();
+    let snapshots: u32 = keyspaces.values().map(|keyspace| keyspace.snapshots).sum();
+    let (node, most) = details.histories.iter().max_by_key(|(_, history)| history.bytes)?;
+    let (name, bytes, bytes_max) =
+        (name_of(status.map.as_ref(), *node), sizes::show(most.bytes), sizes::show(most.bytes_max));
+    (histories > 0 || snapshots > 0 || most.bytes > 0).then(|| {
+        format!("histories {histories}, snapshots {snapshots}; on disk at most {bytes} of {bytes_max} ({name})")
+    })
 }
 
 /// Returns the number of shards in total and by keyspace.

@@ -50,6 +50,7 @@ mod replaced_rows;
 mod reshard;
 mod rows;
 mod security;
+mod snapshots;
 mod transactions;
 mod upgrade;
 mod watch;

@@ -51,6 +51,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/use/partitions.md", "", On(0)),
     ("docs/use/replaced-rows.md", "", On(0)),
     ("docs/use/loading.md", "", On(0)),
+    ("docs/use/snapshots.md", "", On(0)),
     ("docs/use/redis-scripts.md", "", On(0)),
     ("docs/use/watches.md", "shkv put", On(0)),
     ("docs/use/redis.md", "shkv up", On(0)),

@@ -9,7 +9,7 @@ use crate::token::Consistency;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_proto::codec;
-use shkv_proto::message::{Failure, GetMany, GetManyDone, GetManyRow};
+use shkv_proto::message::{Failure, GetMany, GetManyAt, GetManyDone, GetManyRow};
 use shkv_proto::{KeyspaceId, Kind, ShardId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -80,7 +80,11 @@ impl Connection {
         on_row: &mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send),
     ) -> Result<(), Failure> {
         let remaining = match options.consistency {
-            Consistency::Linearizable if keys.len() > 1 => self.get_by_shard(keyspace, keys, options, on_row).await?,
+            consistency
+                if keys.len() > 1 && (consistency == Consistency::Linearizable || options.snapshot.is_some()) =>
+            {
+                self.get_by_shard(keyspace, keys, options, on_row).await?
+            }
             _ => (0..keys.len()).collect(),
         };
         let get =
@@ -150,8 +154,12 @@ impl Connection {
     ) -> Result<Vec<Option<RowRead>>, Failure> {
         let deadline = attempt_deadline(options.deadline, Instant::now()); // leaves time to read the rows one by one
         let options = RequestOptions { deadline, ..options.clone() };
-        let head = |_, _| codec::encode(&get);
-        let request = Request::new(Kind::GetMany, get.keyspace, RequestTarget::Shard(shard), &head);
+        let head = |_, _| match options.snapshot {
+            Some(snapshot) => codec::encode(&GetManyAt { get: get.clone(), id: snapshot.id }),
+            None => codec::encode(&get),
+        };
+        let kind = if options.snapshot.is_some() { Kind::GetManyAt } else { Kind::GetMany };
+        let request = Request::new(kind, get.keyspace, RequestTarget::Shard(shard), &head);
         let Response { head, tail, shard }: Response<GetManyDone> = self.call(&request, &options).await?;
         self.observe(shard, head.revision);
         let absent =

@@ -96,7 +96,8 @@ impl InProcess {
         }
         let shard = request.shard(&routes).ok_or_else(|| Failure::unknown_keyspace(request.keyspace))?;
         let consistency = request.consistency(options.consistency);
-        let mut frame = request.frame(required_consistency(consistency, &options.causal_token, &routes, shard), id)?;
+        let required = || required_consistency(consistency, &options.causal_token, &routes, shard);
+        let mut frame = request.frame(request.at_snapshot(options).unwrap_or_else(required), id)?;
         if shard != ShardId::UNROUTED && !matches!(request.target, RequestTarget::Key(_)) {
             (frame.header.shard, frame.header.epoch) = (shard, routes.map().epoch);
         }

@@ -14,16 +14,19 @@ mod network;
 mod point;
 mod range;
 mod request;
+mod snapshot;
 mod validate;
 
 pub use atomic_range::{ATOMIC_RANGE_BYTES_MAX, FirstRows};
 pub use batch::{BatchOutcome, Op, add_failure};
 pub use point::{ChangeOutcome, RowRead, StoredRow, WriteOutcome};
 pub use range::RemovedRows;
+pub use snapshot::{SNAPSHOT_ID_PREFIX, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease, SnapshotRead};
 
 pub(crate) use in_process::InProcess;
 pub(crate) use range::check_progress;
 pub(crate) use request::{Request, RequestTarget};
+pub(crate) use snapshot::keyspace_dropped;
 
 use crate::inner::Inner;
 use crate::token::Consistency;
@@ -70,6 +73,8 @@ pub struct RequestOptions {
     pub resolved_at: Option<Epoch>,
     /// Whether a large Redis collection is one row: see [`crate::collections`]. Otherwise its root and its pages are rows like any other.
     pub hides_pages: bool,
+    /// The snapshot that reads use. With one, `consistency` is always [`Consistency::Eventual`].
+    pub snapshot: Option<SnapshotRead>,
 }
 
 impl RequestOptions {
@@ -89,13 +94,20 @@ impl RequestOptions {
             caller: Caller::Trusted,
             resolved_at: None,
             hides_pages: false,
+            snapshot: None,
         }
     }
 
     /// Sets the consistency of reads.
     #[must_use]
     pub fn with(self, consistency: Consistency) -> Self {
-        Self { consistency, ..self }
+        if self.snapshot.is_some() { self } else { Self { consistency, ..self } }
+    }
+
+    /// Makes reads use a snapshot.
+    #[must_use]
+    pub fn at(self, snapshot: SnapshotRead) -> Self {
+        Self { snapshot: Some(snapshot), consistency: Consistency::Eventual, ..self }
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) async fn attempt(
     let view = inner.view();
     let shard = locate(inner, &view, request).map_err(AttemptError::Final)?;
     let wanted = request.consistency(options.consistency);
-    let consistency = inner.required_consistency(&view, wanted, shard);
+    let consistency = request.at_snapshot(options).unwrap_or_else(|| inner.required_consistency(&view, wanted, shard));
     if wanted == Consistency::Causal && consistency == message::Consistency::Linearizable {
         inner.refresh_in_background(); // the token contains shards that are missing in this map
     }
@@ -68,8 +68,8 @@ pub(super) async fn attempt(
         AttemptTarget::Seed(link) => (link, 0),
     };
     let mut until = attempt_deadline(deadline, now);
-    if request.kind != Kind::Changes {
-        until = until.min(now + attempt_max(next.number)); // a watch request waits for changes until its own timeout
+    if !matches!(request.kind, Kind::Changes | Kind::TakeSnapshot) {
+        until = until.min(now + attempt_max(next.number)); // the others wait on the server until their own timeout
     }
     until = deadline.min(until + TIME_PER_MIB * (request.tail.len() >> 20) as u32);
     if request.level > 1 {
@@ -149,7 +149,7 @@ fn select<'a>(
     let Some(info) = view.routes.map().shard(shard) else { return AttemptTarget::Seed(inner.seed()) };
     let key = match request.target {
         RequestTarget::Key(key) => key,
-        RequestTarget::Ops(_) | RequestTarget::Range(_) | RequestTarget::Shard(_) => &[],
+        RequestTarget::Ops(_) | RequestTarget::Range(_) | RequestTarget::Shard(_) | RequestTarget::Keyspaces(_) => &[],
     };
     if let Some(peer) = view.peer_for(info, consistency, key, tries, Instant::now) {
         return AttemptTarget::Node(peer);

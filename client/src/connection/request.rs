@@ -1,5 +1,6 @@
 //! A request that can be sent several times: its shard and its frame are determined again for each attempt. Pure.
 
+use super::RequestOptions;
 use crate::token::Consistency;
 use bytes::Bytes;
 use shkv_proto::codec::CodecError;
@@ -9,7 +10,8 @@ use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, ShardId};
 
 /// Encodes the head of a request, with the consistency of a read or the id of a write.
-type EncodeHead<'a> = &'a (dyn Fn(message::Consistency, Option<WriteId>) -> Result<Vec<u8>, CodecError> + Sync);
+pub(super) type EncodeHead<'a> =
+    &'a (dyn Fn(message::Consistency, Option<WriteId>) -> Result<Vec<u8>, CodecError> + Sync);
 
 /// A request for rows.
 pub(crate) struct Request<'a> {
@@ -33,6 +35,8 @@ pub(crate) enum RequestTarget<'a> {
     Range(&'a Scan),
     /// This shard. With [`ShardId::UNROUTED`], a balancer selects the shards of a range.
     Shard(ShardId),
+    /// The lowest-numbered shard of these keyspaces.
+    Keyspaces(&'a [KeyspaceId]),
 }
 
 impl<'a> Request<'a> {
@@ -44,6 +48,12 @@ impl<'a> Request<'a> {
     /// Returns the consistency of the request, given the one that the caller wants for reads.
     pub(super) fn consistency(&self, wanted: Consistency) -> Consistency {
         if self.kind.is_write() { Consistency::Linearizable } else { wanted }
+    }
+
+    /// Returns the consistency of a read at the caller's snapshot, if there is one.
+    pub(super) fn at_snapshot(&self, options: &RequestOptions) -> Option<message::Consistency> {
+        let snapshot = options.snapshot.filter(|_| !self.kind.is_write());
+        snapshot.map(|snapshot| message::Consistency::Snapshot { id: snapshot.id })
     }
 
     /// Returns the shard of the request, or [`ShardId::UNROUTED`] if it has none or several. `None` if the keyspace is not in the map.
@@ -58,6 +68,10 @@ impl<'a> Request<'a> {
                 _ => Some(ShardId::UNROUTED),
             },
             RequestTarget::Shard(shard) => Some(shard),
+            RequestTarget::Keyspaces(keyspaces) => {
+                let lowest = keyspaces.iter().map(|keyspace| Some(routes.map().shards_of(*keyspace).next()?.id));
+                lowest.min().flatten()
+            }
         }
     }
 

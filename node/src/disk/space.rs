@@ -24,6 +24,7 @@ pub struct DiskSpace {
     pub reserve_bytes: u64,
     /// Stops the node with a reason.
     pub fail: Box<dyn Fn(String) + Send + Sync>,
+    history_disk_bytes: u64,
     redb: Arc<RedbSpace>,
     full: AtomicBool,
     free: AtomicU64,
@@ -48,6 +49,7 @@ impl DiskSpace {
             log_retain_bytes,
             reserve_bytes,
             fail,
+            history_disk_bytes: tuning.history_disk_bytes,
             redb,
             full,
             free,
@@ -106,6 +108,12 @@ impl DiskSpace {
     /// Returns whether free space is so low that the log retains nothing for followers that have fallen behind.
     pub fn is_low(&self) -> bool {
         self.redb.is_low()
+    }
+
+    /// Returns the disk space that old rows and changes may take. It is 0 well before puts are refused.
+    pub fn history_bytes_max(&self) -> u64 {
+        let available = self.last_free_bytes().saturating_add(self.redb.bytes());
+        if available < self.reserve_bytes.saturating_mul(2) || self.is_full() { 0 } else { self.history_disk_bytes }
     }
 
     /// Sets whether the disk is full. Logs each change.

@@ -45,6 +45,7 @@ pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::ReshardClose
         | WriteKind::Restore
         | WriteKind::Fence
+        | WriteKind::Marks
         | WriteKind::RoutedBy => false,
     }
 }

@@ -162,6 +162,7 @@ pub fn check(
         // Proposed only by the node itself.
         WriteKind::Decide
         | WriteKind::RoutedBy
+        | WriteKind::Marks
         | WriteKind::ForgetDecision
         | WriteKind::RecordFailure
         | WriteKind::Rules
@@ -245,6 +246,7 @@ pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::Advance
         | WriteKind::Restore
         | WriteKind::Fence
+        | WriteKind::Marks
         | WriteKind::RoutedBy => false,
     }
 }

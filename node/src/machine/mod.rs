@@ -7,6 +7,7 @@ mod change;
 mod check;
 mod edits;
 mod fence;
+mod marks;
 mod ops;
 mod ranges;
 mod reshard;
@@ -250,6 +251,7 @@ pub fn apply(
             WriteKind::Restore => step.restore(head),
             WriteKind::FillRows => step.fill_rows(head, tail),
             WriteKind::Fence => step.fence(head, tail),
+            WriteKind::Marks => step.change_marks(head),
         }?;
         view.check_invariants();
         if let Some(answers) = answers.as_deref_mut() {

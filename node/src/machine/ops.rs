@@ -169,7 +169,7 @@ pub fn put(view: &mut View, key: &[u8], value: &[u8], share: impl FnOnce() -> By
     check_key(key)?;
     view.revision += 1;
     view.put(key, view.revision, value, share);
-    view.history.add(view.revision, key, Some(value));
+    view.record_change(key, Some(value), NEVER);
     Ok(())
 }
 
@@ -187,7 +187,7 @@ pub fn put_until(
     check_key(key)?;
     view.revision += 1;
     view.put_until(key, view.revision, expires, value);
-    view.history.add_until(view.revision, key, Some(value), expires);
+    view.record_change(key, Some(value), expires);
     Ok(())
 }
 
@@ -209,10 +209,10 @@ pub fn delete(view: &mut View, key: &[u8], count_deleted: bool) -> Result<u32, B
     check_key(key)?;
     let existed = count_deleted && view.get(key).map_err(|error| BadEntry::new(error.to_string()))?.is_some();
     view.revision += 1;
-    view.active.delete(key);
+    view.active.delete(key, view.revision);
     match count_deleted && !existed {
         true => view.history.skip(view.revision),
-        false => view.history.add(view.revision, key, None),
+        false => view.record_change(key, None, NEVER),
     }
     Ok(u32::from(existed))
 }

@@ -2,7 +2,7 @@
 
 use super::{Answer, AppliedWrite, BadEntry, Done, Failure};
 use crate::rows::items::read_items;
-use crate::rows::reshard_target::{ReshardTarget, VERSION_MIN_ITEM};
+use crate::rows::reshard_target::{HISTORY_ITEM, ReshardTarget, VERSION_MIN_ITEM};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ impl AppliedWrite<'_> {
                 if planted(Bug::RemovalsNotInherited) {
                     continue;
                 }
-                view.active.delete(&key);
+                view.active.delete(&key, version);
                 continue;
             };
             if length > tail.len() {
@@ -86,6 +86,10 @@ impl AppliedWrite<'_> {
         }
         let shard_state = &mut view.state;
         read_items(&tail, 0, |kind, record, values| {
+            if kind == HISTORY_ITEM {
+                shard_state.marks.set_history(codec::decode(record)?, 0);
+                return Ok(());
+            }
             if kind == VERSION_MIN_ITEM {
                 let version_min: u64 = codec::decode(record).map_err(BadEntry::from)?;
                 #[cfg(debug_assertions)]
@@ -127,6 +131,7 @@ impl AppliedWrite<'_> {
         }
         view.state.outcomes.finish_import(view.state.log_time_ms, target.evicted_ago_ms);
         view.history.begin_serving(view.revision);
+        view.restart_logged_changes();
         view.opened_keyspace = Some(target.keyspace);
         #[cfg(debug_assertions)]
         reached(Point::ShardOpened);
@@ -139,6 +144,7 @@ impl AppliedWrite<'_> {
         if revision > self.view.revision {
             self.view.revision = revision;
             self.view.history.skip(revision); // the gap restarts the history, which watches notice
+            self.view.restart_logged_changes();
         }
         Ok(Ok(Done::Write(WriteDone { revision: self.view.revision, removed: 0 })))
     }

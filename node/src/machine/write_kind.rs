@@ -50,6 +50,8 @@ pub enum WriteKind {
     Fence,
     /// Sets the epoch (a `u64`) by which the following writes of the entry were routed. Since level 3.
     RoutedBy,
+    /// Changes the marks. See [`MarkChange`](shkv_proto::message::MarkChange). Since level 4.
+    Marks,
 }
 
 // A request that the table of kinds classifies as a write does not compile without its `WriteKind`, nor the reverse.
@@ -62,7 +64,7 @@ const _: () = {
 };
 
 impl WriteKind {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 22] = [
         Self::Put,
         Self::Delete,
         Self::Batch,
@@ -84,6 +86,7 @@ impl WriteKind {
         Self::FillRows,
         Self::Fence,
         Self::RoutedBy,
+        Self::Marks,
     ];
 
     /// Returns the kind of a request; `None` if it is not a write.
@@ -128,6 +131,7 @@ impl WriteKind {
             Self::ReshardOpen => 136,
             Self::ReshardClose => 137,
             Self::RoutedBy => 138,
+            Self::Marks => 150,
         }
     }
 
@@ -152,6 +156,7 @@ impl WriteKind {
             Self::Rules | Self::Clock | Self::Expire => 2,
             Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => 2,
             Self::RoutedBy => 3,
+            Self::Marks => 4,
         }
     }
 
@@ -172,11 +177,11 @@ impl WriteKind {
         if planted(Bug::OpenDuringRestore) {
             return true;
         }
-        matches!(self, Self::Restore | Self::FillRows | Self::Rules | Self::Clock | Self::Advance)
+        matches!(self, Self::Restore | Self::FillRows | Self::Rules | Self::Clock | Self::Advance | Self::Marks)
     }
 
     /// Returns whether a closed source may apply this kind of write. The allowed kinds do not change rows that the targets have copied.
     pub(super) fn allowed_after_close(self) -> bool {
-        matches!(self, Self::Finish | Self::ForgetDecision | Self::Rules | Self::ReshardClose)
+        matches!(self, Self::Finish | Self::ForgetDecision | Self::Rules | Self::ReshardClose | Self::Marks)
     }
 }

@@ -284,6 +284,7 @@ impl Shard {
         view.history.lose_last();
         view.sealed = Some(table.clone());
         let shard_state = view.state.clone();
+        self.marks.flushed_removals = shard_state.marks.removals();
         Some(ShardFlush { shard: self.replica_view.shard, meta: self.meta.clone(), table, shard_state })
     }
 }

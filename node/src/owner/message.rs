@@ -6,7 +6,7 @@ use crate::machine::{Done, WriteKind};
 use crate::reply::Reply;
 use crate::rows::flusher::FlusherEvent;
 use bytes::Bytes;
-use shkv_proto::message::{ChangeReplicas, Failure, RaftMessage, ReplicaStatus, TxnId};
+use shkv_proto::message::{ChangeReplicas, Failure, HoldDone, NewMarks, RaftMessage, ReplicaStatus, TxnId};
 use shkv_proto::{Epoch, NodeId, ReplicaId, ShardId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -34,6 +34,8 @@ pub enum Message {
     Writes(Vec<(ShardId, WriteJob)>),
     /// A linearizable read that waits until it may access this replica's rows.
     Read(ShardId, ReplicaId, ReadBarrier),
+    /// A request of a snapshot's coordinator.
+    Hold(ShardId, Box<HoldRequest>),
     /// Raft messages of a peer, with the data of their entries.
     Raft(NodeId, Vec<(RaftMessage, Vec<Bytes>)>),
     /// The tail of a peer's [`shkv_proto::Kind::AppendEntries`] frame.
@@ -60,6 +62,32 @@ pub enum Message {
     Stop(oneshot::Sender<()>),
 }
 
+/// A step of taking a snapshot.
+#[expect(clippy::large_enum_variant, reason = "it is always boxed")]
+pub enum HoldRequest {
+    /// Holds back proposals.
+    Begin {
+        /// The coordinator's attempt.
+        attempt: u64,
+        /// End of the hold, in nanoseconds of the node's clock.
+        until: u64,
+        /// Receives the state of the shard once its log is applied.
+        waiter: oneshot::Sender<Result<HoldDone, Failure>>,
+    },
+    /// Ends a hold without marks.
+    End {
+        /// The coordinator's attempt.
+        attempt: u64,
+    },
+    /// Ends a hold, and proposes marks.
+    Mark {
+        /// The marks.
+        new: NewMarks,
+        /// Receives the response.
+        waiter: Waiter,
+    },
+}
+
 /// Sends a message to an owner from a thread that may block. Messages to an owner that has stopped are dropped.
 #[cfg_attr(debug_assertions, expect(clippy::disallowed_methods, reason = "a simulation has no threads that may block"))]
 pub fn send_blocking(owner: &mpsc::Sender<Message>, message: Message) {
@@ -83,6 +111,8 @@ pub enum RecoveryTask {
     SendDecision(TxnId, Vec<ShardId>),
     /// A reshard target is not open yet: continue copying.
     ResumeReshard(ShardId),
+    /// The next mark of a shard's history is due.
+    RecordHistory(ShardId),
 }
 
 /// A queued write.

@@ -25,7 +25,8 @@ mod tick_state;
 mod ticks;
 
 pub use message::{
-    MAILBOX_MESSAGES_MAX, Message, OwnerStatus, RecoveryTask, ResultSender, Waiter, WriteJob, send_blocking,
+    HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, RecoveryTask, ResultSender, Waiter, WriteJob,
+    send_blocking,
 };
 pub use reads::{PendingReads, ReadBarrier};
 pub use shard::Shard;
@@ -253,6 +254,13 @@ impl Owner {
                     None => drop(barrier.send(Err(Failure::WrongShard { epoch: self.shared.epoch() }))),
                 }
                 self.mark_dirty(shard.0);
+            }
+            Message::Hold(id, request) => {
+                // Without a replica the request is dropped, which fails it.
+                if let Some(shard) = self.shards.get_mut(id.0) {
+                    shard.handle_hold(*request, self.shared.clock.now());
+                    shard.mark_dirty(id.0, &mut self.dirty);
+                }
             }
             Message::Raft(from, messages) => self.receive_messages(from, messages),
             Message::Appends(from, appends) => self.receive_appends(from, &appends),

@@ -1,6 +1,7 @@
 //! The state of one shard in its owner: the replica, queued writes, entries in flight and waiting reads.
 
 mod log_output;
+mod marks;
 mod stalls;
 mod waiters;
 
@@ -148,6 +149,8 @@ pub struct Shard {
     pub(super) shard_clock: u64,
     /// State of the search for expired rows.
     pub(super) expiry: ExpiryState,
+    /// The hold of a snapshot, and when marks are checked.
+    pub(super) marks: marks::MarkState,
     /// Whether any key is locked.
     has_locks: bool,
     /// Whether there were undelivered decisions after the last entry.
@@ -202,6 +205,7 @@ impl Shard {
             rules,
             shard_clock,
             expiry: ExpiryState::default(),
+            marks: marks::MarkState::default(),
             has_locks,
             has_decisions,
             anchor: (0, 0, 0),
@@ -254,11 +258,13 @@ impl Shard {
         if self.campaigns {
             self.replica.campaign(now);
         }
+        let has_hold = self.check_marks(now, round);
         let waits = self.is_busy();
         if waits {
             self.expire(now);
         }
         self.check_expiry(now)
+            || has_hold
             || ready
             || self.campaigns
             || waits
@@ -297,7 +303,7 @@ impl Shard {
             round.blocked_shards.push(self.replica_view.shard.0);
         }
         loop {
-            if self.replica.leads() && round.may_propose {
+            if self.replica.leads() && round.may_propose && !self.is_held(round.now) {
                 self.propose(round);
             }
             let output = self.replica.output(round.now, &mut round.messages, round.write, &mut round.records);
@@ -322,6 +328,7 @@ impl Shard {
         self.wait_for_log(round);
         self.publish(round);
         self.watch_locks(round);
+        self.advance_hold(round.now);
         #[cfg(debug_assertions)]
         self.check_invariants();
         Ok(())
@@ -459,6 +466,7 @@ impl Shard {
                 entry_builder.add(WriteKind::Rules, &head, &[]);
                 waiters.push(Waiter::none());
             }
+            self.add_marks(entry_builder, &mut waiters);
             self.add_expiry(self.queue.len(), entry_builder, &mut waiters);
             let (internal_writes, mut routed_by) = (waiters.len(), None);
             let has_fence = self.replica_view.fence() != Epoch::NONE;
@@ -664,33 +672,4 @@ pub enum ApplyError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::disk::LocalDisk;
-    use crate::log::recover::Recovered;
-    use crate::log::{HardState, Log};
-    use crate::rows::store::FlushedRows;
-    use crate::rows::view::View;
-    use shkv_proto::map::Part;
-    use shkv_proto::message::SnapshotHead;
-    use shkv_proto::{KeyspaceId, ShardId};
-
-    #[test]
-    fn response_of_another_term_does_not_end_the_lease() {
-        let folder = tempfile::tempdir().unwrap();
-        let (log, _) = Log::open(Arc::new(LocalDisk(folder.path().to_owned())), NodeId(1), 64 << 10).unwrap();
-        let (me, keyspace, part) = (ReplicaId(1), KeyspaceId(1), Part::all());
-        let state = SnapshotHead { voters: [1, 2, 3].map(ReplicaId).to_vec(), ..SnapshotHead::default() };
-        let hard_state = HardState { term: 7, ..HardState::default() };
-        let recovered = Recovered { hard_state, ..Recovered::default() };
-        let replica = Replica::open(ShardId(1), me, &Arc::new(log), recovered, state.clone()).unwrap();
-        let view = View::new(FlushedRows::empty(), ShardState::default(), EntryId::default(), 0);
-        let replica_view = ReplicaView::new(ShardId(1), me, keyspace, part.clone(), view);
-        let meta = ReplicaMeta { replica: me, keyspace, part, replica_nodes: vec![], state, revision: 0 };
-        let mut shard = Shard::new(Arc::new(replica_view), replica, meta);
-        for term in [7, 6, 8] {
-            shard.acknowledged(term, ReplicaId(2), 500, 1_000);
-            assert_eq!(shard.lease.until(7, me, &shard.meta.state, 1_000), 500 + LEASE.as_nanos() as u64, "{term}");
-        }
-    }
-}
+mod tests;

@@ -8,7 +8,7 @@ use super::replica_guard::{ReplicaGuard, ReplicaTask};
 use crate::replica::COUNTER_MAX;
 use crate::rows::flusher::Job;
 use crate::rows::shard_state::{SHARD_STATE_BYTES_MAX, ShardState};
-use crate::rows::store::{FlushedRows, ReplicaMeta, is_row};
+use crate::rows::store::{FlushedRange, FlushedRows, ReplicaMeta, is_history_row, is_row};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -62,26 +62,12 @@ pub async fn send(
     while !shard_state.is_empty() {
         let piece = shard_state.split_to(shard_state.len().min(SNAPSHOT_CHUNK_BYTES));
         rows += 1;
-        stream.chunk(vec![(0, piece.len() as u32)], piece).await?;
+        stream.chunk(Kind::SnapshotChunk, vec![(0, piece.len() as u32)], piece).await?;
     }
     let full_range = (Bound::Unbounded, Bound::Unbounded);
-    let mut range = base.range(full_range, false).map_err(|error| error.to_string())?;
-    loop {
-        let read = move || {
-            let mut bytes = BytesMut::with_capacity(SNAPSHOT_CHUNK_BYTES + (64 << 10));
-            let lengths = range.chunk(SNAPSHOT_CHUNK_BYTES, &mut bytes);
-            (range, lengths, bytes)
-        };
-        let (returned_range, lengths, bytes) =
-            shkv_net::platform::blocking(read).await.map_err(|error| error.to_string())?;
-        range = returned_range;
-        let lengths = lengths.map_err(|error| error.to_string())?;
-        if lengths.is_empty() {
-            break;
-        }
-        rows += lengths.len() as u64;
-        stream.chunk(lengths, bytes.freeze()).await?;
-    }
+    rows +=
+        stream.table(Kind::SnapshotChunk, base.range(full_range, false).map_err(|error| error.to_string())?).await?;
+    rows += stream.table(Kind::SnapshotHistory, base.history_range().map_err(|error| error.to_string())?).await?;
     stream.answered_to(0).await?;
     stream.put(Kind::SnapshotEnd, &SnapshotEnd { rows }, Bytes::new()).await?;
     stream.answered_to(0).await
@@ -96,9 +82,31 @@ struct OutgoingSnapshot {
 }
 
 impl OutgoingSnapshot {
+    /// Sends the rows of a table in frames of this kind, and returns their number.
+    async fn table(&mut self, kind: Kind, mut range: FlushedRange) -> Result<u64, String> {
+        let mut rows = 0;
+        while !range.is_without_table() {
+            let read = move || {
+                let mut bytes = BytesMut::with_capacity(SNAPSHOT_CHUNK_BYTES + (64 << 10));
+                let lengths = range.chunk(SNAPSHOT_CHUNK_BYTES, &mut bytes);
+                (range, lengths, bytes)
+            };
+            let (returned_range, lengths, bytes) =
+                shkv_net::platform::blocking(read).await.map_err(|error| error.to_string())?;
+            range = returned_range;
+            let lengths = lengths.map_err(|error| error.to_string())?;
+            if lengths.is_empty() {
+                break;
+            }
+            rows += lengths.len() as u64;
+            self.chunk(kind, lengths, bytes.freeze()).await?;
+        }
+        Ok(rows)
+    }
+
     /// Sends rows, and waits until the previous chunk is stored.
-    async fn chunk(&mut self, rows: Vec<(u32, u32)>, bytes: Bytes) -> Result<(), String> {
-        self.put(Kind::SnapshotChunk, &SnapshotChunk { rows }, bytes).await?;
+    async fn chunk(&mut self, kind: Kind, rows: Vec<(u32, u32)>, bytes: Bytes) -> Result<(), String> {
+        self.put(kind, &SnapshotChunk { rows }, bytes).await?;
         self.answered_to(1).await
     }
 
@@ -209,7 +217,8 @@ pub async fn receive(
                 Some(IncomingSnapshot { begin, rows: 0, last_key: vec![], shard_state: BytesMut::new(), guard, from });
             Ok(())
         }
-        Kind::SnapshotChunk => {
+        Kind::SnapshotChunk | Kind::SnapshotHistory => {
+            let is_history = frame.header.kind == Kind::SnapshotHistory;
             let incoming = incoming.as_mut().ok_or_else(not_started)?;
             let chunk: SnapshotChunk = codec::decode(&frame.head).map_err(malformed)?;
             let mut tail = frame.tail;
@@ -221,7 +230,12 @@ pub async fn receive(
                     return Err(Failure::refusal(RefusalCode::Malformed, "a chunk's rows are longer than the chunk"));
                 }
                 let (key, row) = (tail.split_to(key), tail.split_to(row));
-                if !key.is_empty() {
+                if is_history {
+                    if !is_history_row(&key, &row) {
+                        return Err(Failure::refusal(RefusalCode::Malformed, "a chunk contains invalid history"));
+                    }
+                    rows.push((key, row));
+                } else if !key.is_empty() {
                     // Checked here, because the flusher treats rows that it cannot store as a failure of the disk.
                     if key.len() > KEY_BYTES_MAX || !is_row(&row) {
                         return Err(Failure::refusal(RefusalCode::Malformed, "a chunk contains an invalid row"));
@@ -248,7 +262,8 @@ pub async fn receive(
             faults::truncate_snapshot(&mut rows);
             let shard = incoming.begin.message.shard;
             let stream = incoming.guard.number();
-            match shared.flusher.request(|answer| Job::Stage(shard, stream, rows, answer)).await.map_err(busy)? {
+            let job = if is_history { Job::StageHistory } else { Job::Stage };
+            match shared.flusher.request(|answer| job(shard, stream, rows, answer)).await.map_err(busy)? {
                 true => Ok(()),
                 false => Err(Failure::refusal(RefusalCode::Conflict, "the replica was deleted")),
             }

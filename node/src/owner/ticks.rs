@@ -33,6 +33,9 @@ impl Owner {
                 shard.mark_dirty(number, &mut self.dirty);
             }
             self.ticks.is_electing |= shard.replica.is_electing();
+            if shard.has_unflushed_removals(tick.now) && !self.shared.space.is_full() {
+                self.flush_wanted.insert(number);
+            }
         }
         self.ticks.disconnected = disconnected;
         let is_outpaced =

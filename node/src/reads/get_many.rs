@@ -22,9 +22,8 @@ pub fn get_many(shared: &Shared, frame: &Frame, mut reply: Reply, values: &mut V
         Ok(head) => head,
         Err(error) => return reply.failed(&Failure::malformed(&error)),
     };
-    if head.keys.is_empty() || head.keys.len() > KEYS_MAX {
-        let text = format!("{} keys; 1 to {KEYS_MAX} can be read in one request", head.keys.len());
-        return reply.failed(&Failure::refusal(RefusalCode::BatchLimits, text));
+    if let Err(failure) = check_count(head.keys.len()) {
+        return reply.failed(&failure);
     }
     reply.count = head.keys.len() as u32;
     let epoch = shared.epoch();
@@ -55,4 +54,12 @@ pub fn get_many(shared: &Shared, frame: &Frame, mut reply: Reply, values: &mut V
     } else {
         reply.rows(&done, std::mem::take(values).into());
     }
+}
+
+/// Checks the number of keys in a request.
+pub(super) fn check_count(keys: usize) -> Result<(), Failure> {
+    if (1..=KEYS_MAX).contains(&keys) {
+        return Ok(());
+    }
+    Err(Failure::refusal(RefusalCode::BatchLimits, format!("{keys} keys; 1 to {KEYS_MAX} can be read in one request")))
 }

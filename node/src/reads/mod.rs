@@ -13,6 +13,7 @@
 )]
 
 pub mod get_many;
+pub mod past;
 mod resharded;
 pub mod scan;
 pub mod scrub;
@@ -85,6 +86,9 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         Ok(head) => head,
         Err(error) => return reply.failed(&Failure::malformed(&error)),
     };
+    if let Consistency::Snapshot { id } = head.consistency {
+        return drop(tokio::spawn(past::get(shared.clone(), frame.clone(), id, reply)));
+    }
     let epoch = shared.epoch();
     let Some(replica_view) = shared.replica_view(frame.header.shard) else {
         return reply.failed(&Failure::WrongShard { epoch });
@@ -218,6 +222,7 @@ pub fn is_consistent(
         Consistency::Linearizable => is_covered_by_lease(shared, replica_view, term),
         Consistency::Causal { revision: seen } => revision >= seen,
         Consistency::Eventual => true,
+        Consistency::Snapshot { .. } => false, // current rows are not those of a snapshot
     }
 }
 

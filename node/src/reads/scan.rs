@@ -1,7 +1,7 @@
 //! Scans and counts of one shard, and scans merged over several. Small pages are read on the connection's thread, as
 //! gets are; larger ones on a thread that may block on the disk.
 
-use super::{ReadState, is_consistent, read_blocking, read_consistent, resharded};
+use super::{ReadState, is_consistent, past, read_blocking, read_consistent, resharded};
 use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, head_of, timeout_of};
 use crate::request_stats::LongestWait;
@@ -187,8 +187,8 @@ fn merged(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<(Page, Vec<u64
     if scan.other_shards.len() >= MERGED_SHARDS_MAX {
         return malformed(format!("a page can merge at most {MERGED_SHARDS_MAX} shards"));
     }
-    if matches!(scan.consistency, Consistency::Causal { .. }) {
-        return malformed("a causal scan can read only one shard".into());
+    if matches!(scan.consistency, Consistency::Causal { .. } | Consistency::Snapshot { .. }) {
+        return malformed("a causal scan, or one at a snapshot, can read only one shard".into());
     }
     let mut shards: SmallVec<[ShardId; 8]> = std::iter::once(shard).chain(scan.other_shards.iter().copied()).collect();
     shards.sort_unstable(); // lock order: the views of several shards are always locked in this order
@@ -284,6 +284,10 @@ async fn page(
     longest: &mut LongestWait,
 ) -> Result<Page, Failure> {
     let ScanContext { shard, epoch, deadline } = context;
+    if let Consistency::Snapshot { id } = scan.consistency {
+        check_bounds(&scan)?;
+        return past::page(shared, shard, scan, id, limits).await;
+    }
     if let Some(replica_view) =
         shared.replica_view(shard).filter(|replica_view| resharded::is_resharded(shared, replica_view, &scan, epoch))
     {

@@ -13,7 +13,7 @@ use crate::replica_view::ReplicaView;
 use crate::rows::history::ChangePage;
 use crate::rows::items::write_item;
 use crate::rows::page::PageLimits;
-use crate::rows::reshard_target::VERSION_MIN_ITEM;
+use crate::rows::reshard_target::{HISTORY_ITEM, VERSION_MIN_ITEM};
 use crate::rows::store::StoreError;
 use crate::rows::write_outcomes::WriteOutcomes;
 use crate::shared::Shared;
@@ -243,6 +243,7 @@ pub fn read_source_page(
                 debug_assert!(count >= progress.outcomes, "a target would go back to outcome {count}");
                 (progress.outcomes, progress.is_final) = (count, is_all);
                 copy_version_min(replica_view, &mut rows.bytes);
+                copy_history_setting(replica_view, &mut rows.bytes);
             }
             None => {}
         }
@@ -289,6 +290,16 @@ fn copy_version_min(replica_view: &ReplicaView, out: &mut Vec<u8>) {
         && let Ok(head) = codec::encode(&version_min)
     {
         write_item(out, VERSION_MIN_ITEM, &head, &[]);
+    }
+}
+
+/// Appends the shard's history setting, if it was ever set. The history itself is not copied.
+fn copy_history_setting(replica_view: &ReplicaView, out: &mut Vec<u8>) {
+    let setting = replica_view.view.read().state.marks.setting();
+    if setting.number > 0
+        && let Ok(head) = codec::encode(&setting)
+    {
+        write_item(out, HISTORY_ITEM, &head, &[]);
     }
 }
 

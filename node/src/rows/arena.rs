@@ -236,6 +236,33 @@ impl Arena {
         }
     }
 
+    /// Sets the version of a tombstone.
+    pub fn set_tombstone_version(&mut self, at: RowOffset, version: u64) {
+        let (chunk, offset) = at.split();
+        let rows = if chunk == 0 { &mut self.first[..] } else { &mut self.others[chunk - 1] };
+        rows[offset..][..8].copy_from_slice(&version.to_le_bytes());
+    }
+
+    /// Returns the version of a row or tombstone.
+    #[must_use]
+    pub fn version(&self, at: RowOffset) -> u64 {
+        self.head(at).version & !EXPIRES_FLAG
+    }
+
+    /// Appends a row or tombstone of another arena, without its key.
+    pub fn add_copy(&mut self, slot: Slot<'_>) -> RowOffset {
+        match slot {
+            Slot::Live { version, expires: NEVER, value } => {
+                self.add(&[], Some((version, &value)), || value.to_bytes())
+            }
+            Slot::Live { version, expires, value } => {
+                let (version, stored) = with_expiry(version, expires, &value);
+                self.add(&[], Some((version, &stored)), || Bytes::copy_from_slice(&stored))
+            }
+            Slot::Tombstone => self.add(&[], None, Bytes::new),
+        }
+    }
+
     fn put_separate(&mut self, before: Option<u32>, value: Bytes) -> u32 {
         if let Some(number) = before {
             self.drop_separate(number);

@@ -87,7 +87,7 @@ proptest! {
                     model.insert(key, (revision, now + ttl, length));
                 }
                 Step::Delete(key) => {
-                    view.active.delete(&[key]);
+                    view.active.delete(&[key], view.revision);
                     model.remove(&key);
                 }
                 Step::Pass(ms) => view.state.clock_ms += ms,

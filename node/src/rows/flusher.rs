@@ -10,7 +10,7 @@
 use crate::disk::space::DiskSpace;
 use crate::log::Log;
 use crate::rows::memtable::Memtable;
-use crate::rows::store::{FlushedRows, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError};
+use crate::rows::store::{FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use bytes::Bytes;
@@ -60,6 +60,8 @@ pub enum Job {
     StageBegin(ShardId, u64, Reply<()>),
     /// Stages rows of a snapshot. Returns `false` if another stream has started since, or the replica was deleted.
     Stage(ShardId, u64, Vec<(Bytes, Bytes)>, Reply<bool>),
+    /// Like [`Job::Stage`], for rows of the history table.
+    StageHistory(ShardId, u64, Vec<(Bytes, Bytes)>, Reply<bool>),
     /// Replaces the rows of a shard by the staged ones.
     Install {
         /// The shard.
@@ -73,7 +75,7 @@ pub enum Job {
     },
     /// Frees memtables and read snapshots that are no longer used. Freeing many rows is slow, so owners leave it to this thread.
     DropRows(Vec<(Option<Arc<Memtable>>, FlushedRows)>),
-    /// Removes a part of the dropped tables from redb. The thread runs this automatically between other jobs.
+    /// Removes a part of the dropped tables and of unneeded history from redb. The thread runs this automatically between other jobs.
     Sweep,
 }
 
@@ -101,6 +103,7 @@ pub type OwnerCallbacks = Vec<Box<dyn Fn(FlusherEvent) + Send + Sync>>;
 
 /// Handle of the flusher's thread.
 pub struct Flusher {
+    history: Arc<HistorySpace>,
     jobs: Mutex<Option<mpsc::Sender<Job>>>,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
     /// Wakes the task that replaces the thread in a simulation.
@@ -121,13 +124,14 @@ impl Flusher {
         flushed: BTreeMap<u32, u64>,
     ) -> std::io::Result<Self> {
         let (sender, receiver) = mpsc::channel();
+        let history = store.history().clone();
         let (staging, rest) = (BTreeMap::new(), REST_MIN);
         let mut worker = FlusherThread { store, space, log, owners, flushed, staging, unsynced_bytes: 0, rest };
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {
             let notify = Arc::new(tokio::sync::Notify::new());
             tokio::spawn(worker.run_simulated(receiver, notify.clone(), host));
-            return Ok(Self { jobs: Mutex::new(Some(sender)), thread: Mutex::new(None), notify });
+            return Ok(Self { history, jobs: Mutex::new(Some(sender)), thread: Mutex::new(None), notify });
         }
         let run = move || {
             let mut is_running = true;
@@ -145,11 +149,17 @@ impl Flusher {
         };
         let thread = std::thread::Builder::new().name("flusher".into()).spawn(run)?;
         Ok(Self {
+            history,
             jobs: Mutex::new(Some(sender)),
             thread: Mutex::new(Some(thread)),
             #[cfg(debug_assertions)]
             notify: Arc::default(),
         })
+    }
+
+    /// Returns the state of the history tables.
+    pub fn history(&self) -> &HistorySpace {
+        &self.history
     }
 
     /// Queues a job.
@@ -281,6 +291,7 @@ impl FlusherThread {
         if matches!(job, Job::Create(..) | Job::Delete(..) | Job::StageBegin(..) | Job::Install { .. }) {
             self.wait_while(|| self.space.is_short_of(self.store.small_write_bytes_max())).await?;
         }
+        let is_history = matches!(job, Job::StageHistory(..));
         match job {
             Job::Flush { tables, rows_done, keep, owner } => self.flush(&tables, &rows_done, &keep, owner).await,
             Job::Create(shard, meta, reply_to) => reply(reply_to, self.create(shard, &meta)),
@@ -293,7 +304,7 @@ impl FlusherThread {
                 self.staging.insert(shard.0, stream);
                 reply(reply_to, self.store.stage_begin(shard))
             }
-            Job::Stage(shard, stream, rows, reply_to) => {
+            Job::Stage(shard, stream, rows, reply_to) | Job::StageHistory(shard, stream, rows, reply_to) => {
                 if self.staging.get(&shard.0) != Some(&stream) {
                     return reply(reply_to, Ok(false));
                 }
@@ -305,13 +316,14 @@ impl FlusherThread {
                     self.unsynced_bytes = 0;
                 }
                 debug_assert!(self.unsynced_bytes <= UNSYNCED_ROWS_BYTES_MAX, "{} bytes unsynced", self.unsynced_bytes);
-                reply(reply_to, self.store.stage(shard, &rows, durable).map(|()| true))
+                let stage = if is_history { Store::stage_history } else { Store::stage };
+                reply(reply_to, stage(&self.store, shard, &rows, durable).map(|()| true))
             }
             Job::DropRows(rows) => {
                 drop(rows);
                 Ok(())
             }
-            Job::Sweep => self.store.sweep(),
+            Job::Sweep => self.sweep_step(),
             Job::Install { shard, meta, shard_state, owner } => {
                 self.staging.remove(&shard.0);
                 self.store.install(shard, &meta, &shard_state)?;
@@ -320,6 +332,23 @@ impl FlusherThread {
                 self.notify(owner, FlusherEvent::Installed(shard, meta, base));
                 Ok(())
             }
+        }
+    }
+
+    fn sweep_step(&self) -> Result<(), StoreError> {
+        if self.store.sweep_history()? {
+            while self.store.history().is_behind() && self.store.sweep_history()? {}
+            self.limit_history();
+            self.renew_snapshots(&[], BTreeMap::new())?;
+        }
+        if self.store.has_no_dropped_tables() { Ok(()) } else { self.store.sweep() }
+    }
+
+    /// Starts to evict the oldest history if there is too much.
+    fn limit_history(&self) {
+        let bytes_max = self.space.history_bytes_max();
+        if self.store.history().limit_to(bytes_max) {
+            tracing::debug!(bytes = self.store.history().bytes(), bytes_max, "gives up the oldest history");
         }
     }
 
@@ -338,6 +367,14 @@ impl FlusherThread {
         keep: &BTreeMap<u32, u64>,
         owner: usize,
     ) -> Result<(), StoreError> {
+        // History is evicted before the flush would wait for space.
+        self.limit_history();
+        while self.space.history_bytes_max() == 0
+            && !self.store.history().is_swept()
+            && !self.space.is_short_of(self.store.small_write_bytes_max())
+        {
+            self.sweep_step()?;
+        }
         // If the memtables do not fit on the disk together, they may fit one by one: each flush frees pages that the next one reuses.
         let bytes = |tables: &[ShardFlush]| tables.iter().map(|flush| flush.table.bytes() as u64).sum();
         let batch_len = if self.space.is_short_for_flush(bytes(tables)) { 1 } else { tables.len() };
@@ -376,8 +413,13 @@ impl FlusherThread {
             tokio::time::sleep(host.disk_pause(3)).await;
         }
         self.notify(owner, FlusherEvent::Flushed(flushed));
-        // Shards that were not part of this flush get new read snapshots of the same rows. Their old snapshots would keep redb from reusing
-        // the pages that the flush has freed.
+        self.limit_history();
+        self.renew_snapshots(tables, released)
+    }
+
+    /// Sends new read snapshots of the same rows for all shards except those of `tables`. Their old snapshots would keep redb from reusing
+    /// the pages that were freed since. `released` has the last index that was removed from the log for each shard.
+    fn renew_snapshots(&self, tables: &[ShardFlush], released: BTreeMap<u32, u64>) -> Result<(), StoreError> {
         let is_not_flushed_now = |shard: &ShardId| tables.iter().all(|flush| flush.shard != *shard);
         let snapshots =
             self.store.snapshots(self.flushed.keys().map(|shard| ShardId(*shard)).filter(is_not_flushed_now))?;
@@ -399,6 +441,8 @@ impl FlusherThread {
     async fn write(&self, tables: &[ShardFlush], rows_done: &AtomicUsize) -> Result<(), StoreError> {
         let mut flushing = self.store.begin_flush(tables, rows_done);
         loop {
+            // Sweeps cannot run during a flush, so it may exceed the budget for a while.
+            flushing.limit_history(self.space.history_bytes_max().saturating_mul(2));
             self.wait_while(|| self.space.is_short_of(flushing.bytes_needed())).await?;
             if flushing.write_batch()? {
                 return Ok(());
@@ -447,7 +491,7 @@ fn point_after(job: &Job) -> Option<Point> {
         Job::Create(..) => Some(Point::ReplicaMade),
         Job::Delete(..) => Some(Point::ReplicaDeleted),
         Job::StageBegin(..) => Some(Point::SnapshotBegun),
-        Job::Stage(..) => Some(Point::SnapshotRows),
+        Job::Stage(..) | Job::StageHistory(..) => Some(Point::SnapshotRows),
         Job::Install { .. } => Some(Point::SnapshotInstalled),
         Job::DropRows(_) | Job::Sweep => None,
     }

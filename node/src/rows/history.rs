@@ -19,7 +19,7 @@ const BLOCKS_PER_BUDGET: u64 = 16;
 /// Capacity of a shard's first block, in bytes.
 const BLOCK_BYTES_MIN: usize = 256;
 /// Maximum number of changes that one read scans, because writes wait while the history is read.
-const SCANNED_MAX: usize = 10_000;
+pub(super) const SCANNED_MAX: usize = 10_000;
 /// Bytes of an encoded [`TxnId`].
 const TXN_BYTES: usize = 20;
 /// Bytes of an encoded expiry time.
@@ -137,6 +137,12 @@ impl ChangeHistory {
         self.txn = txn;
     }
 
+    /// Returns the transaction that the next changes belong to.
+    #[must_use]
+    pub fn txn(&self) -> Option<TxnId> {
+        self.txn
+    }
+
     /// Records a revision that changed no row.
     pub fn skip(&mut self, revision: u64) {
         self.advance_to(revision);
@@ -148,12 +154,13 @@ impl ChangeHistory {
         self.check_invariants();
     }
 
-    /// Records that a row was written, or deleted if `value` is `None`.
+    /// Like [`ChangeHistory::add_until`], for a row that never expires.
+    #[cfg(test)]
     pub fn add(&mut self, revision: u64, key: &[u8], value: Option<&[u8]>) {
         self.add_until(revision, key, value, NEVER);
     }
 
-    /// Like [`ChangeHistory::add`], for a row that may expire.
+    /// Records that a row was written, or deleted if `value` is `None`.
     pub fn add_until(&mut self, revision: u64, key: &[u8], value: Option<&[u8]>, expires: u64) {
         if self.budget.bytes_max == 0 {
             return self.restart_at(revision);

@@ -4,11 +4,14 @@
 //! rows; they sort, on their own threads, the rows that were added since the last sort.
 
 use crate::rows::arena::{Arena, Row, RowOffset, RowOffsets, Slot, with_expiry};
+use crate::rows::change_log::ChangeLog;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use hashbrown::HashTable;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use smallvec::SmallVec;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{Bound, Range};
 use std::sync::LazyLock;
@@ -19,6 +22,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const INDEX_BYTES_PER_ROW: usize = 20;
 /// Estimated additional memory of a row that expires, in bytes.
 const EXPIRY_BYTES: usize = 32;
+/// Estimated memory of a replaced version in addition to its own bytes.
+const REPLACED_BYTES: usize = 40;
 /// Up to this many new rows are inserted into the sorted order one by one; more are sorted and merged.
 const INSERTED_SINGLY_MAX: usize = 16;
 /// Maximum number of rows that [`Memtable::sort_some`] sorts in one call, because readers of sorted rows wait during the call.
@@ -48,6 +53,7 @@ struct IndexEntry {
 /// * `index` has exactly one entry for each row.
 /// * `order.rows` has the rows before `order.next`, sorted by key without duplicates.
 /// * `expiries` has the expiry time and offset of each live row that expires, and nothing else.
+/// * `replaced` has every overwritten row or tombstone whose version was below `kept_below` at that time.
 #[derive(Debug, Default)]
 pub struct Memtable {
     rows: Arena,
@@ -56,6 +62,12 @@ pub struct Memtable {
     expiries: BTreeSet<(u64, RowOffset)>,
     /// Number of rows that are not tombstones.
     live: usize,
+    /// Overwritten versions that a mark may show, by the offset of their key's row and their version.
+    replaced: BTreeMap<(RowOffset, u64), RowOffset>,
+    replaced_rows: Arena,
+    kept_below: u64,
+    /// The changes that have led to these rows, if the shard has a history.
+    pub changes: ChangeLog,
 }
 
 #[derive(Debug, Default)]
@@ -80,13 +92,14 @@ impl Memtable {
     /// Returns the estimated memory use in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.rows.bytes() + self.index.len() * INDEX_BYTES_PER_ROW + self.expiries.len() * EXPIRY_BYTES
+        let current = self.rows.bytes() + self.index.len() * INDEX_BYTES_PER_ROW + self.expiries.len() * EXPIRY_BYTES;
+        current + self.replaced_rows.bytes() + self.replaced.len() * REPLACED_BYTES + self.changes.bytes()
     }
 
     /// Returns an empty table with capacity for as many rows as this one has, because the next table is usually as large.
     #[must_use]
     pub fn successor(&self) -> Self {
-        Self { index: HashTable::with_capacity(self.index.len()), ..Self::default() }
+        Self { index: HashTable::with_capacity(self.index.len()), kept_below: self.kept_below, ..Self::default() }
     }
 
     /// Returns the number of rows, including tombstones.
@@ -110,6 +123,31 @@ impl Memtable {
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Slot<'_>> {
         self.find(hash_of(key), key).map(|at| self.rows.row(at).slot)
+    }
+
+    /// Makes the table keep versions below `version` when they are overwritten.
+    pub fn keep_versions_below(&mut self, version: u64) {
+        self.kept_below = version;
+    }
+
+    /// Like [`Memtable::get`], at the revision of a mark.
+    #[must_use]
+    pub fn get_at(&self, key: &[u8], revision: u64) -> Option<Slot<'_>> {
+        let at = self.find(hash_of(key), key)?;
+        if self.rows.version(at) <= revision {
+            return Some(self.rows.row(at).slot);
+        }
+        let (_, replaced) = self.replaced.range((at, 0)..=(at, revision)).next_back()?;
+        Some(self.replaced_rows.row(*replaced).slot)
+    }
+
+    /// Returns the kept rows and tombstones of a key with their versions, oldest first. The last one is the current one.
+    pub fn versions(&self, key: &[u8]) -> impl Iterator<Item = (u64, Slot<'_>)> + use<'_> {
+        self.find(hash_of(key), key).into_iter().flat_map(move |at| {
+            let replaced = self.replaced.range((at, 0)..=(at, u64::MAX));
+            let replaced = replaced.map(|((_, version), replaced)| (*version, self.replaced_rows.row(*replaced).slot));
+            replaced.chain([(self.rows.version(at), self.rows.row(at).slot)])
+        })
     }
 
     /// Prefetches the rows of several keys into the processor's cache before they are read or written: cache misses are half of the cost of
@@ -149,8 +187,21 @@ impl Memtable {
     }
 
     /// Writes a tombstone.
-    pub fn delete(&mut self, key: &[u8]) {
-        self.set(key, None, Bytes::new);
+    pub fn delete(&mut self, key: &[u8], version: u64) {
+        let at = self.set(key, None, Bytes::new);
+        self.rows.set_tombstone_version(at, version);
+    }
+
+    /// Copies a row or tombstone that is about to be overwritten, if a mark may show it.
+    fn keep_replaced(&mut self, at: RowOffset) {
+        let (version, slot) = (self.rows.version(at), self.rows.row(at).slot);
+        #[cfg(debug_assertions)]
+        if matches!(slot, Slot::Tombstone) && planted(Bug::TombstoneDropped) {
+            return;
+        }
+        if version < self.kept_below {
+            self.replaced.insert((at, version), self.replaced_rows.add_copy(slot));
+        }
     }
 
     fn set(&mut self, key: &[u8], live: Option<(u64, &[u8])>, share: impl FnOnce() -> Bytes) -> RowOffset {
@@ -160,6 +211,9 @@ impl Memtable {
             self.live -= usize::from(matches!(self.rows.row(at).slot, Slot::Live { .. }));
             if !self.expiries.is_empty() {
                 self.expiries.remove(&(self.rows.expires(at), at));
+            }
+            if self.kept_below > 0 {
+                self.keep_replaced(at);
             }
             self.rows.set(at, live, share);
             return at;
@@ -347,7 +401,6 @@ impl<'a> Iterator for SortedRange<'a> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use std::collections::BTreeMap;
 
     /// Value lengths around the limits for separate and for shared values.
     const LENGTHS: [usize; 9] = [0, 1, 4, 11, 100, 1024, 1025, 5000, (64 << 10) + 1];
@@ -399,12 +452,12 @@ mod tests {
                         model.insert(key, Some((version, value)));
                     }
                     Step::Delete(key) => {
-                        table.delete(&key.to_be_bytes());
+                        table.delete(&key.to_be_bytes(), version);
                         model.insert(key, None);
                     }
                     Step::Fill(from) => {
                         for key in (from..from + 40).rev() {
-                            table.delete(&key.to_be_bytes());
+                            table.delete(&key.to_be_bytes(), version);
                             model.insert(key, None);
                         }
                     }
@@ -446,7 +499,7 @@ mod tests {
     fn large_sorts_run_in_bounded_steps() {
         let mut table = Memtable::default();
         let count = SORTED_PER_CALL as u32 * 2 + 100;
-        (0..count).for_each(|number| table.delete(&number.wrapping_mul(0x9e37_79b9).to_be_bytes()));
+        (0..count).for_each(|number| table.delete(&number.wrapping_mul(0x9e37_79b9).to_be_bytes(), 1));
         assert!(!table.is_sorted());
         assert_eq!([table.sort_some(), table.sort_some(), table.sort_some()], [true, true, false]);
         assert!(table.is_sorted());

@@ -2,6 +2,7 @@
 //! memory to redb.
 
 pub mod arena;
+pub mod change_log;
 pub mod chunk;
 #[cfg(test)]
 mod expiry_tests;
@@ -11,8 +12,10 @@ pub mod gaps;
 pub mod history;
 pub mod items;
 pub mod locks;
+pub mod marks;
 pub mod memtable;
 pub mod page;
+pub mod past;
 pub mod range_rows;
 pub mod reshard_target;
 pub mod shard_state;

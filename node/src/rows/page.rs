@@ -235,7 +235,7 @@ pub fn range_of(scan: &Scan) -> Option<KeyRange<'_>> {
 type Tables<'a> = (Sorted<'a>, Sorted<'a>);
 
 /// Rows of both memtables in scan direction. A row in the newer table hides a row with the same key in the older table.
-struct MemoryRows<'a> {
+pub(super) struct MemoryRows<'a> {
     newer: Peekable<SortedRange<'a>>,
     older: Peekable<SortedRange<'a>>,
     reverse: bool,
@@ -243,7 +243,12 @@ struct MemoryRows<'a> {
 
 impl<'a> MemoryRows<'a> {
     /// Iterates over a range. The first `prefetch_count` rows are prefetched.
-    fn of((newer, older): &'a Tables<'_>, range: KeyRange<'_>, reverse: bool, prefetch_count: usize) -> Self {
+    pub(super) fn of(
+        (newer, older): &'a Tables<'_>,
+        range: KeyRange<'_>,
+        reverse: bool,
+        prefetch_count: usize,
+    ) -> Self {
         let (newer, older) = (newer.range(range, reverse), older.range(range, reverse));
         newer.prefetch(prefetch_count);
         Self { newer: newer.peekable(), older: older.peekable(), reverse }
@@ -271,7 +276,7 @@ impl<'a> Iterator for MemoryRows<'a> {
 }
 
 /// Compares two keys in scan direction.
-fn in_direction(a: &[u8], b: &[u8], reverse: bool) -> Ordering {
+pub(super) fn in_direction(a: &[u8], b: &[u8], reverse: bool) -> Ordering {
     if reverse { b.cmp(a) } else { a.cmp(b) }
 }
 
@@ -579,7 +584,7 @@ mod tests {
                                table.put(&[*key], revision, &value, || value.clone());
                                model.insert(*key, (revision, value));
                            } else {
-                               table.delete(&[*key]);
+                               table.delete(&[*key], revision);
                                model.remove(key);
                            }
                        }

@@ -5,9 +5,11 @@ use shkv_proto::message::CopyProgress;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
-/// Kind of the item in the last pages of a source that has its [`version_min`](super::shard_state::ShardState::version_min). All other
-/// items are write outcomes. Since level 4.
+/// Kind of the item in the last pages of a source that has its [`version_min`](super::shard_state::ShardState::version_min). Items of
+/// kind 0 are write outcomes. Since level 4.
 pub const VERSION_MIN_ITEM: u8 = 1;
+/// Kind of the item that has the source's [`HistorySetting`](shkv_proto::message::HistorySetting). Since level 4.
+pub const HISTORY_ITEM: u8 = 2;
 
 /// State of a shard that copies its rows from source shards. It serves no requests until it has all rows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

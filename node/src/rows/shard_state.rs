@@ -3,6 +3,7 @@
 
 use super::items::{BadEntry, read_items, write_item};
 use super::locks::{Locks, PreparedPart};
+use super::marks::Marks;
 use super::reshard_target::ReshardTarget;
 use super::write_outcomes::{self, WriteOutcomes};
 #[cfg(debug_assertions)]
@@ -103,6 +104,8 @@ pub struct ShardState {
     /// The version of all rows that are stored with a lower one. A swap raises it, which renumbers all rows without writing them.
     /// Since level 4.
     pub version_min: u64,
+    /// The marks of snapshots and of the history. Since level 4.
+    pub marks: Marks,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -123,6 +126,8 @@ enum Record<'a> {
     Fence(Epoch),
     /// 0 is not stored.
     VersionMin(u64),
+    /// Not stored if the shard never had a mark or a history.
+    Marks(Marks),
 }
 
 impl ShardState {
@@ -162,6 +167,9 @@ impl ShardState {
         if self.version_min > 0 {
             put(&Record::VersionMin(self.version_min), b"");
         }
+        if self.marks != Marks::default() {
+            put(&Record::Marks(self.marks.clone()), b"");
+        }
         result.map(|()| out)
     }
 
@@ -197,6 +205,7 @@ impl ShardState {
                 Record::Restore(restore) => state.restore = Some(Box::new(restore)),
                 Record::Fence(epoch) => state.fence = epoch,
                 Record::VersionMin(version) => state.version_min = version,
+                Record::Marks(marks) => state.marks = marks,
             }
             Ok(())
         })?;

@@ -3,6 +3,7 @@
 
 use crate::log::EntryId;
 use crate::rows::arena::Slot;
+use crate::rows::change_log::LoggedChange;
 use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
@@ -14,6 +15,7 @@ use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::KeyspaceId;
+use shkv_proto::message::NEVER;
 use std::sync::Arc;
 
 /// The result of a get: version and value of the row; `None` if it is missing.
@@ -24,7 +26,7 @@ pub type GetResult = Option<(u64, Bytes)>;
 pub struct OwnedRow {
     /// Revision of the write.
     pub version: u64,
-    /// Expiry time in milliseconds since 1970, or [`NEVER`](shkv_proto::message::NEVER).
+    /// Expiry time in milliseconds since 1970, or [`NEVER`].
     pub expires: u64,
     /// The value.
     pub value: Bytes,
@@ -77,7 +79,8 @@ impl View {
     #[must_use]
     pub fn new(base: FlushedRows, state: ShardState, applied: EntryId, revision: u64) -> Self {
         let history = ChangeHistory::new(revision);
-        let (active, gaps) = (Memtable::default(), Gaps::default());
+        let (mut active, gaps) = (Memtable::default(), Gaps::default());
+        active.keep_versions_below(state.marks.first_unmarked());
         Self {
             active,
             sealed: None,
@@ -114,6 +117,17 @@ impl View {
     pub fn put_until(&mut self, key: &[u8], version: u64, expires: u64, value: &[u8]) {
         self.gaps.row_written(key);
         self.active.put_until(key, version, expires, value);
+    }
+
+    /// Records the change of a row at the current revision, for watches. `value` is `None` if the row was deleted.
+    pub fn record_change(&mut self, key: &[u8], value: Option<&[u8]>, expires: u64) {
+        self.history.add_until(self.revision, key, value, expires);
+        if self.state.marks.changes_after().is_some() {
+            let (version, txn, expires) = (self.revision, self.history.txn(), (expires != NEVER).then_some(expires));
+            let change =
+                LoggedChange { version, txn, expires, key, value_bytes: value.map(|value| value.len() as u32) };
+            self.active.changes.push(&change, value.unwrap_or_default());
+        }
     }
 
     /// Returns the row or tombstone that the memtables have for a key, even if the row has expired.
@@ -205,7 +219,7 @@ impl View {
     /// and its client may have read other rows under the same keyspace name since.
     #[must_use]
     pub fn watchable_after(&self) -> u64 {
-        self.history.first().max(self.state.version_min)
+        self.history.first().min(self.logged_after().unwrap_or(u64::MAX)).max(self.state.version_min)
     }
 
     /// Asserts the invariants that can be checked in constant time.
@@ -363,7 +377,7 @@ mod tests {
         let on_disk = |rows| ShardSize { rows, bytes: Some(rows * 10) };
         assert_eq!(view.size(on_disk(0)), on_disk(0));
         (0..100).for_each(|key| view.put(&[key], 1, b"value", || unreachable!("the value is small")));
-        view.active.delete(&[0]);
+        view.active.delete(&[0], 1);
         let size = view.size(on_disk(0));
         assert!(size.rows == 99 && size.bytes > Some(99 * 6), "{size:?}");
         assert_eq!(view.size(on_disk(1_000_000)), on_disk(1_000_000));
@@ -459,7 +473,7 @@ mod tests {
                     }
                     Step::Delete(key) => {
                         view.revision += 1;
-                        view.active.delete(&[key]);
+                        view.active.delete(&[key], view.revision);
                         model.remove(&key);
                     }
                     Step::Get(key) => {
@@ -532,7 +546,7 @@ mod tests {
                         revision += 1;
                         view.active.put(&[key], revision, &vec![key; revision as usize % 50], || unreachable!("the value is small"));
                     }
-                    Step::Delete(key) => view.active.delete(&[key]),
+                    Step::Delete(key) => view.active.delete(&[key], revision),
                     Step::Seal => {
                         if view.sealed.is_none() {
                             view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));

@@ -86,6 +86,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
         }
         if level() >= DETAILS_SINCE {
             tail.details = Some(shared.details());
+            tail.history = Some(crate::snapshots::report(&shared, &status));
         }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     });

@@ -6,10 +6,12 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts timers: for changes; reads the clock: for deadlines")]
 
-use crate::reads::read_index;
+use crate::reads::{read_blocking, read_index};
 use crate::replica_view::ReplicaView;
 use crate::reply::Reply;
+use crate::rows::change_log::ChangeReader;
 use crate::rows::history::ChangePage;
+use crate::rows::past::read_changes;
 use crate::shared::Shared;
 use shkv_proto::ShardId;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX};
@@ -54,6 +56,7 @@ fn check(shared: &Shared, replica_view: &ReplicaView, request: &Changes) -> Resu
         }
         Consistency::Linearizable => Ok(()),
         Consistency::Causal { .. } | Consistency::Eventual => replica_view.check_stale_reads(),
+        Consistency::Snapshot { .. } => Err(Failure::refusal(RefusalCode::Malformed, "a snapshot has no changes")),
     }
 }
 
@@ -111,6 +114,12 @@ async fn wait(
             let read = view.history.read(after, &request.start, request.end.as_deref(), bytes_max);
             (read.filter(|_| after >= first), view.revision, (first, view.history.opened()), view.state.is_closed)
         };
+        let (read, revision, first) = match at {
+            Some(after) if read.is_none() && after >= first => {
+                read_logged(&replica_view, request, after, bytes_max).await?
+            }
+            Some(_) | None => (read, revision, first),
+        };
         let Some(ChangePage { changes, values, upto, has_more, .. }) = read else {
             let upto = at.unwrap_or(revision);
             return Ok((ChangesDone { changes: vec![], upto, first, opened, is_over: false }, vec![]));
@@ -134,4 +143,22 @@ async fn wait(
         let _ = timeout_at(until.min(now + RECHECK_INTERVAL), changed).await; // read again in either case
         sleep_until(now + SCAN_INTERVAL_MIN).await;
     }
+}
+
+/// Reads changes that are no longer in the change history in memory. Also returns the shard's revision, and the revision from which a watch
+/// can continue.
+async fn read_logged(
+    replica_view: &Arc<ReplicaView>,
+    request: &Changes,
+    after: u64,
+    bytes_max: usize,
+) -> Result<(Option<ChangePage>, u64, u64), Failure> {
+    let (replica_view, request) = (replica_view.clone(), request.clone());
+    read_blocking(move || {
+        let view = replica_view.view.read();
+        let (revision, first) = (view.revision, view.watchable_after());
+        let reader = ChangeReader::new(after, &request.start, request.end.as_deref(), bytes_max);
+        Ok((read_changes(view, reader)?.filter(|_| after >= first), revision, first))
+    })
+    .await
 }

@@ -14,6 +14,7 @@ use crate::replica_view::{PREFETCHED_MIN, disk_full};
 use crate::reply::{Conn, Reply, head_of, timeout_of};
 use crate::reshard::{source, target};
 use crate::shared::Shared;
+use crate::snapshots;
 use crate::testing::txn_points::{Step, crash_at};
 use crate::txn::{self, resolve, retried};
 use crate::yielding;
@@ -345,6 +346,10 @@ impl Connection {
             Kind::Get | Kind::GetWithExpiry => reads::get(shared, &frame, reply, &mut self.value),
             Kind::GetMany => reads::get_many::get_many(shared, &frame, reply, &mut self.value),
             Kind::Validate => reads::validate::validate(shared, &frame, reply),
+            Kind::GetManyAt => drop(tokio::spawn(reads::past::get_many(shared.clone(), frame, reply))),
+            Kind::TakeSnapshot | Kind::KeepSnapshot | Kind::SetHistory | Kind::MarkShard => {
+                tokio::spawn(snapshots::serve(shared.clone(), frame, reply));
+            }
             Kind::Scan => {
                 let context = scan::ScanContext::of(&frame);
                 let Some((scan, reply)) = head_of::<Scan>(&frame, reply) else { return };
@@ -389,7 +394,7 @@ impl Connection {
             Kind::TransferLeader => admin::transfer(shared.clone(), &frame, reply),
             Kind::ChangeReplicas => admin::change(shared.clone(), &frame, reply),
             Kind::RemoveReplica => admin::remove(shared.clone(), &frame, reply),
-            Kind::SnapshotBegin | Kind::SnapshotChunk | Kind::SnapshotEnd => {
+            Kind::SnapshotBegin | Kind::SnapshotChunk | Kind::SnapshotHistory | Kind::SnapshotEnd => {
                 let Role::Node(from) = self.peer.role else {
                     return reply.failed(&self.not_allowed(frame.header.kind));
                 };

@@ -417,7 +417,7 @@ impl DiskNode {
                     unreachable!("small values are copied")
                 });
                 if shard.last.is_multiple_of(5) {
-                    shard.active.delete(&key_of(shard.last - 3));
+                    shard.active.delete(&key_of(shard.last - 3), shard.last);
                 }
             }
             self.acknowledge(*number);

@@ -288,6 +288,14 @@ pub enum Bug {
     SwapKeepsVersions,
     /// Rows that a reshard has copied before a swap get their old versions back.
     RenumberingNotInherited,
+    /// A shard continues to write while a snapshot is taken.
+    NoHold,
+    /// A shard accepts the mark of a snapshot although it has written since its hold expired.
+    MarkAfterHold,
+    /// A shard's mark lacks the transactions that were committed, but not finished in that shard.
+    MarkBeforeFinish,
+    /// A tombstone that a mark shows is not kept when its key is written again.
+    TombstoneDropped,
     /// The cluster's feature level rises although a member is missing.
     LevelAlone = platform::FAULT_LEVEL_RAISED_EARLY,
     /// The source shards are removed before the targets have taken over.

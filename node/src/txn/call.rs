@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
-use super::{resolve, retried};
+use super::{marking, resolve, retried};
 use crate::machine::{self, Done, WriteKind};
 use crate::owner::{Message, Waiter, WriteJob};
 use crate::reads::scan;
@@ -170,6 +170,7 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
                 let (head, tail) = scan::read_local(shared, scan::ScanContext { shard, epoch, deadline }, scan).await?;
                 encoded(Ok(head), tail)
             }
+            Kind::MarkShard => encoded(Ok(marking::serve(shared, shard, &frame.head, deadline).await?), Bytes::new()),
             Kind::FindOutcome => {
                 let FindOutcome { id } = codec::decode(&frame.head).map_err(malformed)?;
                 let (done, tail) = retried::recall(shared, shard, &id)?;

@@ -16,6 +16,7 @@
 )]
 
 pub mod call;
+pub mod marking;
 mod partition;
 pub mod resolve;
 pub mod retried;
@@ -454,6 +455,7 @@ pub fn recovery(shared: &Arc<Shared>) -> impl Fn(RecoveryTask) + Send + 'static 
         RecoveryTask::ResolveLocks(shard, txn) => drop(tokio::spawn(resolve::resolve(shared.clone(), shard, txn))),
         RecoveryTask::SendDecision(txn, participants) => drop(tokio::spawn(recover(shared.clone(), txn, participants))),
         RecoveryTask::ResumeReshard(shard) => target::start(&shared, shard),
+        RecoveryTask::RecordHistory(shard) => drop(tokio::spawn(crate::snapshots::record(shared.clone(), shard))),
     }
 }
 

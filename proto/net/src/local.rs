@@ -8,7 +8,8 @@ use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
-    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, PartitionRule, Problem, ReshardStatus,
+    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, NodeHistory, PartitionRule, Problem,
+    ReshardStatus,
 };
 use shkv_proto::partition::Separator;
 use shkv_proto::route::Routes;
@@ -207,6 +208,8 @@ pub struct ClusterStatus {
     pub separators: BTreeMap<KeyspaceId, Separator>,
     /// Keyspaces that are being restored, each with the moment of its backup.
     pub restores: BTreeSet<(KeyspaceId, String)>,
+    /// What the nodes report about snapshots and histories.
+    pub histories: Vec<(NodeId, NodeHistory)>,
     /// Members of other clusters that have tried to register.
     pub foreign_members: Vec<ForeignMember>,
     /// Why nodes could not be started, by name.

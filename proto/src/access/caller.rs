@@ -2,12 +2,13 @@
 
 use super::grant::Grant;
 use crate::codec;
-use crate::frame::Frame;
+use crate::frame::{Frame, Kind};
 use crate::ids::KeyspaceId;
 use crate::kind::{NeededRight, Senders};
 use crate::map::Map;
 use crate::message::{Batch, Changes, CopyRows, Failure, GetMany, KeyPrefix, LevelRequest, RefusalCode, Scan};
 use crate::message::{EarlierRead, Validate};
+use crate::message::{KeepSnapshot, SnapshotPurpose, TakeSnapshot};
 use std::sync::Arc;
 
 /// Maximum length of a key in a refusal message.
@@ -69,7 +70,7 @@ impl Caller {
                 self.check_key(map()?, head.keyspace, head.key, kind.is_write())
             }
             NeededRight::Keys => {
-                let request: GetMany<'_> = codec::decode_borrowed(&frame.head).map_err(malformed)?;
+                let (request, _) = codec::decode_borrowed_prefix::<GetMany<'_>>(&frame.head).map_err(malformed)?;
                 let map = map()?;
                 request.keys.iter().try_for_each(|key| self.check_key(map, request.keyspace, key, kind.is_write()))
             }
@@ -101,6 +102,14 @@ impl Caller {
                 let request: CopyRows = codec::decode(&frame.head).map_err(malformed)?;
                 self.check_range(map()?, request.keyspace, &[], None)
             }
+            NeededRight::Snapshot if kind == Kind::KeepSnapshot => {
+                let request: KeepSnapshot = codec::decode(&frame.head).map_err(malformed)?;
+                self.check_snapshot(map()?, &request.keyspaces)
+            }
+            NeededRight::Snapshot => match codec::decode(&frame.head).map_err(malformed)? {
+                TakeSnapshot { purpose: SnapshotPurpose::Backup, .. } => map().and_then(|_| self.check_admin()),
+                TakeSnapshot { keyspaces, .. } => self.check_snapshot(map()?, &keyspaces),
+            },
             NeededRight::AdminToHold => {
                 match codec::decode_prefix::<LevelRequest>(&frame.head).map_err(malformed)?.0.hold {
                     None => Ok(()),
@@ -170,6 +179,16 @@ impl Caller {
         Err(self.refusal(&format!("read this whole range of keyspace {name}; use a prefix that its rights cover")))
     }
 
+    /// Checks that the caller may read some keys of each keyspace. Each read at the snapshot is checked like any other.
+    fn check_snapshot(&self, map: &Map, keyspaces: &[KeyspaceId]) -> Result<(), Failure> {
+        let Self::Token(grant) = self else { return Ok(()) };
+        let super::Rights::Rows(rights) = &grant.rights else { return Ok(()) };
+        keyspaces.iter().try_for_each(|keyspace| match self.name_of(map, *keyspace)? {
+            name if rights.iter().any(|right| right.keyspace == name) => Ok(()),
+            name => Err(self.refusal(&format!("use a snapshot of keyspace {name}"))),
+        })
+    }
+
     /// Returns the name of a keyspace, because rights refer to keyspaces by name. If the map does not list the keyspace, returns
     /// `WrongShard`, so that the client refreshes its map.
     fn name_of<'a>(&self, map: &'a Map, keyspace: KeyspaceId) -> Result<&'a str, Failure> {
@@ -199,7 +218,7 @@ fn malformed(error: codec::CodecError) -> Failure {
 mod tests {
     use super::super::{AccessId, Right, Rights};
     use super::*;
-    use crate::frame::{Header, Kind};
+    use crate::frame::Header;
     use crate::ids::{ClusterId, Epoch};
     use crate::map::KeyspaceInfo;
     use crate::message::{BatchOp, KeySpan, RowsDigest, ShardReads};
@@ -254,7 +273,19 @@ mod tests {
                     Kind::Put | Kind::Delete | Kind::Change => {
                         frame(*kind, &Write { keyspace, key, condition: Condition::Always, id: None })
                     }
-                    Kind::GetMany => frame(*kind, &GetMany { keyspace, keys: vec![b"city/split", key] }),
+                    Kind::TakeSnapshot | Kind::KeepSnapshot => {
+                        let take =
+                            |purpose| frame(Kind::TakeSnapshot, &TakeSnapshot { keyspaces: vec![keyspace], purpose });
+                        let keep = KeepSnapshot { keyspaces: vec![keyspace], id: crate::SnapshotId(1), keep_ms: 0 };
+                        for request in [take(SnapshotPurpose::Read { keep_ms: 1 }), frame(Kind::KeepSnapshot, &keep)] {
+                            assert_eq!(is_refused(narrow.check(&request, Some(&map))), keyspace.0 != 1);
+                        }
+                        assert!(is_refused(narrow.check(&take(SnapshotPurpose::Backup), Some(&map))));
+                        continue;
+                    }
+                    Kind::GetMany | Kind::GetManyAt => {
+                        frame(*kind, &GetMany { keyspace, keys: vec![b"city/split", key] })
+                    }
                     Kind::Batch => {
                         let ops = vec![
                             BatchOp::Put { key: b"city/split", value_bytes: 0, condition: Condition::Always },

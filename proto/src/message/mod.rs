@@ -14,6 +14,7 @@ mod health;
 mod ranges;
 mod read_mode;
 mod reshard;
+mod snapshots;
 mod write;
 
 pub use about::*;
@@ -27,10 +28,11 @@ pub use health::*;
 pub use ranges::*;
 pub use read_mode::*;
 pub use reshard::*;
+pub use snapshots::*;
 pub use write::*;
 
 use crate::frame::{VERSION, VERSION_MIN};
-use crate::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
+use crate::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId, SnapshotId};
 use crate::limits::Limits;
 use crate::map::{Map, Part, ShardInfo};
 use bytes::Bytes;
@@ -143,6 +145,11 @@ pub enum Consistency {
     },
     /// Served by any replica, however stale.
     Eventual,
+    /// Returns the rows of a snapshot. Served by any replica that has its mark. Since level 4.
+    Snapshot {
+        /// The snapshot.
+        id: SnapshotId,
+    },
 }
 
 /// First fields of every head that names a single key.

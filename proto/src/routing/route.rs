@@ -170,14 +170,16 @@ impl Routes {
 
     /// Returns the node for attempt number `tries` (from 1).
     ///
-    /// Writes and linearizable reads go to the leader or, while it is unknown, to each voter in turn. Other reads prefer the voter with
-    /// the highest rendezvous weight for the key, so that requests for a key use the same cache; retries go to the other voters.
+    /// Writes, linearizable reads and reads at a snapshot go to the leader or, while it is unknown, to each voter in turn. Other reads
+    /// prefer the voter with the highest rendezvous weight for the key, so that requests for a key use the same cache; retries go to the
+    /// other voters.
     #[must_use]
     pub fn target(&self, shard: &ShardInfo, consistency: Consistency, key: &[u8], tries: u32) -> Option<NodeId> {
         let attempt = tries.saturating_sub(1) as usize;
         let voters = || shard.voters().map(|replica| replica.node.0);
         match consistency {
-            Consistency::Linearizable => {
+            // Followers apply the mark of a new snapshot late.
+            Consistency::Linearizable | Consistency::Snapshot { .. } => {
                 self.leader(shard.id).or_else(|| voters().nth(attempt % voters().count().max(1)).map(NodeId))
             }
             Consistency::Causal { .. } | Consistency::Eventual => {

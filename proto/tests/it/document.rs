@@ -10,7 +10,8 @@ use shkv_proto::{Epoch, Kind, codec};
 
 const DOCUMENT: &str = include_str!("../../../proto.md");
 const LIMITS: &str = include_str!("../../src/limits.rs");
-const SOURCES: [&str; 15] = [
+const SOURCES: [&str; 16] = [
+    include_str!("../../src/message/snapshots.rs"),
     include_str!("../../src/message/mod.rs"),
     include_str!("../../src/message/about.rs"),
     include_str!("../../src/message/access.rs"),
@@ -102,6 +103,11 @@ fn limits_are_documented() {
         ("HANDSHAKE_TIME_MAX", HANDSHAKE_TIME_MAX.as_millis() as u64),
         ("HALF_FRAME_TIME_MAX", HALF_FRAME_TIME_MAX.as_millis() as u64),
         ("WRITE_PAUSE_MS_MAX", u64::from(WRITE_PAUSE_MS_MAX)),
+        ("SNAPSHOTS_MAX", SNAPSHOTS_MAX as u64),
+        ("SNAPSHOT_AGE_MS_MAX", u64::from(SNAPSHOT_AGE_MS_MAX)),
+        ("HOLD_MS_MAX", u64::from(HOLD_MS_MAX)),
+        ("HISTORY_MS_MIN", HISTORY_MS_MIN),
+        ("HISTORY_MS_MAX", HISTORY_MS_MAX),
     ];
     let defined = LIMITS.lines().filter_map(|line| line.strip_prefix("pub const ")?.split_once(':'));
     for (name, _) in defined {
@@ -259,7 +265,7 @@ fn notation(kind: &str) -> String {
         "Vec<u8>" | "Bytes" | "&'a [u8]" => return "bytes".into(),
         "String" => return "text".into(),
         "ClusterId" => return "u128".into(),
-        "NodeId" | "ReplicaId" | "Epoch" | "AccessId" => return "u64".into(),
+        "NodeId" | "ReplicaId" | "Epoch" | "AccessId" | "SnapshotId" => return "u64".into(),
         "ShardId" | "KeyspaceId" => return "u32".into(),
         _ => {}
     }

@@ -57,12 +57,13 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
         load: Some(NodeLoad { watchers: 5, ..NodeLoad::default() }),
         notice: Some(NodeNotice { is_stopping: true, ..NodeNotice::default() }),
         details: None,
+        history: None,
     };
     let bytes = [3, 2, 9, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0];
     assert_eq!(released.encode().unwrap(), bytes);
     assert_eq!(HeartbeatDoneTail::decode(&bytes), released);
 
-    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1];
+    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0]; // with the `NodeHistory`
     let current = HeartbeatDoneTail::decode(&[&bytes[..], &details, LATER_PART].concat());
     assert_eq!(current.encode().unwrap(), [&bytes[..], &details].concat());
 }

@@ -181,6 +181,7 @@ impl EmbeddedCluster {
             table_bytes: 8 << 20,
             cache_bytes: 8 << 20,
             history_bytes: 1 << 20,
+            history_disk_bytes: 1 << 30,
             log_segment_bytes: 1 << 20,
             log_retain_bytes: 4 << 20,
             disk_reserve_bytes: 0,

@@ -74,6 +74,7 @@ impl TestNode {
             table_bytes: 256 << 10,
             cache_bytes: 4 << 20,
             history_bytes: 1 << 20,
+            history_disk_bytes: 1 << 30,
             log_segment_bytes: 256 << 10,
             log_retain_bytes: 256 << 10,
             disk_reserve_bytes: 0,

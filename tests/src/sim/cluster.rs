@@ -107,6 +107,7 @@ impl SimCluster {
             table_bytes: sim.rng.random_range(3..24) << 10,
             cache_bytes: 1 << 20,
             history_bytes: 32 << 10,
+            history_disk_bytes: 1 << 30,
             log_segment_bytes: sim.rng.random_range(16..64) << 10,
             log_retain_bytes: sim.rng.random_range(32..256) << 10,
             disk_reserve_bytes: 2 << 20,

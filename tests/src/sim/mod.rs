@@ -33,6 +33,7 @@ pub mod run;
 pub mod scenarios;
 pub mod seeds;
 pub mod simulator;
+pub mod snapshot_workload;
 pub mod stale_map;
 pub mod swap_workload;
 pub mod upgrade;

@@ -200,6 +200,14 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::EarlierRemoved => aimed(directed::LATE_TARGETS, &[RESHARD_STUCK]).long(),
         Bug::OutcomesNotInherited => scenario(retry_after_reshard, &["1 was added to 1 once"]),
 
+        // Snapshots of keyspaces.
+        Bug::NoHold | Bug::MarkAfterHold | Bug::MarkBeforeFinish => {
+            aimed(directed::MOMENTS, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer"]).long()
+        }
+        Bug::TombstoneDropped => {
+            aimed(directed::MOMENTS, &[super::snapshot_workload::CHANGED, TOKEN_NOT_ATOMIC]).long()
+        }
+
         // Backups and restores.
         Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer"]).long(),
         Bug::OpenDuringRestore => {

@@ -13,6 +13,7 @@ use super::panics;
 use super::redis_workload::{self, RedisWorkload};
 use super::reshard_workload;
 use super::simulator::Simulator;
+use super::snapshot_workload;
 use super::swap_workload::{self, SwapWorkload};
 use super::watch_workload::WatchWorkload;
 use super::workload::{Counts, Workload};
@@ -191,6 +192,11 @@ impl Run {
             let (workload, batches, addrs) =
                 (self.workload.clone(), self.batches.clone(), self.cluster.addrs(&self.sim));
             self.sim.spawn_on(self.cluster.clients[0], backup_workload::run(workload, batches, addrs));
+        }
+        if snapshot_workload::are_in(self.sim.seed) {
+            let (workload, batches, addrs) =
+                (self.workload.clone(), self.batches.clone(), self.cluster.addrs(&self.sim));
+            self.start_task(snapshot_workload::run(workload, batches, addrs, snapshot_workload::PAUSE));
         }
         if swap_workload::are_in(self.sim.seed) {
             self.sim.spawn_on(self.cluster.clients[0], self.swaps.clone().reshard(self.cluster.addrs(&self.sim)));

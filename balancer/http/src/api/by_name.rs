@@ -23,6 +23,9 @@ pub(super) async fn on_keyspace<T, F: Future<Output = Result<T, Failure>>>(
     options: &RequestOptions,
     request: impl Fn(KeyspaceId, RequestOptions) -> F,
 ) -> Result<T, Failure> {
+    if options.snapshot.is_some() {
+        return request(store.keyspace(name, options).await?, options.clone()).await;
+    }
     loop {
         let routes = store.routes();
         let resolved_at = Some(routes.map().epoch);

@@ -5,7 +5,7 @@ use crate::serve::response::{ErrorFormat, json_answer};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use shkv_proto::message::Failure;
+use shkv_proto::message::{Failure, RefusalCode};
 
 pub(super) type ApiResult<T = Response> = Result<T, ApiError>;
 
@@ -39,6 +39,10 @@ impl IntoResponse for ApiError {
 
 /// Returns the response to a failed request. If a condition did not hold, the response contains the current version of the row.
 pub(super) fn failure_response(failure: &Failure) -> Response {
+    // Writes report a forgotten outcome as unknown, so this refusal is for a snapshot or a history.
+    if let Failure::Refusal { code: RefusalCode::Forgotten, text } = failure {
+        return ErrorFormat::Own.error(StatusCode::GONE, text);
+    }
     let Failure::Condition { operation, version } = failure else { return ErrorFormat::Own.failure(failure) };
     condition_response(*operation, *version, &failure.to_string())
 }

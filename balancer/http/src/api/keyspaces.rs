@@ -11,14 +11,14 @@ use axum::http::{StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shkv_client::connection::RequestOptions;
+use shkv_net::local::ClusterStatus;
+use shkv_proto::Map;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
 use shkv_proto::message::AdminOptions;
-use shkv_proto::message::{Admin, NewShard, PartitionRule};
+use shkv_proto::message::{Admin, KeyspaceHistory, NewShard, PartitionRule, check_history, check_history_supported};
 use shkv_proto::partition::Separator;
 use shkv_proto::repartition::Repartition;
-use shkv_proto::{KeyspaceId, Map};
-use std::collections::BTreeMap;
 
 /// Progress of a reshard.
 const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
@@ -26,7 +26,7 @@ const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/v1/keyspaces", Token, list)
         .doc("Lists the keyspaces", &[200, 400, 503])
-        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/"}]}"#),
+        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/","history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1}]}"#),
     route!(Native, POST, "/v1/keyspaces", Admin, create)
         .doc(
             "Creates a keyspace. It is partitioned by hash, or into key ranges if `split` lists their boundaries. With \
@@ -34,8 +34,8 @@ pub(super) const ROUTES: &[Route] = &[
             &[201, 400, 408, 409, 413, 501, 503, 507],
         )
         .headers(&[DEADLINE])
-        .body(r#"{"name":"users","shards?":16,"split??":["m"],"partition_by??":"/","auto?":false,"replicas?":3}"#)
-        .response(r#"{"name":"users","replicas":3,"shards":16,"partition_by??":"/"}"#),
+        .body(r#"{"name":"users","shards?":16,"split??":["m"],"partition_by??":"/","auto?":false,"replicas?":3,"history_ms??":600000}"#)
+        .response(r#"{"name":"users","replicas":3,"shards":16,"partition_by??":"/","history_ms??":600000}"#),
     route!(Native, DELETE, "/v1/keyspaces/{keyspace}", Admin, remove)
         .doc("Drops a keyspace with all its rows", &[200, 400, 404, 409, 503, 507])
         .headers(&[DEADLINE])
@@ -59,11 +59,19 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// Returns the keyspaces of a map as JSON.
-pub(crate) fn keyspaces_json(map: &Map, separators: &BTreeMap<KeyspaceId, Separator>) -> Vec<Value> {
-    let keyspaces = map.keyspaces.iter();
-    let list = keyspaces.map(|keyspace| {
+pub(crate) fn keyspaces_json(map: &Map, status: &ClusterStatus) -> Vec<Value> {
+    let histories = KeyspaceHistory::of_nodes(&status.histories);
+    let list = map.keyspaces.iter().map(|keyspace| {
         let shards = map.shards_of(keyspace.id).count();
-        keyspace_json(&keyspace.name, keyspace.replicas, shards, separators.get(&keyspace.id))
+        let mut json = keyspace_json(&keyspace.name, keyspace.replicas, shards, status.separators.get(&keyspace.id));
+        let history = histories.get(&keyspace.id).copied().unwrap_or_default();
+        let fields = [
+            ("history_ms", history.setting.keep_ms),
+            ("history_start_ms", history.start_unix_ms),
+            ("snapshots", history.snapshots.into()),
+        ];
+        fields.into_iter().filter(|(_, number)| *number > 0).for_each(|(name, number)| json[name] = number.into());
+        json
     });
     list.collect()
 }
@@ -79,7 +87,7 @@ fn keyspace_json(name: &str, replicas: u32, shards: usize, separator: Option<&Se
 async fn list(State(front): State<Front>, options: RequestOptions) -> ApiResult {
     front.store.catch_up(&options).await?;
     let (routes, status) = (front.store.routes(), front.store.balancer().status());
-    Ok(json_answer(StatusCode::OK, &json!({"keyspaces": keyspaces_json(routes.map(), &status.separators)})))
+    Ok(json_answer(StatusCode::OK, &json!({"keyspaces": keyspaces_json(routes.map(), &status)})))
 }
 
 /// Request body for creating a keyspace. `shards`, `auto` and `split` exclude each other; `partition_by` excludes only `shards`.
@@ -96,6 +104,8 @@ struct CreateBody {
     /// Keeps keys with the same prefix up to this separator in one shard.
     partition_by: Option<Separator>,
     replicas: Option<u32>,
+    /// Length of its history.
+    history_ms: Option<u64>,
 }
 
 impl CreateBody {
@@ -123,6 +133,10 @@ async fn create(
     JsonBody(body, _permits): JsonBody<CreateBody>,
 ) -> ApiResult {
     let parts = body.parts()?;
+    let history_ms = check_history(body.history_ms.unwrap_or(0).into())?;
+    if history_ms > 0 {
+        check_history_supported(front.store.balancer().level())?;
+    }
     let replicas = body.replicas.unwrap_or(REPLICAS_DEFAULT);
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
     let command = Admin::CreateKeyspace { name: body.name.clone(), replicas, shards };
@@ -130,7 +144,12 @@ async fn create(
     front.store.admin_with_rule(command, AdminOptions::default(), rule, options.deadline).await?;
     let id = front.store.keyspace(&body.name, &options).await?; // waits until this balancer has the keyspace in its map
     let shards = front.store.routes().map().shards_of(id).count();
-    Ok(json_answer(StatusCode::CREATED, &keyspace_json(&body.name, replicas, shards, body.partition_by.as_ref())))
+    let mut json = keyspace_json(&body.name, replicas, shards, body.partition_by.as_ref());
+    if history_ms > 0 {
+        front.store.set_history(id, history_ms, &options).await?;
+        json["history_ms"] = history_ms.into();
+    }
+    Ok(json_answer(StatusCode::CREATED, &json))
 }
 
 /// Request body for resharding a keyspace. Exactly one field is set.

@@ -34,13 +34,13 @@ const WRITE_HEADERS: &[&str] = &[IF_MATCH, IF_NONE_MATCH, TOKEN, DEADLINE];
 
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/v1/kv/{keyspace}/{*key}", Rows, read)
-        .doc("Returns the value of a row, with the row's version as the ETag", &[200, 304, 400, 404, 412, 503])
-        .query(&["expiry"])
+        .doc("Returns the value of a row, with the row's version as the ETag", &[200, 304, 400, 404, 410, 412, 503])
+        .query(&["expiry", "snapshot"])
         .headers(READ_HEADERS)
         .response(RAW),
     route!(Native, HEAD, "/v1/kv/{keyspace}/{*key}", Rows, read)
-        .doc("Returns the version of a row and the length of its value", &[200, 304, 400, 404, 412, 503])
-        .query(&["expiry"])
+        .doc("Returns the version of a row and the length of its value", &[200, 304, 400, 404, 410, 412, 503])
+        .query(&["expiry", "snapshot"])
         .headers(READ_HEADERS)
         .response(""),
     route!(Native, PUT, "/v1/kv/{keyspace}/{*key}", Rows, write)
@@ -102,9 +102,10 @@ async fn read(State(front): State<Front>, request: Request) -> ApiResult {
     let (head, _) = request.into_parts();
     let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
     let with_expiry = super::rows::flag(&mut query, "expiry")?;
-    query.finish()?;
     let (keyspace, key) = parse_path(&head.uri)?;
-    let (conditions, options) = (Conditions::read(&head.headers)?, request_options(&head, &front)?);
+    let options = super::snapshots::at_snapshot(&mut query, &keyspace, request_options(&head, &front)?)?;
+    query.finish()?;
+    let conditions = Conditions::read(&head.headers)?;
     let get = |keyspace, options| get_budgeted(&front, keyspace, &key, options, with_expiry);
     let stored = on_keyspace(&front.store, &keyspace, &options, get).await?;
     let (version, ttl) = (stored.row.as_ref().map(|row| row.version), stored.ttl());

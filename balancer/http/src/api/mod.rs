@@ -10,6 +10,7 @@ pub(crate) mod kv;
 mod nodes;
 mod openapi;
 pub(crate) mod rows;
+mod snapshots;
 mod status;
 mod txn;
 mod watch;
@@ -24,6 +25,7 @@ pub(crate) const ROUTES: &[&[Route]] = &[
     rows::ROUTES,
     keyspaces::ROUTES,
     nodes::ROUTES,
+    snapshots::ROUTES,
     txn::ROUTES,
     watch::ROUTES,
     status::ROUTES,

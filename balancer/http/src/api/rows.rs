@@ -40,7 +40,7 @@ pub(super) const ROUTES: &[Route] = &[
             "Lists rows in key order, with a cursor for the next page. With `key` parameters, reads only those rows",
             &[200, 400, 404, 410, 503],
         )
-        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry", "check"])
+        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry", "check", "snapshot"])
         .headers(&[CONSISTENCY, DEADLINE])
         .response(
             r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","version":7,"shkv_ttl_ms?":60000}],"cursor":null,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"}"#,
@@ -186,6 +186,7 @@ fn parse_removal(mut query: Query) -> Result<(Scan, bool), String> {
 async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> ApiResult {
     let (mut query, keys) = Query::with_list(uri.query().unwrap_or_default(), Some("key"))?;
     let (keyspace, _) = parse_path(&uri)?;
+    let options = super::snapshots::at_snapshot(&mut query, &keyspace, options)?;
     if keys.is_empty() {
         let cursor = Cursor::of(&query)?;
         let mut state = parse_list(query, &keyspace)?;

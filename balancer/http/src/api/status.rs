@@ -22,7 +22,7 @@ pub(super) const ROUTES: &[Route] = &[
         .response(r#"{"shards":[{"id":1,"keyspace":"default","part":{},"leader":null,"changes":7,"rows":null,"bytes":null,"replicas":[{"id":1,"node":null,"role":"voter|learner|leaving","entries_behind":null}]}]}"#),
     route!(Native, GET, "/v1/status", Token, status)
         .doc("Returns a summary of the cluster's state", &[200])
-        .response(r#"{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","epoch":7,"level":3,"well":false,"problems":[{"kind":"behind","text":"Server1 is catching up: wait before you stop another member"}],"ready":true,"lacks":{"map_missing":false,"shards_without_leader":[1],"shards_without_majority":[1],"nodes_silent":["Server1"]},"trouble":null,"controller":null,"node":null,"foreign":[{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","name":"Server1","addr":"127.0.0.1:7401"}],"restores":[{"keyspace":"default","moment":"2026-04-01T12:00:00.000Z"}],"keyspaces":[{"name":"default","replicas":3,"shards":8}],"resharding":[{"name":"users","shards":8,"resharding":null}],"nodes":3,"shards":9}"#),
+        .response(r#"{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","epoch":7,"level":3,"well":false,"problems":[{"kind":"behind","text":"Server1 is catching up: wait before you stop another member"}],"ready":true,"lacks":{"map_missing":false,"shards_without_leader":[1],"shards_without_majority":[1],"nodes_silent":["Server1"]},"trouble":null,"controller":null,"node":null,"foreign":[{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","name":"Server1","addr":"127.0.0.1:7401"}],"restores":[{"keyspace":"default","moment":"2026-04-01T12:00:00.000Z"}],"keyspaces":[{"name":"default","replicas":3,"shards":8,"history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1}],"resharding":[{"name":"users","shards":8,"resharding":null}],"nodes":3,"shards":9}"#),
     route!(Native, GET, "/v1/history", Token, history)
         .doc("Returns request rates and latencies of the last hour, and recent events", &[200])
         .response(r#"{"every_s":10,"samples":[{"unix_s":1766240000,"reads":{"per_s":0.5,"p99_ms":null,"failed_per_s":0.5},"writes":{"per_s":0.5,"p99_ms":null,"failed_per_s":0.5},"nodes_up":3,"memory_rows_bytes":0,"disk_free_bytes":null}],"events":[{"unix_s":1766240000,"text":"node Server1 has joined"}]}"#),
@@ -48,7 +48,7 @@ pub(crate) async fn nodes(State(front): State<Front>) -> Response {
 }
 
 fn nodes_json(front: &Front) -> Vec<Value> {
-    let (routes, clocks) = (front.store.routes(), front.store.balancer().status().clocks_ahead_ms);
+    let (routes, status) = (front.store.routes(), front.store.balancer().status());
     let members = front.pool.members(routes.map());
     let node = |node: &shkv_proto::map::NodeInfo| {
         let health = match cluster::health(&front.store, node.id) {
@@ -68,7 +68,8 @@ fn nodes_json(front: &Front) -> Vec<Value> {
         json!({
             "id": node.id.to_string(), "name": node.name, "addr": node.addr, "addr_outside": node.addr_outside,
             "domain": node.domain, "capacity": node.capacity, "state": state, "health": health,
-            "clock_ahead_ms": clocks.get(&node.id),
+            "clock_ahead_ms": status.clocks_ahead_ms.get(&node.id),
+            "history_bytes": status.histories.iter().find(|(id, _)| *id == node.id).map(|(_, history)| history.bytes),
             "number": members.iter().find(|member| member.id == node.id).map(|member| member.number),
             "shards": replicas.map(|shard| shard.id.0).collect::<Vec<_>>(),
             "http": front.node_listeners.addr(&node.name).map(|addr| addr.to_string()),
@@ -134,7 +135,7 @@ async fn status(State(front): State<Front>) -> Response {
             let keyspace = map.keyspaces.iter().find(|info| info.id == *keyspace)?;
             Some(json!({"keyspace": keyspace.name, "moment": moment}))
         }).collect::<Vec<_>>(),
-        "keyspaces": keyspaces::keyspaces_json(map, &status.separators),
+        "keyspaces": keyspaces::keyspaces_json(map, &status),
         "resharding": keyspaces::reshards_json(&front),
         "nodes": map.nodes.len(),
         "shards": map.shards.iter().filter(|shard| !map.is_retired(shard)).count(),

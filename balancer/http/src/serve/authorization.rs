@@ -127,6 +127,7 @@ mod tests {
             "put /key-value-store-shard/add-member/{id}",
             "put /key-value-store-shard/reshard",
             "put /key-value-store-view",
+            "put /v1/keyspaces/{keyspace}/history",
         ];
         assert_eq!(for_admins, expected);
         assert_eq!(status(&keyring, "get", "/something/new", narrow()), 403);

@@ -2,14 +2,16 @@
 
 use super::{ROW_FIXED_BYTES, SharedSnapshot, StoreError};
 use crate::optimisation::Optimisation;
+use crate::rows::change_log::ChangeReader;
 use crate::rows::store::expiries::{self, ExpiringRow};
+use crate::rows::store::history_table::{HistoryTable, OldRows};
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::BaseCache;
 use crate::rows::view::{FastGetResult, OwnedRow};
 use bytes::{BufMut, Bytes, BytesMut};
 use redb::{AccessGuard, ReadableTableMetadata};
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
-use shkv_proto::message::NEVER;
+use shkv_proto::message::{NEVER, Scan};
 use std::ops::Bound;
 
 /// A read also caches the rows that follow the requested row, up to this many bytes in total: about one page of redb.
@@ -174,6 +176,62 @@ impl FlushedRows {
     }
 }
 
+/// Reads of old rows and changes.
+impl FlushedRows {
+    fn history(&self) -> Option<&HistoryTable> {
+        self.flushed.as_ref()?.rows.history.as_ref()
+    }
+
+    /// Returns whether the shard has a history table.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        self.history().is_some()
+    }
+
+    /// Returns the revision before which old rows and changes were evicted.
+    #[must_use]
+    pub fn history_floor(&self) -> u64 {
+        self.history().map_or(0, |table| table.header.floor)
+    }
+
+    /// Returns the row that a key had at the revision of a mark, even if it had expired.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn row_at(&self, key: &[u8], revision: u64) -> Result<Option<OwnedRow>, StoreError> {
+        if let Some(row) = self.get_with_expired(key)?.filter(|row| row.version <= revision) {
+            return Ok(Some(row));
+        }
+        let stored = self.history().map_or(Ok(None), |table| table.old_row(key, revision))?;
+        stored.map(|stored| decode_row(stored.value()).map(owned)).transpose()
+    }
+
+    /// Returns the old rows of a range, which must not be empty.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn old_rows(&self, scan: &Scan, revision: u64) -> Result<Option<OldRows<'_>>, StoreError> {
+        self.history().map(|table| OldRows::new(table, scan, revision)).transpose()
+    }
+
+    /// Passes changes to `reader` until its page is full.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn read_changes(&self, reader: &mut ChangeReader<'_>) -> Result<(), StoreError> {
+        self.history().map_or(Ok(()), |table| table.read_changes(reader))
+    }
+
+    /// Returns an iterator over the history table as it is stored.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn history_range(&self) -> Result<FlushedRange, StoreError> {
+        let rows = self.history().map(|table| table.rows.range::<&[u8]>(..)).transpose().map_err(StoreError::of)?;
+        Ok(FlushedRange { rows, reverse: false })
+    }
+}
+
 impl RowSnapshot {
     /// Reads a row that is not cached, adds it to the cache, and returns the result of `copy`.
     fn read<T>(&self, key: &[u8], copy: impl FnOnce(StoredRow<'_>) -> Option<T>) -> Result<Option<T>, StoreError> {
@@ -208,6 +266,12 @@ pub struct FlushedRange {
 }
 
 impl FlushedRange {
+    /// Returns whether the range is empty because its table does not exist.
+    #[must_use]
+    pub fn is_without_table(&self) -> bool {
+        self.rows.is_none()
+    }
+
     /// Returns the next row.
     ///
     /// # Errors

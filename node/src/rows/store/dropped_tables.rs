@@ -88,8 +88,14 @@ fn sweep(txn: &WriteTransaction, name: &str, budget: &mut usize) -> Result<bool,
 impl Store {
     /// Returns whether no dropped table is left.
     #[must_use]
-    pub fn is_swept(&self) -> bool {
+    pub fn has_no_dropped_tables(&self) -> bool {
         self.dropped_tables.is_empty()
+    }
+
+    /// Returns whether nothing is left to remove, neither dropped tables nor rows of history tables.
+    #[must_use]
+    pub fn is_swept(&self) -> bool {
+        self.dropped_tables.is_empty() && self.history.is_swept()
     }
 
     /// Removes the next few megabytes of dropped tables.

@@ -5,6 +5,7 @@
 //! The index covers only flushed rows, so readers must check whether a memtable has a newer version or a tombstone.
 
 use super::base::decode_row;
+use super::history_table::HistoryTable;
 use super::{Rows, STAGED, ShardFlush, StoreError, rows_name, rows_named};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
@@ -71,6 +72,8 @@ pub struct ReadSnapshot {
     rows: Rows,
     /// The index of expiring rows; `None` if the shard never had any.
     pub(super) expiries: Option<Rows>,
+    /// Old rows and changes; `None` if the shard has none.
+    pub(super) history: Option<HistoryTable>,
 }
 
 impl ReadSnapshot {
@@ -81,7 +84,7 @@ impl ReadSnapshot {
             Err(TableError::TableDoesNotExist(_)) => None,
             Err(error) => return Err(StoreError::of(error)),
         };
-        Ok(Self { rows, expiries })
+        Ok(Self { rows, expiries, history: HistoryTable::open(read, shard)? })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Writes sealed memtables to redb in batches. Each batch is a transaction; the last one makes all of them durable.
 
+use super::flushed_history::FlushedHistory;
+use super::history_table::OldRowWriter;
 use super::{
     PAGE_BYTES, ShardFlush, ShardSize, Store, StoreError, base, expiries, put_meta, put_shard_state, rows_name,
     rows_named, rows_of, sizes, yield_every_few_rows,
@@ -9,6 +11,7 @@ use crate::rows::arena::{Row, Slot};
 use crate::testing::faults;
 use redb::{AccessGuard, ReadableTable, WriteTransaction};
 use shkv_proto::ShardId;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +22,7 @@ const BATCH_ROWS: usize = 2_048;
 const BATCH_ROWS_SMALL: usize = 4;
 /// Maximum bytes of pages that redb writes for a batch; the last row may exceed the limit. These pages, and earlier pages that are still
 /// buffered, fit into the emergency reserve, which is a quarter of the disk reserve.
-const BATCH_BYTES: usize = 8 << 20;
+pub(super) const BATCH_BYTES: usize = 8 << 20;
 
 /// A flush in progress. It holds no lock between batches, so reads continue while the next batch waits for disk space.
 ///
@@ -32,11 +35,19 @@ pub struct FlushRun<'a> {
     /// The first row that is not written yet: index of the memtable, and position in its sorted rows.
     next: (usize, usize),
     totals: FlushTotals,
+    history: FlushedHistory,
+    is_complete: bool,
 }
 
 impl<'a> FlushRun<'a> {
     pub(super) fn new(store: &'a Store, flushes: &'a [ShardFlush], rows_done: &'a AtomicUsize) -> Self {
-        Self { store, flushes, rows_done, next: (0, 0), totals: FlushTotals::default() }
+        let (totals, history) = (FlushTotals::default(), FlushedHistory::new(store, flushes));
+        Self { store, flushes, rows_done, next: (0, 0), totals, history, is_complete: flushes.is_empty() }
+    }
+
+    /// Evicts the history of the flushed shards if all history tables together would have more than `bytes_max` bytes.
+    pub fn limit_history(&mut self, bytes_max: u64) {
+        self.history.limit(self.store, bytes_max);
     }
 }
 
@@ -53,7 +64,8 @@ impl<'a> FlushRun<'a> {
     /// Returns the maximum disk space that the next batch needs, in bytes, including earlier pages that are not in the file yet.
     #[must_use]
     pub fn bytes_needed(&self) -> u64 {
-        self.store.with_checksums(self.next_batch().bytes_max as u64) + self.store.small_write_bytes_max()
+        let bytes_max = self.history.with_history(self.next_batch().bytes_max);
+        self.store.with_checksums(bytes_max) + self.store.small_write_bytes_max()
     }
 
     /// Returns the next rows to write, as many as the limits of a batch allow.
@@ -93,15 +105,25 @@ impl<'a> FlushRun<'a> {
     /// See [`Store::flush`].
     pub fn write_batch(&mut self) -> Result<bool, StoreError> {
         let FlushBatch { parts, bytes_max, next } = self.next_batch();
-        let Self { store, flushes, rows_done, totals, .. } = self;
-        if next.0 < flushes.len() {
-            store.write_unsynced(bytes_max as u64, |txn| put_batch(txn, &parts, rows_done, totals))?;
+        let Self { store, flushes, rows_done, totals, history, .. } = self;
+        // Old rows can end a batch early, so with them no batch of rows is the last one.
+        if next.0 < flushes.len() || (history.is_kept() && !parts.is_empty()) {
+            let mut stopped = None;
+            store.write_unsynced(history.with_history(bytes_max), |txn| {
+                stopped = put_batch(txn, &parts, rows_done, totals, history)?;
+                Ok(())
+            })?;
+            let next = stopped.map_or(next, |(part, position)| (self.next.0 + part, position));
             debug_assert!(next > self.next, "the batch at {next:?} is empty");
             self.next = next;
             return Ok(false);
         }
+        if history.write_changes(store, flushes)? {
+            return Ok(false);
+        }
         let grown = store.write(|txn| {
-            put_batch(txn, &parts, rows_done, totals)?;
+            put_batch(txn, &parts, rows_done, totals, history)?;
+            history.finish(store, txn)?;
             let grown = flushes.iter().map(|flush| {
                 let by = totals.grown.get(&flush.shard).copied().unwrap_or_default();
                 let size = store.sizes.grown(flush.shard, rows_of(txn, flush.shard)?, by);
@@ -114,8 +136,10 @@ impl<'a> FlushRun<'a> {
             grown.collect::<Result<Vec<(ShardId, ShardSize)>, StoreError>>()
         })?;
         grown.into_iter().for_each(|(shard, size)| store.sizes.set(shard, size));
-        store.redb_space().record_flush(totals.written, totals.removed);
+        store.redb_space().record_flush(totals.written + history.added_bytes(), totals.removed);
+        history.publish(store);
         self.next = next;
+        self.is_complete = true;
         Ok(true)
     }
 }
@@ -124,7 +148,7 @@ impl Drop for FlushRun<'_> {
     /// Discards the batches of an incomplete flush. Otherwise redb would make them durable when it is closed, without the applied index, and
     /// the next start would apply their log entries a second time.
     fn drop(&mut self) {
-        if self.next.0 < self.flushes.len() {
+        if !self.is_complete {
             self.store.file.set_read_only();
         }
     }
@@ -149,15 +173,23 @@ fn pages_bytes_max(row: &Row<'_>) -> usize {
     }
 }
 
-/// Writes parts of memtables in a transaction, and updates `rows_done` and `totals`.
+/// Writes parts of memtables in a transaction, and updates `rows_done` and `totals`. Stops after [`BATCH_BYTES`] of old
+/// rows, whose size is not known in advance, and then returns the part and the position of the next row.
 fn put_batch(
     txn: &WriteTransaction,
     parts: &[(&ShardFlush, Range<usize>)],
     rows_done: &AtomicUsize,
     totals: &mut FlushTotals,
-) -> Result<(), StoreError> {
+    history: &mut FlushedHistory,
+) -> Result<Option<(usize, usize)>, StoreError> {
     let mut stored = Vec::new();
-    for (flush, range) in parts {
+    let old_bytes = Cell::new(0);
+    let old_bytes_max = if cfg!(test) { 64 } else { BATCH_BYTES as u64 };
+    for (part, (flush, range)) in parts.iter().enumerate() {
+        let (position, old_bytes_before) = (Cell::new(range.start), old_bytes.get());
+        let mut old_rows = OldRowWriter::new(txn, flush.shard, &flush.table, history.retention(flush.shard));
+        let mut save =
+            |key, before: Option<&[u8]>| old_rows.save(key, before).map(|bytes| old_bytes.update(|sum| sum + bytes));
         let mut grown = 0;
         let mut table = txn.open_table(rows_named(&rows_name(flush.shard))).map_err(StoreError::of)?;
         let last = table.last().map_err(StoreError::of)?.map(|(key, _)| key.value().to_vec());
@@ -165,6 +197,8 @@ fn put_batch(
         let sorted = flush.table.sorted();
         let mut rows = sorted
             .part(range.clone())
+            .take_while(|_| old_bytes.get() < old_bytes_max)
+            .inspect(|_| position.update(|position| position + 1))
             .inspect(|_| yield_every_few_rows(rows_done.fetch_add(1, Ordering::Relaxed)))
             .peekable();
         while let Some(Row { key, slot }) = rows.next_if(|row| last.as_ref().is_some_and(|last| row.key <= &last[..])) {
@@ -176,12 +210,14 @@ fn put_batch(
                     let before = before.as_ref().map(AccessGuard::value);
                     grown += (key.len() + stored.len()) as i64;
                     grown -= before.map_or(0, |before| key.len() + before.len()) as i64;
+                    save(key, before)?;
                     expiries.replace(key, before, (version, expires))?;
                 }
                 #[cfg(debug_assertions)]
                 Slot::Tombstone if faults::planted(faults::Bug::FlushKeepsRemoved) => {}
                 Slot::Tombstone => {
                     let row = table.remove(key).map_err(StoreError::of)?;
+                    save(key, row.as_ref().map(AccessGuard::value))?;
                     if let Some(row) = &row {
                         expiries.remove(key, row.value())?;
                     }
@@ -194,6 +230,7 @@ fn put_batch(
         // The remaining keys are higher than all keys in the table. Appending them is cheaper than a lookup for each.
         let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(StoreError::of)?;
         for Row { key, slot } in rows {
+            save(key, None)?;
             if let Slot::Live { version, expires, value } = slot {
                 totals.written += (key.len() + value.len()) as u64;
                 expiries.add(key, version, expires)?;
@@ -204,6 +241,11 @@ fn put_batch(
         }
         end.close().map_err(StoreError::of)?;
         *totals.grown.entry(flush.shard).or_default() += grown;
+        drop(old_rows);
+        history.add(flush.shard, old_bytes.get() - old_bytes_before);
+        if position.get() < range.end {
+            return Ok(Some((part, position.get())));
+        }
     }
-    Ok(())
+    Ok(None)
 }

@@ -7,7 +7,10 @@
 mod base;
 mod dropped_tables;
 mod expiries;
+mod flushed_history;
 mod flushing;
+mod history_space;
+mod history_table;
 mod page_checksums;
 pub mod read_latency;
 pub mod row_cache;
@@ -32,6 +35,8 @@ use bytes::Bytes;
 use dropped_tables::DroppedTables;
 pub use expiries::{ExpiringRow, ReadSnapshot};
 pub use flushing::FlushRun;
+pub use history_space::HistorySpace;
+pub use history_table::is_history_row;
 use page_checksums::CHECKSUM_MISMATCH;
 pub use page_checksums::PageChecksums;
 use redb::{
@@ -136,6 +141,12 @@ impl StoreError {
     }
 }
 
+impl From<codec::CodecError> for StoreError {
+    fn from(error: codec::CodecError) -> Self {
+        Self(error.to_string())
+    }
+}
+
 /// Metadata of a replica as of the last log entry that its rows include.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReplicaMeta {
@@ -192,6 +203,7 @@ pub struct Store {
     /// Upper bound on the bytes of redb's lists of pages that were freed since the last durable transaction.
     lists_bytes_max: AtomicU64,
     dropped_tables: DroppedTables,
+    history: Arc<HistorySpace>,
 }
 
 impl Store {
@@ -303,8 +315,9 @@ impl Store {
             unsynced_bytes_max: AtomicU64::new(0),
             lists_bytes_max: AtomicU64::new(0),
             dropped_tables: DroppedTables::default(),
+            history: Arc::default(),
         };
-        let mut replicas = BTreeMap::new();
+        let mut replicas: BTreeMap<u32, ReplicaMeta> = BTreeMap::new();
         let has_leftovers = {
             let read = store.db.begin_read().map_err(StoreError::of)?;
             match read.open_table(REPLICAS) {
@@ -326,6 +339,7 @@ impl Store {
         if has_leftovers {
             store.write(|txn| store.dropped_tables.load(txn))?; // an interrupted snapshot starts again from the beginning
         }
+        replicas.iter().try_for_each(|(shard, meta)| store.load_history(ShardId(*shard), meta.revision))?;
         store.file.wait_for_space();
         Ok((store, replicas))
     }
@@ -428,7 +442,8 @@ impl Store {
     pub fn delete_replica(&self, shard: ShardId, replica: ReplicaId) -> Result<(), StoreError> {
         self.write(|txn| {
             let expiries = [expiries::name(shard), expiries::staged_name(shard)];
-            for name in [rows_name(shard), staged_name(shard)].into_iter().chain(expiries) {
+            let history = [history_table::name(shard), history_table::staged_name(shard)];
+            for name in [rows_name(shard), staged_name(shard)].into_iter().chain(expiries).chain(history) {
                 self.dropped_tables.add(txn, &name)?;
             }
             let mut deleted = txn.open_table(DELETED).map_err(StoreError::of)?;
@@ -441,6 +456,7 @@ impl Store {
             replicas.remove(shard.0).map(drop).map_err(StoreError::of)
         })?;
         self.sizes.remove(shard);
+        self.history.remove(shard);
         Ok(())
     }
 
@@ -512,6 +528,7 @@ impl Store {
         self.sizes.stage_begin(shard);
         self.write_unsynced(SMALL_WRITE_BYTES_MAX, |txn| {
             self.dropped_tables.add(txn, &expiries::staged_name(shard))?;
+            self.dropped_tables.add(txn, &history_table::staged_name(shard))?;
             self.dropped_tables.add(txn, &staged_name(shard))?;
             txn.open_table(rows_named(&staged_name(shard))).map(drop).map_err(StoreError::of)
         })
@@ -555,13 +572,14 @@ impl Store {
             txn.rename_table(rows_named(&staged_name(shard)), rows_named(&rows_name(shard))).map_err(StoreError::of)?;
             self.dropped_tables.add(txn, &expiries::name(shard))?;
             expiries::install(txn, shard)?;
+            self.install_history(txn, shard)?;
             size.rows = rows_of(txn, shard)?;
             sizes::put(txn, shard, meta.state.index, size)?;
             put_shard_state(txn, shard, shard_state)?;
             put_meta(txn, shard, meta)
         })?;
         self.sizes.set(shard, size);
-        Ok(())
+        self.load_history(shard, meta.revision)
     }
 }
 

@@ -32,7 +32,7 @@ fn flush(store: &Store, rows: impl Iterator<Item = (u32, bool)>) {
     for (key, is_put) in rows {
         match is_put {
             true => table.put(&key.to_be_bytes(), 1, &value, || value.clone()),
-            false => table.delete(&key.to_be_bytes()),
+            false => table.delete(&key.to_be_bytes(), 1),
         }
     }
     let flush = ShardFlush { shard: SHARD, meta: meta(), table: Arc::new(table), shard_state: ShardState::default() };
@@ -187,7 +187,7 @@ fn flush_batch_stays_within_its_estimate() {
             let value = Bytes::from(vec![7; rng.random_range(0..bytes_max)]);
             match rng.random_bool(0.8) {
                 true => table.put(&key, 1, &value, || value.clone()),
-                false => table.delete(&key),
+                false => table.delete(&key, 1),
             }
         }
         let flush =

@@ -4,6 +4,7 @@
 mod clients;
 mod fairness;
 mod leaders;
+mod moments;
 mod reshards;
 mod storage;
 
@@ -21,6 +22,7 @@ use std::sync::atomic::Ordering;
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS};
 pub use leaders::{DISCONNECTED_LEADER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
+pub use moments::{HISTORY, MOMENTS};
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
@@ -36,7 +38,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 26] = [
+pub const ALL: [Scenario; 28] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -58,6 +60,8 @@ pub const ALL: [Scenario; 26] = [
     EXPIRY_OVERWRITES,
     BACKUPS,
     RANGES,
+    MOMENTS,
+    HISTORY,
     REDIS_CONFLICTS,
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,

@@ -10,7 +10,7 @@ use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_client::table::rows;
 use shkv_proto::KeyspaceId;
-use shkv_proto::limits::PAGE_BYTES_DEFAULT;
+use shkv_proto::limits::{PAGE_BYTES_DEFAULT, RANGE_ROWS_MAX};
 use shkv_proto::message::Scan;
 use std::sync::Arc;
 
@@ -88,16 +88,23 @@ impl Pages for RangePages {
             });
             if range.end.as_ref().is_none_or(|end| start < *end) {
                 let scan = Scan::range(range.keyspace, start, range.end.clone());
-                let page = self.store.scan(&scan, None, options).await?;
-                for row in page.rows {
+                let (rows, next) = if scan.start == range.start {
+                    self.store
+                        .scan_atomic(&scan, RANGE_ROWS_MAX, options)
+                        .await
+                        .map(|first| (first.rows, first.next))?
+                } else {
+                    self.store.scan(&scan, None, options).await.map(|page| (page.rows, page.next))?
+                };
+                for row in rows {
                     if std::mem::replace(&mut position.has_rows, true) {
                         text.push(b',');
                     }
                     let row = RowJson(schema, schema.decode(&row.value)?);
                     serde_json::to_writer(&mut text, &row).map_err(|error| DatabaseError::bad(error.to_string()))?;
                 }
-                if page.next.is_some() {
-                    position.next = page.next;
+                if next.is_some() {
+                    position.next = next;
                     return Ok((text.into(), Some(position)));
                 }
             }

@@ -1,0 +1,163 @@
+//! The command `snapshot`, and the snapshots that `get`, `range` and `count` read.
+
+use crate::args::{self, Bounds, Consistency, Global, Moment, Output};
+use crate::connection::{connect, connect_to_cluster, with_cause};
+use crate::terminal::log;
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::print_result;
+use serde_json::{Value, json};
+use shkv_client::connection::SNAPSHOT_ID_PREFIX;
+use shkv_client::{Client, Error, Keyspace, RefusalCode, Snapshot};
+use std::time::{Duration, SystemTime};
+
+/// Time to live of a command's own snapshot, which it keeps after the command was killed.
+const TTL: Duration = Duration::from_secs(30);
+/// Maximum time for which a command that is done waits for the release of its snapshot.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Whether a command without [`Moment`] options takes a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotUse {
+    /// It reads the current rows.
+    None,
+    /// It takes one if it can, unless its reads need not be linearizable.
+    Preferred,
+    /// It fails without one.
+    Required,
+}
+
+impl SnapshotUse {
+    /// Returns the use of a command that reads a range, given its option `--snapshot`.
+    pub fn of_range(is_required: bool, bounds: &Bounds) -> Result<Self, CliError> {
+        if is_required
+            && bounds
+                .start
+                .as_ref()
+                .is_some_and(|start| start.as_encoded_bytes().starts_with(SNAPSHOT_ID_PREFIX.as_bytes()))
+        {
+            return Err(CliError::Usage("--snapshot takes no value; name a snapshot with --snapshot-id".into()));
+        }
+        Ok(if is_required { Self::Required } else { Self::Preferred })
+    }
+}
+
+/// The rows that a command reads: those of a snapshot, or the current ones.
+pub struct RowSource {
+    /// The command's client.
+    pub client: Client,
+    /// The keyspace to read.
+    pub keyspace: Keyspace,
+    /// Whether `keyspace` reads a snapshot.
+    pub is_snapshot: bool,
+    /// The keyspace with its current rows, while the command may fall back to them.
+    fallback: Option<Keyspace>,
+    /// The snapshot that the command has taken.
+    own: Option<Snapshot>,
+    /// The time of the rows, if they are from the past.
+    as_of: Option<SystemTime>,
+    /// Why the rows are not from one moment.
+    warning: Option<String>,
+}
+
+impl RowSource {
+    /// Connects, and takes or opens the snapshot that the options select.
+    pub async fn open(global: &Global, moment: &Moment, snapshot_use: SnapshotUse) -> Result<Self, CliError> {
+        let new = |client, keyspace| Self {
+            client,
+            keyspace,
+            is_snapshot: false,
+            fallback: None,
+            own: None,
+            as_of: None,
+            warning: None,
+        };
+        if let Some(id) = &moment.snapshot_id {
+            let client = connect_to_cluster(global).await?;
+            let keyspace = client.open_snapshot(id).await?.keyspace(&global.keyspace)?.as_keyspace().clone();
+            return Ok(Self { is_snapshot: true, ..new(client, keyspace) });
+        }
+        let (client, current) = connect(global).await?;
+        let mut source = new(client, current.clone());
+        let is_required = snapshot_use == SnapshotUse::Required || moment.as_of.is_some();
+        if !is_required && (snapshot_use == SnapshotUse::None || global.consistency != Consistency::Linearizable) {
+            return Ok(source);
+        }
+        let snapshot = current.snapshot().ttl(TTL);
+        let snapshot = match moment.as_of {
+            Some(time) => snapshot.as_of(time).await,
+            None => snapshot.await,
+        };
+        match snapshot {
+            // Below feature level 4 there are no snapshots. Other refusals are those of the read, which explains them better.
+            Err(Error::Refused { code, .. }) if !is_required && code != RefusalCode::Conflict => {}
+            Err(error) if !is_required => source.warning = Some(error.to_string()),
+            snapshot => {
+                let snapshot = with_cause(&source.client, global, None, snapshot).await?;
+                source.keyspace = snapshot.as_keyspace().clone();
+                source.is_snapshot = true;
+                source.fallback = (!is_required).then_some(current);
+                source.as_of = moment.as_of.map(|_| snapshot.time());
+                source.own = Some(snapshot);
+            }
+        }
+        Ok(source)
+    }
+
+    /// Switches to the current rows if `error` shows that the snapshot is lost, and the command may do without it. Returns whether it has.
+    pub fn falls_back(&mut self, error: &Error) -> bool {
+        let Some(current) = self.fallback.take_if(|_| error.code() == Some(RefusalCode::Forgotten)) else {
+            return false;
+        };
+        self.keyspace = current;
+        self.is_snapshot = false;
+        self.warning = Some(error.to_string());
+        true
+    }
+
+    /// Returns the time of rows from the past, in RFC 3339 format.
+    pub fn as_of(&self) -> Option<String> {
+        self.as_of.map(|time| humantime::format_rfc3339_millis(time).to_string())
+    }
+
+    /// Adds the causal token to a command's JSON result, and the time of rows from the past.
+    pub fn annotated(&self, mut json: Value) -> Value {
+        json["token"] = self.client.token().to_string().into();
+        if let Some(time) = self.as_of() {
+            json["as_of"] = time.into();
+        }
+        json
+    }
+
+    /// Releases the command's snapshot, reports which rows were read if that is not obvious, and returns `result`.
+    pub async fn close(self, global: &Global, result: Result<Outcome, CliError>) -> Result<Outcome, CliError> {
+        if let (Ok(_), Some(reason)) = (&result, &self.warning) {
+            let text = format!("the rows are not all from one moment (--snapshot makes this an error): {reason}");
+            outcome::warn(global.output, &text);
+        }
+        if let (Ok(_), Some(time), Output::Text) = (&result, self.as_of(), global.output) {
+            log::write_line(&format!("shkv: as of {time}, the last moment of the history before that time"));
+        }
+        if let Some(snapshot) = self.own {
+            let _ = tokio::time::timeout(RELEASE_TIME_MAX, snapshot.release()).await; // otherwise it expires
+        }
+        result
+    }
+}
+
+/// Runs the command `snapshot [KEYSPACE…]` or `snapshot --release ID`.
+pub async fn run(global: &Global, args: args::Snapshot) -> Result<Outcome, CliError> {
+    let client = connect_to_cluster(global).await?;
+    if let Some(id) = &args.release {
+        client.open_snapshot(id).await?.release().await?;
+        return print_result(global.output, "released", &json!({"released": id}));
+    }
+    let names = if args.keyspaces.is_empty() { vec![global.keyspace.clone()] } else { args.keyspaces };
+    let snapshot = client.snapshot().keyspaces(names).ttl(args.ttl);
+    let snapshot = match args.as_of {
+        Some(time) => snapshot.as_of(time).await?,
+        None => snapshot.await?,
+    };
+    let time = humantime::format_rfc3339_millis(snapshot.time()).to_string();
+    let id = snapshot.detach();
+    print_result(global.output, &id, &json!({"id": id, "time": time, "ttl_ms": args.ttl.as_millis() as u64}))
+}

@@ -1,0 +1,115 @@
+//! Snapshots and histories, through the library, the command line and HTTP.
+
+use crate::backup::{run, run_json, run_refused, start};
+use serde_json::json;
+use shkv_client::{Client, RefusalCode};
+use shkv_tests::http::Http;
+use shkv_tests::{Cluster, wait_until};
+use std::cell::Cell;
+use std::time::Duration;
+
+type Failed = Box<dyn std::error::Error + Send + Sync>;
+
+/// Moves one row between keys, each time in one batch, while `range` and `count` must always find exactly one.
+async fn range_and_count_show_one_moment(cluster: &Cluster, client: &Client) -> Result<(), Failed> {
+    client.put("token/0", "x").await?;
+    let (mover, (stop, mut stopped)) = (client.clone(), tokio::sync::oneshot::channel::<()>());
+    #[expect(clippy::disallowed_methods, reason = "the commands block this task")]
+    let moving = tokio::spawn(async move {
+        let mut at = 0;
+        while stopped.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty) {
+            mover.batch().delete(format!("token/{at}")).put(format!("token/{}", (at + 1) % 16), "x").await?;
+            at = (at + 1) % 16;
+        }
+        Ok::<(), Failed>(())
+    });
+    for _ in 0..8 {
+        assert_eq!(run_json(cluster, &["count", "--prefix", "token/", "--snapshot"])["rows"], 1);
+        assert_eq!(run_json(cluster, &["range", "--prefix", "token/"])["count"], 1);
+    }
+    drop(stop);
+    moving.await?
+}
+
+async fn id_reads_the_same_rows_everywhere(cluster: &Cluster, client: &Client) -> Result<(), Failed> {
+    let other = client.create_keyspace("other").shards(2).await?;
+    client.put("a", "old").ttl(Duration::from_secs(600)).await?;
+    other.put("b", "old").await?;
+    let snapshot = client.snapshot().keyspaces(["default", "other"]).await?;
+    client.put("a", "new").await?;
+    other.batch().delete("b").put("c", "new").await?;
+    let id = snapshot.id();
+
+    let row = snapshot.get("a").with_expiry().await?.expect("the row existed");
+    assert!(row.row.value == "old" && row.expiry.is_some());
+    let rows = client.open_snapshot(&id).await?.keyspace("other")?.get_many(["b", "c"]).await?;
+    assert_eq!((rows[0].is_some(), rows[1].is_some()), (true, false));
+    assert_eq!(run(cluster, &["get", "a", "--snapshot-id", &id]).stdout, b"old");
+    let through_balancer = ["range", "--keyspace", "other", "--through-balancer", "--snapshot-id", &id];
+    assert_eq!(run_json(cluster, &through_balancer)["rows"][0]["key"], "b");
+    let mut http = Http::new(cluster.http());
+    http.get(&format!("/v1/kv/default/a?snapshot={id}")).await.expect_text("old");
+    assert_eq!(http.get(&format!("/v1/kv/other?snapshot={id}")).await.expect(200)["rows"][0]["key"], "b");
+    http.get("/v1/kv/other?snapshot=x").await.expect(400);
+    http.send("PUT", &format!("/v1/snapshots/{id}?ttl_ms=5000"), &[], b"").await.expect(200);
+    http.send("DELETE", &format!("/v1/snapshots/{id}"), &[], b"").await.expect(200);
+    http.send("PUT", &format!("/v1/snapshots/{id}"), &[], b"").await.expect(410);
+    http.get(&format!("/v1/kv/default/a?snapshot={id}")).await.expect(410);
+
+    let brief = http.json("POST", "/v1/snapshots", &json!({"keyspaces": ["other"], "ttl_ms": 1})).await.expect(201);
+    let brief = client.open_snapshot(brief["id"].as_str().expect("an id")).await?;
+    let is_lost = |result: Result<u64, shkv_client::Error>| {
+        result.is_err_and(|error| error.code() == Some(RefusalCode::Forgotten))
+    };
+    wait_until("the snapshot has expired", async || is_lost(brief.count(..).await)).await;
+    let before_reshard = other.snapshot().await?;
+    client.reshard("other").shards(1).await?;
+    wait_until("the snapshot is lost", async || is_lost(before_reshard.count(..).await)).await;
+    Ok(())
+}
+
+async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> {
+    assert!(run_refused(cluster, &["get", "a", "--as-of", "1s"]).contains("keeps no history"));
+    run_json(cluster, &["keyspace", "create", "users", "--shards", "2", "--history", "10m"]);
+    let users = cluster.client().await.keyspace("users").await?;
+    users.batch().put("u/1", "ada").put("u/2", "bob").await?;
+    let of_users = |cluster: &Cluster, args: &[&str]| run_json(cluster, &[args, &["--keyspace", "users"]].concat());
+    let time = Cell::new(String::new());
+    wait_until("the history has the rows", async || {
+        let counted = of_users(cluster, &["count", "--as-of", "0s"]);
+        time.set(counted["as_of"].as_str().expect("a time").to_owned());
+        counted["rows"] == 2
+    })
+    .await;
+    let time = time.take();
+    of_users(cluster, &["del", "--prefix", "u/"]);
+    assert!(run_refused(cluster, &["count", "--keyspace", "users", "--as-of", "1h"]).contains("does not reach back"));
+
+    cluster.terminate();
+    cluster.restart();
+    let export =
+        run(cluster, &["range", "--keyspace", "users", "--as-of", &time, "--output", "jsonl", "--timeout", "30s"]);
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, export.stdout)?;
+    of_users(cluster, &["load", file.path().to_str().expect("a path in UTF-8")]);
+    assert_eq!(of_users(cluster, &["get", "u/2"])["value"], "bob");
+    let history_ms = |cluster: &Cluster| run_json(cluster, &["keyspace", "list"])["keyspaces"][2]["history_ms"].clone();
+    run_json(cluster, &["keyspace", "reshard", "users", "--merge", "--timeout", "30s"]);
+    wait_until("the new shard has a history", async || {
+        run(cluster, &["count", "--keyspace", "users", "--as-of", "0s"]).status.success()
+    })
+    .await;
+    wait_until("status shows the history", async || history_ms(cluster) == 600_000).await;
+    run_json(cluster, &["keyspace", "history", "users", "off"]);
+    assert!(run_refused(cluster, &["count", "--keyspace", "users", "--as-of", "0s"]).contains("keeps no history"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_and_histories_show_one_moment() -> Result<(), Failed> {
+    let (_data, mut cluster) = start(&["--shards", "4"]);
+    let client = cluster.client().await;
+    range_and_count_show_one_moment(&cluster, &client).await?;
+    id_reads_the_same_rows_everywhere(&cluster, &client).await?;
+    history_undoes_a_deletion(&mut cluster).await
+}

@@ -1,0 +1,130 @@
+//! The part of a flush that concerns the [history tables](super::history_table) of its shards.
+
+use super::flushing::BATCH_BYTES;
+use super::history_table::{self, Header, changes_key};
+use super::{SMALL_WRITE_BYTES_MAX, ShardFlush, Store, StoreError};
+use crate::rows::marks::Retention;
+use redb::WriteTransaction;
+use shkv_proto::ShardId;
+use std::collections::BTreeMap;
+
+static NOTHING: Retention = Retention { revisions: Vec::new(), changes_after: None, removals: 0 };
+
+/// The shards of a flush that have marks, a history, or a history table.
+pub(super) struct FlushedHistory {
+    shards: BTreeMap<ShardId, ShardHistory>,
+    /// Whether old rows and changes are no longer written, because they take too much space.
+    is_given_up: bool,
+    added_bytes: u64,
+}
+
+struct ShardHistory {
+    /// `None` while the shard has no table.
+    header: Option<Header>,
+    /// What must be kept, without the marks that were evicted before.
+    retention: Retention,
+    /// Whether the shard has marks or a history. Its table is needed even if all were evicted, because its floor shows that.
+    needs_table: bool,
+    revision: u64,
+    /// The revision up to which changes are written.
+    changes_written: u64,
+}
+
+impl FlushedHistory {
+    pub(super) fn new(store: &Store, flushes: &[ShardFlush]) -> Self {
+        let shards = flushes.iter().filter_map(|flush| {
+            let (header, mut retention) = (store.history.header(flush.shard), flush.shard_state.marks.retention());
+            let (needs_table, revision) = (!retention.is_empty(), flush.meta.revision);
+            retention.revisions.retain(|revision| header.is_none_or(|header| *revision >= header.floor));
+            let changes_written = retention.changes_after.unwrap_or(u64::MAX);
+            let history = ShardHistory { header, retention, needs_table, revision, changes_written };
+            (needs_table || header.is_some()).then_some((flush.shard, history))
+        });
+        Self { shards: shards.collect(), is_given_up: false, added_bytes: 0 }
+    }
+
+    /// Returns whether the flush may write old rows or changes.
+    pub(super) fn is_kept(&self) -> bool {
+        !self.is_given_up && self.shards.values().any(|shard| !shard.retention.is_empty())
+    }
+
+    pub(super) fn limit(&mut self, store: &Store, bytes_max: u64) {
+        self.is_given_up |= self.is_kept() && store.history.bytes() + self.added_bytes >= bytes_max;
+    }
+
+    /// Returns the maximum bytes of pages for a batch whose current rows take `rows_bytes`.
+    pub(super) fn with_history(&self, rows_bytes: usize) -> u64 {
+        (if self.is_kept() { 2 * (rows_bytes + BATCH_BYTES) } else { rows_bytes }) as u64
+    }
+
+    pub(super) fn retention(&self, shard: ShardId) -> &Retention {
+        self.shards.get(&shard).filter(|_| !self.is_given_up).map_or(&NOTHING, |shard| &shard.retention)
+    }
+
+    /// Records that rows were added to a shard's table.
+    pub(super) fn add(&mut self, shard: ShardId, bytes: u64) {
+        if let Some(shard) = self.shards.get_mut(&shard).filter(|_| bytes > 0) {
+            shard.header.get_or_insert_default().bytes += bytes;
+            self.added_bytes += bytes;
+        }
+    }
+
+    pub(super) fn added_bytes(&self) -> u64 {
+        self.added_bytes
+    }
+
+    /// Writes the next few megabytes of changes. Returns `false` if none are left.
+    pub(super) fn write_changes(&mut self, store: &Store, flushes: &[ShardFlush]) -> Result<bool, StoreError> {
+        for flush in flushes {
+            let Some(shard) = self.shards.get_mut(&flush.shard).filter(|_| !self.is_given_up) else { continue };
+            let blocks = flush.table.changes.blocks_after(shard.changes_written);
+            if blocks.is_empty() {
+                continue;
+            }
+            let mut bytes = 0;
+            store.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * BATCH_BYTES as u64, |txn| {
+                let mut table = history_table::open_for_writing(txn, flush.shard)?;
+                for (last, block) in blocks {
+                    let key = changes_key(*last);
+                    table.insert(&key[..], &block[..]).map_err(StoreError::of)?;
+                    shard.changes_written = *last;
+                    bytes += key.len() + block.len();
+                    if bytes >= BATCH_BYTES {
+                        break;
+                    }
+                    super::yield_thread();
+                }
+                Ok(())
+            })?;
+            self.add(flush.shard, bytes as u64);
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Writes the headers and drops unneeded tables, in the last transaction of the flush.
+    pub(super) fn finish(&mut self, store: &Store, txn: &WriteTransaction) -> Result<(), StoreError> {
+        for (id, shard) in &mut self.shards {
+            if !shard.needs_table {
+                store.dropped_tables.add(txn, &history_table::name(*id))?;
+                shard.header = None;
+            } else if self.is_given_up {
+                shard.header = Some(store.clear_history(txn, *id, shard.revision)?);
+                shard.retention.revisions.retain(|revision| *revision >= shard.revision);
+            } else if let Some(header) = shard.header {
+                header.write(&mut history_table::open_for_writing(txn, *id)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes the state of the tables to the sweeps, after the flush is durable.
+    pub(super) fn publish(&mut self, store: &Store) {
+        for (id, shard) in std::mem::take(&mut self.shards) {
+            match shard.header {
+                Some(header) => store.history.update(id, header, shard.retention, shard.revision),
+                None => store.history.remove(id),
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The disk space of the [history tables](super::history_table): removes what no mark needs, and evicts the oldest history when the
+//! tables exceed their budget.
+//!
+//! Each replica does this by itself. A transaction that removes needed rows also raises the table's floor, so every read snapshot either has
+//! all rows of a mark or shows that it does not.
+
+use super::base::decode_row;
+use super::history_table::{
+    self, CHANGES, END_KEY, Header, HistoryTable, OLD_ROWS, WritableTable, changes_key, split_old_row_key,
+};
+use super::{SMALL_WRITE_BYTES_MAX, Store, StoreError, rows_named, yield_every_few_rows};
+use crate::rows::marks::Retention;
+use crate::rows::shard_state::ShardState;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use redb::{ReadableDatabase, ReadableTable, TableError, WriteTransaction};
+use shkv_proto::ShardId;
+use std::collections::BTreeMap;
+
+/// Bytes of a table that one step of a sweep examines.
+const STEP_BYTES: u64 = if cfg!(test) { 64 } else { 4 << 20 };
+/// A sweep must examine this many bytes for each byte that flushes add meanwhile. Otherwise it could fall behind.
+const SWEPT_PER_ADDED: u64 = 3;
+/// A sweep starts once the marks that were removed since the last one are this part of the remaining marks.
+const REMOVED_DIVISOR: u64 = 8;
+/// This part of a shard's marks is evicted at a time.
+const GIVEN_UP_DIVISOR: usize = 4;
+
+/// The state of all history tables of a node.
+#[derive(Debug, Default)]
+pub struct HistorySpace {
+    tables: Mutex<BTreeMap<ShardId, TableState>>,
+}
+
+/// The state of a history table as of the shard's last flush.
+#[derive(Clone, Debug, Default)]
+struct TableState {
+    /// The floor may be higher than the stored one until the next step of the sweep.
+    header: Header,
+    retention: Retention,
+    /// The shard's revision.
+    revision: u64,
+    /// [`Retention::removals`] when the last sweep started.
+    swept_removals: u64,
+    sweep: Option<Sweep>,
+}
+
+/// A pass over a table.
+#[derive(Clone, Debug)]
+struct Sweep {
+    /// The first key that was not examined yet.
+    position: Vec<u8>,
+    /// Bytes that must be examined before the next flush.
+    debt_bytes: u64,
+    /// Whether it removes history that was evicted.
+    gives_up: bool,
+}
+
+impl TableState {
+    fn start_sweep(&mut self, gives_up: bool) {
+        self.swept_removals = self.retention.removals;
+        self.sweep = Some(Sweep { position: vec![CHANGES], debt_bytes: 0, gives_up });
+    }
+
+    fn start_sweep_if_due(&mut self) {
+        let removals = self.retention.removals.saturating_sub(self.swept_removals);
+        let is_due = removals > self.retention.revisions.len() as u64 / REMOVED_DIVISOR;
+        if is_due && self.sweep.is_none() && self.header.bytes > 0 {
+            self.start_sweep(false);
+        }
+    }
+
+    /// Evicts the history before a revision.
+    fn raise_floor(&mut self, floor: u64) {
+        self.header.floor = floor;
+        self.retention.revisions.retain(|revision| *revision >= floor);
+        self.start_sweep(true);
+    }
+
+    fn is_giving_up(&self) -> bool {
+        self.sweep.as_ref().is_some_and(|sweep| sweep.gives_up)
+    }
+}
+
+impl HistorySpace {
+    /// Returns the bytes of all tables.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.tables.lock().values().map(|table| table.header.bytes).sum()
+    }
+
+    /// Returns the header of a shard's table, if it has one.
+    pub(super) fn header(&self, shard: ShardId) -> Option<Header> {
+        self.tables.lock().get(&shard).map(|table| table.header)
+    }
+
+    /// Records the state of a table after a flush.
+    pub(super) fn update(&self, shard: ShardId, header: Header, retention: Retention, revision: u64) {
+        let mut tables = self.tables.lock();
+        let table = tables.entry(shard).or_default();
+        if let Some(sweep) = &mut table.sweep {
+            sweep.debt_bytes += SWEPT_PER_ADDED * header.bytes.saturating_sub(table.header.bytes);
+        }
+        table.header = header;
+        table.retention = retention;
+        table.revision = revision;
+        table.start_sweep_if_due();
+    }
+
+    pub(super) fn remove(&self, shard: ShardId) {
+        self.tables.lock().remove(&shard);
+    }
+
+    /// Evicts the oldest history of the largest tables, until they are expected to fit into `bytes_max`. Returns whether it did so.
+    pub fn limit_to(&self, bytes_max: u64) -> bool {
+        let mut tables = self.tables.lock();
+        let mut has_given_up = false;
+        loop {
+            let expected = |table: &TableState| match table.is_giving_up() {
+                true => table.header.bytes - table.header.bytes / GIVEN_UP_DIVISOR as u64,
+                false => table.header.bytes,
+            };
+            if tables.values().map(expected).sum::<u64>() <= bytes_max {
+                return has_given_up;
+            }
+            let candidates = tables.values_mut().filter(|table| table.header.bytes > 0 && !table.is_giving_up());
+            let Some(largest) = candidates.max_by_key(|table| table.header.bytes) else { return has_given_up };
+            let revisions = &largest.retention.revisions;
+            let floor = revisions.get(revisions.len().div_ceil(GIVEN_UP_DIVISOR)).filter(|_| bytes_max > 0);
+            largest.raise_floor(floor.copied().unwrap_or(largest.revision));
+            has_given_up = true;
+        }
+    }
+
+    /// Returns whether no sweep is in progress.
+    #[must_use]
+    pub fn is_swept(&self) -> bool {
+        self.tables.lock().values().all(|table| table.sweep.is_none())
+    }
+
+    /// Returns whether sweeps must continue before the next flush.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.tables.lock().values().filter_map(|table| table.sweep.as_ref()).any(|sweep| sweep.debt_bytes >= STEP_BYTES)
+    }
+
+    fn most_urgent(&self) -> Option<(ShardId, TableState)> {
+        let tables = self.tables.lock();
+        let urgency =
+            |table: &TableState| table.sweep.as_ref().map(|sweep| (sweep.debt_bytes / STEP_BYTES, sweep.gives_up));
+        let (shard, table) =
+            tables.iter().filter(|(_, table)| table.sweep.is_some()).max_by_key(|(_, table)| urgency(table))?;
+        Some((*shard, table.clone()))
+    }
+}
+
+impl Store {
+    /// Returns the state of the history tables.
+    #[must_use]
+    pub fn history(&self) -> &std::sync::Arc<HistorySpace> {
+        &self.history
+    }
+
+    /// Reads the state of a shard's history table, when the store is opened or a snapshot was installed.
+    pub(super) fn load_history(&self, shard: ShardId, revision: u64) -> Result<(), StoreError> {
+        self.history.remove(shard);
+        let read = self.db.begin_read().map_err(StoreError::of)?;
+        let Some(HistoryTable { header, .. }) = HistoryTable::open(&read, shard)? else { return Ok(()) };
+        let state =
+            ShardState::decode(self.base(shard)?.shard_state()).map_err(|error| StoreError(error.to_string()))?;
+        let mut retention = state.marks.retention();
+        retention.revisions.retain(|revision| *revision >= header.floor);
+        self.history.update(shard, header, retention, revision);
+        Ok(())
+    }
+
+    /// Stages rows of the history table in a Raft snapshot, like [`Store::stage`].
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn stage_history(&self, shard: ShardId, rows: &[(Bytes, Bytes)], durable: bool) -> Result<(), StoreError> {
+        let work = |txn: &WriteTransaction| {
+            let mut table = txn.open_table(rows_named(&history_table::staged_name(shard))).map_err(StoreError::of)?;
+            for (number, (key, value)) in rows.iter().enumerate() {
+                yield_every_few_rows(number);
+                table.insert(&key[..], &value[..]).map_err(StoreError::of)?;
+            }
+            Ok(())
+        };
+        let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+        if durable { self.write(work) } else { self.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * bytes as u64, work) }
+    }
+
+    /// Replaces a shard's history table by the staged one, or by none.
+    pub(super) fn install_history(&self, txn: &WriteTransaction, shard: ShardId) -> Result<(), StoreError> {
+        let (staged, name) = (history_table::staged_name(shard), history_table::name(shard));
+        self.dropped_tables.add(txn, &name)?;
+        match txn.rename_table(rows_named(&staged), rows_named(&name)) {
+            Ok(()) | Err(TableError::TableDoesNotExist(_)) => Ok(()),
+            Err(error) => Err(StoreError::of(error)),
+        }
+    }
+
+    /// Replaces a shard's history table by one without rows, which can be read from `floor` on.
+    pub(super) fn clear_history(
+        &self,
+        txn: &WriteTransaction,
+        shard: ShardId,
+        floor: u64,
+    ) -> Result<Header, StoreError> {
+        self.dropped_tables.add(txn, &history_table::name(shard))?;
+        let header = Header { bytes: 0, floor };
+        header.write(&mut history_table::open_for_writing(txn, shard)?)?;
+        Ok(header)
+    }
+
+    /// Takes the next step of a sweep of a history table. Returns `false` if there is none.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn sweep_history(&self) -> Result<bool, StoreError> {
+        let Some((shard, mut state)) = self.history.most_urgent() else { return Ok(false) };
+        let mut removed = 0;
+        self.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * STEP_BYTES, |txn| {
+            if state.header.floor >= state.revision {
+                state.header = self.clear_history(txn, shard, state.header.floor)?;
+                state.sweep = None;
+                return Ok(());
+            }
+            let mut table = history_table::open_for_writing(txn, shard)?;
+            removed = step(&mut table, &mut state)?;
+            state.header.bytes = state.header.bytes.saturating_sub(removed);
+            state.header.write(&mut table)
+        })?;
+        self.redb_space().record_flush(0, removed);
+        state.start_sweep_if_due();
+        self.history.tables.lock().insert(shard, state);
+        Ok(true)
+    }
+}
+
+/// Removes the unneeded rows among the next few megabytes of a table, and advances its sweep. Returns the bytes removed.
+fn step(table: &mut WritableTable<'_>, state: &mut TableState) -> Result<u64, StoreError> {
+    let Some(Sweep { position, debt_bytes, gives_up }) = state.sweep.take() else { return Ok(0) };
+    // Unneeded changes are the first ones, so the others are not examined.
+    let is_in_changes = position[0] == CHANGES;
+    let changes_after = state.retention.changes_after.unwrap_or(state.revision).max(state.header.floor);
+    let end = if is_in_changes { changes_key(changes_after + 1).max(position.clone()) } else { END_KEY.to_vec() };
+    let mut next = is_in_changes.then(|| vec![OLD_ROWS]);
+    let mut unneeded = Vec::new();
+    let (mut examined, mut removed) = (0, 0);
+    for (number, row) in table.range::<&[u8]>(&position[..]..&end[..]).map_err(StoreError::of)?.enumerate() {
+        yield_every_few_rows(number);
+        let (key, value) = row.map_err(StoreError::of)?;
+        if examined >= STEP_BYTES {
+            next = Some(key.value().to_vec());
+            break;
+        }
+        let bytes = (key.value().len() + value.value().len()) as u64;
+        examined += bytes;
+        if is_in_changes
+            || !state.retention.needs(decode_row(value.value())?.version, split_old_row_key(key.value())?.1)
+        {
+            unneeded.push(key.value().to_vec());
+            removed += bytes;
+        }
+    }
+    for (number, key) in unneeded.iter().enumerate() {
+        yield_every_few_rows(number);
+        table.remove(&key[..]).map_err(StoreError::of)?;
+    }
+    state.sweep = next.map(|position| Sweep { position, debt_bytes: debt_bytes.saturating_sub(examined), gives_up });
+    Ok(removed)
+}
