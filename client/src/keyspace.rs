@@ -1,9 +1,8 @@
 //! A keyspace: its id, and the shards of its keys.
 
-use crate::connection::{Connection, RequestOptions, SnapshotRead, Transport};
+use crate::connection::{Connection, OpenSnapshot, RequestOptions, SnapshotRead, Transport};
 use crate::error::Error;
 use crate::inner::Inner;
-use crate::snapshot::OpenSnapshot;
 use shkv_proto::ids::KeyspaceId;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Snapshots: the rows of keyspaces at one moment.
 
 use crate::client::Client;
-use crate::connection::{RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease};
+use crate::connection::{OpenSnapshot, RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease};
 use crate::count::Count;
 use crate::error::Error;
 use crate::get_many::GetMany;
@@ -11,7 +11,7 @@ use crate::range::KeyRange;
 use crate::scan::Scan;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{NodeHistory, SnapshotPurpose, check_history, check_snapshot_ttl};
-use shkv_proto::{KeyspaceId, NodeId, SnapshotId};
+use shkv_proto::{KeyspaceId, NodeId};
 use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -41,20 +41,6 @@ pub struct Snapshot {
     /// The keyspace that the reads use.
     rows: Keyspace,
     open: Arc<OpenSnapshot>,
-}
-
-/// The state that the reads of a snapshot share.
-#[derive(Debug)]
-pub(crate) struct OpenSnapshot {
-    handle: SnapshotHandle,
-    /// `None` if another process has taken the snapshot.
-    lease: Option<SnapshotLease>,
-}
-
-impl OpenSnapshot {
-    pub(crate) fn id(&self) -> SnapshotId {
-        self.handle.id
-    }
 }
 
 impl Snapshot {

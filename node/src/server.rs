@@ -408,8 +408,9 @@ fn open(
     }
     for (number, ((mailbox, shards), handle)) in owners.into_iter().zip(shards).zip(handles).enumerate() {
         let shared = shared.clone();
-        let owner =
-            handle.spawn(Owner::new(shared.clone(), number, shards, Box::new(txn::recovery(&shared))).run(mailbox));
+        let recovery =
+            txn::recovery(&shared, |shared, shard| drop(tokio::spawn(crate::snapshots::record(shared, shard))));
+        let owner = handle.spawn(Owner::new(shared.clone(), number, shards, Box::new(recovery)).run(mailbox));
         // raft-rs panics if its state is inconsistent. A node without one of its owners must not appear healthy.
         handle.spawn(async move {
             if owner.await.is_err_and(|error| error.is_panic()) {

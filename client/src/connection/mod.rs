@@ -26,7 +26,7 @@ pub use snapshot::{SNAPSHOT_ID_PREFIX, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, Sna
 pub(crate) use in_process::InProcess;
 pub(crate) use range::check_progress;
 pub(crate) use request::{Request, RequestTarget};
-pub(crate) use snapshot::keyspace_dropped;
+pub(crate) use snapshot::{OpenSnapshot, keyspace_dropped};
 
 use crate::inner::Inner;
 use crate::token::Consistency;

@@ -101,6 +101,20 @@ impl FromStr for SnapshotHandle {
     }
 }
 
+/// The state that the reads of a snapshot share.
+#[derive(Debug)]
+pub(crate) struct OpenSnapshot {
+    pub(crate) handle: SnapshotHandle,
+    /// `None` if another process has taken the snapshot.
+    pub(crate) lease: Option<SnapshotLease>,
+}
+
+impl OpenSnapshot {
+    pub(crate) fn id(&self) -> SnapshotId {
+        self.handle.id
+    }
+}
+
 /// Renews a snapshot until it is dropped, and then releases it.
 #[derive(Debug)]
 pub struct SnapshotLease {

@@ -431,7 +431,7 @@ impl Owner {
                 self.flush_wanted.insert(number);
             }
             #[cfg(debug_assertions)]
-            sim_status::publish(&self.shared, shard);
+            shard.publish_to_simulation(&self.shared);
         }
         self.dirty = dirty;
         self.active_bytes = self.active_bytes.saturating_add_signed(round.table_growth);

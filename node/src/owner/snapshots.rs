@@ -84,7 +84,7 @@ impl Owner {
                 }
                 shard.fail_in_flight("a snapshot replaced the log");
                 #[cfg(debug_assertions)]
-                super::sim_status::publish(&self.shared, shard);
+                shard.publish_to_simulation(&self.shared);
                 self.installs.insert(number, Install { output, _guard: guard });
                 self.shared.flusher.submit(Job::Install { shard: ShardId(number), meta, shard_state, owner: self.me });
             }

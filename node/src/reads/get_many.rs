@@ -2,6 +2,7 @@
 //! other rows one by one, so that a row that must be read from a slow disk does not delay the rest.
 
 use super::is_consistent;
+use super::steps::check_count;
 use crate::optimisation::Optimisation;
 use crate::replica_view::read_failed;
 use crate::reply::Reply;
@@ -11,10 +12,7 @@ use crate::testing::faults;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::Frame;
 use shkv_proto::codec;
-use shkv_proto::message::{Consistency, Failure, GetMany, GetManyRow, RefusalCode};
-
-/// Maximum number of keys in a request: writes to the shard wait while they are looked up.
-const KEYS_MAX: usize = 1_000;
+use shkv_proto::message::{Consistency, Failure, GetMany, GetManyRow};
 
 /// Handles a [`GetMany`]. Rows that cannot be returned at once are marked [`GetManyRow::Skipped`]. `values` is a scratch buffer.
 pub fn get_many(shared: &Shared, frame: &Frame, mut reply: Reply, values: &mut Vec<u8>) {
@@ -54,12 +52,4 @@ pub fn get_many(shared: &Shared, frame: &Frame, mut reply: Reply, values: &mut V
     } else {
         reply.rows(&done, std::mem::take(values).into());
     }
-}
-
-/// Checks the number of keys in a request.
-pub(super) fn check_count(keys: usize) -> Result<(), Failure> {
-    if (1..=KEYS_MAX).contains(&keys) {
-        return Ok(());
-    }
-    Err(Failure::refusal(RefusalCode::BatchLimits, format!("{keys} keys; 1 to {KEYS_MAX} can be read in one request")))
 }

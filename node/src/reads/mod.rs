@@ -17,15 +17,16 @@ pub mod past;
 mod resharded;
 pub mod scan;
 pub mod scrub;
+mod steps;
 pub mod validate;
+
+pub use steps::{read_blocking, read_index};
 
 use crate::machine::WriteKind;
 use crate::optimisation::Optimisation;
-use crate::owner::Message;
 use crate::replica_view::{Lookup, ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::{LongestWait, WaitReason};
-use crate::rows::store::StoreError;
 use crate::rows::view::{FastGetResult, OwnedRow};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
@@ -39,7 +40,6 @@ use shkv_proto::{Epoch, Frame, Kind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Interval at which a read that waits for a lock checks the row again without a notification, because the replica may have lost its
@@ -189,22 +189,6 @@ fn get_without_delay(replica_view: &ReplicaView, key: &[u8]) -> Result<Option<Lo
     }))
 }
 
-/// Runs a read on a thread that may block on the disk.
-///
-/// # Errors
-/// [`Failure::Busy`] if the disk cannot be read; [`Failure::Unknown`] if the node stops first.
-pub async fn read_blocking<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, Failure> {
-    let read = shkv_net::platform::blocking(read).await;
-    #[cfg(debug_assertions)]
-    faults::delay_read().await;
-    match read {
-        Ok(read) => read.map_err(|error| read_failed(&error)),
-        Err(error) => Err(Failure::unknown(error.to_string())),
-    }
-}
-
 /// Returns whether rows that were read at `revision` satisfy `consistency`. `term` is what [`ReplicaView::term`]
 /// returned before they were read.
 pub fn is_consistent(
@@ -229,19 +213,6 @@ pub fn is_consistent(
 /// Returns whether a lease proves that rows which were just read are linearizable.
 fn is_covered_by_lease(shared: &Shared, replica_view: &ReplicaView, term: Option<u64>) -> bool {
     shared.read_mode.allows_leases() && replica_view.is_fresh(term, shared.clock.now())
-}
-
-/// Waits until the replica has confirmed that it leads, and has applied every write that was acknowledged before this call
-/// (ReadIndex in the Raft thesis, section 6.4).
-///
-/// # Errors
-/// [`Failure::NotLeader`] and other reasons why the replica cannot serve the read; [`Failure::Busy`] when the node stops.
-pub async fn read_index(shared: &Shared, replica_view: &ReplicaView) -> Result<(), Failure> {
-    let (sender, receiver) = oneshot::channel();
-    shared
-        .send(shared.owner_of(replica_view.shard), Message::Read(replica_view.shard, replica_view.replica, sender))
-        .await;
-    receiver.await.unwrap_or_else(|_| Err(Failure::Busy { retry_after_ms: 50, text: "the node is stopping".into() }))
 }
 
 /// The properties of a read result that determine whether it satisfies the requested consistency.

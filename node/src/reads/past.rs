@@ -1,6 +1,6 @@
 //! Reads at the mark of a snapshot. Any replica that has the mark answers, without a lease, and without waiting for locks.
 
-use super::{read_blocking, read_index};
+use super::steps::{check_count, read_blocking, read_index};
 use crate::machine::check_key;
 use crate::replica_view::ReplicaView;
 use crate::reply::Reply;
@@ -45,7 +45,7 @@ pub async fn get_many(shared: Arc<Shared>, frame: Frame, mut reply: Reply) {
         Ok(head) => head,
         Err(error) => return reply.failed(&Failure::malformed(&error)),
     };
-    if let Err(failure) = super::get_many::check_count(get.keys.len()) {
+    if let Err(failure) = check_count(get.keys.len()) {
         return reply.failed(&failure);
     }
     reply.count = get.keys.len() as u32;

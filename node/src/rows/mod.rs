@@ -14,6 +14,7 @@ pub mod items;
 pub mod locks;
 pub mod marks;
 pub mod memtable;
+mod owned_row;
 pub mod page;
 pub mod past;
 pub mod range_rows;

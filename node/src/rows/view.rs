@@ -8,6 +8,7 @@ use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
 use crate::rows::memtable::Memtable;
+pub use crate::rows::owned_row::{FastGetResult, GetResult, OwnedRow};
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{FlushedRows, ShardSize, StoreError};
 #[cfg(debug_assertions)]
@@ -18,20 +19,6 @@ use shkv_proto::KeyspaceId;
 use shkv_proto::message::NEVER;
 use std::sync::Arc;
 
-/// The result of a get: version and value of the row; `None` if it is missing.
-pub type GetResult = Option<(u64, Bytes)>;
-
-/// An owned copy of a row.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OwnedRow {
-    /// Revision of the write.
-    pub version: u64,
-    /// Expiry time in milliseconds since 1970, or [`NEVER`].
-    pub expires: u64,
-    /// The value.
-    pub value: Bytes,
-}
-
 impl OwnedRow {
     /// Converts a stored row to the row that clients see; see [`ShardState::version_min`].
     #[must_use]
@@ -39,9 +26,6 @@ impl OwnedRow {
         Self { version: self.version.max(version_min), ..self }
     }
 }
-
-/// The result of [`View::get_if_fast`]: version, expiry time, and the value unless it was appended to the caller's buffer.
-pub type FastGetResult = Option<(u64, u64, Option<Bytes>)>;
 
 /// The rows and the replicated state of a shard as of one log entry.
 ///

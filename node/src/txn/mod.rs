@@ -449,13 +449,17 @@ fn precedence(failure: &Failure) -> (u8, u32) {
 }
 
 /// Returns the callback by which the owners report unfinished transactions and reshards. It starts a task for each.
-pub fn recovery(shared: &Arc<Shared>) -> impl Fn(RecoveryTask) + Send + 'static {
+/// `record_history` starts the task that marks the history of a keyspace.
+pub fn recovery(
+    shared: &Arc<Shared>,
+    record_history: fn(Arc<Shared>, ShardId),
+) -> impl Fn(RecoveryTask) + Send + 'static {
     let shared = shared.clone();
     move |unfinished| match unfinished {
         RecoveryTask::ResolveLocks(shard, txn) => drop(tokio::spawn(resolve::resolve(shared.clone(), shard, txn))),
         RecoveryTask::SendDecision(txn, participants) => drop(tokio::spawn(recover(shared.clone(), txn, participants))),
         RecoveryTask::ResumeReshard(shard) => target::start(&shared, shard),
-        RecoveryTask::RecordHistory(shard) => drop(tokio::spawn(crate::snapshots::record(shared.clone(), shard))),
+        RecoveryTask::RecordHistory(shard) => record_history(shared.clone(), shard),
     }
 }
 

@@ -38,6 +38,7 @@ pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
 use page_checksums::CHECKSUM_MISMATCH;
+use page_checksums::PAGE_BYTES;
 pub use page_checksums::PageChecksums;
 use redb::{
     Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata,
@@ -77,8 +78,6 @@ const PAGES_BYTES_MAX: usize = 32 << 20;
 /// configured: with its header of 16 bytes, a page of 4 KiB takes 5 KiB from the allocator, and up to half of the pages are in memory twice
 /// while they are written.
 const REDB_SHARE_OF_CACHE: (usize, usize) = (8, 15);
-/// Minimum size of a redb page, in bytes.
-const PAGE_BYTES: usize = 4 << 10;
 /// redb writes its allocator state with each durable transaction: two bits per page, which is one byte per this many bytes of the file.
 const FILE_BYTES_PER_ALLOCATOR_BYTE: u64 = 4 * PAGE_BYTES as u64;
 /// The page checksums take one byte per this many bytes of the file.

@@ -11,7 +11,6 @@
 //! commit that no longer uses it is durable, so only unused pages can then differ from their checksums. The exception is the first page,
 //! which redb updates in place. That page has no checksum here, because redb always verifies it.
 
-use super::PAGE_BYTES;
 use crate::disk::{Disk, DiskFile};
 use crc32fast::Hasher;
 use parking_lot::Mutex;
@@ -19,6 +18,9 @@ use smallvec::SmallVec;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+
+/// Minimum size of a redb page, in bytes.
+pub(super) const PAGE_BYTES: usize = 4 << 10;
 
 /// Part of the error message for a page that does not match its checksum.
 pub const CHECKSUM_MISMATCH: &str = "does not match its check";

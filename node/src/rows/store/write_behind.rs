@@ -11,8 +11,8 @@
 use crate::disk::redb_space::RedbSpace;
 use crate::disk::{DiskFile, UNSYNCED_BYTES_MAX};
 use crate::log::is_no_space;
-use crate::rows::store::page_checksums::{CHECKSUM_MISMATCH, Comparison, PageChecksums};
-use crate::rows::store::{PAGE_BYTES, read_latency};
+use crate::rows::store::page_checksums::{CHECKSUM_MISMATCH, Comparison, PAGE_BYTES, PageChecksums};
+use crate::rows::store::read_latency;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;

@@ -1,0 +1,50 @@
+//! Steps that reads of current rows and reads at a snapshot have in common.
+
+use crate::owner::Message;
+use crate::replica_view::{ReplicaView, read_failed};
+use crate::rows::store::StoreError;
+use crate::shared::Shared;
+#[cfg(debug_assertions)]
+use crate::testing::faults;
+use shkv_proto::message::{Failure, RefusalCode};
+use tokio::sync::oneshot;
+
+/// Maximum number of keys in a request: writes to the shard wait while they are looked up.
+const KEYS_MAX: usize = 1_000;
+
+/// Runs a read on a thread that may block on the disk.
+///
+/// # Errors
+/// [`Failure::Busy`] if the disk cannot be read; [`Failure::Unknown`] if the node stops first.
+pub async fn read_blocking<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, Failure> {
+    let read = shkv_net::platform::blocking(read).await;
+    #[cfg(debug_assertions)]
+    faults::delay_read().await;
+    match read {
+        Ok(read) => read.map_err(|error| read_failed(&error)),
+        Err(error) => Err(Failure::unknown(error.to_string())),
+    }
+}
+
+/// Waits until the replica has confirmed that it leads, and has applied every write that was acknowledged before this call
+/// (ReadIndex in the Raft thesis, section 6.4).
+///
+/// # Errors
+/// [`Failure::NotLeader`] and other reasons why the replica cannot serve the read; [`Failure::Busy`] when the node stops.
+pub async fn read_index(shared: &Shared, replica_view: &ReplicaView) -> Result<(), Failure> {
+    let (sender, receiver) = oneshot::channel();
+    shared
+        .send(shared.owner_of(replica_view.shard), Message::Read(replica_view.shard, replica_view.replica, sender))
+        .await;
+    receiver.await.unwrap_or_else(|_| Err(Failure::Busy { retry_after_ms: 50, text: "the node is stopping".into() }))
+}
+
+/// Checks the number of keys in a request.
+pub(super) fn check_count(keys: usize) -> Result<(), Failure> {
+    if (1..=KEYS_MAX).contains(&keys) {
+        return Ok(());
+    }
+    Err(Failure::refusal(RefusalCode::BatchLimits, format!("{keys} keys; 1 to {KEYS_MAX} can be read in one request")))
+}
