@@ -64,7 +64,12 @@ async fn id_reads_the_same_rows_everywhere(cluster: &Cluster, client: &Client) -
     wait_until("the snapshot has expired", async || is_lost(brief.count(..).await)).await;
     let before_reshard = other.snapshot().await?;
     client.reshard("other").shards(1).await?;
-    wait_until("the snapshot is lost", async || is_lost(before_reshard.count(..).await)).await;
+    // A client with the old shard map still reads the snapshot from the old shards, until they are removed.
+    wait_until("the snapshot is lost", async || {
+        let opened = cluster.client().await.open_snapshot(&before_reshard.id()).await.expect("a valid id");
+        is_lost(opened.count(..).await)
+    })
+    .await;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use super::{ROW_FIXED_BYTES, SharedSnapshot, StoreError};
 use crate::optimisation::Optimisation;
 use crate::rows::change_log::ChangeReader;
-use crate::rows::owned_row::{FastGetResult, GetResult, OwnedRow};
+use crate::rows::owned_row::{FastGetResult, OwnedRow};
 use crate::rows::store::expiries::{self, ExpiringRow};
 use crate::rows::store::history_table::{HistoryTable, OldRows};
 use crate::rows::store::read_latency::ReadLatency;
@@ -88,7 +88,7 @@ impl FlushedRows {
 
     /// Returns the version and the value of [`FlushedRows::row`].
     #[cfg(test)]
-    pub fn get(&self, key: &[u8], now: u64) -> Result<GetResult, StoreError> {
+    pub fn get(&self, key: &[u8], now: u64) -> Result<crate::rows::owned_row::GetResult, StoreError> {
         Ok(self.row(key, now)?.map(|row| (row.version, row.value)))
     }
 
@@ -155,7 +155,7 @@ impl FlushedRows {
 
     /// Returns the row of a key from redb, bypassing the row cache. Expired rows are returned, too.
     #[cfg(test)]
-    pub fn get_uncached(&self, key: &[u8]) -> Result<GetResult, StoreError> {
+    pub fn get_uncached(&self, key: &[u8]) -> Result<crate::rows::owned_row::GetResult, StoreError> {
         let Some(flushed) = &self.flushed else { return Ok(None) };
         let Some(stored) = flushed.rows.get(key).map_err(StoreError::of)? else { return Ok(None) };
         decode_row(stored.value()).map(|row| Some((row.version, Bytes::copy_from_slice(row.value))))
