@@ -318,7 +318,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 64] = [
+    pub const ALL: [Self; 68] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -383,6 +383,10 @@ impl Bug {
         Self::LagInEntries,
         Self::LinksIgnored,
         Self::ReadyWhileCutOff,
+        Self::NoHold,
+        Self::MarkAfterHold,
+        Self::MarkBeforeFinish,
+        Self::TombstoneDropped,
     ];
 }
 
