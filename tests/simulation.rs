@@ -370,6 +370,11 @@ fn reshard_delays_writes_only_briefly() {
 }
 
 #[test]
+fn repeated_http_write_applies_once_under_faults() {
+    assert_directed_valid(directed::IDEMPOTENCY_KEYS, 2);
+}
+
+#[test]
 fn reshard_to_pinned_nodes_ends_promptly() {
     assert_directed_valid(directed::PINNED_RESHARD, 2);
 }

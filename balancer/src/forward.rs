@@ -11,6 +11,7 @@ use shkv_net::call::{self, AttemptError, RetryKind, Span};
 use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::idempotency::is_hidden;
 use shkv_proto::kind::{Class, Deduplication};
 use shkv_proto::message::{Batch, Change, Consistency, Failure, Get, KeyPrefix, RefusalCode, Write, WriteId};
 use shkv_proto::route::Routes;
@@ -91,7 +92,8 @@ impl Request {
         };
         // The attempt gets the epoch of `routes`, with which it would pass the shard's fence.
         routes.check_name(shard.keyspace, self.resolved_at)?;
-        if self.frame.header.kind.is_write() && !self.is_internal && shard.id == ShardId::SYSTEM {
+        // Front ends store the idempotency keys of admin commands there.
+        if self.frame.header.kind.is_write() && !self.is_internal && shard.id == ShardId::SYSTEM && !is_hidden(key) {
             let text = "the system keyspace is written by balancers only";
             return Err(Failure::refusal(RefusalCode::NotAllowed, text));
         }

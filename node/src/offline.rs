@@ -9,7 +9,7 @@ use crate::log::recover::Recovered;
 use crate::log::{EntryId, Log};
 use crate::machine::{self, EntryBuilder, EntryOrigin, WriteKind};
 use crate::replica_view::ReplicaView;
-use crate::reshard::source::read_source_page;
+use crate::reshard::source::{CopyPurpose, read_source_page};
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{ReplicaMeta, Store};
 use crate::rows::view::View;
@@ -256,7 +256,8 @@ impl OfflineCluster {
             let mut progress = CopyProgress::default();
             while progress.copied_before.is_some() {
                 let request = FetchRows { part: replica_view.part.clone(), progress, close: false, include_rows: true };
-                let page = read_source_page(source, &request).map_err(|error| error.to_string())?;
+                let page =
+                    read_source_page(source, &request, CopyPurpose::Backup).map_err(|error| error.to_string())?;
                 let (done, values) = page.map_err(|failure| failure.to_string())?;
                 progress = done.progress.clone();
                 on_page(done, values)?;

@@ -392,7 +392,7 @@ impl Shared {
             load.threads_us.push(owner_status.cpu_us);
             load.expired_ms = load.expired_ms.max(owner_status.expired_ms);
             load.shards.extend(owner_status.replicas.iter().map(|replica| {
-                let on_disk = self.sizes.of(replica.shard);
+                let on_disk = self.sizes.visible(replica.shard);
                 let ShardSize { rows, bytes } = self
                     .replica_view(replica.shard)
                     .map_or(on_disk, |replica_view| replica_view.view.read().size(on_disk));

@@ -8,6 +8,7 @@ pub mod append_entries;
 pub mod changes_page;
 pub mod codec;
 pub mod frame;
+pub mod idempotency;
 pub mod ids;
 pub mod keys;
 pub mod kind;

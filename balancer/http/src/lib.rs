@@ -10,17 +10,20 @@ pub mod nullable;
 pub mod range_token;
 mod serve;
 
+use api::idempotency::{self, RunningKeys};
+use axum::extract::Request;
 pub use compat::causal::members::CausalMember;
 use compat::database::catalog_reads::CatalogReads;
 use compat::load_balancer::pool::Pool;
 use serve::cross_origin::OriginGuard;
 pub use serve::cross_origin::{Cors, WebAccess};
+use serve::extract::IDEMPOTENCY_KEY;
 use serve::listen::Endpoint;
 use serve::middleware::ConnectionLimit;
 pub use serve::middleware::HttpService;
 use serve::node_listeners::{self, NodeListeners};
 pub(crate) use serve::response_budget::ResponseBudget;
-use serve::route::Route;
+use serve::route::{ResponseFuture, Route};
 use serve::table::TABLE;
 use shkv_client::store::Store;
 use shkv_net::platform::net::TcpListener;
@@ -133,6 +136,8 @@ pub struct Parts {
     pub(crate) pool: Arc<Pool>,
     /// The HTTP listeners of nodes that are open in this process.
     pub(crate) node_listeners: Arc<NodeListeners>,
+    /// The idempotency keys of the requests that are being handled.
+    pub(crate) running_keys: Arc<RunningKeys>,
     /// Free memory for request bodies, in KiB.
     pub(crate) body_permits: Arc<Semaphore>,
     /// Free memory for parsed request bodies, in KiB.
@@ -199,6 +204,7 @@ impl HttpServer {
             web_access: self.config.web_access,
             pool: Arc::default(),
             node_listeners: Arc::default(),
+            running_keys: Arc::default(),
             body_permits: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
             parsed_body_permits: Arc::new(Semaphore::new(PARSED_KIB_MAX)),
             response_budget: self.response_budget,
@@ -249,6 +255,11 @@ fn router(front: Front, free: Arc<Semaphore>, addr: Option<SocketAddr>) -> HttpS
     let (origin_guard, response_budget) =
         (OriginGuard::new(front.web_access.clone(), addr), front.response_budget.clone());
     let keyring = front.store.process().keyring.clone();
-    let dispatch = Arc::new(move |route: &Route, request| (route.handler)(request, front.clone()));
+    let dispatch = Arc::new(move |route: &Route, request: Request| -> ResponseFuture {
+        if route.accepts_idempotency_key() && request.headers().contains_key(IDEMPOTENCY_KEY) {
+            return Box::pin(idempotency::handle(*route, request, front.clone()));
+        }
+        (route.handler)(request, front.clone())
+    });
     HttpService::new(&TABLE, dispatch, connection_limit, origin_guard, keyring, response_budget)
 }

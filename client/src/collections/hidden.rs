@@ -2,6 +2,7 @@
 
 use super::whole::Root;
 use bytes::Bytes;
+use shkv_proto::idempotency::is_hidden;
 use shkv_proto::keys::PAGE_ROWS;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
 
@@ -47,6 +48,11 @@ pub(crate) fn cursor_past(scan: &Scan, next: Vec<u8>) -> Option<Vec<u8>> {
 pub(crate) fn check_write(key: &[u8], value: &Bytes) -> Result<(), Failure> {
     let problem = if is_page_row(key) {
         "the key is reserved for the pages of Redis collections"
+    } else if is_hidden(key) {
+        return Err(Failure::refusal(
+            RefusalCode::Malformed,
+            "the key is reserved for the records of idempotency keys",
+        ));
     } else if Root::of(value).is_some() {
         "the value is only the root of a large Redis collection"
     } else {

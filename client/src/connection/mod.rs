@@ -34,6 +34,7 @@ use serde::de::DeserializeOwned;
 use shkv_net::call::{self, RetryKind, Span};
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::idempotency::RequestKey;
 use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::message::Failure;
 use shkv_proto::route::Routes;
@@ -75,6 +76,9 @@ pub struct RequestOptions {
     pub hides_pages: bool,
     /// The snapshot that reads use. With one, `consistency` is always [`Consistency::Eventual`].
     pub snapshot: Option<SnapshotRead>,
+    /// Replaces the write id, so that the shard also recognizes a repetition of the call. The call must send a single write. Only for
+    /// front ends.
+    pub request_key: Option<RequestKey>,
 }
 
 impl RequestOptions {
@@ -95,6 +99,7 @@ impl RequestOptions {
             resolved_at: None,
             hides_pages: false,
             snapshot: None,
+            request_key: None,
         }
     }
 
@@ -144,11 +149,13 @@ impl Connection {
             Transport::Network(inner) => &inner.write_ids,
             Transport::InProcess(local) => &local.write_ids,
         };
-        let ticket = request.kind.is_write().then(|| write_ids.begin());
-        let kind = RetryKind::of(request.kind, ticket.is_some());
+        let is_write = request.kind.is_write();
+        let keyed_id = options.request_key.filter(|_| is_write).map(RequestKey::write_id);
+        let ticket = (is_write && keyed_id.is_none()).then(|| write_ids.begin());
+        let kind = RetryKind::of(request.kind, is_write);
         let (span, decode) = (Span::until(options.deadline), &decode);
         let attempt = |next: call::Attempt| {
-            let id = ticket.as_ref().map(|ticket| ticket.id(next.age));
+            let id = ticket.as_ref().map(|ticket| ticket.id(next.age)).or(keyed_id);
             async move {
                 let response = match &self.0 {
                     Transport::Network(inner) => network::attempt(inner, request, options, span, next, id).await?,

@@ -8,8 +8,11 @@ use crate::testing::faults::{Bug, entry_clock, planted};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
+use shkv_proto::idempotency::RequestKey;
 use shkv_proto::limits::VALUE_BYTES_MAX;
-use shkv_proto::message::{Batch, BatchOp, Change, ChangeDone, ChangeOp, Failure, NEVER, Prepare, RefusalCode};
+use shkv_proto::message::{
+    Batch, BatchOp, Change, ChangeDone, ChangeOp, Failure, NEVER, Prepare, RefusalCode, Write, WriteId,
+};
 
 /// Head of a [`WriteKind::Expire`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,19 +28,22 @@ pub struct Expire<'a> {
 #[must_use]
 pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
     let expires = |ops: &[BatchOp<'_>]| ops.iter().any(|op| matches!(op, BatchOp::PutUntil { .. }));
+    // The outcome of a write with an idempotency key expires.
+    let has_key = |id: Option<WriteId>| id.as_ref().and_then(RequestKey::of).is_some();
     match kind {
         WriteKind::Change | WriteKind::Clock | WriteKind::Expire | WriteKind::Advance => true,
         // An invalid head is refused elsewhere.
         WriteKind::Batch | WriteKind::FillRows => {
-            codec::decode_borrowed::<Batch<'_>>(head).is_ok_and(|batch| expires(&batch.ops))
+            codec::decode_borrowed::<Batch<'_>>(head).is_ok_and(|batch| expires(&batch.ops) || has_key(batch.id))
         }
         WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| expires(&prepare.ops)),
-        WriteKind::Decide => codec::decode_borrowed::<super::Decide<'_>>(head).is_ok_and(|it| expires(&it.ops)),
-        WriteKind::Put
-        | WriteKind::Delete
-        | WriteKind::Finish
+        WriteKind::Decide => {
+            codec::decode_borrowed::<super::Decide<'_>>(head).is_ok_and(|it| expires(&it.ops) || has_key(it.id))
+        }
+        WriteKind::Put | WriteKind::Delete => codec::decode_borrowed::<Write<'_>>(head).is_ok_and(|it| has_key(it.id)),
+        WriteKind::RecordFailure => codec::decode::<super::RecordFailure>(head).is_ok_and(|it| has_key(Some(it.id))),
+        WriteKind::Finish
         | WriteKind::ForgetDecision
-        | WriteKind::RecordFailure
         | WriteKind::Rules
         | WriteKind::ReshardBegin
         | WriteKind::ReshardCopy
@@ -163,7 +169,7 @@ impl AppliedWrite<'_> {
         let (id, key) = (change.id.as_ref(), change.key);
         #[cfg(debug_assertions)]
         let id = if planted(Bug::ChangeTwice) { None } else { id };
-        if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Change) {
+        if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Change)? {
             return Ok(earlier);
         }
         if let Some(by) = self.view.state.locks.write_blocker(key) {
@@ -185,7 +191,7 @@ impl AppliedWrite<'_> {
         for op in &change.ops {
             match row.apply(op, &mut tail, now) {
                 Ok(number) => results.push(number),
-                Err(failure) => return Ok(Err(failure.into())),
+                Err(failure) => return Ok(Err(self.record_refusal(id, failure))),
             }
         }
         let RowChange { value, expires, is_changed, read } = row;

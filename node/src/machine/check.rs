@@ -4,6 +4,7 @@ use super::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
 use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::idempotency::{self, RequestKey};
 use shkv_proto::limits::{
     ATOMIC_READS_LEVEL, BATCH_BYTES_MAX, BATCH_OPS_MAX, BATCH_RANGES_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX,
     KEY_BYTES_MAX, LARGE_BATCH_BYTES_MAX, LARGE_BATCH_LEVEL, LARGE_BATCH_OPS_MAX, RANGE_ROWS_MAX, VALUE_BYTES_MAX,
@@ -74,13 +75,13 @@ pub fn check(
             }
             check_value(tail.len())?;
             check_condition(write.condition)?;
-            check_id(write.id.as_ref())?;
+            check_id(write.id.as_ref(), level)?;
             check_key_owner(write.keyspace, write.key)?;
             Ok(WriteScope::OneShard)
         }
         WriteKind::Batch => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
-            check_id(batch.id.as_ref())?;
+            check_id(batch.id.as_ref(), level)?;
             let limits = BatchLimits {
                 ops_max: LARGE_BATCH_OPS_MAX,
                 bytes_max: LARGE_BATCH_BYTES_MAX,
@@ -112,7 +113,7 @@ pub fn check(
         }
         WriteKind::FillRows => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
-            check_id(batch.id.as_ref())?;
+            check_id(batch.id.as_ref(), level)?;
             // A row may exceed the size limit of a batch. Such a row is restored in a batch with one operation.
             let bytes_max = if batch.ops.len() == 1 { VALUE_BYTES_MAX + KEY_BYTES_MAX } else { BATCH_BYTES_MAX };
             check_ops(&batch.ops, head.len(), tail.len(), BatchLimits::with_bytes(bytes_max))?;
@@ -138,7 +139,7 @@ pub fn check(
             let change: Change<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             check_key(change.key)?;
             check_condition(change.condition)?;
-            check_id(change.id.as_ref())?;
+            check_id(change.id.as_ref(), level)?;
             check_changes(&change.ops, tail.len())?;
             check_key_owner(change.keyspace, change.key)?;
             Ok(WriteScope::OneShard)
@@ -358,8 +359,9 @@ fn duplicate_key(ops: &[BatchOp<'_>], counts: impl Fn(&BatchOp<'_>) -> bool) -> 
     duplicates.map(|pair| (pair[0].1, pair[1].1)).min_by_key(|(_, second)| *second)
 }
 
-fn check_id(id: Option<&WriteId>) -> Result<(), Failure> {
+fn check_id(id: Option<&WriteId>, level: u32) -> Result<(), Failure> {
     match id {
+        Some(id) if RequestKey::of(id).is_some() && level >= idempotency::LEVEL => Ok(()),
         Some(id) if id.client == 0 || id.sequence <= id.answered => Err(Failure::refusal(
             RefusalCode::Malformed,
             format!(

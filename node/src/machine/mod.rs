@@ -8,6 +8,7 @@ mod check;
 mod edits;
 mod fence;
 mod marks;
+mod keyed;
 mod ops;
 mod ranges;
 mod reshard;
@@ -26,7 +27,7 @@ pub use write_kind::WriteKind;
 
 use crate::rows::items::{ITEM_FIXED_BYTES, read_items, write_item};
 use crate::rows::locks::PreparedPart;
-use crate::rows::shard_state::{DECISIONS_MAX, Decision, Rules, ShardState};
+use crate::rows::shard_state::{DECISIONS_MAX, Decision, Rules};
 use crate::rows::view::View;
 use crate::rows::write_outcomes::{Outcome, WriteStatus};
 #[cfg(debug_assertions)]
@@ -36,6 +37,7 @@ use ops::ReadContext;
 use serde::{Deserialize, Serialize};
 use shkv_proto::ShardId;
 use shkv_proto::codec;
+use shkv_proto::idempotency::RequestKey;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, ChangeDone, Failure, Finish, FinishDone, KeyPrefix, Prepare, PrepareDone, RefusalCode,
     RestoreDone, RowRead, TxnId, Write, WriteDone, WriteId,
@@ -337,17 +339,21 @@ fn repeat_outcome(outcome: Outcome, request: RetriedKind) -> Result<Done, NotDon
 
 /// Returns the result of a batch that was applied before; `None` if no outcome is recorded for `id`.
 #[must_use]
-pub fn outcome_of(shard_state: &ShardState, id: &WriteId) -> Option<Result<Done, Failure>> {
-    let outcome = shard_state.outcomes.get(id)?;
-    Some(repeat_outcome(outcome.clone(), RetriedKind::Batch).map_err(into_failure))
+pub fn outcome_of(view: &View, id: &WriteId) -> Option<Result<Done, Failure>> {
+    let result = match RequestKey::of(id).map(|key| keyed::earlier_result(view, key, RetriedKind::Batch)) {
+        Some(Ok(result)) => result?,
+        Some(Err(error)) => Err(Failure::unknown(error.to_string()).into()),
+        None => repeat_outcome(view.state.outcomes.get(id)?.clone(), RetriedKind::Batch),
+    };
+    Some(result.map_err(into_failure))
 }
 
 /// Like [`outcome_of`], but returns an error if the batch may have been applied and its outcome evicted.
 #[must_use]
-pub fn outcome_or_evicted(shard_state: &ShardState, id: &WriteId) -> Option<Result<Done, Failure>> {
-    outcome_of(shard_state, id).or_else(|| {
-        shard_state.outcomes.may_have_evicted(id, shard_state.log_time_ms).then(|| Err(into_failure(evicted())))
-    })
+pub fn outcome_or_evicted(view: &View, id: &WriteId) -> Option<Result<Done, Failure>> {
+    let may_be_evicted =
+        || RequestKey::of(id).is_none() && view.state.outcomes.may_have_evicted(id, view.state.log_time_ms);
+    outcome_of(view, id).or_else(|| may_be_evicted().then(|| Err(into_failure(evicted()))))
 }
 
 fn into_failure(not_done: NotDone) -> Failure {
@@ -359,26 +365,39 @@ fn into_failure(not_done: NotDone) -> Failure {
 
 impl AppliedWrite<'_> {
     /// Returns the recorded result of a retried write, or an error if its outcome may have been evicted; `None` for a new write.
-    fn earlier_outcome(&mut self, id: Option<&WriteId>, request: RetriedKind) -> Option<Result<Done, NotDone>> {
+    fn earlier_outcome(
+        &mut self,
+        id: Option<&WriteId>,
+        request: RetriedKind,
+    ) -> Result<Option<Result<Done, NotDone>>, BadEntry> {
+        let Some(id) = id else { return Ok(None) };
+        if let Some(key) = RequestKey::of(id) {
+            return self.earlier_keyed_result(key, request);
+        }
         let shard_state = &mut self.view.state;
-        match shard_state.outcomes.check(id?, shard_state.log_time_ms, shard_state.rules.generation_ms()) {
+        Ok(match shard_state.outcomes.check(id, shard_state.log_time_ms, shard_state.rules.generation_ms()) {
             WriteStatus::New => None,
             WriteStatus::Outcome(outcome) => Some(repeat_outcome(outcome, request)),
             WriteStatus::Evicted => Some(Err(evicted())),
-        }
+        })
     }
 
     /// Records the outcome of a write that has an id.
     fn record(&mut self, id: Option<&WriteId>, outcome: impl FnOnce() -> Outcome) {
-        if let Some(id) = id {
-            self.view.state.outcomes.record(id, outcome());
+        let Some(id) = id else { return };
+        match RequestKey::of(id) {
+            Some(key) => self.record_keyed(key, Ok(outcome())),
+            None => self.view.state.outcomes.record(id, outcome()),
         }
     }
 
-    /// Records that a condition did not hold. Other failures are not recorded, so that a retry runs the write again.
+    /// Records that a condition did not hold, and any refusal of a write with an idempotency key. Other failures are not recorded, so that
+    /// a retry runs the write again.
     fn record_refusal(&mut self, id: Option<&WriteId>, failure: Failure) -> NotDone {
         if let Failure::Condition { operation, version } = failure {
             self.record(id, || Outcome::Condition { operation, version });
+        } else if let (Failure::Refusal { .. }, Some(key)) = (&failure, id.and_then(RequestKey::of)) {
+            self.record_keyed(key, Err(failure.clone()));
         }
         failure.into()
     }
@@ -439,7 +458,7 @@ impl AppliedWrite<'_> {
     fn write(&mut self, kind: WriteKind, head: &[u8], tail: &[u8]) -> Answer {
         let write: Write<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
         let id = write.id.as_ref();
-        if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Write) {
+        if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Write)? {
             return Ok(earlier);
         }
         if let Some(by) = self.view.state.locks.write_blocker(write.key) {
@@ -464,7 +483,7 @@ impl AppliedWrite<'_> {
     fn batch(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let batch: Batch<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
         let id = batch.id.as_ref();
-        if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Batch) {
+        if let Some(earlier) = self.earlier_outcome(id, RetriedKind::Batch)? {
             return Ok(earlier);
         }
         if let Some(by) = self.view.state.locks.blocker(&batch.ops) {
@@ -560,7 +579,7 @@ impl AppliedWrite<'_> {
         if txn.term != self.origin.term || self.view.state.decisions.contains_key(&txn) {
             return Ok(Err(aborted("the coordinator lost its leadership before it decided")));
         }
-        if let Some(earlier) = self.earlier_outcome(id.as_ref(), RetriedKind::Batch) {
+        if let Some(earlier) = self.earlier_outcome(id.as_ref(), RetriedKind::Batch)? {
             return Ok(earlier);
         }
         if let Some(conflict) = self.conflict(&ops, WriteKind::Decide, head, tail) {
@@ -585,7 +604,7 @@ impl AppliedWrite<'_> {
 
     fn record_failure(&mut self, head: &[u8]) -> Answer {
         let RecordFailure { id, operation, version } = codec::decode(head).map_err(BadEntry::from)?;
-        if let Some(earlier) = self.earlier_outcome(Some(&id), RetriedKind::Batch) {
+        if let Some(earlier) = self.earlier_outcome(Some(&id), RetriedKind::Batch)? {
             return Ok(earlier);
         }
         Ok(Err(self.record_refusal(Some(&id), Failure::Condition { operation, version })))
@@ -599,13 +618,15 @@ impl AppliedWrite<'_> {
 
     fn forget_decision(&mut self, head: &[u8]) -> Answer {
         let ForgetDecision { txn, revisions } = codec::decode(head).map_err(BadEntry::from)?;
-        let shard_state = &mut self.view.state;
-        if let Some(Decision { id: Some((client, sequence)), .. }) = shard_state.decisions.remove(&txn) {
-            shard_state.outcomes.update_batch(client, sequence, |done| {
-                done.revisions.extend(revisions);
-                done.revisions.sort_unstable();
-                done.revisions.dedup_by_key(|(shard, _)| *shard);
-            });
+        let add_revisions = |done: &mut BatchDone| {
+            done.revisions.extend(revisions);
+            done.revisions.sort_unstable();
+            done.revisions.dedup_by_key(|(shard, _)| *shard);
+        };
+        match self.view.state.decisions.remove(&txn).and_then(|decision| decision.id) {
+            Some((0, key_hash)) => self.update_keyed_batch(key_hash, add_revisions)?,
+            Some((client, sequence)) => self.view.state.outcomes.update_batch(client, sequence, add_revisions),
+            None => {}
         }
         Ok(Ok(Done::ForgetDecision))
     }

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
+use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, HiddenRow, is_hidden};
 use shkv_proto::map::Part;
 use shkv_proto::message::{CopiedRow, CopyProgress, Failure, FetchRows, FetchRowsDone, NEVER, RefusalCode, Scan};
 use std::pin::pin;
@@ -43,6 +44,29 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The response to a [`FetchRows`]: its head, and its tail with values and write outcomes.
 pub type SourcePage = (FetchRowsDone, Bytes);
 
+/// Why rows are copied, which decides whether the [hidden rows](shkv_proto::idempotency) are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CopyPurpose {
+    /// A target takes over keys, and must recognize repetitions of their writes.
+    Reshard,
+    /// A backup or a recovery stores the rows of clients.
+    Backup,
+}
+
+impl CopyPurpose {
+    /// Returns whether a copy of `part` includes a row. An outcome does not name the keys of its write, so every target gets it.
+    fn includes(self, part: &Part, key: &[u8]) -> bool {
+        #[cfg(debug_assertions)]
+        if planted(Bug::KeyedOutcomesNotCopied) {
+            return part.contains(key) && (self == Self::Reshard || !is_hidden(key));
+        }
+        match self {
+            Self::Reshard => part.contains(key) || HiddenRow::Outcome.has_key(key),
+            Self::Backup => part.contains(key) && !is_hidden(key),
+        }
+    }
+}
+
 /// Handles a [`FetchRows`] from the leader of a reshard target: closes the shard if the target requests it, and returns the next page.
 ///
 /// # Errors
@@ -54,6 +78,7 @@ pub async fn fetch(
     shared: &Arc<Shared>,
     shard: ShardId,
     mut request: FetchRows,
+    purpose: CopyPurpose,
     deadline: Instant,
 ) -> Result<SourcePage, Failure> {
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
@@ -73,7 +98,7 @@ pub async fn fetch(
     }
     request.include_rows = request.close
         || (request.include_rows && shared.reshard_targets.outgoing.may_copy(&shared.reshard_targets, Instant::now()));
-    read_blocking(move || read_source_page(&replica_view, &request)).await?
+    read_blocking(move || read_source_page(&replica_view, &request, purpose)).await?
 }
 
 /// Closes the shard: waits until it has no unfinished transactions, then proposes the entry after which it accepts no more writes.
@@ -175,6 +200,7 @@ impl PageBuilder {
 pub fn read_source_page(
     replica_view: &ReplicaView,
     request: &FetchRows,
+    purpose: CopyPurpose,
 ) -> Result<Result<SourcePage, Failure>, StoreError> {
     let limits = match platform::is_simulated() {
         true if request.close => SIMULATED_LAST_PAGE,
@@ -189,7 +215,10 @@ pub fn read_source_page(
         }
         let changed = match &progress.copied_before {
             Some(before) if before.is_empty() => Some(ChangePage { upto: view.revision, ..ChangePage::default() }),
-            before => view.history.read(progress.upto, &[], before.as_deref(), limits.bytes),
+            before => {
+                let is_copied = |key: &[u8]| before.as_deref().is_none_or(|before| key < before);
+                view.history.read_matching(progress.upto, limits.bytes, is_copied)
+            }
         };
         let done = FetchRowsDone {
             progress: CopyProgress::default(),
@@ -218,7 +247,7 @@ pub fn read_source_page(
         if planted(Bug::ChangesNotInherited) {
             continue;
         }
-        if request.part.contains(&change.key) {
+        if purpose.includes(&request.part, &change.key) {
             rows.add(&change.key, change.version, expires, value);
         }
     }
@@ -230,8 +259,14 @@ pub fn read_source_page(
         match progress.copied_before.take() {
             Some(before) if !request.include_rows => progress.copied_before = Some(before),
             Some(before) => {
-                progress.copied_before =
-                    copy_rows(replica_view, &request.part, before, limits, &mut rows, &mut done.rows_scanned)?;
+                progress.copied_before = copy_rows(
+                    replica_view,
+                    (&request.part, purpose),
+                    &before,
+                    limits,
+                    &mut rows,
+                    &mut done.rows_scanned,
+                )?;
             }
             None if is_closed => {
                 let (count, is_all) = copy_outcomes(
@@ -261,26 +296,42 @@ pub fn read_source_page(
 /// `rows_scanned` to the number of rows that this call has passed, including rows of other parts.
 fn copy_rows(
     replica_view: &ReplicaView,
-    part: &Part,
-    before: Vec<u8>,
+    (part, purpose): (&Part, CopyPurpose),
+    before: &[u8],
     limits: PageLimits,
     rows: &mut PageBuilder,
     rows_scanned: &mut u64,
 ) -> Result<Option<Vec<u8>>, StoreError> {
-    let (start, end) = match part {
-        Part::Range { start, end } => (before.max(start.clone()), end.clone()),
-        Part::Hash { .. } => (before, None),
-    };
+    let with_hidden = purpose == CopyPurpose::Reshard && replica_view.view.read().may_have_hidden_rows();
+    let mut ranges = ranges_to_scan(part, before, with_hidden).into_iter();
+    let Some((start, end)) = ranges.next() else { return Ok(None) };
     let page = read_page_blocking(replica_view, &Scan::range(replica_view.keyspace(), start, end), limits)?;
     *rows_scanned = page.rows.len() as u64;
-    for (at, (key, version, value)) in page.iter().enumerate().filter(|(_, (key, ..))| part.contains(key)) {
+    for (at, (key, version, value)) in page.iter().enumerate().filter(|(_, (key, ..))| purpose.includes(part, key)) {
         if rows.bytes.len() >= 2 * limits.bytes {
             *rows_scanned = at as u64; // the next page counts the remaining rows
             return Ok(Some(key.to_vec())); // the page is too large: rows were replaced by larger ones after the scan
         }
         rows.add_found(replica_view, key, (version, Some(value)))?;
     }
-    Ok(page.next)
+    Ok(page.next.or_else(|| ranges.next().map(|(start, _)| start)))
+}
+
+/// Returns the start and the end of the ranges that remain to be scanned from the key `before` on, in ascending order. Hidden rows need a
+/// scan of their own.
+fn ranges_to_scan(part: &Part, before: &[u8], with_hidden: bool) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+    let (start, end) = match part {
+        Part::Range { start, end } => (&start[..], end.as_deref()),
+        Part::Hash { .. } => (&[][..], None),
+    };
+    let mut ranges = vec![(start, end)];
+    if with_hidden {
+        let lower_end = end.map_or(HIDDEN_START, |end| end.min(HIDDEN_START));
+        ranges = vec![(start, Some(lower_end)), (HIDDEN_START, Some(HIDDEN_END)), (start.max(HIDDEN_END), end)];
+    }
+    let remaining = ranges.into_iter().map(|(start, end)| (start.max(before), end));
+    let remaining = remaining.filter(|(start, end)| end.is_none_or(|end| *start < end));
+    remaining.map(|(start, end)| (start.to_vec(), end.map(<[u8]>::to_vec))).collect()
 }
 
 /// Appends the lowest version of the shard's rows, if they were renumbered. The target may have copied rows before that happened.
@@ -333,13 +384,25 @@ mod tests {
     use shkv_proto::{KeyspaceId, ReplicaId};
 
     #[test]
+    fn hidden_rows_are_scanned_in_key_order() {
+        let range = |start: &[u8], end: Option<&[u8]>| (start.to_vec(), end.map(<[u8]>::to_vec));
+        let hidden = range(HIDDEN_START, Some(HIDDEN_END));
+        let low = Part::Range { start: b"a".to_vec(), end: Some(b"m".to_vec()) };
+        assert_eq!(ranges_to_scan(&low, b"c", true), [range(b"c", Some(b"m")), hidden.clone()]);
+        assert_eq!(ranges_to_scan(&low, b"", false), [range(b"a", Some(b"m"))]);
+        assert_eq!(ranges_to_scan(&Part::all(), HIDDEN_START, true), [hidden, range(HIDDEN_END, None)]);
+    }
+
+    #[test]
     fn rows_after_an_early_end_of_a_page_are_counted_once() {
         let mut view = View::new(FlushedRows::empty(), ShardState::default(), EntryId::default(), 0);
         (0..10).for_each(|key| view.put(&[key], 1, b"value", || unreachable!("a small value is copied")));
         let replica_view = ReplicaView::new(ShardId(1), ReplicaId(1), KeyspaceId(1), Part::all(), view);
-        let copy = |before, bytes| {
+        let copy = |before: Vec<u8>, bytes| {
             let (mut rows, mut scanned) = (PageBuilder { heads: vec![], bytes: vec![0; bytes] }, 0);
-            let next = copy_rows(&replica_view, &Part::all(), before, PAGE, &mut rows, &mut scanned).unwrap();
+            let next =
+                copy_rows(&replica_view, (&Part::all(), CopyPurpose::Reshard), &before, PAGE, &mut rows, &mut scanned)
+                    .unwrap();
             (next, scanned)
         };
         // The first row fills the page.

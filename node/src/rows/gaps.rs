@@ -3,6 +3,7 @@
 
 use crate::rows::memtable::{Key, KeyRange};
 use parking_lot::RwLock;
+use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START};
 use std::ops::Bound;
 
 /// Maximum number of gaps of a shard; the oldest is evicted first.
@@ -27,6 +28,12 @@ impl Gap {
     #[must_use]
     pub fn between(first: &[u8], last: &[u8]) -> Self {
         Self { from: Key::from_slice(first.min(last)), to: next_key(first.max(last)) }
+    }
+
+    /// Returns the range of the [hidden rows](shkv_proto::idempotency), which scans skip as if it had no rows.
+    #[must_use]
+    pub fn hidden() -> Self {
+        Self { from: Key::from_slice(HIDDEN_START), to: Key::from_slice(HIDDEN_END) }
     }
 
     /// Returns whether a key is in the range.
@@ -68,7 +75,7 @@ impl Gap {
 /// The gaps of a shard that scans have found.
 ///
 /// # Invariants
-/// * No gap contains the key of a live row. To ensure this, [`Gaps::add`] is called while the rows are locked for reading, and
+/// * No gap contains the key of a live row, except of a hidden one. To ensure this, [`Gaps::add`] is called while the rows are locked for reading, and
 ///   [`Gaps::row_written`] is called for every row that is written.
 /// * Gaps are not empty, and do not touch each other.
 /// * There are at most [`GAPS_MAX`].

@@ -8,6 +8,7 @@
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use shkv_proto::ShardId;
+use shkv_proto::idempotency::is_hidden;
 use shkv_proto::message::{ChangeHead, NEVER, TxnId};
 use std::collections::VecDeque;
 
@@ -244,6 +245,12 @@ impl ChangeHistory {
     /// that revision were evicted. Changes of one transaction are never split, so the page may exceed `bytes_max`.
     #[must_use]
     pub fn read(&self, after: u64, start: &[u8], end: Option<&[u8]>, bytes_max: usize) -> Option<ChangePage> {
+        self.read_matching(after, bytes_max, |key| key >= start && end.is_none_or(|end| key < end) && !is_hidden(key))
+    }
+
+    /// Like [`ChangeHistory::read`], for the keys for which `is_wanted` holds. They may be those of hidden rows.
+    #[must_use]
+    pub fn read_matching(&self, after: u64, bytes_max: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<ChangePage> {
         if after < self.first {
             return None;
         }
@@ -269,7 +276,7 @@ impl ChangeHistory {
                 }
                 (last_txn, scanned, read.upto) = (txn, scanned + 1, head.revision);
                 let (key, value) = bytes.split_at(head.key_bytes as usize);
-                if key < start || end.is_some_and(|end| key >= end) {
+                if !is_wanted(key) {
                     continue;
                 }
                 returned += bytes.len() + size_of::<HistoryEntryHead>();

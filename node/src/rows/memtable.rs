@@ -10,6 +10,7 @@ use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use hashbrown::HashTable;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use shkv_proto::idempotency::is_hidden;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -60,7 +61,7 @@ pub struct Memtable {
     index: HashTable<IndexEntry>,
     order: RwLock<Order>,
     expiries: BTreeSet<(u64, RowOffset)>,
-    /// Number of rows that are not tombstones.
+    /// Number of rows that are neither tombstones nor hidden.
     live: usize,
     /// Overwritten versions that a mark may show, by the offset of their key's row and their version.
     replaced: BTreeMap<(RowOffset, u64), RowOffset>,
@@ -108,7 +109,7 @@ impl Memtable {
         self.index.len()
     }
 
-    /// Returns the number of rows that are not tombstones.
+    /// Returns the number of rows that are neither tombstones nor hidden.
     #[must_use]
     pub fn live(&self) -> usize {
         self.live
@@ -206,9 +207,10 @@ impl Memtable {
 
     fn set(&mut self, key: &[u8], live: Option<(u64, &[u8])>, share: impl FnOnce() -> Bytes) -> RowOffset {
         let hash = hash_of(key);
-        self.live += usize::from(live.is_some());
+        let is_counted = !is_hidden(key);
+        self.live += usize::from(is_counted && live.is_some());
         if let Some(at) = self.find(hash, key) {
-            self.live -= usize::from(matches!(self.rows.row(at).slot, Slot::Live { .. }));
+            self.live -= usize::from(is_counted && matches!(self.rows.row(at).slot, Slot::Live { .. }));
             if !self.expiries.is_empty() {
                 self.expiries.remove(&(self.rows.expires(at), at));
             }

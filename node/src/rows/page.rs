@@ -6,6 +6,7 @@ use crate::rows::memtable::{KeyRange, Memtable, Sorted, SortedRange};
 use crate::rows::store::{BaseRow, FlushedRange, FlushedRows, StoreError};
 use crate::rows::view::View;
 use bytes::Bytes;
+use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START};
 use shkv_proto::keys;
 use shkv_proto::limits::MERGED_ROWS_MAX;
 use shkv_proto::merge::rows_per_shard;
@@ -128,7 +129,7 @@ pub fn read_in_place(views: &[&View], scan: &Scan, limits: PageLimits) -> Result
     let mut shards = Vec::with_capacity(views.len());
     for (view, tables) in views.iter().zip(&tables) {
         let memory = MemoryRows::of(tables, range, scan.reverse, prefetch_count);
-        let gaps = view.gaps.list();
+        let gaps = gaps_for(view, scan);
         let now = view.state.clock_ms;
         let version_min = view.state.version_min;
         let new_gaps = Some(&view.gaps);
@@ -161,7 +162,7 @@ impl PageReader {
         let mut memory = Arena::default();
         let (mut rows, mut deleted, mut bytes) = (0, 0, 0);
         let (mut truncated, mut first_expiry) = (false, NEVER);
-        let gaps = view.gaps.list();
+        let gaps = gaps_for(view, scan);
         if let Some(range) = range_of(scan) {
             let empty = Memtable::default();
             let tables = (view.active.sorted(), view.sealed.as_deref().unwrap_or(&empty).sorted());
@@ -213,6 +214,19 @@ impl PageReader {
         let mut shards = [ShardRows::new(memory, self.truncated, source, scan.reverse)?];
         read(&mut shards, page, self.locked.as_deref(), scan, limits)
     }
+}
+
+/// Returns the key ranges that a scan skips. They include the hidden rows, unless the scan's range has only such rows.
+fn gaps_for(view: &View, scan: &Scan) -> Vec<Gap> {
+    let end = scan.end.as_deref();
+    if *scan.start >= *HIDDEN_START && end.is_some_and(|end| end <= HIDDEN_END) {
+        return vec![]; // a recorded gap may span hidden rows
+    }
+    let mut gaps = view.gaps.list();
+    if view.may_have_hidden_rows() && end.is_none_or(|end| end > HIDDEN_START) {
+        gaps.push(Gap::hidden());
+    }
+    gaps
 }
 
 /// Returns the first locked key of the scanned range, in scan direction.

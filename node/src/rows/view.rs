@@ -199,6 +199,12 @@ impl View {
         Ok(found)
     }
 
+    /// Returns whether the shard may have [hidden rows](shkv_proto::idempotency). They expire, so they need the shard clock.
+    #[must_use]
+    pub fn may_have_hidden_rows(&self) -> bool {
+        self.state.clock_ms > 0
+    }
+
     /// Returns the lowest revision from which a watch can continue. A watch from before the rows were renumbered has their old versions,
     /// and its client may have read other rows under the same keyspace name since.
     #[must_use]

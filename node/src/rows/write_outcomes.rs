@@ -46,6 +46,25 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Returns the values that the write has read.
+    pub fn values(&self) -> &[u8] {
+        match self {
+            Self::Write(_) | Self::Condition { .. } | Self::Large => &[],
+            Self::Batch(_, values) | Self::Change(_, values) => values,
+        }
+    }
+
+    /// Returns the stored form, which [`Outcome::values`] must follow.
+    pub fn encode(&self) -> EncodedOutcome {
+        match self {
+            Self::Write(done) => EncodedOutcome::Write(*done),
+            Self::Condition { operation, version } => EncodedOutcome::Condition(*operation, *version),
+            Self::Batch(done, values) => EncodedOutcome::Batch((**done).clone(), values.len() as u32),
+            Self::Large => EncodedOutcome::Large,
+            Self::Change(done, values) => EncodedOutcome::Change((**done).clone(), values.len() as u32),
+        }
+    }
+
     fn weight(&self) -> usize {
         match self {
             Self::Write(_) | Self::Condition { .. } | Self::Large => 1,
@@ -288,20 +307,8 @@ impl WriteOutcomes {
             for (client, entry) in generation {
                 let mut values = BytesMut::new();
                 let outcomes = entry.outcomes.iter().map(|(sequence, outcome)| {
-                    let encoded = match outcome {
-                        Outcome::Write(done) => EncodedOutcome::Write(*done),
-                        Outcome::Condition { operation, version } => EncodedOutcome::Condition(*operation, *version),
-                        Outcome::Batch(done, bytes) => {
-                            values.put_slice(bytes);
-                            EncodedOutcome::Batch((**done).clone(), bytes.len() as u32)
-                        }
-                        Outcome::Large => EncodedOutcome::Large,
-                        Outcome::Change(done, bytes) => {
-                            values.put_slice(bytes);
-                            EncodedOutcome::Change((**done).clone(), bytes.len() as u32)
-                        }
-                    };
-                    (*sequence, encoded)
+                    values.put_slice(outcome.values());
+                    (*sequence, outcome.encode())
                 });
                 let outcomes = outcomes.collect();
                 put(&OutcomeRecord::Client { client: *client, is_young, floor: entry.floor, outcomes }, &values);
@@ -318,21 +325,7 @@ impl WriteOutcomes {
             OutcomeRecord::Client { client, is_young, floor, outcomes } => {
                 let mut entry = ClientOutcomes { floor, outcomes: VecDeque::with_capacity(outcomes.len()), weight: 0 };
                 for (sequence, encoded) in outcomes {
-                    let outcome = match encoded {
-                        EncodedOutcome::Write(done) => Outcome::Write(done),
-                        EncodedOutcome::Condition(operation, version) => Outcome::Condition { operation, version },
-                        EncodedOutcome::Batch(done, bytes) => {
-                            let (value, rest) = values.split_at_checked(bytes as usize)?;
-                            values = rest;
-                            Outcome::Batch(Box::new(done), Bytes::copy_from_slice(value))
-                        }
-                        EncodedOutcome::Large => Outcome::Large,
-                        EncodedOutcome::Change(done, bytes) => {
-                            let (value, rest) = values.split_at_checked(bytes as usize)?;
-                            values = rest;
-                            Outcome::Change(Box::new(done), Bytes::copy_from_slice(value))
-                        }
-                    };
+                    let outcome = encoded.decode(&mut values)?;
                     entry.weight += outcome.weight();
                     entry.outcomes.push_back((sequence, outcome));
                 }
@@ -386,4 +379,18 @@ pub enum EncodedOutcome {
     Large,
     /// See [`Outcome::Change`]. The number is the length of its values.
     Change(ChangeDone, u32),
+}
+
+impl EncodedOutcome {
+    /// Returns the outcome, with its values from the front of `values`. `None` if they are too short.
+    pub fn decode(self, values: &mut &[u8]) -> Option<Outcome> {
+        let mut take = |bytes: u32| values.split_off(..bytes as usize).map(Bytes::copy_from_slice);
+        Some(match self {
+            Self::Write(done) => Outcome::Write(done),
+            Self::Condition(operation, version) => Outcome::Condition { operation, version },
+            Self::Batch(done, bytes) => Outcome::Batch(Box::new(done), take(bytes)?),
+            Self::Large => Outcome::Large,
+            Self::Change(done, bytes) => Outcome::Change(Box::new(done), take(bytes)?),
+        })
+    }
 }

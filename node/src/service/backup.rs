@@ -46,7 +46,7 @@ pub async fn copy(
     replica_view.check_serves(keyspace, shared.epoch())?;
     replica_view.check_stale_reads()?;
     let request = FetchRows { part: replica_view.part.clone(), progress, close: false, include_rows: true };
-    let (done, values) = source::fetch(shared, shard, request, deadline).await?;
+    let (done, values) = source::fetch(shared, shard, request, source::CopyPurpose::Backup, deadline).await?;
     shared.request_stats.backed_up.0.fetch_add(done.rows.len() as u64, Ordering::Relaxed);
     Ok((done, values))
 }

@@ -434,7 +434,9 @@ impl Connection {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 tokio::spawn(async move {
-                    match source::fetch(&shared, context.shard, request, context.deadline).await {
+                    match source::fetch(&shared, context.shard, request, source::CopyPurpose::Reshard, context.deadline)
+                        .await
+                    {
                         Ok((done, tail)) => reply.rows(&done, tail),
                         Err(failure) => reply.failed(&failure),
                     }

@@ -262,6 +262,8 @@ pub enum Bug {
     RemovalsNotInherited,
     /// A reshard target does not get write outcomes.
     OutcomesNotInherited,
+    /// A reshard target gets the outcomes of idempotency keys only if its part contains the keys of their rows.
+    KeyedOutcomesNotCopied,
     /// A reshard target starts at revision 1 instead of its sources' revision.
     VersionsRestarted,
     /// A reshard source reports that it is closed, but still accepts writes.
@@ -318,7 +320,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 68] = [
+    pub const ALL: [Self; 69] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -361,6 +363,7 @@ impl Bug {
         Self::ChangesNotInherited,
         Self::RemovalsNotInherited,
         Self::OutcomesNotInherited,
+        Self::KeyedOutcomesNotCopied,
         Self::VersionsRestarted,
         Self::CloseSkipped,
         Self::OpenTooEarly,

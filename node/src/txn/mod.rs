@@ -188,7 +188,7 @@ async fn local_outcome(replica_view: &ReplicaView, batch: &Batch<'_>, deadline: 
         released.as_mut().enable(); // before the view is read, so that no release is missed
         let (outcome, is_unfinished) = {
             let view = replica_view.view.read();
-            let outcome = machine::outcome_of(&view.state, id)?;
+            let outcome = machine::outcome_of(&view, id)?;
             let sent_as = Some((id.client, id.sequence));
             (outcome, view.state.decisions.values().any(|decision| decision.id == sent_as))
         };

@@ -60,7 +60,7 @@ pub fn recall(shared: &Shared, shard: ShardId, id: &WriteId) -> Result<(FindOutc
     if replica_view.term().is_none() {
         return Err(Failure::NotLeader { hint: replica_view.leader().filter(|node| *node != shared.peers.me()) });
     }
-    let recorded = machine::outcome_or_evicted(&replica_view.view.read().state, id);
+    let recorded = machine::outcome_or_evicted(&replica_view.view.read(), id);
     // Checked again: reshard targets that took over before the lookup may have a newer record.
     replica_view.check_serves(replica_view.keyspace(), epoch)?;
     let (outcome, values) = match recorded {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// write again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WriteId {
-    /// Id of the client, a random number other than 0.
+    /// Id of the client, a random number other than 0. With 0, the id is a [`RequestKey`](crate::idempotency::RequestKey).
     pub client: u64,
     /// Sequence number of the write within the client, from 1.
     pub sequence: u64,

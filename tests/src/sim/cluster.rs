@@ -87,6 +87,8 @@ pub struct SimCluster {
     pub tuning: Tuning,
     /// Number of shards with which the default keyspace is created.
     pub shards: u32,
+    /// The port on which balancers serve HTTP, if they do.
+    pub http_port: Option<u16>,
     initial_nodes: usize,
     /// Pending provisioning requests, with the simulated millisecond at which each is carried out.
     requests: Vec<(u64, ProvisionRequest)>,
@@ -124,6 +126,7 @@ impl SimCluster {
             replace_after: REPLACE_AFTER,
             tuning,
             shards,
+            http_port: None,
             initial_nodes: nodes.into(),
             requests: vec![],
         };
@@ -334,6 +337,7 @@ impl SimCluster {
                 None => Arc::new(NoProvisioner),
             },
             redis: redis_workload::are_in(sim.seed).then(|| format!("{}:{}", sim.hosts[host].ip, redis_workload::PORT)),
+            http: self.http_port.map(|port| format!("{}:{port}", sim.hosts[host].ip)),
             ..BalancerConfig::new(Self::addr(sim, host))
         };
         let running = self.running_balancers[at].clone();

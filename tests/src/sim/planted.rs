@@ -199,6 +199,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::EarlierAnswers => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
         Bug::EarlierRemoved => aimed(directed::LATE_TARGETS, &[RESHARD_STUCK]).long(),
         Bug::OutcomesNotInherited => scenario(retry_after_reshard, &["1 was added to 1 once"]),
+        Bug::KeyedOutcomesNotCopied => aimed(directed::IDEMPOTENCY_KEYS, &["another response"]).long(),
 
         // Snapshots of keyspaces.
         Bug::NoHold | Bug::MarkAfterHold | Bug::MarkBeforeFinish => {

@@ -29,30 +29,32 @@ use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure};
 use shkv_proto::{KeyspaceId, ShardId};
 use tokio::time::Instant;
 
+/// The path of a row.
+pub(super) const PATH: &str = "/v1/kv/{keyspace}/{*key}";
 const READ_HEADERS: &[&str] = &[IF_MATCH, IF_NONE_MATCH, CONSISTENCY, TOKEN, DEADLINE];
 const WRITE_HEADERS: &[&str] = &[IF_MATCH, IF_NONE_MATCH, TOKEN, DEADLINE];
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(Native, GET, "/v1/kv/{keyspace}/{*key}", Rows, read)
+    route!(Native, GET, PATH, Rows, read)
         .doc("Returns the value of a row, with the row's version as the ETag", &[200, 304, 400, 404, 410, 412, 503])
         .query(&["expiry", "snapshot"])
         .headers(READ_HEADERS)
         .response(RAW),
-    route!(Native, HEAD, "/v1/kv/{keyspace}/{*key}", Rows, read)
+    route!(Native, HEAD, PATH, Rows, read)
         .doc("Returns the version of a row and the length of its value", &[200, 304, 400, 404, 410, 412, 503])
         .query(&["expiry", "snapshot"])
         .headers(READ_HEADERS)
         .response(""),
-    route!(Native, PUT, "/v1/kv/{keyspace}/{*key}", Rows, write)
+    route!(Native, PUT, PATH, Rows, write)
         .doc("Writes a row", &[200, 201, 400, 404, 408, 412, 413, 503, 507])
         .headers(&[TTL, IF_MATCH, IF_NONE_MATCH, TOKEN, DEADLINE])
         .body(RAW)
         .response(r#"{"version":7}"#),
-    route!(Native, DELETE, "/v1/kv/{keyspace}/{*key}", Rows, remove)
+    route!(Native, DELETE, PATH, Rows, remove)
         .doc("Deletes a row", &[200, 400, 404, 412, 503])
         .headers(WRITE_HEADERS)
         .response(r#"{"removed":true}"#),
-    route!(Native, POST, "/v1/kv/{keyspace}/{*key}", Rows, super::atomic_ops::apply)
+    route!(Native, POST, PATH, Rows, super::atomic_ops::apply)
         .doc("Applies operations to one row atomically, such as incrementing, appending or setting the expiry", &[200, 400, 404, 408, 409, 412, 413, 503, 507])
         .headers(WRITE_HEADERS)
         .body(r#"{"ops":[{"op":"add|set|append|remove|expire|persist|read","by?":1,"value?":"1","value_b64?":"MQ==","ttl?":"60s","at_ms?":1766240000000,"only?":"always|unset|set|later|sooner"}]}"#)

@@ -2,9 +2,11 @@
 
 mod atomic_ops;
 mod by_name;
+mod count;
 mod cursor;
 mod error;
 pub(crate) mod health;
+pub(crate) mod idempotency;
 mod keyspaces;
 pub(crate) mod kv;
 mod nodes;
@@ -23,6 +25,7 @@ pub(crate) const ROUTES: &[&[Route]] = &[
     health::ROUTES,
     kv::ROUTES,
     rows::ROUTES,
+    count::ROUTES,
     keyspaces::ROUTES,
     nodes::ROUTES,
     snapshots::ROUTES,

@@ -1,5 +1,6 @@
 //! `/openapi.json`: the OpenAPI 3.1 document, generated from the route table.
 
+use crate::serve::extract::IDEMPOTENCY_KEY;
 use crate::serve::response::json_bytes;
 use crate::serve::route::{RAW, Route, TEXT, route};
 use crate::serve::table::TABLE;
@@ -33,13 +34,16 @@ fn operation(route: &Route) -> Value {
         .map(|name| parameter(name.trim_start_matches('*'), "path"))
         .chain(route.query.iter().map(|name| parameter(name, "query")))
         .chain(route.headers.iter().map(|name| parameter(name, "header")))
+        .chain(route.accepts_idempotency_key().then(|| parameter(IDEMPOTENCY_KEY, "header")))
         .collect();
     // Every route lists 401 (invalid access token) and 403 (request not allowed). Routes with a body add 415 (unsupported encoding).
     let common_statuses: &[u16] = if route.body.is_empty() { &[401, 403] } else { &[401, 403, 415] };
+    let key_statuses: &[u16] = if route.accepts_idempotency_key() { &[422, 501, 507] } else { &[] };
     let responses: Map<String, Value> = route
         .statuses
         .iter()
         .chain(common_statuses)
+        .chain(key_statuses)
         .map(|status| {
             let reason = StatusCode::from_u16(*status).ok().and_then(|status| status.canonical_reason());
             let mut response = json!({"description": reason.unwrap_or("an answer")});

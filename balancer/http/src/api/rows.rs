@@ -86,10 +86,11 @@ pub(super) fn written_json(row: &WrittenRow) -> Map<String, Value> {
 /// # Errors
 /// A message for the client if the value is not a boolean.
 pub(crate) fn flag(query: &mut Query, name: &str) -> Result<bool, String> {
-    match query.take(name).as_deref() {
-        None | Some(b"false" | b"0") => Ok(false),
-        Some(b"" | b"true" | b"1") => Ok(true),
-        Some(other) => Err(format!("invalid {name}: {:?}; expected true or false", String::from_utf8_lossy(other))),
+    let Some(text) = query.take(name) else { return Ok(false) };
+    match &text.to_ascii_lowercase()[..] {
+        b"false" | b"0" => Ok(false),
+        b"" | b"true" | b"1" => Ok(true),
+        _ => Err(format!("invalid {name}: {:?}; expected true or false", String::from_utf8_lossy(&text))),
     }
 }
 
@@ -118,7 +119,7 @@ pub(crate) fn range_of(query: &mut Query, reverse: bool) -> Result<Scan, String>
     Ok(Scan { reverse, bytes_max: PAGE_BYTES_DEFAULT as u32, ..Scan::range(KeyspaceId::SYSTEM, start, end) })
 }
 
-fn is_empty(range: &Scan) -> bool {
+pub(super) fn is_empty(range: &Scan) -> bool {
     range.end.as_ref().is_some_and(|end| *end <= range.start)
 }
 

@@ -26,11 +26,16 @@ use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::Failure;
 use std::collections::BTreeMap;
 
+/// The path of transactions.
+pub(super) const PATH: &str = "/v1/txn";
+
 pub(super) const ROUTES: &[Route] = &[
-    route!(Native, POST, "/v1/txn", Rows, transact)
+    route!(Native, POST, PATH, Rows, transact)
         .doc("Runs a transaction: applies several operations to rows of one keyspace atomically", &[200, 400, 404, 408, 409, 412, 413, 501, 503, 507])
         .headers(&[DEADLINE])
-        .body(r#"{"keyspace?":"default","ops":[{"op":"put|delete|check|read|add|append","key?":"a","*value?":"1","by?":1,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA","if_absent?":true,"ttl?":"60s"}]}"#)
+        .body(r#"{"keyspace?":"default","ops":[{"op":"put|delete|check|read|add|append","key?":"a","*value?":"1","by?":1,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA",
+            "key_b64??":"YQ==","value_b64??":"MQ==","ttl?":"60s","if_absent?":true,"if_present??":true,"if_version??":7,
+            "*if_value??":"1","if_value_b64??":"MQ=="}]}"#)
         .response(r#"{"removed":0,"revisions":{},"rows":[null],"written":[{"key?":"a","key_b64?":"/w==","version":null,"sum?":1,"length?":1}]}"#),
 ];
 

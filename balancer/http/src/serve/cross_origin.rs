@@ -3,9 +3,10 @@
 //!
 //! The origin checks affect only browsers, because other clients send neither `Origin` nor `Sec-Fetch-Site`.
 
-use crate::serve::response::ErrorFormat;
-use crate::serve::route::Route;
-use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
+use crate::serve::response::{ErrorFormat, empty_answer};
+use crate::serve::route::{NATIVE_PATHS, Route};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::Response;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The header in which browsers report how the page that sends a request is related to this server: `same-origin`, `same-site`,
@@ -13,6 +14,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 const FETCH_SITE: &str = "sec-fetch-site";
 /// The original `Host` of a request that a reverse proxy forwards.
 const FORWARDED_HOST: &str = "x-forwarded-host";
+/// The response headers that a page of a named origin may read.
+const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static("etag, retry-after, shkv-token, shkv-ttl, x-request-id");
+/// Time for which a browser may cache the response to a preflight request, in seconds.
+const PREFLIGHT_MAX_AGE_S: HeaderValue = HeaderValue::from_static("600");
 /// Suffixes of host names that cannot be registered on the internet.
 const PRIVATE_SUFFIXES: [&str; 3] = [".localhost", ".local", ".internal"];
 
@@ -22,17 +27,18 @@ pub struct WebAccess {
     /// Additional host names of this server. Listeners on loopback addresses accept them as `Host`, and all listeners treat pages from them
     /// as same-origin.
     pub hosts: Vec<String>,
-    /// The origins whose pages may use the routes of the batch proxy.
+    /// The other origins whose pages may use this server.
     pub cors: Cors,
 }
 
-/// The origins whose pages may use the routes of the batch proxy.
+/// The other origins whose pages may use a server.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Cors {
-    /// All origins, as in the original batch proxy.
+    /// All origins may use the routes of the batch proxy, as in the original, and none may use `/v1`.
     #[default]
     Any,
-    /// These origins, such as `https://app.example`, and the server's own.
+    /// These origins, such as `https://app.example`, may use the routes of the batch proxy, and `/v1`. A `*` among them
+    /// opens the batch proxy to all.
     Only(Vec<String>),
 }
 
@@ -64,7 +70,7 @@ impl OriginGuard {
             return None;
         }
         let origin = headers.get(header::ORIGIN).map(|origin| text_of(Some(origin)));
-        if is_open(route) && self.allows_origin(origin) {
+        if self.allows_origin(route, uri.path(), origin) {
             return None;
         }
         match headers.get(FETCH_SITE).map(|site| text_of(Some(site))) {
@@ -106,27 +112,68 @@ impl OriginGuard {
         })
     }
 
-    /// Returns the value of `Access-Control-Allow-Origin` for a response, and whether it depends on the request's origin.
-    pub(crate) fn allowed_origin(&self, route: &Route, headers: &HeaderMap) -> Option<(HeaderValue, bool)> {
-        if !is_open(route) {
-            return None;
-        }
+    /// Returns the headers that let a page of another origin read the response to a request.
+    pub(crate) fn cors_headers(
+        &self,
+        route: &Route,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Vec<(HeaderName, HeaderValue)> {
         let origin = headers.get(header::ORIGIN);
         match &self.web_access.cors {
-            Cors::Any => Some((HeaderValue::from_static("*"), false)),
-            Cors::Only(_) if origin.is_some() && self.allows_origin(Some(text_of(origin))) => {
-                Some((origin?.clone(), true))
+            _ if self.allows_origin(route, path, None) => {
+                vec![(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"))]
             }
-            Cors::Only(_) => None,
+            Cors::Only(origins) if !origins.is_empty() && (is_open(route) || path.starts_with(NATIVE_PATHS)) => {
+                let mut lines = vec![(header::VARY, HeaderValue::from_static("origin"))];
+                if let Some(origin) = origin.filter(|_| self.allows_origin(route, path, Some(text_of(origin)))) {
+                    lines.push((header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()));
+                    lines.push((header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS));
+                }
+                lines
+            }
+            Cors::Any | Cors::Only(_) => vec![],
         }
     }
 
-    fn allows_origin(&self, origin: Option<&str>) -> bool {
-        match (&self.web_access.cors, origin) {
-            (Cors::Any, _) => true,
-            (Cors::Only(origins), Some(origin)) => origins.iter().any(|one| one.eq_ignore_ascii_case(origin)),
-            (Cors::Only(_), None) => false,
+    /// Returns the response to a browser that asks whether a page may send a request to `/v1`; `None` for other requests.
+    pub(crate) fn preflight(
+        &self,
+        route: &Route,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Option<Response> {
+        let is_preflight = method == Method::OPTIONS && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+        if !is_preflight || !path.starts_with(NATIVE_PATHS) {
+            return None;
         }
+        let origin = text_of(headers.get(header::ORIGIN));
+        if !self.allows_origin(route, path, Some(origin)) {
+            let text = format!("pages of {origin:?} may not use {NATIVE_PATHS}: start shkv with --cors {origin}");
+            return Some(route.error_format.error(StatusCode::FORBIDDEN, &text));
+        }
+        let mut answer = empty_answer(StatusCode::NO_CONTENT);
+        let lines = answer.headers_mut();
+        lines.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE"));
+        lines.insert(header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE_S);
+        // A wildcard would not cover `Authorization`.
+        if let Some(names) = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+            lines.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+        }
+        Some(answer)
+    }
+
+    /// Returns whether pages of another origin may use a route. Without an origin, returns whether all pages may.
+    fn allows_origin(&self, route: &Route, path: &str, origin: Option<&str>) -> bool {
+        let Cors::Only(origins) = &self.web_access.cors else { return is_open(route) };
+        origins.iter().any(|allowed| match allowed.as_str() {
+            "*" => is_open(route),
+            named => {
+                let is_named = origin.is_some_and(|origin| named.eq_ignore_ascii_case(origin));
+                is_named && (is_open(route) || path.starts_with(NATIVE_PATHS))
+            }
+        })
     }
 
     /// Returns whether a host name cannot belong to a third party on the internet.
@@ -268,16 +315,18 @@ mod tests {
         let (theirs, others) = (lines("https://app.example"), lines("https://evil.example"));
         let cors_headers = |guard: &OriginGuard, origin| {
             let headers = HeaderMap::from_iter([(header::ORIGIN, HeaderValue::from_static(origin))]);
-            guard
-                .allowed_origin(&TABLE.find(&Method::GET, "/fetch").0, &headers)
-                .map(|(value, _)| value.to_str().unwrap().to_owned())
+            let lines = guard.cors_headers(&TABLE.find(&Method::GET, "/fetch").0, "/fetch", &headers);
+            let allowed = lines.into_iter().find(|(name, _)| name == header::ACCESS_CONTROL_ALLOW_ORIGIN);
+            allowed.map(|(_, value)| value.to_str().unwrap().to_owned())
         };
         let some = guard(&[], Cors::Only(vec!["https://app.example".into()]), LOOPBACK);
         assert_eq!(refusal(&some, &Method::PUT, "/set", &theirs), None);
         assert_eq!(cors_headers(&some, "https://app.example").as_deref(), Some("https://app.example"));
         assert!(refusal(&some, &Method::PUT, "/set", &others).is_some());
         assert_eq!(cors_headers(&some, "https://evil.example"), None);
-        assert!(refusal(&some, &Method::PUT, "/v1/kv/default/k", &theirs).is_some());
+        assert_eq!(refusal(&some, &Method::PUT, "/v1/kv/default/k", &theirs), None);
+        assert!(refusal(&some, &Method::PUT, "/v1/kv/default/k", &others).is_some());
+        assert!(refusal(&some, &Method::POST, "/init", &theirs).is_some());
         assert!(refusal(&guard(&[], Cors::Only(vec![]), LOOPBACK), &Method::PUT, "/set", &theirs).is_some());
         assert_eq!(refusal(&some, &Method::PUT, "/set", &[("host", "db")]), None, "not sent by a browser");
         assert_eq!(cors_headers(&guard(&[], Cors::Any, LOOPBACK), "https://evil.example").as_deref(), Some("*"));

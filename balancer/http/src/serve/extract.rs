@@ -11,9 +11,10 @@ use crate::serve::route::{RAW, Route};
 use axum::body::to_bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
 use axum::response::Response;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
@@ -21,6 +22,7 @@ use shkv_proto::access::Caller;
 use shkv_proto::limits::{DEADLINE_MS_MAX, VALUE_BYTES_MAX};
 use shkv_proto::{ShardId, token};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -61,6 +63,12 @@ pub(crate) const TTL: &str = "shkv-ttl";
 pub(crate) const IF_MATCH: &str = "if-match";
 /// The header with the versions that a row must not have.
 pub(crate) const IF_NONE_MATCH: &str = "if-none-match";
+/// The header with which a client makes a write idempotent.
+pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
+
+/// A body that was read before its handler was called, as an extension of the request.
+#[derive(Clone, Debug)]
+struct ReceivedBody(Arc<Mutex<Option<RawBody>>>);
 
 /// A request body. Holds the permits for its memory until it is dropped.
 #[derive(Debug)]
@@ -85,6 +93,9 @@ impl FromRequest<Front> for RawBody {
     type Rejection = Response;
 
     async fn from_request(request: Request, front: &Front) -> Result<Self, Response> {
+        if let Some(received) = request.extensions().get().and_then(|ReceivedBody(body)| body.lock().take()) {
+            return Ok(received);
+        }
         let error_format = Route::of(request.extensions()).error_format;
         let too_large = || {
             let text = format!("the body is larger than the limit of {BODY_BYTES_MAX} bytes");
@@ -218,6 +229,11 @@ fn exceeds_limit(error: &axum::Error) -> bool {
 }
 
 impl RawBody {
+    /// Makes this the body that the handler of a request extracts.
+    pub(crate) fn pass_to_handler(self, extensions: &mut Extensions) {
+        extensions.insert(ReceivedBody(Arc::new(Mutex::new(Some(self)))));
+    }
+
     /// Returns the request options with a deadline that counts from the receipt of this body. Otherwise, the deadline of a slow upload
     /// would pass before its write starts.
     pub(crate) fn extend_deadline(&self, options: RequestOptions) -> RequestOptions {
@@ -410,7 +426,7 @@ pub(crate) fn request_options(parts: &Parts, front: &Front) -> Result<RequestOpt
         None => Caller::Trusted,
         Some(_) => parts.extensions.get().cloned().ok_or("this request was not authenticated")?,
     };
-    Ok(RequestOptions { caller, ..options_of(&parts.headers)? })
+    Ok(RequestOptions { caller, request_key: parts.extensions.get().copied(), ..options_of(&parts.headers)? })
 }
 
 fn options_of(headers: &HeaderMap) -> Result<RequestOptions, String> {

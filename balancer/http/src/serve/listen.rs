@@ -2,6 +2,7 @@
 
 use crate::api::health;
 use crate::serve::middleware::{ConnectionLimit, HttpService};
+use crate::serve::response::ErrorFormat;
 use crate::serve::response_budget::ResponseBudget;
 use crate::serve::route::Access;
 use crate::serve::table::TABLE;
@@ -22,6 +23,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, SetOnce};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -30,6 +32,8 @@ use tokio_util::task::TaskTracker;
 const HEADERS_MAX: usize = 64;
 /// Maximum size of the head of a request. Fits a percent-encoded key of 4 KiB.
 const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Time for which a client whose head is too long may continue to send.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long a request waits for the balancer to find its cluster.
 const CLUSTER_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -123,7 +127,8 @@ async fn serve_connection(stream: TcpStream, endpoint: Arc<Endpoint>, close: Can
     };
     let connection_limit =
         ConnectionLimit { free: endpoint.free_connections.clone(), connections_max: endpoint.limits.connections };
-    let (stream, phase) = TimedStream::new(stream, endpoint.limits, connection_limit, endpoint.response_budget.clone());
+    let (mut stream, phase) =
+        TimedStream::new(stream, endpoint.limits, connection_limit, endpoint.response_budget.clone());
     let mut builder = http1::Builder::new();
     builder.header_read_timeout(None).max_headers(HEADERS_MAX); // `TimedStream` has its own timeouts
     // Some clients, such as nc and socat, close their sending side after the request and still wait for the response. A client that has
@@ -138,17 +143,35 @@ async fn serve_connection(stream: TcpStream, endpoint: Arc<Endpoint>, close: Can
             Ok::<_, Infallible>(answer)
         }
     });
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
-    let mut connection = std::pin::pin!(connection);
-    let ended = tokio::select! { // cancel-safe: the connection is pinned and continues in the second arm
-        biased; // polls the connection first, which is usually the one that is ready
-        ended = connection.as_mut() => ended,
-        () = close.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+    let ended = {
+        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(&mut stream), service));
+        tokio::select! { // cancel-safe: the connection is pinned and continues in the second arm
+            biased; // polls the connection first, which is usually the one that is ready
+            ended = connection.as_mut() => ended,
+            () = close.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
         }
     };
+    if let Some(stream) = stream.into_unanswered() {
+        let _ = tokio::time::timeout(REFUSAL_TIME_MAX, Box::pin(refuse_long_head(stream))).await; // the connection closes in any case
+    }
     if let Err(error) = ended {
         tracing::debug!(%error, "an HTTP connection ended");
     }
+}
+
+/// Responds to a request whose head exceeds a limit, and closes the connection.
+async fn refuse_long_head(mut stream: Stream) -> io::Result<()> {
+    let text = format!(
+        "the URL and the headers of a request may have {HEAD_BYTES_MAX} bytes and {HEADERS_MAX} lines; \
+         ask for fewer keys, or send them as read operations to /v1/txn"
+    );
+    let body = ErrorFormat::Own.body("request_too_long", &text).to_string();
+    let head = "HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-type: application/json\r\nconnection: close";
+    stream.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing the connection while the client still sends could discard the response before the client reads it.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
 }

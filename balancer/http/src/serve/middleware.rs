@@ -155,7 +155,7 @@ impl HttpService {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let accepts_encoding = request.headers().contains_key(header::ACCEPT_ENCODING);
         let (route, allow) = self.table.find(&method, uri.path());
-        let allowed_origin = self.guard.allowed_origin(&route, request.headers());
+        let cors_headers = self.guard.cors_headers(&route, uri.path(), request.headers());
         let mut answer = match (self.check(&route, &mut request), allow) {
             (Err(refusal), _) => {
                 // Reads the body first: closing the connection while the client still sends could discard the response before the client
@@ -166,6 +166,9 @@ impl HttpService {
                 }
                 *refusal
             }
+            (Ok(_), _) if let Some(answer) = self.guard.preflight(&route, &method, uri.path(), request.headers()) => {
+                answer
+            }
             (Ok(_), Some(allow)) => (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, allow)]).into_response(),
             (Ok(encoding), None) => {
                 let called = catch_panic(self.call(&route, encoding, request.map(Body::new))).await;
@@ -174,11 +177,8 @@ impl HttpService {
         };
         answer = self.response_budget.admit(&method, route.error_format, answer);
         answer = format_error(route.error_format, &method, uri.path(), answer);
-        if let Some((origin, varies)) = allowed_origin {
-            answer.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-            if varies {
-                answer.headers_mut().append(header::VARY, HeaderValue::from_static("origin"));
-            }
+        for (name, value) in cors_headers {
+            answer.headers_mut().append(name, value);
         }
         if answer.headers().contains_key(header::CONTENT_ENCODING)
             && let Some(tag) = answer.headers().get(header::ETAG).and_then(conditions::compressed)

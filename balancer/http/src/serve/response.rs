@@ -5,6 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use serde::Serialize;
 use serde_json::{Value, json};
+use shkv_proto::idempotency::is_reused;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::borrow::Cow;
 
@@ -72,6 +73,7 @@ fn with_retry(mut answer: Response) -> Response {
 /// Returns the HTTP status of a failure and its code in the native API.
 pub(crate) fn status_of(failure: &Failure) -> (StatusCode, &'static str) {
     match failure {
+        _ if is_reused(failure) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused"),
         Failure::Refusal { code, .. } => match code {
             RefusalCode::Malformed => (StatusCode::BAD_REQUEST, "malformed"),
             RefusalCode::KeyEmpty => (StatusCode::BAD_REQUEST, "key_empty"),

@@ -124,6 +124,8 @@ pub(crate) struct Route {
     pub(crate) response: &'static str,
 }
 
+/// Prefix of the paths of rows, transactions and administration.
+pub(crate) const NATIVE_PATHS: &str = "/v1/";
 /// The example of a body that consists of raw bytes.
 pub(crate) const RAW: &str = "*";
 /// The example of a response in plain text.
@@ -133,6 +135,11 @@ impl Route {
     /// Returns the route of a request that is being handled.
     pub(crate) fn of(extensions: &Extensions) -> &Self {
         extensions.get().expect("the middleware adds the route to every request")
+    }
+
+    /// Returns whether the route is a write of the native API. Each of them accepts `Idempotency-Key`.
+    pub(crate) fn accepts_idempotency_key(&self) -> bool {
+        !["GET", "HEAD", "OPTIONS"].contains(&self.method) && self.path.starts_with(NATIVE_PATHS)
     }
 
     pub(crate) const fn doc(self, summary: &'static str, statuses: &'static [u16]) -> Self {

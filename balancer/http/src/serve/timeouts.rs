@@ -54,6 +54,8 @@ pub(crate) struct TimedStream<S> {
     response_budget: ResponseBudget,
     reading: WaitTimer,
     writing: WaitTimer,
+    /// Set when hyper has refused a head as too long. Its response, which has no body, was not sent.
+    is_head_too_long: bool,
 }
 
 /// Measures how long the stream has been waiting.
@@ -101,7 +103,32 @@ impl<S> TimedStream<S> {
     ) -> (Self, Arc<ConnectionPhase>) {
         let phase = Arc::new(ConnectionPhase(AtomicU8::new(HEAD)));
         let (reading, writing) = (WaitTimer::default(), WaitTimer::default());
-        (Self { stream, phase: phase.clone(), limits, connection_limit, response_budget, reading, writing }, phase)
+        let is_head_too_long = false;
+        let timed = Self {
+            stream,
+            phase: phase.clone(),
+            limits,
+            connection_limit,
+            response_budget,
+            reading,
+            writing,
+            is_head_too_long,
+        };
+        (timed, phase)
+    }
+
+    /// Returns the stream if hyper has refused a head as too long. The caller must then send a response.
+    pub(crate) fn into_unanswered(self) -> Option<S> {
+        self.is_head_too_long.then_some(self.stream)
+    }
+
+    /// Returns whether `bytes` are hyper's own response to a head that is too long, and records that. hyper cannot give it a body.
+    fn withholds(&mut self, bytes: &[u8]) -> bool {
+        let is_refusal = (bytes.starts_with(b"HTTP/1.1 431 ") || bytes.starts_with(b"HTTP/1.1 414 "))
+            && bytes.ends_with(b"\r\n\r\n")
+            && self.phase.0.load(Ordering::Relaxed) == HEAD;
+        self.is_head_too_long |= is_refusal;
+        is_refusal
     }
 
     /// Checks the timeouts for reading. Returns `Ok`, which signals the end of the stream, to close an idle connection, and an error if the
@@ -170,15 +197,23 @@ impl<S: AsyncWrite + Unpin> TimedStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.withholds(bytes) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         self.poll_sent(cx, |stream, cx| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let [bytes] = slices
+            && self.withholds(bytes)
+        {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         self.poll_sent(cx, |stream, cx| stream.poll_write_vectored(cx, slices))
     }
 
@@ -192,6 +227,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
 
     /// Applies the write timeout, because a TLS shutdown sends `close_notify` and so can block.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_head_too_long {
+            return Poll::Ready(Ok(()));
+        }
         self.poll_sent(cx, |stream, cx| stream.poll_shutdown(cx))
     }
 }

@@ -1,8 +1,8 @@
 //! Refuses requests with unsupported headers or query parameters that are meant to change the effect of the request. If they were ignored,
 //! a write could take effect without its condition or expiry.
 
-use crate::serve::extract::{CONSISTENCY, DEADLINE, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL};
-use crate::serve::route::Route;
+use crate::serve::extract::{CONSISTENCY, DEADLINE, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL};
+use crate::serve::route::{NATIVE_PATHS, Route};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 
@@ -20,8 +20,10 @@ const UNSUPPORTED_HEADERS: [(&str, &str); 9] = [
     ("x-http-method", "send the request with its own method"),
     ("x-method-override", "send the request with its own method"),
 ];
-/// Headers that hold a condition or an expiry, by their letters without a leading `x`, each with the supported header.
-const MISSPELLED_HEADERS: [(&str, &str); 16] = [
+/// Headers that hold a condition, an expiry or an idempotency key, by their letters without a leading `x`, each with the supported header.
+const MISSPELLED_HEADERS: [(&str, &str); 18] = [
+    ("idempotencykey", IDEMPOTENCY_KEY),
+    ("idempotentkey", IDEMPOTENCY_KEY),
     ("ifmatch", IF_MATCH),
     ("ifmatches", IF_MATCH),
     ("ifversion", IF_MATCH),
@@ -72,7 +74,9 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
             let text = format!("unknown header {name}; expected {CONSISTENCY}, {TOKEN}, {DEADLINE} or {TTL}");
             return Err(bad(&text));
         }
-        if [CONSISTENCY, DEADLINE, TTL].contains(&name.as_str()) && headers.get_all(name).iter().nth(1).is_some() {
+        if [CONSISTENCY, DEADLINE, TTL, IDEMPOTENCY_KEY].contains(&name.as_str())
+            && headers.get_all(name).iter().nth(1).is_some()
+        {
             return Err(bad(&format!("the header {name} is given twice")));
         }
         if !writes {
@@ -83,6 +87,9 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         }
         if let Some(supported) = misspelling_of(name.as_str()) {
             return Err(bad(&format!("unknown header {name}; use {supported}")));
+        }
+        if name == IDEMPOTENCY_KEY && !uri.path().starts_with(NATIVE_PATHS) {
+            return Err(bad(&format!("{} does not support {name}: it is for writes under {NATIVE_PATHS}", uri.path())));
         }
         if [header::IF_MATCH, header::IF_NONE_MATCH].contains(name) && !is_listed() {
             let text = format!(
@@ -175,6 +182,8 @@ mod tests {
             (row, ("x-if-none-match", "*")),
             (row, ("if-version", "7")),
             (row, ("shkv_ttl", "5")),
+            (row, ("x-idempotency-key", "5")),
+            ("/key-value-store/k", ("idempotency-key", "5")),
             (row, ("x-shkv-ttl", "5")),
             ("/v1/txn", ("shkv-ttl", "5")),
             (row, ("x-http-method-override", "DELETE")),

@@ -7,6 +7,7 @@ mod restore;
 
 use super::*;
 use crate::log::EntryId;
+use crate::rows::shard_state::ShardState;
 use crate::rows::store::FlushedRows;
 use crate::rows::write_outcomes;
 use shkv_proto::KeyspaceId;
@@ -461,7 +462,7 @@ fn decision_needs_its_term_and_applies_once_per_id() {
     let forget = encoded(&ForgetDecision { txn: txn(2), revisions: vec![(ShardId(2), 9)] });
     assert_eq!(apply_one(&mut view, WriteKind::ForgetDecision, forget, b""), Ok(Done::ForgetDecision));
     assert!(view.state.decisions.is_empty());
-    let known = outcome_of(&view.state, &id(1, 1, 0, 5)).expect("the outcome is kept");
+    let known = outcome_of(&view, &id(1, 1, 0, 5)).expect("the outcome is kept");
     assert!(matches!(known, Ok(Done::Batch(done, _, _)) if done.revisions == [(ShardId(0), 1), (ShardId(2), 9)]));
 }
 

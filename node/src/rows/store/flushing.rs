@@ -128,6 +128,11 @@ impl<'a> FlushRun<'a> {
                 let by = totals.grown.get(&flush.shard).copied().unwrap_or_default();
                 let size = store.sizes.grown(flush.shard, rows_of(txn, flush.shard)?, by);
                 sizes::put(txn, flush.shard, flush.meta.state.index, size)?;
+                store.sizes.grow_hidden(
+                    txn,
+                    flush.shard,
+                    totals.hidden.get(&flush.shard).copied().unwrap_or_default(),
+                )?;
                 let shard_state = flush.shard_state.encode().map_err(|error| StoreError(error.to_string()))?;
                 put_shard_state(txn, flush.shard, &shard_state)?;
                 put_meta(txn, flush.shard, &flush.meta)?;
@@ -161,6 +166,8 @@ struct FlushTotals {
     removed: u64,
     /// Growth of each shard.
     grown: BTreeMap<ShardId, i64>,
+    /// Growth of each shard's hidden rows.
+    hidden: BTreeMap<ShardId, sizes::HiddenSize>,
 }
 
 /// Returns the maximum bytes of pages that redb writes for a row: a leaf page, and a share of the branch pages. The size of a row counts
@@ -191,6 +198,7 @@ fn put_batch(
         let mut save =
             |key, before: Option<&[u8]>| old_rows.save(key, before).map(|bytes| old_bytes.update(|sum| sum + bytes));
         let mut grown = 0;
+        let hidden = totals.hidden.entry(flush.shard).or_default();
         let mut table = txn.open_table(rows_named(&rows_name(flush.shard))).map_err(StoreError::of)?;
         let last = table.last().map_err(StoreError::of)?.map(|(key, _)| key.value().to_vec());
         let mut expiries = expiries::ExpiryIndex::new(txn, expiries::name(flush.shard));
@@ -211,6 +219,7 @@ fn put_batch(
                     grown += (key.len() + stored.len()) as i64;
                     grown -= before.map_or(0, |before| key.len() + before.len()) as i64;
                     save(key, before)?;
+                    hidden.count(key, before, Some(&stored));
                     expiries.replace(key, before, (version, expires))?;
                 }
                 #[cfg(debug_assertions)]
@@ -219,6 +228,7 @@ fn put_batch(
                     let row = table.remove(key).map_err(StoreError::of)?;
                     save(key, row.as_ref().map(AccessGuard::value))?;
                     if let Some(row) = &row {
+                        hidden.count(key, Some(row.value()), None);
                         expiries.remove(key, row.value())?;
                     }
                     let removed = row.map_or(0, |row| key.len() + row.value().len());
@@ -236,6 +246,7 @@ fn put_batch(
                 expiries.add(key, version, expires)?;
                 base::encode_row(&mut stored, version, expires, &value);
                 grown += (key.len() + stored.len()) as i64;
+                hidden.count(key, None, Some(&stored));
                 end.insert_before(key, &stored[..]).map_err(|error| StoreError(error.to_string()))?;
             }
         }

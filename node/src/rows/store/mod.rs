@@ -451,6 +451,7 @@ impl Store {
             let mut states = txn.open_table(SHARD_STATES).map_err(StoreError::of)?;
             states.remove(shard.0).map(drop).map_err(StoreError::of)?;
             sizes::remove(txn, shard)?;
+            self.sizes.set_hidden(txn, shard, sizes::HiddenSize::default())?;
             let mut replicas = txn.open_table(REPLICAS).map_err(StoreError::of)?;
             replicas.remove(shard.0).map(drop).map_err(StoreError::of)
         })?;
@@ -573,6 +574,7 @@ impl Store {
             expiries::install(txn, shard)?;
             self.install_history(txn, shard)?;
             size.rows = rows_of(txn, shard)?;
+            self.sizes.set_hidden(txn, shard, sizes::HiddenSize::measure(txn, shard)?)?;
             sizes::put(txn, shard, meta.state.index, size)?;
             put_shard_state(txn, shard, shard_state)?;
             put_meta(txn, shard, meta)

@@ -5,12 +5,45 @@
 
 use super::{ReplicaMeta, Rows, StoreError};
 use parking_lot::Mutex;
-use redb::{ReadTransaction, ReadableTableMetadata, TableDefinition, TableError, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError, WriteTransaction};
 use shkv_proto::ShardId;
+use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, is_hidden};
 use std::collections::BTreeMap;
 
 /// For each shard, the index of the last log entry that its rows include, and the bytes of its rows.
 const SIZES: TableDefinition<'static, u32, (u64, u64)> = TableDefinition::new("sizes");
+
+/// For each shard that has hidden rows, their number and their bytes. Since level 4.
+const HIDDEN_SIZES: TableDefinition<'static, u32, (i64, i64)> = TableDefinition::new("hidden sizes");
+
+/// Size of the [hidden rows](shkv_proto::idempotency) of a shard, or its change in a flush.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(super) struct HiddenSize {
+    rows: i64,
+    bytes: i64,
+}
+
+impl HiddenSize {
+    /// Counts the change of a row, if it is hidden. `before` and `after` are its stored forms.
+    pub(super) fn count(&mut self, key: &[u8], before: Option<&[u8]>, after: Option<&[u8]>) {
+        if is_hidden(key) {
+            let bytes = |stored: Option<&[u8]>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
+            self.rows += i64::from(after.is_some()) - i64::from(before.is_some());
+            self.bytes += bytes(after) - bytes(before);
+        }
+    }
+
+    /// Reads all hidden rows of a shard, and returns their size.
+    pub(super) fn measure(txn: &WriteTransaction, shard: ShardId) -> Result<Self, StoreError> {
+        let rows = txn.open_table(super::rows_named(&super::rows_name(shard))).map_err(StoreError::of)?;
+        let mut size = Self::default();
+        for row in rows.range(HIDDEN_START..HIDDEN_END).map_err(StoreError::of)? {
+            let (key, stored) = row.map_err(StoreError::of)?;
+            size.count(key.value(), None, Some(stored.value()));
+        }
+        Ok(size)
+    }
+}
 
 /// Size of a shard in redb.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -28,6 +61,8 @@ pub struct ShardSize {
 #[derive(Debug, Default)]
 pub struct ShardSizes {
     all: Mutex<BTreeMap<u32, ShardSize>>,
+    /// The part of `all` that hidden rows have, for the shards that have any.
+    hidden: Mutex<BTreeMap<u32, HiddenSize>>,
     /// Bytes of the snapshots that are being received.
     staged: Mutex<BTreeMap<u32, u64>>,
 }
@@ -48,7 +83,45 @@ impl ShardSizes {
             let size = ShardSize { rows: rows.len().map_err(StoreError::of)?, bytes: stored.map(|(_, bytes)| bytes) };
             all.insert(*shard, size);
         }
-        Ok(Self { all: Mutex::new(all), staged: Mutex::default() })
+        Ok(Self { all: Mutex::new(all), hidden: Mutex::new(read_hidden(read)?), staged: Mutex::default() })
+    }
+
+    /// Returns the size of a shard without its hidden rows. Those must not cause a split, because each new shard would get a copy of them.
+    #[must_use]
+    pub fn visible(&self, shard: ShardId) -> ShardSize {
+        let ShardSize { rows, bytes } = self.of(shard);
+        let hidden = self.hidden_of(shard);
+        let bytes = bytes.map(|bytes| bytes.saturating_add_signed(-hidden.bytes));
+        ShardSize { rows: rows.saturating_add_signed(-hidden.rows), bytes }
+    }
+
+    fn hidden_of(&self, shard: ShardId) -> HiddenSize {
+        self.hidden.lock().get(&shard.0).copied().unwrap_or_default()
+    }
+
+    /// Adds the change of a flush to the size of a shard's hidden rows.
+    pub(super) fn grow_hidden(&self, txn: &WriteTransaction, shard: ShardId, by: HiddenSize) -> Result<(), StoreError> {
+        let before = self.hidden_of(shard);
+        self.set_hidden(txn, shard, HiddenSize { rows: before.rows + by.rows, bytes: before.bytes + by.bytes })
+    }
+
+    /// Stores the size of a shard's hidden rows. It is visible before `txn` commits; if that fails, the node stops.
+    pub(super) fn set_hidden(
+        &self,
+        txn: &WriteTransaction,
+        shard: ShardId,
+        size: HiddenSize,
+    ) -> Result<(), StoreError> {
+        if size == self.hidden_of(shard) {
+            return Ok(()); // does not create the table below level 4
+        }
+        let mut table = txn.open_table(HIDDEN_SIZES).map_err(StoreError::of)?;
+        if size == HiddenSize::default() {
+            self.hidden.lock().remove(&shard.0);
+            return table.remove(shard.0).map(drop).map_err(StoreError::of);
+        }
+        self.hidden.lock().insert(shard.0, size);
+        table.insert(shard.0, (size.rows, size.bytes)).map(drop).map_err(StoreError::of)
     }
 
     /// Returns the size of a shard; the default if the shard has no replica on this node.
@@ -101,4 +174,19 @@ pub(super) fn put(txn: &WriteTransaction, shard: ShardId, index: u64, size: Shar
 
 pub(super) fn remove(txn: &WriteTransaction, shard: ShardId) -> Result<(), StoreError> {
     txn.open_table(SIZES).map_err(StoreError::of)?.remove(shard.0).map(drop).map_err(StoreError::of)
+}
+
+fn read_hidden(read: &ReadTransaction) -> Result<BTreeMap<u32, HiddenSize>, StoreError> {
+    let table = match read.open_table(HIDDEN_SIZES) {
+        Ok(table) => table,
+        Err(TableError::TableDoesNotExist(_)) => return Ok(BTreeMap::new()),
+        Err(error) => return Err(StoreError::of(error)),
+    };
+    let mut all = BTreeMap::new();
+    for entry in table.iter().map_err(StoreError::of)? {
+        let (shard, size) = entry.map_err(StoreError::of)?;
+        let (rows, bytes) = size.value();
+        all.insert(shard.value(), HiddenSize { rows, bytes });
+    }
+    Ok(all)
 }

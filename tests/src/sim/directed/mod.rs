@@ -3,6 +3,7 @@
 
 mod clients;
 mod fairness;
+mod idempotency;
 mod leaders;
 mod moments;
 mod reshards;
@@ -21,6 +22,7 @@ use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS};
+pub use idempotency::IDEMPOTENCY_KEYS;
 pub use leaders::{DISCONNECTED_LEADER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
 pub use moments::{HISTORY, MOMENTS};
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
@@ -56,6 +58,7 @@ pub const ALL: [Scenario; 28] = [
     LATE_TARGETS,
     BUSY_RESHARD,
     PINNED_RESHARD,
+    IDEMPOTENCY_KEYS,
     LATE_MAPS,
     EXPIRY_OVERWRITES,
     BACKUPS,

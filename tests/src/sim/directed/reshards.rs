@@ -139,7 +139,7 @@ async fn write_rows_and_wait_for_members(client: &Client) -> Result<(), Error> {
 }
 
 /// Reshards the keyspace, and waits until the new shards serve. `pins` has the nodes that must have a voter of each new shard.
-fn reshard(run: &mut Run, pins: &[Vec<usize>]) {
+pub(super) fn reshard(run: &mut Run, pins: &[Vec<usize>]) {
     let started = start_reshard(run, pins);
     finish_reshard(run, &started, pins);
 }
