@@ -4,6 +4,7 @@ use crate::args::Global;
 use crate::cluster::access;
 use crate::status::health;
 use crate::terminal::outcome::CliError;
+use crate::terminal::waiting;
 use shkv_client::{AccessToken, Client, ClientConfig, Error, Keyspace};
 use shkv_proto::map::ShardInfo;
 use std::time::Duration;
@@ -20,7 +21,7 @@ pub async fn connect(global: &Global) -> Result<(Client, Keyspace), CliError> {
 
 /// Connects without opening a keyspace.
 pub async fn connect_to_cluster(global: &Global) -> Result<Client, CliError> {
-    connect_with(global, access::token(global)?).await
+    waiting::for_cluster(global, connect_with(global, access::token(global)?)).await
 }
 
 /// Connects with an access token, or without one to an open cluster. To renew the token, the client reads or signs it again.

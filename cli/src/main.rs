@@ -14,14 +14,14 @@ mod terminal;
 
 use args::{Cli, ClusterCommand, Command};
 use cluster::{access, admin, feature_level, hashing, read_mode};
-use rows::{atomic_ops, range, single_row, snapshot, txn, watch};
+use rows::{atomic_ops, lock, range, single_row, snapshot, txn, watch};
 use server::process;
 use shkv_proto::message::BuildInfo;
 use status::{StatusView, top};
 use std::process::ExitCode;
 use std::time::Duration;
 use terminal::outcome::{self, CliError, Outcome};
-use terminal::{log, man, output, prompt};
+use terminal::{log, man, output, prompt, waiting};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -71,6 +71,13 @@ fn serving_threads() -> usize {
 }
 
 async fn run(cli: Cli) -> Result<Outcome, CliError> {
+    let global = cli.global.clone();
+    let only_waits_for_cluster = cli.command.only_waits_for_cluster();
+    let running = Box::pin(dispatch(cli));
+    if only_waits_for_cluster { waiting::for_cluster(&global, running).await } else { running.await }
+}
+
+async fn dispatch(cli: Cli) -> Result<Outcome, CliError> {
     let global = &cli.global;
     match cli.command {
         Command::Up(args) => server::up::run(global, args).await,
@@ -83,6 +90,7 @@ async fn run(cli: Cli) -> Result<Outcome, CliError> {
         Command::Incr(args) => atomic_ops::incr(global, args).await,
         Command::Append(args) => atomic_ops::append(global, args).await,
         Command::Expire(args) => atomic_ops::expire(global, args).await,
+        Command::Lock(args) => lock::run(global, args).await,
         Command::Txn => txn::run(global).await,
         Command::Range(args) => range::range(global, args).await,
         Command::Count(args) => range::count(global, args).await,

@@ -16,6 +16,7 @@
 //! * Expiry: [`Put::ttl`]; counters and appends on the server: [`Client::change`]
 //! * Rows with a common prefix in one shard: [`NewKeyspace::partition_by`]
 //! * Rows with typed columns: [`table::Table`]
+//! * Locks that renew themselves: [`Client::lock`]
 //! * Notifications of changes: [`Client::watch`]
 //!
 //! ```no_run
@@ -56,6 +57,7 @@ mod error;
 mod get_many;
 mod inner;
 mod keyspace;
+mod lock;
 mod operate;
 mod operations;
 mod partitions;
@@ -88,6 +90,7 @@ pub use delete_range::{DeleteRange, DeleteSteps};
 pub use error::Error;
 pub use get_many::GetMany;
 pub use keyspace::Keyspace;
+pub use lock::{Lock, LockGuard};
 pub use operate::{FeatureLevel, ping};
 pub use point::{Answer, Delete, Get, Put, Written};
 pub use range::KeyRange;

@@ -8,6 +8,7 @@ use crate::delete_range::DeleteRange;
 use crate::error::Error;
 use crate::get_many::GetMany;
 use crate::keyspace::Keyspace;
+use crate::lock::Lock;
 use crate::point::{Delete, Get, Put};
 use crate::range::KeyRange;
 use crate::scan::Scan;
@@ -128,6 +129,20 @@ macro_rules! operations {
             /// ```
             pub fn scan(&self, range: impl Into<KeyRange>) -> Scan {
                 Scan::new($keyspace_of(self), range.into())
+            }
+
+            /// Acquires the lock with this name when awaited. It also excludes the Python package and `shkv lock`.
+            ///
+            /// ```no_run
+            #[doc = concat!("# async fn example(", $example, ") -> Result<(), shkv_client::Error> {")]
+            /// let lock = kv.lock("printer").await?;
+            /// println!("printing with token {}", lock.fencing_token());
+            /// let was_held = lock.release().await?;
+            /// # Ok(())
+            /// # }
+            /// ```
+            pub fn lock(&self, name: impl AsRef<[u8]>) -> Lock {
+                Lock::new($keyspace_of(self), name.as_ref())
             }
 
             /// Watches a range for changes.

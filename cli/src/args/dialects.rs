@@ -17,7 +17,8 @@ pub struct Dialects {
     /// refuses other names, and only pages from its names may change data
     #[arg(long, value_delimiter = ',', value_name = "NAME", value_parser = host_name)]
     pub http_host: Vec<String>,
-    /// Web pages that may use /set, /fetch and /query: none, * for all, or origins such as `https://app.example`, separated by commas
+    /// Origins of web pages that may use /v1, /set, /fetch and /query, such as `https://app.example`, separated by commas; or none.
+    /// With *, all pages may use /set, /fetch and /query, but not /v1
     #[arg(long, value_delimiter = ',', value_name = "ORIGIN", default_value = "*", value_parser = origin)]
     pub cors: Vec<String>,
 }
@@ -63,7 +64,7 @@ pub enum SetShape {
 impl Dialects {
     /// Returns the accepted hosts and origins.
     pub fn access(&self) -> WebAccess {
-        let cors = match self.cors.iter().any(|origin| origin == "*") {
+        let cors = match self.cors.iter().all(|origin| origin == "*") {
             true => Cors::Any,
             false => Cors::Only(self.cors.iter().filter(|origin| *origin != "none").cloned().collect()),
         };

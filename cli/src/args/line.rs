@@ -14,8 +14,8 @@ const CLIENT_OPTIONS: [&str; 7] =
     ["addr", "keyspace", "consistency", "token", "timeout", "through_balancer", "access_token_file"];
 
 /// Commands that read or write rows.
-const ROW_COMMANDS: [&str; 11] =
-    ["put", "get", "del", "incr", "append", "expire", "txn", "range", "count", "watch", "load"];
+const ROW_COMMANDS: [&str; 12] =
+    ["lock", "put", "get", "del", "incr", "append", "expire", "txn", "range", "count", "watch", "load"];
 
 /// Returns whether a command uses a global option.
 fn uses(command: &str, option: &str) -> bool {
@@ -115,6 +115,12 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     let mut command = command();
     let matches = command.try_get_matches_from_mut(args)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    cli.global.output = cli.global.output_option.into();
+    if cli.global.output_option == OutputOption::Csv
+        && !matches!(cli.command, Command::Range(Range { check: false, .. }))
+    {
+        return Err(command.error(ErrorKind::ArgumentConflict, "--output csv is only for `shkv range` without --check"));
+    }
     if let (Command::Restore(restore), Some((_, matches))) = (&mut cli.command, matches.subcommand())
         && matches.value_source("keyspace") == Some(ValueSource::CommandLine)
         && restore.only.is_empty()

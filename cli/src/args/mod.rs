@@ -71,7 +71,17 @@ pub struct Global {
     #[arg(long, default_value = "5s", global = true, value_parser = timeout, value_name = "TIME", help_heading = CONNECTION)]
     pub timeout: Duration,
     /// Output format
-    #[arg(long, default_value = "text", global = true, value_name = "FORMAT", display_order = 103)]
+    #[arg(
+        id = "output",
+        long = "output",
+        default_value = "text",
+        global = true,
+        value_name = "FORMAT",
+        display_order = 103
+    )]
+    pub output_option: OutputOption,
+    /// The format of results and messages, which follows from `output_option`.
+    #[arg(skip = Output::Text)]
     pub output: Output,
     /// Send every request through the balancer, never directly to a node
     #[arg(long, global = true, help_heading = CONNECTION)]
@@ -88,15 +98,35 @@ pub struct Global {
     pub in_prompt: bool,
 }
 
-/// Format of the output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+/// Format of the output that all commands have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
+    Text,
+    Json,
+    Jsonl,
+}
+
+impl From<OutputOption> for Output {
+    fn from(option: OutputOption) -> Self {
+        match option {
+            OutputOption::Text | OutputOption::Csv => Self::Text,
+            OutputOption::Json => Self::Json,
+            OutputOption::Jsonl => Self::Jsonl,
+        }
+    }
+}
+
+/// The values of `--output`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum OutputOption {
     /// Plain text
     Text,
     /// One object; errors too, on standard error
     Json,
     /// One object per line, as `load` reads them
     Jsonl,
+    /// Only for `range`: a table for spreadsheets, which `load` reads, too
+    Csv,
 }
 
 /// How fresh a read must be.
@@ -144,6 +174,8 @@ pub enum Command {
     Append(Append),
     /// Set or remove the time to live of a row
     Expire(Expire),
+    /// Run a command while holding a lock, and exit with its code
+    Lock(Lock),
     /// Check, read and write several rows atomically, with operations as JSON on standard input
     #[command(after_help = TXN_HELP)]
     Txn,
@@ -156,7 +188,7 @@ pub enum Command {
     Snapshot(Snapshot),
     /// Print changes of rows in a range, until it is stopped
     Watch(Watch),
-    /// Load the rows of a file, a dump of etcd, or Redis
+    /// Load the rows of a file, a dump of etcd or Consul, or Redis
     #[command(visible_alias = "import")]
     Load(Load),
     /// Copy all keyspaces to a directory or bucket, as of one moment
@@ -209,6 +241,16 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns whether the command has a short result, and waits for nothing but the cluster.
+    pub fn only_waits_for_cluster(&self) -> bool {
+        match self {
+            Self::Put(Put { value, .. }) | Self::Append(Append { value, .. }) => value != "-",
+            Self::Get(_) | Self::Del(_) | Self::Incr(_) | Self::Expire(_) | Self::Count(_) => true,
+            Self::Nodes | Self::Shards | Self::Transfer(_) | Self::Ping(_) | Self::Access(_) | Self::Cluster(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns whether the command serves until it is stopped.
     pub fn serves(&self) -> bool {
         matches!(self, Self::Up(_) | Self::Node(_) | Self::Balancer(_) | Self::Serve(_))

@@ -65,6 +65,21 @@ pub struct Expire {
     pub ttl: Ttl,
 }
 
+#[derive(Debug, Args)]
+pub struct Lock {
+    /// Name of the lock, whose row is lock/NAME
+    pub name: String,
+    /// Time after which the lock is free if this process fails; until then it is renewed
+    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = timeout)]
+    pub ttl: Duration,
+    /// How long to wait for another holder, before the exit code is 5 [default: without limit]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub wait: Option<Duration>,
+    /// The command, which finds its fencing token in `SHKV_FENCING_TOKEN`. If the lock is lost, it is stopped, and the exit code is 4
+    #[arg(last = true, required = true)]
+    pub command: Vec<OsString>,
+}
+
 /// Time to live of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {

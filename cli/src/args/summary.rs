@@ -9,7 +9,7 @@ const DESCRIPTION_COLUMN: usize = 14;
 
 /// Commands, grouped by purpose.
 const GROUPS: [(&str, &str); 8] = [
-    ("a row", "put get del incr append expire"),
+    ("a row", "put get del incr append expire lock"),
     ("several rows", "txn range count snapshot watch load"),
     ("keyspaces", "keyspace"),
     ("state of the cluster", "status top nodes shards ping"),

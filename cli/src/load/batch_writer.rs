@@ -7,6 +7,7 @@ use crate::args::{Global, Output};
 use crate::load::Input;
 use crate::load::line_reader::LinePosition;
 use crate::load::paged_export::PagedExport;
+use crate::load::repeated_keys::RepeatedKeys;
 use crate::load::row_writes::{put_collection, put_rows};
 use crate::rows::row_format::Row;
 use crate::terminal::outcome::CliError;
@@ -52,6 +53,7 @@ pub struct BatchWriter {
     /// The cluster's feature level, once a large collection has needed it.
     level: Option<u32>,
     export: PagedExport,
+    pub(super) repeated_keys: RepeatedKeys,
     /// Position before the first line that belongs to `export`.
     resumable_until: Option<LinePosition>,
     next_batch: NextBatch,
@@ -97,6 +99,7 @@ impl BatchWriter {
             is_database: REDIS_DATABASES.contains(&&global.keyspace[..]),
             level: None,
             export: PagedExport::default(),
+            repeated_keys: RepeatedKeys::default(),
             resumable_until: None,
             next_batch: NextBatch::default(),
             in_flight: JoinSet::new(),
@@ -188,6 +191,7 @@ impl BatchWriter {
     }
 
     async fn add(&mut self, (key, value, expires_in_ms): Row, end: LinePosition) -> Result<(), CliError> {
+        self.repeated_keys.add(&key, end.lines);
         let bytes = key.len() + value.len();
         if self.next_batch.bytes + bytes > BATCH_BYTES {
             self.send().await?;

@@ -3,15 +3,13 @@
 
 use crate::args::{Format, LineEnds};
 use crate::load::text_input::is_unmarked_utf16;
-use crate::rows::row_format::{self, Row};
+use crate::rows::row_format::{self, IgnoredFields, Row};
 use crate::terminal::sizes;
 use std::io::{BufRead, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum length of a line: the largest Redis collection that `range` prints, in base64, and a margin.
 const LINE_BYTES_MAX: u64 = 400 << 20;
-/// Maximum number of bytes after a malformed first line that are inspected to guess the format of the file.
-const AHEAD_BYTES_MAX: usize = 4 << 10;
 
 /// A position in the text, at the end of a line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +33,8 @@ pub struct RowReader {
     ends_are_given: bool,
     has_started: bool,
     warning: Option<String>,
+    /// The fields of JSON rows that were not loaded.
+    pub ignored_fields: IgnoredFields,
 }
 
 impl RowReader {
@@ -42,7 +42,17 @@ impl RowReader {
     pub fn new(reader: Box<dyn BufRead + Send>, format: Option<Format>, ends: Option<LineEnds>) -> Self {
         let ends_are_given = ends.is_some();
         let (line, at) = (Vec::new(), LinePosition::default());
-        Self { reader, line, at, format, ends, ends_are_given, has_started: false, warning: None }
+        Self {
+            reader,
+            line,
+            at,
+            format,
+            ends,
+            ends_are_given,
+            has_started: false,
+            warning: None,
+            ignored_fields: IgnoredFields::default(),
+        }
     }
 
     /// Returns the position after the last valid line.
@@ -80,9 +90,11 @@ impl RowReader {
         if !self.read()? {
             return Ok(None);
         }
+        let mut ignored = Vec::new();
         let (format, text) = self.text()?;
         let is_plain = format == Format::Tsv && !text.starts_with(b"\t");
-        let parsed = row_format::parse(format, text);
+        let parsed = row_format::parse_noting(format, text, &mut ignored);
+        self.ignored_fields.add(ignored);
         let row = match parsed {
             Ok(row) => row,
             Err(error) => return Err(self.with_advice(error)),
@@ -95,14 +107,11 @@ impl RowReader {
     }
 
     /// Adds the probable format of the file to the error of its first line.
-    fn with_advice(&mut self, error: String) -> String {
+    fn with_advice(&self, error: String) -> String {
         if self.at.lines > 0 {
             return error; // earlier lines were valid, so the format is right
         }
-        let starts_array = self.line.trim_ascii() == b"[";
-        // Read ahead only after `[`, where more data must follow; otherwise this could block.
-        let ahead = if starts_array { self.reader.fill_buf().unwrap_or_default() } else { &[] };
-        match row_format::format_advice(&self.line, &ahead[..ahead.len().min(AHEAD_BYTES_MAX)]) {
+        match row_format::format_advice(&self.line) {
             Some(cause) => format!("{error}; {cause}"),
             None => error,
         }
@@ -226,9 +235,8 @@ mod tests {
         let wrong = [
             ("a,1\nb,2\n", "--key COLUMN"),
             ("a;1\n", "CSV"),
-            ("[\n {\"key\":\"a\",\"value\":\"1\"}\n]\n", "jq -c '.[]'"),
-            ("[\t{\"key\":\"a\",\"value\":\"1\"}]\n", "jq -c '.[]'"),
-            ("[{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}]", "value_b64: .value"),
+            ("[{\"key\":\"a\",\"value\":\"1\"}]", "without --format"),
+            ("{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}", "base64"),
             ("{\n\t\"key\": \"a\",\n\t\"value\": \"1\"\n}\n", "jq -c ."),
             ("k\0\t\0v\0\n\0", "UTF-16"),
             ("a\t1\n\u{feff}b\t2\n", "byte-order mark"),

@@ -6,6 +6,7 @@ pub mod batch_writer;
 pub mod line_reader;
 pub mod load_progress;
 mod paged_export;
+mod repeated_keys;
 mod row_writes;
 pub mod sources;
 pub mod text_input;
@@ -15,10 +16,11 @@ use crate::connection::{connect, with_cause};
 use crate::load::batch_writer::{BatchWriter, feature_level};
 use crate::load::line_reader::{LinePosition, RowReader};
 use crate::load::load_progress::{Identity, Progress, with_suffix};
-use crate::load::sources::{ConvertedLines, Warnings, csv, etcd, redis, resp};
+use crate::load::sources::{ConvertedLines, Warnings, csv, etcd, json_array, redis, resp};
+use crate::rows::csv_format;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
-use crate::terminal::sizes;
+use crate::terminal::{sizes, waiting};
 use serde_json::json;
 use shkv_client::Client;
 use std::fs::File;
@@ -33,7 +35,10 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Runs the command `load FILE`.
 pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     let address = args.file.to_str().filter(|text| resp::is_address(text));
-    let file = address.is_none().then(|| open_input(&args, 0)).transpose()?;
+    let mut file = address.is_none().then(|| open_input(&args, 0)).transpose()?;
+    if let Some(file) = file.as_mut().filter(|_| args.file.as_os_str() == "-") {
+        file.source = waiting::standard_input("the rows").await?;
+    }
     let (client, keyspace) = connect(global).await?;
     let file = match file {
         Some(file) => file,
@@ -44,13 +49,15 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     let mut writer = BatchWriter::new(client.clone(), keyspace, global, &input);
     let result = writer.write_all(&mut input).await;
     let resume_position = writer.resume_position();
+    let repeated_keys = std::mem::take(&mut writer.repeated_keys);
     let (rows, position) = writer.finish();
     match &result {
         Ok(()) => input.remove_progress(),
         Err(_) => input.save_progress(resume_position),
     }
     let (warnings, omitted) = input.warnings.take();
-    for warning in input.lines.warning().map(str::to_owned).into_iter().chain(warnings) {
+    let of_lines = input.lines.warning().map(str::to_owned).into_iter().chain(input.lines.ignored_fields.warning());
+    for warning in of_lines.chain(repeated_keys.warnings()).chain(warnings) {
         outcome::warn(global.output, &warning);
     }
     match result {
@@ -61,13 +68,14 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         Err(CliError::Client(error)) => return with_cause(&client, global, None, Err(error)).await,
         Err(failure) => return Err(failure),
     }
+    let rows = rows.saturating_sub(repeated_keys.count);
     let seconds = began.elapsed().as_secs_f64();
     let bytes = position.offset - input.start.offset;
     let rate = rows as f64 / seconds.max(1e-6);
     let text = format!("loaded {rows} rows, {} in {seconds:.2} s ({rate:.0} rows/s)", sizes::show(bytes));
     let json = json!({
         "rows": rows, "bytes": bytes, "seconds": seconds, "rows_per_sec": rate, "resumed_at": input.start.offset,
-        "left_out": omitted,
+        "left_out": omitted, "repeated": repeated_keys.count,
     });
     let json = after_write(&text, print_result(global.output, &text, &json));
     match omitted {
@@ -153,24 +161,31 @@ impl Input {
             None => None,
         };
         let (mut reader, encoding) = text_input::decoded(source).map_err(error)?;
-        // Read whole lines until one shows the format: blank lines and a lone `{` do not. A single read may return too little.
+        // Read whole lines until one shows the format: blank lines and a lone `{` or `[` do not. A single read may return too little.
         let mut head = Vec::new();
         while head.len() < HEAD_BYTES_MAX
-            && matches!(head.trim_ascii(), b"" | b"{")
+            && matches!(head.trim_ascii(), b"" | b"{" | b"[")
             && (&mut reader).take(HEAD_BYTES_MAX as u64).read_until(b'\n', &mut head).map_err(error)? > 0
         {}
         let is_dump = args.format.is_none() && etcd::is_dump(&head);
+        let is_array = args.format.is_none() && json_array::is_array(&head);
+        let is_export = args.format.is_none() && csv_format::is_export(&head);
         let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
         let lines = |converted: io::Result<ConvertedLines>| -> io::Result<Box<dyn BufRead + Send>> {
             Ok(Box::new(BufReader::new(converted?)))
         };
-        let is_converted = is_dump || args.table.key.is_some();
-        let reader = if args.table.key.is_some() {
+        let is_converted = is_dump || is_array || is_export || args.table.key.is_some();
+        let reader = if is_export {
+            lines(ConvertedLines::new(move |out| csv::write_export(reader, out))).map_err(error)?
+        } else if args.table.key.is_some() {
             let table_options = args.table.clone();
             lines(ConvertedLines::new(move |out| csv::write(reader, &table_options, out))).map_err(error)?
         } else if is_dump {
             let warnings = warnings.clone();
             lines(ConvertedLines::new(move |out| etcd::write(reader, out, &warnings))).map_err(error)?
+        } else if is_array {
+            let warnings = warnings.clone();
+            lines(ConvertedLines::new(move |out| json_array::write(reader, out, &warnings))).map_err(error)?
         } else {
             reader
         };

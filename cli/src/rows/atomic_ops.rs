@@ -42,7 +42,7 @@ pub async fn incr(global: &Global, args: Incr) -> Result<Outcome, CliError> {
 
 /// Runs the command `append KEY VALUE|-`.
 pub async fn append(global: &Global, args: Append) -> Result<Outcome, CliError> {
-    let value = read_value(&args.value)?;
+    let value = read_value(&args.value).await?;
     let (changed, token) = apply(global, &args.key, |change| change.append(value)).await?;
     let bytes = changed.told.first().copied().unwrap_or_default();
     let text = format!("{bytes} bytes");

@@ -1,8 +1,9 @@
 //! The commands `range` and `count`.
 
-use crate::args::{Bounds, Count, Global, Output, Range};
+use crate::args::{Bounds, Count, Global, Output, OutputOption, Range};
 use crate::connection::with_cause;
 use crate::rows::atomic_ops::ttl_ms;
+use crate::rows::csv_format;
 use crate::rows::listed_range::ListedRange;
 use crate::rows::row_format::row_json;
 use crate::rows::snapshot::{RowSource, SnapshotUse};
@@ -65,7 +66,8 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
     }
     // JSON output includes the time to live, which only reads by key return. So the scan reads only keys, and their rows are read
     // separately.
-    let with_expiry = global.output != Output::Text && !args.keys_only;
+    let is_csv = global.output_option == OutputOption::Csv;
+    let with_expiry = (global.output != Output::Text || is_csv) && !args.keys_only;
     let mut listed = args.check.then(|| ListedRange::new(range.clone(), &args));
     // Starts the scan, or continues it after some rows.
     let start_scan = |keyspace: &Keyspace, last_key: Option<&[u8]>, count: u64| {
@@ -89,6 +91,8 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
     let (mut scanned, mut count) = (0_u64, 0_u64);
     if global.output == Output::Json {
         out.bytes(b"{\"rows\":[")?;
+    } else if is_csv {
+        out.line(&csv_format::header(args.keys_only))?;
     }
     loop {
         let page = match with_expiry {
@@ -128,7 +132,11 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
             if global.output == Output::Json && count > 0 {
                 out.bytes(b",")?;
             }
-            print(&mut out, global.output, &row, args.keys_only, expires_in_ms)?;
+            if is_csv {
+                out.line(&csv_format::line(&row.key, (!args.keys_only).then_some(&row.value[..]), expires_in_ms))?;
+            } else {
+                print(&mut out, global.output, &row, args.keys_only, expires_in_ms)?;
+            }
             count += 1;
             last_key = Some(row.key);
         }

@@ -10,9 +10,28 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use shkv_server::nullable::Nullable;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Write};
 use std::time::Duration;
+
+/// The fields that shkv prints for a row. Those that `load` does not use are not data of the user.
+const OWN_FIELDS: [&str; 12] = [
+    "key",
+    "key_b64",
+    "value",
+    "value_b64",
+    "version",
+    "shkv_ttl_ms",
+    "ttl",
+    "found",
+    "consistency",
+    "op",
+    "token",
+    "txn",
+];
+/// Maximum number of ignored fields that a warning names.
+const IGNORED_NAMES_MAX: usize = 20;
 
 /// Key, value, and time to live in milliseconds.
 pub type Row = (Vec<u8>, Vec<u8>, Option<u64>);
@@ -63,10 +82,33 @@ struct RowInput<'a> {
 #[derive(Debug, Deserialize)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// A visitor of a row's fields. Its result is the error message for the first field that must not be ignored.
-struct UnknownFields;
+/// The names of the fields that a load has ignored, up to [`IGNORED_NAMES_MAX`].
+#[derive(Debug, Default)]
+pub struct IgnoredFields(BTreeSet<String>);
 
-impl<'de> Visitor<'de> for UnknownFields {
+impl IgnoredFields {
+    /// Adds the ignored fields of a row.
+    pub fn add(&mut self, names: Vec<String>) {
+        for name in names {
+            if self.0.len() < IGNORED_NAMES_MAX {
+                self.0.insert(name);
+            }
+        }
+    }
+
+    /// Returns the warning about them, if there are any.
+    pub fn warning(&self) -> Option<String> {
+        let names: Vec<String> = self.0.iter().map(|name| format!("{name:?}")).collect();
+        (!names.is_empty())
+            .then(|| format!("only key, value and expiry are loaded, not the fields {}", names.join(", ")))
+    }
+}
+
+/// A visitor of a row's fields, which collects the names of ignored ones. Its result is the error message for the first field that must
+/// not be ignored.
+struct UnknownFields<'a>(&'a mut Vec<String>);
+
+impl<'de> Visitor<'de> for UnknownFields<'_> {
     type Value = Option<String>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -76,16 +118,26 @@ impl<'de> Visitor<'de> for UnknownFields {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let mut refusal = None;
         while let Some((FieldName(name), value)) = fields.next_entry::<_, Option<IgnoredAny>>()? {
-            refusal = refusal.or_else(|| value.and_then(|_| field_refusal(&name)));
+            if value.is_some() && !OWN_FIELDS.contains(&&*name) {
+                refusal = refusal.or_else(|| field_refusal(&name));
+                self.0.push(name.into_owned());
+            }
         }
         Ok(refusal)
     }
 }
 
-/// Returns an error message if an unknown field looks like an expiry or a condition. Other unknown fields are ignored.
+/// Returns an error message if an unknown field looks like an expiry or a condition, or shows that the value is encoded.
 fn field_refusal(name: &str) -> Option<String> {
-    if ["key", "key_b64", "value", "value_b64", "version", "shkv_ttl_ms", "ttl"].contains(&name) {
-        return None;
+    let origin = match name {
+        "flags" => Some("Consul"),
+        "create_revision" | "mod_revision" => Some("etcd"),
+        _ => None,
+    };
+    if let Some(origin) = origin {
+        return Some(format!(
+            "the field {name:?} is that of {origin}, whose values are in base64: load its export unchanged; for other rows, remove the field"
+        ));
     }
     let letters = name.replace(|letter: char| !letter.is_ascii_alphabetic(), "").to_ascii_lowercase();
     if ["ifabsent", "ifpresent", "ifversion", "ifvalue"].iter().any(|condition| letters.starts_with(condition)) {
@@ -153,20 +205,20 @@ fn is_json(line: &[u8]) -> bool {
 /// is invalid, so the leading tab is unambiguous.
 const QUOTED: &[u8] = b"\t{";
 
-/// Parses a line without its line ending. Returns `None` for a blank line.
-pub fn parse(format: Format, line: &[u8]) -> Result<Option<Row>, String> {
+/// Parses a line without its line ending. Returns `None` for a blank line. Adds the fields that it ignores to `ignored`.
+pub fn parse_noting(format: Format, line: &[u8], ignored: &mut Vec<String>) -> Result<Option<Row>, String> {
     if line.trim_ascii().is_empty() {
         return Ok(None);
     }
     match (format, line.iter().position(|byte| *byte == b'\t')) {
-        (Format::Jsonl, _) => parse_json(line).map(Some),
-        (Format::Tsv, Some(0)) if line.starts_with(QUOTED) => parse_json(line).map(Some),
+        (Format::Jsonl, _) => parse_json(line, ignored).map(Some),
+        (Format::Tsv, Some(0)) if line.starts_with(QUOTED) => parse_json(line, ignored).map(Some),
         (Format::Tsv, Some(tab)) => Ok(Some((line[..tab].to_vec(), line[tab + 1..].to_vec(), None))),
         (Format::Tsv, None) => Err("no tab between key and value".into()),
     }
 }
 
-fn parse_json(line: &[u8]) -> Result<Row, String> {
+fn parse_json(line: &[u8], ignored: &mut Vec<String>) -> Result<Row, String> {
     if !line.trim_ascii_start().starts_with(b"{") {
         return Err("not an object in JSON".into()); // serde would also accept an array with the fields in order
     }
@@ -174,7 +226,9 @@ fn parse_json(line: &[u8]) -> Result<Row, String> {
     let input: RowInput<'_> = serde_json::from_slice(line).map_err(invalid)?;
     let key = decode_field("key", input.key, input.key_b64)?;
     // A second pass, because serde cannot collect the unknown fields of a struct that borrows raw values.
-    if let Some(refusal) = serde_json::Deserializer::from_slice(line).deserialize_map(UnknownFields).map_err(invalid)? {
+    if let Some(refusal) =
+        serde_json::Deserializer::from_slice(line).deserialize_map(UnknownFields(ignored)).map_err(invalid)?
+    {
         return Err(refusal);
     }
     let expires_in_ms = match (input.shkv_ttl_ms, input.ttl) {
@@ -204,8 +258,10 @@ fn fits_a_line(key: &[u8], value: &[u8]) -> bool {
     // As the first line of a file it could be mistaken for a byte-order mark, another encoding, or a row in JSON.
     let looks_encoded = TextEncoding::of(key) != Ok(TextEncoding::Plain)
         || (key.iter().take(2).any(|byte| *byte == 0) && is_unmarked_utf16(&line()));
-    let is_json = || matches!(key.trim_ascii_start().first(), None | Some(b'{')) && parse_json(&line()).is_ok();
-    !(has_separator || is_blank || looks_encoded || is_json())
+    let is_json =
+        || matches!(key.trim_ascii_start().first(), None | Some(b'{')) && parse_json(&line(), &mut Vec::new()).is_ok();
+    let is_other_input = crate::rows::csv_format::is_export(key);
+    !(has_separator || is_blank || looks_encoded || is_other_input || is_json())
 }
 
 /// Writes a row as a line of key, tab and value, or only the key. If that would not be parsed as the same row, writes [`QUOTED`]
@@ -240,17 +296,13 @@ pub fn warning(key: &[u8], value: &[u8]) -> Option<String> {
     (is_quoted(key) && is_quoted(value)).then(|| "the quotes around key and value are loaded, too".into())
 }
 
-/// Returns the probable format of a file with a malformed line, and how to load it. `next_bytes` is the text after the line.
-pub fn format_advice(line: &[u8], next_bytes: &[u8]) -> Option<String> {
+/// Returns the probable format of a file with a malformed line, and how to load it.
+pub fn format_advice(line: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(line);
-    let contains = |word: &str| text.contains(word) || String::from_utf8_lossy(next_bytes).contains(word);
     let jq_advice = |problem: &str, filter: &str| Some(format!("{problem}: `jq -c {filter} FILE | shkv load -`"));
     match text.trim_start().chars().next()? {
         '{' if std::str::from_utf8(line).is_err() => Some(format!("the line is not UTF-8; {CODE_PAGE}")),
-        '[' if contains("\"flags\"") => {
-            jq_advice("this is an array exported from Consul; load", "'.[] | {key, value_b64: .value}'")
-        }
-        '[' => jq_advice("this is a JSON array, but load reads one object per line; load", "'.[]'"),
+        '[' => Some("if this is a JSON array of rows, load it without --format".into()),
         '{' if serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof()) => {
             jq_advice("each object must be on one line; load", ".")
         }
@@ -291,6 +343,10 @@ pub fn decode_value(name: &str, json: Option<&RawValue>, base64: Option<Cow<'_, 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(format: Format, line: &[u8]) -> Result<Option<Row>, String> {
+        parse_noting(format, line, &mut Vec::new())
+    }
 
     #[test]
     fn json_rows_round_trip() {

@@ -9,6 +9,7 @@ use crate::rows::row_format::{lookup_json, row_json};
 use crate::rows::snapshot::{RowSource, SnapshotUse};
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, after_write, hint_not_found, is_terminal, print_result, report_missing};
+use crate::terminal::waiting;
 use serde_json::{Value, json};
 use shkv_client::Check;
 use shkv_proto::limits::VALUE_BYTES_MAX;
@@ -39,7 +40,7 @@ impl Condition {
 
 /// Runs the command `put KEY VALUE|-`.
 pub async fn put(global: &Global, args: Put) -> Result<Outcome, CliError> {
-    let value = read_value(&args.value)?;
+    let value = read_value(&args.value).await?;
     let (client, keyspace) = connect(global).await?;
     let key = args.key.as_bytes();
     let put = keyspace.put(key, value).check(args.condition.check());
@@ -136,13 +137,13 @@ async fn get_many(global: &Global, source: &RowSource, keys: &[OsString]) -> Res
 
 /// Returns the value on the command line, or for `-` all of standard input. Reads at most one byte more than the size limit, which is
 /// enough for the library to refuse the value.
-pub fn read_value(arg: &OsStr) -> Result<Vec<u8>, CliError> {
+pub async fn read_value(arg: &OsStr) -> Result<Vec<u8>, CliError> {
     if arg != "-" {
         return Ok(arg.as_bytes().to_vec());
     }
     let mut value = Vec::new();
-    std::io::stdin()
-        .lock()
+    waiting::standard_input("the value")
+        .await?
         .take(VALUE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut value)
         .map_err(|error| CliError::Failed(format!("cannot read the value from standard input: {error}")))?;

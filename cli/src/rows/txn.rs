@@ -73,7 +73,7 @@ struct ParsedOp {
 /// Runs the command `txn`.
 pub async fn run(global: &Global) -> Result<Outcome, CliError> {
     let mut input = Vec::new();
-    text_input::decoded(std::io::stdin())
+    text_input::decoded(crate::terminal::waiting::standard_input("the operations as JSON (see `txn --help`)").await?)
         .and_then(|(text, _)| text.take(INPUT_BYTES_MAX + 1).read_to_end(&mut input))
         .map_err(|error| CliError::Failed(format!("cannot read the operations from standard input: {error}")))?;
     if input.len() as u64 > INPUT_BYTES_MAX {

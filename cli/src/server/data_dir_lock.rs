@@ -7,7 +7,7 @@ use crate::terminal::outcome::CliError;
 use rustix::fs::{FlockOperation, flock};
 use shkv_node::{DataDirInfo, Node, NodeConfig, StartError};
 use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -19,6 +19,8 @@ const RUNNING: &str = "running";
 const KILLED_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum time that a node may take to shut down: it flushes its memtables.
 const END_TIME_MAX: Duration = Duration::from_secs(20);
+/// Time after which the wait for the lock is reported. A process that was just killed releases it sooner.
+const REPORT_AFTER: Duration = Duration::from_millis(300);
 /// Interval between attempts to acquire the lock or start the node.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 
@@ -36,18 +38,21 @@ impl DataDirLock {
             .map_err(|error| CliError::Failed(io_error_text("cannot create", data, &error)))?;
         let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(data.join(RUNNING));
         let mut file = file.map_err(|error| CliError::Failed(io_error_text("cannot write to", data, &error)))?;
-        let until = Instant::now() + KILLED_TIME_MAX;
+        let began = Instant::now();
+        let until = began + KILLED_TIME_MAX;
+        let mut is_reported = false;
         while flock(&file, FlockOperation::NonBlockingLockExclusive)
             .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
         {
             if Instant::now() >= until {
-                let mut process = String::new();
-                let _ = file.read_to_string(&mut process); // only makes the error message more precise
                 return Err(CliError::Failed(format!(
-                    "the data directory {} is in use by another shkv{}; stop that one, or use another directory",
-                    data.display(),
-                    if process.is_empty() { process } else { format!(" (process {process})") }
+                    "{}; stop that one, or use another directory",
+                    in_use_text(data)
                 )));
+            }
+            if !is_reported && began.elapsed() >= REPORT_AFTER {
+                tracing::warn!("{}; waiting up to {KILLED_TIME_MAX:?} for it to end", in_use_text(data));
+                is_reported = true;
             }
             sleep(RETRY_EVERY).await;
         }
@@ -55,6 +60,12 @@ impl DataDirLock {
         let _ = file.set_len(0).and_then(|()| write!(file, "{}", std::process::id()));
         Ok(Self(file))
     }
+}
+
+fn in_use_text(data: &Path) -> String {
+    let process = std::fs::read_to_string(data.join(RUNNING)).unwrap_or_default(); // only makes the message more precise
+    let process = if process.is_empty() { process } else { format!(" (process {process})") };
+    format!("the data directory {} is in use by another shkv{process}", data.display())
 }
 
 /// Returns the message for an I/O error on the data directory, with the directory's owner if permission was denied.

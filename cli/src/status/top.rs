@@ -44,7 +44,7 @@ pub async fn run(global: &Global, args: &Top) -> Result<Outcome, CliError> {
         let mut out = Out::new();
         match global.output {
             Output::Text => {
-                out.bytes(if is_terminal() { CLEAR } else { b"" })?;
+                out.control(if is_terminal() { CLEAR } else { b"" })?;
                 out.bytes(rates.text(&now).as_bytes())?;
             }
             Output::Json | Output::Jsonl => out.json_line(&rates.json(&now))?,

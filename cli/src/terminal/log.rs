@@ -65,6 +65,9 @@ pub fn start() -> io::Result<Arc<Log>> {
 pub fn write_line(text: &str) {
     match LOG.get() {
         Some(log) => log.push(format!("{text}\n").as_bytes()),
+        None if io::IsTerminal::is_terminal(&io::stderr()) => {
+            drop(writeln!(io::stderr(), "{}", super::escapes::printable(text.as_bytes())));
+        }
         None => drop(writeln!(io::stderr(), "{text}")),
     }
 }

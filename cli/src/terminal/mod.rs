@@ -1,5 +1,6 @@
 //! Input and output that all commands share: messages, exit codes, tables, the log, the prompt and manual pages.
 
+pub mod escapes;
 pub mod log;
 pub mod man;
 pub mod outcome;
@@ -7,3 +8,5 @@ pub mod output;
 pub mod prompt;
 pub mod sizes;
 pub mod terminal_table;
+pub mod waiting;
+mod words;

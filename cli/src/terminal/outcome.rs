@@ -33,6 +33,8 @@ pub enum Outcome {
     Done,
     /// The row does not exist.
     NotFound,
+    /// Another program was run, and has ended with this code.
+    Exit(u8),
 }
 
 /// Why a command failed.
@@ -212,6 +214,7 @@ pub fn report(result: Result<Outcome, CliError>, format: Output) -> ExitCode {
     let error = match result {
         Ok(Outcome::Done) => return ExitCode::SUCCESS,
         Ok(Outcome::NotFound) => return ExitCode::from(EXIT_NOT_FOUND),
+        Ok(Outcome::Exit(code)) => return ExitCode::from(code),
         Err(error) => error,
     };
     match (&error, format) {

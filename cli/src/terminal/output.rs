@@ -4,6 +4,7 @@
 
 use crate::args::{Command, Global, Output};
 use crate::rows::row_format;
+use crate::terminal::escapes::Escaping;
 use crate::terminal::log;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use serde::Serialize;
@@ -15,13 +16,18 @@ use tracing_subscriber::fmt::{self, writer::BoxMakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Buffered standard output.
-pub struct Out(BufWriter<StdoutLock<'static>>);
+/// Buffered standard output. A terminal shows control characters as text; a pipe gets the exact bytes.
+pub struct Out(Escaping<BufWriter<StdoutLock<'static>>>);
 
 impl Out {
     /// Locks standard output.
     pub fn new() -> Self {
-        Self(BufWriter::with_capacity(64 << 10, io::stdout().lock()))
+        Self(Escaping { inner: BufWriter::with_capacity(64 << 10, io::stdout().lock()), is_terminal: is_terminal() })
+    }
+
+    /// Writes a sequence that controls the terminal.
+    pub fn control(&mut self, sequence: &'static [u8]) -> Result<(), CliError> {
+        self.0.inner.write_all(sequence).map_err(|error| CliError::of_output(&error))
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {

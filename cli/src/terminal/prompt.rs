@@ -4,6 +4,7 @@
 use crate::args::{self, Cli, Command, Global, Output};
 use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::words::{self, SplitError};
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use rustyline::completion::{Completer, Pair};
@@ -82,9 +83,9 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
             Err(ReadlineError::Interrupted) => continue, // Ctrl-C discards the line only
             Err(ReadlineError::Eof) => break,
             Err(error) if is_interactive => return Err(prompt_error(error)),
-            Err(error) => return Err(CliError::Usage(error.to_string()).at_line(number)),
+            Err(error) => return Err(CliError::Usage(format!("{error}; commands must be UTF-8")).at_line(number)),
         };
-        for line in commands_in(&text) {
+        for line in commands_in(text.strip_prefix('\u{feff}').unwrap_or(&text)) {
             let _ = editor.add_history_entry(line); // failure loses only the history
             let result = match parse_line(line) {
                 Ok(PromptLine::Nothing) => continue,
@@ -137,7 +138,7 @@ fn commands_in(text: &str) -> Vec<&str> {
     let (mut lines, mut start) = (Vec::new(), 0);
     for (end, _) in text.match_indices('\n').chain([(text.len(), "")]) {
         let line = &text[start..end];
-        if shlex::split(line).is_some() {
+        if words::split(line) != Err(SplitError::Incomplete) {
             lines.push(line);
             start = end + 1;
         }
@@ -161,7 +162,7 @@ fn history_file() -> Option<PathBuf> {
 
 /// Parses a line. A leading `shkv` is ignored, so that lines of scripts can be pasted.
 fn parse_line(line: &str) -> Result<PromptLine, String> {
-    let args = shlex::split(line).ok_or("a quotation mark is missing")?;
+    let args = words::split(line).map_err(SplitError::text)?;
     let args: Vec<&str> = args.iter().map(String::as_str).skip_while(|arg| *arg == "shkv").collect();
     Ok(match args[..] {
         [] => PromptLine::Nothing,
@@ -180,7 +181,7 @@ fn options_of(global: &Global, keyspace: Option<&str>) -> Vec<OsString> {
     let mut all: Vec<OsString> = vec![
         format!("--addr={}", global.addr.join(",")).into(),
         format!("--timeout={}", humantime::format_duration(global.timeout)).into(),
-        format!("--output={}", name(global.output.to_possible_value())).into(),
+        format!("--output={}", name(global.output_option.to_possible_value())).into(),
         format!("--consistency={}", name(global.consistency.to_possible_value())).into(),
     ];
     all.extend(keyspace.map(|name| format!("--keyspace={name}").into()));
@@ -248,9 +249,11 @@ impl LineHelper {
             let mut rows = keyspace.scan(range).keys_only().limit(KEYS_MAX as u64).rows();
             let mut keys = Vec::new();
             while let Ok(Some(row)) = rows.next().await {
-                keys.extend(
-                    std::str::from_utf8(&row.key).ok().and_then(|key| shlex::try_quote(key).ok()).map(Into::into),
-                );
+                let key = std::str::from_utf8(&row.key).ok().filter(|key| !key.contains(char::is_control));
+                keys.extend(key.map(|key| match words::split(key) {
+                    Ok(words) if words == [key] && !key.contains(['\'', '"', '\\']) => key.to_owned(),
+                    _ => format!("'{}'", key.replace('\'', r"'\''")),
+                }));
             }
             Some(keys)
         };

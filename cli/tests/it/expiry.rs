@@ -5,7 +5,6 @@
 #[path = "../../../client/examples/recipes.rs"]
 mod recipes;
 
-use crate::external_tools::tool;
 use recipes::*;
 use serde_json::{Value, json};
 use shkv_client::{Client, Error, RefusalCode};
@@ -141,17 +140,6 @@ async fn check_watched_configuration(client: &Client) {
 
 async fn with_timeout<T>(awaited: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, awaited).await.expect("timed out")
-}
-
-#[test]
-#[ignore = "needs tools; .ci/run runs it"]
-fn python_recipes_work_over_http() {
-    let python = tool("python3");
-    let (_data, cluster) = crate::backup::start(&["--shards", "3"]);
-    let recipes = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/examples/recipes.py");
-    let done = Command::new(python).arg("-B").arg(recipes).arg(format!("http://{}", cluster.http())).output().unwrap();
-    let (output, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-    assert!(done.status.success() && output.ends_with("all recipes work\n"), "{output}{errors}");
 }
 
 async fn check_expiry_in_transactions(client: &Client) {

@@ -72,6 +72,8 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("README.md", "cargo run", By(".ci/run")),
     ("README.md", "cargo test", By(".ci/run")),
     ("README.md", "cargo install", Manually),
+    ("docs/use/python.md", "", By("client/python/tests/test_client.py")),
+    ("docs/use/ten-minutes.md", "import shkv", By("client/python/tests/test_client.py")),
     ("docs/use/library.md", "", By("client/src/lib.rs")),
     ("docs/use/older-systems.md", "", By("documented_http_examples_work")),
     ("docs/use/watches.md", "curl", By("event_source_resumes_after_last_event")),

@@ -25,6 +25,8 @@ async fn prompt_stops_script_at_first_error() {
     assert_eq!((code, out.lines().skip(1).collect()), (Some(2), vec!["1", "", "", "1"]), "one line per result: {out}");
     assert!(errors.contains("no row has the key b") && errors.contains("shkv: line 7: "), "{errors}");
     assert!(cluster.client().await.get("k").await.unwrap().is_none(), "commands after the first error must not run");
+    let (code, out, _) = run("\u{feff}put user {\"name\": \"Ana\"}\nget user\nrange | head\n");
+    assert_eq!((code, out.lines().last()), (Some(2), Some(r#"{"name": "Ana"}"#)));
     let (code, _, errors) = run("\nuse nope\nput k v\n");
     assert!(code == Some(2) && errors.contains("line 2: keyspace \"nope\" does not exist"), "{errors}");
     // A write that succeeded does not stop a script, even if its result cannot be printed.

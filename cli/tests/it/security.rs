@@ -347,6 +347,13 @@ async fn http_port_accepts_tls_and_tokens() {
     assert_eq!(curl(&["-H", &bearer, &at("http", "/v1/kv/default?prefix=city/")]).0, 200);
     assert_eq!(curl(&["-H", &bearer, &at("http", "/v1/kv/default")]).0, 403);
     assert_eq!(curl(&["-H", &bearer, "-X", "POST", "-d", "{\"n\":1}", &at("http", "/add")]).0, 403);
+    // An idempotency key belongs to its access token.
+    let other_bearer = format!("authorization: Bearer {}", members.token(&["--write", "default/city/"]));
+    for (bearer, sum) in [(&bearer, 1), (&other_bearer, 2), (&bearer, 1)] {
+        let add = ["-H", bearer, "-H", "idempotency-key: 1", "-d", r#"{"ops":[{"op":"add","by":1}]}"#];
+        let (_, body) = curl(&[&add[..], &[&at("http", "/v1/kv/default/city/visits")]].concat());
+        assert!(body.contains(&format!("\"results\":[{sum}]")), "{body}");
+    }
     let watching = format!("authorization: Bearer {}", members.token(&[]));
     for (path, expected) in [("/metrics", 200), ("/v1/status", 200), (row, 403), ("/v1/kv/default?prefix=x", 403)] {
         assert_eq!(curl(&["-H", &watching, &at("http", path)]).0, expected, "{path}");

@@ -3,6 +3,7 @@
 use super::csv_quotes::QuoteChecker;
 use super::{Out, object, write_row};
 use crate::args::Table;
+use crate::rows::csv_format::bytes_of;
 use csv::{ByteRecord, ErrorKind, ReaderBuilder};
 use std::io::{self, BufRead, Write};
 
@@ -69,6 +70,26 @@ pub fn write(mut text: impl BufRead, table: &Table, out: &mut Out) -> Result<(),
         write_row(out, row.get(columns.key).unwrap_or_default(), &value, None)?;
         lines += 1;
     }
+}
+
+/// Converts the output of `range --output csv` to lines of JSON.
+///
+/// # Errors
+/// The file is malformed.
+pub fn write_export(text: impl BufRead, out: &mut Out) -> Result<(), String> {
+    out.write_all(b"\n").map_err(|error| error.to_string())?; // in place of the titles
+    for row in ReaderBuilder::new().from_reader(QuoteChecker::new(text, b',', 1, false)).byte_records() {
+        let row = row.map_err(|error| error.to_string())?;
+        let [key, value, ttl_ms] = row.iter().collect::<Vec<_>>()[..] else {
+            return Err(format!("it has {} columns; an export of shkv has 3", row.len()));
+        };
+        let ttl_ms = String::from_utf8_lossy(ttl_ms);
+        let parsed = (!ttl_ms.is_empty()).then(|| ttl_ms.parse()).transpose();
+        let parsed =
+            parsed.map_err(|_| format!("invalid shkv_ttl_ms {ttl_ms:?}; expected milliseconds, or an empty cell"))?;
+        write_row(out, &bytes_of(key)?, &bytes_of(value)?, parsed)?;
+    }
+    Ok(())
 }
 
 fn is_blank(cell: &[u8]) -> bool {

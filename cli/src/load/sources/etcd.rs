@@ -60,12 +60,18 @@ impl<'de> Visitor<'de> for Dump<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let mut has_more = false;
         while let Some(name) = map.next_key::<String>()? {
             if name == "kvs" {
                 map.next_value_seed(Pairs { out: &mut *self.out, leases: &mut *self.leases })?;
+            } else if name == "more" {
+                has_more = map.next_value()?;
             } else {
                 map.next_value::<IgnoredAny>()?;
             }
+        }
+        if has_more {
+            return Err(A::Error::custom("it says that etcd has more rows; dump them again without --limit"));
         }
         Ok(())
     }

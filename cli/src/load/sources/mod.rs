@@ -1,4 +1,4 @@
-//! Sources of `load` other than lines of rows: CSV files, dumps of etcd, and Redis. A thread converts them to lines of JSON, which are
+//! Sources of `load` other than lines of rows: CSV files, JSON arrays, dumps of etcd, and Redis. A thread converts them to lines of JSON, which are
 //! then checked, sent and resumed like any other input.
 
 #![expect(clippy::disallowed_methods, reason = "starts a thread")]
@@ -6,6 +6,7 @@
 pub mod csv;
 mod csv_quotes;
 pub mod etcd;
+pub mod json_array;
 pub mod redis;
 mod redis_stream;
 pub mod resp;

@@ -1,0 +1,106 @@
+//! `Idempotency-Key`: a repeated HTTP write takes effect once, and its records stay hidden.
+
+use crate::backup::{run, run_json, start};
+use futures_util::future::join_all;
+use serde_json::json;
+use shkv_tests::http::{Http, Response};
+use shkv_tests::{Cluster, wait_for};
+
+/// A request: method, target, additional header, body.
+type Write = (&'static str, &'static str, (&'static str, &'static str), &'static str);
+
+const NO_HEADER: (&str, &str) = ("accept", "*/*");
+const ADD: &str = r#"{"ops":[{"op":"add","by":10},{"op":"read"}]}"#;
+const ORDER: &str = r#"[{"op":"put","key":"a","value":"1","if_absent":true},{"op":"put","key":"z","value":"1"},
+    {"op":"read","key":"paid"}]"#;
+
+/// Each kind of write, with the status of its response. Most would have another response if they ran again at the end.
+const WRITES: [(Write, u16); 13] = [
+    (("POST", "/v1/keyspaces", NO_HEADER, r#"{"name":"ranged","split":["m"]}"#), 201),
+    (("POST", "/v1/kv/ranged/paid", NO_HEADER, ADD), 200),
+    (("PUT", "/v1/kv/ranged/lock", ("if-none-match", "*"), "me"), 201),
+    (("PUT", "/v1/kv/ranged/lock", ("if-none-match", "*"), "other"), 412),
+    (("POST", "/v1/kv/ranged/lock", NO_HEADER, ADD), 409),
+    (("DELETE", "/v1/kv/ranged/lock", NO_HEADER, ""), 200),
+    (("DELETE", "/v1/kv/ranged/a", NO_HEADER, ""), 404),
+    (("PUT", "/v1/kv/ranged/old/1", ("if-none-match", "\"1\", \"2\""), "x"), 201),
+    (("DELETE", "/v1/kv/ranged?prefix=old/", NO_HEADER, ""), 200),
+    (("PUT", "/v1/kv/ranged/old/2", ("shkv-ttl", "1h"), "x"), 200),
+    (("PUT", "/v1/kv/ranged/a", NO_HEADER, "1"), 200),
+    (("POST", "/v1/kv/default/paid", NO_HEADER, ADD), 200),
+    (("POST", "/v1/txn", NO_HEADER, ORDER), 200),
+];
+
+async fn send(cluster: &Cluster, key: &str, (method, target, header, body): Write) -> Response {
+    let headers = [("idempotency-key", key), ("shkv-deadline-ms", "60000"), header];
+    Http::new(cluster.http()).send(method, target, &headers, body.as_bytes()).await
+}
+
+fn essence(response: &Response) -> (u16, Option<&str>, String) {
+    (response.status, response.header("etag"), response.text())
+}
+
+async fn assert_repeated(cluster: &Cluster, first_responses: &[Response]) {
+    for (number, ((write, _), first)) in WRITES.into_iter().zip(first_responses).enumerate() {
+        assert_eq!(essence(&send(cluster, &format!("\"{number}\""), write).await), essence(first), "{write:?}");
+    }
+    // The same row, another row of its shard, a row of another shard, and a request of several steps.
+    for target in ["/v1/kv/ranged/paid", "/v1/kv/ranged/q", "/v1/kv/ranged/b", "/v1/kv/ranged?all"] {
+        let refused = send(cluster, "1", ("DELETE", target, NO_HEADER, "")).await.expect(422);
+        assert_eq!(refused["error"]["code"], "idempotency_key_reused");
+    }
+    let rows = run(cluster, &["range", "--keyspace", "ranged"]).stdout;
+    assert_eq!(String::from_utf8_lossy(&rows), "a\t1\nold/2\tx\npaid\t10\n");
+    let mut http = Http::new(cluster.http());
+    assert_eq!(http.get("/v1/count/ranged").await.expect(200), json!({"count": 3}));
+    assert_eq!(http.get("/v1/kv/ranged?reverse=True&limit=1").await.expect(200)["rows"][0]["key"], "paid");
+    assert_eq!(http.get("/v1/count/default").await.expect(200), json!({"count": 3}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_http_write_gets_its_first_response() {
+    let (data, mut cluster) = start(&["--nodes", "1", "--shards", "3"]);
+    let mut first_responses = Vec::new();
+    for (number, (write, status)) in WRITES.into_iter().enumerate() {
+        let key = number.to_string();
+        let mut responses = join_all([(); 3].map(|()| send(&cluster, &key, write))).await;
+        assert!(responses.iter().all(|response| essence(response) == essence(&responses[0])), "{responses:?}");
+        responses[0].expect(status);
+        first_responses.extend(responses.pop());
+    }
+    assert_repeated(&cluster, &first_responses).await;
+
+    // An invalid request does not use up its key.
+    send(&cluster, "typo", ("POST", "/v1/txn", NO_HEADER, "[{")).await.expect(400);
+    send(&cluster, "typo", ("POST", "/v1/txn", NO_HEADER, r#"[{"op":"read","key":"a"}]"#)).await.expect(200);
+
+    run_json(&cluster, &["keyspace", "reshard", "ranged", "--split", "c,p"]);
+    run_json(&cluster, &["keyspace", "reshard", "default", "--shards", "2"]);
+    assert_repeated(&cluster, &first_responses).await;
+    tokio::task::block_in_place(|| {
+        cluster.terminate(); // flushes the rows
+        cluster.restart();
+    });
+    assert_repeated(&cluster, &first_responses).await;
+
+    let sum_of_rows = async || {
+        let shards = Http::new(cluster.http()).get("/v1/shards").await.expect(200);
+        let shards = shards["shards"].as_array().cloned().unwrap_or_default();
+        shards.iter().filter(|shard| shard["keyspace"] == "ranged").filter_map(|shard| shard["rows"].as_u64()).sum()
+    };
+    wait_for("the shards report only the rows of clients", sum_of_rows, |rows: &u64| *rows == 3).await;
+    let backup = data.path().join("backup").display().to_string();
+    assert_eq!(run_json(&cluster, &["backup", &backup])["rows"], 6);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_omits_records_of_idempotency_keys() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let mut events = cluster.client().await.watch(..).initial().events();
+    assert!(matches!(events.next().await, Ok(shkv_client::WatchEvent::Ready)));
+    for (key, target) in [("a", "/v1/kv/default/a"), ("b", "/v1/kv/default/b")] {
+        send(&cluster, key, ("PUT", target, NO_HEADER, "1")).await.expect(200);
+        let event = events.next().await;
+        assert!(matches!(&event, Ok(shkv_client::WatchEvent::Change(change)) if change.key == key), "{event:?}");
+    }
+}

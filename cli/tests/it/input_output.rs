@@ -1,0 +1,89 @@
+//! Input is read as it was meant, and output stays text: `load`, CSV and `lock`.
+
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
+
+use crate::backup::{run, run_json, run_refused, start};
+use shkv_client::Error;
+use shkv_tests::Cluster;
+use std::path::Path;
+use std::time::Duration;
+
+/// Loads a text into the emptied keyspace. Returns the exit code, the messages, and the rows afterwards.
+fn load(cluster: &Cluster, folder: &Path, text: &str) -> (Option<i32>, String, String) {
+    let file = folder.join("input");
+    std::fs::write(&file, text).unwrap();
+    run_json(cluster, &["del", "--all"]);
+    let output = run(cluster, &["load", file.to_str().unwrap()]);
+    let messages = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code(), messages, String::from_utf8(run(cluster, &["range"]).stdout).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn load_reports_what_it_has_done() {
+    let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    for (text, code, message, rows) in [
+        ("a\t1\nb\t2\na\t3\n", 0, "first \"a\" in line 3", "a\t3\nb\t2\n"),
+        ("a\t1\na\t3\n", 0, "loaded 1 rows", "a\t3\n"),
+        (r#"{"key":"a","value":"1","owner":"me"}"#, 0, "\"owner\"", "a\t1\n"),
+        ("[\n {\n  \"key\": \"a\",\n  \"value\": \"x y\"\n }\n]\n", 0, "loaded 1 rows", "a\tx y\n"),
+        ("[\n\t{\"key\": \"a\", \"flags\": 7, \"value\": \"NTAw\"}]", 0, "flags", "a\t500\n"),
+        (r#"{"key":"a","flags":0,"value":"NTAw"}"#, 2, "base64", ""),
+        (r#"{"key":"YQ==","mod_revision":2,"value":"NTAw"}"#, 2, "base64", ""),
+        (r#"{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#, 2, "incomplete", "a\t1\n"),
+        (r#"{"rows":[{"key":"a","value":"1"}],"cursor":"Yg"}"#, 2, "incomplete", "a\t1\n"),
+        (r#"{"rows":[{"key":"a","value":"1"}],"more":false}"#, 0, "loaded 1 rows", "a\t1\n"),
+        (r#"[{"key":"a","value":"1"},"#, 2, "incomplete", "a\t1\n"),
+    ] {
+        let (exit_code, messages, loaded) = load(&cluster, data.path(), text);
+        assert_eq!((exit_code, &loaded[..]), (Some(code), rows), "{text}: {messages}");
+        assert!(messages.contains(message), "{text}: {messages}");
+    }
+
+    let client = cluster.client().await;
+    let cells: [&[u8]; 9] = [b"=1+1", b"0810", b"'", b" a", b"a,\"b\"\n", b"a\r\n", b"caf\xe9", b"base64:", b"\t"];
+    for cell in cells {
+        client.put(cell, cell).await.unwrap();
+    }
+    client.put("empty", "").ttl(Duration::from_secs(3_600)).await.unwrap();
+    let before = run(&cluster, &["range"]).stdout;
+    let csv = String::from_utf8(run(&cluster, &["range", "--output", "csv"]).stdout).unwrap();
+    assert!(csv.contains("\n'=1+1,'=1+1,\n"), "{csv}");
+    std::fs::write(data.path().join("rows.csv"), csv).unwrap();
+    run_json(&cluster, &["del", "--all"]);
+    run_json(&cluster, &["load", data.path().join("rows.csv").to_str().unwrap()]);
+    for cell in cells {
+        assert_eq!(client.get(cell).await.unwrap().unwrap().value, cell);
+    }
+    assert_eq!(
+        run(&cluster, &["range"]).stdout.split(|byte| *byte == b'\n').count(),
+        before.split(|byte| *byte == b'\n').count()
+    );
+    assert!(client.get("empty").with_expiry().await.unwrap().unwrap().expiry.is_some());
+    assert!(run_refused(&cluster, &["get", "a", "--output", "csv"]).contains("range"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_excludes_others_and_reports_its_loss() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    let first = client.lock("printer").ttl(Duration::from_secs(60)).await.unwrap();
+    assert!(matches!(client.lock("printer").wait(Duration::from_millis(50)).await, Err(Error::Condition { .. })));
+    assert_eq!(run(&cluster, &["lock", "printer", "--wait", "0s", "--", "true"]).status.code(), Some(5));
+    let first_token = first.fencing_token();
+    let (second, released) =
+        tokio::join!(client.lock("printer").ttl(Duration::from_secs(6)).into_future(), first.release());
+    let second = second.unwrap();
+    assert!(released.unwrap() && second.fencing_token() > first_token && !second.is_lost());
+    client.delete("lock/printer").await.unwrap();
+    second.lost().await;
+    let second_token = second.fencing_token();
+    assert!(second.is_lost() && !second.release().await.unwrap());
+
+    let output = run(&cluster, &["lock", "printer", "--", "sh", "-c", "echo $SHKV_FENCING_TOKEN; exit 7"]);
+    assert_eq!(output.status.code(), Some(7));
+    assert!(String::from_utf8_lossy(&output.stdout).trim().parse::<u64>().unwrap() > second_token);
+    assert!(client.get("lock/printer").await.unwrap().is_none());
+    let loses = format!("{} del lock/printer; exec sleep 600", env!("CARGO_BIN_EXE_shkv"));
+    let output = run(&cluster, &["lock", "printer", "--ttl", "3s", "--", "sh", "-c", &loses]);
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
+}

@@ -1,0 +1,198 @@
+//! Locks that renew themselves. The Python package and `shkv lock` use the same protocol.
+//!
+//! A lock is the row `lock/NAME`. Its holder creates it with a unique value and a time to live, and renews and deletes it on condition of
+//! that value.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock, and starts a task: for renewals")]
+
+use crate::check::Check;
+use crate::error::Error;
+use crate::keyspace::Keyspace;
+use crate::point::Call;
+use crate::range::KeyRange;
+use crate::watch::WatchEvent;
+use bytes::Bytes;
+use rand::RngExt;
+use shkv_net::platform;
+use std::future::IntoFuture;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+/// Time to live of a lock, unless the caller sets one.
+const TTL_DEFAULT: Duration = Duration::from_secs(10);
+/// Upper bound of the time to live and of the wait, so that their ends can be computed.
+const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// Number of renewals within the time to live.
+const RENEWALS_PER_TTL: u32 = 3;
+/// Pause before a renewal or a watch is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A request for a lock; see [`crate::Client::lock`]. When awaited, it waits until the lock is free, and returns a [`LockGuard`].
+#[derive(Debug)]
+#[must_use = "a lock is acquired when it is awaited"]
+pub struct Lock {
+    keyspace: Keyspace,
+    key: Bytes,
+    ttl: Duration,
+    wait: Duration,
+}
+
+/// A lock that is held, and that a task renews. Dropping the guard releases the lock in the background.
+#[derive(Debug)]
+#[must_use = "the lock is released when its guard is dropped"]
+pub struct LockGuard {
+    fencing_token: u64,
+    key: Bytes,
+    holder: Bytes,
+    /// The time until which the lock is certainly held. The sender is dropped when the lock is lost.
+    held_until: watch::Receiver<Instant>,
+    /// Dropping it ends the renewals.
+    release: oneshot::Sender<()>,
+    renewals: JoinHandle<Result<bool, Error>>,
+}
+
+impl Lock {
+    pub(crate) fn new(keyspace: Keyspace, name: &[u8]) -> Self {
+        Self { keyspace, key: [b"lock/", name].concat().into(), ttl: TTL_DEFAULT, wait: TIME_MAX }
+    }
+
+    /// Sets the time after which the lock of a holder that has failed is free again. The default is 10 s.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: ttl.min(TIME_MAX), ..self }
+    }
+
+    /// Limits the wait for another holder. Afterwards the call returns [`Error::Condition`].
+    pub fn wait(self, wait: Duration) -> Self {
+        Self { wait: wait.min(TIME_MAX), ..self }
+    }
+
+    async fn acquire(self) -> Result<LockGuard, Error> {
+        let wait_until = Instant::now() + self.wait;
+        let holder = Bytes::from(format!("{} {:032x}", std::process::id(), platform::rng().random::<u128>()));
+        loop {
+            match self.try_acquire(&holder).await {
+                Ok((fencing_token, held_until)) => {
+                    let (sender, held_until) = watch::channel(held_until);
+                    let (release, released) = oneshot::channel();
+                    let key = self.key.clone();
+                    let renewals = tokio::spawn(self.hold(holder.clone(), sender, released));
+                    return Ok(LockGuard { fencing_token, key, holder, held_until, release, renewals });
+                }
+                Err(Error::Condition { .. }) if Instant::now() < wait_until => {
+                    timeout_at(wait_until, self.wait_until_free()).await.unwrap_or(Ok(()))?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the fencing token, and the time until which the lock is held.
+    async fn try_acquire(&self, holder: &Bytes) -> Result<(u64, Instant), Error> {
+        let mut sent_at = Instant::now();
+        let written = self.keyspace.put(&self.key, holder.clone()).if_absent().ttl(self.ttl).await?;
+        // After a slow response, too little of the time to live may be left.
+        if sent_at.elapsed() > self.ttl / RENEWALS_PER_TTL {
+            sent_at = Instant::now();
+            self.extend(holder).await?;
+        }
+        Ok((written.version, sent_at + self.ttl))
+    }
+
+    async fn extend(&self, holder: &Bytes) -> Result<(), Error> {
+        self.keyspace.change(&self.key).check(Check::Value(holder.clone())).expire_after(self.ttl).await.map(drop)
+    }
+
+    async fn wait_until_free(&self) -> Result<(), Error> {
+        let mut events = self.keyspace.watch(KeyRange::from(&self.key[..]..=&self.key[..])).initial().events();
+        let mut is_held = false;
+        loop {
+            match events.next().await {
+                Ok(WatchEvent::Change(change)) if change.value.is_some() => is_held = true,
+                Ok(WatchEvent::Ready) if is_held => {}
+                Ok(WatchEvent::Change(_) | WatchEvent::Ready | WatchEvent::Reset) => return Ok(()),
+                Err(Error::Unavailable { .. }) => sleep(RETRY_PAUSE).await,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Renews the lock until it is lost or released, then deletes it. Returns whether it was held until the release.
+    async fn hold(
+        self,
+        holder: Bytes,
+        held_until: watch::Sender<Instant>,
+        released: oneshot::Receiver<()>,
+    ) -> Result<bool, Error> {
+        let is_held = tokio::select! { // a renewal that is cancelled may still be applied, but cannot create the row again
+            biased;
+            _ = released => Instant::now() < *held_until.borrow(),
+            () = self.renew_until_lost(&holder, &held_until) => false,
+        };
+        drop(held_until);
+        match self.keyspace.delete(&self.key).check(Check::Value(holder)).await {
+            Ok(_) => Ok(is_held),
+            Err(error) if is_held && !matches!(error, Error::Condition { .. }) => Err(error),
+            Err(_) => Ok(false),
+        }
+    }
+
+    async fn renew_until_lost(&self, holder: &Bytes, held_until: &watch::Sender<Instant>) {
+        loop {
+            let until = *held_until.borrow();
+            sleep_until(until - (self.ttl - self.ttl / RENEWALS_PER_TTL)).await;
+            let sent_at = Instant::now();
+            match timeout_at(until, self.extend(holder)).await {
+                _ if Instant::now() >= until => return, // a lock that was reported as lost stays lost
+                Ok(Ok(())) => drop(held_until.send_replace(sent_at + self.ttl)),
+                Ok(Err(Error::Unavailable { .. } | Error::Unknown { .. })) => sleep(RETRY_PAUSE).await,
+                Ok(Err(Error::Condition { .. } | Error::Refused { .. })) | Err(_) => return,
+            }
+        }
+    }
+}
+
+impl IntoFuture for Lock {
+    type Output = Result<LockGuard, Error>;
+    type IntoFuture = Call<LockGuard>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.acquire())
+    }
+}
+
+impl LockGuard {
+    /// Returns a number that is higher for each later holder. A resource that stores the highest one can refuse earlier holders.
+    #[must_use]
+    pub fn fencing_token(&self) -> u64 {
+        self.fencing_token
+    }
+
+    /// Returns a key and a condition for [`crate::Txn::check`]. A transaction with them commits only while the lock is held.
+    #[must_use]
+    pub fn condition(&self) -> (Bytes, Check) {
+        (self.key.clone(), Check::Value(self.holder.clone()))
+    }
+
+    /// Returns whether the lock is no longer certainly held.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.held_until.has_changed().is_err() || Instant::now() >= *self.held_until.borrow()
+    }
+
+    /// Waits until the lock is lost. Cancel safe.
+    pub async fn lost(&self) {
+        let mut held_until = self.held_until.clone();
+        while held_until.changed().await.is_ok() {}
+    }
+
+    /// Releases the lock. Returns `false` if it was lost before.
+    ///
+    /// # Errors
+    /// The errors of a delete. The lock then expires by itself.
+    pub async fn release(self) -> Result<bool, Error> {
+        drop(self.release);
+        self.renewals.await.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() }))
+    }
+}
