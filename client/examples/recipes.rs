@@ -1,5 +1,5 @@
 //! Recipes with expiry, counters, conditions and watches: a session store, a lock, a rate limit, unique ids, a work queue, and
-//! configuration that reloads. `recipes.py` has the same recipes over HTTP.
+//! configuration that reloads. `recipes.py` has similar ones for Python. For a lock that renews itself, use `Client::lock`.
 //!
 //! `cargo run -p shkv-client --example recipes [ADDRESS...]` runs them on a cluster, by default the one at
 //! 127.0.0.1:7400. Copy what you need.

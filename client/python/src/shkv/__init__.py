@@ -1,0 +1,27 @@
+"""Client of shkv, a sharded, replicated, durable, ordered key-value store.
+
+`Client` blocks, and `AsyncClient` is for asyncio. A call succeeds, or raises `Refused`, `ConditionFailed` or
+`Unavailable` without any effect, or raises `UnknownOutcome`.
+"""
+
+from shkv._asyncio import AsyncClient, AsyncLock, AsyncTransaction
+from shkv._blocking import Client, Lock, Transaction
+from shkv._errors import ConditionFailed, Error, LockLost, Refused, Unavailable, UnknownOutcome
+from shkv._rows import Event, Row
+
+__all__ = [
+    "AsyncClient",
+    "AsyncLock",
+    "AsyncTransaction",
+    "Client",
+    "ConditionFailed",
+    "Error",
+    "Event",
+    "Lock",
+    "LockLost",
+    "Refused",
+    "Row",
+    "Transaction",
+    "Unavailable",
+    "UnknownOutcome",
+]

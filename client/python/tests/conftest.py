@@ -1,0 +1,91 @@
+"""A real cluster of three members on loopback ports. SHKV names the binary."""
+
+import os
+import socket
+import subprocess
+import time
+import uuid
+from pathlib import Path
+
+import httpx
+import pytest
+
+import shkv
+
+START_S_MAX = 120
+
+
+def free_addresses(count):
+    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in sockets]
+    for listener in sockets:
+        listener.close()
+    return addresses
+
+
+def wait_until(event, holds):
+    deadline = time.monotonic() + START_S_MAX
+    while not holds():
+        assert time.monotonic() < deadline, f"timed out waiting until {event}"
+        time.sleep(0.02)
+
+
+class Cluster:
+    """Each member is a process with a node and a balancer."""
+
+    def __init__(self, binary, folder):
+        self.binary = binary
+        self.folder = folder
+        addresses = free_addresses(9)
+        self.balancers, self.nodes, self.http = addresses[:3], addresses[3:6], addresses[6:]
+        self.urls = [f"http://{address}" for address in self.http]
+        self.members = {}
+
+    def start(self, at):
+        line = [self.binary, "serve", "--bootstrap", "--name", f"m{at}", "--join", ",".join(self.balancers)]
+        line += ["--data", self.folder / f"m{at}", "--listen", self.balancers[at]]
+        line += ["--node-listen", self.nodes[at], "--http", self.http[at]]
+        with (self.folder / f"m{at}.log").open("a") as log:
+            self.members[at] = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def kill(self, at):
+        member = self.members.pop(at)
+        member.kill()
+        member.wait()
+
+    def is_ready(self):
+        """Returns whether each member serves, at the feature level of idempotency keys."""
+        try:
+            probe = {"headers": {"idempotency-key": "ready"}, "trust_env": False}
+            return all(httpx.put(f"{url}/v1/kv/default/ready", **probe).is_success for url in self.urls)
+        except httpx.RequestError:
+            return False
+
+    def command(self, *arguments):
+        return [self.binary, "--addr", ",".join(self.balancers), *arguments]
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory):
+    binary = os.environ.get("SHKV") or Path(__file__).parents[3] / "target/debug/shkv"
+    cluster = Cluster(binary, tmp_path_factory.mktemp("cluster"))
+    try:
+        for at in range(3):
+            cluster.start(at)
+        wait_until("the cluster serves", cluster.is_ready)
+        yield cluster
+    finally:
+        for at in list(cluster.members):
+            cluster.kill(at)
+
+
+@pytest.fixture
+def db(cluster):
+    with shkv.Client(cluster.urls, timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def prefix():
+    """A prefix that no other test uses."""
+    return f"{uuid.uuid4().hex}/"
