@@ -108,6 +108,8 @@ pub struct Setup {
     pub(crate) replace_after: Duration,
     /// Shard size in bytes above which a keyspace with automatic sharding gets more shards.
     pub(crate) shard_bytes: u64,
+    /// Whether the default keyspace of a new cluster has automatic sharding.
+    pub(crate) is_default_auto: bool,
     /// Secrets of the cluster; `None` if it is open.
     pub keyring: Option<Arc<Keyring>>,
 }
@@ -287,6 +289,7 @@ impl Cluster {
             health.record_notice(node, tail.notice.unwrap_or_default());
             health.record_details(node, tail.details);
             health.record_history(node, tail.history);
+            health.record_capacity(node, tail.capacity);
             health.record_status(node, status, Instant::now())
         };
         if !self.has_map() {
@@ -529,6 +532,7 @@ impl Cluster {
             provisioner: Arc::new(crate::provision::NoProvisioner),
             replace_after: Duration::ZERO,
             shard_bytes: 1,
+            is_default_auto: false,
             keyring: None,
         };
         Self::new(ClusterId(1), setup, CancellationToken::new(), TaskTracker::new())

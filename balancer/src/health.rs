@@ -12,7 +12,7 @@ use links::FailingLinks;
 use shkv_net::local::{ClusterReadiness, ShardProgress};
 use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole};
 use shkv_proto::message::{
-    MemberLevels, NodeDetails, NodeHealth, NodeHistory, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus,
+    MemberLevels, NodeCapacity, NodeDetails, NodeHealth, NodeHistory, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus,
 };
 use shkv_proto::{Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +50,8 @@ pub struct Health {
     details: BTreeMap<NodeId, NodeDetails>,
     /// What each node last reported about snapshots and histories.
     histories: BTreeMap<NodeId, NodeHistory>,
+    /// The last capacity of each node that reports it.
+    capacities: BTreeMap<NodeId, NodeCapacity>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
     earlier_sync_us: BTreeMap<NodeId, u32>,
     /// Nodes without an open connection when this was last checked.
@@ -87,6 +89,7 @@ impl Health {
             notices: BTreeMap::new(),
             details: BTreeMap::new(),
             histories: BTreeMap::new(),
+            capacities: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
             first_sent: BTreeMap::new(),
@@ -142,6 +145,7 @@ impl Health {
             status: self.status(node).cloned(),
             load: self.loads.get(&node).cloned(),
             options: self.details.get(&node).map(|details| details.options.clone()),
+            capacity: self.capacities.get(&node).copied(),
         }
     }
 
@@ -209,6 +213,14 @@ impl Health {
     pub(crate) fn histories(&self, now: Instant) -> Vec<(NodeId, NodeHistory)> {
         let live = self.histories.iter().filter(|(node, _)| self.is_live(**node, now));
         live.map(|(node, history)| (*node, history.clone())).collect()
+    }
+
+    /// Records what a node reported about its processors.
+    pub(crate) fn record_capacity(&mut self, node: NodeId, capacity: Option<NodeCapacity>) {
+        match capacity {
+            Some(capacity) => drop(self.capacities.insert(node, capacity)),
+            None => drop(self.capacities.remove(&node)),
+        }
     }
 
     /// Returns whether a node has announced that it is about to stop.

@@ -18,6 +18,7 @@ mod forward;
 pub mod health;
 mod heartbeat;
 mod layout;
+mod leaders;
 mod load_history;
 mod local;
 mod map_refresh;
@@ -71,6 +72,7 @@ pub struct CoreConfig {
     pub provisioner: Arc<dyn Provisioner>,
     pub replace_after: Duration,
     pub shard_bytes: u64,
+    pub is_default_auto: bool,
     pub never_controls: bool,
     pub keyring: Option<Arc<Keyring>>,
 }
@@ -203,6 +205,7 @@ pub async fn start(
         provisioner: config.provisioner,
         replace_after: config.replace_after,
         shard_bytes: config.shard_bytes.max(1),
+        is_default_auto: config.is_default_auto,
         keyring: config.keyring,
     };
     let cluster = Arc::new(Cluster::new(id, setup, stop.clone(), tasks));

@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::cluster::Cluster;
-use crate::control::{self, admin, removal, swap};
+use crate::control::{self, admin, auto_sharding, removal, swap};
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
@@ -14,6 +14,7 @@ use shkv_net::local::{
     Process,
 };
 use shkv_net::platform::notify::Subscription;
+use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, PartitionRule, Problem};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
@@ -196,6 +197,13 @@ impl MapEditor for StateEditor<'_> {
     fn replace_shards(&mut self, keyspace: &str, remove: &[ShardId], add: &[NewShard]) -> Result<(), Failure> {
         let observed = control::observe(self.cluster, self.state);
         admin::replace_shards(self.state, &observed, keyspace, remove, add).map(drop)
+    }
+
+    fn create_growing(&mut self, keyspace: &str, replicas: u32) -> Result<(), Failure> {
+        let (observed, id) = (control::observe(self.cluster, self.state), self.state.map.next_keyspace);
+        let shards: Vec<_> = Part::hash_split(1).into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
+        admin::create_keyspace(self.state, &observed, keyspace, replicas, &shards)?;
+        auto_sharding::enable(self.state, id)
     }
 
     fn remove_nodes(&mut self, names: &[String], options: AdminOptions) -> Result<(), Failure> {

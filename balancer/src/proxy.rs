@@ -25,8 +25,8 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LevelRequest, MapDone,
-    PartitionRule, ReadModeRequest, RefusalCode, Role, Welcome, level,
+    AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest,
+    LevelRequest, MapDone, PartitionRule, ReadModeRequest, RefusalCode, Role, Welcome, level,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Header, Kind};
@@ -327,6 +327,15 @@ impl ProxyConnection {
                     header,
                     async move { control::feature_level::handle_request(&cluster, request).await },
                 );
+                return Ok(None);
+            }
+            Kind::Leaders => {
+                let request: LeadersRequest = codec::decode(&frame.head).map_err(malformed)?;
+                if let Some(mode) = request.set {
+                    tracing::info!(target: "shkv::audit", by = self.caller.name(), ?mode, "an operator sets how leaders are placed");
+                }
+                let cluster = self.cluster.clone();
+                self.answer_later(header, async move { control::place_leaders(&cluster, request).await });
                 return Ok(None);
             }
             Kind::ReadMode => {

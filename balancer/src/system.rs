@@ -156,6 +156,13 @@ pub(crate) async fn write_first(cluster: &Arc<Cluster>, map: &Map) -> Result<(),
     let empty = SystemState::of(Map::empty(cluster.id));
     let mut first = SystemState::of(map.clone());
     first.level.level = cluster.health(|health, now| control::feature_level::supported_level(health, map, now)).level;
+    // A cluster of level 1 has no automatic sharding, and keeps its shards.
+    if cluster.setup.is_default_auto
+        && let Some(keyspace) = map.keyspaces.first()
+        && let Err(failure) = control::auto_sharding::enable(&mut first, keyspace.id)
+    {
+        tracing::warn!("keyspace {} keeps its number of shards: {failure}", keyspace.name);
+    }
     write(cluster, &empty, &first, None).await.map(drop)
 }
 

@@ -13,6 +13,7 @@
 //! | `controller`    | [`Controller`]: the holder of the controller lease                          | no  |
 //! | `event/<n>`     | an action of the controller, in a ring of `EVENTS_MAX` rows                 | no  |
 //! | `gone/<id>`     | [`RemovedNode`]: a node that was removed from the cluster                   | no  |
+//! | `leaders`       | `LeaderPolicy` as JSON, unless it is the default; from level 4              | no  |
 //! | `lease`         | rewritten by each renewal of the lease                                      | no  |
 //! | `level`         | `Level` as JSON, if it is above 1 or held; the first release ignores it     | no  |
 //! | `partition/<id>`| `PartitionedKeyspace` as JSON: the separator of a keyspace; from level 3    | no  |
@@ -23,6 +24,7 @@
 //! The map's epoch is the version of `meta`, which every change of the map rewrites. A change that was computed from an older map is
 //! therefore refused, and other rows can change without a new epoch.
 
+use crate::leaders::LeaderPolicy;
 use crate::reshards::{AutoSharding, Reshard};
 use crate::versions::FirstRevisions;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -52,6 +54,8 @@ pub(crate) const META: &[u8] = b"meta";
 pub(crate) const CONTROLLER: &[u8] = b"controller";
 /// Key of the row with the feature level.
 const LEVEL: &[u8] = b"level";
+/// Key of the row with the decisions about leaders.
+const LEADERS: &[u8] = b"leaders";
 /// Key of the row that the holder of the lease rewrites to renew it.
 pub(crate) const LEASE: &[u8] = b"lease";
 
@@ -132,6 +136,8 @@ pub struct SystemState {
     pub(crate) controller: Option<(Controller, u64)>,
     /// The cluster's feature level.
     pub(crate) level: Level,
+    /// Which leaders are gathered, and which are spread.
+    pub(crate) leaders: LeaderPolicy,
     /// Reshards in progress, sorted by keyspace.
     pub(crate) reshards: Vec<Reshard>,
     /// Keyspaces with automatic sharding, sorted by id.
@@ -185,6 +191,7 @@ impl SystemState {
             map,
             controller: None,
             level,
+            leaders: LeaderPolicy::default(),
             reshards: vec![],
             autos: vec![],
             separators: BTreeMap::new(),
@@ -247,6 +254,9 @@ impl SystemState {
         }
         if self.level != Level::default() {
             rows.insert(LEVEL.to_vec(), json_of(&self.level)?);
+        }
+        if self.leaders != LeaderPolicy::default() {
+            rows.insert(LEADERS.to_vec(), json_of(&self.leaders)?);
         }
         for reshard in &self.reshards {
             rows.insert(format!("reshard/{}", reshard.keyspace).into_bytes(), json_of(reshard)?);
@@ -314,13 +324,14 @@ fn json_of(value: &impl Serialize) -> Result<Vec<u8>, CodecError> {
 /// Head and tail of a batch: its operations, and the concatenated values that it writes.
 pub(crate) type HeadAndTail = (Vec<u8>, Vec<u8>);
 
-/// Returns the condition for changing a row. Rows of the map are protected by the condition on `meta`. Rows of pending nodes and of the
-/// feature level are written by operators and by the controller without a change of `meta`, so the condition is that they are unchanged.
-/// An operator may also delete the row of automatic sharding, which the controller must not create again. Other rows have no condition.
+/// Returns the condition for changing a row. Rows of the map are protected by the condition on `meta`. Rows of pending
+/// nodes, of the feature level and of leaders are written by operators and by the controller without a change of
+/// `meta`, so the condition is that they are unchanged. An operator may also delete the row of automatic sharding, which
+/// the controller must not create again. Other rows have no condition.
 fn unchanged<'a>(key: &[u8], before: Option<&'a Vec<u8>>) -> Condition<'a> {
     match before {
         Some(_) if key.starts_with(b"auto/") => Condition::Present,
-        _ if !key.starts_with(b"wanted/") && key != LEVEL => Condition::Always,
+        _ if !key.starts_with(b"wanted/") && key != LEVEL && key != LEADERS => Condition::Always,
         Some(value) => Condition::Value(value),
         None => Condition::Absent,
     }
@@ -353,6 +364,7 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
             }
             Some(b"gone") => state.removed_nodes.push(value_of(row)?),
             Some(LEVEL) => state.level = json_in(row)?,
+            Some(LEADERS) => state.leaders = json_in(row)?,
             Some(b"reshard") => state.reshards.push(json_in(row)?),
             Some(b"auto") => state.autos.push(json_in(row)?),
             Some(b"partition") => {

@@ -50,6 +50,9 @@ pub struct Args {
     /// Time to live of the rows that are written, in seconds
     #[arg(long, value_parser = seconds)]
     pub ttl_secs: Option<f64>,
+    /// Write only rows that exist, so that each write reads its row; missing keys are loaded first. Only for shkv
+    #[arg(long, conflicts_with_all = ["peer", "http"])]
+    pub if_present: bool,
     /// Seconds to measure
     #[arg(long, default_value_t = 4.0, value_parser = seconds)]
     pub secs: f64,
@@ -260,6 +263,7 @@ impl Args {
             consistency: self.consistency.into(),
             through_balancer: self.through_balancer,
             ttl: self.ttl_secs.map(Duration::from_secs_f64),
+            if_present: self.if_present,
         };
         Systems {
             target,

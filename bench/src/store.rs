@@ -27,6 +27,8 @@ pub struct Target {
     pub through_balancer: bool,
     /// The time to live of the rows that are written.
     pub ttl: Option<Duration>,
+    /// Whether puts have the condition that their row exists.
+    pub if_present: bool,
 }
 
 /// Runs the plan.
@@ -35,7 +37,7 @@ pub struct Target {
 /// When the cluster cannot be reached, or a key cannot be loaded.
 pub async fn run(target: &Target, plan: &Plan) -> anyhow::Result<Outcome> {
     let keyspaces = target.connect_groups(plan).await?;
-    if plan.load && plan.workload.reads() {
+    if plan.load && (plan.workload.reads() || target.if_present) {
         load(&keyspaces, plan).await?;
     }
     let usage_reader = UsageReader::new(target).await?;
@@ -48,6 +50,7 @@ pub async fn run(target: &Target, plan: &Plan) -> anyhow::Result<Outcome> {
             keyspace: keyspace.clone(),
             consistency: target.consistency,
             ttl: target.ttl,
+            if_present: target.if_present,
             value: Bytes::from(plan.value(&mut rng)),
             generator: plan.workload.generator(rng, inserted.clone())?,
             pace: Pace::new(plan.rate, seed, all),
@@ -106,6 +109,7 @@ struct StoreWorker {
     keyspace: Keyspace,
     consistency: Consistency,
     ttl: Option<Duration>,
+    if_present: bool,
     value: Bytes,
     generator: OpGenerator,
     pace: Pace,
@@ -164,6 +168,7 @@ impl StoreWorker {
 
     fn put(&self, key: [u8; KEY_BYTES]) -> shkv_client::Put {
         let put = self.keyspace.put(key, self.value.clone());
+        let put = if self.if_present { put.if_present() } else { put };
         if let Some(ttl) = self.ttl { put.ttl(ttl) } else { put }
     }
 

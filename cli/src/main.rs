@@ -13,7 +13,7 @@ mod status;
 mod terminal;
 
 use args::{Cli, ClusterCommand, Command};
-use cluster::{access, admin, feature_level, hashing, read_mode};
+use cluster::{access, admin, feature_level, hashing, leaders, read_mode};
 use rows::{atomic_ops, lock, range, single_row, snapshot, txn, watch};
 use server::process;
 use shkv_proto::message::BuildInfo;
@@ -110,6 +110,7 @@ async fn dispatch(cli: Cli) -> Result<Outcome, CliError> {
         Command::Access(args) => access::run(global, args).await,
         Command::Cluster(ClusterCommand::Level(args)) => feature_level::run(global, &args).await,
         Command::Cluster(ClusterCommand::Reads(args)) => read_mode::run(global, &args).await,
+        Command::Cluster(ClusterCommand::Leaders(args)) => leaders::run(global, &args).await,
         Command::Add(args) => admin::add(global, args).await,
         Command::Rm(args) => admin::rm(global, args).await,
         Command::Drain(args) => admin::drain(global, args).await,

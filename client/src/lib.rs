@@ -57,6 +57,7 @@ mod error;
 mod get_many;
 mod inner;
 mod keyspace;
+mod leaders;
 mod lock;
 mod operate;
 mod operations;
@@ -113,6 +114,7 @@ pub use shkv_net::access::{AccessToken, TokenError as AccessTokenError};
 pub use shkv_proto::limits::Limits;
 pub use shkv_proto::merge::Row;
 pub use shkv_proto::message::{
-    Admin, AdminDone, Control, ForeignMember, KindWork, NewShard, NodeHealth, NodeLoad, NodeStatus, Problem, ReadMode,
-    RefusalCode, ReplicaStatus, ReshardStatus, ShardLoad, StatusDone, StatusLoads, StatusNotices, Welcome,
+    Admin, AdminDone, Control, ForeignMember, KindWork, LeaderMode, LeaderPlacement, NewShard, NodeHealth, NodeLoad,
+    NodeStatus, Problem, ReadMode, RefusalCode, ReplicaStatus, ReshardStatus, ShardLoad, StatusDone, StatusLoads,
+    StatusNotices, Welcome,
 };

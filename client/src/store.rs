@@ -6,6 +6,7 @@ use crate::connection::{Connection, InProcess, RequestOptions, SnapshotRead, Tra
 use shkv_net::local::{LocalBalancer, Process};
 use shkv_net::write_ids::WriteTicket;
 use shkv_proto::KeyspaceId;
+use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, PartitionRule, RefusalCode};
 use shkv_proto::route::Routes;
@@ -119,6 +120,33 @@ impl Store {
         match self.admin_until(command, AdminOptions::default(), options.deadline).await {
             Ok(_) | Err(Failure::Refusal { code: RefusalCode::Exists, .. }) => self.keyspace(name, options).await,
             Err(failure) => Err(failure),
+        }
+    }
+
+    /// Returns the id of a keyspace, and creates it with one shard and automatic sharding if it does not exist.
+    pub async fn ensure_growing(
+        &self,
+        name: &str,
+        replicas: u32,
+        options: &RequestOptions,
+    ) -> Result<KeyspaceId, Failure> {
+        if self.balancer().level() < 2 {
+            return self.ensure_hashed(name, SHARDS_DEFAULT, replicas, options).await; // it could not be split
+        }
+        if let Some(found) = self.find_keyspace(name, options).await? {
+            return Ok(found);
+        }
+        options.caller.check_creation(name)?;
+        loop {
+            match self.balancer().edit_map(&mut |editor| editor.create_growing(name, replicas)).await {
+                Ok(()) | Err(Failure::Refusal { code: RefusalCode::Exists, .. }) => {
+                    return self.keyspace(name, options).await;
+                }
+                Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < options.deadline => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Err(failure) => return Err(failure),
+            }
         }
     }
 

@@ -9,6 +9,7 @@
 //! ```
 
 mod by_shard;
+mod capacity;
 mod clock;
 mod contacts;
 pub mod disk;

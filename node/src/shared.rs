@@ -2,6 +2,7 @@
 
 use crate::Tuning;
 use crate::by_shard::ByShard;
+use crate::capacity::CapacityMeter;
 use crate::clock::Clock;
 use crate::contacts::Contacts;
 use crate::disk::identity::Identity;
@@ -63,6 +64,8 @@ pub struct Shared {
     checksums: Arc<PageChecksums>,
     /// Request counters.
     pub request_stats: Arc<RequestStats>,
+    /// How much of its processors the node has to spare.
+    pub capacity: CapacityMeter,
     /// Free disk space.
     pub space: Arc<DiskSpace>,
     /// The other nodes.
@@ -144,6 +147,7 @@ impl Shared {
             sizes,
             checksums,
             request_stats: Arc::default(),
+            capacity: CapacityMeter::default(),
             space,
             peers,
             contacts: Contacts::default(),

@@ -36,8 +36,8 @@ pub enum NeededRight {
     /// Some keys of each keyspace of a [`TakeSnapshot`](crate::message::TakeSnapshot) or a
     /// [`KeepSnapshot`](crate::message::KeepSnapshot); the right `admin` for a backup.
     Snapshot,
-    /// The right `admin` if the [`LevelRequest`](crate::message::LevelRequest) changes the hold, otherwise nothing.
-    AdminToHold,
+    /// The right `admin` if the option at the start of the head has a new setting, otherwise nothing.
+    AdminToSet,
     /// The right `admin`.
     Admin,
 }
@@ -114,7 +114,7 @@ macro_rules! kinds {
                 use Class::{Command, NotRequest, OneWay, Query, Read, Write};
                 use Deduplication::{IdInBatch, IdInChange, IdInWrite, Idempotent};
                 use Latency::{Prompt, Slow};
-                use NeededRight::{Admin, AdminToHold, ChangesRange, Key, Keys, Keyspace, Nothing, Ops, ScanRange};
+                use NeededRight::{Admin, AdminToSet, ChangesRange, Key, Keys, Keyspace, Nothing, Ops, ScanRange};
                 use NeededRight::Snapshot;
                 use Senders::{Anyone, Members, Nodes};
                 match self {
@@ -168,11 +168,13 @@ kinds! {
     /// Admin command.
     Admin = 40: 1, Anyone(Admin), Command, Slow;
     /// Reads the cluster's feature level, or keeps it from rising.
-    Level = 41: 2, Anyone(AdminToHold), Command, Slow;
+    Level = 41: 2, Anyone(AdminToSet), Command, Slow;
     /// Reads or sets the cluster's read mode.
     ReadMode = 42: 4, Anyone(Admin), Command, Slow;
     /// Passes the cluster's read mode to a node.
     UseReadMode = 43: 4, Members, Command, Slow;
+    /// Reads how leaders are placed, or sets it.
+    Leaders = 44: 4, Anyone(AdminToSet), Command, Slow;
     /// Raft messages of many shards, without a response.
     Raft = 48: 1, Nodes, OneWay, Slow;
     /// Start of a snapshot stream.

@@ -6,7 +6,7 @@
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
 use crate::message::{
-    HeartbeatLevel, MemberLevels, NodeDetails, NodeHistory, NodeLoad, NodeNotice, StatusClocks, StatusHistories,
+    HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeLoad, NodeNotice, StatusClocks, StatusHistories,
     StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
 };
 use serde::Serialize;
@@ -154,6 +154,8 @@ pub struct HeartbeatDoneTail {
     pub details: Option<NodeDetails>,
     /// Its snapshots and histories; since level 4.
     pub history: Option<NodeHistory>,
+    /// How much of its processors is in use; since level 4.
+    pub capacity: Option<NodeCapacity>,
 }
 
 impl HeartbeatDoneTail {
@@ -162,13 +164,14 @@ impl HeartbeatDoneTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { levels, load, notice, details, history } = self;
+        let Self { levels, load, notice, details, history, capacity } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
         tail.push(load.as_ref())?;
         tail.push(notice.as_ref())?;
         tail.push(details.as_ref())?;
         tail.push(history.as_ref())?;
+        tail.push(capacity.as_ref())?;
         Ok(tail.bytes)
     }
 
@@ -182,6 +185,7 @@ impl HeartbeatDoneTail {
             notice: parts.next(),
             details: parts.next(),
             history: parts.next(),
+            capacity: parts.next(),
         }
     }
 }

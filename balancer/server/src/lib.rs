@@ -74,6 +74,8 @@ pub struct BalancerConfig {
     pub replace_after: Duration,
     /// Shard size in bytes above which a keyspace with automatic sharding gets more shards.
     pub shard_bytes: u64,
+    /// Whether the default keyspace of a new cluster has automatic sharding.
+    pub is_default_auto: bool,
     /// Name of the node that the HTTP listener belongs to; `None` if it belongs to the balancer.
     pub http_node: Option<String>,
     /// `host:port` of the first per-node HTTP listener: this balancer opens one for each node. The other listeners use the following ports,
@@ -113,6 +115,7 @@ impl BalancerConfig {
             provisioner: Arc::new(NoProvisioner),
             replace_after: REPLACE_AFTER,
             shard_bytes: SHARD_BYTES,
+            is_default_auto: false,
             http_node: None,
             node_http: None,
             never_controls: false,
@@ -240,6 +243,7 @@ impl Balancer {
             provisioner: config.provisioner,
             replace_after: config.replace_after,
             shard_bytes: config.shard_bytes,
+            is_default_auto: config.is_default_auto,
             never_controls: config.never_controls,
             keyring: config.keyring,
         };

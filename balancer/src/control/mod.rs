@@ -10,6 +10,7 @@ mod dropping;
 mod executor;
 pub(crate) mod feature_level;
 mod key_scan;
+mod leader_load;
 pub(crate) mod lease;
 mod outages;
 mod partition_splits;
@@ -22,12 +23,14 @@ pub(crate) mod swap;
 use crate::clock_skew::LEADER_SKEW_MS_MAX;
 use crate::cluster::Cluster;
 use crate::health::Health;
+use crate::leaders::LeaderPolicy;
 use crate::system::{self, SystemError, WriteResult};
 use crate::system_rows::SystemState;
 use crate::{duplicate_cluster, node_probe};
 use auto_sharding::LoadSamples;
 use executor::Executor;
 use feature_level::LevelRaise;
+use leader_load::LeaderLoad;
 use lease::{Lease, LeaseAction};
 use outages::Outages;
 use plan::{Observations, Step};
@@ -36,10 +39,10 @@ use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_proto::message::{
-    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, JoinProcess, NodeHealth,
-    PartitionRule, RefusalCode, Role,
+    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement,
+    LeadersRequest, NodeHealth, PartitionRule, RefusalCode, Role,
 };
-use shkv_proto::{NodeId, ShardId, codec};
+use shkv_proto::{Kind, NodeId, ShardId, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,13 +61,20 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(4);
 /// Interval at which such a transfer is checked.
 const TRANSFER_CHECK_EVERY: Duration = Duration::from_millis(50);
 
+/// What the controller remembers of earlier iterations. A new controller starts without it.
+#[derive(Default)]
+struct ControllerHistory {
+    level_raise: LevelRaise,
+    load_samples: LoadSamples,
+    leader_load: LeaderLoad,
+    outages: Outages,
+}
+
 /// Controls the cluster whenever this balancer holds the lease. Releases the lease when the balancer stops.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut lease = Lease::new(cluster.setup.balancer_id);
     let mut executor = Executor::new(cluster.clone());
-    let mut level_raise = LevelRaise::default();
-    let mut load_samples = LoadSamples::default();
-    let mut outages = Outages::default();
+    let mut history = ControllerHistory::default();
     let mut pending_swaps = swap::PendingSwaps::default();
     let mut lease_checked_at: Option<Instant> = None;
     let stop = cluster.stop.clone();
@@ -82,8 +92,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
                 }
             }
             if lease.version().is_some() {
-                run_iteration(&cluster, &mut lease, &mut executor, (&mut level_raise, &mut load_samples, &mut outages))
-                    .await;
+                run_iteration(&cluster, &mut lease, &mut executor, &mut history).await;
             }
         }
     };
@@ -143,7 +152,7 @@ async fn run_iteration(
     cluster: &Arc<Cluster>,
     lease: &mut Lease,
     executor: &mut Executor,
-    (level_raise, load_samples, outages): (&mut LevelRaise, &mut LoadSamples, &mut Outages),
+    ControllerHistory { level_raise, load_samples, leader_load, outages }: &mut ControllerHistory,
 ) {
     executor.refresh_instances(lease.may_act(platform::boot_time()));
     let Some(state) = cluster.state() else { return };
@@ -163,6 +172,7 @@ async fn run_iteration(
     }
     load_samples.reshard(&mut after, &observed, cluster.setup.shard_bytes);
     executor.start_key_scans(std::mem::take(&mut load_samples.splits.requests));
+    leader_load.update(&mut after, &observed);
     outages.note(&mut after, &observed);
     if after != *state {
         match system::write(cluster, &state, &after, lease.version()).await {
@@ -309,6 +319,30 @@ pub(crate) async fn execute_admin_command(
     Ok(AdminDone { epoch: cluster.routes().map().epoch, names })
 }
 
+/// Sets the mode in which leaders are placed if that is requested, and returns their placement.
+///
+/// # Errors
+/// A refusal if the cluster's feature level is too low, or a failure to write the change.
+pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersRequest) -> Result<LeaderPlacement, Failure> {
+    if let Some(mode) = request.set {
+        let change = |state: &mut SystemState| {
+            let (level, level_min) = (state.level.level, Kind::Leaders.since());
+            if level < level_min {
+                let text = format!(
+                    "placing leaders needs feature level {level_min}; the cluster has {level} (see shkv cluster level)"
+                );
+                return admin::refuse(RefusalCode::Unsupported, text);
+            }
+            // Earlier decisions end, so that an operator can gather the leaders without waiting for an hour.
+            state.leaders = LeaderPolicy { mode, ..LeaderPolicy::default() };
+            Ok(())
+        };
+        update_state(cluster, change).await?;
+    }
+    let state = cluster.state().ok_or(Failure::Busy { retry_after_ms: 100, text: "there is no map yet".into() })?;
+    Ok(state.leaders.placement(&state.map, observe(cluster, &state).reason_to_spread_all(&state)))
+}
+
 /// Returns a name such as `Server-407-062`: a random number and the milliseconds of the current time.
 fn random_name() -> String {
     let millis = platform::unix_time().as_millis() % 1_000;
@@ -318,6 +352,14 @@ fn random_name() -> String {
 async fn transfer(cluster: &Arc<Cluster>, shard: ShardId, node: &str) -> Result<Vec<String>, Failure> {
     let state = cluster.state().ok_or(Failure::Busy { retry_after_ms: 100, text: "there is no map yet".into() })?;
     let (name, replica) = admin::transfer(&state, &observe(cluster, &state), shard, node)?;
+    if state.level.level >= Kind::Leaders.since() {
+        // Without this record, the controller would gather the leader again at once.
+        let record = |state: &mut SystemState| {
+            state.leaders.transferred.insert(shard, (replica.node, unix_s()));
+            Ok(())
+        };
+        update_state(cluster, record).await?;
+    }
     let until = Instant::now() + TRANSFER_TIME_MAX;
     let mut last_error = "the shard has no leader".to_owned();
     loop {

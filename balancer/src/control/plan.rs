@@ -7,6 +7,7 @@
 //! understandable consensus algorithm", 2014, section 6); the map is updated; the removed replica is deleted. Each step is idempotent,
 //! and none is started before the group has completed the previous one.
 
+mod gathering;
 mod instances;
 mod leader_balance;
 mod replication;
@@ -20,8 +21,8 @@ use super::{admin, pins};
 use crate::system_rows::{PendingNode, SystemState};
 use shkv_proto::map::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::{
-    ChangeReplicas, CopyShards, CopyShardsDone, GroupStatus, NodeHealth, NodeLoad, NodeOptions, NodeStatus,
-    RemovedNode, ReplicaStatus,
+    ChangeReplicas, CopyShards, CopyShardsDone, GroupStatus, NodeCapacity, NodeHealth, NodeLoad, NodeOptions,
+    NodeStatus, RemovedNode, ReplicaStatus,
 };
 use shkv_proto::{NodeId, ReplicaId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,8 @@ pub(crate) struct NodeReport {
     pub(crate) load: Option<Arc<NodeLoad>>,
     /// The options that it was started with; earlier releases report none.
     pub(crate) options: Option<NodeOptions>,
+    /// Its last report of its processors.
+    pub(crate) capacity: Option<NodeCapacity>,
 }
 
 /// The planner's input apart from the state of the system shard.
@@ -81,6 +84,12 @@ impl Observations {
     /// Returns whether a node has last reported that its disk is full.
     pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
         self.nodes.get(&node).and_then(|report| report.status.as_ref()).is_some_and(|status| status.disk_full)
+    }
+
+    /// Returns why the leaders of all keyspaces are spread, if they are.
+    pub(crate) fn reason_to_spread_all(&self, state: &SystemState) -> Option<&'static str> {
+        let up = self.nodes.values().filter(|report| report.health == NodeHealth::Up);
+        state.leaders.reason_to_spread_all(state.level.level, up.map(|report| report.capacity))
     }
 
     /// Returns the bytes of a shard's rows, if a node reports them.

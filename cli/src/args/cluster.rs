@@ -24,6 +24,22 @@ pub enum ClusterCommand {
     Level(Level),
     /// Show or set whether linearizable reads rely on the clocks of the nodes
     Reads(Reads),
+    /// Show or set whether the leaders of a keyspace are gathered on few nodes
+    Leaders(Leaders),
+}
+
+#[derive(Debug, Args)]
+pub struct Leaders {
+    /// The new mode; without it, the placement and its reason are shown
+    pub mode: Option<LeadersMode>,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum LeadersMode {
+    /// Gather them now, and spread them while their node is the bottleneck and others can help. This is the default
+    Auto,
+    /// Keep the leaders spread evenly over all nodes
+    Spread,
 }
 
 #[derive(Debug, Args)]

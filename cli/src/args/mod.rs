@@ -13,7 +13,7 @@ mod summary;
 
 pub use access::{AccessCommand, NewAccess, Security};
 pub use backup::{Backup, BackupCommand, Recover, Restore};
-pub use cluster::{ClusterCommand, Level, Reads, ReadsMode, Status};
+pub use cluster::{ClusterCommand, Leaders, LeadersMode, Level, Reads, ReadsMode, Status};
 pub use dialects::Dialects;
 pub use keyspaces::{HistoryLength, KeyspaceCommand, ReshardKeyspace, ShardCount};
 pub use line::{command, parse_line};

@@ -53,9 +53,9 @@ pub struct Up {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = NEW_CLUSTER)]
 pub struct Layout {
-    /// Shards of the default keyspace; a multiple of the number of nodes distributes the load evenly
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    pub shards: u32,
+    /// Shards of the default keyspace [default: 8; with --redis one, which is split automatically as it grows]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub shards: Option<u32>,
     /// Replicas of each shard [default: 3]; fewer while there are fewer nodes
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=9))]
     pub replicas: Option<u32>,

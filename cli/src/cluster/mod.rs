@@ -4,4 +4,5 @@ pub mod access;
 pub mod admin;
 pub mod feature_level;
 pub mod hashing;
+pub mod leaders;
 pub mod read_mode;

@@ -3,7 +3,7 @@
 use crate::args;
 use crate::args::{Global, Output, Provision};
 use crate::server::NOT_READY_LOG_EVERY;
-use crate::server::config::{bootstrap, http_limits};
+use crate::server::config::{bootstrap, http_limits, is_default_auto};
 use crate::server::own_nodes::OwnNodes;
 use crate::server::process::Signals;
 use crate::server::security::Security;
@@ -42,10 +42,11 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
         web_access: args.dialects.access(),
         nodes: args.nodes.clone(),
         advertise: args.advertise.clone(),
-        bootstrap: args.bootstrap.then(|| bootstrap(&args.layout)),
+        bootstrap: args.bootstrap.then(|| bootstrap(&args.layout, args.redis.as_deref())),
         expect: expect as usize,
         replace_after: args.healing.replace_after(args.spawn == Provision::None),
         shard_bytes: args.healing.shard_bytes,
+        is_default_auto: is_default_auto(&args.layout, args.redis.as_deref()),
         cluster: own_nodes.cluster().await?,
         provisioner: provisioner.clone(),
         keyring: security.keyring.clone(),

@@ -4,6 +4,7 @@ use crate::args;
 use crate::server::security::Security;
 use shkv_net::platform::open_files_max;
 use shkv_node::{NodeConfig, Tuning};
+use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_server::{Bootstrap, HttpLimits};
 
 /// Default replication factor.
@@ -34,9 +35,16 @@ pub fn node_tuning(args: &args::Tuning) -> Tuning {
     }
 }
 
-/// Returns the initial layout of a cluster.
-pub fn bootstrap(layout: &args::Layout) -> Bootstrap {
-    Bootstrap { shards: layout.shards, replicas: layout.replicas.unwrap_or(REPLICAS) }
+/// Returns whether the default keyspace of a new cluster starts with one shard, and is split automatically. Redis
+/// clients use pipelines and commands on several keys, which are fastest within one shard.
+pub fn is_default_auto(layout: &args::Layout, redis: Option<&str>) -> bool {
+    layout.shards.is_none() && redis.is_some()
+}
+
+/// Returns the initial layout of a cluster. `redis` is the address of its listener for Redis clients.
+pub fn bootstrap(layout: &args::Layout, redis: Option<&str>) -> Bootstrap {
+    let shards = if is_default_auto(layout, redis) { 1 } else { layout.shards.unwrap_or(SHARDS_DEFAULT) };
+    Bootstrap { shards, replicas: layout.replicas.unwrap_or(REPLICAS) }
 }
 
 /// Returns the configuration of a node.

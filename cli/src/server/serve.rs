@@ -3,7 +3,7 @@
 use crate::args;
 use crate::args::Global;
 use crate::server::balancer;
-use crate::server::config::{bootstrap, http_limits, node_config};
+use crate::server::config::{bootstrap, http_limits, is_default_auto, node_config};
 use crate::server::node::{local_addr, own_node, start_unless_stopped};
 use crate::server::process::Signals;
 use crate::server::security::Security;
@@ -46,10 +46,11 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         web_access: args.dialects.access(),
         nodes: settings.join.clone(),
         advertise,
-        bootstrap: settings.bootstraps.then(|| bootstrap(&args.layout)),
+        bootstrap: settings.bootstraps.then(|| bootstrap(&args.layout, args.redis.as_deref())),
         creates_cluster: settings.creates_cluster,
         replace_after: args.healing.replace_after(settings.causal.is_none()), // a member of the causal store is replaced sooner
         shard_bytes: args.healing.shard_bytes,
+        is_default_auto: is_default_auto(&args.layout, args.redis.as_deref()),
         ..BalancerConfig::new(&settings.listen)
     };
     let listeners = Listeners::open(&config).await.map_err(|error| CliError::Failed(error.to_string()))?;

@@ -5,7 +5,7 @@
 use crate::args::{Global, Output, Up};
 use crate::server::NOT_READY_LOG_EVERY;
 use crate::server::balancer::wait_until_ready;
-use crate::server::config::{bootstrap, http_limits};
+use crate::server::config::{bootstrap, http_limits, is_default_auto};
 use crate::server::data_dir_lock::DataDirLock;
 use crate::server::local_provisioner::{LocalProvisioner, NodeDir, node_dirs};
 use crate::server::own_nodes::retry_start;
@@ -77,9 +77,10 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         dialects: args.dialects.response_formats(),
         web_access: args.dialects.access(),
         http_limits: http_limits(1 + args.node_http.as_ref().map_or(0, |_| count)),
-        bootstrap: Some(bootstrap(&args.layout)),
+        bootstrap: Some(bootstrap(&args.layout, args.redis.as_deref())),
         replace_after: args.healing.replace_after(false),
         shard_bytes: args.healing.shard_bytes,
+        is_default_auto: is_default_auto(&args.layout, args.redis.as_deref()),
         ..BalancerConfig::new(&args.listen)
     };
     // Take the lock and open the listeners before any node starts, because either may fail.

@@ -9,7 +9,7 @@ pub mod top;
 
 use crate::args::{self, Global, Output};
 use crate::cluster::access;
-use crate::cluster::feature_level;
+use crate::cluster::{feature_level, leaders};
 use crate::connection::connect_with;
 use crate::status::health::{name_of, pending_moves, status_and_problems};
 use crate::terminal::log;
@@ -18,8 +18,8 @@ use crate::terminal::output::Out;
 use builds::Builds;
 use serde_json::{Value, json};
 use shkv_client::{
-    AccessToken, Client, Error, FeatureLevel, ForeignMember, NodeStatus, Problem, ReplicaStatus, ReshardStatus,
-    StatusDone, StatusNotices,
+    AccessToken, Client, Error, FeatureLevel, ForeignMember, LeaderPlacement, NodeStatus, Problem, ReplicaStatus,
+    ReshardStatus, StatusDone, StatusNotices,
 };
 use shkv_net::addr;
 use shkv_proto::ids::{NodeId, ShardId};
@@ -48,6 +48,7 @@ struct StatusDetails {
     /// How far the clock of each node is ahead of the others, in milliseconds.
     clocks: BTreeMap<NodeId, i64>,
     level: Option<FeatureLevel>,
+    leaders: Option<LeaderPlacement>,
     /// Reshards in progress.
     reshards: Vec<ReshardStatus>,
     notices: StatusNotices,
@@ -70,6 +71,7 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
         let (_, clocks) = client.status_and_clocks().await?;
         // Errors are ignored: nodes do not support this request, nor do balancers of the first release.
         let level = if view == StatusView::All { client.feature_level(None).await.ok() } else { None };
+        let leaders = if view == StatusView::All { client.leaders(None).await.ok() } else { None };
         let reshards = client.reshards().await.unwrap_or_default();
         let notices = client.notices().await.unwrap_or_default();
         let builds = if view == StatusView::Shards {
@@ -78,7 +80,7 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
             builds::request_builds(&status, token.clone()).await
         };
         let histories = client.histories().await.unwrap_or_default();
-        let details = StatusDetails { builds, clocks, level, reshards, notices, problems, histories };
+        let details = StatusDetails { builds, clocks, level, leaders, reshards, notices, problems, histories };
         // A problem may have appeared since the end of the wait.
         let is_healthy = first_unaccepted(&details.problems, args).is_none();
         if is_healthy || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -245,6 +247,7 @@ fn as_json(status: &StatusDone, details: &StatusDetails) -> Value {
         "well": details.problems.is_empty(),
         "problems": details.problems,
         "level": details.level.as_ref().map(feature_level::as_json),
+        "leaders": details.leaders.as_ref().map(|placement| leaders::as_json(placement, map)),
         "answered_by": {"pid": status.process.0, "cpu_us": status.process.1},
         "keyspaces": keyspaces,
         "nodes": nodes_json(status, details),

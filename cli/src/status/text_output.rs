@@ -64,6 +64,9 @@ fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>
     }
     lines.push(String::new());
     wrap(lines, &shard_counts(status), " ", 2);
+    if let Some(placement) = &details.leaders {
+        wrap(lines, &crate::cluster::leaders::text(placement, status.map.as_ref()), " ", 2);
+    }
     history_text(status, details).iter().for_each(|text| wrap(lines, text, " ", 2));
     in_progress(status, details, lines);
     let events = status.control.iter().flat_map(|control| control.events.iter().rev());

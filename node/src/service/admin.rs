@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: for slow requests; reads the clock: for a deadline")]
 
+use crate::capacity::NodeTimes;
 use crate::log::ShardWrite;
 use crate::log::recover::Recovered;
 use crate::owner::replica_guard::ReplicaTask;
@@ -11,6 +12,7 @@ use crate::replica_view::ReplicaView;
 use crate::reply::{Reply, head_of};
 use crate::rows::flusher::Job;
 use crate::rows::shard_state::ShardState;
+use crate::rows::store::read_latency::disk_wait_us;
 use crate::rows::store::{FlushedRows, ReplicaMeta, StoreError};
 use crate::rows::view::View;
 use crate::shared::Shared;
@@ -76,6 +78,12 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
     tokio::spawn(async move {
         let (status, load) = shared.status().await;
         let mut tail = HeartbeatDoneTail::default();
+        let times = NodeTimes {
+            now_us: shared.clock.now() / 1_000,
+            process_us: status.cpu_us,
+            threads_us: load.threads_us.clone(),
+            disk_wait_us: disk_wait_us(),
+        };
         if level() > 1 {
             let restores = BTreeSet::from_iter(shared.restores(&status)).into_iter().collect();
             let sync_us = shared.sync_us.iter().map(|time| time.load(Ordering::Relaxed)).max().unwrap_or(0);
@@ -87,6 +95,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
         if level() >= DETAILS_SINCE {
             tail.details = Some(shared.details());
             tail.history = Some(crate::snapshots::report(&shared, &status));
+            tail.capacity = shared.capacity.measure(times);
         }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     });

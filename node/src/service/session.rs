@@ -470,6 +470,7 @@ impl Connection {
             | Kind::Join
             | Kind::Admin
             | Kind::Level
+            | Kind::Leaders
             | Kind::ReadMode
             | Kind::Access) => reply.failed(&self.not_allowed(kind)),
         }

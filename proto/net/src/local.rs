@@ -132,6 +132,9 @@ pub trait MapEditor {
     /// Replaces empty shards of a keyspace.
     fn replace_shards(&mut self, keyspace: &str, remove: &[ShardId], add: &[NewShard]) -> Result<(), Failure>;
 
+    /// Creates a keyspace with one shard, which is split automatically as it grows.
+    fn create_growing(&mut self, keyspace: &str, replicas: u32) -> Result<(), Failure>;
+
     /// Starts to remove nodes, by name.
     fn remove_nodes(&mut self, names: &[String], options: AdminOptions) -> Result<(), Failure>;
 }

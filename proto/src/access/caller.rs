@@ -6,7 +6,7 @@ use crate::frame::{Frame, Kind};
 use crate::ids::KeyspaceId;
 use crate::kind::{NeededRight, Senders};
 use crate::map::Map;
-use crate::message::{Batch, Changes, CopyRows, Failure, GetMany, KeyPrefix, LevelRequest, RefusalCode, Scan};
+use crate::message::{Batch, Changes, CopyRows, Failure, GetMany, KeyPrefix, RefusalCode, Scan};
 use crate::message::{EarlierRead, Validate};
 use crate::message::{KeepSnapshot, SnapshotPurpose, TakeSnapshot};
 use std::sync::Arc;
@@ -110,12 +110,10 @@ impl Caller {
                 TakeSnapshot { purpose: SnapshotPurpose::Backup, .. } => map().and_then(|_| self.check_admin()),
                 TakeSnapshot { keyspaces, .. } => self.check_snapshot(map()?, &keyspaces),
             },
-            NeededRight::AdminToHold => {
-                match codec::decode_prefix::<LevelRequest>(&frame.head).map_err(malformed)?.0.hold {
-                    None => Ok(()),
-                    Some(_) => map().and_then(|_| self.check_admin()),
-                }
-            }
+            NeededRight::AdminToSet => match codec::decode_prefix::<Option<()>>(&frame.head).map_err(malformed)?.0 {
+                None => Ok(()),
+                Some(()) => map().and_then(|_| self.check_admin()),
+            },
             NeededRight::Admin => map().and_then(|_| self.check_admin()),
         }
     }
@@ -337,7 +335,15 @@ mod tests {
                         assert_eq!(narrow.check(&frame(*kind, &()), Some(&map)), Ok(()));
                         continue;
                     }
+                    Kind::Leaders => {
+                        use crate::message::{LeaderMode, LeadersRequest};
+                        let check = |set| narrow.check(&frame(*kind, &LeadersRequest { set }), Some(&map));
+                        assert_eq!(check(None), Ok(()));
+                        assert!(is_refused(check(Some(LeaderMode::Auto))));
+                        continue;
+                    }
                     Kind::Level => {
+                        use crate::message::LevelRequest;
                         assert_eq!(narrow.check(&frame(*kind, &LevelRequest { hold: None }), Some(&map)), Ok(()));
                         assert!(is_refused(
                             narrow.check(&frame(*kind, &LevelRequest { hold: Some(true) }), Some(&map))

@@ -384,6 +384,15 @@ fn read_mode_messages_encode_as_documented() {
 }
 
 #[test]
+fn leader_messages_encode_as_documented() {
+    use shkv_proto::message::{LeaderMode, LeaderPlacement, LeadersRequest};
+    assert_eq!(codec::encode(&LeadersRequest { set: Some(LeaderMode::Spread) }).unwrap(), [1, 1]);
+    let placement: LeaderPlacement = codec::decode(&[0, 0, 1, 5, 1, b'r']).unwrap();
+    assert_eq!((placement.mode, placement.all_spread), (LeaderMode::Auto, None));
+    assert_eq!(placement.spread, [(KeyspaceId(5), "r".to_owned())]);
+}
+
+#[test]
 fn fence_encodes_as_documented() {
     assert_eq!(codec::encode(&shkv_proto::message::Fence { epoch: Epoch(300) }).unwrap(), [251, 44, 1]);
 }

@@ -56,14 +56,16 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
         levels: Some(MemberLevels { node: 3, balancers: 2, unix_ms: 9 }),
         load: Some(NodeLoad { watchers: 5, ..NodeLoad::default() }),
         notice: Some(NodeNotice { is_stopping: true, ..NodeNotice::default() }),
-        details: None,
-        history: None,
+        ..HeartbeatDoneTail::default()
     };
     let bytes = [3, 2, 9, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0];
     assert_eq!(released.encode().unwrap(), bytes);
     assert_eq!(HeartbeatDoneTail::decode(&bytes), released);
 
-    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0]; // with the `NodeHistory`
+    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0, 9, 200, 150, 30, 4]; // with `NodeHistory` and `NodeCapacity`
     let current = HeartbeatDoneTail::decode(&[&bytes[..], &details, LATER_PART].concat());
+    let capacity = current.capacity.unwrap();
+    assert_eq!((capacity.pool, capacity.total_percent, capacity.spare_percent), (9, 200, 150));
+    assert_eq!((capacity.thread_percent, capacity.disk_wait_percent), (30, 4));
     assert_eq!(current.encode().unwrap(), [&bytes[..], &details].concat());
 }

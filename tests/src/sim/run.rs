@@ -92,6 +92,7 @@ pub struct SeedReport {
 #[must_use]
 pub fn run(setup: Setup) -> SeedReport {
     let mut run = Run::new(setup);
+    run.sim.gathers_leaders = setup.seed % 7 < 2; // spread leaders exchange more messages, so they reveal more
     match combined::are_in(setup.seed) {
         true => run.run_combined(),
         false => run.run_random_faults(),

@@ -39,6 +39,8 @@ pub struct Simulator {
     pub bug: u64,
     /// Whether the clock of a process that starts may be fast or slow by a twelfth, in addition to its drift.
     pub slews_clocks: bool,
+    /// Whether nodes report idle processors, so that the controller gathers leaders.
+    pub gathers_leaders: bool,
 }
 
 /// A host with its address and, while it runs, its process.
@@ -74,7 +76,7 @@ impl Simulator {
         let trace = Trace::new(lines);
         let usual = Link { delay_ms_min: 1, delay_ms_max: rng.random_range(1..=4) };
         let net = Net::new(rng.random(), usual, trace.clone());
-        Self { seed, rng, now_ms: 0, net, trace, hosts: vec![], bug, slews_clocks: false }
+        Self { seed, rng, now_ms: 0, net, trace, hosts: vec![], bug, slews_clocks: false, gathers_leaders: false }
     }
 
     /// Adds a host with the address 10.0.`group`.`number` and returns its index.
@@ -105,6 +107,7 @@ impl Simulator {
         let skew_ms = if is_node { seed.wrapping_mul(0xd6e8_feb8_6659_fd93) >> 33 } else { 0 } % CLOCK_SKEW_MS_MAX;
         let unix_began = Duration::from_secs(UNIX_START_SECS) + Duration::from_millis(self.now_ms + skew_ms);
         let context = Host::new(machine.ip, self.net.clone(), seed, unix_began, self.bug, machine.level);
+        context.reports_capacity.store(self.gathers_leaders, Ordering::Relaxed);
         if self.slews_clocks {
             let direction = (context.seeded_draw(&[host as u64]) % 3) as i64 - 1;
             context.slew_ppm.store(direction * SLEW_PPM_MAX, Ordering::Relaxed);

@@ -8,8 +8,7 @@
 use crate::{DATABASES, HIDDEN_PREFIX};
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
-use shkv_proto::limits::{KEY_BYTES_MAX, REPLICAS_DEFAULT, SHARDS_DEFAULT};
-use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_proto::limits::{KEY_BYTES_MAX, REPLICAS_DEFAULT};
 use shkv_proto::message::Failure;
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, KeyspaceId};
@@ -92,12 +91,10 @@ pub(crate) async fn confirm(
     }
 }
 
-/// Creates the keyspace of a database if it is missing, with as many shards as the default keyspace has.
+/// Creates the keyspace of a database if it is missing. It starts with one shard, where pipelines and commands on
+/// several keys need no two-phase commit.
 pub(crate) async fn create(store: &Store, database: usize, options: &RequestOptions) -> Result<(), Failure> {
-    let routes = store.routes();
-    let default = routes.map().keyspace(DEFAULT_KEYSPACE).map(|keyspace| keyspace.id);
-    let shards = default.map_or(SHARDS_DEFAULT, |default| routes.map().shards_of(default).count() as u32);
-    store.ensure_hashed(DATABASES[database], shards.max(1), REPLICAS_DEFAULT, options).await.map(drop)
+    store.ensure_growing(DATABASES[database], REPLICAS_DEFAULT, options).await.map(drop)
 }
 
 /// Exchanges two databases.

@@ -1,54 +1,127 @@
-//! Spreads leaderships evenly over the nodes that may lead.
+//! Places leaderships on the nodes that may lead: gathered by keyspace, or spread evenly. See [`crate::leaders`].
 
+use super::gathering::{self, GatheredShard};
 use super::{LeaderReport, Planner, Step};
-use shkv_proto::map::ShardInfo;
-use shkv_proto::{NodeId, ShardId};
+use shkv_proto::map::{ReplicaInfo, ShardInfo};
+use shkv_proto::{KeyspaceId, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of transfers in one plan that even out the nodes.
 const TRANSFERS_MAX: usize = 2;
-/// Maximum number of transfers in one plan away from nodes that are unfit to lead, where requests may fail until then.
+/// Maximum number of transfers in one plan that are urgent, or move the leaders of a keyspace together.
 const URGENT_TRANSFERS_MAX: usize = 16;
 
+/// What determines the leader of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Rule {
+    /// It is on one node with other leaders of its keyspace.
+    Gathered,
+    /// The nodes lead about the same number of its keyspace's shards.
+    SpreadInKeyspace,
+    /// The nodes lead about the same number of all shards.
+    SpreadInCluster,
+    /// An operator has transferred it.
+    Kept,
+}
+
+/// The number of shards that each node leads: of each keyspace, and of all (`None`).
+#[derive(Default)]
+struct LeaderCounts(BTreeMap<(Option<KeyspaceId>, NodeId), usize>);
+
+impl LeaderCounts {
+    fn get(&self, keyspace: Option<KeyspaceId>, node: NodeId) -> usize {
+        self.0.get(&(keyspace, node)).copied().unwrap_or(0)
+    }
+
+    fn add(&mut self, shard: &ShardInfo, node: NodeId, change: isize) {
+        for keyspace in [None, Some(shard.keyspace)] {
+            let count = self.0.entry((keyspace, node)).or_default();
+            *count = count.saturating_add_signed(change);
+        }
+    }
+}
+
 impl Planner<'_> {
-    /// Plans transfers of leadership from nodes that must not lead. If the plan has nothing else to do, also from nodes that lead more
-    /// shards than others.
+    /// Plans transfers of leadership from nodes that must not lead. If the plan has nothing else to do, also those that
+    /// the [`Rule`] of a shard requires.
     pub(super) fn balance_leaders(&mut self) {
         let map = &self.before.map;
         let is_idle = self.after.map == *map && self.steps.is_empty();
         let changing: BTreeSet<ShardId> = self.steps.iter().filter_map(Step::group).collect();
         let served = || map.shards.iter().filter(|shard| !map.is_retired(shard));
-        let is_usable = |node: NodeId| map.node(node).is_some_and(|node| self.accepts_replicas(node));
-        let leaders: Vec<(&ShardInfo, LeaderReport<'_>)> =
-            served().filter_map(|shard| Some((shard, self.leader_report(shard)?))).collect();
-        // A shard's leader is unknown during an election, without a quorum, and if a status is outdated. The target of a transfer may lead
-        // all of these shards, so they are added to its count.
+        let may_gather = self.observed.reason_to_spread_all(self.before).is_none();
+        let leaders: Vec<(&ShardInfo, LeaderReport<'_>, Rule)> = served()
+            .filter_map(|shard| {
+                let leader = self.leader_report(shard)?;
+                let rule = self.rule_of(shard, leader.node, may_gather);
+                Some((shard, leader, rule))
+            })
+            .collect();
+        // A shard's leader is unknown during an election, without a quorum, and if a status is outdated. The target of
+        // a transfer may lead all of these shards, so they are added to its count, and nothing is gathered.
         let unknown = served().count() - leaders.len();
-        let mut counts: BTreeMap<NodeId, usize> = map.nodes.iter().map(|node| (node.id, 0)).collect();
-        for (_, leader) in &leaders {
-            *counts.entry(leader.node).or_default() += 1;
+        let gathered = leaders.iter().filter(|(.., rule)| *rule == Rule::Gathered).map(|(shard, leader, _)| {
+            let candidates = self.candidates(shard).map(|replica| replica.node).collect();
+            GatheredShard { id: shard.id, keyspace: shard.keyspace, leader: leader.node, candidates }
+        });
+        let gathered_on = gathering::targets(&gathered.collect::<Vec<_>>());
+        let mut counts = LeaderCounts::default();
+        for (shard, leader, _) in &leaders {
+            counts.add(shard, gathered_on.get(&shard.id).copied().unwrap_or(leader.node), 1);
         }
+
         let mut steps = Vec::new();
-        for (shard, leader) in leaders.iter().filter(|(shard, _)| !changing.contains(&shard.id)) {
+        for (shard, leader, rule) in leaders.iter().filter(|(shard, ..)| !changing.contains(&shard.id)) {
             let is_urgent = !self.is_fit_to_lead(shard, leader.node);
-            let has_turn =
-                if is_urgent { steps.len() < URGENT_TRANSFERS_MAX } else { is_idle && steps.len() < TRANSFERS_MAX };
-            if !has_turn {
+            let is_gradual = !is_urgent && *rule == Rule::SpreadInCluster;
+            let steps_max = if is_gradual { TRANSFERS_MAX } else { URGENT_TRANSFERS_MAX };
+            if !(is_urgent || is_idle) || steps.len() >= steps_max {
                 continue;
             }
-            let count = |node: NodeId| counts.get(&node).copied().unwrap_or(0);
-            let candidates = shard.voters().filter(|replica| replica.node != leader.node && is_usable(replica.node));
-            let candidates = candidates.filter(|replica| {
-                self.is_fit_to_lead(shard, replica.node) && self.is_complete(shard, leader, replica.id)
-            });
-            let Some(target) = candidates.min_by_key(|replica| (count(replica.node), replica.node)) else { continue };
-            if is_urgent || !is_usable(leader.node) || count(leader.node) >= count(target.node) + unknown + 2 {
-                *counts.entry(leader.node).or_default() -= 1;
-                *counts.entry(target.node).or_default() += 1;
+            let gathered_on = gathered_on.get(&shard.id).copied();
+            let scope = (*rule == Rule::SpreadInKeyspace).then_some(shard.keyspace);
+            let count = |node: NodeId| counts.get(scope, node);
+            let candidates = self
+                .candidates(shard)
+                .filter(|replica| replica.node != leader.node && self.is_complete(shard, leader, replica.id));
+            let order = |node: NodeId| (Some(node) != gathered_on, count(node), counts.get(None, node), node);
+            let Some(target) = candidates.min_by_key(|replica| order(replica.node)) else { continue };
+            let is_better = match rule {
+                Rule::Gathered => unknown == 0 && Some(target.node) == gathered_on,
+                Rule::SpreadInKeyspace | Rule::SpreadInCluster => {
+                    count(leader.node) >= count(target.node) + unknown + 2
+                }
+                Rule::Kept => false,
+            };
+            if is_urgent || !self.is_usable(leader.node) || is_better {
+                counts.add(shard, gathered_on.unwrap_or(leader.node), -1);
+                counts.add(shard, target.node, 1);
                 steps.push(Step::Transfer(shard.id, leader.node, target.id));
             }
         }
         self.steps.extend(steps);
+    }
+
+    fn rule_of(&self, shard: &ShardInfo, leader: NodeId, may_gather: bool) -> Rule {
+        let policy = &self.before.leaders;
+        if policy.transferred.get(&shard.id).is_some_and(|(node, _)| *node == leader) {
+            Rule::Kept
+        } else if !may_gather || shard.id == ShardId::SYSTEM || !shard.pinned.is_empty() {
+            Rule::SpreadInCluster
+        } else if policy.overloaded.contains_key(&shard.keyspace) {
+            Rule::SpreadInKeyspace
+        } else {
+            Rule::Gathered
+        }
+    }
+
+    fn is_usable(&self, node: NodeId) -> bool {
+        self.before.map.node(node).is_some_and(|node| self.accepts_replicas(node))
+    }
+
+    /// Returns the voters of a shard whose nodes may lead it.
+    fn candidates<'s>(&'s self, shard: &'s ShardInfo) -> impl Iterator<Item = &'s ReplicaInfo> {
+        shard.voters().filter(|replica| self.is_usable(replica.node) && self.is_fit_to_lead(shard, replica.node))
     }
 
     /// Returns whether a node's clock, disk and links let it lead a shard.
@@ -60,8 +133,7 @@ impl Planner<'_> {
         let is_full = self.observed.has_full_disk(node);
         let mut with_space = shard.voters().filter(|replica| !self.observed.has_full_disk(replica.node));
         let has_right_disk = if shard.id == ShardId::SYSTEM {
-            let is_usable = |node| self.before.map.node(node).is_some_and(|node| self.accepts_replicas(node));
-            !is_full || !with_space.any(|replica| is_usable(replica.node))
+            !is_full || !with_space.any(|replica| self.is_usable(replica.node))
         } else {
             let accepts_puts = with_space.count() * 2 > shard.voters().count();
             is_full != accepts_puts

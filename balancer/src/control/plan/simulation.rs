@@ -30,6 +30,8 @@ pub(in crate::control) struct SimulatedNode {
     pub(in crate::control) contacted_for: Duration,
     pub(in crate::control) replicas: BTreeMap<ShardId, ReplicaId>,
     pub(in crate::control) deleted: BTreeSet<(ShardId, ReplicaId)>,
+    pub(in crate::control) capacity: Option<NodeCapacity>,
+    pub(in crate::control) load: Option<Arc<NodeLoad>>,
 }
 
 /// A simulated Raft group.
@@ -160,8 +162,9 @@ impl Model {
                     silent_for,
                     contacted_for,
                     status: self.last_status.get(id).cloned(),
-                    load: None,
+                    load: simulated.load.clone(),
                     options: None,
+                    capacity: simulated.capacity,
                 },
             )
         };

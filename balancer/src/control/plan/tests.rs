@@ -2,6 +2,7 @@
 //! planner.
 
 mod full_disks;
+mod leaders;
 mod pins;
 
 use super::simulation::{Model, SimulatedNode, join_of, node};

@@ -15,6 +15,9 @@ const SLOW_MEAN_NS: u64 = 10_000;
 /// The weight of one read in the moving average is 1 / `WEIGHT_DIVISOR`.
 const WEIGHT_DIVISOR: u64 = 32;
 
+/// Time that all reads of rows in this process have waited.
+static ALL_WAITED_NS: AtomicU64 = AtomicU64::new(0);
+
 thread_local! {
     /// Time that the current read on this thread has waited.
     static WAITED_NS: Cell<u64> = const { Cell::new(0) };
@@ -34,6 +37,9 @@ impl ReadLatency {
     }
 
     fn record(&self, ns: u64) {
+        if ns > 0 {
+            ALL_WAITED_NS.fetch_add(ns, Ordering::Relaxed);
+        }
         let mean = self.0.load(Ordering::Relaxed);
         if mean + ns > 0 {
             let mean = mean - mean.div_ceil(WEIGHT_DIVISOR) + ns / WEIGHT_DIVISOR;
@@ -58,6 +64,11 @@ pub fn disk_wait<T>(read: impl FnOnce() -> T) -> T {
     let done = read();
     WAITED_NS.set(WAITED_NS.get() + clock.now());
     done
+}
+
+/// Returns the time that reads of rows have waited for the disk since the process started.
+pub fn disk_wait_us() -> u64 {
+    ALL_WAITED_NS.load(Ordering::Relaxed) / 1_000
 }
 
 #[cfg(test)]

@@ -43,6 +43,8 @@ pub struct Host {
     pub delays_reads: AtomicBool,
     /// Whether it has lost the change history of its shards, as after a restart.
     pub history_lost: AtomicBool,
+    /// Whether its node reports idle processors. Otherwise it reports none, and leaders stay spread.
+    pub reports_capacity: AtomicBool,
     /// Crash point at which the process ends, a number defined by the simulated code; 0 for none.
     pub crash_at: AtomicU64,
     /// Rate in parts per million by which a time daemon speeds up its monotonic clock. The time of day stays right.
@@ -72,6 +74,7 @@ impl Host {
             log_stalls: AtomicBool::new(false),
             delays_reads: AtomicBool::new(true),
             history_lost: AtomicBool::new(false),
+            reports_capacity: AtomicBool::new(false),
             crash_at: AtomicU64::new(0),
             slew_ppm: AtomicI64::new(0),
             crashed_at: AtomicU64::new(0),

@@ -1,0 +1,171 @@
+//! Leaders that are gathered by keyspace, and spread by load.
+
+use super::*;
+use crate::control::leader_load::LeaderLoad;
+use crate::leaders::TRANSFER_KEPT_S;
+use shkv_proto::KeyspaceId;
+use shkv_proto::message::{KindWork, LeaderMode};
+
+const DEFAULT: KeyspaceId = KeyspaceId(1);
+
+fn idle(pool: u64) -> NodeCapacity {
+    NodeCapacity { pool, total_percent: 100, spare_percent: 100, ..NodeCapacity::default() }
+}
+
+/// Returns a settled cluster of level 4 whose nodes are idle, each on a machine of its own.
+fn gathered(nodes: u64, shards: u32) -> Model {
+    let mut model = Model::new(nodes, shards, 3);
+    model.state.level.level = 4;
+    model.nodes.iter_mut().for_each(|(id, simulated)| simulated.capacity = Some(idle(id.0)));
+    model.settle();
+    model
+}
+
+/// Returns the number of a keyspace's shards that each node leads.
+fn leaders(model: &Model, keyspace: KeyspaceId) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for group in model.state.map.shards_of(keyspace).map(|shard| &model.groups[&shard.id]) {
+        *counts.entry(group.replica_nodes[&group.leader.unwrap()]).or_default() += 1;
+    }
+    counts
+}
+
+fn only_leader(model: &Model, keyspace: KeyspaceId) -> NodeId {
+    let leaders = leaders(model, keyspace);
+    assert_eq!(leaders.len(), 1, "{leaders:?}");
+    *leaders.keys().next().unwrap()
+}
+
+fn create(model: &mut Model, name: &str, shards: u32) -> KeyspaceId {
+    let shards: Vec<_> = Part::hash_split(shards).into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
+    model.command(|state, observed| admin::create_keyspace(state, observed, name, 3, &shards)).unwrap();
+    model.state.map.keyspace(name).unwrap().id
+}
+
+/// Runs for a second. The default keyspace needs `demand` percent of a processor, divided among its leaders.
+fn run_second(model: &mut Model, load: &mut LeaderLoad, demand: u32, shares_machine: bool) {
+    let leaders = leaders(model, DEFAULT);
+    let shards: usize = leaders.values().sum();
+    for (id, simulated) in &mut model.nodes {
+        let own = demand * leaders.get(id).copied().unwrap_or(0) as u32 / shards as u32;
+        let (pool, used) = if shares_machine { (0, demand / 2) } else { (id.0, own) };
+        let spare_percent = 100_u32.saturating_sub(used);
+        simulated.capacity = Some(NodeCapacity { spare_percent, thread_percent: own.min(100), ..idle(pool) });
+        let served = simulated.load.as_ref().map_or(0, |load| load.work[0].outcomes[0]) + u64::from(own);
+        let work = KindWork { keyspace: DEFAULT, kind: "put".into(), outcomes: vec![served], took: vec![], took_us: 0 };
+        simulated.load = Some(Arc::new(NodeLoad { work: vec![work], ..NodeLoad::default() }));
+    }
+    let observed = model.observed();
+    load.update(&mut model.state, &observed);
+    model.step();
+    model.tick();
+}
+
+#[test]
+fn keyspaces_are_gathered_on_different_nodes() {
+    for seed in 1..=8 {
+        let mut model = gathered(3, 8);
+        model.random_state = seed;
+        let keyspaces = [DEFAULT, create(&mut model, "a", 8), create(&mut model, "b", 1)];
+        model.settle();
+        assert_eq!(BTreeSet::from(keyspaces.map(|keyspace| only_leader(&model, keyspace))).len(), 3);
+        let transfers = model.transfers;
+        assert!(transfers <= 40, "{transfers} transfers for 18 shards");
+        model.settle();
+        assert_eq!(model.transfers, transfers);
+    }
+}
+
+#[test]
+fn large_cluster_gathers_on_few_nodes() {
+    let mut model = gathered(9, 24);
+    assert!(leaders(&model, DEFAULT).len() <= 5, "{:?}", leaders(&model, DEFAULT));
+    let transfers = model.transfers;
+    model.settle();
+    assert_eq!(model.transfers, transfers);
+}
+
+#[test]
+fn leaders_do_not_return_to_a_restarted_node() {
+    let mut model = gathered(3, 8);
+    let old = only_leader(&model, DEFAULT);
+    model.kill(old);
+    (0..3).for_each(|_| model.tick());
+    model.revive(old);
+    model.settle();
+    assert_ne!(only_leader(&model, DEFAULT), old);
+    model.unfit_leaders = BTreeSet::from([only_leader(&model, DEFAULT)]);
+    model.settle();
+    assert!(!model.unfit_leaders.contains(&only_leader(&model, DEFAULT)));
+}
+
+#[test]
+fn leaders_stay_spread_by_setting_level_or_node() {
+    let changes: [fn(&mut Model); 3] = [
+        |model| model.state.leaders.mode = LeaderMode::Spread,
+        |model| model.state.level.level = 3,
+        |model| model.nodes.get_mut(&node(2)).unwrap().capacity = None,
+    ];
+    for change in changes {
+        let mut model = gathered(3, 8);
+        change(&mut model);
+        model.settle();
+        assert_eq!(leaders(&model, DEFAULT).len(), 3);
+    }
+}
+
+#[test]
+fn manual_transfer_is_kept_for_an_hour() {
+    let mut model = gathered(3, 8);
+    let gathered_on = only_leader(&model, DEFAULT);
+    let shard = model.state.map.shards[1].clone();
+    let other = *shard.replicas.iter().find(|replica| replica.node != gathered_on).unwrap();
+    model.state.leaders.transferred.insert(shard.id, (other.node, model.unix_s));
+    model.groups.get_mut(&shard.id).unwrap().leader = Some(other.id);
+    model.settle();
+    assert_eq!(leaders(&model, DEFAULT), BTreeMap::from([(gathered_on, 7), (other.node, 1)]));
+    model.unix_s += TRANSFER_KEPT_S;
+    run_second(&mut model, &mut LeaderLoad::default(), 0, false);
+    model.settle();
+    assert_eq!(only_leader(&model, DEFAULT), gathered_on);
+}
+
+#[test]
+fn bottleneck_spreads_leaders_to_other_machines_only() {
+    for (shares_machine, nodes) in [(false, 3), (true, 1)] {
+        let (mut model, mut load) = (gathered(3, 9), LeaderLoad::default());
+        // Equal totals must not prevent it.
+        for name in ["a", "b"] {
+            create(&mut model, name, 9);
+        }
+        model.settle();
+        (0..25).for_each(|_| run_second(&mut model, &mut load, 120, shares_machine));
+        assert_eq!(leaders(&model, DEFAULT).values().collect::<Vec<_>>(), vec![&(9 / nodes); nodes]);
+        assert_eq!(model.state.leaders.overloaded.len(), usize::from(!shares_machine));
+    }
+}
+
+#[test]
+fn varying_load_does_not_make_leaders_flap() {
+    let (mut model, mut load) = (gathered(3, 6), LeaderLoad::default());
+    let (gathered_on, transfers) = (only_leader(&model, DEFAULT), model.transfers);
+    for second in 0..200 {
+        run_second(&mut model, &mut load, if second % 10 < 4 { 200 } else { 60 }, false);
+    }
+    assert_eq!(model.transfers, transfers, "short bursts move nothing");
+    assert_eq!(only_leader(&model, DEFAULT), gathered_on);
+
+    let mut second = 0;
+    while second < 3_600 {
+        let (seconds, demand) = (10 + model.random(300), [0, 30, 100, 250][model.random(4)]);
+        (0..seconds).for_each(|_| run_second(&mut model, &mut load, demand, false));
+        second += seconds;
+    }
+    assert_eq!(model.transfers, transfers + 4, "the leaders are spread once");
+
+    run_second(&mut model, &mut load, 250, false);
+    (0..3_599).for_each(|_| run_second(&mut model, &mut load, 30, false));
+    assert_eq!(leaders(&model, DEFAULT).len(), 3);
+    (0..100).for_each(|_| run_second(&mut model, &mut load, 30, false));
+    only_leader(&model, DEFAULT);
+}

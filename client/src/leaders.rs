@@ -1,0 +1,25 @@
+//! Where the cluster places the leaders of its shards.
+
+use crate::client::Client;
+use crate::error::Error;
+use shkv_proto::Kind;
+use shkv_proto::message::{LeaderMode, LeaderPlacement, LeadersRequest};
+
+impl Client {
+    /// Returns which keyspaces have their leaders spread over the nodes, after setting the mode unless `set` is `None`.
+    /// Setting it also ends earlier decisions by load, and the effect of manual transfers. It needs the right `admin`.
+    ///
+    /// # Errors
+    /// The same as [`Client::admin`]; [`Error::Refused`] for a new mode below feature level 4.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let placement = client.leaders(Some(shkv_client::LeaderMode::Spread)).await?;
+    /// assert!(placement.all_spread.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn leaders(&self, set: Option<LeaderMode>) -> Result<LeaderPlacement, Error> {
+        self.call_balancer(Kind::Leaders, &LeadersRequest { set }).await
+    }
+}
