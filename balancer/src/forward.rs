@@ -50,6 +50,8 @@ pub(crate) struct Request {
     pub(crate) link_index: usize,
     /// The epoch of the map in which a front end has looked up the keyspace, if the request relies on its name.
     pub(crate) resolved_at: Option<Epoch>,
+    /// Whether a write is retried only if its first attempt may have applied it.
+    pub(crate) is_tentative: bool,
 }
 
 /// The destination of one attempt.
@@ -73,6 +75,7 @@ impl Request {
             deadline,
             link_index,
             resolved_at: None,
+            is_tentative: false,
         }
     }
 
@@ -243,6 +246,9 @@ impl Completion for ChannelCompletion {
 fn retry(request: Request, error: CallError, completion: impl Completion) {
     if let Some(failure) = call::final_failure(request.retry_kind(), &error) {
         return completion.complete(Err(failure));
+    }
+    if request.is_tentative && !call::may_have_applied(&error) {
+        return completion.complete(Err(call::read_failure(&error)));
     }
     let cluster = completion.cluster().clone();
     let tasks = cluster.tasks.clone();

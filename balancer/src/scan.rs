@@ -265,6 +265,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         deadline: read.deadline,
         link_index: read.link_index,
         resolved_at: None,
+        is_tentative: false,
     })
 }
 

@@ -249,6 +249,7 @@ async fn request(cluster: &Arc<Cluster>, kind: Kind, head: Vec<u8>, tail: Vec<u8
         deadline: Instant::now() + SYSTEM_TIME_MAX,
         link_index: 0,
         resolved_at: None,
+        is_tentative: false,
     };
     forward::forward(cluster, &cluster.routes(), request).await
 }

@@ -30,6 +30,7 @@ mod metrics;
 mod openapi_client;
 mod pages;
 mod partitions;
+mod placement;
 mod processes;
 mod prompt;
 mod python_package;

@@ -63,7 +63,9 @@ impl InProcess {
         let frame = self.checked_frame(request, options, id).map_err(AttemptError::Final)?;
         let (link_index, counted_as) = (self.requests.fetch_add(1, Ordering::Relaxed), (request.kind, 1));
         let RequestOptions { deadline, resolved_at, .. } = *options;
-        let local = LocalRequest { frame, received: Instant::now(), deadline, link_index, counted_as, resolved_at };
+        let is_tentative = options.is_tentative && id.is_some_and(|id| id.age_ms == 0);
+        let received = Instant::now();
+        let local = LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at, is_tentative };
         let (sender, receiver) = oneshot::channel();
         self.balancer.send(local, Box::new(move |result| drop(sender.send(result)))); // fails if the caller no longer waits
         let text = "the balancer is stopping";
@@ -74,6 +76,7 @@ impl InProcess {
             Err(_) => Failure::Busy { retry_after_ms: RETRY_MS, text: text.into() },
         };
         Err(match failure {
+            Failure::Aborted { .. } if is_tentative => AttemptError::Final(failure),
             // The next attempt selects the shards by the newer map.
             Failure::WrongShard { .. } if !matches!(request.target, RequestTarget::Shard(_)) => failure.into(),
             Failure::Unknown { .. } | Failure::Aborted { .. } if request.kind.is_write() => failure.into(),

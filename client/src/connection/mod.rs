@@ -62,6 +62,8 @@ pub(crate) enum Transport {
 pub struct RequestOptions {
     /// When the caller stops waiting.
     pub deadline: Instant,
+    /// Whether a write fails at once if its first attempt has certainly not applied it. Only for front ends.
+    pub is_tentative: bool,
     /// The consistency of reads.
     pub consistency: Consistency,
     /// The latest revision that the caller has seen of each shard. Only for front ends: a client uses its own token.
@@ -93,6 +95,7 @@ impl RequestOptions {
     pub fn until(deadline: Instant) -> Self {
         Self {
             deadline,
+            is_tentative: false,
             consistency: Consistency::Linearizable,
             causal_token: BTreeMap::new(),
             caller: Caller::Trusted,

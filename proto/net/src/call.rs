@@ -251,7 +251,8 @@ impl Attempts {
 }
 
 /// Returns whether a write that failed with this error may have been applied.
-fn may_have_applied(error: &CallError) -> bool {
+#[must_use]
+pub fn may_have_applied(error: &CallError) -> bool {
     match error {
         CallError::Failure(failure) => matches!(failure, Failure::Unknown { .. }),
         CallError::Link(LinkError::Lost(_) | LinkError::Expired) => true,

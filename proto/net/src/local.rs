@@ -115,6 +115,8 @@ pub struct LocalRequest {
     pub counted_as: (Kind, u64),
     /// The epoch of the map in which the keyspace was looked up, if the request relies on its name. See [`Routes::check_name`].
     pub resolved_at: Option<Epoch>,
+    /// Whether a write is retried only if its first attempt may have applied it.
+    pub is_tentative: bool,
 }
 
 /// The changes that [`LocalBalancer::edit_map`] can combine. Each is checked like the admin command of the same name, and returns its

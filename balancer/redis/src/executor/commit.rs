@@ -4,6 +4,7 @@ use super::Executor;
 use super::deadline::Deadline;
 use super::heavy::Heavy;
 use super::memory::Reservation;
+use super::shared_commits::can_share;
 use super::transaction::{Committed, Request};
 use crate::channels::ChannelCommand;
 use crate::commands::change::{self, Changes};
@@ -460,13 +461,13 @@ impl<'a> Access<'a> {
         ops.extend(deletes.drain(..deletes.len().min(DELETED_PAGES_MAX)));
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
-        let done = store.batch(keyspace, &ops, &self.trusted()).await;
+        let done = self.send_batch(keyspace, &ops, time_min).await;
         if let Err(Failure::Condition { operation, .. }) = done
             && ops.get(operation as usize).is_some_and(|op| is_page_row(op.key()))
         {
             Box::pin(self.check_roots_changed(rows)).await?;
         }
-        let done = done.map_err(|failure| match failure {
+        let version = done.map_err(|failure| match failure {
             Failure::Refusal { code: code @ RefusalCode::BatchLimits, text } => {
                 Failure::refusal(code, format!("the command changes too many keys or pages at once; split it: {text}"))
             }
@@ -477,6 +478,25 @@ impl<'a> Access<'a> {
         if let Err(failure) = Box::pin(self.write_in_parts(keyspace, deletes, &options)).await {
             tracing::debug!(%failure, "unused pages remain until their collection is deleted");
         }
+        Ok(version)
+    }
+
+    /// Sends the operations of a commit, and gives them at least `time_min`. Returns the revision of their shard, if
+    /// they have only one.
+    async fn send_batch(
+        &mut self,
+        keyspace: KeyspaceId,
+        ops: &[Op],
+        time_min: Duration,
+    ) -> Result<Option<u64>, Failure> {
+        let Executor { store, shared_commits, .. } = self.executor;
+        if can_share(&self.resolved.routes, keyspace, ops) {
+            if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &self.trusted())).await {
+                return result.map(|()| None);
+            }
+            self.options.deadline = request_deadline(self.deadline, time_min);
+        }
+        let done = store.batch(keyspace, ops, &self.trusted()).await?;
         Ok(if let [(_, revision)] = done.revisions[..] { Some(revision) } else { None })
     }
 }

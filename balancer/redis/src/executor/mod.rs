@@ -40,6 +40,7 @@ mod heavy;
 mod memory;
 mod parts;
 mod queues;
+mod shared_commits;
 mod transaction;
 mod turns;
 mod used_keys;
@@ -53,6 +54,7 @@ use clock::TransactionClock;
 use group::Group;
 use memory::{MemoryBudget, exhausted};
 use queues::{Batch, Queues};
+use shared_commits::SharedCommits;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_proto::message::Failure;
@@ -82,6 +84,7 @@ pub(crate) struct Executor {
     /// Clients that block until an item arrives.
     pub(crate) waiters: Waiters,
     queues: Queues,
+    shared_commits: SharedCommits,
     cache: Arc<PageCache>,
     threads: Semaphore,
     memory: MemoryBudget,
@@ -101,6 +104,7 @@ impl Executor {
             cursors: Cursors::default(),
             waiters: Waiters::default(),
             queues: Queues::default(),
+            shared_commits: SharedCommits::new(),
             cache: Arc::default(),
             threads: Semaphore::new(THREADS_MAX),
             memory: MemoryBudget::default(),

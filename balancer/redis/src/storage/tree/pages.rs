@@ -16,42 +16,53 @@ const ENTRY_BYTES: usize = 64;
 /// A page in the cache. A root that was copied to another keyspace must not find the pages of the original.
 type CacheKey = (KeyspaceId, PageVersion);
 
-/// Recently used pages. A version of a page never changes, so nothing has to be invalidated.
+/// The last version of recently used pages. A version never changes, so nothing has to be invalidated. It replaces the
+/// earlier one, because the versions of pages that are written often would displace all other pages.
 #[derive(Debug, Default)]
 pub(crate) struct PageCache(Mutex<Generations>);
 
-/// When `young` has half of the memory, it replaces `old`.
+/// Pages by keyspace and number. When `young` has half of the memory, it replaces `old`.
 #[derive(Debug, Default)]
 struct Generations {
-    young: BTreeMap<CacheKey, Arc<Node>>,
+    young: BTreeMap<(KeyspaceId, u64), CachedPage>,
     young_bytes: usize,
-    old: BTreeMap<CacheKey, Arc<Node>>,
+    old: BTreeMap<(KeyspaceId, u64), CachedPage>,
+}
+
+#[derive(Debug)]
+struct CachedPage {
+    stamp: u64,
+    bytes: usize,
+    node: Arc<Node>,
 }
 
 impl PageCache {
-    fn get(&self, key: CacheKey) -> Option<Arc<Node>> {
+    fn get(&self, (keyspace, version): CacheKey) -> Option<Arc<Node>> {
+        let key = (keyspace, version.number);
         let mut generations = self.0.lock();
-        if let Some(node) = generations.young.get(&key) {
-            return Some(node.clone());
+        if let Some(page) = generations.young.get(&key) {
+            return (page.stamp == version.stamp).then(|| page.node.clone());
         }
-        let node = generations.old.remove(&key)?;
+        let page = generations.old.remove(&key).filter(|page| page.stamp == version.stamp)?;
         drop(generations);
-        self.insert(key, node.clone());
-        Some(node)
+        self.insert((keyspace, version), page.node.clone());
+        Some(page.node)
     }
 
-    fn insert(&self, key: CacheKey, node: Arc<Node>) {
-        let bytes = node.bytes() + node.width() * ENTRY_BYTES;
+    fn insert(&self, (keyspace, version): CacheKey, node: Arc<Node>) {
+        let page = CachedPage { stamp: version.stamp, bytes: node.bytes() + node.width() * ENTRY_BYTES, node };
         let mut generations = self.0.lock();
-        generations.young_bytes += bytes;
-        generations.young.insert(key, node);
+        generations.young_bytes += page.bytes;
+        let replaced = generations.young.insert((keyspace, version.number), page);
+        generations.young_bytes -= replaced.as_ref().map_or(0, |page| page.bytes);
+        let mut evicted = BTreeMap::new();
         if generations.young_bytes > CACHE_BYTES_MAX / 2 {
             let young = std::mem::take(&mut generations.young);
             generations.young_bytes = 0;
-            let evicted = std::mem::replace(&mut generations.old, young);
-            drop(generations);
-            drop(evicted); // outside of the lock
+            evicted = std::mem::replace(&mut generations.old, young);
         }
+        drop(generations);
+        drop((replaced, evicted)); // outside of the lock
     }
 }
 
