@@ -3,8 +3,6 @@
 //! The sources are Linux's `/proc/stat`, the affinity of the process, and the CPU quota of its control group (version 1
 //! or 2). Without them the node reports nothing, and leaders stay spread.
 
-#![expect(clippy::disallowed_methods, reason = "performs I/O: reads /proc and /sys")]
-
 use parking_lot::Mutex;
 use shkv_net::platform;
 use shkv_proto::hashing::key_hash;

@@ -1,5 +1,7 @@
 //! Placement of leaders, and Redis databases that start with one shard, with real processes.
 
+#![expect(clippy::unwrap_used, reason = "a test")]
+
 use super::backup::start;
 use super::redis::{Redis, StopOnDrop, execute};
 use serde_json::{Value, json};

@@ -31,6 +31,8 @@ const RESTART_MS: Range<u64> = 60..300;
 const SECOND_KILL_MS: Range<u64> = 1_000..4_000;
 /// Time from the return of one node to the kill of the next, in milliseconds. Shorter than the longest backoff of a connection.
 const NEXT_KILL_MS: Range<u64> = 300..500;
+/// Time in which the controller gathers the leaders, in milliseconds.
+const GATHER_MS: u64 = 2_000;
 /// Time within which a requested transfer usually ends, in milliseconds.
 const TRANSFER_MS_MAX: u64 = 60;
 /// Upper bound of the random delay of a sync that hangs, and of one on a slow disk, in milliseconds.
@@ -129,6 +131,10 @@ impl Run {
         let (fault, wait_ms_max) = FAULTS[(self.sim.seed % FAULT_KINDS) as usize];
         if !self.stop_clients() || !self.wait_for_newest_level() {
             return;
+        }
+        if self.sim.seed / FAULT_KINDS % 2 == 1 {
+            self.sim.gather_leaders();
+            (0..GATHER_MS).for_each(|_| self.step());
         }
         let writers = self.start_writers();
         (0..self.sim.rng.random_range(500..1_000)).for_each(|_| self.step());

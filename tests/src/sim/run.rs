@@ -92,7 +92,10 @@ pub struct SeedReport {
 #[must_use]
 pub fn run(setup: Setup) -> SeedReport {
     let mut run = Run::new(setup);
-    run.sim.gathers_leaders = setup.seed % 7 < 2; // spread leaders exchange more messages, so they reveal more
+    // Most seeds have spread leaders, which exchange more messages.
+    if setup.seed % 7 < 2 {
+        run.sim.gather_leaders();
+    }
     match combined::are_in(setup.seed) {
         true => run.run_combined(),
         false => run.run_random_faults(),

@@ -40,7 +40,7 @@ pub struct Simulator {
     /// Whether the clock of a process that starts may be fast or slow by a twelfth, in addition to its drift.
     pub slews_clocks: bool,
     /// Whether nodes report idle processors, so that the controller gathers leaders.
-    pub gathers_leaders: bool,
+    gathers_leaders: bool,
 }
 
 /// A host with its address and, while it runs, its process.
@@ -154,6 +154,13 @@ impl Simulator {
     #[must_use]
     pub fn context(&self, host: usize) -> Option<Arc<Host>> {
         self.hosts[host].process.as_ref().map(|process| process.context.clone())
+    }
+
+    /// Lets all nodes report idle processors from now on, so that the controller gathers leaders.
+    pub fn gather_leaders(&mut self) {
+        self.gathers_leaders = true;
+        let processes = self.hosts.iter().filter_map(|machine| machine.process.as_ref());
+        processes.for_each(|process| process.context.reports_capacity.store(true, Ordering::Relaxed));
     }
 
     /// Freezes a process, or resumes it.
