@@ -6,8 +6,8 @@
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
 use crate::message::{
-    HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeLoad, NodeNotice, StatusClocks, StatusHistories,
-    StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
+    HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeLoad, NodeNotice, StatusClocks,
+    StatusHistories, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -6,6 +6,7 @@
 mod api;
 mod cluster;
 mod compat;
+mod long_read;
 pub mod nullable;
 pub mod range_token;
 mod serve;

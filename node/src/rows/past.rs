@@ -13,6 +13,7 @@ use crate::rows::store::{FlushedRows, StoreError};
 use crate::rows::view::{OwnedRow, View};
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
+use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, is_hidden};
 use shkv_proto::keys;
 use shkv_proto::message::Scan;
 use smallvec::smallvec;
@@ -151,6 +152,10 @@ impl PageAt {
                 page.next = self.unexamined.as_ref().map(continued_at);
                 return Ok(page);
             };
+            if is_hidden(next) {
+                page.next = after_hidden_rows(scan);
+                return Ok(page);
+            }
             key.clear();
             key.extend_from_slice(next);
 
@@ -184,6 +189,15 @@ impl PageAt {
                 return Ok(page);
             }
         }
+    }
+}
+
+/// Returns where a scan continues that has reached the [hidden rows](shkv_proto::idempotency); `None` if it ends there.
+fn after_hidden_rows(scan: &Scan) -> Option<Vec<u8>> {
+    if scan.reverse {
+        (*scan.start < *HIDDEN_START).then(|| HIDDEN_START.to_vec())
+    } else {
+        scan.end.as_deref().is_none_or(|end| end > HIDDEN_END).then(|| HIDDEN_END.to_vec())
     }
 }
 

@@ -16,6 +16,7 @@ use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::KeyspaceId;
+use shkv_proto::idempotency::is_hidden;
 use shkv_proto::message::NEVER;
 use std::sync::Arc;
 
@@ -106,7 +107,7 @@ impl View {
     /// Records the change of a row at the current revision, for watches. `value` is `None` if the row was deleted.
     pub fn record_change(&mut self, key: &[u8], value: Option<&[u8]>, expires: u64) {
         self.history.add_until(self.revision, key, value, expires);
-        if self.state.marks.changes_after().is_some() {
+        if self.state.marks.changes_after().is_some() && !is_hidden(key) {
             let (version, txn, expires) = (self.revision, self.history.txn(), (expires != NEVER).then_some(expires));
             let change =
                 LoggedChange { version, txn, expires, key, value_bytes: value.map(|value| value.len() as u32) };

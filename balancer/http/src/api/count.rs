@@ -1,6 +1,7 @@
 //! `/v1/count/{keyspace}`: counts the rows of a range.
 
 use crate::Front;
+use crate::api::cursor::keyspace_for;
 use crate::api::error::ApiResult;
 use crate::api::rows::{is_empty, range_of};
 use crate::serve::extract::{CONSISTENCY, DEADLINE, Query, name_in};
@@ -12,8 +13,8 @@ use serde_json::json;
 use shkv_client::connection::RequestOptions;
 
 pub(super) const ROUTES: &[Route] = &[route!(Native, GET, "/v1/count/{keyspace}", Rows, count)
-    .doc("Counts the rows of a keyspace, or of a range", &[200, 400, 404, 503])
-    .query(&["prefix", "start", "end"])
+    .doc("Counts the rows of a keyspace, or of a range", &[200, 400, 404, 410, 503])
+    .query(&["prefix", "start", "end", "snapshot"])
     .headers(&[CONSISTENCY, DEADLINE])
     .response(r#"{"count":7}"#)];
 
@@ -22,9 +23,10 @@ async fn count(State(front): State<Front>, uri: Uri, mut query: Query, options: 
     if query.0.contains_key("cursor") {
         return Err("unknown query parameter \"cursor\": a count has no pages".to_owned().into());
     }
+    let options = super::snapshots::at_snapshot(&mut query, &name, options)?;
     let mut range = range_of(&mut query, false)?;
     query.finish()?;
-    range.keyspace = front.store.keyspace(&name, &options).await?;
+    range.keyspace = keyspace_for(&front.store, &name, None, &options).await?;
     let rows = if is_empty(&range) { 0 } else { front.store.count(&range, None, &options).await? };
     Ok(json_answer(StatusCode::OK, &json!({ "count": rows })))
 }

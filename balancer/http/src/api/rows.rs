@@ -5,6 +5,7 @@ use crate::api::by_name::on_keyspace;
 use crate::api::cursor::{Cursor, keyspace_for};
 use crate::api::error::ApiResult;
 use crate::api::kv::{check_length, parse_path};
+use crate::long_read::ResponseSnapshot;
 use crate::range_token;
 use crate::serve::extract::{CONSISTENCY, DEADLINE, Query};
 use crate::serve::response::{json_answer, json_bytes};
@@ -288,7 +289,7 @@ async fn get_by_keys(
 
 // ---------------------------------------------------------------------------------------------- lists
 
-async fn list_range(front: &Front, state: ListState, options: RequestOptions) -> Result<Response, Failure> {
+async fn list_range(front: &Front, state: ListState, mut options: RequestOptions) -> Result<Response, Failure> {
     if is_empty(&state.scan) {
         let mut list = json!({"rows": [], "cursor": null});
         if let Some(range) = range_for_check(&state, &[], None) {
@@ -297,10 +298,22 @@ async fn list_range(front: &Front, state: ListState, options: RequestOptions) ->
         return Ok(json_answer(StatusCode::OK, &list));
     }
     // Reads the first page before the response starts, so that an error can still set the status.
-    let first = page(front, &state, &options).await?;
+    let mut first = page(front, &state, &options).await?;
+    let mut snapshot = None;
+    if first.1.next.is_some() {
+        snapshot = ResponseSnapshot::take(&front.store, state.scan.keyspace, &options).await?;
+    }
+    if let Some(snapshot) = &snapshot {
+        drop(first); // returns its memory to the budget
+        options = options.at(snapshot.read);
+        first = Box::pin(page(front, &state, &options)).await?;
+    }
     let (chunks, body) = stream::body();
     let (tasks, front) = (front.store.process().tasks.clone(), front.clone());
-    tasks.spawn(async move { write_list(&front, state, first, &options, &chunks).await });
+    tasks.spawn(async move {
+        write_list(&front, state, first, &options, &chunks).await;
+        drop(snapshot);
+    });
     Ok(json_bytes(StatusCode::OK, body))
 }
 
@@ -320,7 +333,7 @@ async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Res
         } else {
             let rows_max = state.limit.min(RANGE_ROWS_MAX as u64) as usize;
             let FirstRows { rows, next, bytes } = front.store.scan_atomic(scan, rows_max, options).await?;
-            // Only a list that is too large to be atomic continues in the same response.
+            // Only a list that is too large to be validated continues in the same response, from a snapshot.
             let is_large = rows.len() >= RANGE_ROWS_MAX || bytes >= ATOMIC_RANGE_BYTES_MAX;
             (rows, next, is_large && state.checked_in.is_none())
         };

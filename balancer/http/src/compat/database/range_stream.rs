@@ -3,15 +3,17 @@
 use crate::Front;
 use crate::compat::database::catalog::Catalog;
 use crate::compat::database::{DatabaseError, HandlerResult, RowJson, schema_of};
+use crate::long_read::ResponseSnapshot;
 use crate::serve::stream::{self, Pages};
 use axum::http::StatusCode;
 use bytes::Bytes;
+use shkv_client::Row;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_client::table::rows;
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::{PAGE_BYTES_DEFAULT, RANGE_ROWS_MAX};
-use shkv_proto::message::Scan;
+use shkv_proto::message::{Failure, Scan};
 use std::sync::Arc;
 
 /// A range of ids in one keyspace.
@@ -53,7 +55,7 @@ pub(super) async fn respond(
     stream::paged(
         front,
         StatusCode::OK,
-        RangePages { store, catalog, ranges, end, at: 0, next: None, has_rows: false },
+        RangePages { store, catalog, ranges, end, at: 0, next: None, has_rows: false, snapshot: None },
         options,
     )
     .await
@@ -71,6 +73,32 @@ struct RangePages {
     next: Option<Vec<u8>>,
     /// Whether a row of the current range has been written.
     has_rows: bool,
+    /// The snapshot of the current range, if that is long.
+    snapshot: Option<Arc<ResponseSnapshot>>,
+}
+
+impl RangePages {
+    /// Reads the next rows of the current range, and the start of the following ones.
+    async fn read(
+        &mut self,
+        scan: &Scan,
+        is_first: bool,
+        options: &RequestOptions,
+    ) -> Result<(Vec<Row>, Option<Vec<u8>>), Failure> {
+        if is_first {
+            self.snapshot = None;
+            let first = self.store.scan_atomic(scan, RANGE_ROWS_MAX, options).await?;
+            if first.next.is_some() {
+                self.snapshot = ResponseSnapshot::take(&self.store, scan.keyspace, options).await?.map(Arc::new);
+            }
+            if self.snapshot.is_none() {
+                return Ok((first.rows, first.next));
+            }
+        }
+        let at_snapshot = self.snapshot.as_ref().map(|snapshot| options.clone().at(snapshot.read));
+        let page = self.store.scan(scan, None, at_snapshot.as_ref().unwrap_or(options)).await?;
+        Ok((page.rows, page.next))
+    }
 }
 
 impl Pages for RangePages {
@@ -88,14 +116,7 @@ impl Pages for RangePages {
             });
             if range.end.as_ref().is_none_or(|end| start < *end) {
                 let scan = Scan::range(range.keyspace, start, range.end.clone());
-                let (rows, next) = if scan.start == range.start {
-                    self.store
-                        .scan_atomic(&scan, RANGE_ROWS_MAX, options)
-                        .await
-                        .map(|first| (first.rows, first.next))?
-                } else {
-                    self.store.scan(&scan, None, options).await.map(|page| (page.rows, page.next))?
-                };
+                let (rows, next) = Box::pin(position.read(&scan, scan.start == range.start, options)).await?;
                 for row in rows {
                     if std::mem::replace(&mut position.has_rows, true) {
                         text.push(b',');
