@@ -127,18 +127,8 @@ impl<'de> Visitor<'de> for UnknownFields<'_> {
     }
 }
 
-/// Returns an error message if an unknown field looks like an expiry or a condition, or shows that the value is encoded.
+/// Returns an error message if an unknown field looks like an expiry or a condition.
 fn field_refusal(name: &str) -> Option<String> {
-    let origin = match name {
-        "flags" => Some("Consul"),
-        "create_revision" | "mod_revision" => Some("etcd"),
-        _ => None,
-    };
-    if let Some(origin) = origin {
-        return Some(format!(
-            "the field {name:?} is that of {origin}, whose values are in base64: load its export unchanged; for other rows, remove the field"
-        ));
-    }
     let letters = name.replace(|letter: char| !letter.is_ascii_alphabetic(), "").to_ascii_lowercase();
     if ["ifabsent", "ifpresent", "ifversion", "ifvalue"].iter().any(|condition| letters.starts_with(condition)) {
         return Some(format!("unknown field {name:?}: load writes without conditions; use `shkv txn`, or remove it"));
@@ -148,6 +138,21 @@ fn field_refusal(name: &str) -> Option<String> {
         || letters.ends_with("ttl")
         || letters.contains("expir");
     is_expiry.then(|| format!("unknown field {name:?}: {EXPIRY_ADVICE}"))
+}
+
+/// Returns an error message if the ignored fields of a row are those of a system that encodes values, and `value` is encoded.
+fn encoding_refusal(ignored: &[String], value: Option<&RawValue>) -> Option<String> {
+    let (name, origin) = ignored.iter().find_map(|name| match name.as_str() {
+        "flags" => Some((name, "Consul")),
+        "create_revision" | "mod_revision" => Some((name, "etcd")),
+        _ => None,
+    })?;
+    let text: String = serde_json::from_str(value?.get()).ok()?;
+    (!text.is_empty() && BASE64.decode(text).is_ok()).then(|| {
+        format!(
+            "the field {name:?} is that of {origin}, whose values are in base64: load its export unchanged; for other rows, remove the field"
+        )
+    })
 }
 
 /// Advice for a field that looks like an expiry, but sets none.
@@ -225,10 +230,14 @@ fn parse_json(line: &[u8], ignored: &mut Vec<String>) -> Result<Row, String> {
     let invalid = |error: serde_json::Error| error.to_string().replace(" at line 1 column ", " at column ");
     let input: RowInput<'_> = serde_json::from_slice(line).map_err(invalid)?;
     let key = decode_field("key", input.key, input.key_b64)?;
+    let own_fields = ignored.len();
     // A second pass, because serde cannot collect the unknown fields of a struct that borrows raw values.
     if let Some(refusal) =
         serde_json::Deserializer::from_slice(line).deserialize_map(UnknownFields(ignored)).map_err(invalid)?
     {
+        return Err(refusal);
+    }
+    if let Some(refusal) = encoding_refusal(&ignored[own_fields..], input.value) {
         return Err(refusal);
     }
     let expires_in_ms = match (input.shkv_ttl_ms, input.ttl) {

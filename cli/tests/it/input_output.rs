@@ -28,6 +28,7 @@ async fn load_reports_what_it_has_done() {
         ("[\n {\n  \"key\": \"a\",\n  \"value\": \"x y\"\n }\n]\n", 0, "loaded 1 rows", "a\tx y\n"),
         ("[\n\t{\"key\": \"a\", \"flags\": 7, \"value\": \"NTAw\"}]", 0, "flags", "a\t500\n"),
         (r#"{"key":"a","flags":0,"value":"NTAw"}"#, 2, "base64", ""),
+        (r#"{"key":"a","flags":0,"value":"a pen"}"#, 0, "flags", "a\ta pen\n"),
         (r#"{"key":"YQ==","mod_revision":2,"value":"NTAw"}"#, 2, "base64", ""),
         (r#"{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#, 2, "incomplete", "a\t1\n"),
         (r#"{"rows":[{"key":"a","value":"1"}],"cursor":"Yg"}"#, 2, "incomplete", "a\t1\n"),

@@ -85,11 +85,10 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         if let Some((_, hint)) = UNSUPPORTED_HEADERS.iter().find(|(unknown, _)| name == unknown) {
             return Err(bad(&format!("the header {name}: {} is not supported: {hint}", text_of(value))));
         }
-        if let Some(supported) = misspelling_of(name.as_str()) {
+        // Clients of the older systems may send an idempotency key with every request. Those routes have never used one.
+        let applies = |supported: &&str| *supported != IDEMPOTENCY_KEY || uri.path().starts_with(NATIVE_PATHS);
+        if let Some(supported) = misspelling_of(name.as_str()).filter(applies) {
             return Err(bad(&format!("unknown header {name}; use {supported}")));
-        }
-        if name == IDEMPOTENCY_KEY && !uri.path().starts_with(NATIVE_PATHS) {
-            return Err(bad(&format!("{} does not support {name}: it is for writes under {NATIVE_PATHS}", uri.path())));
         }
         if [header::IF_MATCH, header::IF_NONE_MATCH].contains(name) && !is_listed() {
             let text = format!(
@@ -183,7 +182,6 @@ mod tests {
             (row, ("if-version", "7")),
             (row, ("shkv_ttl", "5")),
             (row, ("x-idempotency-key", "5")),
-            ("/key-value-store/k", ("idempotency-key", "5")),
             (row, ("x-shkv-ttl", "5")),
             ("/v1/txn", ("shkv-ttl", "5")),
             (row, ("x-http-method-override", "DELETE")),
@@ -195,6 +193,10 @@ mod tests {
         ] {
             assert_eq!(status(&Method::PUT, path, &[line]), 400, "{path} {line:?}");
         }
+        assert_eq!(
+            status(&Method::PUT, "/key-value-store/k", &[(IDEMPOTENCY_KEY, "5"), ("x-idempotency-key", "5")]),
+            200
+        );
         assert_eq!(status(&Method::PUT, row, &[(DEADLINE, "5"), (DEADLINE, "9")]), 400);
         assert_eq!(status(&Method::DELETE, row, &[("content-length", "16")]), 400);
         assert_eq!(status(&Method::DELETE, row, &[("content-length", "2")]), 200);
