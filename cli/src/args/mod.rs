@@ -406,7 +406,10 @@ mod tests {
     fn global_options_parse_before_and_after_command() {
         for line in ["shkv --output json --addr a:1,b:2 get k", "shkv get k --addr a:1,b:2 --output json"] {
             let cli = parse(line).unwrap();
-            assert_eq!((cli.global.output, cli.global.addr), (Output::Json, vec!["a:1".into(), "b:2".into()]));
+            assert_eq!(
+                (cli.global.output_option, cli.global.addr),
+                (OutputOption::Json, vec!["a:1".into(), "b:2".into()])
+            );
         }
     }
 

@@ -126,6 +126,7 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
                     return with_cause(&client, global, None, Err(error)).await;
                 }
             };
+            let expires_in_ms = expires_in_ms.map(|ttl_ms| source.left_now(ttl_ms));
             if let Some(listed) = &mut listed {
                 listed.add(&row)?;
             }

@@ -16,20 +16,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 /// The fields that shkv prints for a row. Those that `load` does not use are not data of the user.
-const OWN_FIELDS: [&str; 12] = [
-    "key",
-    "key_b64",
-    "value",
-    "value_b64",
-    "version",
-    "shkv_ttl_ms",
-    "ttl",
-    "found",
-    "consistency",
-    "op",
-    "token",
-    "txn",
-];
+const OWN_FIELDS: [&str; 11] =
+    ["key", "key_b64", "value", "value_b64", "version", "shkv_ttl_ms", "ttl", "found", "consistency", "token", "txn"];
 /// Maximum number of ignored fields that a warning names.
 const IGNORED_NAMES_MAX: usize = 20;
 
@@ -117,8 +105,13 @@ impl<'de> Visitor<'de> for UnknownFields<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let mut refusal = None;
-        while let Some((FieldName(name), value)) = fields.next_entry::<_, Option<IgnoredAny>>()? {
-            if value.is_some() && !OWN_FIELDS.contains(&&*name) {
+        while let Some(FieldName(name)) = fields.next_key()? {
+            // A watch prints "op":"put" with each row.
+            let has_data = match &*name {
+                "op" => fields.next_value::<Option<Value>>()?.is_some_and(|op| op != "put"),
+                name => fields.next_value::<Option<IgnoredAny>>()?.is_some() && !OWN_FIELDS.contains(&name),
+            };
+            if has_data {
                 refusal = refusal.or_else(|| field_refusal(&name));
                 self.0.push(name.into_owned());
             }
@@ -388,6 +381,15 @@ mod tests {
         assert!(error(r#"{"key":1,"value":"b"}"#).contains("expected"));
         assert!(!error("nonsense").is_empty());
         assert!(parse(Format::Tsv, b"no tab here").unwrap_err().contains("tab"));
+    }
+
+    #[test]
+    fn operation_other_than_put_is_reported() {
+        for (op, expected) in [("put", &[][..]), ("append", &["op"])] {
+            let (line, mut ignored) = (format!(r#"{{"op":"{op}","key":"a","value":"b"}}"#), Vec::new());
+            parse_noting(Format::Jsonl, line.as_bytes(), &mut ignored).unwrap();
+            assert_eq!(ignored, expected);
+        }
     }
 
     #[test]

@@ -55,6 +55,8 @@ pub struct RowSource {
     own: Option<Snapshot>,
     /// The time of the rows, if they are from the past.
     as_of: Option<SystemTime>,
+    /// The time of a snapshot that the options select, which can be long ago.
+    selected_time: Option<SystemTime>,
     /// Why the rows are not from one moment.
     warning: Option<String>,
 }
@@ -69,12 +71,14 @@ impl RowSource {
             fallback: None,
             own: None,
             as_of: None,
+            selected_time: None,
             warning: None,
         };
         if let Some(id) = &moment.snapshot_id {
             let client = connect_to_cluster(global).await?;
-            let keyspace = client.open_snapshot(id).await?.keyspace(&global.keyspace)?.as_keyspace().clone();
-            return Ok(Self { is_snapshot: true, ..new(client, keyspace) });
+            let snapshot = client.open_snapshot(id).await?;
+            let keyspace = snapshot.keyspace(&global.keyspace)?.as_keyspace().clone();
+            return Ok(Self { is_snapshot: true, selected_time: Some(snapshot.time()), ..new(client, keyspace) });
         }
         let (client, current) = connect(global).await?;
         let mut source = new(client, current.clone());
@@ -97,6 +101,7 @@ impl RowSource {
                 source.is_snapshot = true;
                 source.fallback = (!is_required).then_some(current);
                 source.as_of = moment.as_of.map(|_| snapshot.time());
+                source.selected_time = source.as_of;
                 source.own = Some(snapshot);
             }
         }
@@ -112,6 +117,12 @@ impl RowSource {
         self.is_snapshot = false;
         self.warning = Some(error.to_string());
         true
+    }
+
+    /// Converts a time to live that was read to what is left of it now, at least 1 ms, so that loading an export revives no row.
+    pub fn left_now(&self, ttl_ms: u64) -> u64 {
+        let Some(time) = self.selected_time else { return ttl_ms };
+        ttl_ms.saturating_sub(time.elapsed().unwrap_or_default().as_millis() as u64).max(1)
     }
 
     /// Returns the time of rows from the past, in RFC 3339 format.

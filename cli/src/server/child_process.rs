@@ -169,7 +169,7 @@ fn arguments(member: &NodeSpec) -> Vec<OsString> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Cli, Command as CliCommand, Output, Spawn, Tuning};
+    use crate::args::{Cli, Command as CliCommand, OutputOption, Spawn, Tuning};
     use crate::server::security::Security;
     use clap::Parser;
 
@@ -188,7 +188,7 @@ mod tests {
         };
         let line = std::iter::once(OsString::from("shkv")).chain(arguments(&member));
         let cli = Cli::try_parse_from(line).unwrap();
-        assert_eq!((cli.global.output, cli.global.secret_file), (Output::Json, Some("/s".into())));
+        assert_eq!((cli.global.output_option, cli.global.secret_file), (OutputOption::Json, Some("/s".into())));
         let CliCommand::Node(node) = cli.command else { panic!("not a node") };
         assert_eq!((node.member.name.as_str(), node.member.instance.as_str()), ("Server7", "Server7.2"));
         assert_eq!((node.listen.as_str(), node.exit_with_parent), ("127.0.0.1:0", true));

@@ -4,6 +4,7 @@
 use crate::args::{self, Cli, Command, Global, Output};
 use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::waiting::IS_IN_PROMPT;
 use crate::terminal::words::{self, SplitError};
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
@@ -105,7 +106,7 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
                     Err(error) => Err(error.into()),
                 },
                 Ok(PromptLine::Command(args)) => tokio::select! { // an interrupted command may have been executed
-                    result = command(global, &keyspace, args, run) => result,
+                    result = IS_IN_PROMPT.scope((), command(global, &keyspace, args, run)) => result,
                     _ = tokio::signal::ctrl_c() => {
                         let interrupted = CliError::Failed("interrupted; the command may have been executed".into());
                         if !is_interactive {

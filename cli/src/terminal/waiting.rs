@@ -15,6 +15,8 @@ const LINE_BYTES: usize = 4 << 10;
 tokio::task_local! {
     /// Set while a wait is observed, so that the waits within it are not reported, too.
     static IS_OBSERVED: ();
+    /// Set while the prompt runs a command, which shares its standard input.
+    pub static IS_IN_PROMPT: ();
 }
 
 /// Runs `work`. If it takes long, tells the person at a terminal that it waits for the cluster.
@@ -35,6 +37,9 @@ pub async fn for_cluster<T>(global: &Global, work: impl Future<Output = T>) -> T
 /// read would take the next command away from the prompt.
 pub async fn standard_input(expected: &str) -> Result<Box<dyn Read + Send>, CliError> {
     if !io::stdin().is_terminal() {
+        if IS_IN_PROMPT.try_with(|()| ()).is_ok() {
+            outcome::warn(Output::Text, &format!("the rest of the input is read as {expected}, and not as commands"));
+        }
         return Ok(Box::new(io::stdin()));
     }
     outcome::warn(Output::Text, &format!("waiting for {expected}; Ctrl-D ends the input, Ctrl-C cancels"));

@@ -29,6 +29,8 @@ async fn prompt_stops_script_at_first_error() {
     assert_eq!((code, out.lines().last()), (Some(2), Some(r#"{"name": "Ana"}"#)));
     let (code, _, errors) = run("\nuse nope\nput k v\n");
     assert!(code == Some(2) && errors.contains("line 2: keyspace \"nope\" does not exist"), "{errors}");
+    let (_, _, errors) = run("put rest -\nput k v\n");
+    assert!(errors.contains("the rest of the input is read as the value"), "{errors}");
     // A write that succeeded does not stop a script, even if its result cannot be printed.
     let mut command = cluster.command(&["prompt"]);
     command.stdin(Stdio::piped()).stdout(std::fs::File::create("/dev/full").unwrap()).stderr(captured());

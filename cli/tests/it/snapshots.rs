@@ -56,6 +56,10 @@ async fn id_reads_the_same_rows_everywhere(cluster: &Cluster, client: &Client) -
     http.send("PUT", &format!("/v1/snapshots/{id}"), &[], b"").await.expect(410);
     http.get(&format!("/v1/kv/default/a?snapshot={id}")).await.expect(410);
 
+    for (as_of_ms, cause) in [(json!(null), "is null"), (json!(1_766_240_000_000_000_u64), "in the future")] {
+        let refused = http.json("POST", "/v1/snapshots", &json!({"keyspaces": ["other"], "as_of_ms": as_of_ms})).await;
+        assert!(refused.status == 400 && refused.text().contains(cause), "{refused:?}");
+    }
     let brief = http.json("POST", "/v1/snapshots", &json!({"keyspaces": ["other"], "ttl_ms": 1})).await.expect(201);
     let brief = client.open_snapshot(brief["id"].as_str().expect("an id")).await?;
     let is_lost = |result: Result<u64, shkv_client::Error>| {
@@ -77,13 +81,16 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
     assert!(run_refused(cluster, &["get", "a", "--as-of", "1s"]).contains("keeps no history"));
     run_json(cluster, &["keyspace", "create", "users", "--shards", "2", "--history", "10m"]);
     let users = cluster.client().await.keyspace("users").await?;
+    let lifetime = Duration::from_secs(600);
+    users.put("session", "s").ttl(lifetime).await?;
+    let created = std::time::Instant::now();
     users.batch().put("u/1", "ada").put("u/2", "bob").await?;
     let of_users = |cluster: &Cluster, args: &[&str]| run_json(cluster, &[args, &["--keyspace", "users"]].concat());
     let time = Cell::new(String::new());
     wait_until("the history has the rows", async || {
         let counted = of_users(cluster, &["count", "--as-of", "0s"]);
         time.set(counted["as_of"].as_str().expect("a time").to_owned());
-        counted["rows"] == 2
+        counted["rows"] == 3
     })
     .await;
     let time = time.take();
@@ -92,8 +99,13 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
 
     cluster.terminate();
     cluster.restart();
+    let left_max = lifetime - created.elapsed();
     let export =
         run(cluster, &["range", "--keyspace", "users", "--as-of", &time, "--output", "jsonl", "--timeout", "30s"]);
+    let session: serde_json::Value =
+        serde_json::from_slice(export.stdout.split(|byte| *byte == b'\n').next().expect("a row"))?;
+    let left = Duration::from_millis(session["shkv_ttl_ms"].as_u64().expect("a time to live"));
+    assert!(left <= left_max + Duration::from_millis(100), "an export must not extend the life of a row: {left:?}");
     let file = tempfile::NamedTempFile::new()?;
     std::fs::write(&file, export.stdout)?;
     of_users(cluster, &["load", file.path().to_str().expect("a path in UTF-8")]);

@@ -398,7 +398,7 @@ async fn check_retried_writes(writes: u64) {
     const WRITERS: u64 = 32;
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "3", "--shards", "4"]);
-    let proxy = Proxy::start_losing_responses(40).await;
+    let proxy = Proxy::start_losing_responses(14).await;
     proxy.set_target(&cluster.addr());
     let deadline = Duration::from_secs(60);
     let config = ClientConfig { through_balancer: true, deadline, ..ClientConfig::default() };

@@ -81,6 +81,25 @@ def test_exception_in_a_transaction_writes_nothing(db, prefix):
     assert db.get(prefix) is None
 
 
+def test_mistakes_are_errors(db, prefix):
+    async def coroutine(txn):
+        txn.put(prefix, "1")
+
+    with pytest.raises(TypeError):
+        db.transact(coroutine)
+    with pytest.raises(RuntimeError):
+        db.transact(lambda txn: txn).put(prefix, "1")
+    for value in "1_0", " 1", str(2**63 - 1):
+        with pytest.raises(shkv.Refused):
+            db.transact(lambda txn, value=value: (txn.put(prefix, value), txn.add(prefix)))
+    for key in "", " a", "č":
+        with pytest.raises(ValueError):
+            db.add(prefix, idempotency_key=key)
+    assert db.get(prefix) is None
+    with shkv.Client(db._keyspace.cluster._urls[0] + "/v1") as mistyped, pytest.raises(shkv.Refused):
+        mistyped.get(prefix)
+
+
 def test_lock_excludes_the_command_line_and_reports_its_loss(cluster, db, prefix):
     lock_command = cluster.command("lock", prefix, "--wait", "0s", "--", "true")
     with pytest.raises(shkv.LockLost), db.lock(prefix, ttl=3) as lock:

@@ -240,7 +240,7 @@ pub fn apply(
             WriteKind::Finish => step.finish(head),
             WriteKind::Decide => step.decide(head, tail),
             WriteKind::ForgetDecision => step.forget_decision(head),
-            WriteKind::RecordFailure => step.record_failure(head),
+            WriteKind::RecordFailure => step.record_failure(head, tail),
             WriteKind::Rules => step.rules(head),
             WriteKind::Change => step.change(head, tail),
             WriteKind::Clock => step.clock(head),
@@ -602,12 +602,16 @@ impl AppliedWrite<'_> {
         Ok(Ok(Done::Batch(done, values, true)))
     }
 
-    fn record_failure(&mut self, head: &[u8]) -> Answer {
+    fn record_failure(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let RecordFailure { id, operation, version } = codec::decode(head).map_err(BadEntry::from)?;
         if let Some(earlier) = self.earlier_outcome(Some(&id), RetriedKind::Batch)? {
             return Ok(earlier);
         }
-        Ok(Err(self.record_refusal(Some(&id), Failure::Condition { operation, version })))
+        let failure = match tail {
+            [] => Failure::Condition { operation, version },
+            refusal => codec::decode(refusal).map_err(BadEntry::from)?,
+        };
+        Ok(Err(self.record_refusal(Some(&id), failure)))
     }
 
     fn rules(&mut self, head: &[u8]) -> Answer {

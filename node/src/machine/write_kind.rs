@@ -23,6 +23,7 @@ pub enum WriteKind {
     /// Two-phase commit: removes a decision that all participants have finished. See [`ForgetDecision`](super::ForgetDecision).
     ForgetDecision,
     /// Records that a condition of a batch over several shards did not hold. See [`RecordFailure`](super::RecordFailure).
+    /// From level 4, the tail can have the refusal of a batch with an idempotency key, which is recorded instead.
     RecordFailure,
     /// Switches to the rules of a feature level (a `u32`) for all later writes. Since level 2.
     Rules,

@@ -32,6 +32,8 @@ use crate::testing::txn_points::Step;
 use bytes::Bytes;
 use partition::{GatheredReads, ShardBatch};
 use shkv_proto::codec;
+use shkv_proto::idempotency::RequestKey;
+use shkv_proto::message::RefusalCode;
 use shkv_proto::message::{Batch, BatchDone, Failure, Finish, FinishDone, Prepare, PrepareDone, TxnId};
 use shkv_proto::{Epoch, Frame, Kind, ShardId};
 use std::collections::BTreeMap;
@@ -165,15 +167,24 @@ async fn coordinate(
     }
 }
 
-/// Records that a condition of the batch did not hold, and returns the recorded outcome.
+/// Records that a condition of the batch did not hold, or that its rows refuse a batch with an idempotency key, and returns the
+/// recorded outcome.
 ///
 /// A retry of the same batch may run concurrently, and may be the write that changed the row. Both attempts return whichever outcome is
 /// logged first.
 async fn record_refusal(shared: &Shared, txn: TxnId, batch: &Batch<'_>, failure: Failure) -> BatchOutcome {
-    let (Failure::Condition { operation, version }, Some(id)) = (&failure, batch.id) else { return Err(failure) };
-    let head = codec::encode(&RecordFailure { id, operation: *operation, version: *version });
-    let head = head.map_err(|error| Failure::malformed(&error))?.into();
-    match call::propose(shared, txn.shard, WriteKind::RecordFailure, head, Bytes::new(), None).await? {
+    let Some(id) = batch.id else { return Err(failure) };
+    let (operation, version, refusal) = match &failure {
+        Failure::Condition { operation, version } => (*operation, *version, Bytes::new()),
+        Failure::Refusal { code: RefusalCode::Conflict | RefusalCode::ValueTooLarge, .. }
+            if RequestKey::of(&id).is_some() =>
+        {
+            (0, Default::default(), codec::encode(&failure).map_err(|error| Failure::malformed(&error))?.into())
+        }
+        _ => return Err(failure),
+    };
+    let head = codec::encode(&RecordFailure { id, operation, version }).map_err(|error| Failure::malformed(&error))?;
+    match call::propose(shared, txn.shard, WriteKind::RecordFailure, head.into(), refusal, None).await? {
         Done::Batch(done, values, _) => Ok((done, values)),
         _ => Err(Failure::unknown("unexpected answer")),
     }

@@ -23,7 +23,7 @@ async fn count(State(front): State<Front>, uri: Uri, mut query: Query, options: 
     if query.0.contains_key("cursor") {
         return Err("unknown query parameter \"cursor\": a count has no pages".to_owned().into());
     }
-    let options = super::snapshots::at_snapshot(&mut query, &name, options)?;
+    let options = super::snapshots::at_snapshot(query.take("snapshot"), &name, options)?;
     let mut range = range_of(&mut query, false)?;
     query.finish()?;
     range.keyspace = keyspace_for(&front.store, &name, None, &options).await?;

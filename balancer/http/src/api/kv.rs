@@ -105,7 +105,7 @@ async fn read(State(front): State<Front>, request: Request) -> ApiResult {
     let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
     let with_expiry = super::rows::flag(&mut query, "expiry")?;
     let (keyspace, key) = parse_path(&head.uri)?;
-    let options = super::snapshots::at_snapshot(&mut query, &keyspace, request_options(&head, &front)?)?;
+    let options = super::snapshots::at_snapshot(query.take("snapshot"), &keyspace, request_options(&head, &front)?)?;
     query.finish()?;
     let conditions = Conditions::read(&head.headers)?;
     let get = |keyspace, options| get_budgeted(&front, keyspace, &key, options, with_expiry);

@@ -188,7 +188,7 @@ fn parse_removal(mut query: Query) -> Result<(Scan, bool), String> {
 async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> ApiResult {
     let (mut query, keys) = Query::with_list(uri.query().unwrap_or_default(), Some("key"))?;
     let (keyspace, _) = parse_path(&uri)?;
-    let options = super::snapshots::at_snapshot(&mut query, &keyspace, options)?;
+    let options = super::snapshots::at_snapshot(query.take("snapshot"), &keyspace, options)?;
     if keys.is_empty() {
         let cursor = Cursor::of(&query)?;
         let mut state = parse_list(query, &keyspace)?;

@@ -2,6 +2,7 @@
 
 use crate::Front;
 use crate::api::error::ApiResult;
+use crate::nullable::Nullable;
 use crate::serve::extract::{DEADLINE, JsonBody, Query, name_in};
 use crate::serve::response::json_answer;
 use crate::serve::route::{Route, route};
@@ -13,6 +14,10 @@ use shkv_client::connection::{RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotHand
 use shkv_client::store::Store;
 use shkv_proto::limits::MAP_KEYSPACES_MAX;
 use shkv_proto::message::{Failure, SnapshotPurpose, check_history, check_snapshot_ttl};
+use std::time::{Duration, SystemTime};
+
+/// How far `as_of_ms` may be in the future, because the clocks of a client and a balancer differ.
+const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, POST, "/v1/snapshots", Rows, take)
@@ -49,7 +54,8 @@ pub(super) const ROUTES: &[Route] = &[
 struct TakeBody {
     keyspaces: Vec<String>,
     ttl_ms: Option<u64>,
-    as_of_ms: Option<u64>,
+    #[serde(default)]
+    as_of_ms: Nullable<u64>,
 }
 
 /// Request body for setting the history of a keyspace.
@@ -63,15 +69,26 @@ fn ttl_of(ttl_ms: Option<u64>) -> Result<u32, Failure> {
     check_snapshot_ttl(ttl_ms.map_or(SNAPSHOT_TTL_DEFAULT.as_millis(), u128::from))
 }
 
+#[expect(clippy::disallowed_methods, reason = "reads the clock: only to refuse a mistaken time")]
+fn check_past(unix_ms: u64) -> Result<u64, String> {
+    let latest = (SystemTime::now() + CLOCK_DIFFERENCE_MAX).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    if Duration::from_millis(unix_ms) > latest {
+        return Err(format!("as_of_ms {unix_ms} is in the future; expected milliseconds since 1970"));
+    }
+    Ok(unix_ms)
+}
+
 async fn take(
     State(front): State<Front>,
     options: RequestOptions,
     JsonBody(mut body, _permits): JsonBody<TakeBody>,
 ) -> ApiResult {
     let keep_ms = ttl_of(body.ttl_ms)?;
-    let purpose = body
-        .as_of_ms
-        .map_or(SnapshotPurpose::Read { keep_ms }, |unix_ms| SnapshotPurpose::ReadPast { keep_ms, unix_ms });
+    let purpose = match body.as_of_ms {
+        Nullable::Missing => SnapshotPurpose::Read { keep_ms },
+        Nullable::Null => return Err("as_of_ms is null; omit it for a snapshot of the present".to_owned().into()),
+        Nullable::Given(unix_ms) => SnapshotPurpose::ReadPast { keep_ms, unix_ms: check_past(unix_ms)? },
+    };
     if !(1..=MAP_KEYSPACES_MAX).contains(&body.keyspaces.len()) {
         return Err(format!("keyspaces has {} names; expected 1 to {MAP_KEYSPACES_MAX}", body.keyspaces.len()).into());
     }
@@ -120,8 +137,12 @@ async fn set_history(
     Ok(json_answer(StatusCode::OK, &json!({"name": name, "history_ms": keep_ms})))
 }
 
-/// Takes the parameter `snapshot` from the query of a read of the keyspace `name`, and returns the options that read at it.
-pub(super) fn at_snapshot(query: &mut Query, name: &str, options: RequestOptions) -> Result<RequestOptions, Failure> {
-    let Some(id) = query.take("snapshot") else { return Ok(options) };
-    Ok(options.at(String::from_utf8_lossy(&id).parse::<SnapshotHandle>()?.read_of(name)?))
+/// Returns the options that read the keyspace `name` at the snapshot of a query, if it names one.
+pub(super) fn at_snapshot(
+    id: Option<impl AsRef<[u8]>>,
+    name: &str,
+    options: RequestOptions,
+) -> Result<RequestOptions, Failure> {
+    let Some(id) = id else { return Ok(options) };
+    Ok(options.at(String::from_utf8_lossy(id.as_ref()).parse::<SnapshotHandle>()?.read_of(name)?))
 }

@@ -1,5 +1,6 @@
 """The blocking client. `_asyncio.py` has the same methods."""
 
+import inspect
 import os
 import threading
 import time
@@ -121,6 +122,8 @@ class Client:
 
     def transact(self, function: Callable[["Transaction"], T]) -> T:
         """Runs `function` as a serializable transaction, and returns its result. After a conflict it runs again."""
+        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+            raise TypeError("a call of this function would not run its body; for a coroutine, use AsyncClient")
         deadline = self._keyspace.cluster.deadline()
         for attempt in count(1):
             txn = Transaction(self)

@@ -6,6 +6,7 @@ blocking and the asyncio client share all logic.
 
 import os
 import random
+import re
 import ssl
 import time
 import uuid
@@ -47,6 +48,8 @@ def error_of(response: httpx.Response) -> Error:
         code, message = details["code"], details["message"]
     except (ValueError, KeyError, TypeError):
         details, code, message = {}, "", f"{response.url} has returned {response.status_code}: {response.text[:200]}"
+    if code == "not_found" and message.startswith("there is no route"):
+        code = "no_route"  # not a missing row
     if code == "condition":
         return ConditionFailed(message, details.get("version"))
     if response.status_code in (408, 429) or (response.status_code == 503 and code not in ("", "unknown_outcome")):
@@ -82,6 +85,16 @@ class Message:
     idempotency_key: str | None = None
     # Whether one attempt may need the whole time.
     is_slow: bool = False
+
+
+def key_of(message: Message) -> str | None:
+    """Returns the idempotency key for all attempts at a request."""
+    key = message.idempotency_key
+    if key is None:
+        return uuid.uuid4().hex if message.needs_key else None
+    if not re.fullmatch(r"[!-~]([ -~]{0,253}[!-~])?", key):
+        raise ValueError(f"invalid idempotency key {key!r}; expected 1 to 255 ASCII characters without outer spaces")
+    return key
 
 
 class Cluster:
@@ -133,7 +146,7 @@ class Cluster:
     def call(self, message: Message, deadline: float | None = None) -> Call[httpx.Response]:
         """Returns the successful response to a request, or raises the exception of its outcome."""
         deadline = self.deadline() if deadline is None else deadline
-        key = (message.idempotency_key or uuid.uuid4().hex) if message.needs_key else None
+        key = key_of(message)
         may_be_applied = False
         failures = 0
         while True:

@@ -172,7 +172,7 @@ class Scan:
         try:
             snapshot = yield from self._keyspace.json(Message("POST", "/v1/snapshots", body))
         except Refused as refusal:
-            if refusal.code not in ("unsupported", "not_found"):
+            if refusal.code not in ("unsupported", "no_route"):
                 raise
             warnings.warn(f"the pages of this scan are read at different times: {refusal}", stacklevel=1)
             return False

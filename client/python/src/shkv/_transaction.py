@@ -1,5 +1,6 @@
 """An optimistic transaction: records what it reads, buffers its writes, and commits both in one request."""
 
+import re
 import time
 
 from shkv._calls import Call, backoff
@@ -9,6 +10,7 @@ from shkv._lease import Lease
 from shkv._rows import Data, Duration, Json, Row, b64, field, row_of, to_bytes
 
 RANGE_ROWS_MAX = 10_000
+COUNTER_VALUES = range(-(2**63), 2**63)
 
 
 class TransactionState:
@@ -20,18 +22,26 @@ class TransactionState:
         self._range_checks: list[Json] = []
         self._writes: dict[bytes, Json] = {}
         self._leases: list[Lease] = []
+        self._is_over = False
+
+    def _key_to_write(self, key: Data) -> bytes:
+        if self._is_over:
+            raise RuntimeError("the function of this transaction has returned, so the write would be lost")
+        return to_bytes(key)
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
         """Writes a row when the transaction commits."""
-        self._writes[to_bytes(key)] = put_op(key, value, ttl)
+        self._writes[self._key_to_write(key)] = put_op(key, value, ttl)
 
     def delete(self, key: Data) -> None:
         """Deletes a row when the transaction commits."""
-        self._writes[to_bytes(key)] = {"op": "delete", "key_b64": b64(key)}
+        self._writes[self._key_to_write(key)] = {"op": "delete", "key_b64": b64(key)}
 
     def add(self, key: Data, by: int = 1) -> None:
         """Adds to a counter when the transaction commits. Does not read it, so concurrent additions do not conflict."""
-        write = self._writes.setdefault(to_bytes(key), {"op": "add", "key_b64": b64(key), "by": 0})
+        if not isinstance(by, int):
+            raise TypeError(f"expected an integer to add, not {by!r}")
+        write = self._writes.setdefault(self._key_to_write(key), {"op": "add", "key_b64": b64(key), "by": 0})
         if write["op"] == "add":
             write["by"] += by
         else:
@@ -39,6 +49,8 @@ class TransactionState:
 
     def require(self, lock: Lease) -> None:
         """Commits only while this lock of the same keyspace is held. Otherwise `transact` raises `LockLost`."""
+        if lock._keyspace.name != self._keyspace.name:
+            raise ValueError(f"the lock {lock.name!r} belongs to another keyspace")
         self._leases.append(lock)
 
     def _with_own_write(self, key: bytes, row: Row | None) -> Row | None:
@@ -81,6 +93,7 @@ class TransactionState:
 
     def _commit(self, attempt: int, deadline: float) -> Call[bool]:
         """Returns whether the transaction is committed. After a conflict, waits until it should run again."""
+        self._is_over = True
         try:
             yield from self._send(self._writes)
         except ConditionFailed as conflict:
@@ -103,7 +116,13 @@ class TransactionState:
 
 
 def _sum(value: bytes | None, by: int) -> bytes:
-    return str(int(b"0" if value is None else value) + by).encode()
+    """Adds by the rules of the server."""
+    value = b"0" if value is None else value
+    if not re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", value) or int(value) not in COUNTER_VALUES:
+        raise Refused("the value is not a 64-bit integer", "conflict")
+    if int(value) + by not in COUNTER_VALUES:
+        raise Refused("the sum does not fit in 64 bits", "conflict")
+    return str(int(value) + by).encode()
 
 
 def _contains(bounds: Bounds, key: bytes) -> bool:
