@@ -22,7 +22,7 @@ fn status_tail_of_each_release_is_decoded() {
     expected.separators.all = vec![(KeyspaceId(5), "/".to_owned().try_into().unwrap())];
     assert_eq!(StatusTail::decode(&bytes), expected, "level 3");
 
-    bytes.extend([1, 1, b'k', 1, b't']);
+    bytes.extend([1, 1, b'k', 1, b't', 0]);
     expected.problems = Some(StatusProblems { all: vec![Problem::new("k", "t")] });
     assert_eq!(expected.encode().unwrap(), bytes);
     assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
@@ -31,8 +31,8 @@ fn status_tail_of_each_release_is_decoded() {
 #[test]
 fn status_tail_keeps_the_place_of_empty_parts() {
     let tail = StatusTail { problems: Some(StatusProblems::default()), ..StatusTail::default() };
-    assert_eq!(tail.encode().unwrap(), [0; 8]);
-    assert_eq!(StatusTail::decode(&[0; 8]), tail);
+    assert_eq!(tail.encode().unwrap(), [0; 9]);
+    assert_eq!(StatusTail::decode(&[0; 9]), tail);
 }
 
 #[test]
