@@ -107,7 +107,8 @@ async fn repeated_http_write_gets_its_first_response() {
     };
     wait_for("the shards report only the rows of clients", sum_of_rows, |rows: &u64| *rows == 3).await;
     let backup = data.path().join("backup").display().to_string();
-    assert_eq!(run_json(&cluster, &["backup", &backup])["rows"], 6);
+    run_json(&cluster, &["backup", &backup]);
+    assert_eq!(run_json(&cluster, &["backup", "verify", &backup])["rows"], 6);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,7 +55,7 @@ fn run_pipelines(cluster: &Cluster, client: usize, stop: &AtomicBool) -> usize {
         redis.send(&["MSET", &format!("x{client}"), &value, &format!("y{client}"), &value]);
         redis.send(&["MGET", &format!("x{client}"), &format!("y{client}")]);
         keys.iter().for_each(|_| assert_eq!(redis.read_reply(), value));
-        assert_eq!([redis.read_reply(), redis.read_reply()], ["OK".to_owned(), format!("[{value} {value}]")]);
+        assert_eq!([redis.read_reply(), redis.read_reply()], ["OK".to_owned(), format!("[{value:?} {value:?}]")]);
     }
     count
 }
@@ -82,13 +82,13 @@ fn redis_database_is_split_without_a_failed_command() {
         (0..5).for_each(|number| drop(execute(&mut redis, &format!("SETRANGE large{number} 1000000 x"))));
         wait_for_blocking("the database is split", || shards("default"), |count| *count >= 8);
         // From now on the pipelines share two-phase commits.
-        let mut counter = || execute(&mut redis, "GET a0").parse::<usize>().unwrap();
+        let mut counter = || execute(&mut redis, "INCRBY a0 0").parse::<usize>().unwrap();
         let at_split = counter();
         wait_for_blocking("the clients continue", counter, |count| *count > at_split + 100);
         drop(guard);
         for (client, thread) in clients.into_iter().enumerate() {
             let count = thread.join().unwrap();
-            assert_eq!(execute(&mut redis, &format!("GET d{client}")), count.to_string());
+            assert_eq!(execute(&mut redis, &format!("GET d{client}")), format!("\"{count}\""));
         }
     });
 }
