@@ -42,14 +42,14 @@ pub fn split(line: &str) -> Result<Vec<String>, SplitError> {
         if rest.is_empty() || rest.starts_with('#') {
             return Ok(words);
         }
-        let (word, length) = first_word(rest)?;
+        let (word, length) = first_word(rest, lacks_operand(&words))?;
         words.push(word);
         rest = &rest[length..];
     }
 }
 
 /// Returns the first word of a text, and its length in the text.
-fn first_word(text: &str) -> Result<(String, usize), SplitError> {
+fn first_word(text: &str, is_operand: bool) -> Result<(String, usize), SplitError> {
     let bare = text.split_ascii_whitespace().next().unwrap_or_default();
     let value_at = bare.find('=').filter(|_| bare.starts_with("--")).map_or(0, |at| at + 1);
     let value = &text[value_at..];
@@ -61,7 +61,7 @@ fn first_word(text: &str) -> Result<(String, usize), SplitError> {
     if let Some(length) = json_length(value) {
         return Ok((text[..value_at + length].to_owned(), value_at + length));
     }
-    if bare.starts_with(['|', '>']) || ["<", "&", "&&", ";", "2>", "2>&1"].contains(&bare) {
+    if !is_operand && (bare.starts_with(['|', '>']) || ["<", "&", "&&", ";", "2>", "2>&1"].contains(&bare)) {
         return Err(SplitError::ShellOperator);
     }
     if text == "\\" {
@@ -100,13 +100,20 @@ fn quoted_length(text: &str) -> Result<usize, SplitError> {
     if open_mark.is_none() { Ok(text.len()) } else { Err(SplitError::Incomplete) }
 }
 
+/// Returns whether the command still needs a key or a value, so that the next word cannot be meant for a shell.
+fn lacks_operand(words: &[String]) -> bool {
+    matches!(words, [command] | [command, _] if ["put", "append"].contains(&&command[..]))
+        || matches!(words, [command] if ["get", "del", "incr"].contains(&&command[..]))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn word_without_quotes_is_taken_as_typed() {
-        for word in [r#"{"name":"Ana"}"#, r#"{"name": "Ana Ivić", "n": [1, 2]}"#, r"C:\temp", "O'Brien", "{a}.b", "<b>"]
+        for word in
+            [r#"{"name":"Ana"}"#, r#"{"name": "Ana Ivić", "n": [1, 2]}"#, r"C:\temp", "O'Brien", "{a}.b", "<b>", ">5"]
         {
             assert_eq!(split(&format!("put k {word} --ttl 5s")).unwrap(), ["put", "k", word, "--ttl", "5s"]);
         }
