@@ -116,7 +116,7 @@ struct Terminal<'a> {
     machine: usize,
     folder: &'a Path,
     exports: String,
-    /// By their command. Several pages start the same server.
+    /// By their command, without the number of shards. Several pages start the same server.
     servers: BTreeMap<String, Server>,
 }
 
@@ -134,7 +134,8 @@ impl Terminal<'_> {
                 self.run(&std::mem::take(&mut commands));
                 let line = line.split(" #").next().unwrap().trim_end();
                 let line = format!("cd {}\n{}exec {line} \"$@\"", self.folder.display(), self.exports);
-                self.servers.entry(line).or_insert_with_key(|line| self.machines.serve(self.machine, line));
+                let server = self.servers.entry(line.replace(" --shards 8", ""));
+                server.or_insert_with(|| self.machines.serve(self.machine, &line));
             } else if line.starts_with("export ") {
                 self.exports += &format!("{line}\n");
             } else {
