@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 /// The rows of one or more keyspaces at one moment; see [`Client::snapshot`].
 ///
 /// It has every write that was acknowledged before it was requested, and all or nothing of each transaction. If it has a write, it has all
-/// writes that were acknowledged before that one began. Its reads ignore their `consistency`, and never wait for writes.
+/// writes that were acknowledged before that one started. Its reads ignore their `consistency`, and never wait for writes.
 ///
 /// The client renews the snapshot while this value, a clone or one of its scans exists, and then releases it. A snapshot ends after 24 hours,
 /// when its keyspace is resharded, or when a node has no disk space for its old rows. Reads then fail with
@@ -223,7 +223,7 @@ impl Keyspace {
 
 impl Client {
     /// Takes a [`Snapshot`] when awaited: of the default keyspace, or of [others](NewSnapshot::keyspaces). Their writes wait for about one
-    /// round trip and one commit meanwhile.
+    /// round trip and one commit while it is taken.
     ///
     /// # Errors
     /// When awaited: [`Error::Unavailable`] while a shard has no leader; [`Error::Refused`] below feature level 4, or if a keyspace has

@@ -102,7 +102,7 @@ impl LeaderLoad {
                 self.busy.insert(node, bottleneck);
                 continue;
             }
-            // The node is observed anew, whether or not a keyspace is spread now.
+            // The node is observed again, whether or not a keyspace is spread now.
             let Some(keyspace) = busiest_keyspace(state, observed, node, &bottleneck).cloned() else { continue };
             let is_relief = |other| capacity_of(observed, other).is_some_and(|other| can_relieve(other, capacity));
             if nodes_of(&state.map, keyspace.id).into_iter().any(is_relief) {

@@ -61,7 +61,7 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(4);
 /// Interval at which such a transfer is checked.
 const TRANSFER_CHECK_EVERY: Duration = Duration::from_millis(50);
 
-/// What the controller remembers of earlier iterations. A new controller starts without it.
+/// What the controller retains of earlier iterations. A new controller starts without it.
 #[derive(Default)]
 struct ControllerHistory {
     level_raise: LevelRaise,

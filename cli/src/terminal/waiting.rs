@@ -33,7 +33,7 @@ pub async fn for_cluster<T>(global: &Global, work: impl Future<Output = T>) -> T
     work.await
 }
 
-/// Returns standard input. From a terminal it first says what is expected, and reads all of it in a way that can be cancelled: a blocked
+/// Returns standard input. From a terminal it first states what is expected, and reads all of it in a way that can be cancelled: a blocked
 /// read would take the next command away from the prompt.
 pub async fn standard_input(expected: &str) -> Result<Box<dyn Read + Send>, CliError> {
     if !io::stdin().is_terminal() {

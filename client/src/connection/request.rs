@@ -50,7 +50,7 @@ impl<'a> Request<'a> {
         if self.kind.is_write() { Consistency::Linearizable } else { wanted }
     }
 
-    /// Returns the consistency of a read at the caller's snapshot, if there is one.
+    /// Returns the consistency of a read at the caller's snapshot, if present.
     pub(super) fn at_snapshot(&self, options: &RequestOptions) -> Option<message::Consistency> {
         let snapshot = options.snapshot.filter(|_| !self.kind.is_write());
         snapshot.map(|snapshot| message::Consistency::Snapshot { id: snapshot.id })

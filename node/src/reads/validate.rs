@@ -27,7 +27,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Maximum number of revisions that are searched in the change history, because writes wait in the meantime.
+/// Maximum number of revisions that are searched in the change history, because writes wait during the search.
 const SEARCHED_REVISIONS_MAX: u64 = 100_000;
 
 /// The indexes of the reads that count as changed.

@@ -147,7 +147,7 @@ impl Marks {
         true
     }
 
-    /// Adds a mark to the history, if there is one.
+    /// Adds a mark to the history, if the shard keeps one.
     pub fn add_to_history(&mut self, id: SnapshotId, mark: Mark) {
         if self.setting.keep_ms > 0 {
             self.history.push_back((id, mark));

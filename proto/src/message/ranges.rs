@@ -85,7 +85,7 @@ impl RowsDigest {
     }
 }
 
-/// Head of [`crate::Kind::Validate`]: asks whether rows are unchanged since they were read.
+/// Head of [`crate::Kind::Validate`]: queries whether rows are unchanged since they were read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Validate<'a> {
     /// The keyspace.

@@ -356,7 +356,7 @@ async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Res
     front.response_budget.read_budgeted(options.deadline, read).await
 }
 
-/// Returns the text with which a transaction checks the rows of a list up to the cursor `next`, if the request asks for it.
+/// Returns the text with which a transaction checks the rows of a list up to the cursor `next`, if the request has `check`.
 fn range_for_check(state: &ListState, rows: &[shkv_client::Row], next: Option<&Vec<u8>>) -> Option<String> {
     let name = state.checked_in.as_ref()?;
     let mut check = RangeCheck::new(KeyRange { start: state.scan.start.clone(), end: state.scan.end.clone() });

@@ -136,7 +136,7 @@ impl OriginGuard {
         }
     }
 
-    /// Returns the response to a browser that asks whether a page may send a request to `/v1`; `None` for other requests.
+    /// Returns the response to a browser that queries whether a page may send a request to `/v1`; `None` for other requests.
     pub(crate) fn preflight(
         &self,
         route: &Route,

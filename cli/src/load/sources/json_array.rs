@@ -48,7 +48,7 @@ pub fn write(text: impl Read, out: &mut Out, warnings: &Warnings) -> Result<(), 
 struct ArrayRows<'a> {
     out: &'a mut Out,
     with_flags: u64,
-    /// Whether the input says that more rows exist.
+    /// Whether the input states that more rows exist.
     is_partial: bool,
 }
 

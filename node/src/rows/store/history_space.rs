@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 /// Bytes of a table that one step of a sweep examines.
 const STEP_BYTES: u64 = if cfg!(test) { 64 } else { 4 << 20 };
-/// A sweep must examine this many bytes for each byte that flushes add meanwhile. Otherwise it could fall behind.
+/// A sweep must examine this many bytes for each byte that flushes add concurrently. Otherwise it could fall behind.
 const SWEPT_PER_ADDED: u64 = 3;
 /// A sweep starts once the marks that were removed since the last one are this part of the remaining marks.
 const REMOVED_DIVISOR: u64 = 8;
