@@ -9,6 +9,8 @@ const KEYS_MAX: usize = 8_000_000;
 /// The keys of an input so far.
 #[derive(Debug, Default)]
 pub struct RepeatedKeys {
+    /// The hashes while the keys ascend: then none can repeat, and a lookup would only slow the load down.
+    ascending: Vec<u64>,
     hashes: BTreeSet<u64>,
     last_key: Vec<u8>,
     is_unsorted: bool,
@@ -24,6 +26,15 @@ impl RepeatedKeys {
         self.is_unsorted |= *key <= *self.last_key;
         key.clone_into(&mut self.last_key);
         let hash = xxh3_64(key);
+        if !self.is_unsorted {
+            if self.ascending.len() < KEYS_MAX {
+                self.ascending.push(hash);
+            }
+            return;
+        }
+        if !self.ascending.is_empty() {
+            self.hashes = std::mem::take(&mut self.ascending).into_iter().collect();
+        }
         let is_new = if self.hashes.len() < KEYS_MAX { self.hashes.insert(hash) } else { !self.hashes.contains(&hash) };
         if !is_new {
             self.count += 1;
