@@ -77,6 +77,7 @@ async fn id_reads_the_same_rows_everywhere(cluster: &Cluster, client: &Client) -
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "reads the clock: for the time that a row has lived")]
 async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> {
     assert!(run_refused(cluster, &["get", "a", "--as-of", "1s"]).contains("keeps no history"));
     run_json(cluster, &["keyspace", "create", "users", "--shards", "2", "--history", "10m"]);
