@@ -350,6 +350,9 @@ async fn crash_during_transaction_leaves_no_lock() {
     let mut servers = TestCluster::start(folder.path()).await;
     let client = connect(&servers.balancer_addrs).await;
     client.put("first", "x").deadline(TIMEOUT).await.unwrap();
+    // Some steps exist only between nodes, so the shards need different leaders.
+    let spread = async || client.leaders(Some(shkv_proto::message::LeaderMode::Spread)).await;
+    wait_for("the leaders are to be spread", spread, Result::is_ok).await.unwrap();
     for step in Step::ALL {
         servers.kill_nodes();
         (0..3).for_each(|at| servers.start_node(at, Some(*step)));
