@@ -308,6 +308,7 @@ impl Health {
                 status: self.status(node.id).cloned(),
                 load,
                 behind: behind.get(&node.id).copied().unwrap_or(0),
+                history_bytes: self.histories.get(&node.id).map(|history| history.bytes),
                 stored,
                 keyspaces: keyspaces.clone(),
             }

@@ -154,6 +154,7 @@ mod tests {
             status: None,
             load: Some(Arc::new(load)),
             behind: 0,
+            history_bytes: None,
             stored: BTreeMap::new(),
             keyspaces: Arc::default(),
         }

@@ -24,6 +24,8 @@ pub struct NodeMetrics {
     pub(crate) load: Option<Arc<NodeLoad>>,
     /// Log entries that the slowest replica on the node lags behind.
     pub(crate) behind: u64,
+    /// Bytes of its disk that snapshots and histories take.
+    pub(crate) history_bytes: Option<u64>,
     /// Rows and bytes of its replicas, by keyspace.
     pub(crate) stored: BTreeMap<String, (u64, u64)>,
     /// Names of the keyspaces.
@@ -51,7 +53,7 @@ struct NodeMetric {
     read_value: fn(&NodeMetrics) -> Option<f64>,
 }
 
-const NODE_METRICS: [NodeMetric; 20] = [
+const NODE_METRICS: [NodeMetric; 21] = [
     gauge("up", "1 if the node has answered recently", |node| Some(f64::from(u8::from(node.is_up)))),
     counter("cpu_seconds", "Processor time of the node's process", |node| {
         node.status.as_ref().map(|it| it.cpu_us as f64 / 1e6)
@@ -66,6 +68,9 @@ const NODE_METRICS: [NodeMetric; 20] = [
         node.status.as_ref().map(|it| it.table_bytes as f64)
     }),
     gauge("log_bytes", "The log on the disk", |node| node.status.as_ref().map(|it| it.log_bytes as f64)),
+    gauge("history_bytes", "Replaced rows and changes on the disk, for snapshots and histories", |node| {
+        node.history_bytes.map(|bytes| bytes as f64)
+    }),
     gauge("disk_free_bytes", "Free space on the disk", |node| node.status.as_ref().map(|it| it.disk_free_bytes as f64)),
     gauge("disk_full", "1 while puts are refused because the disk is full", |node| {
         node.status.as_ref().map(|it| f64::from(u8::from(it.disk_full)))

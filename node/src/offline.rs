@@ -17,7 +17,7 @@ use crate::{DataDirInfo, StartError, Tuning};
 use bytes::Bytes;
 use shkv_proto::codec;
 use shkv_proto::map::{Part, ReplicaInfo, ShardInfo};
-use shkv_proto::message::{CopyProgress, FetchRows, FetchRowsDone, Finish, RestoreState, TxnId};
+use shkv_proto::message::{CopyProgress, FetchRows, FetchRowsDone, Finish, HistorySetting, RestoreState, TxnId};
 use shkv_proto::{ClusterId, KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,6 +43,8 @@ pub struct ShardCopy {
     pub serves: bool,
     /// The restore that has closed the shard.
     pub restore: Option<RestoreState>,
+    /// How long the shard keeps its history.
+    pub history: HistorySetting,
 }
 
 /// The shards found in the data directories of stopped nodes of one cluster.
@@ -229,6 +231,7 @@ impl OfflineCluster {
                 revision: sources.iter().map(|source| source.view.read().revision).max().unwrap_or(view.revision),
                 serves: !view.state.is_closed && view.state.reshard_target.is_none(),
                 restore: view.state.restore.as_deref().cloned(),
+                history: view.state.marks.setting(),
             }
         })
     }

@@ -327,6 +327,15 @@ pub async fn wait_for_status(client: &Client, condition: impl Fn(&StatusDone) ->
     status.await.expect("only a status satisfies it")
 }
 
+/// Spreads the leaders, and waits until every running node leads a shard with rows. By default one node leads them all, so
+/// that no request of a transaction or a snapshot crosses the network, and a fault hits either all leaders or none.
+pub async fn spread_leaders(client: &Client) {
+    let spread = async || client.leaders(Some(shkv_client::LeaderMode::Spread)).await;
+    wait_for("the leaders are to be spread", spread, Result::is_ok).await.expect("only a placement satisfies it");
+    let leads = |node: &NodeStatus| node.replicas.iter().any(|it| it.leads && it.shard != shkv_proto::ShardId::SYSTEM);
+    wait_for_status(client, |status| status.nodes.iter().all(|(_, node)| node.as_ref().is_ok_and(leads))).await;
+}
+
 /// Returns whether every shard has `copies` replicas, all of them voters on running nodes and up to date with their leader.
 #[must_use]
 pub fn is_fully_replicated(status: &StatusDone, copies: usize) -> bool {

@@ -87,12 +87,13 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             shards.push(write(writer, &offline, part, copy, &mut rows)?);
         }
         let RecoveredKeyspace { name, replicas, auto, .. } = keyspace;
+        let history = keyspace.parts.iter().filter_map(|(_, shard)| Some(copies.get(&(*shard)?)?.history)).max();
         keyspaces.push(Keyspace {
             name: name.clone(),
             replicas: *replicas,
             auto: *auto,
             partition_by: keyspace.partition_by.clone(),
-            history_ms: None,
+            history_ms: history.map(|setting| setting.keep_ms).filter(|ms| *ms > 0),
             shards,
         });
     }

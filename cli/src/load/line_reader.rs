@@ -236,7 +236,6 @@ mod tests {
             ("a,1\nb,2\n", "--key COLUMN"),
             ("a;1\n", "CSV"),
             ("[{\"key\":\"a\",\"value\":\"1\"}]", "without --format"),
-            ("{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}", "base64"),
             ("{\n\t\"key\": \"a\",\n\t\"value\": \"1\"\n}\n", "jq -c ."),
             ("k\0\t\0v\0\n\0", "UTF-16"),
             ("a\t1\n\u{feff}b\t2\n", "byte-order mark"),

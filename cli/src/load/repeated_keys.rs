@@ -1,18 +1,17 @@
 //! Counts the rows of an input that replace an earlier row of the same input. Pure.
 
-use std::collections::BTreeSet;
+use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of keys whose hashes are kept, in about 130 MiB.
-const KEYS_MAX: usize = 8_000_000;
+/// Maximum number of keys whose hashes are kept, in 72 MiB.
+const KEYS_MAX: usize = 7_000_000;
 
 /// The keys of an input so far.
 #[derive(Debug, Default)]
 pub struct RepeatedKeys {
-    /// The hashes while the keys ascend: then none can repeat, and a lookup would only slow the load down.
-    ascending: Vec<u64>,
-    hashes: BTreeSet<u64>,
+    hashes: HashTable<u64>,
     last_key: Vec<u8>,
+    /// Whether a key was not above the one before it. Until then none can repeat, however many there are.
     is_unsorted: bool,
     /// Number of rows whose key was seen before.
     pub count: u64,
@@ -26,19 +25,11 @@ impl RepeatedKeys {
         self.is_unsorted |= *key <= *self.last_key;
         key.clone_into(&mut self.last_key);
         let hash = xxh3_64(key);
-        if !self.is_unsorted {
-            if self.ascending.len() < KEYS_MAX {
-                self.ascending.push(hash);
-            }
-            return;
-        }
-        if !self.ascending.is_empty() {
-            self.hashes = std::mem::take(&mut self.ascending).into_iter().collect();
-        }
-        let is_new = if self.hashes.len() < KEYS_MAX { self.hashes.insert(hash) } else { !self.hashes.contains(&hash) };
-        if !is_new {
+        if self.is_unsorted && self.hashes.find(hash, |other| *other == hash).is_some() {
             self.count += 1;
             self.first.get_or_insert_with(|| (String::from_utf8_lossy(key).into_owned(), line));
+        } else if self.hashes.len() < KEYS_MAX {
+            self.hashes.insert_unique(hash, hash, |hash| *hash);
         }
     }
 

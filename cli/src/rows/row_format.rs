@@ -87,10 +87,20 @@ impl IgnoredFields {
     /// Returns the warning about them, if there are any.
     pub fn warning(&self) -> Option<String> {
         let names: Vec<String> = self.0.iter().map(|name| format!("{name:?}")).collect();
-        (!names.is_empty())
-            .then(|| format!("only key, value and expiry are loaded, not the fields {}", names.join(", ")))
+        let text = format!("only key, value and expiry are loaded, not the fields {}", names.join(", "));
+        let origin = ENCODING_SYSTEMS.iter().find(|(field, _)| self.0.contains(*field));
+        let advice = origin.map_or(String::new(), |(_, system)| {
+            format!(
+                "; if the rows are from {system}, their base64 was stored as text: load its export unchanged instead"
+            )
+        });
+        (!names.is_empty()).then(|| text + &advice)
     }
 }
+
+/// Systems whose exports have values in base64, each with a field of its rows.
+const ENCODING_SYSTEMS: [(&str, &str); 3] =
+    [("flags", "Consul"), ("create_revision", "etcd"), ("mod_revision", "etcd")];
 
 /// A visitor of a row's fields, which collects the names of ignored ones. Its result is the error message for the first field that must
 /// not be ignored.
@@ -131,21 +141,6 @@ fn field_refusal(name: &str) -> Option<String> {
         || letters.ends_with("ttl")
         || letters.contains("expir");
     is_expiry.then(|| format!("unknown field {name:?}: {EXPIRY_ADVICE}"))
-}
-
-/// Returns an error message if the ignored fields of a row are those of a system that encodes values, and `value` is encoded.
-fn encoding_refusal(ignored: &[String], value: Option<&RawValue>) -> Option<String> {
-    let (name, origin) = ignored.iter().find_map(|name| match name.as_str() {
-        "flags" => Some((name, "Consul")),
-        "create_revision" | "mod_revision" => Some((name, "etcd")),
-        _ => None,
-    })?;
-    let text: String = serde_json::from_str(value?.get()).ok()?;
-    (!text.is_empty() && BASE64.decode(text).is_ok()).then(|| {
-        format!(
-            "the field {name:?} is that of {origin}, whose values are in base64: load its export unchanged; for other rows, remove the field"
-        )
-    })
 }
 
 /// Advice for a field that looks like an expiry, but sets none.
@@ -223,14 +218,10 @@ fn parse_json(line: &[u8], ignored: &mut Vec<String>) -> Result<Row, String> {
     let invalid = |error: serde_json::Error| error.to_string().replace(" at line 1 column ", " at column ");
     let input: RowInput<'_> = serde_json::from_slice(line).map_err(invalid)?;
     let key = decode_field("key", input.key, input.key_b64)?;
-    let own_fields = ignored.len();
     // A second pass, because serde cannot collect the unknown fields of a struct that borrows raw values.
     if let Some(refusal) =
         serde_json::Deserializer::from_slice(line).deserialize_map(UnknownFields(ignored)).map_err(invalid)?
     {
-        return Err(refusal);
-    }
-    if let Some(refusal) = encoding_refusal(&ignored[own_fields..], input.value) {
         return Err(refusal);
     }
     let expires_in_ms = match (input.shkv_ttl_ms, input.ttl) {

@@ -4,7 +4,9 @@
 
 use shkv_client::{Client, Error, RefusalCode, StatusDone};
 use shkv_tests::http::Http;
-use shkv_tests::{Frozen, Server, connect, free_addr, is_fully_replicated, wait_for_status, wait_until};
+use shkv_tests::{
+    Frozen, Server, connect, free_addr, is_fully_replicated, spread_leaders, wait_for_status, wait_until,
+};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -144,16 +146,19 @@ async fn copy_of_a_running_node_is_refused() {
 async fn node_that_was_reset_is_named_everywhere() {
     let site = Site::new();
     let ([_a, _b, c], _balancer, client) = site.start().await;
+    // Only a leader that has received the acknowledgements of c can notice their loss.
+    spread_leaders(&client).await;
     let frozen = Frozen::new(&[c.pid()]);
     site.copy_folder("c", "old");
     drop(frozen);
     put_to_all_shards(&client).await.unwrap();
     wait_for_status(&client, |status| {
         let replicas = status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok()).flat_map(|node| &node.replicas);
-        let mut leaders = replicas.filter(|replica| replica.leads && replica.revision > 0);
-        leaders.all(|leader| {
+        let is_acknowledged = |leader: &&shkv_client::ReplicaStatus| {
             leader.group.iter().flat_map(|group| &group.matched).all(|(_, index)| *index == leader.log_last)
-        })
+        };
+        let leaders = replicas.filter(|replica| replica.leads && replica.shard.0 != 0).filter(is_acknowledged);
+        leaders.map(|leader| leader.revision).sum::<u64>() == 40
     })
     .await;
     c.kill();

@@ -15,9 +15,11 @@ const ADD_TO_LOCK: &str =
     r#"{"keyspace":"ranged","ops":[{"op":"add","key":"lock","by":1},{"op":"add","key":"paid","by":1}]}"#;
 const ORDER: &str = r#"[{"op":"put","key":"a","value":"1","if_absent":true},{"op":"put","key":"z","value":"1"},
     {"op":"read","key":"paid"}]"#;
+const IN_ONE_SHARD: &str =
+    r#"{"keyspace":"ranged","ops":[{"op":"put","key":"a","value":"1"},{"op":"delete","key":"d"}]}"#;
 
 /// Each kind of write, with the status of its response. Most would have another response if they ran again at the end.
-const WRITES: [(Write, u16); 14] = [
+const WRITES: [(Write, u16); 15] = [
     (("POST", "/v1/keyspaces", NO_HEADER, r#"{"name":"ranged","split":["m"]}"#), 201),
     (("POST", "/v1/kv/ranged/paid", NO_HEADER, ADD), 200),
     (("PUT", "/v1/kv/ranged/lock", ("if-none-match", "*"), "me"), 201),
@@ -32,6 +34,7 @@ const WRITES: [(Write, u16); 14] = [
     (("PUT", "/v1/kv/ranged/a", NO_HEADER, "1"), 200),
     (("POST", "/v1/kv/default/paid", NO_HEADER, ADD), 200),
     (("POST", "/v1/txn", NO_HEADER, ORDER), 200),
+    (("POST", "/v1/txn", NO_HEADER, IN_ONE_SHARD), 200),
 ];
 
 async fn send(cluster: &Cluster, key: &str, (method, target, header, body): Write) -> Response {
@@ -43,23 +46,10 @@ fn essence(response: &Response) -> (u16, Option<&str>, String) {
     (response.status, response.header("etag"), response.text())
 }
 
-/// Replaces the versions in `written` by null: after a reshard, the rows of a transaction have other shards than its revisions.
-fn without_versions(response: &Response) -> String {
-    let Ok(mut body) = serde_json::from_str::<serde_json::Value>(&response.text()) else { return response.text() };
-    for row in body.get_mut("written").and_then(|rows| rows.as_array_mut()).into_iter().flatten() {
-        row["version"] = json!(null);
-    }
-    body.to_string()
-}
-
-async fn assert_repeated(cluster: &Cluster, first_responses: &[Response], is_resharded: bool) {
+async fn assert_repeated(cluster: &Cluster, first_responses: &[Response]) {
     for (number, ((write, _), first)) in WRITES.into_iter().zip(first_responses).enumerate() {
         let again = send(cluster, &format!("\"{number}\""), write).await;
-        if is_resharded && write.3 == ORDER {
-            assert_eq!(without_versions(&again), without_versions(first));
-        } else {
-            assert_eq!(essence(&again), essence(first), "{write:?}");
-        }
+        assert_eq!(essence(&again), essence(first), "{write:?}");
     }
     // The same row, another row of its shard, a row of another shard, and a request of several steps.
     for target in ["/v1/kv/ranged/paid", "/v1/kv/ranged/q", "/v1/kv/ranged/b", "/v1/kv/ranged?all"] {
@@ -85,7 +75,11 @@ async fn repeated_http_write_gets_its_first_response() {
         responses[0].expect(status);
         first_responses.extend(responses.pop());
     }
-    assert_repeated(&cluster, &first_responses, false).await;
+    assert_repeated(&cluster, &first_responses).await;
+
+    let with_prefix = [("x-idempotency-key", "1")];
+    let again = Http::new(cluster.http()).send("POST", "/v1/kv/ranged/paid", &with_prefix, ADD.as_bytes()).await;
+    assert_eq!(essence(&again), essence(&first_responses[1]));
 
     // An invalid request does not use up its key.
     send(&cluster, "typo", ("POST", "/v1/txn", NO_HEADER, "[{")).await.expect(400);
@@ -93,12 +87,12 @@ async fn repeated_http_write_gets_its_first_response() {
 
     run_json(&cluster, &["keyspace", "reshard", "ranged", "--split", "c,p"]);
     run_json(&cluster, &["keyspace", "reshard", "default", "--shards", "2"]);
-    assert_repeated(&cluster, &first_responses, true).await;
+    assert_repeated(&cluster, &first_responses).await;
     tokio::task::block_in_place(|| {
         cluster.terminate(); // flushes the rows
         cluster.restart();
     });
-    assert_repeated(&cluster, &first_responses, true).await;
+    assert_repeated(&cluster, &first_responses).await;
 
     let sum_of_rows = async || {
         let shards = Http::new(cluster.http()).get("/v1/shards").await.expect(200);

@@ -21,6 +21,7 @@ async fn reads_are_atomic_and_transactions_check_ranges() {
     let listed = run_json(&cluster, &["range", "--prefix", "seat/", "--check"]);
     assert_eq!(listed["range"], http.get("/v1/kv/default?prefix=seat/&check").await.expect(200)["range"]);
     transaction_sees_its_writes(&client).await;
+    shkv_tests::spread_leaders(&client).await;
     totals_are_constant(&client, &mut http, cluster.ready()["redis"].as_str().unwrap()).await;
 }
 

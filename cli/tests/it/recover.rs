@@ -46,7 +46,7 @@ async fn start_and_kill_cluster() -> (tempfile::TempDir, i64) {
         client.put(format!("account/{at}"), (TOTAL_BALANCE / ACCOUNTS).to_string()).await.unwrap();
     }
     client.put("brief", "x").ttl(Duration::from_secs(3_600)).await.unwrap();
-    run_json(&cluster, &["keyspace", "create", "log", "--split", "m"]);
+    run_json(&cluster, &["keyspace", "create", "log", "--split", "m", "--history", "10m"]);
     client.keyspace("log").await.unwrap().put("z", "1").await.unwrap();
     wait_until_converged(&client).await; // so that each node alone has these rows
     let acknowledged = Arc::new(AtomicI64::new(0));
@@ -96,6 +96,8 @@ async fn two_of_three_nodes_have_all_acknowledged_writes() {
     assert_eq!(client.count("row/".."row0").await.unwrap(), u64::from(ROWS));
     assert!(client.get("brief").with_expiry().await.unwrap().unwrap().expiry.is_some());
     assert_eq!(client.keyspace("log").await.unwrap().get("z").await.unwrap().unwrap().value, "1");
+    let log = client.keyspace("log").await.unwrap();
+    log.snapshot().as_of(std::time::SystemTime::now()).await.expect("the keyspace keeps a history again");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -127,6 +127,7 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
 async fn snapshots_and_histories_show_one_moment() -> Result<(), Failed> {
     let (_data, mut cluster) = start(&["--shards", "4"]);
     let client = cluster.client().await;
+    shkv_tests::spread_leaders(&client).await;
     range_and_count_show_one_moment(&cluster, &client).await?;
     id_reads_the_same_rows_everywhere(&cluster, &client).await?;
     history_undoes_a_deletion(&mut cluster).await

@@ -267,6 +267,7 @@ async fn transfers_conserve_balance_under_kills() {
     let folder = tempfile::tempdir().unwrap();
     let mut servers = TestCluster::start(folder.path()).await;
     let direct_client = connect(&servers.balancer_addrs).await;
+    shkv_tests::spread_leaders(&direct_client).await;
     let config = ClientConfig { through_balancer: true, ..ClientConfig::default() };
     let balancer_client = Client::connect_with(servers.balancer_addrs.clone(), config).await.unwrap();
     let opening =
@@ -350,9 +351,7 @@ async fn crash_during_transaction_leaves_no_lock() {
     let mut servers = TestCluster::start(folder.path()).await;
     let client = connect(&servers.balancer_addrs).await;
     client.put("first", "x").deadline(TIMEOUT).await.unwrap();
-    // Some steps exist only between nodes, so the shards need different leaders.
-    let spread = async || client.leaders(Some(shkv_proto::message::LeaderMode::Spread)).await;
-    wait_for("the leaders are to be spread", spread, Result::is_ok).await.unwrap();
+    shkv_tests::spread_leaders(&client).await; // some steps exist only between nodes
     for step in Step::ALL {
         servers.kill_nodes();
         (0..3).for_each(|at| servers.start_node(at, Some(*step)));

@@ -56,7 +56,7 @@ class Cluster:
     def is_ready(self):
         """Returns whether each member serves, at the feature level of idempotency keys."""
         try:
-            probe = {"headers": {"idempotency-key": "ready"}, "trust_env": False}
+            probe = {"headers": {"idempotency-key": "ready", "shkv-idempotency": "required"}, "trust_env": False}
             return all(httpx.put(f"{url}/v1/kv/default/ready", **probe).is_success for url in self.urls)
         except httpx.RequestError:
             return False

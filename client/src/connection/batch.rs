@@ -118,6 +118,8 @@ pub struct BatchOutcome {
     pub revisions: Vec<(ShardId, u64)>,
     /// The results of the reads, adds and appends, in the order of the operations.
     pub rows: Vec<Option<StoredRow>>,
+    /// The shard of each write, if the batch has an idempotency key; otherwise empty.
+    write_shards: Vec<ShardId>,
 }
 
 impl Connection {
@@ -155,10 +157,14 @@ impl Connection {
         let Response { head, tail, .. }: Response<BatchDone> =
             self.call(&request, options).await.map_err(explain_refused_prefix)?;
         head.revisions.iter().for_each(|(shard, revision)| self.observe(*shard, *revision));
-        let rows = rows_of(&head, tail).filter(|rows| rows.len() == ops.iter().filter(|op| op.is_read()).count());
+        let reads = ops.iter().filter(|op| op.is_read()).count();
         let text = "the transaction was committed, but the response does not match its reads";
-        let rows = rows.ok_or_else(|| Failure::unknown(text))?;
-        Ok(BatchOutcome { removed: head.removed, revisions: head.revisions, rows })
+        let mut rows = rows_of(&head, tail).filter(|rows| rows.len() >= reads).ok_or_else(|| Failure::unknown(text))?;
+        let mut write_shards: Vec<_> = rows.drain(reads..).flatten().map(|row| ShardId(row.version as u32)).collect();
+        if let (Some(_), [], [(only, _)]) = (options.request_key, &write_shards[..], &head.revisions[..]) {
+            write_shards = vec![*only; ops.iter().filter(|op| op.is_write()).count()];
+        }
+        Ok(BatchOutcome { removed: head.removed, revisions: head.revisions, rows, write_shards })
     }
 
     /// Returns the result of each write of a batch that was applied, in order.
@@ -176,6 +182,7 @@ impl Connection {
         let revisions = outcome.revisions.iter().take(if trusts_participants { usize::MAX } else { 1 });
         let mut revisions: BTreeMap<ShardId, u64> = revisions.copied().collect();
         let mut results = outcome.rows.iter().rev();
+        let mut write_shards = outcome.write_shards.iter().rev();
         let mut written = Vec::new();
         self.with_routes(|routes| {
             for op in ops.iter().rev() {
@@ -184,7 +191,9 @@ impl Connection {
                     continue;
                 }
                 // After a reshard the map may have another shard for the key. That shard has no revision here.
-                let revision = routes.shard_of(keyspace, op.key()).and_then(|shard| revisions.get_mut(&shard.id));
+                let in_map = || routes.shard_of(keyspace, op.key()).map(|shard| shard.id);
+                let shard = write_shards.next().copied().or_else(in_map);
+                let revision = shard.and_then(|shard| revisions.get_mut(&shard));
                 let version = revision.filter(|revision| **revision > 0).map(|revision| {
                     *revision -= 1;
                     *revision + 1

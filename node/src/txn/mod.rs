@@ -327,8 +327,13 @@ impl Coordinator {
             .into_iter()
             .filter_map(|(shard, (done, values))| Some((parts.get(&shard)?, done, values)))
             .collect();
-        let GatheredReads { reads, values: read_values, own_ops } =
+        let GatheredReads { mut reads, values: read_values, own_ops } =
             partition::gather_reads(batch, own_part, &responses)?;
+        if batch.id.as_ref().and_then(RequestKey::of).is_some() {
+            // The batch may be repeated after a reshard, when no map shows which of the revisions belongs to a row.
+            let all_parts = parts.iter().map(|(shard, part)| (*shard, part)).chain([(self.txn.shard, own_part)]);
+            reads.extend(partition::shards_of_writes(all_parts).into_iter().map(|shard| Some(Some(shard))));
+        }
         let decide =
             Decide { txn: self.txn, ops: own_ops, id: batch.id, others: self.participants.clone(), removed, reads };
         let head = codec::encode(&decide).map_err(|error| Failure::malformed(&error))?;

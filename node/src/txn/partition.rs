@@ -139,3 +139,13 @@ pub fn gather_reads<'a>(
     debug_assert!(found.peek().is_none(), "a row was read for an operation that reads nothing: {:?}", found.peek());
     Ok(GatheredReads { reads, values, own_ops })
 }
+
+/// Returns the shard of each write of a batch, in order, in the form of [`RowRead::of_shard`].
+pub fn shards_of_writes<'a>(parts: impl Iterator<Item = (ShardId, &'a ShardBatch<'a>)>) -> Vec<RowRead> {
+    let mut shards = BTreeMap::new();
+    for (shard, part) in parts {
+        let writes = part.ops.iter().zip(&part.positions).filter(|(op, _)| op.is_write());
+        shards.extend(writes.map(|(_, position)| (*position, RowRead::of_shard(shard))));
+    }
+    shards.into_values().collect()
+}

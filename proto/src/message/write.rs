@@ -287,7 +287,8 @@ pub struct BatchDone {
     pub removed: u32,
     /// Revision of each shard that it touched, which is the version of the last row written there; 0 if it is unknown.
     pub revisions: Vec<(ShardId, u64)>,
-    /// Results of the operations that [have one](BatchOp::has_result), in order; `None` for a row that does not exist.
+    /// Results of the operations that [have one](BatchOp::has_result), in order; `None` for a row that does not exist. If
+    /// a batch over several shards has an idempotency key, [the shard](RowRead::of_shard) of each write follows.
     pub rows: Vec<Option<RowRead>>,
 }
 
@@ -298,6 +299,14 @@ pub struct RowRead {
     pub version: u64,
     /// Bytes of its value in the tail.
     pub value_bytes: u32,
+}
+
+impl RowRead {
+    /// Returns the result that names the shard of a write. Its version is the id of the shard.
+    #[must_use]
+    pub fn of_shard(shard: ShardId) -> Self {
+        Self { version: shard.0.into(), value_bytes: 0 }
+    }
 }
 
 // ---------------------------------------------------------------------------------------------- between nodes

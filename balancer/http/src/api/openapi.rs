@@ -1,6 +1,6 @@
 //! `/openapi.json`: the OpenAPI 3.1 document, generated from the route table.
 
-use crate::serve::extract::IDEMPOTENCY_KEY;
+use crate::serve::extract::{IDEMPOTENCY, IDEMPOTENCY_KEY};
 use crate::serve::response::json_bytes;
 use crate::serve::route::{RAW, Route, TEXT, route};
 use crate::serve::table::TABLE;
@@ -30,11 +30,12 @@ fn describe(routes: &[Route]) -> Value {
 
 fn operation(route: &Route) -> Value {
     let in_path = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let key_headers: &[&str] = if route.accepts_idempotency_key() { &[IDEMPOTENCY_KEY, IDEMPOTENCY] } else { &[] };
     let parameters: Vec<Value> = in_path
         .map(|name| parameter(name.trim_start_matches('*'), "path"))
         .chain(route.query.iter().map(|name| parameter(name, "query")))
         .chain(route.headers.iter().map(|name| parameter(name, "header")))
-        .chain(route.accepts_idempotency_key().then(|| parameter(IDEMPOTENCY_KEY, "header")))
+        .chain(key_headers.iter().map(|name| parameter(name, "header")))
         .collect();
     // Every route lists 401 (invalid access token) and 403 (request not allowed). Routes with a body add 415 (unsupported encoding).
     let common_statuses: &[u16] = if route.body.is_empty() { &[401, 403] } else { &[401, 403, 415] };

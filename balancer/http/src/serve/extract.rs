@@ -65,6 +65,15 @@ pub(crate) const IF_MATCH: &str = "if-match";
 pub(crate) const IF_NONE_MATCH: &str = "if-none-match";
 /// The header with which a client makes a write idempotent.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// Another name of that header, which some clients use.
+pub(crate) const X_IDEMPOTENCY_KEY: &str = "x-idempotency-key";
+/// The header with which a client requires that its key is not ignored, and with which a response reports that it was.
+pub(crate) const IDEMPOTENCY: &str = "shkv-idempotency";
+
+/// Returns whether a request has an idempotency key.
+pub(crate) fn has_idempotency_key(headers: &HeaderMap) -> bool {
+    headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(X_IDEMPOTENCY_KEY)
+}
 
 /// A body that was read before its handler was called, as an extension of the request.
 #[derive(Clone, Debug)]

@@ -1,8 +1,11 @@
 //! Refuses requests with unsupported headers or query parameters that are meant to change the effect of the request. If they were ignored,
 //! a write could take effect without its condition or expiry.
 
-use crate::serve::extract::{CONSISTENCY, DEADLINE, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL};
-use crate::serve::route::{NATIVE_PATHS, Route};
+use crate::serve::extract::{
+    CONSISTENCY, DEADLINE, IDEMPOTENCY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL,
+    has_idempotency_key,
+};
+use crate::serve::route::Route;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 
@@ -20,10 +23,8 @@ const UNSUPPORTED_HEADERS: [(&str, &str); 9] = [
     ("x-http-method", "send the request with its own method"),
     ("x-method-override", "send the request with its own method"),
 ];
-/// Headers that hold a condition, an expiry or an idempotency key, by their letters without a leading `x`, each with the supported header.
-const MISSPELLED_HEADERS: [(&str, &str); 18] = [
-    ("idempotencykey", IDEMPOTENCY_KEY),
-    ("idempotentkey", IDEMPOTENCY_KEY),
+/// Headers that hold a condition or an expiry, by their letters without a leading `x`, each with the supported header.
+const MISSPELLED_HEADERS: [(&str, &str); 16] = [
     ("ifmatch", IF_MATCH),
     ("ifmatches", IF_MATCH),
     ("ifversion", IF_MATCH),
@@ -70,7 +71,11 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         if name == TTL && !is_listed() {
             return Err(bad(&format!("the header {TTL} is for PUT under {ROW_PATHS}")));
         }
-        if name.as_str().starts_with(HEADER_PREFIX) && !is_request_header() && !is_listed() {
+        if name == IDEMPOTENCY {
+            if !equals(value, "required") || !route.accepts_idempotency_key() || !has_idempotency_key(headers) {
+                return Err(bad(&format!("{IDEMPOTENCY} must be `required`, in a write with an Idempotency-Key")));
+            }
+        } else if name.as_str().starts_with(HEADER_PREFIX) && !is_request_header() && !is_listed() {
             let text = format!("unknown header {name}; expected {CONSISTENCY}, {TOKEN}, {DEADLINE} or {TTL}");
             return Err(bad(&text));
         }
@@ -85,9 +90,7 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         if let Some((_, hint)) = UNSUPPORTED_HEADERS.iter().find(|(unknown, _)| name == unknown) {
             return Err(bad(&format!("the header {name}: {} is not supported: {hint}", text_of(value))));
         }
-        // Clients of the older systems may send an idempotency key with every request. Those routes have never used one.
-        let applies = |supported: &&str| *supported != IDEMPOTENCY_KEY || uri.path().starts_with(NATIVE_PATHS);
-        if let Some(supported) = misspelling_of(name.as_str()).filter(applies) {
+        if let Some(supported) = misspelling_of(name.as_str()) {
             return Err(bad(&format!("unknown header {name}; use {supported}")));
         }
         if [header::IF_MATCH, header::IF_NONE_MATCH].contains(name) && !is_listed() {
@@ -181,7 +184,7 @@ mod tests {
             (row, ("x-if-none-match", "*")),
             (row, ("if-version", "7")),
             (row, ("shkv_ttl", "5")),
-            (row, ("x-idempotency-key", "5")),
+            (row, (IDEMPOTENCY, "required")),
             (row, ("x-shkv-ttl", "5")),
             ("/v1/txn", ("shkv-ttl", "5")),
             (row, ("x-http-method-override", "DELETE")),

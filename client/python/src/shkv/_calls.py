@@ -127,6 +127,7 @@ class Cluster:
         headers["shkv-deadline-ms"] = str(max(1, int(min(seconds, self.timeout) * SERVER_SHARE * 1000)))
         if key is not None:
             headers["idempotency-key"] = key
+            headers["shkv-idempotency"] = "required"
         current = self._current
         return httpx.Request(
             message.method,
@@ -175,5 +176,6 @@ class Cluster:
 
     @staticmethod
     def _lacks_keys(error: Error) -> bool:
-        """Returns whether the cluster's feature level is too low for idempotency keys."""
-        return isinstance(error, Refused) and error.code == "unsupported" and "Idempotency-Key" in str(error)
+        """Returns whether the cluster's feature level, or the balancer's release, is too old for idempotency keys."""
+        texts = ("Idempotency-Key needs feature level", "unknown header shkv-idempotency")
+        return isinstance(error, Refused) and str(error).startswith(texts)

@@ -14,13 +14,14 @@ use crate::Front;
 use crate::api::error::ApiResult;
 use crate::api::kv::write_target;
 use crate::serve::extract::{
-    IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, RawBody, TTL, name_in, request_options,
+    IDEMPOTENCY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, RawBody, TTL, X_IDEMPOTENCY_KEY, name_in,
+    request_options,
 };
 use crate::serve::route::Route;
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -134,7 +135,15 @@ async fn run_once(route: Route, request: Request, front: Front) -> ApiResult {
         Some(name) => front.store.keyspace(name, &options).await?,
         None => front.store.catch_up(&options).await.map(|()| KeyspaceId::SYSTEM)?,
     };
-    check_level(front.store.balancer().level())?;
+    if let Err(unsupported) = check_level(front.store.balancer().level()) {
+        // Earlier releases ignore the key. Their clients must be able to write during an upgrade.
+        if head.headers.contains_key(IDEMPOTENCY) {
+            return Err(unsupported.into());
+        }
+        let mut response = run(head).await;
+        response.headers_mut().insert(IDEMPOTENCY, HeaderValue::from_static("ignored"));
+        return Ok(response);
+    }
 
     let _running = front.running_keys.enter(keyspace, key)?;
     let records = KeyRecords { store: front.store.clone(), keyspace, key, options };
@@ -175,7 +184,8 @@ fn check_level(level: u32) -> Result<(), Failure> {
 
 /// Returns the key, without the quotes that the IETF draft requires and most clients omit.
 fn key_in(headers: &HeaderMap) -> Result<&[u8], String> {
-    let text = headers.get(IDEMPOTENCY_KEY).map_or(&[][..], |value| value.as_bytes().trim_ascii());
+    let value = headers.get(IDEMPOTENCY_KEY).or_else(|| headers.get(X_IDEMPOTENCY_KEY));
+    let text = value.map_or(&[][..], |value| value.as_bytes().trim_ascii());
     let key = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(text);
     match key.len() {
         1..=KEY_BYTES_MAX => Ok(key),
