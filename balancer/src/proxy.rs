@@ -252,6 +252,7 @@ impl ProxyConnection {
             | Kind::Change
             | Kind::GetWithExpiry
             | Kind::Batch
+            | Kind::DecideBatch
             | Kind::Scan
             | Kind::Count
             | Kind::ScanClosed

@@ -199,6 +199,8 @@ kinds! {
     GetWithExpiry = 61: 2, Anyone(Key), Read, Prompt;
     /// Reads several rows of a shard, but skips rows that cannot be read without waiting.
     GetMany = 62: 2, Anyone(Keys), Read, Prompt;
+    /// Like `Batch`, but answered as soon as it is decided, with the revision of only the first shard.
+    DecideBatch = 63: 4, Anyone(Ops), Write(IdInBatch), Prompt;
     /// Reads the change history of a shard.
     Changes = 64: 2, Anyone(ChangesRange), Read, Slow;
     /// Starts or continues copying source shards into a target shard.

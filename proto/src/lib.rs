@@ -15,6 +15,7 @@ pub mod kind;
 pub mod limits;
 pub mod message;
 pub mod names;
+pub mod patch;
 pub mod resp;
 mod routing;
 pub mod tail;

@@ -31,6 +31,8 @@ pub enum Op {
     Add { key: Bytes, by: i64, condition: Check },
     /// Appends to the value of a row. Returns a row whose value is the new length.
     Append { key: Bytes, value: Bytes, condition: Check },
+    /// Changes the value of a row by a [patch](shkv_proto::patch).
+    Patch { key: Bytes, patch: Bytes, condition: Check },
     /// Changes nothing; the batch is applied only if the range has the expected rows.
     CheckRange(RangeCheck),
 }
@@ -45,6 +47,7 @@ impl Op {
             | Self::Check { key, .. }
             | Self::Add { key, .. }
             | Self::Append { key, .. }
+            | Self::Patch { key, .. }
             | Self::Read { key } => key,
             Self::CheckRange(check) => &check.start,
         }
@@ -60,10 +63,11 @@ impl Op {
         self.borrowed(false).is_write()
     }
 
-    /// Returns the value that the operation writes, if any.
-    pub(crate) fn value(&self) -> Option<&Bytes> {
+    /// Returns the value or the patch that the operation carries, if any.
+    pub fn value(&self) -> Option<&Bytes> {
         match self {
             Self::Put { value, .. } | Self::PutUntil { value, .. } | Self::Append { value, .. } => Some(value),
+            Self::Patch { patch, .. } => Some(patch),
             Self::Delete { .. } | Self::Check { .. } | Self::Read { .. } | Self::Add { .. } | Self::CheckRange(_) => {
                 None
             }
@@ -78,6 +82,7 @@ impl Op {
             | Self::Delete { condition, .. }
             | Self::Add { condition, .. }
             | Self::Append { condition, .. }
+            | Self::Patch { condition, .. }
             | Self::Check { condition, .. } => condition,
             Self::Read { .. } | Self::CheckRange(_) => &Check::Always,
         }
@@ -104,6 +109,9 @@ impl Op {
                 condition: condition.condition(),
                 refused_prefix: if hides_pages { &MARK[..] } else { &[] },
             },
+            Self::Patch { key, patch, condition } => {
+                BatchOp::Patch { key, value_bytes: patch.len() as u32, condition: condition.condition() }
+            }
             Self::CheckRange(check) => BatchOp::CheckRange { range: check.span(hides_pages), rows: check.rows },
         }
     }
@@ -151,7 +159,8 @@ impl Connection {
     ) -> Result<BatchOutcome, Failure> {
         let borrowed: Vec<BatchOp<'_>> = ops.iter().map(|op| op.borrowed(options.hides_pages)).collect();
         let head = |_, id| codec::encode(&Batch { keyspace, ops: borrowed.clone(), id });
-        let mut request = Request::new(Kind::Batch, keyspace, RequestTarget::Ops(&borrowed), &head);
+        let kind = if options.ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
+        let mut request = Request::new(kind, keyspace, RequestTarget::Ops(&borrowed), &head);
         request.level = borrowed.iter().map(BatchOp::since).fold(request.level, u32::max);
         request.tail = concatenate_values(ops);
         let Response { head, tail, .. }: Response<BatchDone> =

@@ -64,6 +64,8 @@ pub struct RequestOptions {
     pub deadline: Instant,
     /// Whether a write fails at once if its first attempt has certainly not applied it. Only for front ends.
     pub is_tentative: bool,
+    /// Whether a batch is sent as [`Kind::DecideBatch`](shkv_proto::Kind::DecideBatch). Only for front ends.
+    pub ends_at_decision: bool,
     /// The consistency of reads.
     pub consistency: Consistency,
     /// The latest revision that the caller has seen of each shard. Only for front ends: a client uses its own token.
@@ -96,6 +98,7 @@ impl RequestOptions {
         Self {
             deadline,
             is_tentative: false,
+            ends_at_decision: false,
             consistency: Consistency::Linearizable,
             causal_token: BTreeMap::new(),
             caller: Caller::Trusted,

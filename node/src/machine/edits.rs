@@ -1,19 +1,20 @@
-//! Operations of a batch whose new value depends on the old one: adds and appends. Deterministic.
+//! Operations of a batch whose new value depends on the old one: adds, appends and patches. Deterministic.
 //!
 //! They are replaced by puts before anything is written or locked. So a prepared transaction cannot fail later, and writes the values
 //! that it has reported, even if a row expires in between.
 
 use super::BadEntry;
 use super::change::{sum_of, too_large};
-use crate::rows::view::View;
+use crate::rows::view::{OwnedRow, View};
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 use shkv_proto::message::{BatchOp, Condition, Expiry, Failure, NEVER, RefusalCode};
+use shkv_proto::patch::{self, PatchError};
 
 /// Maximum length of a key in a refusal.
 const SHOWN_BYTES_MAX: usize = 64;
 
-/// The operations of a batch and its tail, with a put in place of each add and append.
+/// The operations of a batch and its tail, with a put in place of each add, append and patch.
 #[derive(Debug)]
 pub struct Resolved<'a> {
     /// The operations.
@@ -24,30 +25,35 @@ pub struct Resolved<'a> {
     pub results: Vec<i64>,
 }
 
-/// Replaces adds and appends by puts. Returns `None` if there are none, and a refusal if a row's value does not allow its operation.
+/// Replaces adds, appends and patches by puts. Returns `None` if there are none, and a failure if a row's value does not allow its operation.
 pub fn resolve<'a>(
     view: &View,
     ops: &[BatchOp<'a>],
     mut tail: &[u8],
 ) -> Result<Result<Option<Resolved<'a>>, Failure>, BadEntry> {
-    if !ops.iter().any(|op| matches!(op, BatchOp::Add { .. } | BatchOp::Append { .. })) {
+    let is_edit = |op: &BatchOp<'_>| matches!(op, BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. });
+    if !ops.iter().any(is_edit) {
         return Ok(Ok(None));
     }
     let (mut puts, mut values, mut results) = (Vec::with_capacity(ops.len()), BytesMut::new(), Vec::new());
-    for op in ops {
+    for (op, operation) in ops.iter().zip(0..) {
         let operand = tail.split_off(..op.value_bytes().unwrap_or(0));
         let operand =
             operand.ok_or_else(|| BadEntry::new("its values have fewer bytes than its operations declare"))?;
-        let (BatchOp::Add { key, .. } | BatchOp::Append { key, .. }) = *op else {
+        if !is_edit(op) {
             values.put_slice(operand);
             puts.push(*op);
             continue;
-        };
+        }
+        let key = op.key();
         let row = view.row(key).map_err(|error| BadEntry::new(error.to_string()))?;
         let start = values.len();
-        match edit(op, row.as_ref().map(|row| &row.value[..]), operand, &mut values) {
-            Ok(result) => results.push(result),
-            Err(failure) => return Ok(Err(with_key(failure, key))),
+        let edited = match op {
+            BatchOp::Patch { .. } => patched(operation, row.as_ref(), operand, &mut values),
+            _ => edit(op, row.as_ref().map(|row| &row.value[..]), operand, &mut values).map(|it| results.push(it)),
+        };
+        if let Err(failure) = edited {
+            return Ok(Err(with_key(failure, key)));
         }
         if values.len() > BATCH_BYTES_MAX {
             let text = format!("the rows that the batch writes would have more than {BATCH_BYTES_MAX} bytes");
@@ -61,6 +67,16 @@ pub fn resolve<'a>(
     }
     values.put_slice(tail);
     Ok(Ok(Some(Resolved { ops: puts, tail: values.freeze(), results })))
+}
+
+/// Appends the patched value of a row to `out`.
+fn patched(operation: u32, row: Option<&OwnedRow>, patch: &[u8], out: &mut BytesMut) -> Result<(), Failure> {
+    let other_value = Failure::Condition { operation, version: row.map(|row| row.version) };
+    let Some(row) = row else { return Err(other_value) };
+    patch::apply(&row.value, patch, out).map_err(|error| match error {
+        PatchError::OtherValue => other_value,
+        PatchError::Malformed => Failure::refusal(RefusalCode::Malformed, "the patch does not fit the value"),
+    })
 }
 
 /// Appends the new value of a row to `out`, and returns the result of the operation.

@@ -101,6 +101,7 @@ pub fn read_ops(
             BatchOp::CheckRange { .. }
             | BatchOp::Put { .. }
             | BatchOp::PutUntil { .. }
+            | BatchOp::Patch { .. }
             | BatchOp::Delete { .. }
             | BatchOp::Check { .. } => continue,
         };
@@ -153,7 +154,9 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
                 put_until(view, key, expiry.at(view.state.clock_ms), &value, || value.clone())?;
             }
             BatchOp::Delete { key, .. } => removed += delete(view, key, count_deleted)?,
-            BatchOp::Add { .. } | BatchOp::Append { .. } => unreachable!("`edits::resolve` has replaced them by puts"),
+            BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
+                unreachable!("`edits::resolve` has replaced them by puts")
+            }
             BatchOp::Check { .. }
             | BatchOp::Read { .. }
             | BatchOp::CheckRange { .. }

@@ -96,7 +96,7 @@ impl WriteKind {
         match kind {
             Kind::Put => Some(Self::Put),
             Kind::Delete => Some(Self::Delete),
-            Kind::Batch => Some(Self::Batch),
+            Kind::Batch | Kind::DecideBatch => Some(Self::Batch),
             Kind::Prepare => Some(Self::Prepare),
             Kind::Finish => Some(Self::Finish),
             Kind::Change => Some(Self::Change),

@@ -453,6 +453,7 @@ impl Connection {
             kind @ (Kind::Put
             | Kind::Delete
             | Kind::Batch
+            | Kind::DecideBatch
             | Kind::Change
             | Kind::Prepare
             | Kind::Finish

@@ -137,6 +137,12 @@ async fn coordinate(
             shared.steps.reach(Step::AfterDecide).await;
             let until = (deadline - REPLY_MARGIN).min(Instant::now() + FINISH_TIME_MAX);
             let mut tasks = coordinator.finish_all();
+            if frame.header.kind == Kind::DecideBatch {
+                // Until the participants have finished, their locks delay all linearizable reads of the rows. The yield lets
+                // the requests to finish go first, so that the caller's next batch does not abort at these locks.
+                tokio::task::yield_now().await;
+                send_once(sender, Ok((done.clone(), values.clone())));
+            }
             let finished = tokio::time::timeout_at(until, wait_finished(&mut tasks, &mut done.revisions)).await;
             let is_finished = match finished {
                 Ok(is_finished) => is_finished,

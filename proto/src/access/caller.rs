@@ -284,7 +284,7 @@ mod tests {
                     Kind::GetMany | Kind::GetManyAt => {
                         frame(*kind, &GetMany { keyspace, keys: vec![b"city/split", key] })
                     }
-                    Kind::Batch => {
+                    Kind::Batch | Kind::DecideBatch => {
                         let ops = vec![
                             BatchOp::Put { key: b"city/split", value_bytes: 0, condition: Condition::Always },
                             BatchOp::Read { key },

@@ -164,6 +164,17 @@ pub enum BatchOp<'a> {
         /// Maximum bytes of keys and values from each shard; the last row may exceed it.
         bytes_max: u32,
     },
+    /// Changes the value of a row by a [patch](crate::patch), and keeps its expiry. If the row is missing or has another value than
+    /// the patch was made for, that counts as a condition that does not hold. Since level 4.
+    Patch {
+        /// The key.
+        key: &'a [u8],
+        /// Bytes of the patch, in the tail.
+        value_bytes: u32,
+        /// Condition on the row.
+        #[serde(borrow)]
+        condition: Condition<'a>,
+    },
 }
 
 impl<'a> BatchOp<'a> {
@@ -178,6 +189,7 @@ impl<'a> BatchOp<'a> {
             | Self::PutUntil { key, .. }
             | Self::Add { key, .. }
             | Self::Append { key, .. }
+            | Self::Patch { key, .. }
             | Self::ReadShared { key } => key,
             Self::CheckRange { range, .. } | Self::ReadRange { range, .. } => range.start,
         }
@@ -193,9 +205,10 @@ impl<'a> BatchOp<'a> {
     #[must_use]
     pub fn value_bytes(&self) -> Option<usize> {
         match self {
-            Self::Put { value_bytes, .. } | Self::PutUntil { value_bytes, .. } | Self::Append { value_bytes, .. } => {
-                Some(*value_bytes as usize)
-            }
+            Self::Put { value_bytes, .. }
+            | Self::PutUntil { value_bytes, .. }
+            | Self::Append { value_bytes, .. }
+            | Self::Patch { value_bytes, .. } => Some(*value_bytes as usize),
             Self::Delete { .. }
             | Self::Check { .. }
             | Self::Read { .. }
@@ -215,7 +228,8 @@ impl<'a> BatchOp<'a> {
             | Self::Check { condition, .. }
             | Self::PutUntil { condition, .. }
             | Self::Add { condition, .. }
-            | Self::Append { condition, .. } => *condition,
+            | Self::Append { condition, .. }
+            | Self::Patch { condition, .. } => *condition,
             Self::Read { .. } | Self::CheckRange { .. } | Self::ReadShared { .. } | Self::ReadRange { .. } => {
                 Condition::Always
             }
@@ -230,6 +244,7 @@ impl<'a> BatchOp<'a> {
             Self::Read { .. } => (1, false, true),
             Self::PutUntil { .. } => (2, true, false),
             Self::Add { .. } | Self::Append { .. } => (ATOMIC_READS_LEVEL, true, true),
+            Self::Patch { .. } => (ATOMIC_READS_LEVEL, true, false),
             Self::CheckRange { .. } => (ATOMIC_READS_LEVEL, false, false),
             Self::ReadShared { .. } | Self::ReadRange { .. } => (ATOMIC_READS_LEVEL, false, true),
         }

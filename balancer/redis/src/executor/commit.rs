@@ -18,8 +18,8 @@ use crate::storage::encoding::CollectionType;
 use crate::storage::loader::Needed;
 use crate::storage::names::{self, Resolved};
 use crate::storage::rows::{Row, RowSet, RowState};
-use crate::storage::tree::PAGE_BYTES;
-use crate::storage::tree::page::{Node, page_key};
+use crate::storage::tree::page::page_key;
+use crate::storage::tree::{PAGE_BYTES, Page};
 use bytes::Bytes;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
@@ -28,7 +28,7 @@ use shkv_net::platform;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, LARGE_BATCH_LEVEL};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
-use shkv_proto::{KeyspaceId, Kind};
+use shkv_proto::{KeyspaceId, Kind, patch};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,6 +40,8 @@ const REQUEST_TIME_MIN: Duration = Duration::from_millis(300);
 const ATOMIC_KEYS_MAX: usize = 100_000;
 /// Minimum size of a value for which a write sends only the changed part.
 const SPLICED_BYTES_MIN: usize = 128;
+/// Maximum size of the values of a commit that is sent as patches. Shards limit the size of the patched values.
+const PATCHED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// Maximum number of unused pages that a commit deletes. Further ones are deleted afterwards.
 const DELETED_PAGES_MAX: usize = 2_000;
 
@@ -236,7 +238,7 @@ impl<'a> Access<'a> {
         while !rest.is_empty() {
             let mut bytes = 0;
             let fits = |op: &&Op| {
-                bytes += op.key().len() + if let Op::Put { value, .. } = op { value.len() } else { 0 };
+                bytes += op.key().len() + op.value().map_or(0, Bytes::len);
                 bytes <= BATCH_BYTES_MAX
             };
             let count = rest.iter().take(self.part_keys_max()).take_while(fits).count().max(1);
@@ -342,10 +344,8 @@ impl<'a> Access<'a> {
             }
             Needed::Page(tree, version, sender) => {
                 let read = self.read_each(&[page_key(tree, version.number)], self.trusted()).await?.pop().flatten();
-                if let Some(Ok(Some(node))) =
-                    read.and_then(|read| read.row).map(|row| Node::of_page(row.value, version))
-                {
-                    drop(sender.send(node));
+                if let Some(page) = read.and_then(|read| Page::decode(read.row?.value, version)) {
+                    drop(sender.send(page));
                 }
             }
         }
@@ -376,9 +376,9 @@ impl<'a> Access<'a> {
         let mut loaded = Loaded::Consistent;
         self.allow_size(rows.states.len(), keys.len() * PAGE_BYTES);
         for (version, read) in missing.into_keys().zip(self.read_each(&keys, self.trusted()).await?) {
-            match read.and_then(|read| read.row).map(|row| Node::of_page(row.value, version)) {
-                Some(Ok(Some(node))) => rows.pages.load(version, node),
-                Some(Ok(None) | Err(_)) | None => loaded = Loaded::Outdated,
+            match read.and_then(|read| Page::decode(read.row?.value, version)) {
+                Some(page) => rows.pages.load(version, page),
+                None => loaded = Loaded::Outdated,
             }
         }
         rows.loaded_bytes = self.read_bytes;
@@ -438,13 +438,22 @@ impl<'a> Access<'a> {
         }
         let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
+        let may_patch = store.balancer().level() >= Kind::DecideBatch.since() && bytes <= PATCHED_BYTES_MAX;
+        let patch_of = |before: Option<&Bytes>, value: &Bytes| short_patch(before.filter(|_| may_patch)?, value);
         for (key, state) in states {
             self.options.caller.check_key(self.resolved.routes.map(), keyspace, key, state.is_written)?;
             let (key, condition) = (key.clone(), condition(state));
+            let before = state.before.as_ref().filter(|_| state.is_read);
             ops.push(match state.row.clone() {
                 _ if !state.is_written => Op::Check { key, condition },
                 None if condition == Check::Absent => Op::Check { key, condition }, // created and removed again
                 None => Op::Delete { key, condition },
+                Some(Row { value, expires })
+                    if let Some(patch) =
+                        patch_of(before.filter(|it| it.expires == expires).map(|it| &it.value), &value) =>
+                {
+                    Op::Patch { key, patch, condition }
+                }
                 Some(Row { value, expires: NEVER }) => Op::Put { key, value, condition },
                 Some(Row { value, expires }) => Op::PutUntil { key, value, condition, expiry: to_expiry(expires) },
             });
@@ -454,6 +463,9 @@ impl<'a> Access<'a> {
         for (key, value) in hidden {
             let condition = owners.remove(&key).map_or(Check::Always, Check::Value);
             match value {
+                Some(value) if let Some(patch) = patch_of(rows.pages.stored_value(&key).as_ref(), &value) => {
+                    ops.push(Op::Patch { key, patch, condition });
+                }
                 Some(value) => ops.push(Op::Put { key, value, condition }),
                 None => deletes.push(Op::Delete { key, condition: Check::Always }),
             }
@@ -490,14 +502,20 @@ impl<'a> Access<'a> {
         time_min: Duration,
     ) -> Result<Option<u64>, Failure> {
         let Executor { store, shared_commits, .. } = self.executor;
-        if can_share(&self.resolved.routes, keyspace, ops) {
-            if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &self.trusted())).await {
+        let shard_of = |op: &Op| self.resolved.routes.shard_of(keyspace, op.key()).map(|shard| shard.id);
+        let only_shard =
+            ops.first().and_then(shard_of).filter(|first| ops.iter().all(|op| shard_of(op) == Some(*first)));
+        // Redis has no versions, so the revisions of further shards are not worth a wait.
+        let ends_at_decision = only_shard.is_none() && store.balancer().level() >= Kind::DecideBatch.since();
+        if only_shard.is_none() && can_share(ops) {
+            let options = RequestOptions { ends_at_decision, ..self.trusted() };
+            if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &options)).await {
                 return result.map(|()| None);
             }
             self.options.deadline = request_deadline(self.deadline, time_min);
         }
-        let done = store.batch(keyspace, ops, &self.trusted()).await?;
-        Ok(if let [(_, revision)] = done.revisions[..] { Some(revision) } else { None })
+        let done = store.batch(keyspace, ops, &RequestOptions { ends_at_decision, ..self.trusted() }).await?;
+        Ok(done.revisions.first().filter(|(shard, _)| Some(*shard) == only_shard).map(|(_, revision)| *revision))
     }
 }
 
@@ -515,6 +533,12 @@ fn stored_row(RowRead { row, expires, .. }: RowRead) -> Option<(u64, Row)> {
 /// Returns whether a simulation has injected the fault that rows are written without checking their versions.
 fn skips_version_check() -> bool {
     platform::has_fault(platform::FAULT_EXEC_WITHOUT_CHECK)
+}
+
+/// Returns the patch that turns a large value into another one, if it saves at least half of the bytes.
+fn short_patch(before: &[u8], after: &[u8]) -> Option<Bytes> {
+    let patch = (before.len().min(after.len()) >= SPLICED_BYTES_MIN).then(|| patch::between(before, after))?;
+    (patch.len() <= after.len() / 2).then(|| patch.into())
 }
 
 /// Returns the operations that turn `before` into `after`. For a large value, only the changed part is sent and logged.

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
 use shkv_proto::message::Failure;
-use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, KeyspaceId};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
@@ -57,14 +56,10 @@ struct WaitingRound {
 /// The result of a round; `None` if nothing was written, and the round must commit alone.
 pub(super) type SharedOutcome = Option<Result<(), Failure>>;
 
-/// Returns whether operations need a two-phase commit, and are small enough to share it.
-pub(super) fn can_share(routes: &Routes, keyspace: KeyspaceId, ops: &[Op]) -> bool {
-    let shard_of = |op: &Op| routes.shard_of(keyspace, op.key()).map(|shard| shard.id);
-    let value_bytes =
-        |op: &Op| if let Op::Put { value, .. } | Op::PutUntil { value, .. } = op { value.len() } else { 0 };
-    let Some(first) = ops.first().filter(|_| ops.len() <= ROUND_OPS_MAX).map(shard_of) else { return false };
-    ops.iter().any(|op| shard_of(op) != first)
-        && ops.iter().map(|op| op.key().len() + value_bytes(op)).sum::<usize>() <= ROUND_BYTES_MAX
+/// Returns whether operations are small enough to share a two-phase commit.
+pub(super) fn can_share(ops: &[Op]) -> bool {
+    let bytes = |op: &Op| op.key().len() + op.value().map_or(0, |value| value.len());
+    ops.len() <= ROUND_OPS_MAX && ops.iter().map(bytes).sum::<usize>() <= ROUND_BYTES_MAX
 }
 
 impl SharedCommits {

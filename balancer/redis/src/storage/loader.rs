@@ -1,7 +1,8 @@
 //! Lets an evaluation on its own thread wait for a row or a page, instead of missing it and starting again.
 
 use super::rows::Row;
-use super::tree::page::{Node, PageVersion};
+use super::tree::Page;
+use super::tree::page::PageVersion;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{mpsc, oneshot};
@@ -12,7 +13,7 @@ pub(crate) enum Needed {
     /// A row with its version, or `None` if it is absent.
     Row(Bytes, oneshot::Sender<Option<(u64, Row)>>),
     /// A page of the tree with this id.
-    Page(u64, PageVersion, oneshot::Sender<Node>),
+    Page(u64, PageVersion, oneshot::Sender<Page>),
 }
 
 /// The evaluation's end of a channel to the task that reads rows.

@@ -169,3 +169,29 @@ fn change_limit_violations_return_their_code() {
     assert_eq!(code(&[after(0)], b""), Some(RefusalCode::Malformed));
     assert_eq!(code(&[ChangeOp::Read; 16], b""), None);
 }
+
+#[test]
+fn patch_changes_only_the_value_that_it_was_made_for() {
+    let patch = shkv_proto::patch::between(b"old", b"new");
+    let patch_of = |key, value_bytes| BatchOp::Patch { key, value_bytes, condition: Condition::Always };
+    let ops = |key| vec![put(b"other", b""), patch_of(key, patch.len() as u32)];
+    let mut view = view();
+    clock(&mut view, 1_000);
+    let set = [ChangeOp::Set { value_bytes: 3 }, after(10)];
+    done(apply_one(&mut view, WriteKind::Change, change(b"k", &set, None), b"old"));
+
+    let fails = |version| Err(NotDone::Failure(Failure::Condition { operation: 1, version }));
+    assert_eq!(apply_one(&mut view, WriteKind::Batch, batch(ops(b"missing"), None), &patch), fails(None));
+    let truncated = batch(vec![patch_of(b"k", 9)], None);
+    assert_eq!(refused(apply_one(&mut view, WriteKind::Batch, truncated, &patch[..9])), RefusalCode::Malformed);
+    assert_eq!(view.revision, 1, "a batch with a patch that fails writes nothing");
+
+    let txn = TxnId { shard: ShardId(0), term: 1, number: 1 };
+    let prepare = encoded(&Prepare { txn, keyspace: KEYSPACE, ops: ops(b"k") });
+    assert!(apply_one(&mut view, WriteKind::Prepare, prepare, &patch).is_ok());
+    assert_eq!(revision(apply_one(&mut view, WriteKind::Finish, encoded(&Finish { txn, commit: true }), b"")), 3);
+    assert_eq!(get(&view, b"k"), Some((3, b"new".to_vec())));
+    assert_eq!(apply_one(&mut view, WriteKind::Batch, batch(ops(b"k"), None), &patch), fails(Some(3)));
+    clock(&mut view, 1_010);
+    assert_eq!(get(&view, b"k"), None, "the row has kept its expiry");
+}

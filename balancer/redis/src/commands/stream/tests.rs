@@ -6,7 +6,8 @@ use crate::commands::command::tests::parsed;
 use crate::commands::evaluate::tests::{check_transcript, shown};
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::rows::RowSet;
-use crate::storage::tree::page::{Node, page_key};
+use crate::storage::tree::Page;
+use crate::storage::tree::page::page_key;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 
@@ -168,7 +169,7 @@ impl Stored {
             }
             for (version, tree) in rows.pages.take_missing() {
                 let value = self.pages[&page_key(tree, version.number)].clone().unwrap();
-                rows.pages.load(version, Node::of_page(value, version).unwrap().unwrap());
+                rows.pages.load(version, Page::decode(value, version).unwrap());
                 loaded += 1;
             }
             rows.reset();

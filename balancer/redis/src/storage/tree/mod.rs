@@ -14,7 +14,7 @@ use crate::storage::encoding::{Damaged, put_item, take_item};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 pub(crate) use page::Item;
 use page::{Child, Link, Node, PageVersion};
-pub(crate) use pages::{PageCache, Pages};
+pub(crate) use pages::{Page, PageCache, Pages};
 use rand::RngExt;
 pub(crate) use shkv_client::collections::page;
 use shkv_net::platform;
@@ -315,11 +315,12 @@ impl Source {
         match &child.link {
             Link::Changed { node, .. } => read(node),
             Link::Stored(version) => {
-                let node = self.pages.get(self.id, *version).ok_or_else(|| Reply::error("a page is not loaded"))?;
+                let page = self.pages.get(self.id, *version).ok_or_else(|| Reply::error("a page is not loaded"))?;
+                let node = &page.node;
                 if node.height() + 1 != parent_height || node.count() != child.count {
                     return Err(Damaged.into());
                 }
-                read(&node)
+                read(node)
             }
         }
     }
@@ -481,7 +482,7 @@ impl Source {
         node.encode(&mut value);
         let value = value.freeze();
         // The node is decoded again, because its items may keep large buffers of connections in memory.
-        self.pages.create(version, Node::decode(value.slice(8..)).expect("the node was just encoded"));
+        self.pages.create(version, Page::decode(value.clone(), version).expect("the node was just encoded"));
         self.pages.write(page::page_key(self.id, number), Some(value));
         version
     }

@@ -1,6 +1,6 @@
 //! The pages that an evaluation can read, and the cache of pages that all evaluations share.
 
-use super::page::{Node, PageVersion};
+use super::page::{Node, PageVersion, page_of};
 use crate::storage::loader::{Loader, Needed};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -12,6 +12,20 @@ use std::sync::Arc;
 const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Memory for an entry of a decoded node, besides its key and value.
 const ENTRY_BYTES: usize = 64;
+
+/// A node, and the value of its row, whose memory it shares.
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(super) node: Node,
+    value: Bytes,
+}
+
+impl Page {
+    /// Decodes the value of a row. Returns `None` if it is damaged or holds another version.
+    pub(crate) fn decode(value: Bytes, version: PageVersion) -> Option<Self> {
+        Some(Self { node: Node::of_page(value.clone(), version).ok()??, value })
+    }
+}
 
 /// A page in the cache. A root that was copied to another keyspace must not find the pages of the original.
 type CacheKey = (KeyspaceId, PageVersion);
@@ -33,24 +47,25 @@ struct Generations {
 struct CachedPage {
     stamp: u64,
     bytes: usize,
-    node: Arc<Node>,
+    page: Arc<Page>,
 }
 
 impl PageCache {
-    fn get(&self, (keyspace, version): CacheKey) -> Option<Arc<Node>> {
+    fn get(&self, (keyspace, version): CacheKey) -> Option<Arc<Page>> {
         let key = (keyspace, version.number);
         let mut generations = self.0.lock();
-        if let Some(page) = generations.young.get(&key) {
-            return (page.stamp == version.stamp).then(|| page.node.clone());
+        if let Some(cached) = generations.young.get(&key) {
+            return (cached.stamp == version.stamp).then(|| cached.page.clone());
         }
-        let page = generations.old.remove(&key).filter(|page| page.stamp == version.stamp)?;
+        let page = generations.old.remove(&key).filter(|cached| cached.stamp == version.stamp)?.page;
         drop(generations);
-        self.insert((keyspace, version), page.node.clone());
-        Some(page.node)
+        self.insert((keyspace, version), page.clone());
+        Some(page)
     }
 
-    fn insert(&self, (keyspace, version): CacheKey, node: Arc<Node>) {
-        let page = CachedPage { stamp: version.stamp, bytes: node.bytes() + node.width() * ENTRY_BYTES, node };
+    fn insert(&self, (keyspace, version): CacheKey, page: Arc<Page>) {
+        let bytes = page.value.len() + page.node.width() * ENTRY_BYTES;
+        let page = CachedPage { stamp: version.stamp, bytes, page };
         let mut generations = self.0.lock();
         generations.young_bytes += page.bytes;
         let replaced = generations.young.insert((keyspace, version.number), page);
@@ -73,11 +88,11 @@ pub(crate) struct Pages(Arc<Mutex<PageTable>>);
 #[derive(Debug, Default)]
 struct PageTable {
     cache: Option<(Arc<PageCache>, KeyspaceId)>,
-    loaded: BTreeMap<PageVersion, Arc<Node>>,
+    loaded: BTreeMap<PageVersion, Arc<Page>>,
     /// Pages that were needed but are not loaded, each with the id of its tree.
     missing: BTreeMap<PageVersion, u64>,
     /// Pages that the evaluation has created.
-    created: BTreeMap<PageVersion, Arc<Node>>,
+    created: BTreeMap<PageVersion, Arc<Page>>,
     /// Hidden rows to write; `None` deletes the row.
     writes: BTreeMap<Bytes, Option<Bytes>>,
     /// For each stored tree that was used, the key of its owner's hidden row, and the key of the row that held its root.
@@ -100,9 +115,9 @@ impl Pages {
     }
 
     /// Returns a page, or records that it is missing.
-    pub(super) fn get(&self, tree: u64, version: PageVersion) -> Option<Arc<Node>> {
-        if let Some(node) = self.get_loaded(tree, version) {
-            return Some(node);
+    pub(super) fn get(&self, tree: u64, version: PageVersion) -> Option<Arc<Page>> {
+        if let Some(page) = self.get_loaded(tree, version) {
+            return Some(page);
         }
         let loader = self.0.lock().loader.clone()?;
         self.load(version, loader.wait(|sender| Needed::Page(tree, version, sender))?);
@@ -110,30 +125,30 @@ impl Pages {
         self.get_loaded(tree, version)
     }
 
-    fn get_loaded(&self, tree: u64, version: PageVersion) -> Option<Arc<Node>> {
+    fn get_loaded(&self, tree: u64, version: PageVersion) -> Option<Arc<Page>> {
         let table = &mut *self.0.lock();
         table.accessed_bytes += super::PAGE_BYTES / 4; // most accesses are searches, which do not read the whole page
-        if let Some(node) = table.loaded.get(&version).or_else(|| table.created.get(&version)) {
-            return Some(node.clone());
+        if let Some(page) = table.loaded.get(&version).or_else(|| table.created.get(&version)) {
+            return Some(page.clone());
         }
         let cached = table.cache.as_ref().and_then(|(cache, keyspace)| cache.get((*keyspace, version)));
         match &cached {
-            Some(node) => drop(table.loaded.insert(version, node.clone())),
+            Some(page) => drop(table.loaded.insert(version, page.clone())),
             None => drop(table.missing.insert(version, tree)),
         }
         cached
     }
 
     /// Adds a page that was read from its row.
-    pub(crate) fn load(&self, version: PageVersion, node: Node) {
-        let (mut table, node) = (self.0.lock(), Arc::new(node));
-        table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), node.clone()));
-        table.loaded.insert(version, node);
+    pub(crate) fn load(&self, version: PageVersion, page: Page) {
+        let (mut table, page) = (self.0.lock(), Arc::new(page));
+        table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), page.clone()));
+        table.loaded.insert(version, page);
     }
 
     /// Adds a page that the evaluation has created.
-    pub(super) fn create(&self, version: PageVersion, node: Node) {
-        self.0.lock().created.insert(version, Arc::new(node));
+    pub(super) fn create(&self, version: PageVersion, page: Page) {
+        self.0.lock().created.insert(version, Arc::new(page));
     }
 
     /// Adds a write of a hidden row; `None` deletes the row.
@@ -174,11 +189,18 @@ impl Pages {
         std::mem::take(&mut self.0.lock().writes)
     }
 
+    /// Returns the value of a page's row before the evaluation, if it was loaded.
+    pub(crate) fn stored_value(&self, key: &[u8]) -> Option<Bytes> {
+        let (_, number) = page_of(key)?;
+        let versions = PageVersion { number, stamp: 0 }..=PageVersion { number, stamp: u64::MAX };
+        self.0.lock().loaded.range(versions).next().map(|(_, page)| page.value.clone())
+    }
+
     /// Moves the created pages to the cache, after their writes are committed.
     pub(crate) fn cache_created(&self) {
         let table = &mut *self.0.lock();
-        for (version, node) in std::mem::take(&mut table.created) {
-            table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), node.clone()));
+        for (version, page) in std::mem::take(&mut table.created) {
+            table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), page.clone()));
         }
     }
 

@@ -35,7 +35,7 @@ impl Stored {
             for (version, id) in missing {
                 let value = self.rows[&page::page_key(id, version.number)].clone();
                 self.transferred_bytes += value.len();
-                pages.load(version, Node::of_page(value, version).unwrap().unwrap());
+                pages.load(version, Page::decode(value, version).unwrap());
             }
         }
     }

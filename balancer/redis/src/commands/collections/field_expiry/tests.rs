@@ -6,8 +6,9 @@ use crate::commands::command::tests::parsed;
 use crate::commands::evaluate::tests::{check_transcript, shown};
 use crate::storage::encoding::{MARK, tree_in};
 use crate::storage::rows::Row;
+use crate::storage::tree::Page;
 use crate::storage::tree::Pages;
-use crate::storage::tree::page::{Node, page_key, pages_prefix};
+use crate::storage::tree::page::{page_key, pages_prefix};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ impl Shard {
             }
             for (version, tree) in rows.pages.take_missing() {
                 let page = self.rows[&page_key(tree, version.number)].value.clone();
-                rows.pages.load(version, Node::of_page(page, version).unwrap().unwrap());
+                rows.pages.load(version, Page::decode(page, version).unwrap());
                 self.transferred_pages += 1;
             }
             rows.reset();
