@@ -13,10 +13,12 @@ pub enum Optimisation {
     InlineReads,
     /// One request reads many rows.
     GetMany,
+    /// Rows on disk that an entry needs are read before it is applied.
+    Prefetch,
 }
 
 /// The names in `SHKV_WITHOUT`, in the order of the variants.
-const NAMES: [&str; 4] = ["fast-path", "row-cache", "inline-reads", "get-many"];
+const NAMES: [&str; 5] = ["fast-path", "row-cache", "inline-reads", "get-many", "prefetch"];
 
 static IS_OFF: LazyLock<[bool; NAMES.len()]> = LazyLock::new(|| {
     let text = std::env::var("SHKV_WITHOUT").unwrap_or_default();

@@ -6,6 +6,7 @@ use super::{Request, RequestOptions, RequestTarget};
 use crate::change_stream::Hub;
 use crate::token::required_consistency;
 use shkv_net::call::AttemptError;
+use shkv_net::cork::is_corked;
 use shkv_net::local::{LocalBalancer, LocalRequest};
 use shkv_net::write_ids::WriteIds;
 use shkv_proto::message::{Failure, WriteId, check_changes_supported};
@@ -61,7 +62,8 @@ impl InProcess {
         id: Option<WriteId>,
     ) -> Result<Frame, AttemptError> {
         let frame = self.checked_frame(request, options, id).map_err(AttemptError::Final)?;
-        let (link_index, counted_as) = (self.requests.fetch_add(1, Ordering::Relaxed), (request.kind, 1));
+        let link_index = self.requests.fetch_add(usize::from(!is_corked()), Ordering::Relaxed); // corked ones share a link
+        let counted_as = (request.kind, 1);
         let RequestOptions { deadline, resolved_at, .. } = *options;
         let is_tentative = options.is_tentative && id.is_some_and(|id| id.age_ms == 0);
         let received = Instant::now();

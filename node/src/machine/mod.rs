@@ -8,6 +8,7 @@ mod check;
 mod edits;
 mod fence;
 mod keyed;
+mod keys;
 mod marks;
 mod ops;
 mod ranges;
@@ -20,6 +21,7 @@ mod write_kind;
 pub use crate::rows::items::BadEntry;
 pub use change::{Expire, depends_on_clock};
 pub use check::{WriteScope, check, check_key, needs_disk_space, scope_with_ranges, takes_shared_locks};
+pub use keys::{keys_of, keys_read_by};
 pub use ops::check_read_bytes;
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
 pub use restore::being_restored;
@@ -39,8 +41,8 @@ use shkv_proto::ShardId;
 use shkv_proto::codec;
 use shkv_proto::idempotency::RequestKey;
 use shkv_proto::message::{
-    Batch, BatchDone, BatchOp, ChangeDone, Failure, Finish, FinishDone, KeyPrefix, Prepare, PrepareDone, RefusalCode,
-    RestoreDone, RowRead, TxnId, Write, WriteDone, WriteId,
+    Batch, BatchDone, BatchOp, ChangeDone, Failure, Finish, FinishDone, Prepare, PrepareDone, RefusalCode, RestoreDone,
+    RowRead, TxnId, Write, WriteDone, WriteId,
 };
 
 const FORMAT: u8 = 2;
@@ -261,18 +263,6 @@ pub fn apply(
         }
         Ok(())
     })
-}
-
-/// Calls `notify` with the keys of an entry's single-row writes. Stops silently at an invalid write.
-pub fn keys_of<'a>(data: &'a [u8], mut notify: impl FnMut(&'a [u8])) {
-    // `apply` reports what is wrong with the entry.
-    let _ = read_items(data, ENTRY_FIXED_BYTES, |number, head, _| {
-        if matches!(WriteKind::from_number(number), Some(WriteKind::Put | WriteKind::Delete | WriteKind::Change)) {
-            let (prefix, _) = codec::decode_borrowed_prefix::<KeyPrefix<'_>>(head).map_err(BadEntry::from)?;
-            notify(prefix.key);
-        }
-        Ok(())
-    });
 }
 
 /// A write of an entry while it is applied.

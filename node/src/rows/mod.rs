@@ -17,6 +17,7 @@ pub mod memtable;
 mod owned_row;
 pub mod page;
 pub mod past;
+pub mod prefetch;
 pub mod range_rows;
 pub mod reshard_target;
 pub mod shard_state;

@@ -229,6 +229,7 @@ mod tests {
     use super::*;
     use crate::disk::DiskFile;
     use crate::rows::page::{self, Page, PageLimits, PageReader};
+    use crate::rows::prefetch::Prefetcher;
     use crate::rows::store::{ReplicaMeta, ShardFlush, Store};
     use proptest::prelude::*;
     use shkv_proto::map::Part;
@@ -393,6 +394,28 @@ mod tests {
         assert_eq!(at_once(0), Some(Some(2)), "rows in memory are returned");
         assert_eq!(view.get(&[200]).unwrap(), Some((1, value)));
         assert_eq!(at_once(200), Some(Some(1)), "the row is cached now");
+    }
+
+    #[tokio::test]
+    async fn prefetched_row_is_read_without_the_disk() {
+        let (store, _) = Store::open_in(FaultyFile::new(Duration::from_micros(500)), 64 << 10).unwrap();
+        store.create_replica(SHARD, &meta(0)).unwrap();
+        let mut view = view_of(store.base(SHARD).unwrap());
+        let value = Bytes::from(vec![7; 300]);
+        (0..=200).for_each(|key| view.active.put(&[key], 1, &value, || value.clone()));
+        view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
+        flush(&mut view, &store);
+        let is_fast = |key| view.get_if_fast(&[key], &mut vec![]).unwrap().is_some();
+        assert!(!Prefetcher::is_useful(&view));
+        assert!((0..100).any(|key| !is_fast(key)) && !is_fast(200) && Prefetcher::is_useful(&view));
+
+        Prefetcher::default().add(&view, &[200]);
+        let cached = async {
+            while !is_fast(200) {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), cached).await.unwrap();
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod access;
 pub mod addr;
 pub mod admission;
 pub mod call;
+pub mod cork;
 mod in_flight;
 pub mod link;
 pub mod local;

@@ -8,6 +8,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "performs I/O: connects; also starts tasks and reads the clock")]
 
+use crate::cork::is_corked;
 use crate::in_flight::{
     CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, QUICK_RESPONSES_MIN, SILENCE_MAX,
     SILENT_SWEEPS_MAX, SLOW_SILENT_SWEEPS_MAX, SLOW_SWEEPS, SWEEP_EVERY, Waiter,
@@ -444,7 +445,7 @@ impl LinkShared {
         });
         let starts_sweep = !std::mem::replace(&mut state.is_swept, true);
         // Without other requests in flight, and unless a burst is likely, no other frame could share the write.
-        let is_alone = state.pending.count == 1 && !state.is_burst;
+        let is_alone = state.pending.count == 1 && !state.is_burst && !is_corked();
         let mut now = None;
         if let Phase::Up { outbox, stream, .. } = &state.phase
             && (is_alone || outbox.push_and_count(&frame) >= WRITE_BYTES_MIN)

@@ -9,7 +9,7 @@ use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::encoding::{CollectionType, MARK};
 use bytes::{Buf, Bytes, BytesMut};
 use shkv_proto::limits::{CHANGE_OPS_MAX, VALUE_BYTES_MAX};
-use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry};
+use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure, RefusalCode};
 
 /// Maximum number of commands in one request that return the row's value: a response has room for one value of maximum size.
 const READS_MAX: usize = 1;
@@ -185,6 +185,11 @@ pub(crate) fn replies(commands: &[Command], results: &[i64], mut values: Bytes) 
         }
     };
     commands.iter().map(reply).collect()
+}
+
+/// Returns whether the row's value does not allow a change. An evaluation of the commands returns the error text of Redis.
+pub(crate) fn is_refused_by_value(failure: &Failure) -> bool {
+    matches!(failure, Failure::Refusal { code: RefusalCode::Conflict | RefusalCode::ValueTooLarge, .. })
 }
 
 /// Returns the reply to a SET whose condition failed. Returns `None` for a SET that replies with the old value, because the node's error

@@ -1,15 +1,17 @@
 //! Starts adjacent commands of a pipeline together, so that they take effect in order and still share their requests.
 //!
 //! Commands that only read run concurrently with each other, like the reads of one MGET. All others wait in the executor for the earlier
-//! commands of their connection, and are usually committed together with them. Two cases need no task and bypass the executor: GETs, and
-//! plain SETs of one row.
+//! commands of their connection, and are usually committed together with them. Three cases need no task and bypass the executor: GETs,
+//! plain SETs of one row, and a single command that its shard can apply, such as INCR.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
 use super::pending::Path;
 use super::pipeline::{Pipeline, RowRequest};
+use super::server::Server;
 use super::{Connection, RequestKind, Target};
 use crate::COMMAND_TIMEOUT;
+use crate::commands::change::Changes;
 use crate::commands::command::{AfterGet, Command, Set};
 use crate::commands::evaluate::needs_row;
 use crate::executor::{Committed, Outcome, Request, Transaction, key_id};
@@ -18,7 +20,7 @@ use crate::storage::names::Resolved;
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_proto::access::Caller;
-use shkv_proto::message::{Condition, Failure, Write};
+use shkv_proto::message::{Change, Condition, Failure, Write};
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Header, Kind, codec};
 use std::sync::Arc;
@@ -92,7 +94,8 @@ impl Segment {
             self.entries.iter().all(|entry| entry.plain_set().is_some_and(|set| set.key == last.key))
                 && server.executor.allows_direct_write(key_id(self.database, &last.key))
         });
-        let path = match (only_reads, is_put) {
+        let changes = if only_reads || is_put { None } else { self.direct_changes(server) };
+        let path = match (only_reads, is_put || changes.is_some()) {
             _ if is_behind_queued => Path::Queued,
             (true, _) => Path::Read,
             (false, true) => Path::Alone,
@@ -110,7 +113,11 @@ impl Segment {
         }
         match resolved.and_then(|resolved| Some((self.target(&resolved)?, resolved.routes))) {
             Some((target, routes)) if path == Path::Alone => {
-                if let Err(failure) = self.send_put(connection, &routes, target, first) {
+                let sent = match changes {
+                    Some(changes) => self.send_change(connection, &routes, target, first, changes),
+                    None => self.send_put(connection, &routes, target, first),
+                };
+                if let Err(failure) = sent {
                     connection.complete(first, std::iter::repeat_n(Reply::from_failure(&failure), count));
                 }
             }
@@ -145,6 +152,34 @@ impl Segment {
         let frame =
             Frame::new(Header::new(Kind::Put), head.map_err(|error| Failure::malformed(&error))?, value.clone());
         connection.send(frame, target, first, RequestKind::Put(self.entries.len(), set.clone(), ticket));
+        Ok(())
+    }
+
+    /// Returns the operations of the only command, if its shard can apply them and no other command uses its key.
+    fn direct_changes(&self, server: &Server) -> Option<Changes> {
+        let [Entry::Command(command)] = &self.entries[..] else { return None };
+        let changes = Changes::from_commands(std::slice::from_ref(command))?;
+        let key = key_id(self.database, command.key()?);
+        let is_free = server.executor.allows_direct_write(key) && !server.executor.direct_changes.has(key);
+        (is_free && server.store.balancer().level() >= Kind::Change.since()).then_some(changes)
+    }
+
+    fn send_change(
+        &mut self,
+        connection: &Arc<Connection>,
+        routes: &Routes,
+        target: Target,
+        first: u64,
+        Changes { ops, values, condition }: Changes,
+    ) -> Result<(), Failure> {
+        let Some(Entry::Command(command)) = self.entries.pop() else { unreachable!("the only entry is a command") };
+        let key = command.key().expect("it changes one row");
+        self.caller.check_key(routes.map(), target.keyspace, key, true)?;
+        let ticket = connection.server.store.ticket();
+        let head = codec::encode(&Change { keyspace: target.keyspace, key, condition, id: Some(ticket.id(None)), ops });
+        let frame = Frame::new(Header::new(Kind::Change), head.map_err(|error| Failure::malformed(&error))?, values);
+        connection.server.executor.direct_changes.begin(key_id(self.database, key));
+        connection.send(frame, target, first, RequestKind::Change(command, ticket));
         Ok(())
     }
 

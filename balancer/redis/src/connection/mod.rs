@@ -17,7 +17,8 @@ pub(crate) mod watch;
 
 use super::COMMAND_TIMEOUT;
 use super::channels::Output;
-use super::executor::{Outcome, Request, Transaction};
+use super::executor::{Outcome, Request, Transaction, key_id};
+use crate::commands::change;
 use crate::commands::command::{AfterGet, Command, Set};
 use crate::connection::pending::{Path, Pending};
 use crate::connection::pipeline::{RowRequest, ShardBatch};
@@ -36,7 +37,7 @@ use shkv_net::write_ids::WriteTicket;
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::CREDIT_REQUESTS;
-use shkv_proto::message::{Failure, GetDone};
+use shkv_proto::message::{ChangeDone, Failure, GetDone};
 use shkv_proto::{Epoch, Frame, KeyspaceId, Kind};
 use std::io;
 use std::net::SocketAddr;
@@ -90,6 +91,7 @@ impl Connection {
         let counted_as = match &kind {
             RequestKind::Get(_) => (Kind::Get, 1),
             RequestKind::Put(..) => (Kind::Put, 1),
+            RequestKind::Change(..) => (Kind::Change, 1),
             RequestKind::Batch(batch) => (Kind::Get, batch.len() as u64),
         };
         let (received, resolved_at) = (target.received, Some(target.resolved_at));
@@ -100,15 +102,18 @@ impl Connection {
         self.server.store.balancer().send(request, Box::new(on_response));
     }
 
-    /// Passes a command to the executor after its request has failed because the database was swapped. `count` commands get its reply.
+    /// Passes a command to the executor after its request has failed without any effect. `count` commands get its reply.
     fn execute_again(self: &Arc<Self>, command: Command, target: Target, first: u64, count: usize) {
         let connection = self.clone();
+        let writes = command.writes();
         let on_done = move |outcome: Outcome| {
             let reply = match outcome {
                 Ok(committed) => committed.and_then(|mut committed| committed.replies.pop()).unwrap_or(Reply::Null),
                 Err(failure) => Reply::from_failure(&failure),
             };
-            connection.complete(first, std::iter::repeat_n(connection.within_budget(reply, count), count));
+            // The reply to a write cannot be replaced by an error, because the client would retry it.
+            let reply = if writes { reply } else { connection.within_budget(reply, count) };
+            connection.complete(first, std::iter::repeat_n(reply, count));
         };
         let options =
             RequestOptions { caller: target.caller, ..RequestOptions::until(target.received + COMMAND_TIMEOUT) };
@@ -310,6 +315,8 @@ pub(super) enum RequestKind {
     Get(RowRequest),
     /// This number of `SET`s of one row, of which only the last one is sent.
     Put(usize, Set, WriteTicket),
+    /// A command that the shard applies.
+    Change(Command, WriteTicket),
     /// `GET`s of several rows.
     Batch(Box<ShardBatch>),
 }
@@ -341,9 +348,45 @@ impl RequestKind {
                 let reply = result.map_or_else(|failure| Reply::from_failure(&failure), |_| Reply::OK);
                 connection.complete(first, std::iter::repeat_n(reply, count));
             }
+            Self::Change(command, ticket) => {
+                drop(ticket);
+                complete_change(connection, command, target, first, result);
+            }
             Self::Batch(batch) => batch.complete(connection, result),
         }
     }
+}
+
+/// Completes a command with the result of its `Change` request, or passes it to the executor if the shard has not applied it.
+fn complete_change(
+    connection: &Arc<Connection>,
+    command: Command,
+    target: Target,
+    number: u64,
+    result: Result<Frame, Failure>,
+) {
+    let Server { executor, stats, .. } = &*connection.server;
+    let key = key_id(target.database, command.key().expect("it changes one row"));
+    executor.direct_changes.end(key);
+    let commands = std::slice::from_ref(&command);
+    let replies = result.map(|answer| {
+        let done: ChangeDone = codec::decode(&answer.head).ok()?;
+        change::replies(commands, &done.results, answer.tail)
+    });
+    let reply = match replies {
+        Ok(Some(mut replies)) => replies.pop(),
+        Ok(None) => Some(Reply::from_failure(&Failure::unknown("the node's response cannot be decoded"))),
+        Err(Failure::Condition { .. }) => change::condition_failed(commands),
+        Err(Failure::Aborted { .. }) => None, // the database was swapped
+        Err(failure) if change::is_refused_by_value(&failure) => None,
+        Err(failure) => Some(Reply::from_failure(&failure)),
+    };
+    let Some(reply) = reply else { return connection.execute_again(command, target, number, 1) };
+    if matches!(command, Command::Get { .. }) {
+        stats.count_lookups(&reply, 1);
+    }
+    executor.wake(std::iter::once((key, None))); // a client that waits for a stream gets an error if that was deleted
+    connection.complete(number, [reply]);
 }
 
 /// Returns the failure of a read whose response cannot be decoded.

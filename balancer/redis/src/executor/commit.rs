@@ -202,8 +202,7 @@ impl<'a> Access<'a> {
                 replies.map(Some).ok_or_else(|| Failure::unknown("the node's response cannot be decoded"))
             }
             Err(Failure::Condition { .. }) => Ok(change::condition_failed(commands).map(|reply| vec![reply])),
-            // The value does not allow the change. The evaluation returns the error text of Redis.
-            Err(Failure::Refusal { code: RefusalCode::Conflict | RefusalCode::ValueTooLarge, .. }) => Ok(None),
+            Err(failure) if change::is_refused_by_value(&failure) => Ok(None),
             Err(failure) => Err(failure),
         }
     }

@@ -34,6 +34,7 @@ mod clock;
 mod commit;
 mod contention;
 mod deadline;
+mod direct_changes;
 mod evaluation;
 mod group;
 mod heavy;
@@ -51,6 +52,7 @@ use crate::commands::cursors::Cursors;
 use crate::storage::capacity::Capacity;
 use crate::storage::tree::PageCache;
 use clock::TransactionClock;
+use direct_changes::DirectChanges;
 use group::Group;
 use memory::{MemoryBudget, exhausted};
 use queues::{Batch, Queues};
@@ -83,6 +85,8 @@ pub(crate) struct Executor {
     pub(crate) cursors: Cursors,
     /// Clients that block until an item arrives.
     pub(crate) waiters: Waiters,
+    /// Keys whose changes have bypassed the queues.
+    pub(crate) direct_changes: DirectChanges,
     queues: Queues,
     shared_commits: SharedCommits,
     cache: Arc<PageCache>,
@@ -103,6 +107,7 @@ impl Executor {
             store,
             cursors: Cursors::default(),
             waiters: Waiters::default(),
+            direct_changes: DirectChanges::default(),
             queues: Queues::default(),
             shared_commits: SharedCommits::new(),
             cache: Arc::default(),

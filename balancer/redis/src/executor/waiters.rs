@@ -167,7 +167,7 @@ impl Executor {
 
     /// Queues attempts for the waiters of written keys. Each key comes with its type and its number of items, unless it was removed or holds
     /// a string. Readers of a stream do not compete, and also have to notice its removal.
-    pub(super) fn wake(self: &Arc<Self>, written: impl Iterator<Item = (u64, Option<(CollectionType, usize)>)>) {
+    pub(crate) fn wake(self: &Arc<Self>, written: impl Iterator<Item = (u64, Option<(CollectionType, usize)>)>) {
         let mut table = self.waiters.0.lock();
         if table.by_ticket.is_empty() {
             return;

@@ -603,3 +603,17 @@ fn duplicate_batch_key_is_reported() {
         );
     }
 }
+
+#[test]
+fn only_rows_that_are_read_are_prefetched() {
+    let key = RequestKey { hash: 7, fingerprint: 1 };
+    let mut entry = EntryBuilder::default();
+    entry.begin(0);
+    entry.add(WriteKind::Put, &head(b"blind"), b"");
+    entry.add(WriteKind::Put, &write(b"a", Condition::Absent, Some(key.write_id())), b"");
+    entry.add(WriteKind::Delete, &head(b"b"), b"");
+    entry.add(WriteKind::Batch, &batch(vec![put(b"blind", b""), BatchOp::Read { key: b"c" }], None), b"");
+    let mut keys = Vec::new();
+    keys_read_by(&entry.finish(), |key| keys.push(key.to_vec()));
+    assert_eq!(keys, [&b"a"[..], &shkv_proto::idempotency::HiddenRow::Outcome.key(7), b"b", b"c"]);
+}

@@ -29,6 +29,7 @@ use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_net::cork::corked;
 use shkv_proto::KeyspaceId;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::hashing::key_hash;
@@ -159,7 +160,7 @@ async fn run_once(route: Route, request: Request, front: Front) -> ApiResult {
     } else {
         Box::pin(stored_response::run_once(records.clone(), run(head)))
     };
-    let (response, ()) = tokio::join!(handled, claim);
+    let (response, ()) = corked(async { tokio::join!(handled, claim) }).await;
     if !is_claimed && is_invalid(response.status()) {
         records.release_claim().await;
     }
