@@ -1,12 +1,13 @@
-"""Prints the jobs per second of one BullMQ worker that runs one job at a time. The arguments are the URL and the seconds."""
+"""Prints the jobs per second of one BullMQ worker that runs one job at a time. Arguments: URL, seconds."""
 
 import asyncio
+import os
 import sys
 import time
 
 from bullmq import Queue, Worker
 
-JOBS_PER_SECOND_MAX = 3_000
+JOBS_PER_SECOND_MAX = 1_500
 
 
 async def main(url: str, seconds: int) -> None:
@@ -22,8 +23,8 @@ async def main(url: str, seconds: int) -> None:
     worker = Worker(queue.name, process, options)
     await asyncio.sleep(seconds)
     await worker.close()
-    await queue.close()
-    print((len(times) - 1) / (times[-1] - times[0]))
+    print((len(times) - 1) / (times[-1] - times[0]), flush=True)
+    os._exit(0)  # the worker leaves a connection open, whose destructor would report an error
 
 
 asyncio.run(main(sys.argv[1], int(sys.argv[2])))

@@ -18,7 +18,7 @@ use compat::database::catalog_reads::CatalogReads;
 use compat::load_balancer::pool::Pool;
 use serve::cross_origin::OriginGuard;
 pub use serve::cross_origin::{Cors, WebAccess};
-use serve::extract::has_idempotency_key;
+use serve::extract::idempotency_key;
 use serve::listen::Endpoint;
 use serve::middleware::ConnectionLimit;
 pub use serve::middleware::HttpService;
@@ -257,7 +257,7 @@ fn router(front: Front, free: Arc<Semaphore>, addr: Option<SocketAddr>) -> HttpS
         (OriginGuard::new(front.web_access.clone(), addr), front.response_budget.clone());
     let keyring = front.store.process().keyring.clone();
     let dispatch = Arc::new(move |route: &Route, request: Request| -> ResponseFuture {
-        if route.accepts_idempotency_key() && has_idempotency_key(request.headers()) {
+        if route.accepts_idempotency_key() && idempotency_key(request.headers()).is_some() {
             return Box::pin(idempotency::handle(*route, request, front.clone()));
         }
         (route.handler)(request, front.clone())

@@ -169,14 +169,14 @@ impl Input {
         {}
         let is_dump = args.format.is_none() && etcd::is_dump(&head);
         let is_array = args.format.is_none() && json_array::is_array(&head);
-        let is_export = args.format.is_none() && csv_format::is_export(&head);
+        let export_delimiter = csv_format::export_delimiter(&head).filter(|_| args.format.is_none());
         let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
         let lines = |converted: io::Result<ConvertedLines>| -> io::Result<Box<dyn BufRead + Send>> {
             Ok(Box::new(BufReader::new(converted?)))
         };
-        let is_converted = is_dump || is_array || is_export || args.table.key.is_some();
-        let reader = if is_export {
-            lines(ConvertedLines::new(move |out| csv::write_export(reader, out))).map_err(error)?
+        let is_converted = is_dump || is_array || export_delimiter.is_some() || args.table.key.is_some();
+        let reader = if let Some(delimiter) = export_delimiter {
+            lines(ConvertedLines::new(move |out| csv::write_export(reader, delimiter, out))).map_err(error)?
         } else if args.table.key.is_some() {
             let table_options = args.table.clone();
             lines(ConvertedLines::new(move |out| csv::write(reader, &table_options, out))).map_err(error)?

@@ -17,9 +17,12 @@ pub fn header(keys_only: bool) -> String {
     format!("\u{feff}{}", if keys_only { "shkv_key" } else { TITLES })
 }
 
-/// Returns whether a text starts with the titles of an export.
-pub fn is_export(head: &[u8]) -> bool {
-    head.starts_with(TITLES.as_bytes())
+/// Returns the delimiter of a text that starts with the titles of an export. A spreadsheet may have saved it with another
+/// delimiter, and with quotes.
+pub fn export_delimiter(head: &[u8]) -> Option<u8> {
+    let unquoted: Vec<u8> = head.iter().copied().filter(|byte| *byte != b'"').take(TITLES.len()).collect();
+    let delimiter = *unquoted.get(TITLES.find(',')?)?;
+    TITLES.bytes().map(|byte| if byte == b',' { delimiter } else { byte }).eq(unquoted).then_some(delimiter)
 }
 
 /// Returns the line of a row, or of its key.

@@ -117,12 +117,15 @@ impl<'de> Visitor<'de> for UnknownFields<'_> {
         let mut refusal = None;
         while let Some(FieldName(name)) = fields.next_key()? {
             // A watch prints "op":"put" with each row.
-            let has_data = match &*name {
-                "op" => fields.next_value::<Option<Value>>()?.is_some_and(|op| op != "put"),
-                name => fields.next_value::<Option<IgnoredAny>>()?.is_some() && !OWN_FIELDS.contains(&name),
+            let (has_data, is_flag) = match &*name {
+                "op" => (fields.next_value::<Option<Value>>()?.is_some_and(|op| op != "put"), false),
+                name => {
+                    let text = fields.next_value::<&RawValue>()?.get();
+                    (text != "null" && !OWN_FIELDS.contains(&name), matches!(text, "true" | "false"))
+                }
             };
             if has_data {
-                refusal = refusal.or_else(|| field_refusal(&name));
+                refusal = refusal.or_else(|| field_refusal(&name, is_flag));
                 self.0.push(name.into_owned());
             }
         }
@@ -130,8 +133,8 @@ impl<'de> Visitor<'de> for UnknownFields<'_> {
     }
 }
 
-/// Returns an error message if an unknown field looks like an expiry or a condition.
-fn field_refusal(name: &str) -> Option<String> {
+/// Returns an error message if an unknown field looks like an expiry or a condition. A flag such as `"expired": false` is no expiry.
+fn field_refusal(name: &str, is_flag: bool) -> Option<String> {
     let letters = name.replace(|letter: char| !letter.is_ascii_alphabetic(), "").to_ascii_lowercase();
     if ["ifabsent", "ifpresent", "ifversion", "ifvalue"].iter().any(|condition| letters.starts_with(condition)) {
         return Some(format!("unknown field {name:?}: load writes without conditions; use `shkv txn`, or remove it"));
@@ -140,7 +143,7 @@ fn field_refusal(name: &str) -> Option<String> {
     let is_expiry = ["shkv", "ttl", "pttl", "timetolive"].iter().any(|start| letters.starts_with(start))
         || letters.ends_with("ttl")
         || letters.contains("expir");
-    is_expiry.then(|| format!("unknown field {name:?}: {EXPIRY_ADVICE}"))
+    (is_expiry && !is_flag).then(|| format!("unknown field {name:?}: {EXPIRY_ADVICE}"))
 }
 
 /// Advice for a field that looks like an expiry, but sets none.

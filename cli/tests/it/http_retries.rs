@@ -77,9 +77,11 @@ async fn repeated_http_write_gets_its_first_response() {
     }
     assert_repeated(&cluster, &first_responses).await;
 
-    let with_prefix = [("x-idempotency-key", "1")];
-    let again = Http::new(cluster.http()).send("POST", "/v1/kv/ranged/paid", &with_prefix, ADD.as_bytes()).await;
-    assert_eq!(essence(&again), essence(&first_responses[1]));
+    for spelling in ["x-idempotency-key", "idempotence_key"] {
+        let mut http = Http::new(cluster.http());
+        let again = http.send("POST", "/v1/kv/ranged/paid", &[(spelling, "1")], ADD.as_bytes()).await;
+        assert_eq!(essence(&again), essence(&first_responses[1]));
+    }
 
     // An invalid request does not use up its key.
     send(&cluster, "typo", ("POST", "/v1/txn", NO_HEADER, "[{")).await.expect(400);

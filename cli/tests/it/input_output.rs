@@ -23,6 +23,10 @@ async fn load_reports_what_it_has_done() {
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     for (text, code, message, rows) in [
         ("a\t1\nb\t2\na\t3\n", 0, "first \"a\" in line 3", "a\t3\nb\t2\n"),
+        ("shkv_key\tshkv_value\tshkv_ttl_ms\r\nzip\t'0810\t\r\n", 0, "loaded 1 rows", "zip\t0810\n"),
+        ("\"shkv_key\";\"shkv_value\";\"shkv_ttl_ms\"\nzip;\"'0810\";\n", 0, "loaded 1 rows", "zip\t0810\n"),
+        ("shkv_key,shkv_value,shkv_ttl_ms\na,x,\n\u{feff}shkv_key,shkv_value,shkv_ttl_ms\n", 2, "joined", "a\tx\n"),
+        (r#"{"key":"a","value":"1","expired":false}"#, 0, "\"expired\"", "a\t1\n"),
         ("a\t1\na\t3\n", 0, "loaded 1 rows", "a\t3\n"),
         (r#"{"key":"a","value":"1","owner":"me"}"#, 0, "\"owner\"", "a\t1\n"),
         ("[\n {\n  \"key\": \"a\",\n  \"value\": \"x y\"\n }\n]\n", 0, "loaded 1 rows", "a\tx y\n"),

@@ -11,7 +11,7 @@ use crate::serve::route::{RAW, Route};
 use axum::body::to_bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -65,14 +65,15 @@ pub(crate) const IF_MATCH: &str = "if-match";
 pub(crate) const IF_NONE_MATCH: &str = "if-none-match";
 /// The header with which a client makes a write idempotent.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Another name of that header, which some clients use.
-pub(crate) const X_IDEMPOTENCY_KEY: &str = "x-idempotency-key";
 /// The header with which a client requires that its key is not ignored, and with which a response reports that it was.
 pub(crate) const IDEMPOTENCY: &str = "shkv-idempotency";
 
-/// Returns whether a request has an idempotency key.
-pub(crate) fn has_idempotency_key(headers: &HeaderMap) -> bool {
-    headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(X_IDEMPOTENCY_KEY)
+/// Returns the idempotency key of a request. Its header may be spelled otherwise, as in `X-Idempotency-Key` or `Idempotence_Key`:
+/// ignoring it would apply a retry twice, and refusing it would break the clients of earlier releases.
+pub(crate) fn idempotency_key(headers: &HeaderMap) -> Option<&HeaderValue> {
+    let is_spelling = |name: &str| name.ends_with("key") && name.contains("idempoten");
+    let other_spelling = || headers.iter().find(|(name, _)| is_spelling(name.as_str())).map(|(_, value)| value);
+    headers.get(IDEMPOTENCY_KEY).or_else(other_spelling)
 }
 
 /// A body that was read before its handler was called, as an extension of the request.

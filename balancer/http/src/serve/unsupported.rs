@@ -3,7 +3,7 @@
 
 use crate::serve::extract::{
     CONSISTENCY, DEADLINE, IDEMPOTENCY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL,
-    has_idempotency_key,
+    idempotency_key,
 };
 use crate::serve::route::Route;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
@@ -72,7 +72,7 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
             return Err(bad(&format!("the header {TTL} is for PUT under {ROW_PATHS}")));
         }
         if name == IDEMPOTENCY {
-            if !equals(value, "required") || !route.accepts_idempotency_key() || !has_idempotency_key(headers) {
+            if !equals(value, "required") || !route.accepts_idempotency_key() || idempotency_key(headers).is_none() {
                 return Err(bad(&format!("{IDEMPOTENCY} must be `required`, in a write with an Idempotency-Key")));
             }
         } else if name.as_str().starts_with(HEADER_PREFIX) && !is_request_header() && !is_listed() {

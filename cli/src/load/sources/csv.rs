@@ -62,6 +62,7 @@ pub fn write(mut text: impl BufRead, table: &Table, out: &mut Out) -> Result<(),
         if is_first && !table.no_header {
             continue;
         }
+        check_no_mark(&row)?;
         columns.check(&row)?;
         let value = match columns.value {
             Some(value) => row.get(value).unwrap_or_default().to_vec(),
@@ -76,10 +77,12 @@ pub fn write(mut text: impl BufRead, table: &Table, out: &mut Out) -> Result<(),
 ///
 /// # Errors
 /// The file is malformed.
-pub fn write_export(text: impl BufRead, out: &mut Out) -> Result<(), String> {
+pub fn write_export(text: impl BufRead, delimiter: u8, out: &mut Out) -> Result<(), String> {
     out.write_all(b"\n").map_err(|error| error.to_string())?; // in place of the titles
-    for row in ReaderBuilder::new().from_reader(QuoteChecker::new(text, b',', 1, false)).byte_records() {
+    let text = QuoteChecker::new(text, delimiter, 1, false);
+    for row in ReaderBuilder::new().delimiter(delimiter).from_reader(text).byte_records() {
         let row = row.map_err(|error| error.to_string())?;
+        check_no_mark(&row)?;
         let [key, value, ttl_ms] = row.iter().collect::<Vec<_>>()[..] else {
             return Err(format!("it has {} columns; an export of shkv has 3", row.len()));
         };
@@ -92,14 +95,22 @@ pub fn write_export(text: impl BufRead, out: &mut Out) -> Result<(), String> {
     Ok(())
 }
 
+/// Refuses a row that starts with a byte-order mark, such as the titles of a second file that was appended.
+fn check_no_mark(row: &ByteRecord) -> Result<(), String> {
+    if row.get(0).is_some_and(|cell| cell.starts_with("\u{feff}".as_bytes())) {
+        return Err("a byte-order mark within the file; if several files were joined, load each of them".into());
+    }
+    Ok(())
+}
+
 fn is_blank(cell: &[u8]) -> bool {
     cell.trim_ascii().is_empty()
 }
 
-/// Returns the most frequent delimiter in the first line, outside of quotation marks.
+/// Returns the most frequent delimiter in the first line that is not empty, outside of quotation marks.
 fn delimiter_of(head: &[u8]) -> u8 {
     let (mut counts, mut is_quoted) = ([0; DELIMITERS.len()], false);
-    for byte in head {
+    for byte in head.iter().skip_while(|byte| matches!(byte, b'\n' | b'\r')) {
         match DELIMITERS.iter().position(|delimiter| delimiter == byte) {
             _ if *byte == b'"' => is_quoted = !is_quoted,
             _ if is_quoted => {}
@@ -228,6 +239,7 @@ mod tests {
             "id,name\r\n1,Ana\r\n2,Ivo\r\n,\r\n,\r\n",
             "id;name\r\n1;Ana\r\n;\r\n2;Ivo\r\n",
             ",,\nid,name,\n1,Ana,\n  \n2,Ivo,\n",
+            "\r\nid;name\r\n1;Ana\r\n2;Ivo\r\n",
             "id,name,,\r\n1,Ana,,\r\n2,Ivo,,\r\n",
             "id,,name\n1,,Ana\n2, ,Ivo\n",
             "id,name,,\n1,Ana\n2,Ivo,,,,\n",

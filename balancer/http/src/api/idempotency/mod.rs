@@ -14,8 +14,7 @@ use crate::Front;
 use crate::api::error::ApiResult;
 use crate::api::kv::write_target;
 use crate::serve::extract::{
-    IDEMPOTENCY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, RawBody, TTL, X_IDEMPOTENCY_KEY, name_in,
-    request_options,
+    IDEMPOTENCY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, RawBody, TTL, idempotency_key, name_in, request_options,
 };
 use crate::serve::route::Route;
 use axum::body::Body;
@@ -185,8 +184,7 @@ fn check_level(level: u32) -> Result<(), Failure> {
 
 /// Returns the key, without the quotes that the IETF draft requires and most clients omit.
 fn key_in(headers: &HeaderMap) -> Result<&[u8], String> {
-    let value = headers.get(IDEMPOTENCY_KEY).or_else(|| headers.get(X_IDEMPOTENCY_KEY));
-    let text = value.map_or(&[][..], |value| value.as_bytes().trim_ascii());
+    let text = idempotency_key(headers).map_or(&[][..], |value| value.as_bytes().trim_ascii());
     let key = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(text);
     match key.len() {
         1..=KEY_BYTES_MAX => Ok(key),
@@ -260,6 +258,7 @@ fn is_single_write(route: &Route, head: &Parts) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::serve::extract::IDEMPOTENCY_KEY;
 
     fn head(method: &str, target: &str, lines: &[(&str, &str)]) -> Parts {
         let request = axum::http::Request::builder().method(method).uri(target);
