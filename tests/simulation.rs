@@ -38,7 +38,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Number of random seeds in `cargo test`, starting from seed 1.
 const SEEDS: u64 = 16;
 /// Number of further random seeds in the long test, which only `.ci/run` runs.
-const SEEDS_LONG: u64 = 110;
+const SEEDS_LONG: u64 = 200;
 /// Number of seeds with reshards in `cargo test`.
 const RESHARD_SEEDS: u64 = 4;
 /// Number of seeds with reshards in `cargo test` and the long test together.
@@ -53,7 +53,7 @@ const SWAP_SEEDS: u64 = 4;
 /// happened, which takes about six.
 const COMBINED_SEEDS: u64 = 30;
 /// Number of seeds in which nodes replicate all entries through raft-rs.
-const RAFT_ONLY_SEEDS: u64 = 24;
+const RAFT_ONLY_SEEDS: u64 = 40;
 /// Number of threads that run seeds. Each seed runs on a single thread.
 const THREADS: usize = 2;
 
