@@ -16,6 +16,7 @@ mod nodes;
 use super::cluster::DISK_BYTES;
 use super::redis_workload::REDIS_FROM;
 use super::run::{HEAL_MS_MAX, INITIAL_NODES, Run};
+use super::snapshot_workload;
 use super::swap_workload::SwapWorkload;
 use super::workload::Workload;
 use parking_lot::Mutex;
@@ -242,6 +243,9 @@ impl Run {
         self.spawn_task(&shared, "reshards", admin.clone().reshard());
         self.spawn_task(&shared, "swaps", admin.clone().swap());
         self.spawn_task(&shared, "backups", admin.clone().back_up(self.batches.clone()));
+        let (workload, batches) = (self.workload.clone(), self.batches.clone());
+        let snapshots = snapshot_workload::run(workload, batches, shared.addrs.clone(), snapshot_workload::PAUSE);
+        self.spawn_task(&shared, "snapshots", snapshots);
         self.spawn_task(&shared, "restores", admin.clone().restore());
         self.spawn_task(&shared, "drops", admin.clone().drop_and_create());
         self.spawn_task(&shared, "changes of nodes", nodes::change(shared.clone()));
