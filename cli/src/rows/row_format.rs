@@ -256,7 +256,8 @@ fn fits_a_line(key: &[u8], value: &[u8]) -> bool {
         || (key.iter().take(2).any(|byte| *byte == 0) && is_unmarked_utf16(&line()));
     let is_json =
         || matches!(key.trim_ascii_start().first(), None | Some(b'{')) && parse_json(&line(), &mut Vec::new()).is_ok();
-    let is_other_input = crate::rows::csv_format::is_export(key);
+    let may_be_titles = key.starts_with(b"shkv_key") || key.contains(&b'"');
+    let is_other_input = may_be_titles && crate::rows::csv_format::export_delimiter(&line()).is_some();
     !(has_separator || is_blank || looks_encoded || is_other_input || is_json())
 }
 
