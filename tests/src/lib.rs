@@ -327,13 +327,19 @@ pub async fn wait_for_status(client: &Client, condition: impl Fn(&StatusDone) ->
     status.await.expect("only a status satisfies it")
 }
 
-/// Spreads the leaders, and waits until every running node leads a shard with rows. By default one node leads them all, so
-/// that no request of a transaction or a snapshot crosses the network, and a fault hits either all leaders or none.
+/// Spreads the leaders, and waits until the nodes lead about the same number of shards. By default one node leads all shards
+/// of a keyspace, so that no request of a transaction or a snapshot crosses the network, and a fault hits all leaders or none.
 pub async fn spread_leaders(client: &Client) {
     let spread = async || client.leaders(Some(shkv_client::LeaderMode::Spread)).await;
     wait_for("the leaders are to be spread", spread, Result::is_ok).await.expect("only a placement satisfies it");
-    let leads = |node: &NodeStatus| node.replicas.iter().any(|it| it.leads && it.shard != shkv_proto::ShardId::SYSTEM);
-    wait_for_status(client, |status| status.nodes.iter().all(|(_, node)| node.as_ref().is_ok_and(leads))).await;
+    wait_for_status(client, |status| {
+        let shards = status.map.as_ref().map_or(0, |map| map.shards.len());
+        let nodes = status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok());
+        let counts: Vec<usize> = nodes.map(|node| node.replicas.iter().filter(|it| it.leads).count()).collect();
+        let is_even = counts.iter().all(|count| counts.iter().all(|other| *count <= other + 1));
+        is_even && counts.len() == status.nodes.len() && counts.iter().sum::<usize>() == shards
+    })
+    .await;
 }
 
 /// Returns whether every shard has `copies` replicas, all of them voters on running nodes and up to date with their leader.
