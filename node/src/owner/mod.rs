@@ -496,7 +496,7 @@ impl Owner {
         let mut keys: SmallVec<[(&Memtable, &[u8]); PREFETCHED]> = SmallVec::new();
         for (view, replica) in &found {
             for entry in replica.next_committed().take(PREFETCHED) {
-                machine::keys_of(&entry.data, |key| keys.push((&view.active, key)));
+                machine::keys::keys_of(&entry.data, |key| keys.push((&view.active, key)));
             }
         }
         for keys in keys.chunks(PREFETCHED) {

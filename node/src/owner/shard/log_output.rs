@@ -1,7 +1,7 @@
 //! A replica's output to the log: writes records, and sends messages that depend on them only when they are durable.
 
 use super::Shard;
-use crate::machine::keys_read_by;
+use crate::machine::keys::keys_read_by;
 use crate::owner::Round;
 use crate::replica::Output;
 use crate::rows::prefetch::Prefetcher;
