@@ -614,6 +614,6 @@ fn only_rows_that_are_read_are_prefetched() {
     entry.add(WriteKind::Delete, &head(b"b"), b"");
     entry.add(WriteKind::Batch, &batch(vec![put(b"blind", b""), BatchOp::Read { key: b"c" }], None), b"");
     let mut keys = Vec::new();
-    super::keys::keys_read_by(&entry.finish(), |key| keys.push(key.to_vec()));
+    keys::keys_read_by(&entry.finish(), |key| keys.push(key.to_vec()));
     assert_eq!(keys, [&b"a"[..], &shkv_proto::idempotency::HiddenRow::Outcome.key(7), b"b", b"c"]);
 }
