@@ -36,14 +36,15 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
         [done("\"get\"", "\"done\""), done("\"put\"", "\"done\""), done("\"put\"", "\"refused\"")] == [30.0, 20.0, 1.0]
     };
     let read = async || http.get("/metrics").await.text();
-    let text = wait_for("the nodes report their metrics with a heartbeat", read, has_all_requests).await;
+    // While leaders move, the heartbeats of two nodes may both lack a shard, or both have it.
+    let is_complete = |text: &String| has_all_requests(text) && sum(text, "shkv_node_leads", &[]) == 4.0;
+    let text = wait_for("the nodes report all requests, and a leader for each shard", read, is_complete).await;
     // The totals include requests that were redirected to another leader.
     let total = |kind| sum(&text, "shkv_node_requests_total", &[kind]);
     assert_eq!(sum(&text, "shkv_node_request_seconds_count", &["\"get\""]), total("\"get\""));
     assert_eq!(sum(&text, "shkv_node_request_seconds_bucket", &["\"put\"", "+Inf"]), total("\"put\""));
     assert!(sum(&text, "shkv_node_request_seconds_sum", &["\"put\""]) > 0.0);
     assert_eq!(sum(&text, "shkv_node_up", &[]), 3.0);
-    assert_eq!(sum(&text, "shkv_node_leads", &[]), 4.0);
 
     let exported = names(&text);
     for page in [
