@@ -577,14 +577,15 @@ async fn writes_continue_while_leaders_are_killed() {
     let cluster = Cluster::start(binary(), data.path(), &["--spawn", "process", "--shards", "2"]);
     let client = cluster.client().await;
     let load = Load::start(&client, "row", 4);
-    let mut status = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
+    wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
     for _ in 0..4 {
         // Shard 1 has half of the rows.
         let leads = |node: &&NodeStatus| node.replicas.iter().any(|replica| replica.shard.0 == 1 && replica.leads);
-        let leader = status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok()).find(leads).unwrap().clone();
+        let nodes = shkv_tests::wait_for_nodes(&client, |nodes| nodes.iter().any(|node| leads(&node))).await;
+        let leader = nodes.iter().find(leads).unwrap();
         signal(leader.process, "KILL");
         load.progress(50).await;
-        status = wait_for_status(&client, |status| {
+        wait_for_status(&client, |status| {
             is_fully_replicated(status, 3) && pid_of(status, leader.id) != leader.process
         })
         .await;

@@ -548,10 +548,10 @@ async fn resumed_leader_serves_no_stale_reads() {
     let cluster = Cluster::start(binary(), data.path(), &["--spawn", "process", "--shards", "1"]);
     let client = cluster.client().await;
     client.put("k", "old").await.unwrap();
-    let status = node_statuses(&client).await;
     let shard = ShardId(1);
     let leads =
         |node: &&shkv_client::NodeStatus| node.replicas.iter().any(|replica| replica.shard == shard && replica.leads);
+    let status = wait_for_nodes(&client, |nodes| nodes.iter().any(|node| leads(&node))).await;
     let leader = status.iter().find(leads).unwrap();
     let addr = cluster.ready()["nodes"].as_array().unwrap().iter().find(|node| node["pid"] == leader.process).unwrap();
     let link = Link::open(addr["addr"].as_str().unwrap(), Hello::new(None, Role::Client), |_| Ok(()));
