@@ -185,7 +185,8 @@ fn files_contain_no_home_directory_paths() {
 // ---------------------------------------------------------------------------------------------- boundaries
 
 /// Crates that only some files may use, with the path prefixes of those files.
-const BOUNDARY_CRATES: [(&str, &[&str]); 7] = [
+const BOUNDARY_CRATES: [(&str, &[&str]); 8] = [
+    ("webpki", &["proto/net/src/tls/"]),
     ("mlua", &["balancer/redis/src/script/"]),
     ("bincode", &["proto/src/codec.rs"]),
     ("redb", &["node/src/rows/store/"]),
@@ -227,16 +228,17 @@ fn boundary_crates_are_used_in_one_place() {
 }
 
 /// The crates of the workspace on which each crate may depend.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 11] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 12] = [
     ("proto/Cargo.toml", &[]),
     ("proto/net/Cargo.toml", &["shkv-proto"]),
     ("node/Cargo.toml", &["shkv-proto", "shkv-net"]),
     ("balancer/Cargo.toml", &["shkv-proto", "shkv-net"]),
+    ("balancer/etcd/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-client"]),
     ("balancer/http/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-client"]),
     ("balancer/redis/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-client"]),
     (
         "balancer/server/Cargo.toml",
-        &["shkv-proto", "shkv-net", "shkv-balancer", "shkv-client", "shkv-http", "shkv-redis"],
+        &["shkv-proto", "shkv-net", "shkv-balancer", "shkv-client", "shkv-etcd", "shkv-http", "shkv-redis"],
     ),
     ("client/Cargo.toml", &["shkv-proto", "shkv-net"]),
     ("cli/Cargo.toml", &["shkv-proto", "shkv-net", "shkv-node", "shkv-server", "shkv-client", "shkv-tests"]),

@@ -375,6 +375,11 @@ fn repeated_http_write_applies_once_under_faults() {
 }
 
 #[test]
+fn etcd_keeps_its_invariants_under_faults() {
+    assert_directed_valid(directed::ETCD, 2);
+}
+
+#[test]
 fn reshard_to_pinned_nodes_ends_promptly() {
     assert_directed_valid(directed::PINNED_RESHARD, 2);
 }

@@ -209,6 +209,12 @@ impl Cluster {
         self.state.read().clone()
     }
 
+    /// Returns the etcd keyspaces and the use of the quotas; `None` before the system shard was read.
+    pub(crate) fn keyspaces(&self) -> Option<shkv_proto::message::StatusKeyspaces> {
+        let state = self.state()?;
+        Some(self.health(|health, now| health.keyspaces(&state.map, &state.quotas, now)))
+    }
+
     /// Returns the cluster's feature level as last read, or 1 before the first read.
     pub fn level(&self) -> u32 {
         self.level.load(Ordering::Relaxed)
@@ -289,6 +295,7 @@ impl Cluster {
             health.record_notice(node, tail.notice.unwrap_or_default());
             health.record_details(node, tail.details);
             health.record_history(node, tail.history);
+            health.record_keyspaces(node, tail.keyspaces);
             health.record_capacity(node, tail.capacity);
             health.record_status(node, status, Instant::now())
         };

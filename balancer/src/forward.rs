@@ -11,6 +11,7 @@ use shkv_net::call::{self, AttemptError, RetryKind, Span};
 use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::etcd::EtcdWrite;
 use shkv_proto::idempotency::is_hidden;
 use shkv_proto::kind::{Class, Deduplication};
 use shkv_proto::message::{Batch, Change, Consistency, Failure, Get, KeyPrefix, RefusalCode, Write, WriteId};
@@ -134,6 +135,9 @@ impl Request {
             Some(Deduplication::IdInChange) => {
                 codec::decode_borrowed(head).and_then(|change| codec::encode(&Change { id, ..change }))
             }
+            Some(Deduplication::IdInEtcdWrite) => {
+                codec::decode_borrowed(head).and_then(|write| codec::encode(&EtcdWrite { id, ..write }))
+            }
             Some(Deduplication::Idempotent) | None => return Ok(self.clone()),
         };
         let mut request = self.clone();
@@ -164,6 +168,7 @@ fn id_of(frame: &Frame) -> Option<WriteId> {
         Deduplication::IdInWrite => codec::decode_borrowed::<Write<'_>>(&frame.head).ok()?.id,
         Deduplication::IdInBatch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
         Deduplication::IdInChange => codec::decode_borrowed::<Change<'_>>(&frame.head).ok()?.id,
+        Deduplication::IdInEtcdWrite => codec::decode_borrowed::<EtcdWrite<'_>>(&frame.head).ok()?.id,
         Deduplication::Idempotent => None,
     }
 }

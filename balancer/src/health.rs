@@ -2,6 +2,7 @@
 //! serving. Pure: the time is an argument.
 
 pub(crate) mod copies;
+mod keyspaces;
 pub(crate) mod links;
 
 use crate::clock_skew::ClockSkew;
@@ -12,7 +13,8 @@ use links::FailingLinks;
 use shkv_net::local::{ClusterReadiness, ShardProgress};
 use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole};
 use shkv_proto::message::{
-    MemberLevels, NodeCapacity, NodeDetails, NodeHealth, NodeHistory, NodeLoad, NodeNotice, NodeStatus, ReplicaStatus,
+    MemberLevels, NodeCapacity, NodeDetails, NodeHealth, NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, NodeStatus,
+    ReplicaStatus,
 };
 use shkv_proto::{Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +52,8 @@ pub struct Health {
     details: BTreeMap<NodeId, NodeDetails>,
     /// What each node last reported about snapshots and histories.
     histories: BTreeMap<NodeId, NodeHistory>,
+    /// What each node last reported about keyspaces.
+    keyspaces: BTreeMap<NodeId, NodeKeyspaces>,
     /// The last capacity of each node that reports it.
     capacities: BTreeMap<NodeId, NodeCapacity>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
@@ -89,6 +93,7 @@ impl Health {
             notices: BTreeMap::new(),
             details: BTreeMap::new(),
             histories: BTreeMap::new(),
+            keyspaces: BTreeMap::new(),
             capacities: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),

@@ -113,6 +113,7 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
     let tail = HeartbeatTail {
         level: HeartbeatLevel { cluster: cluster.level() },
         revoked: cluster.setup.keyring.as_ref().map(|keyring| keyring.revoked()).unwrap_or_default(),
+        quotas: cluster.keyspaces().map(|keyspaces| keyspaces.quotas),
     };
     // The first release, feature level 1, sends no tail.
     let tail = if level() > 1 { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };

@@ -128,6 +128,7 @@ impl LocalBalancer for Local {
             separators: state.as_ref().map(|state| state.separators.clone()).unwrap_or_default(),
             restores: cluster.health(|health, now| health.restores(now)),
             histories: cluster.health(|health, now| health.histories(now)),
+            keyspaces: cluster.keyspaces().unwrap_or_default(),
             foreign_members: cluster.foreign_members.all(Instant::now()),
             start_errors: pending.filter_map(|(name, pending)| Some((name.clone(), pending.error.clone()?))).collect(),
             leaving_names: leaving_names.cloned().collect(),

@@ -173,10 +173,10 @@ impl Metrics {
     pub fn count_all(&self, kind: Kind, failure: Option<&Failure>, count: u64) {
         let outcome = failure.map_or(0, Failure::outcome);
         let kind = match kind {
-            Kind::Get => 0,
+            Kind::Get | Kind::EtcdRead => 0,
             Kind::Put => 1,
             Kind::Delete => 2,
-            Kind::Batch | Kind::DecideBatch => 3,
+            Kind::Batch | Kind::DecideBatch | Kind::EtcdWrite => 3,
             Kind::Scan => 4,
             Kind::Count => 5,
             Kind::Map => 6,

@@ -16,6 +16,8 @@ pub struct OfflineState {
     pub auto: Vec<KeyspaceId>,
     /// The separators of the partitioned keyspaces.
     pub separators: BTreeMap<KeyspaceId, Separator>,
+    /// The quotas in bytes, by the name of their keyspace.
+    pub quotas: BTreeMap<String, u64>,
     /// Access tokens that are not revoked.
     pub grants: Vec<Grant>,
 }
@@ -31,5 +33,6 @@ pub fn decode(
     let rows: Vec<SystemRow> = rows.map(|(key, version, value)| SystemRow { key, version, value }).collect();
     let Some(state) = state_of(cluster, &rows).map_err(|error| error.to_string())? else { return Ok(None) };
     let auto = state.autos.iter().map(|auto| auto.keyspace).collect();
-    Ok(Some(OfflineState { map: state.map, auto, separators: state.separators, grants: access_tokens::grants(&rows) }))
+    let grants = access_tokens::grants(&rows);
+    Ok(Some(OfflineState { map: state.map, auto, separators: state.separators, quotas: state.quotas, grants }))
 }

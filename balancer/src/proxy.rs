@@ -26,7 +26,7 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest,
-    LevelRequest, MapDone, PartitionRule, ReadModeRequest, RefusalCode, Role, Welcome, level,
+    LevelRequest, MapDone, PartitionRule, ReadModeRequest, RefusalCode, Role, SetQuota, Welcome, level,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Header, Kind};
@@ -266,6 +266,9 @@ impl ProxyConnection {
             | Kind::PauseWrites
             | Kind::Advance
             | Kind::Restore
+            | Kind::EtcdWrite
+            | Kind::EtcdRead
+            | Kind::EtcdWatch
             | Kind::FillRows => {}
             Kind::Changes => {
                 let changes: Changes = codec::decode(&frame.head).map_err(malformed)?;
@@ -337,6 +340,13 @@ impl ProxyConnection {
                 }
                 let cluster = self.cluster.clone();
                 self.answer_later(header, async move { control::place_leaders(&cluster, request).await });
+                return Ok(None);
+            }
+            Kind::SetQuota => {
+                let request: SetQuota = codec::decode(&frame.head).map_err(malformed)?;
+                tracing::info!(target: "shkv::audit", by = self.caller.name(), ?request, "an operator sets a quota");
+                let cluster = self.cluster.clone();
+                self.answer_later(header, async move { control::set_quota(&cluster, request).await });
                 return Ok(None);
             }
             Kind::ReadMode => {

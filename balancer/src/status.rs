@@ -43,7 +43,9 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
     let problems = Some(StatusProblems { all: problems_in(cluster, status) });
     let loads = StatusLoads { auto, nodes };
     let histories = StatusHistories { nodes: cluster.health(Health::histories) };
-    StatusTail { clocks, reshards, loads, notices: notices(cluster), separators, problems, histories }.encode()
+    let keyspaces = cluster.keyspaces().unwrap_or_default();
+    StatusTail { clocks, reshards, loads, notices: notices(cluster), separators, problems, histories, keyspaces }
+        .encode()
 }
 
 /// Returns why the cluster is not well, the most severe problem first.

@@ -17,6 +17,7 @@
 //! | `lease`         | rewritten by each renewal of the lease                                      | no  |
 //! | `level`         | `Level` as JSON, if it is above 1 or held; the first release ignores it     | no  |
 //! | `partition/<id>`| `PartitionedKeyspace` as JSON: the separator of a keyspace; from level 3    | no  |
+//! | `quota/<name>`  | `KeyspaceQuota` as JSON; from level 4                                       | no  |
 //! | `reads`         | the read mode as JSON, if it was ever set; from level 4                     | no  |
 //! | `reshard/<id>`  | `Reshard` as JSON: a keyspace whose shards are being replaced               | no  |
 //! | `wanted/<name>` | [`PendingNode`]: a node that the provisioner is to start                    | no  |
@@ -112,6 +113,13 @@ struct PartitionedKeyspace {
     separator: Separator,
 }
 
+/// The row of a quota. Later releases may add fields.
+#[derive(Debug, Serialize, Deserialize)]
+struct KeyspaceQuota {
+    name: String,
+    bytes_max: u64,
+}
+
 /// The row of a [`Swap`]. Later releases may add fields.
 #[derive(Debug, Serialize, Deserialize)]
 struct SwappedKeyspace {
@@ -144,6 +152,8 @@ pub struct SystemState {
     pub(crate) autos: Vec<AutoSharding>,
     /// The separators of the partitioned keyspaces. An entry is added and removed together with its keyspace, and never changes.
     pub(crate) separators: BTreeMap<KeyspaceId, Separator>,
+    /// The quotas in bytes, by the name of their keyspace.
+    pub(crate) quotas: BTreeMap<String, u64>,
     /// The last swap of each keyspace that had one. Each change gives the map a new epoch.
     pub(crate) swaps: BTreeMap<KeyspaceId, Swap>,
     /// The revisions at which keyspaces start whose names were used before.
@@ -195,6 +205,7 @@ impl SystemState {
             reshards: vec![],
             autos: vec![],
             separators: BTreeMap::new(),
+            quotas: BTreeMap::new(),
             swaps: BTreeMap::new(),
             first_revisions: FirstRevisions::default(),
             pending_nodes,
@@ -264,6 +275,10 @@ impl SystemState {
         for auto in &self.autos {
             rows.insert(format!("auto/{}", auto.keyspace).into_bytes(), json_of(auto)?);
         }
+        for (name, &bytes_max) in &self.quotas {
+            let row = KeyspaceQuota { name: name.clone(), bytes_max };
+            rows.insert(format!("quota/{name}").into_bytes(), json_of(&row)?);
+        }
         for (keyspace, separator) in &self.separators {
             let row = PartitionedKeyspace { keyspace: *keyspace, separator: separator.clone() };
             rows.insert(format!("partition/{keyspace}").into_bytes(), json_of(&row)?);
@@ -283,7 +298,12 @@ impl SystemState {
         let (old_other, new_other) = (self.other_rows()?, after.other_rows()?);
         // A change of the level changes the epoch, so that a node without support for the new level cannot join concurrently.
         let rises = self.level.level != after.level.level;
-        let map_changes = rises || old_map != new_map || self.meta()? != after.meta()? || self.map.epoch == Epoch::NONE;
+        // So does a change of a quota, so that all balancers read it.
+        let map_changes = rises
+            || self.quotas != after.quotas
+            || old_map != new_map
+            || self.meta()? != after.meta()?
+            || self.map.epoch == Epoch::NONE;
         let mut puts: Vec<(&[u8], Vec<u8>, Condition<'_>)> = Vec::new();
         let mut deletes: Vec<(&[u8], Condition<'_>)> = Vec::new();
         for (old, new) in [(&old_map, &new_map), (&old_other, &new_other)] {
@@ -370,6 +390,10 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
             Some(b"partition") => {
                 let PartitionedKeyspace { keyspace, separator } = json_in(row)?;
                 state.separators.insert(keyspace, separator);
+            }
+            Some(b"quota") => {
+                let KeyspaceQuota { name, bytes_max } = json_in(row)?;
+                state.quotas.insert(name, bytes_max);
             }
             Some(b"swap") => {
                 let SwappedKeyspace { keyspace, fence, is_pending } = json_in(row)?;

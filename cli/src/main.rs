@@ -96,7 +96,10 @@ async fn dispatch(cli: Cli) -> Result<Outcome, CliError> {
         Command::Count(args) => range::count(global, args).await,
         Command::Snapshot(args) => snapshot::run(global, args).await,
         Command::Watch(args) => watch::run(global, args).await,
-        Command::Load(args) => load::run(global, args).await,
+        Command::Load(args) => match args.file.to_str().filter(|text| backup::etcd_import::is_address(text)) {
+            Some(address) => Box::pin(backup::etcd_import::run(global, address, &args)).await,
+            None => load::run(global, args).await,
+        },
         Command::Backup(args) => backup::run(global, args).await,
         Command::Restore(args) => backup::restore::run(global, args).await,
         Command::Recover(args) => backup::recover::run(global, &args),

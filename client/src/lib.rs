@@ -63,6 +63,7 @@ mod operate;
 mod operations;
 mod partitions;
 mod point;
+mod quota;
 mod range;
 mod range_check;
 mod read_mode;

@@ -21,6 +21,7 @@ pub mod offline;
 mod optimisation;
 mod owner;
 mod peers;
+mod quotas;
 mod read_mode;
 mod reads;
 mod replica;

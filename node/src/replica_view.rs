@@ -11,8 +11,8 @@ use crate::testing::faults;
 use parking_lot::RwLock;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Failure, Fence, GetManyDone, GetManyRow, NEVER, RefusalCode};
-use shkv_proto::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
+use shkv_proto::message::{Failure, Fence, GetManyDone, GetManyRow, KeySpan, NEVER, RefusalCode};
+use shkv_proto::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId, etcd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -302,6 +302,18 @@ impl ReplicaView {
         check_key(key)?;
         let is_in_shard = keyspace == self.keyspace() && !self.is_retired() && self.part.contains(key);
         if is_in_shard { Ok(()) } else { Err(Failure::WrongShard { epoch }) }
+    }
+
+    /// Checks that the shard can be that of an etcd keyspace, in a cluster of this feature level.
+    ///
+    /// # Errors
+    /// A refusal.
+    pub fn check_fits_etcd(&self, level: u32) -> Result<(), Failure> {
+        if level >= etcd::LEVEL && (KeySpan { start: &[], end: None, skips_pages: false }).is_within(&self.part) {
+            return Ok(());
+        }
+        let text = "an etcd keyspace needs feature level 4 and one shard: use a keyspace that does not exist yet";
+        Err(Failure::refusal(RefusalCode::Conflict, text))
     }
 
     /// Returns the row of a key. Writers are not blocked while it is read from disk.

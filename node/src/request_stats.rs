@@ -12,10 +12,10 @@ const KINDS: [&str; 7] = ["get", "put", "delete", "batch", "change", "scan", "co
 /// Returns the index in [`KINDS`] of a frame's kind.
 const fn kind_index(kind: Kind) -> Option<usize> {
     match kind {
-        Kind::Get | Kind::GetWithExpiry | Kind::GetMany | Kind::GetManyAt => Some(0),
+        Kind::Get | Kind::GetWithExpiry | Kind::GetMany | Kind::GetManyAt | Kind::EtcdRead => Some(0),
         Kind::Put => Some(1),
         Kind::Delete => Some(2),
-        Kind::Batch | Kind::DecideBatch => Some(3),
+        Kind::Batch | Kind::DecideBatch | Kind::EtcdWrite => Some(3),
         Kind::Change => Some(4),
         Kind::Scan => Some(5),
         Kind::Count => Some(6),

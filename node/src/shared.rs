@@ -12,6 +12,7 @@ use crate::log::writer::LogWriter;
 use crate::owner::Message;
 use crate::owner::replica_guard::ReplicaGuards;
 use crate::peers::Peers;
+use crate::quotas::Quotas;
 use crate::read_mode::KnownReadMode;
 use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
@@ -68,6 +69,8 @@ pub struct Shared {
     pub capacity: CapacityMeter,
     /// Free disk space.
     pub space: Arc<DiskSpace>,
+    /// The quotas of keyspaces.
+    pub quotas: Quotas,
     /// The other nodes.
     pub peers: Peers,
     /// Which of them are reachable.
@@ -149,6 +152,7 @@ impl Shared {
             request_stats: Arc::default(),
             capacity: CapacityMeter::default(),
             space,
+            quotas: Quotas::default(),
             peers,
             contacts: Contacts::default(),
             read_mode: KnownReadMode::new(levels.clone(), run),

@@ -2,7 +2,7 @@
 //! level 4. Pure.
 //!
 //! The records are rows, so that they are replicated, flushed, expired and resharded like all rows, and take no memory of their own. Nodes
-//! omit them from scans, counts, watches, backups and sizes.
+//! omit them from scans, counts, watches, backups and sizes. An [etcd keyspace](crate::etcd::rows) has other hidden rows.
 
 use crate::message::{Failure, RefusalCode, WriteId};
 

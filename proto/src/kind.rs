@@ -68,6 +68,8 @@ pub enum Deduplication {
     IdInBatch,
     /// Its head is a [`Change`](crate::message::Change), which may have a write id.
     IdInChange,
+    /// Its head is an [`EtcdWrite`](crate::etcd::EtcdWrite), which may have a write id.
+    IdInEtcdWrite,
     /// Applying it again changes nothing.
     Idempotent,
 }
@@ -112,7 +114,7 @@ macro_rules! kinds {
             #[inline]
             const fn properties(self) -> Properties {
                 use Class::{Command, NotRequest, OneWay, Query, Read, Write};
-                use Deduplication::{IdInBatch, IdInChange, IdInWrite, Idempotent};
+                use Deduplication::{IdInBatch, IdInChange, IdInEtcdWrite, IdInWrite, Idempotent};
                 use Latency::{Prompt, Slow};
                 use NeededRight::{Admin, AdminToSet, ChangesRange, Key, Keys, Keyspace, Nothing, Ops, ScanRange};
                 use NeededRight::Snapshot;
@@ -175,6 +177,8 @@ kinds! {
     UseReadMode = 43: 4, Members, Command, Slow;
     /// Reads how leaders are placed, or sets it.
     Leaders = 44: 4, Anyone(AdminToSet), Command, Slow;
+    /// Sets the quota of a keyspace.
+    SetQuota = 45: 4, Anyone(Admin), Command, Slow;
     /// Raft messages of many shards, without a response.
     Raft = 48: 1, Nodes, OneWay, Slow;
     /// Start of a snapshot stream.
@@ -237,6 +241,12 @@ kinds! {
     MarkShard = 94: 4, Nodes, Command, Slow;
     /// Old rows and changes in the stream of a Raft snapshot.
     SnapshotHistory = 95: 4, Nodes, Command, Slow;
+    /// Changes an etcd keyspace. Front ends check the rights of their own clients.
+    EtcdWrite = 100: 4, Anyone(Admin), Write(IdInEtcdWrite), Prompt;
+    /// Reads an etcd keyspace.
+    EtcdRead = 101: 4, Anyone(Admin), Read, Prompt;
+    /// Like `EtcdRead`, for a query that may wait for changes.
+    EtcdWatch = 102: 4, Anyone(Admin), Read, Slow;
 }
 
 impl Kind {

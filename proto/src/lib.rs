@@ -7,6 +7,7 @@ pub mod access;
 pub mod append_entries;
 pub mod changes_page;
 pub mod codec;
+pub mod etcd;
 pub mod frame;
 pub mod idempotency;
 pub mod ids;

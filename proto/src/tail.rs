@@ -6,8 +6,9 @@
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
 use crate::message::{
-    HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeLoad, NodeNotice, StatusClocks,
-    StatusHistories, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
+    HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, Quota,
+    StatusClocks, StatusHistories, StatusKeyspaces, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
+    StatusSeparators,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -64,6 +65,8 @@ pub struct StatusTail {
     pub problems: Option<StatusProblems>,
     /// Snapshots and histories; since level 4.
     pub histories: StatusHistories,
+    /// Quotas and etcd keyspaces; since level 4.
+    pub keyspaces: StatusKeyspaces,
 }
 
 impl StatusTail {
@@ -72,7 +75,7 @@ impl StatusTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { clocks, reshards, loads, notices, separators, problems, histories } = self;
+        let Self { clocks, reshards, loads, notices, separators, problems, histories, keyspaces } = self;
         let mut tail = Encoder::default();
         tail.push(Some(clocks))?;
         tail.push(Some(reshards))?;
@@ -81,6 +84,7 @@ impl StatusTail {
         tail.push(Some(separators))?;
         tail.push(problems.as_ref())?;
         tail.push(problems.as_ref().map(|_| histories))?;
+        tail.push(problems.as_ref().map(|_| keyspaces))?;
         Ok(tail.bytes)
     }
 
@@ -96,6 +100,7 @@ impl StatusTail {
             separators: parts.next().unwrap_or_default(),
             problems: parts.next(),
             histories: parts.next().unwrap_or_default(),
+            keyspaces: parts.next().unwrap_or_default(),
         }
     }
 }
@@ -107,6 +112,8 @@ pub struct HeartbeatTail {
     pub level: HeartbeatLevel,
     /// The revoked access tokens.
     pub revoked: Vec<AccessId>,
+    /// The quotas; `None` below level 4, and if the balancer has not read them yet.
+    pub quotas: Option<Vec<Quota>>,
 }
 
 impl HeartbeatTail {
@@ -115,7 +122,7 @@ impl HeartbeatTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { level, revoked } = self;
+        let Self { level, revoked, quotas } = self;
         let mut tail = Encoder::default();
         tail.push(Some(level))?;
         if level.cluster < REVOKED_LIST_SINCE {
@@ -124,6 +131,7 @@ impl HeartbeatTail {
             return Ok(tail.bytes);
         }
         tail.push(Some(revoked))?;
+        tail.push(Some(quotas))?;
         Ok(tail.bytes)
     }
 
@@ -134,9 +142,10 @@ impl HeartbeatTail {
         let level: HeartbeatLevel = parts.next()?;
         if level.cluster < REVOKED_LIST_SINCE {
             let (ids, _) = parts.0.as_chunks();
-            return Some(Self { level, revoked: ids.iter().map(|id| AccessId(u64::from_le_bytes(*id))).collect() });
+            let revoked = ids.iter().map(|id| AccessId(u64::from_le_bytes(*id))).collect();
+            return Some(Self { level, revoked, quotas: None });
         }
-        Some(Self { level, revoked: parts.next().unwrap_or_default() })
+        Some(Self { level, revoked: parts.next().unwrap_or_default(), quotas: parts.next().flatten() })
     }
 }
 
@@ -154,6 +163,8 @@ pub struct HeartbeatDoneTail {
     pub details: Option<NodeDetails>,
     /// Its snapshots and histories; since level 4.
     pub history: Option<NodeHistory>,
+    /// Its etcd keyspaces, and the sizes that count towards quotas; since level 4.
+    pub keyspaces: Option<NodeKeyspaces>,
     /// How much of its processors is in use; since level 4.
     pub capacity: Option<NodeCapacity>,
 }
@@ -164,13 +175,14 @@ impl HeartbeatDoneTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { levels, load, notice, details, history, capacity } = self;
+        let Self { levels, load, notice, details, history, keyspaces, capacity } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
         tail.push(load.as_ref())?;
         tail.push(notice.as_ref())?;
         tail.push(details.as_ref())?;
         tail.push(history.as_ref())?;
+        tail.push(keyspaces.as_ref())?;
         tail.push(capacity.as_ref())?;
         Ok(tail.bytes)
     }
@@ -185,6 +197,7 @@ impl HeartbeatDoneTail {
             notice: parts.next(),
             details: parts.next(),
             history: parts.next(),
+            keyspaces: parts.next(),
             capacity: parts.next(),
         }
     }

@@ -1,4 +1,4 @@
-//! A balancer with its front ends: the native protocol, HTTP, and Redis.
+//! A balancer with its front ends: the native protocol, HTTP, Redis and etcd.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
@@ -8,6 +8,7 @@ use shkv_balancer::provision::{NoProvisioner, Provisioner};
 pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, problems, provision};
 use shkv_balancer::{CoreConfig, Local};
 use shkv_client::store::Store;
+pub use shkv_etcd::{Endpoint as EtcdEndpoint, KEYSPACE_DEFAULT as ETCD_KEYSPACE_DEFAULT, import as etcd_import};
 pub use shkv_http::{
     CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable, range_token,
 };
@@ -52,6 +53,8 @@ pub struct BalancerConfig {
     pub http: Option<String>,
     /// `host:port` of the listener for Redis clients, if any.
     pub redis: Option<String>,
+    /// The listeners for etcd clients.
+    pub etcd: Vec<EtcdEndpoint>,
     /// Addresses of nodes, or of other balancers of their cluster. Further nodes may register with this balancer.
     pub nodes: Vec<String>,
     /// Address at which nodes and other balancers reach this one; `None` is the address of the native listener.
@@ -93,7 +96,7 @@ pub struct BalancerConfig {
     pub causal: Option<CausalMember>,
     /// Secrets of the cluster; `None` if it is open.
     pub keyring: Option<Arc<Keyring>>,
-    /// TLS configuration of its HTTP and Redis listeners; `None` for plain TCP.
+    /// TLS configuration of its HTTP, Redis and etcd listeners; `None` for plain TCP.
     pub web_tls: Option<Arc<WebTls>>,
 }
 
@@ -105,6 +108,7 @@ impl BalancerConfig {
             listen: listen.into(),
             http: None,
             redis: None,
+            etcd: vec![],
             nodes: vec![],
             advertise: None,
             own: None,
@@ -136,6 +140,7 @@ pub struct Listeners {
     addr: SocketAddr,
     http: Option<(TcpListener, SocketAddr)>,
     redis: Option<(TcpListener, SocketAddr)>,
+    etcd: Vec<(TcpListener, SocketAddr)>,
 }
 
 impl Listeners {
@@ -156,7 +161,11 @@ impl Listeners {
             Some(addr) => Some(bind(addr).await?),
             None => None,
         };
-        Ok(Self { listener, addr, http, redis })
+        let mut etcd = Vec::new();
+        for endpoint in &config.etcd {
+            etcd.push(bind(&endpoint.addr).await?);
+        }
+        Ok(Self { listener, addr, http, redis, etcd })
     }
 
     /// Returns the address of the native listener.
@@ -179,6 +188,7 @@ pub struct Balancer {
     addr: SocketAddr,
     http_addr: Option<SocketAddr>,
     redis_addr: Option<SocketAddr>,
+    etcd_addrs: Vec<SocketAddr>,
     front: Front,
     kill: CancellationToken,
     _stop: DropGuard,
@@ -213,7 +223,7 @@ impl Balancer {
     }
 
     async fn run(config: BalancerConfig, listeners: Listeners) -> Result<Self, StartError> {
-        let Listeners { listener, addr, http, redis } = listeners;
+        let Listeners { listener, addr, http, redis, etcd } = listeners;
         let http_addr = http.as_ref().map(|(_, addr)| *addr);
         let redis_addr = redis.as_ref().map(|(_, addr)| *addr);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
@@ -249,14 +259,19 @@ impl Balancer {
         };
         let cluster = Box::pin(shkv_balancer::start(core_config, listener, tasks, tokens)).await?;
         let store = Store::new(Arc::new(Local::new(cluster.clone())));
+        let etcd_server = shkv_etcd::Server::new(store.clone(), config.web_tls.clone());
+        let etcd_addrs = etcd.iter().map(|(_, addr)| *addr).collect();
+        for ((listener, _), endpoint) in etcd.into_iter().zip(config.etcd) {
+            cluster.tasks.spawn(shkv_etcd::serve(etcd_server.clone(), listener, endpoint.keyspace, kill.clone()));
+        }
         if let Some((listener, addr)) = redis {
             let server = shkv_redis::Server::new(store.clone(), addr, config.web_tls);
             cluster.tasks.spawn(shkv_redis::serve(server, listener, kill.clone()));
         }
         let front = http.open(store);
-        tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, "the balancer is running");
+        tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?etcd_addrs, "the balancer is running");
         kill_guard.disarm();
-        Ok(Self { cluster, addr, http_addr, redis_addr, front, kill, _stop: stop_guard })
+        Ok(Self { cluster, addr, http_addr, redis_addr, etcd_addrs, front, kill, _stop: stop_guard })
     }
 
     /// Returns the address of the native listener.
@@ -275,6 +290,12 @@ impl Balancer {
     #[must_use]
     pub fn redis_addr(&self) -> Option<SocketAddr> {
         self.redis_addr
+    }
+
+    /// Returns the addresses of the listeners for etcd clients, in the order of [`BalancerConfig::etcd`].
+    #[must_use]
+    pub fn etcd_addrs(&self) -> &[SocketAddr] {
+        &self.etcd_addrs
     }
 
     /// Returns the address of a node's HTTP listener, if it has one in this process.

@@ -331,6 +331,10 @@ pub(crate) fn reshard_manually(
     new_shards: &[NewShard],
 ) -> Result<Vec<String>, Failure> {
     let id = state.map.keyspace(name).map(|keyspace| keyspace.id);
+    if id.is_some_and(|id| observed.etcd_keyspaces.contains(&id)) {
+        let text = format!("keyspace {name:?} is an etcd keyspace, which has one revision and so one shard");
+        return refuse(RefusalCode::Conflict, text);
+    }
     pins::check_stays_pinned(&state.map, name, new_shards)?;
     match id {
         Some(id) if new_shards.is_empty() => auto_sharding::enable(state, id)?,
@@ -349,6 +353,9 @@ pub(super) fn reshard_automatically(
     name: &str,
     new_shards: &[NewShard],
 ) {
+    if let Some(id) = state.map.keyspace(name).map(|info| info.id).filter(|id| observed.etcd_keyspaces.contains(id)) {
+        return state.autos.retain(|auto| auto.keyspace != id); // it keeps its one shard
+    }
     let count = new_shards.len();
     let text = match reshard(state, observed, name, new_shards) {
         Ok(_) => format!("keyspace {name} is resharded to {count} shards, because of its load and size"),
@@ -468,6 +475,7 @@ pub(crate) fn drop_keyspace(state: &mut SystemState, name: &str) -> Result<Vec<S
     }
     state.autos.retain(|auto| auto.keyspace != id);
     state.separators.remove(&id);
+    state.quotas.remove(name);
     state.swaps.remove(&id);
     retire(&mut state.map, |shard| shard.keyspace == id);
     Ok(vec![name.to_owned()])

@@ -40,7 +40,7 @@ use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_proto::message::{
     self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement,
-    LeadersRequest, NodeHealth, PartitionRule, RefusalCode, Role,
+    LeadersRequest, NodeHealth, PartitionRule, RefusalCode, Role, SetQuota,
 };
 use shkv_proto::{Kind, NodeId, ShardId, codec};
 use std::collections::BTreeMap;
@@ -231,6 +231,7 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
             .chain(broken_links.into_iter().flat_map(<[NodeId; 2]>::from))
             .collect(),
         lagging: lagging.into_iter().map(|copy| (copy.shard, copy.replica.id)).collect(),
+        etcd_keyspaces: cluster.health(|health, _| health.etcd_keyspaces()),
         unix_s: unix_s(),
     }
 }
@@ -341,6 +342,30 @@ pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersReques
     }
     let state = cluster.state().ok_or(Failure::Busy { retry_after_ms: 100, text: "there is no map yet".into() })?;
     Ok(state.leaders.placement(&state.map, observe(cluster, &state).reason_to_spread_all(&state)))
+}
+
+/// Sets or removes the quota of a keyspace.
+///
+/// # Errors
+/// A refusal if the keyspace does not exist or the cluster's feature level is too low, or a failure to write the change.
+pub(crate) async fn set_quota(cluster: &Arc<Cluster>, request: SetQuota) -> Result<(), Failure> {
+    let change = |state: &mut SystemState| {
+        let (level, level_min) = (state.level.level, Kind::SetQuota.since());
+        if level < level_min {
+            let text =
+                format!("quotas need feature level {level_min}; the cluster has {level} (see shkv cluster level)");
+            return admin::refuse(RefusalCode::Unsupported, text);
+        }
+        if state.map.keyspace(&request.keyspace).is_none() {
+            return admin::refuse(RefusalCode::NotFound, format!("there is no keyspace {:?}", request.keyspace));
+        }
+        state.quotas.insert(request.keyspace.clone(), request.bytes_max);
+        state.quotas.retain(|_, bytes_max| *bytes_max > 0);
+        Ok(())
+    };
+    update_state(cluster, change).await?;
+    cluster.heartbeat_requested.notify_one();
+    Ok(())
 }
 
 /// Returns a name such as `Server-407-062`: a random number and the milliseconds of the current time.

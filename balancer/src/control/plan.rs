@@ -76,6 +76,8 @@ pub struct Observations {
     pub(crate) lagging: BTreeSet<(ShardId, ReplicaId)>,
     /// The recently reported progress of target shards.
     pub(crate) copy_progress: BTreeMap<ShardId, CopyShardsDone>,
+    /// The etcd keyspaces.
+    pub(crate) etcd_keyspaces: BTreeSet<shkv_proto::KeyspaceId>,
     /// The current time in seconds since 1970, for events.
     pub(crate) unix_s: u64,
 }

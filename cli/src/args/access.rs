@@ -52,6 +52,9 @@ pub struct NewAccess {
     /// Lifetime, such as 90d [default: until it is revoked]
     #[arg(long, value_name = "TIME", value_parser = super::timeout)]
     pub expires: Option<Duration>,
+    /// Print a client certificate and its key instead of the token, for etcd clients such as kube-apiserver
+    #[arg(long)]
+    pub certificate: bool,
 }
 
 #[derive(Debug, Args)]

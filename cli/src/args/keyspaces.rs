@@ -1,10 +1,14 @@
 //! Arguments of the commands for keyspaces.
 
 use super::snapshots::history;
+use crate::terminal::sizes;
 use clap::{Args, Subcommand};
 use shkv_proto::limits::{MAP_SHARDS_MAX, REPLICAS_DEFAULT, REPLICAS_MAX, SHARDS_DEFAULT};
 use shkv_proto::partition::Separator;
 use std::time::Duration;
+
+/// Smallest quota. A smaller one is probably a number without its unit.
+const QUOTA_BYTES_MIN: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
@@ -14,6 +18,8 @@ pub enum KeyspaceCommand {
     Reshard(ReshardKeyspace),
     /// Set how long a keyspace keeps its history, for --as-of and for watches
     History(HistoryLength),
+    /// Limit the bytes of a keyspace; above them, it accepts only reads and deletes
+    Quota(KeyspaceQuota),
     /// Drop a keyspace and all its rows
     Drop(DropKeyspace),
     /// List the keyspaces
@@ -50,6 +56,26 @@ pub struct HistoryLength {
     /// Length of the history from now on: 1s to 30d, or off
     #[arg(value_name = "TIME", value_parser = history)]
     pub length: Duration,
+}
+
+#[derive(Debug, Args)]
+pub struct KeyspaceQuota {
+    /// Name of the keyspace
+    pub name: String,
+    /// The limit for one replica of all its shards, such as 8GiB, or off
+    #[arg(value_name = "SIZE", value_parser = quota)]
+    pub bytes_max: u64,
+}
+
+/// Parses a quota; 0 means none.
+fn quota(text: &str) -> Result<u64, String> {
+    if text.eq_ignore_ascii_case("off") {
+        return Ok(0);
+    }
+    match sizes::parse(text)? {
+        QUOTA_BYTES_MIN.. => sizes::parse(text),
+        _ => Err(format!("expected at least {}, or off", sizes::show(QUOTA_BYTES_MIN))),
+    }
 }
 
 /// Number of shards of a keyspace.

@@ -15,7 +15,7 @@ pub use access::{AccessCommand, NewAccess, Security};
 pub use backup::{Backup, BackupCommand, Recover, Restore};
 pub use cluster::{ClusterCommand, Leaders, LeadersMode, Level, Reads, ReadsMode, Status};
 pub use dialects::Dialects;
-pub use keyspaces::{HistoryLength, KeyspaceCommand, ReshardKeyspace, ShardCount};
+pub use keyspaces::{HistoryLength, KeyspaceCommand, KeyspaceQuota, ReshardKeyspace, ShardCount};
 pub use line::{command, parse_line};
 pub use rows::*;
 pub use servers::*;
@@ -188,7 +188,7 @@ pub enum Command {
     Snapshot(Snapshot),
     /// Print changes of rows in a range, until it is stopped
     Watch(Watch),
-    /// Load the rows of a file, a dump of etcd or Consul, or Redis
+    /// Load the rows of a file, of Redis or etcd, or a dump of etcd or Consul
     #[command(visible_alias = "import")]
     Load(Load),
     /// Copy all keyspaces to a directory or bucket, as of one moment

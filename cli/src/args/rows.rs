@@ -227,7 +227,7 @@ pub struct Watch {
 
 #[derive(Debug, Args)]
 pub struct Load {
-    /// File of rows, also in UTF-16 or compressed with gzip, or `-` for standard input; or redis://HOST:PORT
+    /// File of rows, also in UTF-16 or compressed with gzip, or `-` for standard input; or redis://HOST:PORT, or etcd://HOST:PORT
     pub file: PathBuf,
     /// Format of the rows [default: jsonl if the first line starts with a brace, otherwise tsv]
     #[arg(long)]
@@ -246,6 +246,23 @@ pub struct Load {
     pub json: bool,
     #[command(flatten)]
     pub table: Table,
+    #[command(flatten)]
+    pub etcd: EtcdTls,
+}
+
+/// Options for an etcd that uses TLS.
+#[derive(Clone, Debug, Default, Args)]
+#[command(next_help_heading = "etcd")]
+pub struct EtcdTls {
+    /// Certificate of the authority that has signed etcd's [default with etcds://: those of the system]
+    #[arg(long, value_name = "FILE")]
+    pub etcd_cacert: Option<PathBuf>,
+    /// Client certificate for etcd
+    #[arg(long, value_name = "FILE")]
+    pub etcd_cert: Option<PathBuf>,
+    /// Private key for --etcd-cert, if it is not in the same file
+    #[arg(long, value_name = "FILE", requires = "etcd_cert")]
+    pub etcd_key: Option<PathBuf>,
 }
 
 /// Options for CSV files.

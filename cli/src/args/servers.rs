@@ -3,7 +3,7 @@
 use super::*;
 use crate::terminal::sizes;
 use shkv_proto::limits::{CAPACITY_DEFAULT, CAPACITY_MAX};
-use shkv_server::REPLACE_AFTER;
+use shkv_server::{EtcdEndpoint, REPLACE_AFTER};
 
 /// Headings of the help.
 const NETWORK: &str = "Network";
@@ -31,6 +31,9 @@ pub struct Up {
     /// Address of a listener for Redis clients, such as 127.0.0.1:6379 [default: none]
     #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub redis: Option<String>,
+    /// Address of a listener for etcd clients, such as 127.0.0.1:2379, and the keyspace that it serves; can be repeated
+    #[arg(long, value_name = "HOST:PORT[=KEYSPACE]", help_heading = NETWORK)]
+    pub etcd: Vec<EtcdEndpoint>,
     /// Give each node an HTTP listener: the first at this address, the others at the following ports, or at any free port with port 0
     #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub node_http: Option<String>,
@@ -255,6 +258,9 @@ pub struct Balancer {
     /// Address of a listener for Redis clients, such as 127.0.0.1:6379 [default: none]
     #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub redis: Option<String>,
+    /// Address of a listener for etcd clients, such as 127.0.0.1:2379, and the keyspace that it serves; can be repeated
+    #[arg(long, value_name = "HOST:PORT[=KEYSPACE]", help_heading = NETWORK)]
+    pub etcd: Vec<EtcdEndpoint>,
     /// How the balancer starts nodes
     #[arg(long, default_value = "none", value_name = "HOW")]
     pub spawn: Provision,
@@ -354,6 +360,9 @@ pub struct Serve {
     /// Address of a listener for Redis clients, such as 127.0.0.1:6379 [default: none]
     #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub redis: Option<String>,
+    /// Address of a listener for etcd clients, such as 127.0.0.1:2379, and the keyspace that it serves; can be repeated
+    #[arg(long, value_name = "HOST:PORT[=KEYSPACE]", help_heading = NETWORK)]
+    pub etcd: Vec<EtcdEndpoint>,
     #[command(flatten)]
     pub healing: Healing,
     #[command(flatten)]

@@ -296,6 +296,7 @@ async fn finish_copies(
     output: Output,
 ) -> Result<Vec<Keyspace>, CliError> {
     let auto = client.loads().await?.auto;
+    let status = client.keyspace_status().await?;
     let histories = shkv_proto::message::KeyspaceHistory::of_nodes(&client.histories().await?);
     let mut separators = match crate::keyspaces::separators(client, &moment.map).await {
         Err(Error::Refused { text, .. }) => {
@@ -316,7 +317,9 @@ async fn finish_copies(
         }
         let (name, replicas, partition_by) = (info.name.clone(), info.replicas, separators.remove(&info.id));
         let history_ms = histories.get(&info.id).map(|history| history.setting.keep_ms).filter(|ms| *ms > 0);
-        keyspaces.push(Keyspace { name, replicas, auto: auto.contains(&info.id), partition_by, history_ms, shards });
+        let quota_bytes = status.quota(info.id).map(|quota| quota.bytes_max);
+        let (auto, etcd) = (auto.contains(&info.id), status.etcd.contains(&info.id));
+        keyspaces.push(Keyspace { name, replicas, auto, partition_by, history_ms, quota_bytes, etcd, shards });
     }
     Ok(keyspaces)
 }

@@ -91,6 +91,12 @@ pub struct Keyspace {
     /// Length of its history in milliseconds. The history itself is not in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_ms: Option<u64>,
+    /// Its quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_bytes: Option<u64>,
+    /// Whether it is an etcd keyspace.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub etcd: bool,
     pub shards: Vec<Shard>,
 }
 
@@ -547,6 +553,8 @@ mod tests {
             auto: false,
             partition_by: None,
             history_ms: None,
+            quota_bytes: None,
+            etcd: false,
             shards: vec![shard],
         };
         RestorePoint::new(unix_ms, vec![keyspace], vec![])

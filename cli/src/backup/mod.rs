@@ -5,6 +5,7 @@ mod bandwidth;
 #[cfg(feature = "s3")]
 mod bucket;
 mod create;
+pub mod etcd_import;
 mod format;
 pub mod recover;
 pub mod restore;

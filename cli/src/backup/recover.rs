@@ -11,6 +11,8 @@ use shkv_client::copying::Page;
 use shkv_net::platform;
 use shkv_node::DataDirInfo;
 use shkv_node::offline::{OfflineCluster, ShardCopy};
+use shkv_proto::etcd::rows::MARKER;
+use shkv_proto::idempotency::is_hidden;
 use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
 use shkv_proto::message::{CopyProgress, FetchRowsDone};
 use shkv_proto::partition::Separator;
@@ -29,6 +31,7 @@ struct RecoveredKeyspace {
     replicas: u32,
     auto: bool,
     partition_by: Option<Separator>,
+    quota_bytes: Option<u64>,
     /// Its parts, each with the shard that had it, or `None` if no replica of that shard is left.
     parts: Vec<(Part, Option<ShardId>)>,
 }
@@ -81,10 +84,15 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
     let (mut keyspaces, mut rows, mut numbers) = (Vec::new(), 0, 1..);
     for keyspace in &recovered {
         let mut shards = Vec::new();
+        let mut etcd = false;
         for (part, shard) in &keyspace.parts {
             let copy = shard.and_then(|shard| copies.get(&shard));
             let writer = folder.begin_recovered_copy(numbers.next().unwrap_or_default())?;
-            shards.push(write(writer, &offline, part, copy, &mut rows)?);
+            let mut inspect = |page: &FetchRowsDone| {
+                rows += page.rows.iter().filter(|row| !is_hidden(&row.key)).count() as u64;
+                etcd |= page.rows.iter().any(|row| row.key == MARKER);
+            };
+            shards.push(write(writer, &offline, part, copy, &mut inspect)?);
         }
         let RecoveredKeyspace { name, replicas, auto, .. } = keyspace;
         let history = keyspace.parts.iter().filter_map(|(_, shard)| Some(copies.get(&(*shard)?)?.history)).max();
@@ -94,6 +102,8 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             auto: *auto,
             partition_by: keyspace.partition_by.clone(),
             history_ms: history.map(|setting| setting.keep_ms).filter(|ms| *ms > 0),
+            quota_bytes: keyspace.quota_bytes,
+            etcd,
             shards,
         });
     }
@@ -158,7 +168,8 @@ fn keyspaces_to_recover(
         }
         Ok(())
     })?;
-    let Some(OfflineState { map, auto, separators, grants }) = decode(offline.cluster, rows.into_iter())? else {
+    let Some(OfflineState { map, auto, separators, quotas, grants }) = decode(offline.cluster, rows.into_iter())?
+    else {
         return Ok(RecoverableData { keyspaces: derive_keyspaces(copies), access_tokens: vec![], is_complete: false });
     };
     let recovered_keyspace = |info: &shkv_proto::map::KeyspaceInfo| RecoveredKeyspace {
@@ -166,6 +177,7 @@ fn keyspaces_to_recover(
         replicas: info.replicas,
         auto: auto.contains(&info.id),
         partition_by: separators.get(&info.id).cloned(),
+        quota_bytes: quotas.get(&info.name).copied(),
         parts: map
             .shards_of(info.id)
             .map(|shard| (shard.part.clone(), Some(shard.id).filter(|id| copies.contains_key(id))))
@@ -189,7 +201,7 @@ fn derive_keyspaces(copies: &BTreeMap<ShardId, ShardCopy>) -> Vec<RecoveredKeysp
         let gaps = gaps(parts.iter().map(|(part, _)| part).collect());
         parts.extend(gaps.into_iter().map(|gap| (gap, None)));
         let name = if id == KeyspaceId(1) { DEFAULT_KEYSPACE.to_owned() } else { format!("keyspace-{id}") };
-        RecoveredKeyspace { name, replicas: REPLICAS, auto: false, partition_by: None, parts }
+        RecoveredKeyspace { name, replicas: REPLICAS, auto: false, partition_by: None, quota_bytes: None, parts }
     };
     all.into_iter().map(recovered_keyspace).collect()
 }
@@ -251,19 +263,19 @@ fn confirm(output: Output, args: &Recover, summary: &str, is_complete: bool) -> 
     }
 }
 
-/// Writes the rows of a part, or an empty copy if all its replicas are lost.
+/// Writes the rows of a part, or an empty copy if all its replicas are lost. Calls `inspect` with each page.
 fn write(
     mut writer: Writer,
     offline: &OfflineCluster,
     part: &Part,
     copy: Option<&ShardCopy>,
-    rows: &mut u64,
+    inspect: &mut impl FnMut(&FetchRowsDone),
 ) -> Result<Shard, StorageError> {
     let revision = copy.map_or(0, |copy| copy.revision);
     let all = CopyProgress { copied_before: None, upto: revision, ..CopyProgress::default() };
     match copy {
         Some(copy) => offline.read(copy.shard, |head, values| {
-            *rows += head.rows.len() as u64;
+            inspect(&head);
             writer
                 .add(&Page { head: FetchRowsDone { progress: all.clone(), ..head }, values })
                 .map_err(|error| error.text)

@@ -14,9 +14,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error, RefusalCode};
-use shkv_proto::ShardId;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, NewShard, PartitionRule, RestoreStep};
+use shkv_proto::{ShardId, etcd};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stderr};
 use std::time::{Instant, UNIX_EPOCH};
@@ -96,6 +96,11 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
                 global.output,
                 &format!("keyspace {name} may keep no history, unlike in the backup: {error}"),
             );
+        }
+        if let Some(quota) = backup.quota_bytes.and_then(std::num::NonZeroU64::new)
+            && let Err(error) = client.set_quota(name, Some(quota)).await
+        {
+            outcome::warn(global.output, &format!("keyspace {name} may have no quota, unlike in the backup: {error}"));
         }
     }
     if !restore_point.access_tokens.is_empty() {
@@ -195,6 +200,9 @@ async fn close_all<'a>(
     let mut closed: Vec<(&Keyspace, ClosedKeyspace)> = vec![];
     for (backup, name) in existing.iter().chain(&missing) {
         let keyspace = async {
+            if backup.etcd {
+                check_fits_etcd(client, name).await?;
+            }
             if map.keyspace(name).is_none() {
                 create_keyspace(client, backup, name).await?;
             }
@@ -214,12 +222,31 @@ async fn close_all<'a>(
     Ok(closed)
 }
 
+/// Checks that a keyspace, which may be missing, can receive the rows of an etcd keyspace.
+pub async fn check_fits_etcd(client: &Client, name: &str) -> Result<(), CliError> {
+    let level = client.feature_level(None).await?.level;
+    if level < etcd::LEVEL {
+        let text = format!("etcd keyspaces need feature level {}; the cluster has {level}", etcd::LEVEL);
+        return Err(CliError::Failed(text));
+    }
+    let map = client.newest_map().await?;
+    match map.keyspace(name).map_or(1, |keyspace| map.shards_of(keyspace.id).count()) {
+        1 => Ok(()),
+        count => Err(CliError::Usage(format!(
+            "keyspace {name} has {count} shards, but an etcd keyspace has one; name another, which is then created"
+        ))),
+    }
+}
+
 /// Creates a keyspace with the shards, replicas and separator of the backup, unless it exists.
 async fn create_keyspace(client: &Client, keyspace: &Keyspace, name: &str) -> Result<(), CliError> {
     let part = |shard: &Shard| NewShard { part: shard.part.clone(), pinned: vec![] };
     let rule = keyspace.partition_by.clone().map(|separator| PartitionRule { separator, auto: keyspace.auto });
-    let mut shards: Vec<NewShard> =
-        if keyspace.auto && rule.is_none() { vec![] } else { keyspace.shards.iter().map(part).collect() };
+    let mut shards: Vec<NewShard> = if keyspace.auto && rule.is_none() && !keyspace.etcd {
+        vec![]
+    } else {
+        keyspace.shards.iter().map(part).collect()
+    };
     shards.sort_by_key(|shard| match &shard.part {
         Part::Hash { low, .. } => (*low, vec![]),
         Part::Range { start, .. } => (0, start.clone()),
@@ -244,8 +271,7 @@ async fn restore_keyspace(
     bar: &ProgressBar,
 ) -> Result<u64, CliError> {
     let (mut tasks, mut remaining, mut bytes) = (JoinSet::new(), backup.shards.iter(), 0);
-    let target =
-        TargetKeyspace { client: client.clone(), keyspace: keyspace.keyspace(client), closed: keyspace.clone() };
+    let target = TargetKeyspace::new(client, keyspace);
     loop {
         while tasks.len() < RESTORED_AT_ONCE
             && let Some(shard) = remaining.next()
@@ -275,6 +301,7 @@ async fn restore_shard(
             if head.version > shard.revision {
                 continue; // changed after the restore point
             }
+            let value = value.filter(|value| !etcd::rows::is_deleted_state(&head.key, value));
             size += head.key.len() + value.as_ref().map_or(0, Bytes::len);
             buffered.insert(head.key.clone(), RestoredRow { key: head.key.clone(), value, expires: head.expires });
         }
@@ -297,15 +324,19 @@ async fn restore_shard(
 
 /// A closed keyspace that receives rows.
 #[derive(Clone)]
-struct TargetKeyspace {
+pub struct TargetKeyspace {
     client: Client,
     keyspace: shkv_client::Keyspace,
     closed: ClosedKeyspace,
 }
 
 impl TargetKeyspace {
+    pub fn new(client: &Client, closed: &ClosedKeyspace) -> Self {
+        Self { client: client.clone(), keyspace: closed.keyspace(client), closed: closed.clone() }
+    }
+
     /// Writes rows in concurrent batches, each for one shard.
-    async fn write(self, rows: BTreeMap<Bytes, RestoredRow>) -> Result<(), Error> {
+    pub async fn write(self, rows: BTreeMap<Bytes, RestoredRow>) -> Result<(), Error> {
         let mut by_shard = BTreeMap::<ShardId, (Vec<RestoredRow>, usize)>::new();
         let mut writing = JoinSet::new();
         for row in rows.into_values() {
@@ -336,7 +367,7 @@ async fn write_batch(target: TargetKeyspace, shard: ShardId, rows: Vec<RestoredR
     target.client.fill_rows(&target.closed, shard, &rows).await
 }
 
-fn bar(output: Output, rows: u64) -> ProgressBar {
+pub fn bar(output: Output, rows: u64) -> ProgressBar {
     match ProgressStyle::with_template("{bar:30} {pos} of {len} rows, {per_sec}, {eta} left") {
         Ok(style) if output == Output::Text && stderr().is_terminal() => ProgressBar::new(rows).with_style(style),
         _ => ProgressBar::hidden(),

@@ -181,6 +181,11 @@ async fn create(global: &Global, args: NewAccess) -> Result<Outcome, CliError> {
     let grant = Grant { id: AccessId(rand::rng().random()), name: args.name, rights, expires_unix_s };
     let keyring = keyring(global)?;
     let token = keyring.sign(&grant).map_err(|error| CliError::Usage(error.to_string()))?;
+    let (field, text) = match args.certificate {
+        true => ("certificate", keyring.with_authority(|authority| authority.for_client(&grant))),
+        false => ("token", Ok(token.as_text().to_owned())),
+    };
+    let text = text.map_err(|error| CliError::Failed(error.to_string()))?;
     let admin_token = SecretSource::of(global).map(|source| sign_admin_token(&source)).transpose()?;
     let recording =
         async { connect_with(global, admin_token).await?.record_access(&token).await.map_err(CliError::from) };
@@ -194,9 +199,9 @@ async fn create(global: &Global, args: NewAccess) -> Result<Outcome, CliError> {
     restrict_stdout_permissions();
     let mut out = Out::new();
     match global.output {
-        Output::Text => out.line(token.as_text())?,
+        Output::Text => out.line(text.trim_end())?,
         Output::Json | Output::Jsonl => out.json_line(&json!({
-            "token": token.as_text(), "id": grant.id.to_string(), "name": grant.name,
+            field: text, "id": grant.id.to_string(), "name": grant.name,
             "rights": grant.rights.to_strings(), "expires_unix_s": expires_unix_s, "listed": is_recorded,
         }))?,
     }

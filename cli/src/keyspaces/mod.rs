@@ -1,8 +1,8 @@
-//! The commands `keyspace create`, `reshard`, `history`, `drop` and `list`.
+//! The commands `keyspace create`, `reshard`, `history`, `quota`, `drop` and `list`.
 
 mod reshard;
 
-use crate::args::{Global, HistoryLength, KeyspaceCommand, Output, ShardCount};
+use crate::args::{Global, HistoryLength, KeyspaceCommand, KeyspaceQuota, Output, ShardCount};
 use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{Out, after_write, print_result};
@@ -12,13 +12,12 @@ use shkv_client::{Client, Error, StatusLoads};
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::{KeyspaceInfo, Map, Part};
-use shkv_proto::message::KeyspaceHistory;
+use shkv_proto::message::{KeyspaceHistory, StatusKeyspaces};
 use shkv_proto::partition::Separator;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Runs the command `keyspace create NAME`, `keyspace reshard NAME`, `keyspace history NAME TIME`, `keyspace drop NAME --yes` or
-/// `keyspace list`.
+/// Runs a subcommand of `keyspace`.
 pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
     match args {
@@ -59,6 +58,15 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
             let json = json!({ "keyspace": name, "history_ms": length.as_millis() as u64 });
             after_write(&text, print_result(global.output, &text, &json))
         }
+        KeyspaceCommand::Quota(KeyspaceQuota { name, bytes_max }) => {
+            let quota = std::num::NonZeroU64::new(bytes_max);
+            client.set_quota(&name, quota).await?;
+            let text = match quota {
+                None => format!("keyspace {name} has no quota"),
+                Some(_) => format!("keyspace {name} has a quota of {}", sizes::show(bytes_max)),
+            };
+            after_write(&text, print_result(global.output, &text, &json!({ "keyspace": name, "quota_bytes": quota })))
+        }
         KeyspaceCommand::Reshard(args) => reshard::run(global, &client, args).await,
         KeyspaceCommand::Drop(args) => {
             client.drop_keyspace(&args.name).await?;
@@ -75,7 +83,14 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
                     BTreeMap::new()
                 });
                 let histories = KeyspaceHistory::of_nodes(&client.histories().await?);
-                list(global.output, &map, &client.loads().await?, &separators, &histories)
+                list(
+                    global.output,
+                    &map,
+                    &client.loads().await?,
+                    &separators,
+                    &histories,
+                    &client.keyspace_status().await?,
+                )
             }
             None => Err(CliError::Client(Error::Unavailable { text: "there is no cluster yet".into() })),
         },
@@ -95,7 +110,10 @@ fn list(
     loads: &StatusLoads,
     separators: &BTreeMap<KeyspaceId, Separator>,
     histories: &BTreeMap<KeyspaceId, KeyspaceHistory>,
+    status: &StatusKeyspaces,
 ) -> Result<Outcome, CliError> {
+    let quota_column = |text: &str| if status.quotas.is_empty() { String::new() } else { format!(" {text:>22}") };
+    let api_column = |text: &str| if status.etcd.is_empty() { String::new() } else { format!(" {text:>4}") };
     let history_of = |keyspace: &KeyspaceInfo| histories.get(&keyspace.id).copied().unwrap_or_default();
     let has_history = map.keyspaces.iter().any(|keyspace| history_of(keyspace).setting.keep_ms > 0);
     let history_column = |text: &str| if has_history { format!(" {text:>8}") } else { String::new() };
@@ -107,7 +125,7 @@ fn list(
     match format {
         Output::Text => {
             let heading = if separators.is_empty() { "" } else { " partition-by" };
-            let history = history_column("history");
+            let history = history_column("history") + &quota_column("quota") + &api_column("api");
             out.line(&format!("{:<24} {:>6} {:>8}{history}{heading}", "keyspace", "shards", "replicas"))?;
             for (keyspace, shards, ..) in all {
                 let rule = separators.get(&keyspace.id).map_or_else(String::new, |it| format!(" {:?}", it.as_str()));
@@ -115,7 +133,14 @@ fn list(
                     0 => history_column("-"),
                     keep_ms => history_column(&sizes::show_time(Duration::from_millis(keep_ms))),
                 };
-                out.line(&format!("{:<24} {shards:>6} {:>8}{history}{rule}", keyspace.name, keyspace.replicas))?;
+                let quota = quota_column(&status.quota(keyspace.id).map_or("-".into(), |quota| {
+                    format!("{} of {}", quota.bytes.map_or("?".into(), sizes::show), sizes::show(quota.bytes_max))
+                }));
+                let api = api_column(if status.etcd.contains(&keyspace.id) { "etcd" } else { "-" });
+                out.line(&format!(
+                    "{:<24} {shards:>6} {:>8}{history}{quota}{api}{rule}",
+                    keyspace.name, keyspace.replicas
+                ))?;
             }
         }
         Output::Json | Output::Jsonl => {
@@ -126,6 +151,9 @@ fn list(
                         "bytes": bytes, "partition_by": separators.get(&keyspace.id),
                         "history_ms": history_of(keyspace).setting.keep_ms, "snapshots": history_of(keyspace).snapshots,
                         "history_start_ms": Some(history_of(keyspace).start_unix_ms).filter(|ms| *ms > 0),
+                        "etcd": status.etcd.contains(&keyspace.id),
+                        "quota_bytes": status.quota(keyspace.id).map(|quota| quota.bytes_max),
+                        "quota_used_bytes": status.quota(keyspace.id).and_then(|quota| quota.bytes),
                     })
                 })
                 .collect();

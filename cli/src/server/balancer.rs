@@ -21,6 +21,7 @@ const NODES: u32 = 3;
 pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliError> {
     let mut signals = Signals::new()?;
     let listen_addrs = [Some(&args.listen[..]), args.http.as_deref(), args.redis.as_deref()].into_iter().flatten();
+    let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
     let hosts = listen_addrs.clone().chain(args.advertise.as_deref());
     let hosts = hosts.chain(args.dialects.http_host.iter().map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
@@ -37,6 +38,7 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
     let config = BalancerConfig {
         http: args.http.clone(),
         redis: args.redis.clone(),
+        etcd: args.etcd.clone(),
         http_limits: http_limits(1),
         dialects: args.dialects.response_formats(),
         web_access: args.dialects.access(),
@@ -92,11 +94,12 @@ pub async fn serve(global: &Global, balancer: &Balancer, signals: &mut Signals) 
         Output::Text => {
             let http = http.map_or(String::new(), |http| format!(", HTTP at http://{http}"));
             let redis = redis.map_or(String::new(), |redis| format!(", Redis at redis://{redis}"));
-            format!("balancer of cluster {cluster} at {addr}{http}{redis}; Ctrl-C stops it")
+            let etcd: String = balancer.etcd_addrs().iter().map(|etcd| format!(", etcd at http://{etcd}")).collect();
+            format!("balancer of cluster {cluster} at {addr}{http}{redis}{etcd}; Ctrl-C stops it")
         }
         Output::Json | Output::Jsonl => json!({
             "addr": addr.to_string(), "http": http.map(|http| http.to_string()), "redis": redis.map(|redis| redis.to_string()),
-            "cluster": cluster.to_string(), "pid": std::process::id(),
+            "cluster": cluster.to_string(), "pid": std::process::id(), "etcd": balancer.etcd_addrs(),
         })
         .to_string(),
     });

@@ -30,6 +30,7 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
     let advertise = advertise.and_then(|(host, _)| Some(format!("{host}:{}", settings.listen.rsplit_once(':')?.1)));
     let listen_addrs =
         [&settings.listen[..], &settings.node_listen, &settings.http].into_iter().chain(args.redis.as_deref());
+    let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
     let hosts = listen_addrs.clone().chain(args.member.advertise.as_deref());
     let hosts = hosts.chain(args.dialects.http_host.iter().map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
@@ -39,6 +40,7 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         web_tls: security.web_tls.clone(),
         http: Some(settings.http.clone()),
         redis: args.redis.clone(),
+        etcd: args.etcd.clone(),
         causal: settings.causal.clone(),
         http_node: Some(settings.name.clone()),
         http_limits: http_limits(1),

@@ -65,6 +65,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         .map_err(|error| CliError::Failed(format!("cannot resolve the path {}: {error}", args.data.display())))?;
     let listen_addrs =
         [&args.listen[..], &args.http].into_iter().chain(args.node_http.as_deref()).chain(args.redis.as_deref());
+    let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
     let hosts = listen_addrs.clone().chain(args.dialects.http_host.iter().map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
     security.warn_if_open(listen_addrs);
@@ -73,6 +74,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         web_tls: security.web_tls.clone(),
         http: Some(args.http.clone()),
         redis: args.redis.clone(),
+        etcd: args.etcd.clone(),
         node_http: args.node_http.clone(),
         dialects: args.dialects.response_formats(),
         web_access: args.dialects.access(),
@@ -321,7 +323,7 @@ fn ready_text(
         Output::Json | Output::Jsonl => json!({
             "addr": addr.to_string(), "http": http.map(|http| http.to_string()), "redis": redis.map(|redis| redis.to_string()),
             "cluster": cluster.to_string(), "pid": std::process::id(), "nodes": nodes,
-            "created": !summary.is_existing, "rows": summary.rows,
+            "created": !summary.is_existing, "rows": summary.rows, "etcd": balancer.etcd_addrs(),
         })
         .to_string(),
         Output::Text => {
@@ -329,6 +331,7 @@ fn ready_text(
             lines.push(format!("  shkv protocol  {addr}"));
             lines.extend(http.map(|http| format!("  HTTP           http://{http}")));
             lines.extend(redis.map(|redis| format!("  Redis          redis://{redis}")));
+            lines.extend(balancer.etcd_addrs().iter().map(|etcd| format!("  etcd           http://{etcd}")));
             for node in nodes {
                 let http = node.http.as_ref().map_or(String::new(), |http| format!(", HTTP at http://{http}"));
                 lines.push(format!("  {:<14} {}{http}, data in {}", node.name, node.addr, node.data.display()));

@@ -8,6 +8,7 @@
 mod atomic_keys;
 mod atomic_range;
 mod batch;
+mod etcd;
 mod get_many;
 mod in_process;
 mod network;

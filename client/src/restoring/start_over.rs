@@ -8,6 +8,7 @@ use crate::client::Client;
 use crate::copying::{PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use bytes::Bytes;
+use shkv_proto::etcd;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::ShardId;
 use shkv_proto::message::{Advance, BatchOp, Condition, RestoreStep, RowHead, Scan, ScanDone, WriteDone};
@@ -31,11 +32,14 @@ pub(super) async fn run(
     let deleting = format!("{moment}{STARTING_OVER}");
     // `Complete` visits the shards in the same order, so the first shard decides between this and a restore that still runs.
     for shard in shards {
-        let revision = scan_keys(client, keyspace, *shard, vec![]).await?.revision;
+        let revision = scan_keys(client, keyspace, *shard, (vec![], None)).await?.revision;
         replace(client, keyspace, *shard, &deleting, revision).await?;
     }
     for shard in shards {
-        delete_rows(client, keyspace, *shard, u64::MAX).await?;
+        // A scan of all rows skips those that describe the keys of an etcd keyspace.
+        for range in [(etcd::rows::ALL.start.to_vec(), Some(etcd::rows::ALL.end)), (vec![], None)] {
+            delete_rows(client, keyspace, *shard, range, u64::MAX).await?;
+        }
         let revision = empty_revision(client, keyspace, *shard).await?.ok_or_else(|| taken_over(&keyspace.name))?;
         replace(client, keyspace, *shard, moment, revision).await?;
     }
@@ -70,7 +74,7 @@ pub(super) async fn open_and_delete(
         return Err(taken_over(&keyspace.name));
     }
     client.restore_step((keyspace.id, shard), interrupted, RestoreStep::Open).await?;
-    delete_rows(client, &ClosedKeyspace { is_closed: false, ..keyspace.clone() }, shard, revision).await
+    delete_rows(client, &ClosedKeyspace { is_closed: false, ..keyspace.clone() }, shard, (vec![], None), revision).await
 }
 
 /// Sets the moment of a closed shard that is still at `revision`.
@@ -87,16 +91,20 @@ async fn replace(
     }
 }
 
-/// Deletes the rows of a shard whose versions are at most `version_max`.
+/// The first key of a range, and its exclusive end if it has one.
+type KeyRange = (Vec<u8>, Option<&'static [u8]>);
+
+/// Deletes the rows of a range in a shard whose versions are at most `version_max`.
 async fn delete_rows(
     client: &Client,
     keyspace: &ClosedKeyspace,
     shard: ShardId,
+    (start, end): KeyRange,
     version_max: u64,
 ) -> Result<(), Error> {
-    let mut next = Some(vec![]);
+    let mut next = Some(start);
     while let Some(start) = next {
-        let page = scan_keys(client, keyspace, shard, start.clone()).await?;
+        let page = scan_keys(client, keyspace, shard, (start.clone(), end)).await?;
         next = page.next;
         let ops: Vec<_> = page.rows.iter().filter(|row| row.version <= version_max).map(deletion).collect();
         if ops.is_empty() {
@@ -117,12 +125,12 @@ fn deletion(row: &RowHead) -> BatchOp<'_> {
 
 /// Returns the revision of a closed shard before it was found empty; `None` if it has rows.
 async fn empty_revision(client: &Client, keyspace: &ClosedKeyspace, shard: ShardId) -> Result<Option<u64>, Error> {
-    let mut page = scan_keys(client, keyspace, shard, vec![]).await?;
+    let mut page = scan_keys(client, keyspace, shard, (vec![], None)).await?;
     let revision = page.revision;
     while page.rows.is_empty() {
         // A page can end early, after very many deleted rows.
         let Some(start) = page.next else { return Ok(Some(revision)) };
-        page = scan_keys(client, keyspace, shard, start).await?;
+        page = scan_keys(client, keyspace, shard, (start, None)).await?;
     }
     Ok(None)
 }
@@ -131,13 +139,13 @@ async fn scan_keys(
     client: &Client,
     keyspace: &ClosedKeyspace,
     shard: ShardId,
-    start: Vec<u8>,
+    (start, end): KeyRange,
 ) -> Result<ScanDone, Error> {
     let scan = Scan {
         rows_max: PAGE_ROWS_MAX,
         bytes_max: PAGE_BYTES_MAX,
         keys_only: true,
-        ..Scan::range(keyspace.id, start, None)
+        ..Scan::range(keyspace.id, start, end.map(<[u8]>::to_vec))
     };
     let kind = if keyspace.is_closed { Kind::ScanClosed } else { Kind::Scan };
     Ok(call_shard(client, kind, (keyspace.id, shard), &scan, PAGE_TIME_MAX).await?.head)

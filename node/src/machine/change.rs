@@ -52,6 +52,8 @@ pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::Restore
         | WriteKind::Fence
         | WriteKind::Marks
+        | WriteKind::Etcd
+        | WriteKind::EtcdTick
         | WriteKind::RoutedBy => false,
     }
 }

@@ -4,6 +4,7 @@ use super::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
 use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::etcd::{self, EtcdCommand, EtcdWrite, Keys, Step};
 use shkv_proto::idempotency::{self, RequestKey};
 use shkv_proto::limits::{
     ATOMIC_READS_LEVEL, BATCH_BYTES_MAX, BATCH_OPS_MAX, BATCH_RANGES_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX,
@@ -160,8 +161,18 @@ pub fn check(
             }
             Ok(WriteScope::OneShard)
         }
+        WriteKind::Etcd => {
+            let write: EtcdWrite<'_> = codec::decode_borrowed(head).map_err(malformed)?;
+            check_id(write.id.as_ref(), 0)?; // an idempotency key would write a hidden row that no revision covers
+            if !tail.is_empty() || !is_valid_for_etcd(&write.command) {
+                return Err(Failure::refusal(RefusalCode::Malformed, "the request exceeds a limit of etcd keyspaces"));
+            }
+            check_key_owner(write.keyspace, etcd::rows::MARKER)?;
+            Ok(WriteScope::OneShard)
+        }
         // Proposed only by the node itself.
         WriteKind::Decide
+        | WriteKind::EtcdTick
         | WriteKind::RoutedBy
         | WriteKind::Marks
         | WriteKind::ForgetDecision
@@ -195,6 +206,27 @@ pub fn takes_shared_locks(kind: WriteKind, head: &[u8]) -> bool {
     let is_shared = |op: &BatchOp<'_>| op.range().is_some() || op.is_shared_read();
     kind == WriteKind::Prepare
         && codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| prepare.ops.iter().any(is_shared))
+}
+
+/// Returns whether a command is within the limits. Front ends check them first, and name the one that is exceeded.
+fn is_valid_for_etcd(command: &EtcdCommand<'_>) -> bool {
+    let is_valid_step = |step: &Step<'_>| match step {
+        Step::If { compares, .. } => compares.iter().all(|compare| Keys::fits(compare.keys)),
+        Step::Put { key, value, .. } => {
+            (1..=etcd::KEY_BYTES_MAX).contains(&key.len())
+                && !key.starts_with(etcd::RESERVED_PREFIX)
+                && value.len() <= etcd::VALUE_BYTES_MAX
+        }
+        Step::Delete(keys) => keys.fits(),
+        Step::Skip(_) | Step::CheckRevision(_) => true,
+    };
+    match command {
+        EtcdCommand::Txn(steps) => steps.len() <= etcd::STEPS_MAX && steps.iter().all(is_valid_step),
+        EtcdCommand::Grant { lease, ttl_s } => *lease != 0 && (1..=etcd::TTL_S_MAX).contains(ttl_s),
+        EtcdCommand::Enable | EtcdCommand::Compact { .. } | EtcdCommand::Renew { .. } | EtcdCommand::Revoke { .. } => {
+            true
+        }
+    }
 }
 
 fn check_changes(ops: &[ChangeOp], tail_bytes: usize) -> Result<(), Failure> {
@@ -234,7 +266,11 @@ pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
         }
         WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| puts(&prepare.ops)),
         WriteKind::Change => codec::decode_borrowed::<Change<'_>>(head).is_ok_and(|it| it.ops.iter().any(grows)),
+        WriteKind::Etcd => codec::decode_borrowed::<EtcdWrite<'_>>(head).is_ok_and(|write| {
+            matches!(write.command, EtcdCommand::Txn(steps) if steps.iter().any(|step| matches!(step, Step::Put { .. })))
+        }),
         WriteKind::Delete
+        | WriteKind::EtcdTick
         | WriteKind::Finish
         | WriteKind::ForgetDecision
         | WriteKind::RecordFailure

@@ -3,6 +3,7 @@
 use super::{BadEntry, Decide, ENTRY_FIXED_BYTES, WriteKind};
 use crate::rows::items::read_items;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Step, rows};
 use shkv_proto::idempotency::{HiddenRow, RequestKey};
 use shkv_proto::message::{Batch, BatchOp, Change, Condition, KeyPrefix, Prepare, Write, WriteId};
 
@@ -48,6 +49,12 @@ fn keys_read_by_write(
             notify(change.key);
             return Ok(change.id);
         }
+        WriteKind::Etcd => {
+            if let EtcdWrite { command: EtcdCommand::Txn(steps), .. } = codec::decode_borrowed(head)? {
+                steps.iter().for_each(|step| keys_read_by_step(step, notify));
+            }
+            return Ok(None);
+        }
         WriteKind::Batch => codec::decode_borrowed(head).map(|batch: Batch<'_>| (batch.ops, batch.id))?,
         WriteKind::Prepare => codec::decode_borrowed(head).map(|prepare: Prepare<'_>| (prepare.ops, None))?,
         WriteKind::Decide => codec::decode_borrowed(head).map(|decide: Decide<'_>| (decide.ops, decide.id))?,
@@ -58,4 +65,15 @@ fn keys_read_by_write(
     };
     ops.iter().filter(|op| op.range().is_none() && !is_blind(op)).for_each(|op| notify(op.key()));
     Ok(id)
+}
+
+/// Calls `notify` with the rows that a step of an etcd transaction reads if it is reached.
+fn keys_read_by_step(step: &Step<'_>, notify: &mut impl FnMut(&[u8])) {
+    let key = match step {
+        Step::Put { key, .. } => key,
+        Step::Delete(keys) if keys.is_one() => keys.key,
+        Step::Delete(_) | Step::If { .. } | Step::Skip(_) | Step::CheckRevision(_) => return,
+    };
+    notify(key);
+    notify(&rows::index_key(key));
 }

@@ -6,6 +6,7 @@
 mod change;
 mod check;
 mod edits;
+mod etcd;
 mod fence;
 mod keyed;
 pub mod keys;
@@ -21,6 +22,7 @@ mod write_kind;
 pub use crate::rows::items::BadEntry;
 pub use change::{Expire, depends_on_clock};
 pub use check::{WriteScope, check, check_key, needs_disk_space, scope_with_ranges, takes_shared_locks};
+pub use etcd::only_for_etcd;
 pub use ops::check_read_bytes;
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
 pub use restore::being_restored;
@@ -151,6 +153,8 @@ pub enum Done {
     Change(Box<ChangeDone>, Bytes),
     /// The result of a step of a restore.
     Restore(RestoreDone),
+    /// The encoded [result](shkv_proto::etcd::EtcdWriteDone) of a write to an etcd keyspace.
+    Etcd(Bytes),
     /// A write without a result was applied.
     Internal,
 }
@@ -230,6 +234,7 @@ pub fn apply(
             _ if step.view.state.restore.is_some() && !kind.allowed_during_restore() => {
                 Ok(Err(being_restored().into()))
             }
+            _ if step.view.state.etcd.is_some() && !kind.allowed_for_etcd() => Ok(Err(only_for_etcd().into())),
             _ if kind.is_fenced()
                 && let Err(failure) = step.check_fence(routed_by) =>
             {
@@ -255,6 +260,8 @@ pub fn apply(
             WriteKind::FillRows => step.fill_rows(head, tail),
             WriteKind::Fence => step.fence(head, tail),
             WriteKind::Marks => step.change_marks(head),
+            WriteKind::Etcd => step.etcd(head),
+            WriteKind::EtcdTick => step.etcd_tick(),
         }?;
         view.check_invariants();
         if let Some(answers) = answers.as_deref_mut() {
@@ -306,6 +313,7 @@ enum RetriedKind {
     Write,
     Batch,
     Change,
+    Etcd,
 }
 
 /// Returns the result of a write that was applied before.
@@ -314,12 +322,13 @@ fn repeat_outcome(outcome: Outcome, request: RetriedKind) -> Result<Done, NotDon
         (Outcome::Write(done), RetriedKind::Write) => Ok(Done::Write(done)),
         (Outcome::Batch(done, values), RetriedKind::Batch) => Ok(Done::Batch(done, values, false)),
         (Outcome::Change(done, values), RetriedKind::Change) => Ok(Done::Change(done, values)),
+        (Outcome::Etcd(done), RetriedKind::Etcd) => Ok(Done::Etcd(done)),
         (Outcome::Condition { operation, version }, _) => Err(Failure::Condition { operation, version }.into()),
-        (Outcome::Large, RetriedKind::Batch | RetriedKind::Change) => {
+        (Outcome::Large, RetriedKind::Batch | RetriedKind::Change | RetriedKind::Etcd) => {
             let text = "the write was applied before; its result was too large to be kept";
             Err(Failure::refusal(RefusalCode::Forgotten, text).into())
         }
-        (Outcome::Write(_) | Outcome::Batch(..) | Outcome::Large | Outcome::Change(..), _) => {
+        (Outcome::Write(_) | Outcome::Batch(..) | Outcome::Large | Outcome::Change(..) | Outcome::Etcd(_), _) => {
             let text = "another write was sent with the same client id and sequence";
             Err(Failure::refusal(RefusalCode::Conflict, text).into())
         }

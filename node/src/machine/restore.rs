@@ -1,6 +1,6 @@
 //! Log entries of a restore: the shard is closed to clients until all rows of a backup are in it. Pure.
 
-use super::{Answer, AppliedWrite, BadEntry, Done, Failure};
+use super::{Answer, AppliedWrite, BadEntry, Done, Failure, only_for_etcd};
 use shkv_proto::codec;
 use shkv_proto::message::{RefusalCode, Restore, RestoreDone, RestoreState, RestoreStep};
 
@@ -20,7 +20,11 @@ impl AppliedWrite<'_> {
     /// Carries out a step of a restore.
     pub(super) fn restore(&mut self, head: &[u8]) -> Answer {
         let Restore { moment, step, .. } = codec::decode(head).map_err(BadEntry::from)?;
-        let (revision, state) = (self.view.revision, &mut self.view.state);
+        let revision = self.view.revision;
+        if step == (RestoreStep::Begin { revision }) && !self.disable_etcd()? {
+            return Ok(Err(only_for_etcd().into()));
+        }
+        let state = &mut self.view.state;
         let is_same = state.restore.as_ref().is_some_and(|restore| restore.moment == moment);
         let is_filling = state.restore.as_ref().is_some_and(|restore| !restore.is_complete);
         match step {
@@ -40,6 +44,7 @@ impl AppliedWrite<'_> {
                 // so that a delayed duplicate of `Begin` does not close the shard again.
                 self.view.revision += 1;
                 self.view.history.skip(self.view.revision); // watches start again with all rows
+                self.enable_restored_etcd()?;
             }
             RestoreStep::Replace { revision: read_at } if is_filling && revision == read_at => {
                 state.restore = Some(Box::new(RestoreState { moment, is_complete: false }));

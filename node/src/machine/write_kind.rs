@@ -53,6 +53,10 @@ pub enum WriteKind {
     RoutedBy,
     /// Changes the marks. See [`MarkChange`](shkv_proto::message::MarkChange). Since level 4.
     Marks,
+    /// Changes an etcd keyspace. Since level 4.
+    Etcd,
+    /// Ends expired leases of an etcd keyspace, and trims its history. Since level 4.
+    EtcdTick,
 }
 
 // A request that the table of kinds classifies as a write does not compile without its `WriteKind`, nor the reverse.
@@ -65,7 +69,7 @@ const _: () = {
 };
 
 impl WriteKind {
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 24] = [
         Self::Put,
         Self::Delete,
         Self::Batch,
@@ -88,6 +92,8 @@ impl WriteKind {
         Self::Fence,
         Self::RoutedBy,
         Self::Marks,
+        Self::Etcd,
+        Self::EtcdTick,
     ];
 
     /// Returns the kind of a request; `None` if it is not a write.
@@ -104,6 +110,7 @@ impl WriteKind {
             Kind::Restore => Some(Self::Restore),
             Kind::FillRows => Some(Self::FillRows),
             Kind::Fence => Some(Self::Fence),
+            Kind::EtcdWrite => Some(Self::Etcd),
             _ => None,
         }
     }
@@ -133,6 +140,8 @@ impl WriteKind {
             Self::ReshardClose => 137,
             Self::RoutedBy => 138,
             Self::Marks => 150,
+            Self::Etcd => Kind::EtcdWrite as u8,
+            Self::EtcdTick => 151,
         }
     }
 
@@ -157,14 +166,27 @@ impl WriteKind {
             Self::Rules | Self::Clock | Self::Expire => 2,
             Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => 2,
             Self::RoutedBy => 3,
-            Self::Marks => 4,
+            Self::Marks | Self::Etcd | Self::EtcdTick => 4,
         }
     }
 
     /// Returns whether a fence applies to this kind of write. A batch over several shards takes effect with its decision.
     #[must_use]
     pub fn is_fenced(self) -> bool {
-        matches!(self, Self::Put | Self::Delete | Self::Change | Self::Batch | Self::Decide)
+        matches!(self, Self::Put | Self::Delete | Self::Change | Self::Batch | Self::Decide | Self::Etcd)
+    }
+
+    /// Returns whether an etcd keyspace may apply this kind of write. The allowed kinds keep its keys and their states consistent.
+    pub(super) fn allowed_for_etcd(self) -> bool {
+        match self {
+            Self::Etcd | Self::EtcdTick | Self::Rules | Self::Clock | Self::Expire | Self::Advance | Self::Restore => {
+                true
+            }
+            Self::Fence | Self::RoutedBy | Self::Marks | Self::Finish | Self::ForgetDecision => true,
+            Self::Put | Self::Delete | Self::Batch | Self::Change | Self::FillRows => false,
+            Self::Prepare | Self::Decide | Self::RecordFailure => false,
+            Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => false,
+        }
     }
 
     /// Returns whether a reshard target may apply this kind of write before the target is open.

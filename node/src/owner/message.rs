@@ -182,6 +182,7 @@ impl Waiter {
                 Done::Finish(done) => reply.done(&done),
                 Done::Change(done, values) => reply.done_with(&done, values),
                 Done::Restore(done) => reply.done(&done),
+                Done::Etcd(done) => reply.done_with(&(), done),
                 Done::ForgetDecision | Done::Rules | Done::Internal => reply.done(&()),
             },
         }

@@ -1,5 +1,6 @@
 //! The state of one shard in its owner: the replica, queued writes, entries in flight and waiting reads.
 
+mod etcd;
 mod log_output;
 mod marks;
 mod stalls;
@@ -151,6 +152,8 @@ pub struct Shard {
     pub(super) expiry: ExpiryState,
     /// The hold of a snapshot, and when marks are checked.
     pub(super) marks: marks::MarkState,
+    /// When an etcd keyspace needs its next entry.
+    etcd: etcd::EtcdTimer,
     /// Whether any key is locked.
     has_locks: bool,
     /// Whether there were undelivered decisions after the last entry.
@@ -173,8 +176,10 @@ impl Shard {
             let shard_state = &replica_view.view.read().state;
             (!shard_state.locks.is_empty(), !shard_state.decisions.is_empty(), shard_state.rules, shard_state.clock_ms)
         };
+        let etcd = etcd::EtcdTimer::of(&replica_view.view.read().state);
         Self {
             replica_view,
+            etcd,
             replica,
             flushed: meta.state.index,
             unflushed_since: None,
@@ -259,6 +264,7 @@ impl Shard {
             self.replica.campaign(now);
         }
         let has_hold = self.check_marks(now, round);
+        self.check_etcd(now);
         let waits = self.is_busy();
         if waits {
             self.expire(now);
@@ -536,6 +542,7 @@ impl Shard {
     pub fn refresh_from_state(&mut self, shard_state: &ShardState) {
         (self.rules, self.shard_clock) = (shard_state.rules, shard_state.clock_ms);
         self.expiry.restart_scan();
+        self.etcd = etcd::EtcdTimer::of(shard_state);
         self.has_locks = !shard_state.locks.is_empty();
         self.has_decisions = !shard_state.decisions.is_empty();
         self.watched_locks.clear();
@@ -575,6 +582,7 @@ impl Shard {
                     self.has_locks = !view.state.locks.is_empty();
                     self.has_decisions = !view.state.decisions.is_empty();
                     (self.rules, self.shard_clock) = (view.state.rules, view.state.clock_ms);
+                    self.etcd = etcd::EtcdTimer::of(&view.state);
                     let opened = view.opened_keyspace.take();
                     self.replica_view.set_serving_state(&view.state, opened.unwrap_or(self.meta.keyspace));
                     drop(view);

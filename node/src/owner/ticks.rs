@@ -3,6 +3,9 @@
 use super::Owner;
 use std::sync::atomic::Ordering;
 
+/// Number of ticks between two checks for shards that must be flushed because of a quota.
+const QUOTA_CHECK_TICKS: usize = 10;
+
 impl Owner {
     /// Advances all shards by one tick. Most have no work then and are not added to the next round.
     pub(super) fn tick(&mut self) {
@@ -33,7 +36,11 @@ impl Owner {
                 shard.mark_dirty(number, &mut self.dirty);
             }
             self.ticks.is_electing |= shard.replica.is_electing();
-            if shard.has_unflushed_removals(tick.now) && !self.shared.space.is_full() {
+            let replica_view = &shard.replica_view;
+            let counts_for_quota = tick.number.is_multiple_of(QUOTA_CHECK_TICKS)
+                && shard.unflushed_since.is_some()
+                && self.shared.quotas.needs_flush(replica_view.keyspace(), || replica_view.view.read().active.bytes());
+            if (shard.has_unflushed_removals(tick.now) || counts_for_quota) && !self.shared.space.is_full() {
                 self.flush_wanted.insert(number);
             }
         }

@@ -24,9 +24,11 @@ use bytes::Bytes;
 use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
+use shkv_proto::etcd::rows::BACKED_UP;
 use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, HiddenRow, is_hidden};
 use shkv_proto::map::Part;
 use shkv_proto::message::{CopiedRow, CopyProgress, Failure, FetchRows, FetchRowsDone, NEVER, RefusalCode, Scan};
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +51,7 @@ pub type SourcePage = (FetchRowsDone, Bytes);
 pub enum CopyPurpose {
     /// A target takes over keys, and must recognize repetitions of their writes.
     Reshard,
-    /// A backup or a recovery stores the rows of clients.
+    /// A backup or a recovery stores the rows of clients, and what etcd keeps about its keys and leases.
     Backup,
 }
 
@@ -62,7 +64,7 @@ impl CopyPurpose {
         }
         match self {
             Self::Reshard => part.contains(key) || HiddenRow::Outcome.has_key(key),
-            Self::Backup => part.contains(key) && !is_hidden(key),
+            Self::Backup => part.contains(key) && (!is_hidden(key) || BACKED_UP.contains(&key)),
         }
     }
 }
@@ -89,6 +91,9 @@ pub async fn fetch(
     }
     if replica_view.view.read().state.restore.is_some() {
         return Err(machine::being_restored());
+    }
+    if purpose == CopyPurpose::Reshard && replica_view.view.read().state.etcd.is_some() {
+        return Err(machine::only_for_etcd());
     }
     if request.close && !replica_view.view.read().state.is_closed {
         if replica_view.term().is_none() {
@@ -302,8 +307,11 @@ fn copy_rows(
     rows: &mut PageBuilder,
     rows_scanned: &mut u64,
 ) -> Result<Option<Vec<u8>>, StoreError> {
-    let with_hidden = purpose == CopyPurpose::Reshard && replica_view.view.read().may_have_hidden_rows();
-    let mut ranges = ranges_to_scan(part, before, with_hidden).into_iter();
+    let hidden = match purpose {
+        CopyPurpose::Reshard => replica_view.view.read().may_have_hidden_rows().then_some(HIDDEN_START..HIDDEN_END),
+        CopyPurpose::Backup => replica_view.view.read().state.etcd.as_ref().map(|_| BACKED_UP),
+    };
+    let mut ranges = ranges_to_scan(part, before, hidden).into_iter();
     let Some((start, end)) = ranges.next() else { return Ok(None) };
     let page = read_page_blocking(replica_view, &Scan::range(replica_view.keyspace(), start, end), limits)?;
     *rows_scanned = page.rows.len() as u64;
@@ -317,17 +325,17 @@ fn copy_rows(
     Ok(page.next.or_else(|| ranges.next().map(|(start, _)| start)))
 }
 
-/// Returns the start and the end of the ranges that remain to be scanned from the key `before` on, in ascending order. Hidden rows need a
-/// scan of their own.
-fn ranges_to_scan(part: &Part, before: &[u8], with_hidden: bool) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+/// Returns the start and the end of the ranges that remain to be scanned from the key `before` on, in ascending order. The `hidden` rows
+/// need a scan of their own.
+fn ranges_to_scan(part: &Part, before: &[u8], hidden: Option<Range<&[u8]>>) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
     let (start, end) = match part {
         Part::Range { start, end } => (&start[..], end.as_deref()),
         Part::Hash { .. } => (&[][..], None),
     };
     let mut ranges = vec![(start, end)];
-    if with_hidden {
+    if let Some(hidden) = hidden {
         let lower_end = end.map_or(HIDDEN_START, |end| end.min(HIDDEN_START));
-        ranges = vec![(start, Some(lower_end)), (HIDDEN_START, Some(HIDDEN_END)), (start.max(HIDDEN_END), end)];
+        ranges = vec![(start, Some(lower_end)), (hidden.start, Some(hidden.end)), (start.max(HIDDEN_END), end)];
     }
     let remaining = ranges.into_iter().map(|(start, end)| (start.max(before), end));
     let remaining = remaining.filter(|(start, end)| end.is_none_or(|end| *start < end));
@@ -387,10 +395,11 @@ mod tests {
     fn hidden_rows_are_scanned_in_key_order() {
         let range = |start: &[u8], end: Option<&[u8]>| (start.to_vec(), end.map(<[u8]>::to_vec));
         let hidden = range(HIDDEN_START, Some(HIDDEN_END));
+        let all = Some(HIDDEN_START..HIDDEN_END);
         let low = Part::Range { start: b"a".to_vec(), end: Some(b"m".to_vec()) };
-        assert_eq!(ranges_to_scan(&low, b"c", true), [range(b"c", Some(b"m")), hidden.clone()]);
-        assert_eq!(ranges_to_scan(&low, b"", false), [range(b"a", Some(b"m"))]);
-        assert_eq!(ranges_to_scan(&Part::all(), HIDDEN_START, true), [hidden, range(HIDDEN_END, None)]);
+        assert_eq!(ranges_to_scan(&low, b"c", all.clone()), [range(b"c", Some(b"m")), hidden.clone()]);
+        assert_eq!(ranges_to_scan(&low, b"", None), [range(b"a", Some(b"m"))]);
+        assert_eq!(ranges_to_scan(&Part::all(), HIDDEN_START, all), [hidden, range(HIDDEN_END, None)]);
     }
 
     #[test]

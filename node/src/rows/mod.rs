@@ -4,6 +4,7 @@
 pub mod arena;
 pub mod change_log;
 pub mod chunk;
+pub mod etcd_state;
 #[cfg(test)]
 mod expiry_tests;
 pub mod finished;

@@ -1,6 +1,7 @@
 //! State that a shard replicates in addition to its rows: outcomes of writes, locks, decisions, the shard clock. It is stored with the
 //! rows, on disk and in snapshots, as of the same log entry. Pure.
 
+use super::etcd_state::EtcdState;
 use super::items::{BadEntry, read_items, write_item};
 use super::locks::{Locks, PreparedPart};
 use super::marks::Marks;
@@ -106,6 +107,8 @@ pub struct ShardState {
     pub version_min: u64,
     /// The marks of snapshots and of the history. Since level 4.
     pub marks: Marks,
+    /// Set if the shard is that of an etcd keyspace. Since level 4.
+    pub etcd: Option<Box<EtcdState>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -128,6 +131,7 @@ enum Record<'a> {
     VersionMin(u64),
     /// Not stored if the shard never had a mark or a history.
     Marks(Marks),
+    Etcd(Box<EtcdState>),
 }
 
 impl ShardState {
@@ -170,6 +174,9 @@ impl ShardState {
         if self.marks != Marks::default() {
             put(&Record::Marks(self.marks.clone()), b"");
         }
+        if let Some(etcd) = &self.etcd {
+            put(&Record::Etcd(etcd.clone()), b"");
+        }
         result.map(|()| out)
     }
 
@@ -206,10 +213,16 @@ impl ShardState {
                 Record::Fence(epoch) => state.fence = epoch,
                 Record::VersionMin(version) => state.version_min = version,
                 Record::Marks(marks) => state.marks = marks,
+                Record::Etcd(etcd) => state.etcd = Some(etcd),
             }
             Ok(())
         })?;
         Ok(state)
+    }
+
+    /// Returns the log time at which the leader of an etcd keyspace must propose an entry even without writes.
+    pub fn etcd_due_ms(&self) -> Option<u64> {
+        self.etcd.as_ref()?.due_ms(self.log_time_ms, self.marks.setting().keep_ms)
     }
 
     /// Returns whether rows are still being copied to the shard, by a reshard or a restore.

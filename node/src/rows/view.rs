@@ -200,10 +200,11 @@ impl View {
         Ok(found)
     }
 
-    /// Returns whether the shard may have [hidden rows](shkv_proto::idempotency). They expire, so they need the shard clock.
+    /// Returns whether the shard may have [hidden rows](shkv_proto::idempotency). Those of idempotency keys expire,
+    /// so they need the shard clock, and a restore sets it too.
     #[must_use]
     pub fn may_have_hidden_rows(&self) -> bool {
-        self.state.clock_ms > 0
+        self.state.clock_ms > 0 || self.state.etcd.is_some()
     }
 
     /// Returns the lowest revision from which a watch can continue. A watch from before the rows were renumbered has their old versions,

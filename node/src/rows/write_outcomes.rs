@@ -43,6 +43,8 @@ pub enum Outcome {
     Large,
     /// A change of a row was applied, with the values that it read.
     Change(Box<ChangeDone>, Bytes),
+    /// A write to an etcd keyspace was applied or refused, with its encoded result.
+    Etcd(Bytes),
 }
 
 impl Outcome {
@@ -50,7 +52,7 @@ impl Outcome {
     pub fn values(&self) -> &[u8] {
         match self {
             Self::Write(_) | Self::Condition { .. } | Self::Large => &[],
-            Self::Batch(_, values) | Self::Change(_, values) => values,
+            Self::Batch(_, values) | Self::Change(_, values) | Self::Etcd(values) => values,
         }
     }
 
@@ -62,6 +64,7 @@ impl Outcome {
             Self::Batch(done, values) => EncodedOutcome::Batch((**done).clone(), values.len() as u32),
             Self::Large => EncodedOutcome::Large,
             Self::Change(done, values) => EncodedOutcome::Change((**done).clone(), values.len() as u32),
+            Self::Etcd(done) => EncodedOutcome::Etcd(done.len() as u32),
         }
     }
 
@@ -72,6 +75,7 @@ impl Outcome {
                 1 + (values.len() + 16 * (done.rows.len() + done.revisions.len())) / WEIGHT_BYTES
             }
             Self::Change(done, values) => 1 + (values.len() + 8 * done.results.len()) / WEIGHT_BYTES,
+            Self::Etcd(done) => 1 + done.len() / WEIGHT_BYTES,
         }
     }
 }
@@ -379,6 +383,8 @@ pub enum EncodedOutcome {
     Large,
     /// See [`Outcome::Change`]. The number is the length of its values.
     Change(ChangeDone, u32),
+    /// See [`Outcome::Etcd`]. The number is the length of the result. Since level 4.
+    Etcd(u32),
 }
 
 impl EncodedOutcome {
@@ -391,6 +397,7 @@ impl EncodedOutcome {
             Self::Batch(done, bytes) => Outcome::Batch(Box::new(done), take(bytes)?),
             Self::Large => Outcome::Large,
             Self::Change(done, bytes) => Outcome::Change(Box::new(done), take(bytes)?),
+            Self::Etcd(bytes) => Outcome::Etcd(take(bytes)?),
         })
     }
 }

@@ -20,8 +20,8 @@ use crate::shared::Shared;
 use crate::testing::faults;
 use shkv_proto::codec;
 use shkv_proto::message::{
-    ChangeReplicas, CreateReplica, DETAILS_SINCE, Failure, FirstRevision, Heartbeat, Hello, NodeNotice,
-    REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader, level,
+    ChangeReplicas, CreateReplica, DETAILS_SINCE, Failure, FirstRevision, Heartbeat, Hello, NodeKeyspaces, NodeNotice,
+    NodeStatus, REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader, level,
 };
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Frame, ReplicaId, ShardId};
@@ -62,6 +62,9 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             if let Some(keyring) = shared.peers.keyring() {
                 keyring.revoke(tail.revoked); // before the map is set: without a map no token is accepted
             }
+            if let Some(quotas) = tail.quotas {
+                shared.quotas.replace(quotas);
+            }
             if let Err(failure) = shared.raise_level(tail.level.cluster) {
                 return reply.failed(&failure);
             }
@@ -95,10 +98,24 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
         if level() >= DETAILS_SINCE {
             tail.details = Some(shared.details());
             tail.history = Some(crate::snapshots::report(&shared, &status));
+            tail.keyspaces = Some(report_keyspaces(&shared, &status));
             tail.capacity = shared.capacity.measure(times);
         }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     });
+}
+
+/// Returns the etcd keyspaces of the node's replicas, and the sizes that count towards quotas.
+fn report_keyspaces(shared: &Shared, status: &NodeStatus) -> NodeKeyspaces {
+    let mut report = NodeKeyspaces::default();
+    for replica_view in status.replicas.iter().filter_map(|replica| shared.replica_view(replica.shard)) {
+        let keyspace = replica_view.keyspace();
+        report.etcd.extend(replica_view.view.read().state.etcd.as_ref().map(|_| keyspace));
+        if shared.quotas.of(keyspace).is_some() {
+            report.stored.push((replica_view.shard, shared.sizes.of(replica_view.shard).bytes.unwrap_or(0)));
+        }
+    }
+    report
 }
 
 /// Handles a [`CreateReplica`]. Idempotent.

@@ -22,14 +22,13 @@ use bytes::Bytes;
 use shkv_net::outbox::SharedStream;
 use shkv_net::session::{Session, SessionError};
 use shkv_proto::access::Caller;
-use shkv_proto::codec;
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Restore, Role, Scan, StatusDone,
 };
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, Kind, ShardId};
+use shkv_proto::{Frame, Kind, ShardId, codec, etcd};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -230,12 +229,13 @@ impl Connection {
         };
         // The system shard may use the reserve: every remedy for a full disk, such as a drop or a new node, changes the map.
         // A follower redirects the write below: its leader may have space.
-        if self.shared.space.is_full()
+        let no_space = self.shared.space.is_full().then(disk_full);
+        if let Some(failure) = no_space.or_else(|| self.shared.quotas.refusal(replica_view.keyspace()))
             && replica_view.leader() == Some(self.shared.peers.me())
             && replica_view.shard != ShardId::SYSTEM
             && machine::needs_disk_space(kind, &frame.head)
         {
-            return Err((reply, disk_full()));
+            return Err((reply, failure));
         }
         let level = self.shared.levels.cluster();
         let (level_min, feature) = match kind {
@@ -248,6 +248,7 @@ impl Connection {
                 (restore.map_or(Kind::Restore.since(), |restore| restore.step.since()), "this step of a restore needs")
             }
             WriteKind::Fence => (Kind::Fence.since(), "swapping keyspaces needs"),
+            WriteKind::Etcd => (Kind::EtcdWrite.since(), "etcd keyspaces need"),
             _ => (frame.header.kind.since(), "restoring a backup needs"),
         };
         if level < level_min {
@@ -259,7 +260,13 @@ impl Connection {
             return Err((reply, Failure::refusal(RefusalCode::NotAllowed, text)));
         }
         let check_key_owner = |keyspace, key: &[u8]| match kind {
+            WriteKind::FillRows if etcd::rows::ALL.contains(&key) => {
+                replica_view.check_fits_etcd(level).and_then(|()| replica_view.check_restored_key(keyspace, key, epoch))
+            }
             WriteKind::FillRows => replica_view.check_restored_key(keyspace, key, epoch),
+            WriteKind::Etcd => {
+                replica_view.check_fits_etcd(level).and_then(|()| replica_view.check_serves(keyspace, epoch))
+            }
             _ => replica_view.check_owns_key(keyspace, key, epoch),
         };
         let scope = machine::check(kind, &frame.head, &frame.tail, level, check_key_owner).and_then(|scope| {
@@ -345,6 +352,7 @@ impl Connection {
         match frame.header.kind {
             Kind::Get | Kind::GetWithExpiry => reads::get(shared, &frame, reply, &mut self.value),
             Kind::GetMany => reads::get_many::get_many(shared, &frame, reply, &mut self.value),
+            Kind::EtcdRead | Kind::EtcdWatch => reads::etcd::serve(shared, frame, reply),
             Kind::Validate => reads::validate::validate(shared, &frame, reply),
             Kind::GetManyAt => drop(tokio::spawn(reads::past::get_many(shared.clone(), frame, reply))),
             Kind::TakeSnapshot | Kind::KeepSnapshot | Kind::SetHistory | Kind::MarkShard => {
@@ -461,6 +469,8 @@ impl Connection {
             | Kind::Restore
             | Kind::FillRows
             | Kind::Fence
+            | Kind::EtcdWrite
+            | Kind::SetQuota
             | Kind::Raft
             | Kind::AppendEntries
             | Kind::Unknown

@@ -298,6 +298,16 @@ pub enum Bug {
     MarkBeforeFinish,
     /// A tombstone that a mark shows is not kept when its key is written again.
     TombstoneDropped,
+    /// The end of an etcd lease takes the revision of the last transaction.
+    EtcdRevisionRepeated,
+    /// Watchers of an etcd keyspace miss the second change of each revision.
+    EtcdEventSkipped,
+    /// The renewal of an etcd lease is acknowledged, but has no effect.
+    EtcdRenewalLost,
+    /// An etcd transaction writes the changes that precede its error.
+    EtcdRefusedTxnWrites,
+    /// An etcd watch reports progress before the events up to that revision.
+    EtcdProgressEarly = platform::FAULT_ETCD_PROGRESS_EARLY,
     /// The cluster's feature level rises although a member is missing.
     LevelAlone = platform::FAULT_LEVEL_RAISED_EARLY,
     /// The source shards are removed before the targets have taken over.
@@ -320,7 +330,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 69] = [
+    pub const ALL: [Self; 74] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -390,6 +400,11 @@ impl Bug {
         Self::MarkAfterHold,
         Self::MarkBeforeFinish,
         Self::TombstoneDropped,
+        Self::EtcdRevisionRepeated,
+        Self::EtcdEventSkipped,
+        Self::EtcdRenewalLost,
+        Self::EtcdRefusedTxnWrites,
+        Self::EtcdProgressEarly,
     ];
 }
 

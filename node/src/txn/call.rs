@@ -198,6 +198,7 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
         | Done::Rules
         | Done::Change(..)
         | Done::Restore(_)
+        | Done::Etcd(_)
         | Done::Internal => Err(Failure::unknown("unexpected answer")),
     }
 }

@@ -9,7 +9,7 @@ use shkv_proto::ids::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
     Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, NodeHistory, PartitionRule, Problem,
-    ReshardStatus,
+    ReshardStatus, StatusKeyspaces,
 };
 use shkv_proto::partition::Separator;
 use shkv_proto::route::Routes;
@@ -215,6 +215,8 @@ pub struct ClusterStatus {
     pub restores: BTreeSet<(KeyspaceId, String)>,
     /// What the nodes report about snapshots and histories.
     pub histories: Vec<(NodeId, NodeHistory)>,
+    /// The etcd keyspaces, and the quotas.
+    pub keyspaces: StatusKeyspaces,
     /// Members of other clusters that have tried to register.
     pub foreign_members: Vec<ForeignMember>,
     /// Why nodes could not be started, by name.

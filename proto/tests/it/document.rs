@@ -10,7 +10,10 @@ use shkv_proto::{Epoch, Kind, codec};
 
 const DOCUMENT: &str = include_str!("../../../proto.md");
 const LIMITS: &str = include_str!("../../src/limits.rs");
-const SOURCES: [&str; 16] = [
+const SOURCES: [&str; 19] = [
+    include_str!("../../src/etcd/mod.rs"),
+    include_str!("../../src/etcd/txn.rs"),
+    include_str!("../../src/message/quotas.rs"),
     include_str!("../../src/message/snapshots.rs"),
     include_str!("../../src/message/mod.rs"),
     include_str!("../../src/message/about.rs"),
@@ -30,7 +33,7 @@ const SOURCES: [&str; 16] = [
 ];
 
 /// Definitions in the sources that are never sent as such.
-const NOT_ON_THE_WIRE: [&str; 1] = ["KeyPrefix"];
+const NOT_ON_THE_WIRE: [&str; 2] = ["KeyPrefix", "Chosen"];
 
 fn has_row(number: impl std::fmt::Display, name: &str) -> bool {
     let wanted = format!("| {number} | `{name}` |");
@@ -236,6 +239,7 @@ fn variants(body: &[&str]) -> String {
             let inner: Vec<&str> = lines.by_ref().take_while(|line| **line != "},").copied().collect();
             format!("{at} {name} {{ {} }}", fields(&inner))
         } else if let Some((name, kind)) = line.trim_end_matches("),").split_once('(') {
+            let kind = kind.split_once("] ").map_or(kind, |(_attribute, kind)| kind);
             format!("{at} {name}({})", notation(kind))
         } else {
             format!("{at} {}", line.trim_end_matches(','))

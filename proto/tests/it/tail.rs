@@ -22,7 +22,7 @@ fn status_tail_of_each_release_is_decoded() {
     expected.separators.all = vec![(KeyspaceId(5), "/".to_owned().try_into().unwrap())];
     assert_eq!(StatusTail::decode(&bytes), expected, "level 3");
 
-    bytes.extend([1, 1, b'k', 1, b't', 0]);
+    bytes.extend([1, 1, b'k', 1, b't', 0, 0, 0]);
     expected.problems = Some(StatusProblems { all: vec![Problem::new("k", "t")] });
     assert_eq!(expected.encode().unwrap(), bytes);
     assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
@@ -31,21 +31,22 @@ fn status_tail_of_each_release_is_decoded() {
 #[test]
 fn status_tail_keeps_the_place_of_empty_parts() {
     let tail = StatusTail { problems: Some(StatusProblems::default()), ..StatusTail::default() };
-    assert_eq!(tail.encode().unwrap(), [0; 9]);
-    assert_eq!(StatusTail::decode(&[0; 9]), tail);
+    assert_eq!(tail.encode().unwrap(), [0; 11]);
+    assert_eq!(StatusTail::decode(&[0; 11]), tail);
 }
 
 #[test]
 fn heartbeat_tail_has_the_form_of_its_level() {
-    let at = |cluster| HeartbeatTail { level: HeartbeatLevel { cluster }, revoked: vec![AccessId(0), AccessId(7)] };
+    let revoked = vec![AccessId(0), AccessId(7)];
+    let at = |cluster| HeartbeatTail { level: HeartbeatLevel { cluster }, revoked: revoked.clone(), quotas: None };
     assert_eq!(HeartbeatTail::decode(&[]), None, "level 1");
 
     let released = [3, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
     assert_eq!(at(3).encode().unwrap(), released);
     assert_eq!(HeartbeatTail::decode(&released), Some(at(3)));
 
-    assert_eq!(at(4).encode().unwrap(), [4, 2, 0, 7]);
-    assert_eq!(HeartbeatTail::decode(&[&[4, 2, 0, 7], LATER_PART].concat()), Some(at(4)));
+    assert_eq!(at(4).encode().unwrap(), [4, 2, 0, 7, 0]);
+    assert_eq!(HeartbeatTail::decode(&[&[4, 2, 0, 7, 0], LATER_PART].concat()), Some(at(4)));
 }
 
 #[test]
@@ -62,7 +63,8 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
     assert_eq!(released.encode().unwrap(), bytes);
     assert_eq!(HeartbeatDoneTail::decode(&bytes), released);
 
-    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0, 9, 200, 150, 30, 4]; // with `NodeHistory` and `NodeCapacity`
+    // With `NodeHistory`, `NodeKeyspaces` and `NodeCapacity`.
+    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0, 1, 3, 0, 9, 200, 150, 30, 4];
     let current = HeartbeatDoneTail::decode(&[&bytes[..], &details, LATER_PART].concat());
     let capacity = current.capacity.unwrap();
     assert_eq!((capacity.pool, capacity.total_percent, capacity.spare_percent), (9, 200, 150));

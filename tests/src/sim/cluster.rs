@@ -10,7 +10,7 @@ use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Inspector;
 use shkv_node::{Node, NodeConfig, Tuning};
 use shkv_server::provision::NoProvisioner;
-use shkv_server::{Balancer, BalancerConfig, Bootstrap};
+use shkv_server::{Balancer, BalancerConfig, Bootstrap, EtcdEndpoint};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -89,6 +89,8 @@ pub struct SimCluster {
     pub shards: u32,
     /// The port on which balancers serve HTTP, if they do.
     pub http_port: Option<u16>,
+    /// The port on which balancers serve etcd clients, if they do.
+    pub etcd_port: Option<u16>,
     initial_nodes: usize,
     /// Pending provisioning requests, with the simulated millisecond at which each is carried out.
     requests: Vec<(u64, ProvisionRequest)>,
@@ -127,6 +129,7 @@ impl SimCluster {
             tuning,
             shards,
             http_port: None,
+            etcd_port: None,
             initial_nodes: nodes.into(),
             requests: vec![],
         };
@@ -338,6 +341,10 @@ impl SimCluster {
             },
             redis: redis_workload::are_in(sim.seed).then(|| format!("{}:{}", sim.hosts[host].ip, redis_workload::PORT)),
             http: self.http_port.map(|port| format!("{}:{port}", sim.hosts[host].ip)),
+            etcd: Vec::from_iter(
+                self.etcd_port
+                    .map(|port| EtcdEndpoint { addr: format!("{}:{port}", sim.hosts[host].ip), keyspace: None }),
+            ),
             ..BalancerConfig::new(Self::addr(sim, host))
         };
         let running = self.running_balancers[at].clone();

@@ -77,7 +77,8 @@ impl Invariants {
         for node in &cluster.nodes {
             let Some(context) = sim.context(node.host) else { continue };
             let incarnation = sim.hosts[node.host].incarnation;
-            let process = format!("{} ({incarnation})", node.instance); // not the name, which may pass to a replacement
+            // Neither the name nor the instance is unique: a replacement takes the name, and two requests may start one instance.
+            let process = format!("{} (host {}, start {incarnation})", node.instance, node.host);
             for event in context.take_reports() {
                 self.record_event(sim, node.host, &process, event);
             }

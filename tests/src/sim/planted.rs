@@ -209,6 +209,13 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             aimed(directed::MOMENTS, &[super::snapshot_workload::CHANGED, TOKEN_NOT_ATOMIC]).long()
         }
 
+        // etcd keyspaces.
+        Bug::EtcdRevisionRepeated => aimed(directed::ETCD, &["etcd: the history"]).long(),
+        Bug::EtcdEventSkipped => aimed(directed::ETCD, &["etcd: the history"]).long(),
+        Bug::EtcdRenewalLost => aimed(directed::ETCD, &["etcd: a lease has ended early"]).long(),
+        Bug::EtcdRefusedTxnWrites => aimed(directed::ETCD, &["etcd: a refused transaction has written"]).long(),
+        Bug::EtcdProgressEarly => aimed(directed::ETCD, &["etcd: an event follows the progress"]).long(),
+
         // Backups and restores.
         Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer"]).long(),
         Bug::OpenDuringRestore => {

@@ -26,7 +26,7 @@ const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/v1/keyspaces", Token, list)
         .doc("Lists the keyspaces", &[200, 400, 503])
-        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/","history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1}]}"#),
+        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/","history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1,"quota_bytes??":8589934592,"quota_used_bytes??":1048576,"etcd??":true}]}"#),
     route!(Native, POST, "/v1/keyspaces", Admin, create)
         .doc(
             "Creates a keyspace. It is partitioned by hash, or into key ranges if `split` lists their boundaries. With \
@@ -65,11 +65,17 @@ pub(crate) fn keyspaces_json(map: &Map, status: &ClusterStatus) -> Vec<Value> {
         let shards = map.shards_of(keyspace.id).count();
         let mut json = keyspace_json(&keyspace.name, keyspace.replicas, shards, status.separators.get(&keyspace.id));
         let history = histories.get(&keyspace.id).copied().unwrap_or_default();
+        let quota = status.keyspaces.quota(keyspace.id);
         let fields = [
             ("history_ms", history.setting.keep_ms),
             ("history_start_ms", history.start_unix_ms),
             ("snapshots", history.snapshots.into()),
+            ("quota_bytes", quota.map_or(0, |quota| quota.bytes_max)),
+            ("quota_used_bytes", quota.and_then(|quota| quota.bytes).unwrap_or(0)),
         ];
+        if status.keyspaces.etcd.contains(&keyspace.id) {
+            json["etcd"] = true.into();
+        }
         fields.into_iter().filter(|(_, number)| *number > 0).for_each(|(name, number)| json[name] = number.into());
         json
     });

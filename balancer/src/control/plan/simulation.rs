@@ -181,6 +181,7 @@ impl Model {
             replace_after: REPLACE_AFTER,
             unfit_leaders: self.unfit_leaders.clone(),
             lagging: BTreeSet::new(),
+            etcd_keyspaces: BTreeSet::new(),
             unix_s: self.unix_s,
         }
     }

@@ -114,6 +114,11 @@ impl Keyring {
         work(&self.keys().authorities[0])
     }
 
+    /// Calls `work` with the authorities of all secrets.
+    pub(crate) fn with_authorities<T>(&self, work: impl FnOnce(&[Authority]) -> T) -> T {
+        work(&self.keys().authorities)
+    }
+
     /// Replaces the secrets, and closes connections that may have been authenticated by a removed secret. Returns `false` if nothing
     /// changed.
     ///
@@ -265,6 +270,17 @@ pub struct AccessCheck {
 }
 
 impl AccessCheck {
+    /// Returns the caller.
+    #[must_use]
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Returns the check of another caller, who was admitted with the same secrets.
+    pub(crate) fn of(self, caller: Caller) -> Self {
+        Self { caller, ..self }
+    }
+
     /// Returns whether the caller is still authorized. When a secret is removed, every caller must reconnect.
     #[must_use]
     pub fn is_valid(&self) -> bool {

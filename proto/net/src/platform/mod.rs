@@ -70,6 +70,9 @@ pub const FAULT_LINKS_IGNORED: u64 = 1_011;
 /// Fault for [`has_fault`]: the balancer claims to be ready although it cannot reach leaders.
 pub const FAULT_READY_WHILE_CUT_OFF: u64 = 1_012;
 
+/// Fault for [`has_fault`]: an etcd watch reports progress before the events up to that revision.
+pub const FAULT_ETCD_PROGRESS_EARLY: u64 = 1_020;
+
 /// Returns whether a simulation has injected this fault into the process, to test that its checks detect it.
 #[must_use]
 pub fn has_fault(_bug: u64) -> bool {

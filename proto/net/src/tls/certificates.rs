@@ -3,19 +3,24 @@
 //! Members and clients of shkv use an Ed25519 authority. HTTP and Redis listeners also have certificates of a P-256 authority, for clients
 //! that cannot verify Ed25519 signatures, such as Java 11 and .NET on Windows.
 
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use p256::SecretKey;
 use p256::elliptic_curve::sec1::ToSec1Point;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, SanType,
 };
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
+use shkv_proto::access::Grant;
+use shkv_proto::codec;
 use std::sync::{Arc, LazyLock};
 
 /// Common name of every cluster's authority. Authorities are distinguished by their keys.
@@ -35,6 +40,8 @@ const P256_PUBLIC_DER: &[u8] = b"\xa1\x44\x03\x42\x00";
 const PURPOSE: &str = "authority 1";
 /// Purpose for the key of the authority of HTTP and Redis listeners. A number is appended to it.
 const WEB_PURPOSE: &str = "web authority";
+/// Start of the alternative name that carries the grant of a client certificate. The encoded grant follows in base64.
+const GRANT_URI: &str = "shkv:grant-1:";
 /// Length of an authority's private key, and of its public key for Ed25519.
 const KEY_BYTES: usize = 32;
 /// Length of the public key's prefix that identifies an authority.
@@ -86,7 +93,7 @@ impl Authority {
     /// it, but different signatures.
     #[must_use]
     pub fn certificate(&self) -> String {
-        pem(self.web.der())
+        pem("CERTIFICATE", self.web.der())
     }
 
     /// Issues a certificate for an HTTP or Redis listener, whose clients verify the host name.
@@ -101,6 +108,23 @@ impl Authority {
             ed25519: Arc::new(certified(ed25519, private(&key))?),
             p256: Arc::new(certified(p256, private(&key))?),
         })
+    }
+
+    /// Issues a client certificate that carries a grant. Returns it and then its private key, as PEM.
+    ///
+    /// # Errors
+    /// Only if random numbers or memory are not available.
+    pub fn for_client(&self, grant: &Grant) -> Result<String, SetupError> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let encoded = codec::encode(grant).map_err(|error| rustls::Error::General(error.to_string()))?;
+        let uri = format!("{GRANT_URI}{}", URL_SAFE_NO_PAD.encode(encoded));
+        let mut params = CertificateParams::default();
+        params.distinguished_name = distinguished_name(&format!("shkv client {}", grant.name));
+        params.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&key, &self.web)?;
+        Ok(pem("CERTIFICATE", certificate.der()) + &pem("PRIVATE KEY", &key.serialize_der()))
     }
 }
 
@@ -147,11 +171,17 @@ fn private(key: &KeyPair) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(key.serialize_der()).into()
 }
 
-fn pem(der: &[u8]) -> String {
-    use base64::Engine;
-    let coded = base64::engine::general_purpose::STANDARD.encode(der);
+fn pem(label: &str, der: &[u8]) -> String {
+    let coded = STANDARD.encode(der);
     let lines = coded.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line).into_owned() + "\n");
-    format!("-----BEGIN CERTIFICATE-----\n{}-----END CERTIFICATE-----\n", lines.collect::<String>())
+    format!("-----BEGIN {label}-----\n{}-----END {label}-----\n", lines.collect::<String>())
+}
+
+/// Returns the grant of a verified client certificate. The certificates of listeners have none.
+pub(super) fn grant_of(certificate: &CertificateDer<'_>) -> Option<Grant> {
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    let encoded = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(GRANT_URI))?;
+    codec::decode(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
 }
 
 /// Combines a certificate chain with its private key.
@@ -227,6 +257,22 @@ impl ServerSide {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Self(Arc::new(config)))
     }
+
+    /// Returns the configuration of a listener with the same certificate that also offers HTTP/2, and accepts client
+    /// certificates of these authorities.
+    pub(crate) fn with_client_certificates(&self, authorities: &[Authority]) -> Result<Self, SetupError> {
+        let config = ServerConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(&[&TLS13, &TLS12])?;
+        let mut roots = RootCertStore::empty();
+        authorities.iter().try_for_each(|authority| roots.add(authority.web.der().clone()))?;
+        let clients =
+            if roots.is_empty() { WebPkiClientVerifier::no_client_auth() } else { optional_clients(roots.into())? };
+        let mut config = config.with_client_cert_verifier(clients).with_cert_resolver(self.0.cert_resolver.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        // The configuration serves one connection, so no session could be resumed.
+        config.send_tls13_tickets = 0;
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        Ok(Self(Arc::new(config)))
+    }
 }
 
 /// Creates both configurations of a member. As a client it presents a certificate of the first authority; as a server, a certificate of the
@@ -245,13 +291,18 @@ pub(crate) fn member(authorities: &[Authority]) -> Result<(ClientSide, ServerSid
     let config = config.with_root_certificates(roots.clone());
     let client = config.with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(ours.clone())));
 
-    let clients = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone()).allow_unauthenticated().build();
-    let clients = clients.map_err(|error| rustls::Error::General(error.to_string()))?;
+    let clients = optional_clients(roots)?;
     let config = ServerConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(&[&TLS13])?;
     let mut server = config.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(certificates));
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     Ok((ClientSide::new(client, &authorities[0].public), ServerSide(Arc::new(server))))
+}
+
+/// Returns a verifier that accepts clients with a certificate of these authorities, and clients without one.
+fn optional_clients(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
+    let clients = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone()).allow_unauthenticated().build();
+    clients.map_err(|error| rustls::Error::General(error.to_string()))
 }
 
 /// Certificates by server name. If no name matches, the first one is used.

@@ -15,4 +15,4 @@ pub(crate) use certificates::{ClientSide, ServerSide, member};
 pub use certificates::{SetupError, install_default_provider};
 pub use stream::{ReadHalf, Stream, WriteHalf};
 pub(crate) use stream::{accept, connect, is_tls};
-pub use web::{WebTls, WebTlsError};
+pub use web::{WebClient, WebTls, WebTlsError};

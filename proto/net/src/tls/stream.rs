@@ -3,12 +3,13 @@
 //! Both halves of a TLS connection share its state, behind a lock that is held only for encryption and decryption, never while waiting for
 //! the socket.
 
-use super::certificates::{ClientSide, ServerSide};
+use super::certificates::{ClientSide, ServerSide, grant_of};
 use super::handshake_thread;
 use crate::platform::net::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConnection, Connection, Error as TlsError, ServerConnection};
+use shkv_proto::access::Grant;
 use std::io::{self, BufRead, IoSlice, Write};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -162,6 +163,12 @@ impl Stream {
         let records = Arc::new(Mutex::new(records));
         let reader = Reader { half: read, received, records: records.clone() };
         Self::Tls(reader, Writer { half: write, records, out: Vec::new(), sent: 0, taken: 0, is_shut: false })
+    }
+
+    /// Returns the grant in the peer's certificate, which the handshake has verified.
+    pub(super) fn peer_grant(&self) -> Option<Grant> {
+        let Self::Tls(reader, _) = self else { return None };
+        grant_of(reader.records.lock().peer_certificates()?.first()?)
     }
 
     /// Splits the connection.

@@ -2,12 +2,15 @@
 
 use super::certificates::{Authority, ServerSide, SetupError, WebCertificate, certified};
 use super::stream::{self, Stream};
+use crate::access::{AccessCheck, Keyring};
 use crate::platform::net::TcpStream;
 use bytes::BytesMut;
 use parking_lot::RwLock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use shkv_proto::access::Caller;
 use std::io;
+use std::sync::Arc;
 
 /// Error while creating a [`WebTls`].
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +24,15 @@ pub enum WebTlsError {
     /// The certificate and the key do not match, or have an unsupported type.
     #[error("the certificate and the key cannot be used: {0}")]
     Unusable(#[from] SetupError),
+}
+
+/// What the handshake has shown of a client.
+#[derive(Debug, Default)]
+pub struct WebClient {
+    /// Whether its connection is encrypted.
+    pub is_tls: bool,
+    /// The holder of its certificate. The caller must check that the grant is valid.
+    pub certificate: Option<AccessCheck>,
 }
 
 /// TLS configuration of HTTP and Redis listeners. The certificate can be replaced at runtime.
@@ -85,5 +97,27 @@ impl WebTls {
         }
         let side = self.side.read().clone();
         Ok((stream::accept(stream, received, &side).await?.0, true))
+    }
+
+    /// Like [`WebTls::accept`], but also offers HTTP/2, and accepts the client certificates of a closed cluster.
+    ///
+    /// # Errors
+    /// An I/O error; [`io::ErrorKind::InvalidData`] if the handshake fails.
+    pub async fn accept_with_certificate(
+        &self,
+        mut stream: TcpStream,
+        keyring: Option<&Arc<Keyring>>,
+    ) -> io::Result<(Stream, WebClient)> {
+        let (received, is_tls) = stream::is_tls(&mut stream).await?;
+        if !is_tls {
+            return Ok((Stream::Plain(received, stream), WebClient::default()));
+        }
+        // Created first, so that it fails if a secret is removed during the handshake.
+        let check = keyring.map(|keyring| keyring.access_check(Caller::Trusted));
+        let configure = |authorities: &[Authority]| self.side.read().with_client_certificates(authorities);
+        let side = keyring.map_or_else(|| configure(&[]), |keyring| keyring.with_authorities(configure));
+        let (stream, _) = stream::accept(stream, received, &side.map_err(io::Error::other)?).await?;
+        let certificate = check.zip(stream.peer_grant()).map(|(check, grant)| check.of(Caller::Token(grant.into())));
+        Ok((stream, WebClient { is_tls, certificate }))
     }
 }

@@ -2,6 +2,7 @@
 //! such a scenario find a [planted bug](super::planted) that random faults seldom find.
 
 mod clients;
+mod etcd;
 mod fairness;
 mod idempotency;
 mod leaders;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
+pub use etcd::ETCD;
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use leaders::{DISCONNECTED_LEADER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
@@ -40,7 +42,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 29] = [
+pub const ALL: [Scenario; 30] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -70,6 +72,7 @@ pub const ALL: [Scenario; 29] = [
     BUSY_KEY_AT_TWO_BALANCERS,
     SWAPS,
     SWAP_OF_EQUALS,
+    ETCD,
 ];
 
 /// Indexes of the nodes that form the cluster.

@@ -1,0 +1,23 @@
+//! etcd's v3 API, over gRPC and the JSON gateway. Each etcd is a keyspace of one shard.
+//!
+//! The shard [runs transactions and keeps leases](shkv_proto::etcd). This crate translates requests, joins pages,
+//! checks rights, and distributes events to watchers.
+
+mod budget;
+mod call;
+pub mod import;
+mod json;
+mod leases;
+mod listen;
+mod maintenance;
+mod messages;
+mod range;
+mod routes;
+mod server;
+mod status;
+mod transport;
+mod txn;
+mod watch;
+
+pub use listen::serve;
+pub use server::{Endpoint, KEYSPACE_DEFAULT, Server};

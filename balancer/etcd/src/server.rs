@@ -1,0 +1,54 @@
+//! The state that the etcd listeners of a balancer share, and their configuration.
+
+use crate::budget::Budget;
+use crate::range::Counts;
+use crate::watch::Feeds;
+use shkv_client::store::Store;
+use shkv_net::tls::WebTls;
+use std::str::FromStr;
+use std::sync::Arc;
+
+/// The keyspace of clients for which neither the listener nor their rights name one.
+pub const KEYSPACE_DEFAULT: &str = "etcd";
+
+/// The configuration of a listener, written as `ADDRESS` or `ADDRESS=KEYSPACE`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Endpoint {
+    /// `host:port`; port 0 selects a free one.
+    pub addr: String,
+    /// The keyspace of all its clients. Without one, a client's rights select the keyspace.
+    pub keyspace: Option<String>,
+}
+
+impl FromStr for Endpoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (addr, keyspace) = text.split_once('=').map_or((text, None), |(addr, keyspace)| (addr, Some(keyspace)));
+        if addr.contains('/') || addr.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+            return Err("expected HOST:PORT or HOST:PORT=KEYSPACE, such as 127.0.0.1:2379".into());
+        }
+        if let Some(name) = keyspace {
+            shkv_proto::names::check_name("keyspace", name).map_err(|failure| failure.to_string())?;
+        }
+        Ok(Self { addr: addr.to_owned(), keyspace: keyspace.map(str::to_owned) })
+    }
+}
+
+/// The etcd front end of a balancer.
+#[derive(Debug)]
+pub struct Server {
+    pub(crate) store: Store,
+    pub(crate) tls: Option<Arc<WebTls>>,
+    pub(crate) budget: Budget,
+    pub(crate) counts: Counts,
+    pub(crate) feeds: Feeds,
+}
+
+impl Server {
+    /// Creates the front end. With `tls`, clients on other machines must use TLS.
+    #[must_use]
+    pub fn new(store: Store, tls: Option<Arc<WebTls>>) -> Arc<Self> {
+        Arc::new(Self { store, tls, budget: Budget::default(), counts: Counts::default(), feeds: Feeds::default() })
+    }
+}

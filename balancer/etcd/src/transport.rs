@@ -1,0 +1,306 @@
+//! Messages in the bodies of HTTP requests and responses: framed protocol buffers for gRPC, JSON for the gateway.
+
+use crate::budget::Reservation;
+use crate::messages::Message;
+use crate::status::{Code, Status};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::{HeaderMap, Response, StatusCode};
+use serde_json::{Value, json};
+use shkv_proto::etcd;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Maximum length of a request, as protocol buffers.
+const REQUEST_BYTES_MAX: usize = etcd::VALUE_BYTES_MAX;
+/// Maximum length of a request of a watch or of renewals.
+const STREAM_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// Time in which a client must send the request of a call that has only one.
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
+/// Length of a flag for compression and the length of the message, which precede each message in gRPC.
+pub(crate) const PREFIX_BYTES: usize = 5;
+/// Number of messages that wait for a client that does not read.
+const QUEUED_MAX: usize = 2;
+
+/// The form of a call's messages and errors.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Encoding {
+    Grpc,
+    Gateway,
+}
+
+impl Encoding {
+    /// Returns the encoding of a request with these headers.
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        let is_grpc = headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        if is_grpc { Self::Grpc } else { Self::Gateway }
+    }
+
+    pub(crate) fn encode(self, message: &impl Message, is_streamed: bool) -> Vec<u8> {
+        if self == Self::Gateway {
+            let (start, end) = if is_streamed { ("{\"result\":", "}\n") } else { ("", "") };
+            let mut text = start.to_owned();
+            message.write(&[], &mut text);
+            return (text + end).into_bytes();
+        }
+        let length = message.encoded_len();
+        let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
+        frame.put_u8(0);
+        frame.put_u32(length as u32);
+        message.encode(&mut frame).expect("a vector grows");
+        frame
+    }
+
+    fn response(self, status: StatusCode, body: Reply) -> Response<Reply> {
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        let content_type = if self == Self::Grpc { "application/grpc" } else { "application/json" };
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        response
+    }
+
+    /// Returns the response with one message. `reservation` is held until it is sent.
+    pub(crate) fn respond(self, message: &impl Message, reservation: Reservation) -> Response<Reply> {
+        let data = Bytes::from_owner(Reserved { bytes: self.encode(message, false), _reservation: reservation });
+        let trailers = (self == Self::Grpc).then(|| grpc_status(&Ok(())));
+        self.response(StatusCode::OK, Reply::Whole { data: Some(data), trailers })
+    }
+
+    /// Returns the response of a call that has failed.
+    pub(crate) fn refuse(self, status: Status) -> Response<Reply> {
+        if self == Self::Gateway {
+            let body = json!({ "error": status.text, "code": status.code as u8, "message": status.text });
+            return json_response(status.code.http(), &body);
+        }
+        let mut response = self.response(StatusCode::OK, Reply::Whole { data: None, trailers: None });
+        response.headers_mut().extend(grpc_status(&Err(status)));
+        response
+    }
+
+    /// Returns a response with a stream of messages.
+    pub(crate) fn stream(self) -> (Outbox, Response<Reply>) {
+        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+        (Outbox { encoding: self, sender }, self.response(StatusCode::OK, Reply::Stream(receiver)))
+    }
+}
+
+/// Returns a response with a JSON body.
+pub(crate) fn json_response(status: StatusCode, body: &Value) -> Response<Reply> {
+    Encoding::Gateway.response(status, Reply::Whole { data: Some(body.to_string().into()), trailers: None })
+}
+
+/// Returns the headers with which gRPC ends a call.
+fn grpc_status(result: &Result<(), Status>) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    let Err(status) = result else {
+        headers.insert(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
+        return headers;
+    };
+    let escape = |byte: u8| match byte {
+        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    let text: String = status.text.bytes().map(escape).collect();
+    headers.insert("grpc-status", (status.code as u16).into());
+    headers.insert("grpc-message", text.try_into().expect("the text is escaped"));
+    headers
+}
+
+/// An encoded response with its share of the memory budget.
+struct Reserved {
+    bytes: Vec<u8>,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// The body of a response.
+pub(crate) enum Reply {
+    Whole { data: Option<Bytes>, trailers: Option<HeaderMap> },
+    Stream(mpsc::Receiver<Frame<Bytes>>),
+}
+
+impl Body for Reply {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = match self.get_mut() {
+            Self::Whole { data, trailers } => {
+                Poll::Ready(data.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers)))
+            }
+            Self::Stream(receiver) => receiver.poll_recv(cx),
+        };
+        frame.map(|frame| frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Whole { data: None, trailers: None })
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Whole { data: Some(data), trailers: None } => SizeHint::with_exact(data.len() as u64),
+            Self::Whole { .. } | Self::Stream(_) => SizeHint::default(),
+        }
+    }
+}
+
+/// Sends the messages of a streamed response.
+pub(crate) struct Outbox {
+    encoding: Encoding,
+    sender: mpsc::Sender<Frame<Bytes>>,
+}
+
+impl Outbox {
+    /// Queues a message. Waits while the client does not read, and fails if it has ended the call.
+    pub(crate) async fn send(&self, message: impl Message) -> Result<(), Status> {
+        let frame = Frame::data(self.encoding.encode(&message, true).into());
+        drop(message);
+        self.sender.send(frame).await.map_err(|_| Status::STOPPED)
+    }
+
+    /// Waits until the client has ended the call.
+    pub(crate) async fn closed(&self) {
+        self.sender.closed().await;
+    }
+
+    /// Ends the response.
+    pub(crate) async fn finish(self, result: Result<(), Status>) {
+        let frame = match (self.encoding, result) {
+            (Encoding::Grpc, result) => Frame::trailers(grpc_status(&result)),
+            (Encoding::Gateway, Ok(())) => return,
+            (Encoding::Gateway, Err(Status { code, text })) => {
+                let (http_code, http_status) = (code.http().as_u16(), code.http().canonical_reason());
+                let error = json!({ "grpc_code": code as u8, "http_code": http_code, "message": text, "http_status": http_status });
+                Frame::data(format!("{}\n", json!({ "error": error })).into())
+            }
+        };
+        let _ = self.sender.send(frame).await; // fails if the client has ended the call
+    }
+}
+
+/// Receives the messages of a request.
+pub(crate) struct Inbox {
+    encoding: Encoding,
+    body: Incoming,
+    buffer: BytesMut,
+    reservation: Reservation,
+}
+
+impl Inbox {
+    pub(crate) fn new(encoding: Encoding, body: Incoming, reservation: Reservation) -> Self {
+        Self { encoding, body, buffer: BytesMut::new(), reservation }
+    }
+
+    /// Reads the only message of a call.
+    pub(crate) async fn only<M: Message>(&mut self) -> Result<M, Status> {
+        self.only_checked(|_| Ok(())).await
+    }
+
+    /// Like [`Inbox::only`], but first passes protocol buffers to `check`.
+    pub(crate) async fn only_checked<M: Message>(
+        &mut self,
+        check: fn(&[u8]) -> Result<(), Status>,
+    ) -> Result<M, Status> {
+        self.read_to_end().await?;
+        if self.encoding == Encoding::Grpc {
+            let frame = self.take_frame()?.filter(|_| self.buffer.is_empty());
+            let frame = frame.ok_or_else(|| Status::invalid("the call needs exactly one request"))?;
+            check(&frame)?;
+            return M::decode(frame).map_err(Status::invalid);
+        }
+        // An empty object takes a hundred times its bytes once it is converted. An operation has two objects.
+        if self.buffer.iter().filter(|byte| **byte == b'{').count() > 2 * etcd::STEPS_MAX {
+            return Err(Status::TOO_MANY_OPS);
+        }
+        let message: M = match self.buffer.trim_ascii() {
+            [] => M::default(),
+            text => from_json(serde_json::from_slice(text))?,
+        };
+        if message.encoded_len() > REQUEST_BYTES_MAX { Err(Status::REQUEST_TOO_LARGE) } else { Ok(message) }
+    }
+
+    async fn read_to_end(&mut self) -> Result<(), Status> {
+        let bytes_max = match self.encoding {
+            Encoding::Grpc => PREFIX_BYTES + REQUEST_BYTES_MAX,
+            Encoding::Gateway => REQUEST_BYTES_MAX / 2 * 3, // base64 takes four bytes for three
+        };
+        let read = async {
+            while self.fill().await? {
+                if self.buffer.len() > bytes_max {
+                    return Err(Status::REQUEST_TOO_LARGE);
+                }
+            }
+            Ok(())
+        };
+        tokio::time::timeout(REQUEST_TIME_MAX, read).await.unwrap_or(Err(Status::TIMED_OUT))
+    }
+
+    /// Reads the next message of a stream; `None` at its end. Cancel-safe.
+    pub(crate) async fn next<M: Message>(&mut self) -> Result<Option<M>, Status> {
+        loop {
+            let message = match self.encoding {
+                Encoding::Grpc => self.take_frame()?.map(|frame| M::decode(frame).map_err(Status::invalid)),
+                Encoding::Gateway => self.take_json().map(from_json),
+            };
+            if message.is_some() {
+                return message.transpose();
+            }
+            if self.buffer.len() > STREAM_REQUEST_BYTES_MAX {
+                return Err(Status::REQUEST_TOO_LARGE);
+            }
+            if !self.fill().await? {
+                let is_complete = self.buffer.trim_ascii().is_empty();
+                return if is_complete { Ok(None) } else { Err(Status::invalid("the last request is incomplete")) };
+            }
+        }
+    }
+
+    /// Appends the next bytes of the body to the buffer. Returns `false` at its end.
+    async fn fill(&mut self) -> Result<bool, Status> {
+        let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else { return Ok(false) };
+        if let Some(data) = frame.map_err(|error| Status::own(Code::Unavailable, error))?.data_ref() {
+            self.reservation.resize(self.buffer.len() + data.len())?;
+            self.buffer.extend_from_slice(data);
+        }
+        Ok(true)
+    }
+
+    fn take_frame(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some(([is_compressed, length @ ..], rest)) = self.buffer.split_first_chunk::<PREFIX_BYTES>() else {
+            return Ok(None);
+        };
+        if *is_compressed != 0 {
+            return Err(Status::own(Code::Unimplemented, "compressed requests are not supported"));
+        }
+        let length = u32::from_be_bytes(*length) as usize;
+        if rest.len() < length {
+            return Ok(None);
+        }
+        self.buffer.advance(PREFIX_BYTES);
+        Ok(Some(self.buffer.split_to(length).freeze()))
+    }
+
+    fn take_json(&mut self) -> Option<serde_json::Result<Value>> {
+        let mut values = serde_json::Deserializer::from_slice(&self.buffer).into_iter();
+        let value = values.next().filter(|value| !value.as_ref().is_err_and(serde_json::Error::is_eof))?;
+        let used = values.byte_offset();
+        self.buffer.advance(used);
+        Some(value)
+    }
+}
+
+fn from_json<M: Message>(parsed: serde_json::Result<Value>) -> Result<M, Status> {
+    let value = parsed.map_err(|error| Status::invalid(format!("the request is not JSON: {error}")))?;
+    M::read(&value, &[]).map_err(Status::invalid)
+}

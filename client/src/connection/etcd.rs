@@ -1,0 +1,37 @@
+//! Requests for an [etcd keyspace](shkv_proto::etcd).
+
+use super::{Connection, Request, RequestOptions, RequestTarget};
+use bytes::Bytes;
+use shkv_proto::etcd::{EtcdCommand, EtcdQuery, EtcdRead, EtcdReadDone, EtcdWrite, EtcdWriteDone};
+use shkv_proto::message::Failure;
+use shkv_proto::{Frame, KeyspaceId, Kind, codec};
+
+impl Connection {
+    /// Changes an etcd keyspace.
+    pub async fn etcd_write(
+        &self,
+        keyspace: KeyspaceId,
+        command: &EtcdCommand<'_>,
+        options: &RequestOptions,
+    ) -> Result<EtcdWriteDone, Failure> {
+        let head = |_, id| codec::encode(&EtcdWrite { keyspace, id, command: command.clone() });
+        let keyspaces = [keyspace];
+        let request = Request::new(Kind::EtcdWrite, keyspace, RequestTarget::Keyspaces(&keyspaces), &head);
+        self.call_with(&request, options, |frame: Frame| codec::decode(&frame.tail)).await
+    }
+
+    /// Reads an etcd keyspace. Returns the response with its values. With `waits`, a query for events waits for one.
+    pub async fn etcd_read(
+        &self,
+        keyspace: KeyspaceId,
+        query: EtcdQuery<'_>,
+        waits: bool,
+        options: &RequestOptions,
+    ) -> Result<(EtcdReadDone, Bytes), Failure> {
+        let head = |_, _| codec::encode(&EtcdRead { keyspace, query });
+        let keyspaces = [keyspace];
+        let kind = if waits { Kind::EtcdWatch } else { Kind::EtcdRead };
+        let request = Request::new(kind, keyspace, RequestTarget::Keyspaces(&keyspaces), &head);
+        self.call(&request, options).await.map(|response| (response.head, response.tail))
+    }
+}

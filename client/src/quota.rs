@@ -1,0 +1,31 @@
+//! Quotas of keyspaces.
+
+use crate::client::Client;
+use crate::error::Error;
+use shkv_proto::Kind;
+use shkv_proto::message::{SetQuota, StatusKeyspaces};
+
+impl Client {
+    /// Limits the bytes of a keyspace's rows, or removes the limit with `None`. Above it, puts are refused with
+    /// [`RefusalCode::DiskFull`](crate::RefusalCode::DiskFull). It needs the right `admin`.
+    ///
+    /// # Errors
+    /// The same as [`Client::admin`]; [`Error::Refused`] below feature level 4.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.set_quota("orders", std::num::NonZeroU64::new(8 << 30)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn set_quota(&self, keyspace: &str, bytes_max: Option<std::num::NonZeroU64>) -> Result<(), Error> {
+        let request = SetQuota { keyspace: keyspace.to_owned(), bytes_max: bytes_max.map_or(0, Into::into) };
+        self.call_balancer(Kind::SetQuota, &request).await
+    }
+
+    /// Returns the quotas and the etcd keyspaces. For the tools of the same release.
+    #[doc(hidden)]
+    pub async fn keyspace_status(&self) -> Result<StatusKeyspaces, Error> {
+        Ok(self.status_and_tail().await?.1.keyspaces)
+    }
+}

@@ -1,0 +1,195 @@
+//! The rows of an etcd keyspace. Pure.
+//!
+//! Each key is an ordinary row with its value, so every interface reads it. All other rows are
+//! [hidden](crate::idempotency), and their keys continue with a letter:
+//!
+//! | key | value | in backups |
+//! |---|---|---|
+//! | `A`, lease, key | empty: the key has this lease | yes |
+//! | `I`, key | its [`KeyState`]; that of a deleted key stays until its last event is trimmed | yes |
+//! | `L`, lease | a [`LeaseRow`] | yes |
+//! | `M` | empty: marks an etcd keyspace | yes |
+//! | `X`, revision | the [`Event`] of a revision that consists of one put | no |
+//! | `Y`, revision, change | an [`Event`] of any other revision | no |
+//!
+//! Numbers in keys are big-endian. An event has the state and the value that it replaced, so the events of a key form
+//! a chain, by which its past is read. The events of `X` can be trimmed without reading them.
+
+use super::{KeyState, Keys, Position};
+use crate::codec::{self, as_bytes};
+use crate::idempotency::HIDDEN_START;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// The keys of all hidden rows of an etcd keyspace.
+pub const ALL: Range<&[u8]> = b"\xff\xffshkviA"..b"\xff\xffshkviZ";
+/// The keys of the hidden rows that backups contain.
+pub const BACKED_UP: Range<&[u8]> = ALL.start..b"\xff\xffshkviN";
+/// The keys of the rows of leases.
+pub const LEASES: Range<&[u8]> = b"\xff\xffshkviL"..MARKER;
+/// The key of the row that marks an etcd keyspace.
+pub const MARKER: &[u8] = b"\xff\xffshkviM";
+/// Length of the prefix of [`index_key`].
+pub const INDEX_PREFIX_BYTES: usize = HIDDEN_START.len() + 1;
+/// Length of the prefix of [`attachment_key`].
+pub const ATTACHMENT_PREFIX_BYTES: usize = INDEX_PREFIX_BYTES + size_of::<i64>();
+
+const _: () = assert!(ATTACHMENT_PREFIX_BYTES + super::KEY_BYTES_MAX == crate::limits::KEY_BYTES_MAX);
+const _: () = assert!(2 * super::VALUE_BYTES_MAX + (64 << 10) <= crate::limits::VALUE_BYTES_MAX);
+
+/// Returns the key of the row that attaches a key to a lease.
+#[must_use]
+pub fn attachment_key(lease: i64, key: &[u8]) -> Vec<u8> {
+    [HIDDEN_START, b"A", &lease.to_be_bytes(), key].concat()
+}
+
+/// Returns the key of the row with the state of a key.
+#[must_use]
+pub fn index_key(key: &[u8]) -> Vec<u8> {
+    [HIDDEN_START, b"I", key].concat()
+}
+
+/// Returns the keys of the rows with the states of some keys.
+#[must_use]
+pub fn index_range(keys: Keys<'_>) -> Range<Vec<u8>> {
+    index_key(keys.key)..keys.upper().map_or_else(|| [HIDDEN_START, b"J"].concat(), |end| index_key(&end))
+}
+
+/// Returns the key of the row of a lease.
+#[must_use]
+pub fn lease_key(lease: i64) -> Vec<u8> {
+    [LEASES.start, &lease.to_be_bytes()].concat()
+}
+
+/// Returns the lease that a row's key names.
+#[must_use]
+pub fn lease_of(row_key: &[u8]) -> Option<i64> {
+    Some(i64::from_be_bytes(row_key.strip_prefix(LEASES.start)?.try_into().ok()?))
+}
+
+/// Returns the key of the event of a revision that consists of one put.
+#[must_use]
+pub fn single_put_key(revision: i64) -> Vec<u8> {
+    [HIDDEN_START, b"X", &revision.to_be_bytes()].concat()
+}
+
+/// Returns the key of an event of any other revision.
+#[must_use]
+pub fn event_key(at: Position) -> Vec<u8> {
+    [HIDDEN_START, b"Y", &at.revision.to_be_bytes(), &at.change.to_be_bytes()].concat()
+}
+
+/// Returns whether a row is the state of a deleted key. A restore omits these, because it has no events that trim them.
+#[must_use]
+pub fn is_deleted_state(row_key: &[u8], value: &[u8]) -> bool {
+    row_key.strip_prefix(HIDDEN_START).is_some_and(|rest| rest.starts_with(b"I")) && !KeyState::decode(value).exists()
+}
+
+impl KeyState {
+    /// Returns the value of its row.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(self).expect("a few numbers fit into a head")
+    }
+
+    /// Decodes the value of its row. An invalid value, which only a forged backup can contain, is a missing key.
+    #[must_use]
+    pub fn decode(value: &[u8]) -> Self {
+        codec::decode(value).unwrap_or_default()
+    }
+}
+
+/// A lease without its deadline.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LeaseRow {
+    /// The time to live with which it was granted.
+    pub ttl_s: i64,
+    /// Number of its keys.
+    pub keys: u32,
+    /// Bytes of its keys and their values.
+    pub bytes: u64,
+}
+
+impl LeaseRow {
+    /// Returns the value of its row.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(self).expect("a few numbers fit into a head")
+    }
+}
+
+/// A change of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Event<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// Whether it is the last change of its revision.
+    pub is_last: bool,
+    /// The state and the value after the change.
+    pub after: (KeyState, &'a [u8]),
+    /// The state and the value before it.
+    pub before: (KeyState, &'a [u8]),
+}
+
+/// The start of an event's row. The two values follow.
+#[derive(Serialize, Deserialize)]
+struct EventHead<'a> {
+    #[serde(serialize_with = "as_bytes")]
+    key: &'a [u8],
+    is_last: bool,
+    after: KeyState,
+    before: KeyState,
+    value_bytes: u32,
+}
+
+impl<'a> Event<'a> {
+    /// Returns the value of its row.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let Self { key, is_last, after: (after, value), before: (before, value_before) } = *self;
+        let head = EventHead { key, is_last, after, before, value_bytes: value.len() as u32 };
+        let mut row = Vec::with_capacity(size_of::<EventHead<'_>>() + key.len() + value.len() + value_before.len());
+        codec::encode_into(&head, &mut row).expect("a key fits into a head");
+        row.extend_from_slice(value);
+        row.extend_from_slice(value_before);
+        row
+    }
+
+    /// Decodes the value of its row.
+    #[must_use]
+    pub fn decode(row: &'a [u8]) -> Option<Self> {
+        let (EventHead { key, is_last, after, before, value_bytes }, used) = codec::decode_borrowed_prefix(row).ok()?;
+        let (value, value_before) = row[used..].split_at_checked(value_bytes as usize)?;
+        Some(Self { key, is_last, after: (after, value), before: (before, value_before) })
+    }
+
+    /// Returns the position of the next change.
+    #[must_use]
+    pub fn next(&self) -> Position {
+        let at = self.after.0.changed;
+        if self.is_last { Position::after(at.revision) } else { Position { change: at.change.saturating_add(1), ..at } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_have_their_documented_bytes() {
+        let at = Position { revision: 5, change: 1 };
+        assert_eq!(attachment_key(7, b"k"), b"\xff\xffshkviA\0\0\0\0\0\0\0\x07k");
+        assert_eq!(lease_of(&lease_key(-7)), Some(-7));
+        assert_eq!(event_key(at), b"\xff\xffshkviY\0\0\0\0\0\0\0\x05\0\0\0\x01");
+        let backed_up = [attachment_key(-1, b"k"), index_key(b"\xff"), lease_key(-1), MARKER.to_vec()];
+        assert!(backed_up.iter().all(|key| BACKED_UP.contains(&&key[..])));
+        let events = [single_put_key(5), event_key(at)];
+        assert!(events.iter().all(|key| !BACKED_UP.contains(&&key[..]) && ALL.contains(&&key[..])));
+
+        let state = KeyState { changed: at, create_revision: 2, version: 3, lease: 7 };
+        assert_eq!(state.encode(), [10, 1, 4, 6, 14]);
+        let event = Event { key: b"k", is_last: true, after: (state, b"new"), before: (KeyState::default(), b"old") };
+        assert_eq!(event.encode(), b"\x01k\x01\x0a\x01\x04\x06\x0e\0\0\0\0\0\x03newold");
+        assert_eq!(Event::decode(&event.encode()), Some(event));
+    }
+}

@@ -1,0 +1,84 @@
+//! A scenario: etcd clients write, watch and renew leases at two balancers, while nodes and balancers fail.
+
+mod gateway;
+mod history;
+mod workload;
+
+use super::{NODES, Scenario, restart, run_directed};
+use crate::sim::faults::replica_states;
+use crate::sim::run::Run;
+use crate::sim::swap_workload::SWAPS_FROM;
+use rand::RngExt;
+use shkv_net::platform::sim::ConnectionLoss;
+use std::sync::Arc;
+use workload::EtcdClients;
+
+const PORT: u16 = 2379;
+/// Number of faults of a seed.
+const FAULTS: usize = 4;
+/// Time after which the events below a compaction are deleted.
+const TRIMMED_AFTER_MS: u64 = 32_000;
+
+/// Checks the invariants that `docs/internals/etcd.md` lists.
+pub const ETCD: Scenario = Scenario {
+    name: "etcd",
+    run: |seed, bug| {
+        let configure = |run: &mut Run| {
+            run.cluster.shards = 1;
+            run.cluster.etcd_port = Some(PORT);
+        };
+        run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, use_etcd) // these seeds have two balancers
+    },
+};
+
+fn use_etcd(run: &mut Run) {
+    run.stop_usual_clients();
+    let addrs = [0, 1].map(|at| format!("{}:{PORT}", run.sim.hosts[run.cluster.balancers[at]].ip));
+    let clients = Arc::new(EtcdClients::new(addrs));
+    let working = run.start_task(clients.clone().run());
+    run.wait_for("etcd clients have written", |_| clients.has_written());
+    run.run_for(1_500);
+    for _ in 0..FAULTS {
+        inject_fault(run);
+        let pause_ms = run.sim.rng.random_range(300..1_500);
+        run.run_for(pause_ms);
+    }
+    run.wait_for_leases();
+    clients.stop();
+    run.finish_task("the etcd clients", &working);
+    let checking = run.start_task(clients.clone().check_history());
+    if let Some(history) = run.finish_task("reading the history", &checking)
+        && run.sim.seed.is_multiple_of(4)
+    {
+        let history = Arc::new(history);
+        let compacting = run.start_task(clients.clone().compact(history.clone()));
+        run.finish_task("the compaction", &compacting);
+        inject_fault(run);
+        run.run_for(TRIMMED_AFTER_MS);
+        let checking = run.start_task(clients.clone().check_compacted(history));
+        run.finish_task("reading the compacted history", &checking);
+    }
+    run.violations.extend(clients.violations());
+}
+
+/// Causes a random fault, and ends it.
+fn inject_fault(run: &mut Run) {
+    // The etcd keyspace has the newest shard.
+    let states = replica_states(&run.sim, &run.cluster);
+    let leader = states.iter().max_by_key(|(_, state)| (state.shard, state.leads)).map_or(0, |(at, _)| *at);
+    let loss = if run.sim.rng.random() { ConnectionLoss::Reset } else { ConnectionLoss::Silence };
+    match run.sim.rng.random_range(0..5) {
+        0 | 1 => restart(run, leader, loss),
+        2 => NODES.for_each(|at| restart(run, at, loss)),
+        3 => {
+            run.isolate_node(leader);
+            run.run_for(1_500);
+            run.sim.net.heal_all();
+        }
+        _ => {
+            let at = run.sim.rng.random_range(0..2);
+            run.sim.end(run.cluster.balancers[at], loss);
+            run.cluster.start_balancer(&mut run.sim, at);
+        }
+    }
+}
