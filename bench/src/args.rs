@@ -139,6 +139,9 @@ pub enum Mode {
     Failover,
     /// Puts, alternating with transactions of two puts in two shards
     Txn,
+    /// The calls of kube-apiserver, against each --peer etcd://…, which may be a listener of shkv
+    #[cfg(feature = "etcd")]
+    Kubernetes,
     /// Puts, gets, scans and YCSB A to F sequentially, directly and through a balancer
     Suite,
     /// Time until a watch returns a put, with puts at --rate [default: 10,000 per second]; with --http also the cost of idle watches
@@ -223,6 +226,8 @@ impl Args {
             Mode::Put | Mode::Watch | Mode::Failover | Mode::Txn | Mode::Suite | Mode::Analysis => {
                 plain(Mix { put: 1.0, ..none })
             }
+            #[cfg(feature = "etcd")]
+            Mode::Kubernetes => plain(Mix { put: 1.0, ..none }),
             Mode::Get | Mode::Web => plain(Mix { get: 1.0, ..none }),
             Mode::Mixed => plain(Mix { get: self.read_ratio, put: 1.0 - self.read_ratio, ..none }),
             Mode::GetMany => plain(Mix { get_many: 1.0, ..none }),

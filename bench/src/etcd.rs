@@ -22,38 +22,48 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
 #[derive(Clone, PartialEq, Message)]
-struct PutRequest {
+pub struct PutRequest {
     #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
+    pub key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
+    pub value: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct PutResponse {}
 
 #[derive(Clone, PartialEq, Message)]
-struct RangeRequest {
+pub struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
+    pub key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
-    range_end: Bytes,
+    pub range_end: Bytes,
     #[prost(int64, tag = "3")]
-    limit: i64,
+    pub limit: i64,
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct KeyValue {
+pub struct KeyValue {
     #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
+    pub key: Bytes,
     #[prost(bytes = "bytes", tag = "5")]
-    value: Bytes,
+    pub value: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct RangeResponse {
+pub struct ResponseHeader {
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct RangeResponse {
+    #[prost(message, required, tag = "1")]
+    pub header: ResponseHeader,
     #[prost(message, repeated, tag = "2")]
-    kvs: Vec<KeyValue>,
+    pub kvs: Vec<KeyValue>,
 }
 
 /// Runs the plan. Its connections are distributed over the endpoints in turn.
@@ -64,11 +74,7 @@ pub async fn run(addrs: &[String], plan: &Plan) -> anyhow::Result<Outcome> {
     if plan.workload.mix.batch > 0.0 || plan.workload.mix.incr > 0.0 {
         bail!("batches and increments are not measured for etcd");
     }
-    let mut servers = Vec::with_capacity(plan.conns as usize);
-    for addr in addrs.iter().cycle().take(plan.conns as usize) {
-        let endpoint = Endpoint::from_shared(format!("http://{addr}"))?.tcp_nodelay(true);
-        servers.push(EtcdChannel(endpoint.connect().await.with_context(|| format!("connecting to {addr}"))?));
-    }
+    let servers = EtcdChannel::connect(addrs, plan.conns).await?;
     if plan.load && plan.workload.reads() {
         load(&servers, plan).await?;
     }
@@ -98,10 +104,32 @@ fn usage() -> Usage {
 }
 
 #[derive(Clone)]
-struct EtcdChannel(Channel);
+pub struct EtcdChannel(Channel);
 
 impl EtcdChannel {
-    async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, tonic::Status>
+    /// Opens connections to the endpoints in turn.
+    pub async fn connect(addrs: &[String], count: u32) -> anyhow::Result<Vec<Self>> {
+        let mut channels = Vec::new();
+        for addr in addrs.iter().cycle().take(count as usize) {
+            let endpoint = Endpoint::from_shared(format!("http://{addr}"))?.tcp_nodelay(true);
+            channels.push(Self(endpoint.connect().await.with_context(|| format!("connecting to {addr}"))?));
+        }
+        Ok(channels)
+    }
+
+    /// Sends one request, and returns the stream of responses.
+    pub async fn stream<Q, A>(&self, path: &'static str, request: Q) -> anyhow::Result<tonic::Streaming<A>>
+    where
+        Q: Message + Send + Sync + 'static,
+        A: Message + Default + Send + Sync + 'static,
+    {
+        let mut grpc = Grpc::new(self.0.clone());
+        grpc.ready().await?;
+        let path = PathAndQuery::from_static(path);
+        Ok(grpc.server_streaming(tonic::Request::new(request), path, ProstCodec::default()).await?.into_inner())
+    }
+
+    pub async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, tonic::Status>
     where
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
@@ -118,10 +146,11 @@ impl EtcdChannel {
     }
 
     /// Reads up to `limit` rows, starting at a key. Without a limit, reads only the row with this key.
-    async fn range(&self, key: &[u8], limit: Option<u32>) -> Result<Vec<KeyValue>, tonic::Status> {
+    pub async fn range(&self, key: &[u8], limit: Option<u32>) -> Result<Vec<KeyValue>, tonic::Status> {
         // A range end of one zero byte means all keys from `key` on.
         let range_end = if limit.is_some() { Bytes::from_static(&[0]) } else { Bytes::new() };
-        let request = RangeRequest { key: Bytes::copy_from_slice(key), range_end, limit: limit.unwrap_or(0).into() };
+        let request =
+            RangeRequest { key: Bytes::copy_from_slice(key), range_end, limit: limit.unwrap_or(0).into(), revision: 0 };
         Ok(self.call::<_, RangeResponse>("/etcdserverpb.KV/Range", request).await?.kvs)
     }
 }

@@ -15,6 +15,8 @@ mod database;
 mod etcd;
 mod failover;
 mod http;
+#[cfg(feature = "etcd")]
+mod kubernetes;
 mod local;
 mod measure;
 mod pace;
@@ -99,6 +101,8 @@ async fn run(args: &Args) -> anyhow::Result<()> {
             }
             Ok(())
         }
+        #[cfg(feature = "etcd")]
+        Mode::Kubernetes => kubernetes::run(args).await,
         Mode::Analysis => analyse(args).await,
         Mode::Web => {
             let http = args.http.clone().context("web needs --http")?;

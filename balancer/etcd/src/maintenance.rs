@@ -54,8 +54,8 @@ pub(crate) async fn members(call: &Call, peer: &Peer, head: &Parts) -> Result<Me
     let host = head.uri.authority().map(|authority| authority.as_str());
     let host = host.or_else(|| head.headers.get(HOST)?.to_str().ok());
     let scheme = if peer.client.is_tls { "https" } else { "http" };
-    let client_urls = host.iter().map(|host| format!("{scheme}://{host}")).collect();
-    let members = vec![Member { id: MEMBER_ID, name: "shkv".into(), client_urls }];
+    let client_urls: Vec<_> = host.iter().map(|host| format!("{scheme}://{host}")).collect();
+    let members = vec![Member { id: MEMBER_ID, name: "shkv".into(), peer_urls: client_urls.clone(), client_urls }];
     Ok(MemberListResponse { header: call.header(0), members })
 }
 

@@ -244,6 +244,7 @@ messages! {
     Member {
         1 id as "ID": u64 = [uint64],
         2 name: String = [string],
+        3 peer_urls as "peerURLs": Vec<String> = [string, repeated],
         4 client_urls as "clientURLs": Vec<String> = [string, repeated],
     }
     /// All members.

@@ -11,6 +11,7 @@ mod console;
 mod database;
 mod database_changes;
 mod docker;
+mod etcd;
 mod expiry;
 mod external_tools;
 mod faults;

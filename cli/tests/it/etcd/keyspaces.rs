@@ -1,0 +1,132 @@
+//! etcd keyspaces among the other features: tenants, other interfaces, quotas, backups and imports.
+
+use super::*;
+
+fn shkv(cluster: &Cluster, args: &[&str]) -> String {
+    stdout_of(&mut cluster.command(args))
+}
+
+/// Writes keys that were changed, deleted and leased, and returns the revision.
+fn write_sample(etcd: &Gateway) -> i64 {
+    etcd.call("lease/grant", &json!({ "ID": 7, "TTL": 600 }));
+    etcd.call("kv/put", &json!({ "key": encode("leased"), "value": encode("1"), "lease": 7 }));
+    let puts: Vec<_> = (0..100_u8).map(|number| put_op([0xff, number], [number, 0])).collect();
+    etcd.call("kv/txn", &json!({ "success": puts }));
+    etcd.put("gone", "1");
+    etcd.call("kv/deleterange", &json!({ "key": encode("gone") }));
+    etcd.put("changed", "1");
+    etcd.put("changed", "2")
+}
+
+/// Checks that `copy` has the keys and the lease of `source`, which was at `copied_at`, and continues above it.
+fn assert_is_copy(copy: &Gateway, source: &Gateway, copied_at: i64) {
+    assert_eq!(copy.all(), source.all());
+    let cancelled = copy.watch(&all_keys(json!({ "start_revision": copied_at + 1 }))).nth(1).unwrap();
+    let compacted = number(&cancelled["compact_revision"]);
+    assert!(compacted > copied_at, "a watcher must list again: {cancelled}");
+
+    let mut watch = copy.watch(&all_keys(json!({ "start_revision": compacted + 1, "prev_kv": true })));
+    assert_eq!(copy.put("changed", "3"), compacted + 1);
+    let event = &watch.nth(1).unwrap()["events"][0];
+    assert_eq!((number(&event["kv"]["version"]), decode(&event["prev_kv"]["value"])), (3, "2".into()));
+    assert_eq!(number(&copy.call("lease/timetolive", &json!({ "ID": 7 }))["grantedTTL"]), 600);
+    copy.call("lease/revoke", &json!({ "ID": 7 }));
+    let event = &watch.next().unwrap()["events"][0];
+    assert_eq!((decode(&event["kv"]["key"]), &event["type"]), ("leased".into(), &json!("DELETE")));
+}
+
+#[test]
+fn each_keyspace_is_a_separate_etcd() {
+    let (_data, cluster, etcd) = start(&["--etcd", "127.0.0.1:0=other", "--etcd", "127.0.0.1:0=default"]);
+    let other = Gateway::of(&cluster, 1);
+    etcd.call("lease/grant", &json!({ "ID": 7, "TTL": 600 }));
+    assert_eq!([etcd.put("key", "1"), etcd.put("key", "2"), other.put("key", "other")], [2, 3, 2]);
+    assert_eq!(other.error("lease/revoke", &json!({ "ID": 7 })), "etcdserver: requested lease not found");
+
+    // Other interfaces read the keys, and nothing else. They cannot change them.
+    assert_eq!(shkv(&cluster, &["range", "--keyspace", "etcd"]), "key\t2\n");
+    assert_eq!(shkv(&cluster, &["count", "--keyspace", "other"]).trim(), "1");
+    for write in [&["put", "key", "3"][..], &["del", "key"]] {
+        let error = stderr_of(cluster.command(write).args(["--keyspace", "etcd"]));
+        assert!(error.contains("only etcd clients can write"), "{error}");
+    }
+    let list = || shkv(&cluster, &["keyspace", "list", "--output", "json"]);
+    wait_for_blocking("both are listed as etcd keyspaces", list, |list| list.matches(r#""etcd":true"#).count() == 2);
+    let error = stderr_of(&mut cluster.command(&["keyspace", "reshard", "etcd", "--shards", "2"]));
+    assert!(error.contains("is an etcd keyspace"), "{error}");
+
+    shkv(&cluster, &["put", "native", "row"]);
+    assert!(Gateway::of(&cluster, 2).error("kv/range", &all_keys(json!({}))).contains("the keyspace has rows"));
+
+    // A keyspace that is dropped and used again does not repeat a revision.
+    let mut watch = etcd.watch(&all_keys(json!({}))).skip(1);
+    shkv(&cluster, &["keyspace", "drop", "etcd", "--yes"]);
+    assert_eq!(watch.next().unwrap()["error"]["grpc_code"], UNAVAILABLE);
+    assert!(etcd.all().is_empty() && etcd.put("key", "new") > 3);
+}
+
+#[test]
+fn quota_refuses_puts_until_rows_are_deleted() {
+    let (_data, cluster, etcd) = start(&[]);
+    let value = "v".repeat(100_000);
+    etcd.put("first", "");
+    for name in ["etcd", "default"] {
+        shkv(&cluster, &["keyspace", "quota", name, "1MiB"]);
+    }
+    let put = || etcd.try_call("kv/put", &put_op("key", &value)["request_put"]);
+    let refused = wait_for_blocking("the quota is reached", put, |response| response.get("error").is_some());
+    assert_eq!(refused["error"], "etcdserver: mvcc: database space exceeded");
+    assert_eq!(number(&etcd.call("kv/deleterange", &json!({ "key": encode("first") }))["deleted"]), 1);
+
+    let mut keys = 0..;
+    let mut put_row = || cluster.command(&["put", &keys.next().unwrap().to_string(), &value]).output().unwrap();
+    let refused = wait_for_blocking("the other quota is reached", &mut put_row, |output| !output.status.success());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("quota of 1048576 bytes"), "{refused:?}");
+    shkv(&cluster, &["del", "--all"]);
+    wait_for_blocking("the space is free", put_row, |output| output.status.success());
+
+    shkv(&cluster, &["keyspace", "quota", "etcd", "off"]);
+    wait_for_blocking("the quota is removed", put, |response| response.get("error").is_none());
+}
+
+#[test]
+fn restore_keeps_keys_and_makes_watchers_list_again() {
+    let (data, cluster, etcd) = start(&["--etcd", "127.0.0.1:0=copy"]);
+    let backed_up_at = write_sample(&etcd);
+    shkv(&cluster, &["keyspace", "quota", "etcd", "1GiB"]);
+    let folder = data.path().join("backup").display().to_string();
+    shkv(&cluster, &["backup", &folder]);
+    let restore = |name| cluster.command(&["restore", &folder, "--only", "etcd", "--into", name]);
+    shkv(&cluster, &["keyspace", "create", "sharded", "--shards", "2"]);
+    assert!(stderr_of(&mut restore("sharded")).contains("an etcd keyspace has one"));
+
+    let copy = Gateway::of(&cluster, 1);
+    assert!(copy.all().is_empty(), "a keyspace that was only read can be restored");
+    stdout_of(&mut restore("copy"));
+    assert_is_copy(&copy, &etcd, backed_up_at);
+    assert_eq!(shkv(&cluster, &["keyspace", "list"]).matches("of 1.0 GiB").count(), 2);
+}
+
+/// Imports the sample from `source` into the keyspace of `copy`.
+fn check_import(cluster: &Cluster, source: &Gateway, copy: &Gateway) {
+    let copied_at = write_sample(source);
+    let import = || cluster.command(&["import", &format!("etcd://{}", source.addr), "--keyspace", "copy"]);
+    let report = stdout_of(&mut import());
+    assert!(report.starts_with(&format!("copied 102 keys and 1 leases at revision {copied_at} ")), "{report}");
+    assert_is_copy(copy, source, copied_at);
+    assert!(stderr_of(&mut import()).contains("has rows"));
+}
+
+#[test]
+fn import_copies_another_etcd_keyspace() {
+    let (_data, cluster, etcd) = start(&["--etcd", "127.0.0.1:0=copy"]);
+    check_import(&cluster, &etcd, &Gateway::of(&cluster, 1));
+}
+
+#[test]
+#[ignore = "needs etcd: tests/tools"]
+fn import_copies_a_running_etcd() {
+    let (data, cluster, _) = start(&["--etcd", "127.0.0.1:0=copy"]);
+    let (_peer, source) = start_peer(data.path());
+    check_import(&cluster, &source, &Gateway::of(&cluster, 1));
+}
