@@ -56,7 +56,8 @@ pub(crate) fn problems(cluster: &Cluster) -> Vec<Problem> {
 fn problems_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let clocks = cluster.health(Health::clocks_ahead);
     let notices = notices(cluster);
-    problems::find(&cluster.health(|health, now| Evidence::new(status, &clocks, &notices).with_health(health, now)))
+    let evidence = cluster.health(|health, now| Evidence::new(status, &clocks, &notices).with_health(health, now));
+    problems::find(&evidence.with_quotas(cluster.keyspaces().unwrap_or_default().quotas))
 }
 
 fn notices(cluster: &Cluster) -> StatusNotices {

@@ -249,11 +249,11 @@ impl EtcdShard {
     }
 }
 
-/// Returns keys within the limits of the shard that contain the same stored keys as those of a request.
+/// Returns keys within the limits of the shard that contain the same stored keys as the range of a request.
 pub(crate) fn bounded<'a>(key: &'a [u8], range_end: &'a [u8]) -> Keys<'a> {
     let cut = |bound: &'a [u8]| &bound[..bound.len().min(etcd::KEY_BYTES_MAX + 1)];
     let keys = Keys { key: cut(key), end: cut(range_end) };
-    // No key has the reserved prefix, so it stands for an empty range.
+    // No key has the reserved prefix, so it replaces an empty range.
     if is_empty(keys) { Keys::one(etcd::RESERVED_PREFIX) } else { keys }
 }
 

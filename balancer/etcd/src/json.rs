@@ -2,7 +2,7 @@
 //! enums are names, and fields with default values are omitted. Pure.
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ pub(crate) trait Json: Default + PartialEq + Sized {
     /// Appends the JSON text.
     fn write(&self, names: &[&str], out: &mut String);
 
-    /// Converts a JSON value that is not null. The error says what was expected.
+    /// Converts a JSON value that is not null. The error names the expected type.
     fn read(value: &Value, names: &[&str]) -> Result<Self, String>;
 }
 
@@ -95,8 +95,10 @@ impl Json for Bytes {
     }
 
     fn read(value: &Value, _: &[&str]) -> Result<Self, String> {
-        // Like etcd, ignores the line breaks that `base64` prints.
-        let decoded = value.as_str().and_then(|text| STANDARD.decode(text.replace(['\r', '\n'], "")).ok());
+        // Like etcd, accepts the alphabet for URLs, missing padding, and the line breaks that `base64` prints.
+        let normalize = |text: &str| text.replace(['\r', '\n'], "").replace('-', "+").replace('_', "/");
+        let decoded =
+            value.as_str().and_then(|text| STANDARD_NO_PAD.decode(normalize(text).trim_end_matches('=')).ok());
         decoded.map(Self::from).ok_or_else(|| "expected a string in base64".into())
     }
 }
@@ -134,7 +136,7 @@ mod tests {
 
     #[test]
     fn numbers_names_and_null_are_read_in_each_form() {
-        let value = json!({"key": "YQ==\n", "rangeEnd": "Yg==", "limit": "5", "revision": 7, "sort_order": "DESCEND",
+        let value = json!({"key": "YQ==\n", "rangeEnd": "Yg", "limit": "5", "revision": 7, "sort_order": "DESCEND",
                            "sort_target": 2, "keys_only": null});
         let read = RangeRequest::read(&value, &[]).unwrap();
         assert_eq!((&read.key[..], &read.range_end[..], read.limit, read.revision), (&b"a"[..], &b"b"[..], 5, 7));
@@ -144,7 +146,7 @@ mod tests {
     #[test]
     fn invalid_field_is_named() {
         let error = |value| RangeRequest::read(&value, &[]).unwrap_err();
-        assert_eq!(error(json!({"key": "a/b"})), "key: expected a string in base64");
+        assert_eq!(error(json!({"key": "a b"})), "key: expected a string in base64");
         assert_eq!(error(json!({"limit": 1.5})), "limit: expected an integer of 64 bits");
         assert_eq!(error(json!({"sort_order": 3})), "sort_order: expected one of NONE, ASCEND, DESCEND");
         assert_eq!(error(json!([])), "expected an object");

@@ -99,7 +99,7 @@ pub(crate) async fn list(call: &Call) -> Result<LeaseLeasesResponse, Status> {
     Ok(LeaseLeasesResponse { header: call.header(done.revision), leases })
 }
 
-/// Answers a stream of renewals. They run concurrently, because a client sends those of all its leases on one stream.
+/// Answers a stream of renewals. They run concurrently, because a client renews all its leases on one stream.
 pub(crate) async fn keep_alive(call: &Call, mut inbox: Inbox, outbox: &Outbox) -> Result<(), Status> {
     call.check_writer()?;
     let stop = call.shard.server.store.process().stop.child_token();

@@ -26,11 +26,11 @@ const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 const CALLS_MAX: u32 = 10_000;
 /// Interval of pings, which end the watches of a client whose machine has failed.
 const PING_EVERY: Duration = Duration::from_secs(60);
-/// Flow control window of a connection. Larger than that of a call, so that one call cannot block the others.
+/// Flow control window of a connection. Larger than a call's window, so that one call cannot block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Accepts clients until the balancer stops. Cancelling `kill` closes the connections that are still open. `keyspace`
-/// is that of the listener's [`Endpoint`](crate::Endpoint).
+/// comes from the listener's [`Endpoint`](crate::Endpoint).
 pub async fn serve(server: Arc<Server>, listener: TcpListener, keyspace: Option<String>, kill: CancellationToken) {
     let process = server.store.process();
     loop {
@@ -60,7 +60,7 @@ async fn serve_connection(
     keyspace: Option<String>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let process = server.store.process().clone();
-    let stop = process.stop.child_token(); // a token of its own is not contended
+    let stop = process.stop.child_token(); // a separate token is not contended
     let _ = stream.set_nodelay(true); // without it small responses are delayed, but still correct
     let is_remote = is_remote(&stream);
     let (stream, client) = match &server.tls {
@@ -82,7 +82,7 @@ async fn serve_connection(
     let mut http2 = builder.http2();
     http2.timer(TokioTimer::new()).keep_alive_interval(PING_EVERY).auto_date_header(false);
     http2.max_concurrent_streams(CALLS_MAX).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    // A client that gives up resets all its calls at once, which is no attack.
+    // A client that times out resets all its calls at once, and must not lose its connection for that.
     http2.max_pending_accept_reset_streams(CALLS_MAX as usize);
     let service = service_fn(|request| {
         let peer = peer.clone();

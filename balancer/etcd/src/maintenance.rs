@@ -73,7 +73,7 @@ pub(crate) async fn status(call: &Call) -> Result<StatusResponse, Status> {
     })
 }
 
-/// Lists no alarms: a keyspace that is below its quota again accepts writes by itself.
+/// Lists no alarms: a keyspace that is below its quota again accepts writes automatically.
 pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<HeaderOnly, Status> {
     if request.action == ACTIVATE {
         return Err(Status::own(Code::Unimplemented, "alarms cannot be raised"));

@@ -20,7 +20,7 @@ pub(crate) trait Message: prost::Message + Json + 'static {}
 
 impl<T: prost::Message + Json + 'static> Message for T {}
 
-/// Expands to its second argument if there is one, and otherwise to the first.
+/// Expands to its second argument if present, and otherwise to the first.
 macro_rules! or {
     ($default:expr) => {
         $default
@@ -280,7 +280,7 @@ messages! {
 }
 
 impl KeyValue {
-    /// Converts the rows of a page. `values` has their values, one after another.
+    /// Converts the rows of a page. `values` has their concatenated values.
     pub(crate) fn all(rows: Vec<KeyHead>, mut values: Bytes) -> impl Iterator<Item = Self> {
         rows.into_iter().map(move |KeyHead { key, state, value_bytes }| {
             let KeyState { changed, create_revision, version, lease } = state;

@@ -1,4 +1,4 @@
-//! Errors of calls. Clients compare their codes and texts, so those that etcd has are the same. Pure.
+//! Errors of calls. Clients compare their codes and texts, so they are etcd's wherever it has the error. Pure.
 
 use hyper::StatusCode;
 use shkv_proto::etcd::{self, EtcdError};
@@ -92,7 +92,7 @@ impl Status {
 impl From<EtcdError> for Status {
     fn from(error: EtcdError) -> Self {
         match error {
-            EtcdError::NotEnabled => Self::LEADER_CHANGED, // a restore has begun; the next call finds its result
+            EtcdError::NotEnabled => Self::LEADER_CHANGED, // a restore has started; the next call finds its result
             EtcdError::NotEmpty => {
                 let text =
                     "the keyspace has rows that no etcd client has written; name another with --etcd ADDRESS=KEYSPACE";

@@ -16,7 +16,7 @@ use crate::health::Health;
 use crate::health::copies::LaggingCopy;
 use crate::health::links::LinkFaults;
 use shkv_proto::map::{Map, ShardInfo};
-use shkv_proto::message::{NodeHealth, Problem, StatusDone, StatusNotices};
+use shkv_proto::message::{NodeHealth, Problem, Quota, StatusDone, StatusNotices};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -28,7 +28,7 @@ const NAMES_SHOWN: usize = 5;
 type Check = fn(&Evidence<'_>) -> Vec<String>;
 
 /// The kinds of problems with their checks, the most severe first. Programs rely on the names.
-const CHECKS: [(&str, Check); 16] = [
+const CHECKS: [(&str, Check); 17] = [
     ("foreign", foreign_clusters),
     ("closed", closed_keyspaces),
     ("no_balancer", no_balancer),
@@ -44,6 +44,7 @@ const CHECKS: [(&str, Check); 16] = [
     ("behind", copies::lagging_nodes),
     ("domain", copies::in_one_domain),
     ("clock", nodes::wrong_clocks),
+    ("quota", reached_quotas),
     ("replicas", copies::without_redundancy),
 ];
 
@@ -58,19 +59,33 @@ pub struct Evidence<'a> {
     links: LinkFaults,
     /// Nodes whose syncs are so slow that a failover would wait for them.
     stalling_disks: BTreeSet<NodeId>,
+    quotas: Vec<Quota>,
 }
 
 impl<'a> Evidence<'a> {
     /// Collects what one status shows. That is nothing about the progress of copies.
     #[must_use]
     pub fn new(status: &'a StatusDone, clocks: &'a BTreeMap<NodeId, i64>, notices: &'a StatusNotices) -> Self {
-        Self { status, clocks, notices, lagging: vec![], links: LinkFaults::default(), stalling_disks: BTreeSet::new() }
+        Self {
+            status,
+            clocks,
+            notices,
+            lagging: vec![],
+            links: LinkFaults::default(),
+            stalling_disks: BTreeSet::new(),
+            quotas: vec![],
+        }
     }
 
     /// Adds what a balancer has learned from its heartbeats.
     pub(crate) fn with_health(self, health: &Health, now: Instant) -> Self {
         let lagging = self.status.map.as_ref().map(|map| health.lagging_copies(map, now)).unwrap_or_default();
         Self { lagging, links: health.link_faults(now), stalling_disks: health.stalling_disks(now), ..self }
+    }
+
+    /// Adds the quotas of keyspaces.
+    pub(crate) fn with_quotas(self, quotas: Vec<Quota>) -> Self {
+        Self { quotas, ..self }
     }
 
     /// Adds the progress of copies, for a balancer that does not report problems. `earlier` is its status from a heartbeat before.
@@ -155,6 +170,16 @@ fn closed_keyspaces(evidence: &Evidence<'_>) -> Vec<String> {
         Some(format!("keyspace {name} is closed until the moment {moment} of a backup is restored: {advice}"))
     };
     evidence.notices.restores.iter().filter_map(describe).collect()
+}
+
+fn reached_quotas(evidence: &Evidence<'_>) -> Vec<String> {
+    let is_reached = |id| evidence.quotas.iter().any(|quota| quota.keyspace == id && quota.is_exceeded());
+    let keyspaces =
+        evidence.status.map.iter().flat_map(|map| &map.keyspaces).filter(|keyspace| is_reached(keyspace.id));
+    let advice = "delete rows, or raise it with `shkv keyspace quota`";
+    keyspaces
+        .map(|keyspace| format!("keyspace {} has reached its quota, and refuses puts: {advice}", keyspace.name))
+        .collect()
 }
 
 fn no_balancer(Evidence { status, .. }: &Evidence<'_>) -> Vec<String> {

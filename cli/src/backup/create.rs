@@ -24,6 +24,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
+/// Time after which a heartbeat has reported the length of a history, and a new etcd keyspace. A backup waits for it,
+/// so that it has the settings of the commands that preceded it.
+const SETTINGS_REPORTED_AFTER: std::time::Duration = std::time::Duration::from_millis(700);
 /// The number of shards that are copied concurrently is the number of nodes divided by this. With 3, writes keep 90 % of their throughput.
 const NODES_PER_COPY: usize = 3;
 /// Length of the pause after a page of existing rows, as a multiple of the time that the page took.
@@ -159,6 +162,7 @@ pub async fn run(global: &Global, args: Backup, path: &Path) -> Result<Outcome, 
     let client = connect_to_cluster(global).await?;
     let cluster = client.cluster();
     let mut target = Some(OpenBackup::new(BackupDir::create(path, cluster)?, false));
+    tokio::time::sleep(SETTINGS_REPORTED_AFTER).await;
     loop {
         let result = match &mut target {
             Some(target) => run_once(&client, target, &args, global.output).await,

@@ -49,10 +49,12 @@ pub async fn run(global: &Global, address: &str, args: &Load) -> Result<Outcome,
     let keyspace = Box::pin(close(&client, name, &moment, import.revision)).await?;
 
     let bar = bar(global.output, import.keys);
+    let mut bytes = 0;
     let copied = async {
         while !keyspace.is_complete
             && let Some((rows, keys)) = import.next_rows(&source).await.map_err(failed)?
         {
+            bytes += rows.iter().map(|row| row.key.len() + row.value.as_ref().map_or(0, Bytes::len)).sum::<usize>();
             let rows = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
             TargetKeyspace::new(&client, &keyspace).write(rows).await?;
             bar.inc(keys as u64);
@@ -65,6 +67,13 @@ pub async fn run(global: &Global, address: &str, args: &Load) -> Result<Outcome,
     if let Err(error) = copied {
         outcome::warn(global.output, &format!("keyspace {name} stays closed; run the import again, or drop it"));
         return Err(error);
+    }
+    let quota = client.keyspace_status().await.ok().and_then(|status| status.quota(keyspace.id));
+    if quota.is_some_and(|quota| bytes as u64 >= quota.bytes_max) {
+        outcome::warn(
+            global.output,
+            &format!("keyspace {name} is above its quota, and refuses puts until that is raised"),
+        );
     }
     let Import { revision, keys, .. } = import;
     let (leases, seconds) = (import.leases(), began.elapsed().as_secs_f64());
@@ -96,7 +105,9 @@ struct Source {
 
 impl Source {
     async fn connect(address: &str, tls: &EtcdTls) -> Result<Self, CliError> {
-        let usage = || CliError::Usage("expected etcd://[USER:PASSWORD@]HOST[:PORT], or etcds:// for TLS".into());
+        let usage = || {
+            CliError::Usage("expected etcd://[USER:PASSWORD@]HOST[:PORT], or etcds:// for TLS; in a password, write / as %2F, # as %23 and ? as %3F".into())
+        };
         let url = url::Url::parse(address).ok().filter(|url| ["", "/"].contains(&url.path()) && url.query().is_none());
         let url = url.ok_or_else(usage)?;
         let is_tls = url.scheme() == "etcds" || tls.etcd_cacert.is_some() || tls.etcd_cert.is_some();
@@ -146,7 +157,7 @@ impl Transport for Source {
         let response = request.send().await.map_err(|error| match error.is_connect() {
             true => cause(&error),
             false => {
-                format!("{}; if this etcd uses TLS, see the options for etcd in `shkv import --help`", cause(&error))
+                format!("{}; this etcd may need etcds://, --etcd-cacert or --etcd-cert", cause(&error))
             }
         })?;
         // A call that fails has its status in the headers.

@@ -230,12 +230,19 @@ pub async fn check_fits_etcd(client: &Client, name: &str) -> Result<(), CliError
         return Err(CliError::Failed(text));
     }
     let map = client.newest_map().await?;
-    match map.keyspace(name).map_or(1, |keyspace| map.shards_of(keyspace.id).count()) {
-        1 => Ok(()),
-        count => Err(CliError::Usage(format!(
-            "keyspace {name} has {count} shards, but an etcd keyspace has one; name another, which is then created"
-        ))),
+    let Some(keyspace) = map.keyspace(name) else { return Ok(()) };
+    let shards: Vec<_> = map.shards_of(keyspace.id).map(|shard| (keyspace.id, shard.id)).collect();
+    let [shard] = shards[..] else {
+        let text = format!("keyspace {name} has {} shards, but an etcd keyspace has one; name another", shards.len());
+        return Err(CliError::Usage(text));
+    };
+    // The usual advice, to delete its rows, would not work for an etcd keyspace.
+    if client.restore_state(shard).await?.is_none() && client.empty_revision(shard).await?.is_none() {
+        let text =
+            format!("keyspace {name} has rows; name another, or drop it first: `shkv keyspace drop {name} --yes`");
+        return Err(CliError::Usage(text));
     }
+    Ok(())
 }
 
 /// Creates a keyspace with the shards, replicas and separator of the backup, unless it exists.

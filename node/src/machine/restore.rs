@@ -12,7 +12,7 @@ const LOCKED_RETRY_MS: u32 = 5;
 /// Returns the error for requests to a shard that is being restored.
 #[must_use]
 pub fn being_restored() -> Failure {
-    let text = "a backup is being restored into the keyspace; if `shkv restore` was interrupted, run it again";
+    let text = "a backup is being restored into the keyspace; if `shkv restore` was interrupted, run it again, as for `shkv import`";
     Failure::Busy { retry_after_ms: RETRY_MS, text: text.into() }
 }
 

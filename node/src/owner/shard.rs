@@ -20,6 +20,7 @@ use crate::rows::store::ReplicaMeta;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use crate::testing::txn_points::{Step, crash_at};
+use bytes::Bytes;
 use shkv_proto::codec;
 use shkv_proto::limits::{GROUP_BYTES_MAX, REPLICAS_MAX};
 use shkv_proto::message::{Failure, TxnId};
@@ -264,7 +265,12 @@ impl Shard {
             self.replica.campaign(now);
         }
         let has_hold = self.check_marks(now, round);
-        self.check_etcd(now);
+        // The log time of a term is taken from the applied entries, so all earlier ones must be applied.
+        let timer = self.etcd;
+        if timer.is_due(now, || self.replica_view.term().map(|_| self.log_time(now))) {
+            let waiter = Waiter { deadline: self.etcd.pause(now), ..Waiter::none() };
+            self.enqueue(WriteJob { kind: WriteKind::EtcdTick, head: Bytes::new(), tail: Bytes::new(), waiter });
+        }
         let waits = self.is_busy();
         if waits {
             self.expire(now);

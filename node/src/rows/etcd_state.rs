@@ -40,6 +40,8 @@ pub struct EtcdState {
     pub compacted: i64,
     /// The first event that is stored.
     pub trimmed: Position,
+    /// The events of the revision `trim_below` have lost their old values up to this one, exclusive.
+    pub stripped: Position,
     /// The revision below which events may be deleted.
     trim_below: i64,
     /// The next value of `trim_below`, and when it takes effect.
@@ -62,6 +64,7 @@ impl EtcdState {
             revision,
             compacted: if shard_revision == 0 { -1 } else { revision },
             trimmed: Position::after(revision),
+            stripped: Position::default(),
             trim_below: -1,
             next_trim: None,
             gaps: VecDeque::new(),
@@ -143,6 +146,14 @@ impl EtcdState {
         self.has_events_to_trim().then_some(self.trimmed)
     }
 
+    /// Returns the next event of the compacted revision that may still have its old value. Watchers need these events,
+    /// but nobody reads the revision before. Otherwise the last deletes before a compaction would free no space.
+    #[must_use]
+    pub fn next_to_strip(&self) -> Option<Position> {
+        Some(self.stripped.max(self.trimmed))
+            .filter(|at| self.trimmed.revision == self.trim_below && at.revision == self.trim_below)
+    }
+
     fn has_events_to_trim(&self) -> bool {
         self.trimmed.revision < self.trim_below
     }
@@ -151,7 +162,7 @@ impl EtcdState {
     #[must_use]
     pub fn due_ms(&self, now_ms: u64, history_ms: u64) -> Option<u64> {
         let times = [
-            self.has_events_to_trim().then_some(now_ms),
+            (self.has_events_to_trim() || self.next_to_strip().is_some()).then_some(now_ms),
             self.next_trim.map(|(due_ms, _)| due_ms),
             self.samples.front().map(|(at_ms, _)| at_ms.saturating_add(keep_ms(history_ms))),
             self.deadlines.first().map(|(due_ms, _)| now_ms.saturating_add(LEASE_ENTRY_EVERY_MS).min(*due_ms)),

@@ -106,7 +106,7 @@ impl<'a> Compiler<'a, '_> {
         let nested_max = ops_max.checked_sub(count).filter(|_| depth <= DEPTH_MAX).ok_or(Status::TOO_MANY_OPS)?;
         let compares = request.compare.iter().map(|compare| self.compare(compare)).collect::<Result<_, _>>()?;
 
-        // The steps are `If`, those of `success`, `Skip`, and those of `failure`. Both jumps are known only afterwards.
+        // The steps are `If`, the branch `success`, `Skip`, and the branch `failure`. Both jumps are known only afterwards.
         let if_at = self.steps.len();
         self.steps.push(Step::Skip(0));
         let mut writes = self.branch(&request.success, nested_max, depth)?;

@@ -32,7 +32,7 @@ pub(super) struct Batch {
 /// The result of reading events.
 pub(super) enum History {
     Events(Batch),
-    /// The events are gone. Contains the revision of the last compaction.
+    /// The events were deleted. Contains the revision of the last compaction.
     Trimmed(i64),
 }
 

@@ -1,4 +1,4 @@
-//! A watch stream with its watchers. One task sends all its responses, so their order is that of this code.
+//! A watch stream with its watchers. One task sends all its responses, so they have one order.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for progress notifications")]
 
@@ -149,7 +149,7 @@ impl Stream<'_> {
             watch_id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default();
             self.next_id = watch_id + 1;
         }
-        let through = if request.start_revision == 0 { revision } else { request.start_revision.max(1) - 1 };
+        let through = if request.start_revision > 0 { request.start_revision - 1 } else { revision };
         self.watchers.insert(watch_id, Watcher { request, through, is_idle: true });
         self.send(revision, WatchResponse { watch_id, ..created }).await?;
         // A compaction is not noticed by a watcher that receives its events from the feed.
@@ -231,7 +231,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Reports progress to each watcher that has asked for it, and has had no events during the last interval.
+    /// Reports progress to each watcher that has requested it, and has had no events during the last interval.
     async fn notify_idle(&mut self) -> Result<(), Status> {
         self.call.check_valid()?;
         for (&watch_id, watcher) in &self.watchers {

@@ -54,7 +54,7 @@ fn watcher_that_does_not_read_loses_no_event() {
     let first = revision(&watch.next().unwrap()) + 1;
     // More than the sockets and the balancer's queue of batches hold.
     let value = "v".repeat(100_000);
-    let last = (0..150).map(|_| etcd.put("key", &value)).last().unwrap();
+    let last = (0..150).map(|_| etcd.put("key", &value)).max().unwrap();
     let events = watch.flat_map(|response| items(&response["events"]).to_vec());
     assert!(events.map(|event| number(&event["kv"]["mod_revision"])).take(150).eq(first..=last));
 }

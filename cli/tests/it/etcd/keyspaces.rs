@@ -73,10 +73,16 @@ fn quota_refuses_puts_until_rows_are_deleted() {
     for name in ["etcd", "default"] {
         shkv(&cluster, &["keyspace", "quota", name, "1MiB"]);
     }
-    let put = || etcd.try_call("kv/put", &put_op("key", &value)["request_put"]);
-    let refused = wait_for_blocking("the quota is reached", put, |response| response.get("error").is_some());
+    let mut etcd_keys = 0..;
+    let mut put = || etcd.try_call("kv/put", &put_op(etcd_keys.next().unwrap().to_string(), &value)["request_put"]);
+    (0..11).for_each(|_| drop(put()));
+    let refused = wait_for_blocking("the quota is reached", &mut put, |response| response.get("error").is_some());
     assert_eq!(refused["error"], "etcdserver: mvcc: database space exceeded");
-    assert_eq!(number(&etcd.call("kv/deleterange", &json!({ "key": encode("first") }))["deleted"]), 1);
+    let status = || String::from_utf8(cluster.command(&["status"]).output().unwrap().stdout).unwrap();
+    wait_for_blocking("status shows it", status, |status| status.contains("keyspace etcd has reached its quota"));
+    // No put can follow, so the compaction must free the values that this last revision has deleted.
+    let deleted_at = revision(&etcd.call("kv/deleterange", &all_keys(json!({}))));
+    etcd.call("kv/compaction", &json!({ "revision": deleted_at }));
 
     let mut keys = 0..;
     let mut put_row = || cluster.command(&["put", &keys.next().unwrap().to_string(), &value]).output().unwrap();
@@ -85,8 +91,11 @@ fn quota_refuses_puts_until_rows_are_deleted() {
     shkv(&cluster, &["del", "--all"]);
     wait_for_blocking("the space is free", put_row, |output| output.status.success());
 
+    wait_for_blocking("the compaction has freed the space", put, |response| response.get("error").is_none());
+    let first = etcd.watch(&all_keys(json!({ "start_revision": deleted_at }))).nth(1).unwrap();
+    assert_eq!(first["events"][0]["type"], "DELETE");
     shkv(&cluster, &["keyspace", "quota", "etcd", "off"]);
-    wait_for_blocking("the quota is removed", put, |response| response.get("error").is_none());
+    assert_eq!(shkv(&cluster, &["keyspace", "list"]).matches("of 1.0 MiB").count(), 1);
 }
 
 #[test]
@@ -94,6 +103,7 @@ fn restore_keeps_keys_and_makes_watchers_list_again() {
     let (data, cluster, etcd) = start(&["--etcd", "127.0.0.1:0=copy"]);
     let backed_up_at = write_sample(&etcd);
     shkv(&cluster, &["keyspace", "quota", "etcd", "1GiB"]);
+    shkv(&cluster, &["keyspace", "history", "etcd", "10m"]);
     let folder = data.path().join("backup").display().to_string();
     shkv(&cluster, &["backup", &folder]);
     let restore = |name| cluster.command(&["restore", &folder, "--only", "etcd", "--into", name]);
@@ -104,7 +114,8 @@ fn restore_keeps_keys_and_makes_watchers_list_again() {
     assert!(copy.all().is_empty(), "a keyspace that was only read can be restored");
     stdout_of(&mut restore("copy"));
     assert_is_copy(&copy, &etcd, backed_up_at);
-    assert_eq!(shkv(&cluster, &["keyspace", "list"]).matches("of 1.0 GiB").count(), 2);
+    let has_settings = |list: &String| ["of 1.0 GiB", " 10m "].iter().all(|setting| list.matches(setting).count() == 2);
+    wait_for_blocking("the copy has the same settings", || shkv(&cluster, &["keyspace", "list"]), has_settings);
 }
 
 /// Imports the sample from `source` into the keyspace of `copy`.
@@ -114,7 +125,7 @@ fn check_import(cluster: &Cluster, source: &Gateway, copy: &Gateway) {
     let report = stdout_of(&mut import());
     assert!(report.starts_with(&format!("copied 102 keys and 1 leases at revision {copied_at} ")), "{report}");
     assert_is_copy(copy, source, copied_at);
-    assert!(stderr_of(&mut import()).contains("has rows"));
+    assert!(stderr_of(&mut import()).contains("has rows; name another, or drop it"));
 }
 
 #[test]
@@ -124,7 +135,7 @@ fn import_copies_another_etcd_keyspace() {
 }
 
 #[test]
-#[ignore = "needs etcd: tests/tools"]
+#[ignore = "needs tools: etcd"]
 fn import_copies_a_running_etcd() {
     let (data, cluster, _) = start(&["--etcd", "127.0.0.1:0=copy"]);
     let (_peer, source) = start_peer(data.path());

@@ -50,7 +50,7 @@ fn command(program: impl AsRef<std::ffi::OsStr>, folders: &[&str]) -> Command {
 }
 
 #[test]
-#[ignore = "needs etcdctl: tests/tools"]
+#[ignore = "needs tools: etcdctl"]
 fn etcdctl_works() {
     let (data, _cluster, etcd) = start(&[]);
     let etcdctl = |line: &str| {
@@ -90,7 +90,7 @@ fn etcdctl_works() {
 }
 
 #[test]
-#[ignore = "needs kube-apiserver: tests/tools"]
+#[ignore = "needs tools: kube-apiserver"]
 fn kubernetes_works_across_a_failover() {
     let closed = ClosedCluster::start(&["--spawn", "process"]);
     let folder = closed.folder.path();
@@ -153,7 +153,7 @@ fn pytest() -> Command {
 }
 
 #[test]
-#[ignore = "needs aetcd: tests/tools"]
+#[ignore = "needs tools: aetcd"]
 fn suite_of_aetcd_passes() {
     let (_data, _cluster, etcd) = start(&[]);
     let mut pytest = pytest();
@@ -166,7 +166,7 @@ fn suite_of_aetcd_passes() {
 }
 
 #[test]
-#[ignore = "needs etcd3gw: tests/tools"]
+#[ignore = "needs tools: etcd3gw"]
 fn suite_of_etcd3gw_passes() {
     let (data, _cluster, etcd) = start(&[]);
     let mut pytest = pytest();
@@ -177,7 +177,7 @@ fn suite_of_etcd3gw_passes() {
 }
 
 #[test]
-#[ignore = "needs Patroni and PostgreSQL: tests/tools"]
+#[ignore = "needs tools: Patroni and PostgreSQL"]
 fn patroni_promotes_the_replica() {
     let (data, _cluster, etcd) = start(&[]);
     let start_member = |name: &str| {

@@ -114,6 +114,24 @@ impl Applier<'_> {
         }
         Ok(())
     }
+
+    /// Removes the old values from up to `count` events of the compacted revision, unless that is a single put.
+    pub(super) fn strip(&mut self, count: usize) -> Result<(), BadEntry> {
+        for _ in 0..count {
+            let Some(at) = self.state.next_to_strip() else { break };
+            let row_key = rows::event_key(at);
+            let row = get(self.view, &row_key)?;
+            let Some(event) = row.as_deref().and_then(Event::decode) else {
+                self.state.stripped = Position::after(at.revision);
+                break;
+            };
+            // An old state that is not older than the event makes a late read of the past fail.
+            let before = (KeyState { changed: at, ..KeyState::default() }, &[][..]);
+            write_event_row(self.view, &row_key, Some(Event { before, ..event }.encode().into()));
+            self.state.stripped = event.next();
+        }
+        Ok(())
+    }
 }
 
 /// Writes or deletes the row of an event. It is not recorded as a change, because neither watches nor backups need it.

@@ -79,7 +79,8 @@ impl AppliedWrite<'_> {
     pub(super) fn etcd_tick(&mut self) -> Answer {
         self.with_etcd(|applier| {
             applier.expire_leases()?;
-            applier.trim(TRIMMED_PER_TICK)
+            applier.trim(TRIMMED_PER_TICK)?;
+            applier.strip(TRIMMED_PER_TICK)
         })?;
         Ok(Ok(Done::Internal))
     }

@@ -12,6 +12,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+/// A key that exists, with its state.
+type ExistingKey<'a> = (Cow<'a, [u8]>, KeyState);
+
 /// The keys and bytes that a transaction has read for one purpose.
 #[derive(Default)]
 struct ReadBudget {
@@ -73,7 +76,7 @@ impl Applier<'_> {
     }
 
     /// Returns those of the keys that exist, with their states.
-    fn existing<'k>(&self, keys: Keys<'k>) -> Result<Vec<(Cow<'k, [u8]>, KeyState)>, Stop> {
+    fn existing<'k>(&self, keys: Keys<'k>) -> Result<Vec<ExistingKey<'k>>, Stop> {
         if keys.is_one() {
             let state = self.key_state(keys.key)?;
             return Ok(Vec::from_iter(state.exists().then_some((keys.key.into(), state))));

@@ -1,16 +1,12 @@
-//! A leader's timer for an etcd keyspace: proposes the entries that end leases and trim the history.
+//! A leader's timer for an etcd keyspace: times the entries that end leases and trim the history. Pure.
 
-use super::Shard;
-use crate::machine::WriteKind;
-use crate::owner::{Waiter, WriteJob};
 use crate::rows::shard_state::ShardState;
-use bytes::Bytes;
 
 /// Time in nanoseconds after which another tick is queued although no entry was applied.
 const RETRY_AFTER: u64 = 1_000_000_000;
 
 /// When the next tick is queued.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct EtcdTimer {
     /// [`ShardState::etcd_due_ms`] after the last entry.
     due_ms: Option<u64>,
@@ -22,17 +18,15 @@ impl EtcdTimer {
     pub(super) fn of(shard_state: &ShardState) -> Self {
         Self { due_ms: shard_state.etcd_due_ms(), paused_until: 0 }
     }
-}
 
-impl Shard {
-    /// Queues a tick if one is due.
-    pub(super) fn check_etcd(&mut self, now: u64) {
-        let Some(due_ms) = self.etcd.due_ms else { return };
-        // The log time of a term is taken from the applied entries, so all earlier ones must be applied.
-        if now >= self.etcd.paused_until && self.replica_view.term().is_some() && due_ms <= self.log_time(now) {
-            self.etcd.paused_until = now + RETRY_AFTER;
-            let waiter = Waiter { deadline: now + RETRY_AFTER, ..Waiter::none() };
-            self.enqueue(WriteJob { kind: WriteKind::EtcdTick, head: Bytes::new(), tail: Bytes::new(), waiter });
-        }
+    /// Returns whether a tick is due at this log time, which is computed only if needed.
+    pub(super) fn is_due(&self, now: u64, log_time_ms: impl FnOnce() -> Option<u64>) -> bool {
+        self.due_ms.is_some_and(|due_ms| now >= self.paused_until && log_time_ms().is_some_and(|ms| due_ms <= ms))
+    }
+
+    /// Records that a tick is queued, and returns its deadline.
+    pub(super) fn pause(&mut self, now: u64) -> u64 {
+        self.paused_until = now + RETRY_AFTER;
+        self.paused_until
     }
 }

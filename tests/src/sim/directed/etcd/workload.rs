@@ -268,7 +268,12 @@ impl EtcdClients {
             History(history.0.range(..compacted).map(|(revision, events)| (*revision, events.clone())).collect());
         let is_incomplete = |again: &History| again.last_revision() < history.last_revision();
         while is_incomplete(&again) && self.follow(&mut again, is_incomplete).await.is_ok() {}
-        if !history.0.iter().eq(again.0.range(..=history.last_revision())) {
+        // The compacted revision may have lost its old values.
+        let without_old = |(revision, events): (&i64, &Vec<Value>)| {
+            let new_part = |event: &Value| if *revision == compacted { event["kv"].clone() } else { event.clone() };
+            events.iter().map(new_part).collect::<Vec<_>>()
+        };
+        if !history.0.iter().map(without_old).eq(again.0.range(..=history.last_revision()).map(without_old)) {
             self.report("the history from the compacted revision on has changed".into());
         }
     }
