@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 
 /// Time after which a heartbeat has reported the length of a history, and a new etcd keyspace. A backup waits for it,
 /// so that it has the settings of the commands that preceded it.
-const SETTINGS_REPORTED_AFTER: std::time::Duration = std::time::Duration::from_millis(700);
+const SETTINGS_REPORTED_AFTER: Duration = Duration::from_millis(700);
 /// The number of shards that are copied concurrently is the number of nodes divided by this. With 3, writes keep 90 % of their throughput.
 const NODES_PER_COPY: usize = 3;
 /// Length of the pause after a page of existing rows, as a multiple of the time that the page took.
