@@ -364,11 +364,7 @@ async fn hostile_connections_do_not_affect_clients() {
     }
     assert_eq!(targets.len(), 1 + status.len());
     for (_, process) in &targets[1..] {
-        // Without the mapped code, which is more than half of it in a development build, and grows with each feature.
-        let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-        let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
-        let kib: u64 = anonymous.trim_end_matches("kB").trim().parse().unwrap();
-        assert!(kib < 32 << 10, "an idle node uses {kib} KiB of memory");
+        assert!(resident_bytes(*process) < 60 << 20, "an idle node uses {} bytes of memory", resident_bytes(*process));
     }
     let writers = Writers::start(&cluster, 4, Arc::default()).await;
     let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
