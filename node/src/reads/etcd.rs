@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// Interval at which a waiting request checks that the replica still leads.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum bytes of events that a page scans, including those of other keys.
+/// Maximum bytes of events that a page scans, including skipped events.
 const SCANNED_BYTES_MAX: usize = 4 << 20;
 /// Events of up to this many of the last revisions are read without a change of threads.
 const INLINE_REVISIONS_MAX: i64 = 512;
@@ -359,7 +359,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Returns whether a later compaction has happened since the read began, so that the events may be trimmed.
+    /// Returns whether a later compaction has happened since the read started, so that the events may be trimmed.
     fn is_compacted_beyond(&self, revision: i64) -> bool {
         self.replica_view.view.read().state.etcd.as_ref().is_none_or(|state| state.compacted > revision)
     }

@@ -60,7 +60,7 @@ impl<'a> Keys<'a> {
         self.end.is_empty()
     }
 
-    /// Returns the exclusive end; `None` if there is none.
+    /// Returns the exclusive end; `None` if the range is unbounded.
     #[must_use]
     pub fn upper(self) -> Option<Vec<u8>> {
         match self.end {

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 /// The gRPC code of a call whose outcome is unknown.
 const UNAVAILABLE: u8 = 14;
 
-/// Starts a cluster whose first etcd listener has no keyspace of its own.
+/// Starts a cluster whose first etcd listener names no keyspace.
 fn start(flags: &[&str]) -> (TempDir, Cluster, Gateway) {
     let (data, cluster) = crate::backup::start(&[&["--etcd", "127.0.0.1:0", "--shards", "1"], flags].concat());
     let gateway = Gateway::of(&cluster, 0);

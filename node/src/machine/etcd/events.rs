@@ -89,7 +89,7 @@ impl Applier<'_> {
             LeaseChange::Detach(_) => drop(ops::delete(self.view, &attachment, false)?),
             LeaseChange::Attach(_) => put(self.view, &attachment, &[])?,
         }
-        // The lease is gone if it is being revoked.
+        // A lease that is being revoked is removed first.
         let Some(row) = self.state.lease_row_mut(lease) else { return Ok(()) };
         change.apply_to(row);
         put(self.view, &rows::lease_key(lease), &row.encode())

@@ -75,7 +75,7 @@ impl Applier<'_> {
         Ok(true)
     }
 
-    /// Returns those of the keys that exist, with their states.
+    /// Returns the existing keys, with their states.
     fn existing<'k>(&self, keys: Keys<'k>) -> Result<Vec<ExistingKey<'k>>, Stop> {
         if keys.is_one() {
             let state = self.key_state(keys.key)?;
