@@ -55,14 +55,15 @@ pub struct RowSource {
     own: Option<Snapshot>,
     /// The time of the rows, if they are from the past.
     as_of: Option<SystemTime>,
-    /// The time of a snapshot that the options select, which can be long ago.
-    selected_time: Option<SystemTime>,
+    /// The time of the snapshot, from which the times to live of its rows are counted.
+    snapshot_time: Option<SystemTime>,
     /// Why the rows are not from one moment.
     warning: Option<String>,
 }
 
 impl RowSource {
     /// Connects, and takes or opens the snapshot that the options select.
+    #[expect(clippy::disallowed_methods, reason = "reads the clock: for the age of a snapshot")]
     pub async fn open(global: &Global, moment: &Moment, snapshot_use: SnapshotUse) -> Result<Self, CliError> {
         let new = |client, keyspace| Self {
             client,
@@ -71,14 +72,14 @@ impl RowSource {
             fallback: None,
             own: None,
             as_of: None,
-            selected_time: None,
+            snapshot_time: None,
             warning: None,
         };
         if let Some(id) = &moment.snapshot_id {
             let client = connect_to_cluster(global).await?;
             let snapshot = client.open_snapshot(id).await?;
             let keyspace = snapshot.keyspace(&global.keyspace)?.as_keyspace().clone();
-            return Ok(Self { is_snapshot: true, selected_time: Some(snapshot.time()), ..new(client, keyspace) });
+            return Ok(Self { is_snapshot: true, snapshot_time: Some(snapshot.time()), ..new(client, keyspace) });
         }
         let (client, current) = connect(global).await?;
         let mut source = new(client, current.clone());
@@ -101,7 +102,8 @@ impl RowSource {
                 source.is_snapshot = true;
                 source.fallback = (!is_required).then_some(current);
                 source.as_of = moment.as_of.map(|_| snapshot.time());
-                source.selected_time = source.as_of;
+                // The local clock for a new snapshot, so that its difference from the nodes' clocks has no effect.
+                source.snapshot_time = source.as_of.or_else(|| Some(SystemTime::now()));
                 source.own = Some(snapshot);
             }
         }
@@ -115,13 +117,14 @@ impl RowSource {
         };
         self.keyspace = current;
         self.is_snapshot = false;
+        self.snapshot_time = None;
         self.warning = Some(error.to_string());
         true
     }
 
     /// Converts a time to live that was read to what is left of it now, at least 1 ms, so that loading an export revives no row.
     pub fn left_now(&self, ttl_ms: u64) -> u64 {
-        let Some(time) = self.selected_time else { return ttl_ms };
+        let Some(time) = self.snapshot_time else { return ttl_ms };
         ttl_ms.saturating_sub(time.elapsed().unwrap_or_default().as_millis() as u64).max(1)
     }
 

@@ -6,6 +6,8 @@ use shkv_client::{Client, RefusalCode};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, wait_until};
 use std::cell::Cell;
+use std::io::Read;
+use std::process::Stdio;
 use std::time::Duration;
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -123,6 +125,33 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
     Ok(())
 }
 
+/// The shard clock stands still while nothing is written, and the reader of an export can be slow. Both times count.
+#[expect(clippy::disallowed_methods, reason = "waits: for a row to become older")]
+async fn idle_time_shortens_the_time_to_live(cluster: &Cluster, client: &Client) -> Result<(), Failed> {
+    let (lifetime, idle) = (Duration::from_secs(600), Duration::from_millis(500));
+    let keyspace = client.create_keyspace("without-writes").shards(1).await?;
+    keyspace.put("large", "x".repeat(1 << 19)).await?; // more than a pipe holds
+    keyspace.put("session", "s").ttl(lifetime).await?;
+    tokio::time::sleep(idle).await;
+    let snapshot = keyspace.snapshot().await?;
+    let one = snapshot.as_keyspace().get("session").with_expiry().await?;
+    let many = snapshot.as_keyspace().get_many(["session"]).with_expiry().await?;
+    for row in [one].into_iter().chain(many) {
+        let left = row.and_then(|row| row.expiry).expect("a row that expires").left;
+        assert!(left <= lifetime - idle, "{left:?}");
+    }
+
+    let mut export = cluster.command(&["range", "--keyspace", "without-writes", "--output", "jsonl"]);
+    let mut export = export.stdout(Stdio::piped()).spawn()?;
+    export.stdout.as_mut().expect("a pipe").read_exact(&mut [0])?;
+    tokio::time::sleep(idle).await;
+    let text = String::from_utf8(export.wait_with_output()?.stdout)?;
+    let session: serde_json::Value = serde_json::from_str(text.lines().last().expect("a row"))?;
+    let left = Duration::from_millis(session["shkv_ttl_ms"].as_u64().expect("a time to live"));
+    assert!(left <= lifetime - 2 * idle, "{left:?}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshots_and_histories_show_one_moment() -> Result<(), Failed> {
     let (_data, mut cluster) = start(&["--shards", "4"]);
@@ -130,5 +159,6 @@ async fn snapshots_and_histories_show_one_moment() -> Result<(), Failed> {
     shkv_tests::spread_leaders(&client).await;
     range_and_count_show_one_moment(&cluster, &client).await?;
     id_reads_the_same_rows_everywhere(&cluster, &client).await?;
-    history_undoes_a_deletion(&mut cluster).await
+    history_undoes_a_deletion(&mut cluster).await?;
+    idle_time_shortens_the_time_to_live(&cluster, &cluster.client().await).await
 }

@@ -160,7 +160,8 @@ fn expiry_of(row: &OwnedRow) -> Option<u64> {
     Some(row.expires).filter(|expires| *expires != NEVER)
 }
 
-/// Returns the time from which the remaining time to live of rows is counted. All rows that the mark shows expire later.
+/// Returns the time from which the remaining time to live of rows is counted. The shard clock alone would be too early, because it only
+/// advances with writes and expiries.
 fn time_of(mark: &Mark) -> u64 {
-    if mark.clock_ms > 0 { mark.clock_ms } else { mark.unix_ms }
+    mark.clock_ms.max(mark.unix_ms)
 }
