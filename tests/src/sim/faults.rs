@@ -57,6 +57,8 @@ const EXPECTED_REASONS: [&str; 10] = [
 const REFUSED_STARTS_MAX: u32 = 2;
 /// Largest number of disks that are lost for good in one seed. The cluster adds a node for each.
 const LOST_DISKS_MAX: u64 = 2;
+/// Bounds for the error of a clock after a jump, which are equally likely: seconds, minutes, and a day.
+const CLOCK_JUMPS_MS_MAX: [i64; 3] = [5_000, 600_000, 86_400_000];
 
 /// Injects faults (named after the fault injector of Jepsen).
 #[derive(Default)]
@@ -352,6 +354,19 @@ impl Nemesis {
                 self.schedule(sim, after, Action::StartNode(at));
             }
             _ => {}
+        }
+    }
+
+    /// Sets the time of day of a random node or balancer forward or back, until its process ends. The checker of expiry has no
+    /// margin for this, so [`Nemesis::inject`] does not do it.
+    pub fn jump_clock(&mut self, sim: &mut Simulator, cluster: &SimCluster) {
+        let hosts: Vec<_> = cluster.nodes.iter().map(|node| node.host).chain(cluster.balancers.clone()).collect();
+        let host = hosts[sim.rng.random_range(0..hosts.len())];
+        let jump_ms_max = CLOCK_JUMPS_MS_MAX[sim.rng.random_range(0..CLOCK_JUMPS_MS_MAX.len())];
+        let jump_ms = sim.rng.random_range(-jump_ms_max..=jump_ms_max);
+        if let Some(context) = sim.context(host) {
+            self.count("clock jumps");
+            context.clock_jump_ms.store(jump_ms, Ordering::Relaxed);
         }
     }
 

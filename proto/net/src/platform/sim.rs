@@ -49,6 +49,8 @@ pub struct Host {
     pub crash_at: AtomicU64,
     /// Rate in parts per million by which a time daemon speeds up its monotonic clock. The time of day stays right.
     pub slew_ppm: AtomicI64,
+    /// The milliseconds by which the time of day was set forward, or back if negative. Monotonic clocks are unaffected.
+    pub clock_jump_ms: AtomicI64,
     crashed_at: AtomicU64,
     reports: Mutex<Vec<[u64; 6]>>,
     seed: u64,
@@ -77,6 +79,7 @@ impl Host {
             reports_capacity: AtomicBool::new(false),
             crash_at: AtomicU64::new(0),
             slew_ppm: AtomicI64::new(0),
+            clock_jump_ms: AtomicI64::new(0),
             crashed_at: AtomicU64::new(0),
             reports: Mutex::default(),
             seed,
@@ -95,7 +98,10 @@ impl Host {
 
     pub(super) fn unix_time(&self) -> Duration {
         let rate_ppm = 1_000_000 + self.slew_ppm.load(Ordering::Relaxed);
-        self.unix_began + self.running_time() * 1_000_000 / rate_ppm as u32
+        let time = self.unix_began + self.running_time() * 1_000_000 / rate_ppm as u32;
+        let jump_ms = self.clock_jump_ms.load(Ordering::Relaxed);
+        let jump = Duration::from_millis(jump_ms.unsigned_abs());
+        if jump_ms < 0 { time - jump } else { time + jump }
     }
 
     /// Returns the time since the first call. It also passes while the process is frozen.

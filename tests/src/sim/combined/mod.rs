@@ -7,7 +7,7 @@
 //! | `db1`, `db2` | Redis clients that check linearizability across swaps | reshard, swap |
 //! | `db3`, `db4` | clients that store versions and watch tokens by name | reshard, swap, drop, restore of `default` |
 //!
-//! At the same time nodes are added, drained and removed, all nodes are upgraded, and disks fill up.
+//! At the same time nodes are added, drained and removed, all nodes are upgraded, disks fill up, and clocks jump.
 
 mod keyspaces;
 mod named_rows;
@@ -43,6 +43,8 @@ const FULL_FREE_BYTES_MAX: u64 = 1 << 20;
 const SWAP_OF: u32 = 20;
 /// Interval at which Raft's invariants are checked. Other seeds check them every millisecond.
 const INVARIANTS_EVERY_MS: u64 = 10;
+/// Interval at which the clock of some server jumps.
+const CLOCK_JUMP_EVERY_MS: u64 = 1_300;
 /// Delay of the requests of clients.
 const CLIENT_LINK: Link = Link { delay_ms_min: 10, delay_ms_max: 70 };
 
@@ -287,6 +289,9 @@ impl Run {
             let elapsed_ms = self.sim.now_ms - started_ms;
             if 2 - elapsed_ms / 1_000 % 3 < faulty_thirds {
                 self.nemesis.inject(&mut self.sim, &mut self.cluster);
+            }
+            if elapsed_ms.is_multiple_of(CLOCK_JUMP_EVERY_MS) {
+                self.nemesis.jump_clock(&mut self.sim, &self.cluster);
             }
             while let Some((_, step)) = steps.pop_if(|(due_ms, _)| *due_ms <= elapsed_ms) {
                 self.run_machine_step(step);

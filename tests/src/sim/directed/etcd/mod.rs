@@ -1,4 +1,5 @@
-//! A scenario: etcd clients write, watch and renew leases at two balancers, while nodes and balancers fail.
+//! A scenario: etcd clients write, watch and renew leases at two balancers, while nodes, disks and balancers fail,
+//! and their clocks jump.
 
 mod gateway;
 mod history;
@@ -14,8 +15,10 @@ use std::sync::Arc;
 use workload::EtcdClients;
 
 const PORT: u16 = 2379;
-/// Number of faults of a seed.
+/// Number of phases with faults in a seed.
 const FAULTS: usize = 4;
+/// Duration of a phase with random faults.
+const RANDOM_FAULTS_MS: u64 = 1_200;
 /// Time after which the events below a compaction are deleted.
 const TRIMMED_AFTER_MS: u64 = 32_000;
 
@@ -39,10 +42,16 @@ fn use_etcd(run: &mut Run) {
     run.wait_for("etcd clients have written", |_| clients.has_written());
     run.run_for(1_500);
     for _ in 0..FAULTS {
-        inject_fault(run);
-        let pause_ms = run.sim.rng.random_range(300..1_500);
-        run.run_for(pause_ms);
+        run.nemesis.jump_clock(&mut run.sim, &run.cluster);
+        if run.sim.seed % 2 == 1 {
+            inject_random_faults(run);
+        } else {
+            inject_fault(run);
+            let pause_ms = run.sim.rng.random_range(300..1_500);
+            run.run_for(pause_ms);
+        }
     }
+    run.nemesis.heal(&mut run.sim, &mut run.cluster);
     run.wait_for_leases();
     clients.stop();
     run.finish_task("the etcd clients", &working);
@@ -61,7 +70,15 @@ fn use_etcd(run: &mut Run) {
     run.violations.extend(clients.violations());
 }
 
-/// Causes a random fault, and ends it.
+/// Runs with the faults of a random cluster, including those of disks.
+fn inject_random_faults(run: &mut Run) {
+    for _ in 0..RANDOM_FAULTS_MS {
+        run.step();
+        run.nemesis.inject(&mut run.sim, &mut run.cluster);
+    }
+}
+
+/// Causes a fault that affects the keyspace's leader or a balancer, and ends it.
 fn inject_fault(run: &mut Run) {
     // The etcd keyspace has the newest shard.
     let states = replica_states(&run.sim, &run.cluster);
