@@ -148,13 +148,24 @@ impl RowSource {
             let text = format!("the rows are not all from one moment (--snapshot makes this an error): {reason}");
             outcome::warn(global.output, &text);
         }
-        if let (Ok(_), Some(time), Output::Text) = (&result, self.as_of(), global.output) {
-            log::write_line(&format!("shkv: as of {time}, the last moment of the history before that time"));
+        if let (Ok(_), Some(time)) = (&result, self.as_of()) {
+            report_time(global.output, &time);
         }
         if let Some(snapshot) = self.own {
             let _ = tokio::time::timeout(RELEASE_TIME_MAX, snapshot.release()).await; // otherwise it expires
         }
         result
+    }
+}
+
+/// Writes the moment that `--as-of` has selected to standard error, unless the JSON result contains it.
+fn report_time(output: Output, time: &str) {
+    match output {
+        Output::Text => {
+            log::write_line(&format!("shkv: as of {time}, the last moment of the history before that time"))
+        }
+        Output::Jsonl => log::write_line(&json!({"as_of": time}).to_string()),
+        Output::Json => {}
     }
 }
 
@@ -172,6 +183,9 @@ pub async fn run(global: &Global, args: args::Snapshot) -> Result<Outcome, CliEr
         None => snapshot.await?,
     };
     let time = humantime::format_rfc3339_millis(snapshot.time()).to_string();
+    if args.as_of.is_some() {
+        report_time(global.output, &time);
+    }
     let id = snapshot.detach();
     print_result(global.output, &id, &json!({"id": id, "time": time, "ttl_ms": args.ttl.as_millis() as u64}))
 }

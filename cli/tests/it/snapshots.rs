@@ -105,6 +105,7 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
     let left_max = lifetime - created.elapsed();
     let export =
         run(cluster, &["range", "--keyspace", "users", "--as-of", &time, "--output", "jsonl", "--timeout", "30s"]);
+    assert!(String::from_utf8_lossy(&export.stderr).contains(&json!({"as_of": time}).to_string()), "{export:?}");
     let session: serde_json::Value =
         serde_json::from_slice(export.stdout.split(|byte| *byte == b'\n').next().expect("a row"))?;
     let left = Duration::from_millis(session["shkv_ttl_ms"].as_u64().expect("a time to live"));
