@@ -42,6 +42,9 @@ pub(crate) enum SystemError {
     /// The rows are invalid.
     #[error(transparent)]
     Rows(#[from] RowsError),
+    /// The new map violates an invariant, and was not written.
+    #[error("the new map is invalid, and was not stored: {0}")]
+    InvalidMap(String),
     /// A message does not decode, or exceeds the limits.
     #[error("the system shard: {0}")]
     Codec(#[from] CodecError),
@@ -143,6 +146,12 @@ pub(crate) async fn write(
     as_controller: Option<u64>,
 ) -> Result<WriteResult, SystemError> {
     let Some((head, tail)) = before.batch_to(after, as_controller)? else { return Ok(WriteResult::Nothing) };
+    // No balancer reads an invalid map, so none could ever correct it.
+    if let Err(text) = after.map.check() {
+        let error = SystemError::InvalidMap(text);
+        tracing::error!("{error}");
+        return Err(error);
+    }
     match request(cluster, Kind::Batch, head, tail).await {
         Ok(_) => Ok(WriteResult::Done),
         Err(Failure::Condition { operation: 0, .. }) if as_controller.is_some() => Ok(WriteResult::Deposed),

@@ -1,7 +1,7 @@
 //! Removes the shards of dropped keyspaces and the old shards of resharded ones, once no other shard needs them. Pure.
 
 use super::{Planner, Step};
-use shkv_proto::map::{ReplicaInfo, ShardInfo};
+use shkv_proto::map::{ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::ChangeReplicas;
 use shkv_proto::{NodeId, ReplicaId};
 
@@ -16,9 +16,18 @@ impl Planner<'_> {
             status.is_some_and(|status| status.epoch >= epoch)
         };
         if let Some(leader) = self.leader_report(shard) {
+            if self.after.map.node(leader.node).is_none() {
+                return;
+            }
             self.sync_with_group(shard, &leader, None);
             let Some(info) = self.after.map.shards.iter_mut().find(|info| info.id == shard.id) else { return };
             info.replicas.retain(|replica| leader.has(replica.id));
+            // An outdated status may have removed the leader from the map. It is the replica that stays, and a shard needs a voter.
+            if info.replicas.iter().all(|replica| replica.id != leader.replica) {
+                info.replicas.retain(|replica| replica.node != leader.node);
+                info.replicas.push(ReplicaInfo { id: leader.replica, node: leader.node, role: ReplicaRole::Voter });
+                info.replicas.sort_unstable_by_key(|replica| replica.id);
+            }
             if info.replicas != shard.replicas || !leader.group.outgoing.is_empty() || !has_current_map(leader.node) {
                 return;
             }
@@ -44,5 +53,30 @@ impl Planner<'_> {
         if shard.voters().filter(is_gone).count() * 2 >= shard.voters().count() {
             self.after.map.shards.retain(|info| info.id != shard.id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::simulation::Model;
+    use crate::control::admin;
+    use shkv_proto::map::Part;
+    use shkv_proto::message::NewShard;
+
+    #[test]
+    fn dropped_shard_with_unlisted_leader_is_removed() {
+        let mut model = Model::new(3, 1, 3);
+        model.settle();
+        let all = [NewShard { part: Part::all(), pinned: vec![] }];
+        model.command(|state, observed| admin::create_keyspace(state, observed, "short", 3, &all)).unwrap();
+        model.settle();
+        let info = model.state.map.shards.last_mut().unwrap();
+        let shard = info.id;
+        let leader = model.groups[&shard].leader.unwrap();
+        info.replicas.retain(|replica| replica.id != leader);
+        model.command(|state, _| admin::drop_keyspace(state, "short")).unwrap();
+        model.settle(); // checks every map
+        assert!(model.state.map.shard(shard).is_none());
+        assert!(model.nodes.values().all(|node| !node.replicas.contains_key(&shard)));
     }
 }
