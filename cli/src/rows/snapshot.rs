@@ -162,7 +162,7 @@ impl RowSource {
 fn report_time(output: Output, time: &str) {
     match output {
         Output::Text => {
-            log::write_line(&format!("shkv: as of {time}, the last moment of the history before that time"))
+            log::write_line(&format!("shkv: as of {time}, the last moment of the history before that time"));
         }
         Output::Jsonl => log::write_line(&json!({"as_of": time}).to_string()),
         Output::Json => {}
