@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use serde_json::{Value, json};
 use shkv_net::platform;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -26,6 +26,8 @@ const RENEWALS: usize = 4;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(400);
 /// The value of each put of a transaction that must be refused.
 const REFUSED: &str = "refused";
+/// The gRPC code of a write that is refused because a disk is full.
+const NO_SPACE: i64 = 8;
 
 /// The clients, and what they have observed.
 #[derive(Default)]
@@ -36,6 +38,8 @@ pub(super) struct EtcdClients {
     revision_seen: AtomicI64,
     /// The values of each acknowledged write, by its revision. A delete has an empty one.
     written: Mutex<BTreeMap<i64, Vec<String>>>,
+    /// The values of the writes that were refused because a disk was full.
+    without_space: Mutex<BTreeSet<String>>,
     /// The results of reads of all keys, with their revisions.
     reads: Mutex<Vec<(i64, Vec<Value>)>>,
     watched: Mutex<Vec<History>>,
@@ -57,6 +61,10 @@ impl EtcdClients {
 
     pub(super) fn has_written(&self) -> bool {
         !self.written.lock().is_empty()
+    }
+
+    pub(super) fn has_lacked_space(&self) -> bool {
+        !self.without_space.lock().is_empty()
     }
 
     pub(super) fn stop(&self) {
@@ -120,6 +128,11 @@ impl EtcdClients {
                 _ => (vec![put(&key, REFUSED, 0), put(&other, REFUSED, -1)], vec![]),
             };
             let Some(response) = self.call("kv/txn", &json!({ "success": ops })).await else { continue };
+            // Deletes must succeed on a full disk.
+            if response["code"] == NO_SPACE && !values.contains(&String::new()) {
+                self.without_space.lock().extend(values);
+                continue;
+            }
             let (revision, results) = (revision_of(&response), items(&response["responses"]));
             if values.is_empty() != response.get("error").is_some() {
                 self.report(format!("{ops:?} has the response {response}"));
@@ -141,7 +154,10 @@ impl EtcdClients {
         for lease in (1..).take_while(|_| self.is_running()) {
             let mut renewed = Instant::now();
             // A repeated grant is refused, but the lease then also began after the first one was sent.
-            self.call_until_answered("lease/grant", &json!({ "ID": lease, "TTL": LEASE_TTL.as_secs() })).await;
+            let grant = json!({ "ID": lease, "TTL": LEASE_TTL.as_secs() });
+            while self.call_until_answered("lease/grant", &grant).await["code"] == NO_SPACE {
+                sleep(PAUSE).await;
+            }
             let puts = ["lease/a", "lease/b"].map(|key| put(key, &format!("lease{lease}"), lease));
             self.call("kv/txn", &json!({ "success": puts })).await;
             for round in 0.. {
@@ -206,7 +222,8 @@ impl EtcdClients {
             }
         }
         // The fault of a refused transaction comes first, because it causes others.
-        if history.0.keys().any(|revision| history.values(*revision).iter().any(|value| value == REFUSED)) {
+        let is_refused = |value: &String| value == REFUSED || self.without_space.lock().contains(value);
+        if history.0.keys().any(|revision| history.values(*revision).iter().any(is_refused)) {
             self.report("a refused transaction has written".into());
         }
         for (revision, values) in self.written.lock().iter().filter(|(revision, _)| **revision <= last) {
