@@ -41,12 +41,18 @@ impl Planner<'_> {
         // Replaces lost replicas first, because replicas on drained nodes still count for the quorum.
         let leaving = shard.replicas.iter().filter(|replica| self.evacuating.contains(&replica.node));
         let replica_to_replace = leaving.min_by_key(|replica| self.is_up(replica.node));
+        let is_complete = replica_to_replace.is_none() && shard.replicas.len() == copies;
+        let lacks_replica = |node| is_pinned(node) && shard.replica_on(node).is_none();
+        // The loads are summed over all shards, so computing them for each shard would take quadratic time.
+        if is_complete && !self.after.map.nodes.iter().any(|node| lacks_replica(node.id)) {
+            return;
+        }
         let loads = self.loads();
-        if replica_to_replace.is_none() && shard.replicas.len() == copies {
+        if is_complete {
             // Moves a replica to a node that the shard is pinned to. This is not left to `rebalance`, which does nothing while a node is
             // silent.
             let others = shard.replicas.iter().filter(|replica| !is_pinned(replica.node));
-            if loads.nodes().any(|node| is_pinned(node) && shard.replica_on(node).is_none())
+            if loads.nodes().any(lacks_replica)
                 && let Some(replica) = others.min_by_key(|replica| replica.id == leader.replica)
                 && let Some(to) = self.target(shard, &loads, None, catching_up)
             {
