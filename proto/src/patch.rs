@@ -9,6 +9,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of bytes that are compared at once. Shorter equal parts would not pay for the lengths of another edit.
 const BLOCK_BYTES: usize = 16;
+/// Minimum size of the values for which a patch is worth its cost.
+const VALUE_BYTES_MIN: usize = 128;
 
 /// Why a patch cannot be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,6 +52,14 @@ pub fn between(old: &[u8], new: &[u8]) -> Vec<u8> {
     }
     add_edit(edit_start.unwrap_or(at), old.len(), new.len());
     patch
+}
+
+/// Returns the patch that turns a large value into another one, if it saves at least half of the bytes.
+/// Replicas store the result in [events](crate::etcd::rows::Event), so it must be the same in every release.
+#[must_use]
+pub fn short(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
+    let patch = (old.len().min(new.len()) >= VALUE_BYTES_MIN).then(|| between(old, new))?;
+    (patch.len() <= new.len() / 2).then_some(patch)
 }
 
 /// Appends the result of a patch to `out`. It is shorter than `old` and `patch` together.

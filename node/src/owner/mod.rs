@@ -39,7 +39,6 @@ use crate::replica::{ELECTION_STEP, ELECTION_TIME, Outgoing, Output, Replica, TI
 use crate::rows::flusher::FlusherEvent;
 use crate::rows::history::HistoryBudget;
 use crate::rows::memtable::Memtable;
-use crate::rows::prefetch::Prefetcher;
 use crate::rows::store::ReplicaMeta;
 use crate::rows::view::View;
 use crate::shared::Shared;
@@ -135,7 +134,6 @@ pub struct Owner {
     blocked_shards: Vec<u32>,
     /// Whether the owner has logged that a replica lacks entries that it had acknowledged.
     has_logged_loss: bool,
-    prefetcher: Prefetcher,
 }
 
 impl Owner {
@@ -168,7 +166,6 @@ impl Owner {
             last_batch: ProposalBatch::default(),
             blocked_shards: Vec::new(),
             has_logged_loss: false,
-            prefetcher: Prefetcher::default(),
         };
         for shard in shards {
             owner.add_shard(shard, false);
@@ -350,7 +347,7 @@ impl Owner {
             return;
         }
         shard.learn_node(message.from, from);
-        data.iter().for_each(|entry| shard.prefetch_rows(entry, &self.prefetcher));
+        data.iter().for_each(|entry| shard.prefetch_rows(entry));
         if let Some((from, stamp)) = shard.replica.step(message, data, now) {
             self.ticks.election_timeout.record(shard.acknowledged(message.term, from, stamp, now));
             shard.record_sync_wait(message);
@@ -380,7 +377,7 @@ impl Owner {
             }
             let has_work = if is_entry {
                 shard.learn_node(append.from, from);
-                shard.prefetch_rows(shard.replica.last_data(), &self.prefetcher);
+                shard.prefetch_rows(shard.replica.last_data());
                 shard.write_entry(&mut self.round)
             } else if shard.replica.leads() {
                 self.ticks.election_timeout.record(shard.acknowledged(append.term, append.from, append.stamp, now));
@@ -451,7 +448,7 @@ impl Owner {
         };
         self.round = Round { peer_batches, entry_builder, results, direct, records, ..Round::default() };
         for shard in round.proposed.iter().filter_map(|number| self.shards.get(*number)) {
-            shard.prefetch_rows(shard.replica.last_data(), &self.prefetcher);
+            shard.prefetch_rows(shard.replica.last_data());
         }
         if !round.proposed.is_empty() {
             // Without followers an entry is committed as soon as it is durable here.

@@ -10,13 +10,14 @@ use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, timeout_of};
 use crate::rows::etcd_state::Lease;
 use crate::rows::page::{PageLimits, PageReader};
-use crate::rows::store::StoreError;
+use crate::rows::store::{StoreError, readers};
 use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
+use shkv_net::platform::is_simulated;
 use shkv_proto::etcd::rows::{self, Event};
 use shkv_proto::etcd::{
     Detail, EtcdError, EtcdQuery, EtcdRead, EtcdReadDone, KeyHead, KeyState, Keys, LeaseHead, Position,
@@ -76,17 +77,33 @@ pub fn serve(shared: &Arc<Shared>, frame: Frame, reply: Reply) {
         Ok(checked) => checked,
         Err(failure) => return reply.failed(&failure),
     };
-    let term = replica_view.term();
-    if frame.header.kind == Kind::EtcdRead && term.is_some() && is_quick(&replica_view, query) {
-        match evaluate(shared, &replica_view, query) {
-            Err(error) => return reply.failed(&read_failed(&error)),
-            Ok(found) if is_consistent(shared, &replica_view, Consistency::Linearizable, term, 0) => {
-                return respond(&replica_view, &frame, found, reply);
-            }
-            Ok(_) => {}
-        }
+    if frame.header.kind != Kind::EtcdRead || replica_view.term().is_none() {
+        tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply));
+    } else if is_quick(&replica_view, query) {
+        serve_under_lease(shared, replica_view, frame, reply);
+    } else if is_of_one_key(query) && shared.read_mode.allows_leases() && !is_simulated() {
+        let shared = shared.clone();
+        readers::submit(move || serve_under_lease(&shared, replica_view, frame, reply));
+    } else {
+        tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply));
     }
-    tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply));
+}
+
+/// Reads on this thread, and replies if the lease has covered the read. Otherwise a separate task reads again.
+fn serve_under_lease(shared: &Arc<Shared>, replica_view: Arc<ReplicaView>, frame: Frame, reply: Reply) {
+    let term = replica_view.term();
+    match evaluate(shared, &replica_view, checked_query(&frame)) {
+        Err(error) => reply.failed(&read_failed(&error)),
+        Ok(found) if is_consistent(shared, &replica_view, Consistency::Linearizable, term, 0) => {
+            respond(&replica_view, &frame, found, reply);
+        }
+        Ok(_) => drop(tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply))),
+    }
+}
+
+/// Returns whether a query reads the current state of one key.
+fn is_of_one_key(query: EtcdQuery<'_>) -> bool {
+    matches!(query, EtcdQuery::Range { keys, before: None, .. } if keys.is_one())
 }
 
 fn checked_query(frame: &Frame) -> EtcdQuery<'_> {
@@ -163,7 +180,7 @@ fn is_quick(replica_view: &ReplicaView, query: EtcdQuery<'_>) -> bool {
     let Some(state) = &view.state.etcd else { return true };
     match query {
         EtcdQuery::Status | EtcdQuery::Lease { keys_from: None, .. } => true,
-        EtcdQuery::Range { keys, before, .. } => keys.is_one() && before.is_none() && !view.base.is_slow(),
+        EtcdQuery::Range { .. } => is_of_one_key(query) && !view.base.is_slow(),
         EtcdQuery::Events { from, .. } => {
             let is_in_memory = || view.has_in_memory(&rows::single_put_key(from.revision));
             from.revision > state.revision - INLINE_REVISIONS_MAX && (!view.base.is_slow() || is_in_memory())
@@ -317,9 +334,9 @@ impl Reader<'_> {
         while state.changed >= before {
             let row = self.event_row(state.changed)?;
             let event = row.as_deref().and_then(Event::decode).filter(|event| event.before.0.changed < state.changed);
-            let (Some(row), Some(event)) = (&row, event) else { return Err(ReadError::Refused(EtcdError::Compacted)) };
+            let event = event.ok_or(ReadError::Refused(EtcdError::Compacted))?;
             state = event.before.0;
-            old_value = Some(row.slice_ref(event.before.1));
+            old_value = Some(event.before.1.into_owned());
         }
         if state.exists() {
             self.found.done.count += 1;
@@ -345,13 +362,13 @@ impl Reader<'_> {
                 at = Position::after(compacted);
                 continue;
             };
-            scanned_bytes += size_of::<Event<'_>>() + row.as_ref().map_or(0, Bytes::len);
+            scanned_bytes += size_of::<Event<'_>>() + event.key.len() + event.after.1.len() + event.before.1.len();
             let is_wanted = keys.contains(event.key);
             #[cfg(debug_assertions)]
             let is_wanted = is_wanted && !(at.change == 1 && planted(Bug::EtcdEventSkipped));
             if is_wanted {
                 self.found.add(event.key, event.after.0, event.after.1);
-                self.found.add(&[], event.before.0, event.before.1);
+                self.found.add(&[], event.before.0, &event.before.1);
             }
             at = event.next();
         }

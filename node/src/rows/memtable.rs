@@ -29,6 +29,8 @@ const REPLACED_BYTES: usize = 40;
 const INSERTED_SINGLY_MAX: usize = 16;
 /// Maximum number of rows that [`Memtable::sort_some`] sorts in one call, because readers of sorted rows wait during the call.
 const SORTED_PER_CALL: usize = 4_096;
+/// Maximum depth of the recursion of a sort.
+const SORT_DEPTH_MAX: usize = 4;
 /// Number of keys that are prefetched without an allocation.
 const PREFETCHED: usize = 64;
 /// Number of sorted rows that are prefetched together. Few enough to stay in the L1 cache until they are read.
@@ -290,7 +292,7 @@ impl Memtable {
         order.rows.reserve_exact(old.len() + new.len());
         // Comparing a key costs a cache miss, and the new rows are usually few. So their positions are found by exponential search.
         let mut rest = &old[..];
-        for at in self.sort_by_key(&new) {
+        for at in self.sort_by_key(&new, 0) {
             let is_before = |other: &RowOffset| key(*other) < key(at);
             let mut bound = 1;
             while rest.get(bound - 1).is_some_and(is_before) {
@@ -306,8 +308,8 @@ impl Memtable {
     }
 
     /// Sorts rows by key. Most comparisons need only the eight bytes after the common prefix of all keys, which are copied next to the
-    /// offsets.
-    fn sort_by_key(&self, rows: &[RowOffset]) -> Vec<RowOffset> {
+    /// offsets. Rows that agree in these, such as those of one of several prefixes, are then sorted in the same way.
+    fn sort_by_key(&self, rows: &[RowOffset], depth: usize) -> Vec<RowOffset> {
         let key = |at: &RowOffset| self.rows.key(*at);
         let first = rows.first().map(key).unwrap_or_default();
         let shorten = |so_far: usize, at| common_prefix_len(&first[..so_far], key(at));
@@ -320,10 +322,19 @@ impl Memtable {
             u64::from_be_bytes(part)
         };
         let mut sorted: Vec<(u64, RowOffset)> = rows.iter().map(|at| (part(at), *at)).collect();
-        sorted.sort_unstable_by(|(part, at), (other_part, other)| {
-            part.cmp(other_part).then_with(|| key(at).cmp(key(other)))
-        });
-        sorted.into_iter().map(|(_, at)| at).collect()
+        sorted.sort_unstable_by_key(|(part, _)| *part);
+        let mut result = Vec::with_capacity(rows.len());
+        for group in sorted.chunk_by(|(part, _), (next, _)| part == next) {
+            let start = result.len();
+            result.extend(group.iter().map(|(_, at)| *at));
+            if depth < SORT_DEPTH_MAX && group.len() > INSERTED_SINGLY_MAX {
+                let group = self.sort_by_key(&result[start..], depth + 1);
+                result[start..].copy_from_slice(&group);
+            } else {
+                result[start..].sort_unstable_by(|one, other| key(one).cmp(key(other)));
+            }
+        }
+        result
     }
 }
 
@@ -508,6 +519,20 @@ mod tests {
         let sorted = table.sorted();
         let keys: Vec<&[u8]> = sorted.range((Bound::Unbounded, Bound::Unbounded), false).map(|row| row.key).collect();
         assert!(keys.len() == count as usize && keys.is_sorted());
+    }
+
+    #[test]
+    fn keys_with_several_long_prefixes_are_sorted() {
+        let mut table = Memtable::default();
+        // Keys that differ only in trailing zeros agree in every eight bytes that are compared.
+        for number in 0..3_000_usize {
+            let mut key = [number % 2, number % 3, number % 5].map(|part| [part as u8; 11]).concat();
+            key.resize(key.len() + number * 37 % 101, 0);
+            table.delete(&key, 1);
+        }
+        let sorted = table.sorted();
+        let keys: Vec<&[u8]> = sorted.part(0..table.len()).map(|row| row.key).collect();
+        assert!(keys.len() == 3_000 && keys.is_sorted_by(|one, next| one < next));
     }
 
     #[test]

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
     use crate::disk::DiskFile;
     use crate::rows::page::{self, Page, PageLimits, PageReader};
-    use crate::rows::prefetch::Prefetcher;
+    use crate::rows::prefetch;
     use crate::rows::store::{ReplicaMeta, ShardFlush, Store};
     use proptest::prelude::*;
     use shkv_proto::map::Part;
@@ -407,10 +407,10 @@ mod tests {
         view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
         flush(&mut view, &store);
         let is_fast = |key| view.get_if_fast(&[key], &mut vec![]).unwrap().is_some();
-        assert!(!Prefetcher::is_useful(&view));
-        assert!((0..100).any(|key| !is_fast(key)) && !is_fast(200) && Prefetcher::is_useful(&view));
+        assert!(!prefetch::is_useful(&view));
+        assert!((0..100).any(|key| !is_fast(key)) && !is_fast(200) && prefetch::is_useful(&view));
 
-        Prefetcher::default().add(&view, &[200]);
+        prefetch::start(&view, &[200]);
         let cached = async {
             while !is_fast(200) {
                 tokio::task::yield_now().await;

@@ -18,7 +18,9 @@
 use super::{KeyState, Keys, Position};
 use crate::codec::{self, as_bytes};
 use crate::idempotency::HIDDEN_START;
+use crate::patch;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// The keys of all hidden rows of an etcd keyspace.
@@ -119,7 +121,7 @@ impl LeaseRow {
 }
 
 /// A change of a key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event<'a> {
     /// The key.
     pub key: &'a [u8],
@@ -128,15 +130,21 @@ pub struct Event<'a> {
     /// The state and the value after the change.
     pub after: (KeyState, &'a [u8]),
     /// The state and the value before it.
-    pub before: (KeyState, &'a [u8]),
+    pub before: (KeyState, Cow<'a, [u8]>),
 }
 
-/// The start of an event's row. The two values follow.
+/// Flag of the last event of a revision.
+const IS_LAST: u8 = 1;
+/// Flag of an event whose old value is stored as a [patch] of the new one.
+const IS_PATCH: u8 = 2;
+
+/// The start of an event's row. The new value follows, and then the old one.
 #[derive(Serialize, Deserialize)]
 struct EventHead<'a> {
     #[serde(serialize_with = "as_bytes")]
     key: &'a [u8],
-    is_last: bool,
+    /// [`IS_LAST`] and [`IS_PATCH`].
+    flags: u8,
     after: KeyState,
     before: KeyState,
     value_bytes: u32,
@@ -146,8 +154,11 @@ impl<'a> Event<'a> {
     /// Returns the value of its row.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self { key, is_last, after: (after, value), before: (before, value_before) } = *self;
-        let head = EventHead { key, is_last, after, before, value_bytes: value.len() as u32 };
+        let Self { key, is_last, after: (after, value), before: (before, ref value_before) } = *self;
+        let patch = patch::short(value, value_before);
+        let value_before = patch.as_deref().unwrap_or(value_before);
+        let flags = if is_last { IS_LAST } else { 0 } | if patch.is_some() { IS_PATCH } else { 0 };
+        let head = EventHead { key, flags, after, before, value_bytes: value.len() as u32 };
         let mut row = Vec::with_capacity(size_of::<EventHead<'_>>() + key.len() + value.len() + value_before.len());
         codec::encode_into(&head, &mut row).expect("a key fits into a head");
         row.extend_from_slice(value);
@@ -158,8 +169,17 @@ impl<'a> Event<'a> {
     /// Decodes the value of its row.
     #[must_use]
     pub fn decode(row: &'a [u8]) -> Option<Self> {
-        let (EventHead { key, is_last, after, before, value_bytes }, used) = codec::decode_borrowed_prefix(row).ok()?;
-        let (value, value_before) = row[used..].split_at_checked(value_bytes as usize)?;
+        let (head, used) = codec::decode_borrowed_prefix(row).ok()?;
+        let EventHead { key, flags, after, before, value_bytes } = head;
+        let is_last = flags & IS_LAST != 0;
+        let (value, rest) = row[used..].split_at_checked(value_bytes as usize)?;
+        let value_before = if flags & IS_PATCH == IS_PATCH {
+            let mut patched = Vec::with_capacity(value.len() + rest.len());
+            patch::apply(value, rest, &mut patched).ok()?;
+            Cow::Owned(patched)
+        } else {
+            Cow::Borrowed(rest)
+        };
         Some(Self { key, is_last, after: (after, value), before: (before, value_before) })
     }
 
@@ -188,8 +208,29 @@ mod tests {
 
         let state = KeyState { changed: at, create_revision: 2, version: 3, lease: 7 };
         assert_eq!(state.encode(), [10, 1, 4, 6, 14]);
-        let event = Event { key: b"k", is_last: true, after: (state, b"new"), before: (KeyState::default(), b"old") };
+        let event =
+            Event { key: b"k", is_last: true, after: (state, b"new"), before: (KeyState::default(), b"old".into()) };
         assert_eq!(event.encode(), b"\x01k\x01\x0a\x01\x04\x06\x0e\0\0\0\0\0\x03newold");
+        assert_eq!(Event::decode(&event.encode()), Some(event));
+    }
+
+    /// All replicas must write the same bytes, whatever their releases are.
+    #[test]
+    fn similar_old_value_is_stored_as_a_patch() {
+        let value = [7; 160];
+        let mut value_before = value;
+        value_before[20] = 8;
+        let state = KeyState::default();
+        let event =
+            Event { key: b"k", is_last: false, after: (state, &value), before: (state, value_before[..].into()) };
+        let expected = [
+            &b"\x01k\x02\0\0\0\0\0\0\0\0\0\0\xa0"[..],
+            &value,
+            &xxhash_rust::xxh3::xxh3_64(&value).to_le_bytes(),
+            b"\x10\0\0\0\x10\0\0\0\x10\0\0\0",
+            &value_before[16..32],
+        ];
+        assert_eq!(event.encode(), expected.concat());
         assert_eq!(Event::decode(&event.encode()), Some(event));
     }
 }

@@ -56,9 +56,15 @@ impl Generator {
         request
     }
 
+    /// Half of the values are long and similar, so that events store the old one as a patch.
+    fn value(&mut self) -> String {
+        let padding = "0123456789".repeat(if self.percent(50) { 10 } else { 0 });
+        encode(format!("{padding}{}{padding}", VALUES.choose(&mut self.rng).unwrap()))
+    }
+
     fn put(&mut self) -> Value {
         json!({
-            "key": self.key(), "value": encode(VALUES.choose(&mut self.rng).unwrap()), "prev_kv": self.percent(50),
+            "key": self.key(), "value": self.value(), "prev_kv": self.percent(50),
             "lease": self.percent(15).then(|| self.lease()), "ignore_value": self.percent(5), "ignore_lease": self.percent(5),
         })
     }
@@ -79,7 +85,7 @@ impl Generator {
         let operand = match target {
             0 | 4 => self.rng.random_range(0..3).into(),
             1 | 2 => (self.recent_revision() * i64::from(self.percent(70))).into(),
-            _ => encode(VALUES.choose(&mut self.rng).unwrap()).into(),
+            _ => self.value().into(),
         };
         compare[["version", "create_revision", "mod_revision", "value", "lease"][target]] = operand;
         compare["target"] = target.into();

@@ -73,7 +73,7 @@ impl Applier<'_> {
             }
             let after = (state, new.as_ref().map_or(&[][..], |(value, _)| value));
             let is_last = number as usize + 1 == changes.len();
-            let event = Event { key, is_last, after, before: (*before, value_before) };
+            let event = Event { key, is_last, after, before: (*before, Cow::Borrowed(value_before)) };
             let is_single_put = changes.len() == 1 && new.is_some();
             let row_key = if is_single_put { rows::single_put_key(at.revision) } else { rows::event_key(at) };
             write_event_row(self.view, &row_key, Some(event.encode().into()));
@@ -126,9 +126,9 @@ impl Applier<'_> {
                 break;
             };
             // An old state that is not older than the event makes a late read of the past fail.
-            let before = (KeyState { changed: at, ..KeyState::default() }, &[][..]);
-            write_event_row(self.view, &row_key, Some(Event { before, ..event }.encode().into()));
+            let before = (KeyState { changed: at, ..KeyState::default() }, Cow::default());
             self.state.stripped = event.next();
+            write_event_row(self.view, &row_key, Some(Event { before, ..event }.encode().into()));
         }
         Ok(())
     }

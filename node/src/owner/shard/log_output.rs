@@ -4,7 +4,7 @@ use super::Shard;
 use crate::machine::keys::keys_read_by;
 use crate::owner::Round;
 use crate::replica::Output;
-use crate::rows::prefetch::Prefetcher;
+use crate::rows::prefetch;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 
@@ -48,10 +48,10 @@ impl Shard {
     }
 
     /// Starts to read the rows that a new entry needs, if they are probably on disk.
-    pub fn prefetch_rows(&self, entry: &[u8], prefetcher: &Prefetcher) {
+    pub fn prefetch_rows(&self, entry: &[u8]) {
         let view = self.replica_view.view.read();
-        if Prefetcher::is_useful(&view) {
-            keys_read_by(entry, |key| prefetcher.add(&view, key));
+        if prefetch::is_useful(&view) {
+            keys_read_by(entry, |key| prefetch::start(&view, key));
         }
     }
 

@@ -13,6 +13,7 @@ mod history_space;
 mod history_table;
 mod page_checksums;
 pub mod read_latency;
+pub mod readers;
 pub mod row_cache;
 mod sizes;
 #[cfg(test)]

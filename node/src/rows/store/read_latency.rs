@@ -60,10 +60,12 @@ impl ReadLatency {
 
 /// Runs a read from the disk, and adds its duration to the current [`ReadLatency::measure`].
 pub fn disk_wait<T>(read: impl FnOnce() -> T) -> T {
-    let clock = Clock::start();
-    let done = read();
-    WAITED_NS.set(WAITED_NS.get() + clock.now());
-    done
+    super::readers::while_waiting(|| {
+        let clock = Clock::start();
+        let done = read();
+        WAITED_NS.set(WAITED_NS.get() + clock.now());
+        done
+    })
 }
 
 /// Returns the time that reads of rows have waited for the disk since the process started.
