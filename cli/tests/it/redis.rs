@@ -354,6 +354,12 @@ fn check_pipelines(redis: &mut Redis) {
         assert_eq!(redis.read_reply(), answer, "{line}");
     }
     writing.join().unwrap();
+
+    // Plain SETs are written without an evaluation. They replace any type and any expiry, and the last of a key counts.
+    redis.check_replies("DEL p1 => 1\nRPUSH p1 item => 1\nEXPIRE p2 600 => 1");
+    redis.0.get_mut().write_all(b"SET p3 a\r\nSET p1 b\r\nSET p3 c\r\nSET p2 d\r\n").unwrap();
+    (0..4).for_each(|_| assert_eq!(redis.read_reply(), "OK"));
+    redis.check_replies("MGET p1 p2 p3 => [\"b\" \"d\" \"c\"]\nTTL p2 => -1");
 }
 
 fn check_transactions(cluster: &Cluster, redis: &mut Redis) {

@@ -9,7 +9,7 @@ use super::transaction::{Committed, Request};
 use crate::channels::ChannelCommand;
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
-use crate::commands::evaluate::to_expiry;
+use crate::commands::evaluate::{needs_row, to_expiry};
 use crate::commands::key_listing::Listing;
 use crate::commands::keys;
 use crate::resp::reply::Reply;
@@ -142,8 +142,8 @@ impl<'a> Access<'a> {
         self.resolved.keyspace.ok_or_else(|| Failure::Aborted { text: "the keyspace was dropped".into() })
     }
 
-    /// Executes requests that need no evaluation: operations on one row that its shard can apply, or a single DEL or large MSET. Returns
-    /// `None`, and has written nothing, for other requests.
+    /// Executes requests that need no evaluation: operations on one row that its shard can apply, plain SETs, or a
+    /// single DEL or large MSET. Returns `None`, and has written nothing, for other requests.
     pub(super) async fn write_without_reading(
         &mut self,
         requests: &[Request],
@@ -156,6 +156,14 @@ impl<'a> Access<'a> {
         let commands = || transactions().flat_map(|transaction| &transaction.commands);
         let Some(first) = commands().next().filter(|_| commands().any(Command::writes)) else { return Ok(None) };
         let replies = match first {
+            Command::Set(_) if let Some(ops) = puts_of_several_keys(commands()) => {
+                let keyspace = self.create().await?;
+                for op in &ops {
+                    self.options.caller.check_key(self.resolved.routes.map(), keyspace, op.key(), true)?;
+                }
+                self.send_batch(keyspace, &ops, REQUEST_TIME_MIN).await?;
+                vec![Reply::OK; count]
+            }
             Command::Remove { keys } if count == 1 && keys.len() > 1 => {
                 let Some(keyspace) = self.resolved.keyspace else { return Ok(None) };
                 let ops = keys.iter().map(|key| Op::Delete { key: key.clone(), condition: Check::Always });
@@ -230,9 +238,7 @@ impl<'a> Access<'a> {
         mut ops: Vec<Op>,
         options: &RequestOptions,
     ) -> Result<i64, Failure> {
-        ops.reverse();
-        ops.sort_by(|a, b| a.key().cmp(b.key()));
-        ops.dedup_by(|a, b| a.key() == b.key());
+        keep_last_of_each_key(&mut ops);
         let (mut rest, mut removed, mut options) = (&ops[..], 0, options.clone());
         while !rest.is_empty() {
             let mut bytes = 0;
@@ -438,7 +444,8 @@ impl<'a> Access<'a> {
         let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
         let may_patch = store.balancer().level() >= Kind::DecideBatch.since() && bytes <= PATCHED_BYTES_MAX;
-        let patch_of = |before: Option<&Bytes>, value: &Bytes| short_patch(before.filter(|_| may_patch)?, value);
+        let patch_of =
+            |before: Option<&Bytes>, value: &Bytes| patch::short(before.filter(|_| may_patch)?, value).map(Bytes::from);
         for (key, state) in states {
             self.options.caller.check_key(self.resolved.routes.map(), keyspace, key, state.is_written)?;
             let (key, condition) = (key.clone(), condition(state));
@@ -518,6 +525,29 @@ impl<'a> Access<'a> {
     }
 }
 
+/// Returns the operations of commands that are all plain SETs, if they have several keys and are small. Larger ones
+/// need the time and the memory that an evaluation reserves.
+fn puts_of_several_keys<'a>(commands: impl Iterator<Item = &'a Command>) -> Option<Vec<Op>> {
+    let put = |command: &Command| {
+        let Command::Set(set) = command else { return None };
+        (!needs_row(command)).then(|| Op::Put {
+            key: set.key.clone(),
+            value: set.value.clone(),
+            condition: Check::Always,
+        })
+    };
+    let mut ops: Vec<Op> = commands.map(put).collect::<Option<_>>()?;
+    keep_last_of_each_key(&mut ops);
+    (ops.len() > 1 && can_share(&ops)).then_some(ops)
+}
+
+/// Sorts operations by key, and removes those that a later one overwrites.
+fn keep_last_of_each_key(ops: &mut Vec<Op>) {
+    ops.reverse();
+    ops.sort_by(|a, b| a.key().cmp(b.key()));
+    ops.dedup_by(|a, b| a.key() == b.key());
+}
+
 /// Returns the deadline of a request that starts now.
 #[expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 fn request_deadline(deadline: Deadline, time_min: Duration) -> Instant {
@@ -532,12 +562,6 @@ fn stored_row(RowRead { row, expires, .. }: RowRead) -> Option<(u64, Row)> {
 /// Returns whether a simulation has injected the fault that rows are written without checking their versions.
 fn skips_version_check() -> bool {
     platform::has_fault(platform::FAULT_EXEC_WITHOUT_CHECK)
-}
-
-/// Returns the patch that turns a large value into another one, if it saves at least half of the bytes.
-fn short_patch(before: &[u8], after: &[u8]) -> Option<Bytes> {
-    let patch = (before.len().min(after.len()) >= SPLICED_BYTES_MIN).then(|| patch::between(before, after))?;
-    (patch.len() <= after.len() / 2).then(|| patch.into())
 }
 
 /// Returns the operations that turn `before` into `after`. For a large value, only the changed part is sent and logged.
