@@ -1,4 +1,5 @@
 //! Sets `SHKV_BUILD` to the version, commit and date. Commit and date come from `SHKV_COMMIT` and `SHKV_DATE`, or else from git.
+//! Links development builds at a fixed address.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,6 +18,11 @@ fn main() {
         println!("cargo::rerun-if-changed={log}");
     }
     println!("cargo::rerun-if-changed=build.rs");
+    // Relocating the unoptimised binary takes several MiB of memory in each process, and tests start hundreds of them.
+    let is = |name: &str, value: &str| std::env::var(name).is_ok_and(|found| found == value);
+    if is("PROFILE", "debug") && is("CARGO_CFG_TARGET_OS", "linux") && is("CARGO_CFG_TARGET_ENV", "gnu") {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
 }
 
 fn git(args: &[&str]) -> Option<String> {
