@@ -39,12 +39,11 @@ fn use_etcd(run: &mut Run) {
     let addrs = [0, 1].map(|at| format!("{}:{PORT}", run.sim.hosts[run.cluster.balancers[at]].ip));
     let clients = Arc::new(EtcdClients::new(addrs));
     let working = run.start_task(clients.clone().run());
-    let has_random_faults = run.sim.seed % 2 == 1;
     run.wait_for("etcd clients have written", |_| clients.has_written());
     run.run_for(1_500);
     for _ in 0..FAULTS {
         run.nemesis.jump_clock(&mut run.sim, &run.cluster);
-        if has_random_faults {
+        if run.sim.seed % 2 == 1 {
             inject_random_faults(run);
         } else {
             inject_fault(run);
@@ -53,12 +52,7 @@ fn use_etcd(run: &mut Run) {
         }
     }
     run.nemesis.heal(&mut run.sim, &mut run.cluster);
-    if has_random_faults {
-        // They include transfers that fail, after which the leader has no lease in its term.
-        run.wait_for("all shards have a leader", Run::is_fully_replicated);
-    } else {
-        run.wait_for_leases();
-    }
+    run.wait_for_leases();
     clients.stop();
     run.finish_task("the etcd clients", &working);
     let checking = run.start_task(clients.clone().check_history());
