@@ -380,6 +380,11 @@ fn etcd_keeps_its_invariants_under_faults() {
 }
 
 #[test]
+fn leader_regains_its_lease_after_a_failed_transfer() {
+    assert_directed_valid(directed::FAILED_TRANSFER, 2);
+}
+
+#[test]
 fn reshard_to_pinned_nodes_ends_promptly() {
     assert_directed_valid(directed::PINNED_RESHARD, 2);
 }

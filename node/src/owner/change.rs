@@ -48,7 +48,7 @@ impl Owner {
             return Err(Failure::Busy { retry_after_ms: RETRY_MS, text: format!("replica {to} does not respond") });
         }
         if to != me {
-            shard.transfer_to(to);
+            shard.transfer_to(to, now);
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ impl Shard {
         voters.extend(step.promote.iter().filter(|id| !before.contains(id)));
         // A change that removes the leader first transfers the leadership; the new leader then checks the voters.
         let answer = if voters == *before || !voters.contains(&self.replica.id()) {
-            self.change(&step)
+            self.change(&step, now)
         } else if self.pending_change.is_some() {
             let text = "another change of the shard's replicas is in progress".into();
             Err(Failure::Busy { retry_after_ms: RETRY_MS, text })
@@ -130,7 +130,7 @@ impl Shard {
         let answer = if !self.replica.leads() {
             Err(self.not_leader())
         } else if self.lease.has_majority_since(pending.since, term, me, &pending.voters, now) {
-            self.change(&pending.step)
+            self.change(&pending.step, now)
         } else if now - pending.since > VOTERS_TIME_MAX {
             let text = "too few of the new voters respond".into();
             Err(Failure::Busy { retry_after_ms: RETRY_MS, text })
@@ -141,11 +141,11 @@ impl Shard {
         let _ = pending.done.send(answer); // the caller may have stopped waiting
     }
 
-    fn change(&mut self, step: &ChangeReplicas) -> Result<(), Failure> {
+    fn change(&mut self, step: &ChangeReplicas, now: u64) -> Result<(), Failure> {
         self.replica.change(step, &self.meta.replica_nodes).map_err(|failure| match failure {
             ChangeFailure::Failure(failure) => failure,
             ChangeFailure::TransferFirst(target) => {
-                self.transfer_to(target);
+                self.transfer_to(target, now);
                 let text =
                     format!("the change removes the leader; the leadership is first transferred to replica {target}");
                 Failure::Busy { retry_after_ms: RETRY_MS, text }

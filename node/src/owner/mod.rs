@@ -581,7 +581,7 @@ impl Owner {
             if shard.replica.leads()
                 && let Some(to) = shard.replica.transfer_target()
             {
-                shard.transfer_to(to);
+                shard.transfer_to(to, self.shared.clock.now());
             }
             shard.mark_dirty(number, &mut self.dirty);
         }

@@ -4,6 +4,7 @@ mod etcd;
 mod log_output;
 mod marks;
 mod stalls;
+mod transfer;
 mod waiters;
 
 use super::change::PendingChange;
@@ -115,9 +116,8 @@ pub struct Shard {
     stalled_voters: Vec<ReplicaId>,
     /// The last log write that the shard was registered to wait for.
     pub(super) waits_for: u64,
-    /// The term in which this replica last started a leadership transfer. It has no lease in that term, because the new leader does
-    /// not wait until an earlier lease has expired.
-    no_lease_term: u64,
+    /// The last leadership transfer that this replica has started.
+    offer: Option<transfer::Offer>,
     /// The index of an installed snapshot whose log reset is not durable yet.
     pub(super) snapshot_index: Option<u64>,
     /// Whether a snapshot is being installed. The shard does not advance during the installation.
@@ -194,7 +194,7 @@ impl Shard {
             stalled_voters: Vec::new(),
             waits_for: 0,
             snapshot_index: None,
-            no_lease_term: 0,
+            offer: None,
             installing: false,
             snapshots_installed: 0,
             reads: PendingReads::default(),
@@ -302,6 +302,7 @@ impl Shard {
             return Ok(());
         }
         self.take_persisted(round);
+        self.end_term_after_failed_transfer(round.now);
         if !self.replica.leads() {
             self.reject_queue();
             if !self.reads.is_empty() {
@@ -396,7 +397,7 @@ impl Shard {
             return;
         }
         self.published = Some(state);
-        let until = if leads && is_current && self.no_lease_term != self.replica.term() {
+        let until = if leads && is_current && !self.has_offered_leadership() {
             self.lease.until(self.replica.term(), self.replica.id(), &self.meta.state, now)
         } else {
             0
@@ -421,16 +422,6 @@ impl Shard {
         let leader = self.replica.leader().and_then(|id| self.node_of(id));
         self.replica_view.set_leader(leader);
         self.replica_view.set_active_member(self.replica.is_active_member());
-    }
-
-    /// Starts a leadership transfer.
-    pub fn transfer_to(&mut self, to: ReplicaId) {
-        #[cfg(debug_assertions)]
-        faults::reached(faults::Point::LeadershipOffered);
-        self.no_lease_term = self.replica.term();
-        self.published = None;
-        self.replica_view.set_lease(0);
-        self.replica.transfer_to(to);
     }
 
     /// Returns whether entries that were proposed here are in flight.

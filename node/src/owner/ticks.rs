@@ -77,7 +77,7 @@ impl Owner {
                 && !replica.is_transferring_leadership()
                 && let Some(to) = shard.successor_with_working_disk()
             {
-                shard.transfer_to(to);
+                shard.transfer_to(to, self.shared.clock.now());
                 shard.mark_dirty(number, &mut self.dirty);
             }
             // A leader keeps its writes: without them, it could report a transaction as aborted whose decision is still in flight.

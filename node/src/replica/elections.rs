@@ -7,7 +7,7 @@
 use super::{ELECTION_TICKS, ELECTION_TIME, HEARTBEAT_TICKS, LEASE, Replica};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use raft::{INVALID_ID, StateRole};
+use raft::{CAMPAIGN_TRANSFER, INVALID_ID, StateRole};
 use shkv_proto::ReplicaId;
 use shkv_proto::append_entries::Append;
 use std::time::Duration;
@@ -253,6 +253,20 @@ impl Replica {
             tracing::debug!(shard = self.shard.0, term = self.term(), "starts an election");
             let _ = self.raft.campaign(); // an error means that it cannot campaign now
         }
+    }
+
+    /// Makes a leader without a lease a candidate for the next term. Its followers vote at once, as after a transfer. Does nothing and
+    /// returns false unless its whole log is durable and committed, which shows that a majority can store a vote, and can elect it.
+    pub fn campaign_as_leader(&mut self) -> bool {
+        let is_settled = self.is_log_complete() && self.committed() == self.log_bounds().1;
+        let may_campaign = self.leads() && !self.is_transferring_leadership() && is_settled;
+        let raft = &mut self.raft.raft;
+        if !may_campaign || !raft.promotable() || raft.has_pending_conf() {
+            return false;
+        }
+        raft.become_follower(raft.term, INVALID_ID);
+        raft.campaign(CAMPAIGN_TRANSFER);
+        true
     }
 
     /// Returns whether no leader can have a lease that relies on this replica. Until then the replica must not vote for another candidate,

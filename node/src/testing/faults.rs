@@ -298,6 +298,8 @@ pub enum Bug {
     MarkBeforeFinish,
     /// A tombstone that a mark shows is not kept when its key is written again.
     TombstoneDropped,
+    /// A leader whose transfer has failed gets its lease back in the same term.
+    LeaseAfterOffer,
     /// The end of an etcd lease takes the revision of the last transaction.
     EtcdRevisionRepeated,
     /// Watchers of an etcd keyspace miss the second change of each revision.
@@ -330,7 +332,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 74] = [
+    pub const ALL: [Self; 75] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -355,6 +357,7 @@ impl Bug {
         Self::ReadsNotValidated,
         Self::VoteAtOnce,
         Self::LeaseTooLong,
+        Self::LeaseAfterOffer,
         Self::LeaseBehindLook,
         Self::CacheBelieved,
         Self::ElectionInSnapshot,

@@ -136,6 +136,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // These seeds have one voter and one learner.
         Bug::LeaderSendsEarly => scenario(crashes_after_restart, &[TERM_LOST]).seeds(3, CONFIGURATIONS),
         Bug::LeaseTooLong => aimed(directed::DISCONNECTED_LEADER, &[TWO_LEASES]).long(),
+        Bug::LeaseAfterOffer => aimed(directed::FAILED_TRANSFER, &[TWO_LEASES]).long(),
         Bug::DeposedLeaderReads => aimed(directed::DISCONNECTED_LEADER, &[TWO_LEASES]).long(),
         Bug::MergedWithoutLease => aimed(directed::DISCONNECTED_LEADER, &[NOT_LINEARIZABLE]).long(),
         Bug::LeaseWithoutClock => aimed(directed::FROZEN_LEADER, &[TWO_LEASES]).long(),

@@ -49,6 +49,41 @@ pub const TRANSFERS: Scenario = Scenario {
     },
 };
 
+/// A leader's offer of its leadership is held back until that leader has a lease again: first under writes, then while the log of the
+/// target is complete, so that it can be elected.
+pub const FAILED_TRANSFER: Scenario = Scenario {
+    name: "failed-transfer",
+    run: |seed, bug| run_directed(seed, bug, |run| run.cluster.shards = 1, delay_offers),
+};
+
+fn delay_offers(run: &mut Run) {
+    const LEASE_RETURNS_MS: u64 = 2_500;
+    let has_lease = |run: &Run| {
+        replica_states(&run.sim, &run.cluster).iter().any(|(_, state)| state.shard == SHARD && state.may_read)
+    };
+    for has_writes in [true, false] {
+        if !has_writes {
+            run.stop_usual_clients();
+        }
+        run.wait_for_leases();
+        let leader = run.busiest_leader();
+        let target = other_nodes(leader)[run.sim.rng.random_range(0..2)];
+        run.sim.net.cut(run.node_ip(leader), run.node_ip(target));
+        run.run_for(200); // a heartbeat is held back first: without it the target would be a candidate, which ignores the offer
+        run.send_command(Admin::Transfer { shard: ShardId(SHARD), node: run.cluster.nodes[target].name.clone() });
+        run.run_for(TRANSFER_MS);
+        if !run.run_until(LEASE_RETURNS_MS, has_lease) {
+            run.violations.push(format!("no lease after a failed transfer: {}", run.describe()));
+        }
+        // The offer arrives, but the leader does not learn of an election.
+        other_nodes(leader).into_iter().for_each(|other| run.sim.net.cut(run.node_ip(other), run.node_ip(leader)));
+        run.sim.net.heal(run.node_ip(leader), run.node_ip(target));
+        run.run_for(TRANSFER_MS);
+        run.sim.net.heal_all();
+        run.run_for(ELECTION_MS);
+    }
+}
+
 fn disconnect_leader(run: &mut Run) {
     for _ in 0..6 {
         run.start_task(run.workload.clone().run_limited_scans(run.cluster.addrs(&run.sim)));
