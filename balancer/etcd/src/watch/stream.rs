@@ -202,7 +202,10 @@ impl Stream<'_> {
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
         let keys = bounded(&watcher.request.key, &watcher.request.range_end);
         match feed::read(&self.call.shard, keys, watcher.through, false).await? {
-            History::Events(batch) if batch.after.saturating_add(1) >= batch.compacted => {
+            History::Events(mut batch) if batch.after.saturating_add(1) >= batch.compacted => {
+                // The state before the compacted revision is compacted. Kubernetes lists again when it is missing.
+                let compacted = batch.events.iter_mut().take_while(|event| event.revision() == batch.compacted);
+                compacted.for_each(|event| event.prev_kv = None);
                 let events = watcher.take_events(&batch);
                 self.send_events(id, batch.through, events).await
             }

@@ -76,8 +76,10 @@ fn revisions_leases_and_compaction_survive_a_crash() {
     assert_eq!(etcd.all(), before);
     assert_eq!(etcd.put("next", ""), deleted_at + 1);
     assert!(etcd.error("kv/range", &all_keys(json!({ "revision": deleted_at - 1 }))).ends_with("has been compacted"));
-    let watched = |start: i64| etcd.watch(&all_keys(json!({ "start_revision": start }))).nth(1).unwrap();
-    assert_eq!(watched(deleted_at)["events"][0]["type"], "DELETE");
+    let watched =
+        |start: i64| etcd.watch(&all_keys(json!({ "start_revision": start, "prev_kv": true }))).nth(1).unwrap();
+    let deletion = &watched(deleted_at)["events"][0];
+    assert_eq!((&deletion["type"], deletion.get("prev_kv")), (&json!("DELETE"), None));
     assert_eq!(number(&watched(deleted_at - 1)["compact_revision"]), deleted_at);
     assert_eq!(etcd.call("lease/timetolive", &json!({ "ID": 7, "keys": true }))["keys"], json!([encode("leased")]));
 }

@@ -180,9 +180,7 @@ fn random_calls_have_the_responses_of_etcd() {
         if count % WATCH_EVERY == 0 {
             let key = KEYS[generator.rng.random_range(1..KEYS.len())];
             let last = [&theirs, &ours].map(|server| server.put(key, "last"))[0];
-            // etcd has lost the previous values of the compacted revision itself.
-            let start =
-                Some(last - generator.rng.random_range(0..25)).filter(|start| *start != compacted).unwrap_or(last);
+            let start = if generator.percent(20) { compacted } else { last - generator.rng.random_range(0..25) };
             let request = json!({
                 "key": encode(key), "range_end": generator.percent(70).then(|| encode("\0")), "start_revision": start.max(1),
                 "prev_kv": generator.percent(70), "filters": generator.percent(20).then_some(["NODELETE"]),

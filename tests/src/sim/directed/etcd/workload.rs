@@ -155,10 +155,7 @@ impl EtcdClients {
         for lease in (1..).take_while(|_| self.is_running()) {
             let mut renewed = Instant::now();
             // A repeated grant is refused, but the lease then also began after the first one was sent.
-            let grant = json!({ "ID": lease, "TTL": LEASE_TTL.as_secs() });
-            while self.call_until_answered("lease/grant", &grant).await["code"] == NO_SPACE {
-                sleep(PAUSE).await;
-            }
+            self.call_until_answered("lease/grant", &json!({ "ID": lease, "TTL": LEASE_TTL.as_secs() })).await;
             let puts = ["lease/a", "lease/b"].map(|key| put(key, &format!("lease{lease}"), lease));
             self.call("kv/txn", &json!({ "success": puts })).await;
             for round in 0.. {
@@ -286,7 +283,7 @@ impl EtcdClients {
             History(history.0.range(..compacted).map(|(revision, events)| (*revision, events.clone())).collect());
         let is_incomplete = |again: &History| again.last_revision() < history.last_revision();
         while is_incomplete(&again) && self.follow(&mut again, is_incomplete).await.is_ok() {}
-        // The compacted revision may have lost its old values.
+        // The compacted revision has lost its old values.
         let without_old = |(revision, events): (&i64, &Vec<Value>)| {
             let new_part = |event: &Value| if *revision == compacted { event["kv"].clone() } else { event.clone() };
             events.iter().map(new_part).collect::<Vec<_>>()
