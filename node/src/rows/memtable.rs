@@ -308,7 +308,7 @@ impl Memtable {
     }
 
     /// Sorts rows by key. Most comparisons need only the eight bytes after the common prefix of all keys, which are copied next to the
-    /// offsets. Rows that agree in these, such as those of one of several prefixes, are then sorted in the same way.
+    /// offsets. Rows that agree in these, because they share one of several prefixes, are then sorted in the same way.
     fn sort_by_key(&self, rows: &[RowOffset], depth: usize) -> Vec<RowOffset> {
         let key = |at: &RowOffset| self.rows.key(*at);
         let first = rows.first().map(key).unwrap_or_default();

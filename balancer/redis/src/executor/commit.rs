@@ -541,7 +541,7 @@ fn puts_of_several_keys<'a>(commands: impl Iterator<Item = &'a Command>) -> Opti
     (ops.len() > 1 && can_share(&ops)).then_some(ops)
 }
 
-/// Sorts operations by key, and removes those that a later one overwrites.
+/// Sorts operations by key, and keeps only the last one of each key.
 fn keep_last_of_each_key(ops: &mut Vec<Op>) {
     ops.reverse();
     ops.sort_by(|a, b| a.key().cmp(b.key()));

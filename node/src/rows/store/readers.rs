@@ -40,7 +40,7 @@ pub fn submit(read: impl FnOnce() + Send + 'static) {
     OWN.with(|queue| update(queue, |queue| queue.reads.push_back(Box::new(read))));
 }
 
-/// Runs a read from the disk. If this thread is a reader, another one takes the queued reads meanwhile.
+/// Runs a read from the disk. If this thread is a reader, another one takes the queued reads during it.
 pub(super) fn while_waiting<T>(read: impl FnOnce() -> T) -> T {
     let Some(queue) = SERVED.with_borrow(Clone::clone) else { return read() };
     update(&queue, |queue| queue.waiting += 1);
