@@ -15,12 +15,6 @@ pub(super) const SWEEP_EVERY: Duration = Duration::from_millis(20);
 pub(super) const SILENT_SWEEPS_MAX: u64 = (SILENCE_MAX.as_millis() / SWEEP_EVERY.as_millis()) as u64;
 /// Number of sweeps for which a request waits for a node that is already silent.
 pub(super) const PROBE_SWEEPS: u64 = 10;
-/// Silence limit in sweeps for a slow node: a node that counted as silent, but then responded. Applies for [`SLOW_SWEEPS`].
-pub(super) const SLOW_SILENT_SWEEPS_MAX: u64 = SILENT_SWEEPS_MAX * 30;
-/// Number of sweeps for which a slow node gets more time.
-pub(super) const SLOW_SWEEPS: u64 = SILENT_SWEEPS_MAX * 60;
-/// Number of consecutive responses within [`PROBE_SWEEPS`] after which a node no longer counts as slow.
-pub(super) const QUICK_RESPONSES_MIN: u32 = 8;
 /// Maximum tail length of a request that fails early if the node is silent. A larger request may take longer to transmit.
 pub(super) const PROMPT_BYTES_MAX: usize = 64 << 10;
 

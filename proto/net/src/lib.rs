@@ -16,6 +16,7 @@ pub mod platform;
 pub mod pool;
 pub mod response_budget;
 pub mod session;
+mod slow_node;
 pub mod staggered;
 pub mod tls;
 pub mod write_ids;

@@ -10,12 +10,12 @@
 
 use crate::cork::is_corked;
 use crate::in_flight::{
-    CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, QUICK_RESPONSES_MIN, SILENCE_MAX,
-    SILENT_SWEEPS_MAX, SLOW_SILENT_SWEEPS_MAX, SLOW_SWEEPS, SWEEP_EVERY, Waiter,
+    CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter,
 };
 use crate::outbox::{Outbox, SharedStream, WRITE_BYTES_MIN};
 use crate::platform::{self, notify::Notifier};
 use crate::session::{self, ConnectOptions, Session, SessionError, failure_of};
+use crate::slow_node::SlowNode;
 use crate::tls::WriteHalf;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -116,28 +116,15 @@ struct LinkState {
     is_heard: bool,
     /// Number of consecutive sweeps with prompt requests in flight, but without a response or other progress.
     silent_sweeps: u64,
-    /// Number of the sweep until which the node counts as slow.
-    slow_until: u64,
-    /// Number of consecutive quick responses of a slow node.
-    quick_responses: u32,
+    slow_node: SlowNode,
     /// The refusal of the last connection attempt, and the time since which all attempts have been refused.
     refusal: Option<(Failure, Instant)>,
 }
 
 impl LinkState {
-    /// Ends the extra time of a slow node once it responds quickly again. Otherwise its next failure would hold requests for long.
-    fn note_response(&mut self, request: &Pending) {
-        let is_quick = request.waiter.is_some() && self.pending.sweeps < request.sent_after + PROBE_SWEEPS;
-        self.quick_responses = if is_quick { self.quick_responses + 1 } else { 0 };
-        if self.quick_responses == QUICK_RESPONSES_MIN {
-            (self.slow_until, self.quick_responses) = (0, 0);
-        }
-    }
-
     /// Returns whether the node has not responded for [`SILENCE_MAX`], or longer if it is slow, although requests were in flight.
     fn is_silent(&self) -> bool {
-        self.silent_sweeps
-            >= if self.pending.sweeps < self.slow_until { SLOW_SILENT_SWEEPS_MAX } else { SILENT_SWEEPS_MAX }
+        self.silent_sweeps >= self.slow_node.silent_sweeps_max(Instant::now())
     }
 }
 
@@ -199,8 +186,7 @@ impl Link {
                 is_swept: false,
                 is_heard: false,
                 silent_sweeps: 0,
-                slow_until: 0,
-                quick_responses: 0,
+                slow_node: SlowNode::default(),
                 refusal: None,
             }),
             credit: Semaphore::new(CREDIT_REQUESTS as usize),
@@ -593,12 +579,8 @@ impl LinkShared {
             self.peer_silence.reset();
             for frame in frames.drain(..) {
                 if let Some(pending) = state.pending.take(frame.header.request) {
-                    if pending.waiter.is_none() {
-                        state.slow_until = state.pending.sweeps + SLOW_SWEEPS;
-                    }
-                    if state.slow_until > 0 {
-                        state.note_response(&pending);
-                    }
+                    let sweeps = state.pending.sweeps;
+                    state.slow_node.note_response(&pending, sweeps, Instant::now);
                     answered.push((pending.waiter, frame)); // responses to expired requests match nothing, and are dropped
                 }
             }
@@ -647,6 +629,7 @@ impl LinkShared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::in_flight::SILENT_SWEEPS_MAX;
     use shkv_proto::message::Hello;
 
     #[tokio::test]
