@@ -83,12 +83,16 @@ pub async fn drain(global: &Global, args: Drain) -> Result<Outcome, CliError> {
         return print_nodes(global, &format!("{names} is being drained"), &done.names);
     }
     let status = client.status().await?;
-    let replicas =
-        done.names.iter().flat_map(|name| nodes_named(&status, name)).map(|node| replicas_on(&status, node.id));
-    let replicas = replicas.sum::<usize>();
+    let nodes = || done.names.iter().flat_map(|name| nodes_named(&status, name));
+    let replicas = nodes().map(|node| replicas_on(&status, node.id)).sum::<usize>();
     if replicas > 0 {
+        let needed_by = nodes().find_map(|node| health::shard_that_needs(&status, node.id));
+        if let Some(shard) = needed_by {
+            outcome::warn(global.output, &format!("do not stop {names}: shard {} would have no majority", shard.id));
+        }
+        let advice = if needed_by.is_none() { " and can be stopped" } else { "" };
         let text = format!(
-            "{names} leads nothing now and can be stopped; it keeps its {replicas} replicas, because no other node can take them"
+            "{names} leads nothing now{advice}; it keeps its {replicas} replicas, because no other node can take them"
         );
         return print_nodes(global, &text, &done.names);
     }

@@ -46,6 +46,16 @@ pub fn leaving_replicas(status: &StatusDone, node: NodeId) -> usize {
     map.shards.iter().filter(leaves).count()
 }
 
+/// Returns a shard that would have no responding majority without a node.
+pub fn shard_that_needs(status: &StatusDone, node: NodeId) -> Option<&ShardInfo> {
+    let map = status.map.as_ref()?;
+    let needs_node = |shard: &&ShardInfo| {
+        let others = shard.voters().filter(|voter| voter.node != node && !is_unresponsive(status, voter.node));
+        shard.voters().any(|voter| voter.node == node) && 2 * others.count() <= shard.voters().count()
+    };
+    map.shards.iter().filter(|shard| !map.is_retired(shard)).find(needs_node)
+}
+
 /// Returns the number of shards that a node leads, as reported by the node.
 pub fn led_shards(status: &StatusDone, node: NodeId) -> usize {
     let statuses = status.nodes.iter().filter(|(id, _)| *id == node).filter_map(|(_, statuses)| statuses.as_ref().ok());

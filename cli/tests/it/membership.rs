@@ -310,7 +310,7 @@ async fn invalid_admin_command_changes_nothing() {
         run(&cluster, &["transfer", &shard.id.to_string(), name]).unwrap();
     }
     let kept_copies = run(&cluster, &["drain", "Server1"]).unwrap();
-    assert!(kept_copies.contains("leads nothing now") && kept_copies.contains("keeps its"), "{kept_copies}");
+    assert!(kept_copies.contains("can be stopped") && kept_copies.contains("keeps its"), "{kept_copies}");
     run(&cluster, &["drain", "Server1", "--undo"]).unwrap();
     run(&cluster, &["add", "Spare"]).unwrap();
     run(&cluster, &["drain", "Server1"]).unwrap();
@@ -325,6 +325,22 @@ async fn invalid_admin_command_changes_nothing() {
     let removing = run(&cluster, &["rm", "Server0", "Server1", "--fewer-copies", "--wait", "0s"]).unwrap();
     assert!(removing.starts_with("removing "), "the nodes still have data: {removing}");
     wait_for_status(&client, |status| member_count(status) == 2 && is_fully_replicated(status, 2)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drain_warns_if_a_majority_needs_the_node() {
+    let data = tempfile::tempdir().unwrap();
+    let (addr, _balancer, mut nodes) = start_balancer_and_nodes(data.path(), &["a", "b", "c"], &["--shards", "1"]);
+    let client = connect(std::slice::from_ref(&addr)).await;
+    wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
+    drop(nodes.pop());
+    let is_down = |(_, health): &(NodeId, NodeHealth)| *health == NodeHealth::Down;
+    wait_for_status(&client, |status| status.control.as_ref().unwrap().health.iter().any(is_down)).await;
+
+    let output = Command::new(binary()).env("SHKV_ADDR", &addr).args(["drain", "a"]).output().unwrap();
+    let [result, warning] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert!(output.status.success() && warning.contains("do not stop a: shard"), "{warning}");
+    assert!(result.starts_with("a leads nothing now; it keeps"), "{result}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
