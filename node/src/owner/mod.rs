@@ -343,7 +343,10 @@ impl Owner {
         }
         // A snapshot is accepted only through `staged`, after its rows were received on a separate connection.
         if message.snapshot.is_some() || !shard.replica.is_valid_message(message) {
-            tracing::warn!(shard = number, from = %message.from, "ignored an invalid Raft message");
+            // A deposed leader's entries may contradict committed ones.
+            if !(1..shard.replica.term()).contains(&message.term) {
+                tracing::warn!(shard = number, from = %message.from, "ignored an invalid Raft message");
+            }
             return;
         }
         shard.learn_node(message.from, from);

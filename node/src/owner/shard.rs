@@ -67,6 +67,13 @@ struct WatchedLock {
     requested_at: u64,
 }
 
+/// An offer of the leadership to another replica.
+#[derive(Clone, Copy, Debug)]
+struct Offer {
+    term: u64,
+    at: u64,
+}
+
 /// The waiters for the writes of an entry. With many shards, most entries have one.
 pub(super) type Waiters = SmallVec<[Waiter; 1]>;
 
@@ -117,7 +124,7 @@ pub struct Shard {
     /// The last log write that the shard was registered to wait for.
     pub(super) waits_for: u64,
     /// The last leadership transfer that this replica has started.
-    offer: Option<transfer::Offer>,
+    offer: Option<Offer>,
     /// The index of an installed snapshot whose log reset is not durable yet.
     pub(super) snapshot_index: Option<u64>,
     /// Whether a snapshot is being installed. The shard does not advance during the installation.

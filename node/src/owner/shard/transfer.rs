@@ -3,20 +3,13 @@
 //! The target of a transfer is elected without waiting for a lease to expire, and the offer can reach it at any later time. So a leader
 //! has no lease in a term in which it has made an offer. If it still leads a while later, it starts a new term, which voids the offer.
 
-use super::Shard;
+use super::{Offer, Shard};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use shkv_proto::ReplicaId;
 
 /// Time from an offer until its term is ended, in nanoseconds. The target's election or another attempt usually comes sooner.
 const TERM_ENDS_AFTER: u64 = 1_000_000_000;
-
-/// An offer of the leadership to another replica.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Offer {
-    term: u64,
-    at: u64,
-}
 
 impl Shard {
     /// Starts a leadership transfer.
