@@ -310,7 +310,10 @@ async fn invalid_admin_command_changes_nothing() {
         run(&cluster, &["transfer", &shard.id.to_string(), name]).unwrap();
     }
     let kept_copies = run(&cluster, &["drain", "Server1"]).unwrap();
-    assert!(kept_copies.contains("can be stopped") && kept_copies.contains("keeps its"), "{kept_copies}");
+    assert!(
+        kept_copies.contains("leads nothing now and can be stopped") && kept_copies.contains("keeps its"),
+        "{kept_copies}"
+    );
     run(&cluster, &["drain", "Server1", "--undo"]).unwrap();
     run(&cluster, &["add", "Spare"]).unwrap();
     run(&cluster, &["drain", "Server1"]).unwrap();
