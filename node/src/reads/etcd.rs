@@ -301,6 +301,8 @@ impl Reader<'_> {
         // If large values have ended their page early, the states of later keys are not needed.
         let rows = if values.next.is_some() { rows.min(2 * values.rows.len() + 1) } else { rows };
         let index = index.read(&index_scan, PageLimits { rows, ..limits })?;
+        // A buffer that grows by doubling leaves large blocks in the allocator of each thread: 70 MiB during one list.
+        self.found.values.reserve_exact(values.values.len());
         // Deleted keys have states but no values, so the two pages can end at different keys.
         let index_next = index.next.as_ref().map(|next| &next[rows::INDEX_PREFIX_BYTES..]);
         let mut next = index_next.into_iter().chain(values.next.as_deref()).min();
