@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 /// Delay before an admin command is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Interval at which a request checks whether a pending swap has ended.
+const SWAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A [`Connection`] without a socket, and the balancer behind it. Clones share them.
 #[derive(Clone, Debug)]
@@ -56,6 +58,22 @@ impl Store {
     #[must_use]
     pub fn routes(&self) -> Arc<Routes> {
         self.balancer().routes()
+    }
+
+    /// Returns the cached map once it has no pending swap of the keyspace `name`. A name must not be looked up during a
+    /// swap: the fence would let its requests pass, also after the names have changed.
+    pub async fn routes_without_swap(&self, name: &str, deadline: Instant) -> Result<Arc<Routes>, Failure> {
+        loop {
+            let routes = self.routes();
+            if routes.map().keyspace(name).is_none_or(|keyspace| !routes.swap(keyspace.id).is_pending) {
+                return Ok(routes);
+            }
+            if Instant::now() + SWAP_POLL_INTERVAL >= deadline {
+                return Err(Failure::Busy { retry_after_ms: 0, text: format!("keyspace {name:?} is being swapped") });
+            }
+            self.balancer().request_refresh();
+            tokio::time::sleep(SWAP_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the ticket of a write that the caller encodes itself and passes to [`LocalBalancer::send`].

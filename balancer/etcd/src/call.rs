@@ -90,11 +90,10 @@ impl Call {
         // A token that was meant for another protocol must not turn its keyspace into an etcd keyspace by reading it.
         let may_create = peer.keyspace.is_some() || name == KEYSPACE_DEFAULT || rights.cover(name, &[], None, true);
         let store = &peer.server.store;
-        let mut routes = store.routes();
-        if routes.map().keyspace(name).is_none() || store.balancer().level() < etcd::LEVEL {
+        if store.routes().map().keyspace(name).is_none() || store.balancer().level() < etcd::LEVEL {
             Box::pin(create_keyspace(&peer.server, name, may_create, access.as_ref())).await?;
-            routes = store.routes();
         }
+        let routes = store.routes_without_swap(name, RequestOptions::within(TIMEOUT).deadline).await?;
         let map = routes.map();
         let keyspace = map.keyspace(name).ok_or(Status::LEADER_CHANGED)?.id;
         if map.shards_of(keyspace).nth(1).is_some() {

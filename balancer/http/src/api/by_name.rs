@@ -1,16 +1,12 @@
 //! Requests for the rows that a keyspace name has now. A swap gives the name other rows, and the cached map may be older than the swap.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: waits for the end of a swap")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the deadline")]
 
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::Failure;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Interval at which a request checks whether a pending swap has ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs `request` on the keyspace `name`. Its gets and writes fail without an effect if the keyspace was swapped; it then runs again
 /// on the keyspace that has the name now. It must therefore write at most once.
@@ -27,14 +23,10 @@ pub(super) async fn on_keyspace<T, F: Future<Output = Result<T, Failure>>>(
         return request(store.keyspace(name, options).await?, options.clone()).await;
     }
     loop {
-        let routes = store.routes();
+        let routes = store.routes_without_swap(name, options.deadline).await?;
         let resolved_at = Some(routes.map().epoch);
         match routes.map().keyspace(name).map(|info| info.id) {
             None => drop(store.keyspace(name, options).await?),
-            Some(keyspace) if routes.swap(keyspace).is_pending => {
-                store.balancer().request_refresh();
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
             Some(keyspace) => match request(keyspace, RequestOptions { resolved_at, ..options.clone() }).await {
                 Err(Failure::Aborted { .. }) if store.routes().check_name(keyspace, resolved_at).is_err() => {}
                 result => return result,

@@ -3,7 +3,7 @@
 //! A command therefore sends its requests with the epoch of the map that it has used. If the keyspace was swapped since, they fail with
 //! [`Failure::Aborted`], and the command starts again.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: waits for the end of a swap")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
 use crate::{DATABASES, HIDDEN_PREFIX};
 use shkv_client::connection::RequestOptions;
@@ -13,11 +13,7 @@ use shkv_proto::message::Failure;
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, KeyspaceId};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Interval at which a command checks whether a pending swap has ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The keyspace of a database in one version of the map.
 #[derive(Debug)]
@@ -60,14 +56,7 @@ pub(crate) async fn resolve(store: &Store, database: usize, options: &RequestOpt
                 store.find_keyspace(DATABASES[database], options).await?;
                 is_latest = true;
             }
-            None if Instant::now() + POLL_INTERVAL >= options.deadline => {
-                let text = format!("a swap of database {database} has not ended yet");
-                return Err(Failure::Busy { retry_after_ms: 0, text });
-            }
-            None => {
-                store.balancer().request_refresh();
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+            None => drop(store.routes_without_swap(DATABASES[database], options.deadline).await?),
         }
     }
 }
