@@ -17,13 +17,14 @@ use crate::copying::{self, PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use bytes::{BufMut, Bytes, BytesMut};
+use shkv_net::platform;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
-    Advance, Batch, BatchDone, BatchOp, Condition, Expiry, RefusalCode, Restore, RestoreDone, RestoreState,
-    RestoreStep, Scan, ScanDone, WriteDone,
+    Advance, Batch, BatchDone, BatchOp, Condition, Expiry, REVISION_JUMP_MAX, RefusalCode, Restore, RestoreDone,
+    RestoreState, RestoreStep, Scan, ScanDone, WriteDone,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,6 +35,9 @@ use tokio::task::JoinSet;
 const VERSION_GAP: u64 = 1 << 40;
 /// Distance between the versions of keyspaces with consecutive ids that are restored from one backup.
 const KEYSPACE_GAP: u64 = 1 << 24;
+/// Restored versions also exceed the microseconds since this time, the start of 2026. No shard makes that many changes, so they exceed
+/// those of an earlier restore, also in another cluster.
+const CLOCK_ORIGIN: Duration = Duration::from_secs(1_767_225_600);
 /// Timeout of a write of rows, including retries. It is long, so that a restore survives the loss of a node.
 const FILL_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -182,7 +186,9 @@ pub async fn close(
 /// Returns the revision above which restored rows get their versions. It depends on the keyspace, because a client may see two restores
 /// of one backup under the same name, if a swap renames a keyspace while it is being restored.
 fn first_revision(keyspace: KeyspaceId, revision_max: u64) -> u64 {
-    revision_max + VERSION_GAP + u64::from(keyspace.0) * KEYSPACE_GAP % VERSION_GAP
+    // Limited, so that a wrong clock leaves room for later restores.
+    let by_clock = platform::unix_time().saturating_sub(CLOCK_ORIGIN).as_micros().min((REVISION_JUMP_MAX / 2).into());
+    (revision_max + VERSION_GAP + u64::from(keyspace.0) * KEYSPACE_GAP % VERSION_GAP).max(by_clock as u64)
 }
 
 /// Prepares a restore into a keyspace whose shards cannot be closed.

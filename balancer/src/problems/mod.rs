@@ -167,7 +167,7 @@ fn closed_keyspaces(evidence: &Evidence<'_>) -> Vec<String> {
     let describe = |(id, moment): &(KeyspaceId, String)| {
         let name = &keyspaces.clone().find(|info| info.id == *id)?.name;
         let advice = "if `shkv restore` or `shkv import` was interrupted, start it again";
-        Some(format!("keyspace {name} is closed until the moment {moment} of a backup is restored: {advice}"))
+        Some(format!("keyspace {name} is closed until the copy of {moment} is complete: {advice}"))
     };
     evidence.notices.restores.iter().filter_map(describe).collect()
 }

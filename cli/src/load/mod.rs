@@ -106,7 +106,12 @@ fn open_input(args: &Load, level: u32) -> Result<OpenInput, CliError> {
             (address.to_owned(), redis::Target { as_json: args.json, level }, warnings.clone());
         (Box::new(ConvertedLines::new(move |out| redis::write(&address, target, out, &warnings)).map_err(error)?), None)
     } else {
-        let file = File::open(path).map_err(error)?;
+        let file = File::open(path).map_err(|failed| match path.to_string_lossy().split_once("://") {
+            Some((scheme, _)) => {
+                CliError::Failed(format!("cannot read {scheme}://…: expected a file, redis://HOST or etcd://HOST"))
+            }
+            None => error(failed),
+        })?;
         let metadata = file.metadata().map_err(error)?;
         if metadata.is_dir() {
             return Err(CliError::Usage(format!("{} is a directory; expected a file of rows", path.display())));

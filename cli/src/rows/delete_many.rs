@@ -7,6 +7,7 @@ use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
+use shkv_client::Error;
 use std::io::{IsTerminal, stderr};
 
 /// Deletes all selected rows, or only counts them if `dry_run`.
@@ -41,7 +42,9 @@ pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, 
     bar.finish_and_clear();
     let removed = steps.removed();
     if let Err(error) = result {
-        outcome::warn(global.output, &format!("{removed} rows were removed; run the same command to continue"));
+        if removed > 0 || !matches!(error, Error::Refused { .. }) {
+            outcome::warn(global.output, &format!("{removed} rows were removed; run the same command to continue"));
+        }
         return with_cause(&client, global, None, Err(error)).await;
     }
     let json = json!({"removed": removed, "token": client.token().to_string()});

@@ -1,6 +1,6 @@
 //! Log entries of a restore: the shard is closed to clients until all rows of a backup are in it. Pure.
 
-use super::{Answer, AppliedWrite, BadEntry, Done, Failure, only_for_etcd};
+use super::{Answer, AppliedWrite, BadEntry, Done, Failure};
 use shkv_proto::codec;
 use shkv_proto::message::{RefusalCode, Restore, RestoreDone, RestoreState, RestoreStep};
 
@@ -22,7 +22,8 @@ impl AppliedWrite<'_> {
         let Restore { moment, step, .. } = codec::decode(head).map_err(BadEntry::from)?;
         let revision = self.view.revision;
         if step == (RestoreStep::Begin { revision }) && !self.disable_etcd()? {
-            return Ok(Err(only_for_etcd().into()));
+            let text = "etcd clients have used the keyspace, and it has old revisions or leases; drop it first";
+            return Ok(Err(Failure::refusal(RefusalCode::Conflict, text).into()));
         }
         let state = &mut self.view.state;
         let is_same = state.restore.as_ref().is_some_and(|restore| restore.moment == moment);

@@ -163,6 +163,7 @@ impl Stream<'_> {
             () if self.call.check(keys, false).is_err() => {
                 Some("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
             }
+            () if request.start_revision < 0 => Some("etcdserver: mvcc: required revision has been compacted"),
             () if is_empty(keys) => Some("mvcc: watcher range is empty"),
             () if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) => {
                 Some("mvcc: duplicate watch ID provided on the WatchStream")

@@ -81,6 +81,7 @@ fn revisions_leases_and_compaction_survive_a_crash() {
     let deletion = &watched(deleted_at)["events"][0];
     assert_eq!((&deletion["type"], deletion.get("prev_kv")), (&json!("DELETE"), None));
     assert_eq!(number(&watched(deleted_at - 1)["compact_revision"]), deleted_at);
+    assert_eq!(etcd.watch(&all_keys(json!({ "start_revision": -1 }))).next().unwrap()["canceled"], true);
     assert_eq!(etcd.call("lease/timetolive", &json!({ "ID": 7, "keys": true }))["keys"], json!([encode("leased")]));
 }
 

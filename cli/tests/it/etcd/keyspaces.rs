@@ -1,6 +1,8 @@
 //! etcd keyspaces among the other features: tenants, other interfaces, quotas, backups and imports.
 
 use super::*;
+use crate::redis::{Redis, execute};
+use shkv_tests::Server;
 
 fn shkv(cluster: &Cluster, args: &[&str]) -> String {
     stdout_of(&mut cluster.command(args))
@@ -46,9 +48,9 @@ fn each_keyspace_is_a_separate_etcd() {
     // Other interfaces read the keys, and nothing else. They cannot change them.
     assert_eq!(shkv(&cluster, &["range", "--keyspace", "etcd"]), "key\t2\n");
     assert_eq!(shkv(&cluster, &["count", "--keyspace", "other"]).trim(), "1");
-    for write in [&["put", "key", "3"][..], &["del", "key"]] {
+    for write in [&["put", "key", "3"][..], &["del", "key"], &["del", "--prefix", "k"]] {
         let error = stderr_of(cluster.command(write).args(["--keyspace", "etcd"]));
-        assert!(error.contains("only etcd clients can write"), "{error}");
+        assert!(error.contains("only etcd clients can write") && !error.contains("to continue"), "{error}");
     }
     let list = || shkv(&cluster, &["keyspace", "list", "--output", "json"]);
     wait_for_blocking("both are listed as etcd keyspaces", list, |list| list.matches(r#""etcd":true"#).count() == 2);
@@ -116,6 +118,40 @@ fn restore_keeps_keys_and_makes_watchers_list_again() {
     assert_is_copy(&copy, &etcd, backed_up_at);
     let has_settings = |list: &String| ["of 1.0 GiB", " 10m "].iter().all(|setting| list.matches(setting).count() == 2);
     wait_for_blocking("the copy has the same settings", || shkv(&cluster, &["keyspace", "list"]), has_settings);
+
+    // The cluster with the first copy is lost, too.
+    let seen = copy.put("lost", "");
+    let (_other_data, other, second_copy) = start(&[]);
+    shkv(&other, &["restore", &folder, "--only", "etcd"]);
+    assert!(revision(&second_copy.call("kv/range", &all_keys(json!({})))) > seen + 1, "a watcher must list again");
+}
+
+#[test]
+fn balancer_that_has_seen_a_swap_start_uses_the_new_keyspace() {
+    let (_data, cluster, _) = start(&["--etcd", "127.0.0.1:0=db2", "--etcd", "127.0.0.1:0=db3"]);
+    let names = ["blue", "green"];
+    for (listener, name) in (1..).zip(names) {
+        Gateway::of(&cluster, listener).put("name", name);
+    }
+    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let mut redis = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
+    let db2 = Gateway::of(&cluster, 1);
+    let read = || db2.try_call("kv/range", &all_keys(json!({})));
+    let mut last_revision = 0;
+    for swaps in 1..=10 {
+        let swapped = std::thread::scope(|scope| {
+            let swap = scope.spawn(|| execute(&mut redis, "SWAPDB 2 3"));
+            while !swap.is_finished() {
+                read(); // meets the fence, which makes the balancer read the map
+            }
+            swap.join().unwrap()
+        });
+        assert_eq!(swapped, "OK");
+        let response = wait_for_blocking("the keyspace is read", read, |response| response["code"] != UNAVAILABLE);
+        assert_eq!(decode(&response["kvs"][0]["value"]), names[swaps % 2], "after {swaps} swaps");
+        assert!(std::mem::replace(&mut last_revision, revision(&response)) < last_revision);
+    }
 }
 
 /// Imports the sample from `source` into the keyspace of `copy`.
@@ -126,6 +162,10 @@ fn check_import(cluster: &Cluster, source: &Gateway, copy: &Gateway) {
     assert!(report.starts_with(&format!("copied 102 keys and 1 leases at revision {copied_at} ")), "{report}");
     assert_is_copy(copy, source, copied_at);
     assert!(stderr_of(&mut import()).contains("has rows; name another, or drop it"));
+    copy.call("kv/deleterange", &all_keys(json!({})));
+    assert!(stderr_of(&mut import()).contains("has old revisions or leases; drop it first"));
+    let error = stderr_of(&mut cluster.command(&["import", &format!("http://root:secret@{}", source.addr)]));
+    assert!(error.contains("etcd://HOST") && !error.contains("secret"), "{error}");
 }
 
 #[test]
