@@ -3,6 +3,7 @@
 use super::gathering::{self, GatheredShard};
 use super::{LeaderReport, Planner, Step};
 use shkv_proto::map::{ReplicaInfo, ShardInfo};
+use shkv_proto::message::LeaderMode;
 use shkv_proto::{KeyspaceId, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,8 @@ enum Rule {
     SpreadInKeyspace,
     /// The nodes lead about the same number of all shards.
     SpreadInCluster,
+    /// Both; the keyspace comes first.
+    SpreadInBoth,
     /// An operator has transferred it.
     Kept,
 }
@@ -79,18 +82,18 @@ impl Planner<'_> {
                 continue;
             }
             let gathered_on = gathered_on.get(&shard.id).copied();
-            let scope = (*rule == Rule::SpreadInKeyspace).then_some(shard.keyspace);
+            let scope = matches!(rule, Rule::SpreadInKeyspace | Rule::SpreadInBoth).then_some(shard.keyspace);
             let count = |node: NodeId| counts.get(scope, node);
             let candidates = self
                 .candidates(shard)
                 .filter(|replica| replica.node != leader.node && self.is_complete(shard, leader, replica.id));
             let order = |node: NodeId| (Some(node) != gathered_on, count(node), counts.get(None, node), node);
             let Some(target) = candidates.min_by_key(|replica| order(replica.node)) else { continue };
+            let exceeds = |scope, by| counts.get(scope, leader.node) >= counts.get(scope, target.node) + unknown + by;
             let is_better = match rule {
                 Rule::Gathered => unknown == 0 && Some(target.node) == gathered_on,
-                Rule::SpreadInKeyspace | Rule::SpreadInCluster => {
-                    count(leader.node) >= count(target.node) + unknown + 2
-                }
+                Rule::SpreadInKeyspace | Rule::SpreadInCluster => exceeds(scope, 2),
+                Rule::SpreadInBoth => exceeds(scope, 2) || (exceeds(scope, 1) && exceeds(None, 2)),
                 Rule::Kept => false,
             };
             if is_urgent || !self.is_usable(leader.node) || is_better {
@@ -106,6 +109,8 @@ impl Planner<'_> {
         let policy = &self.before.leaders;
         if policy.transferred.get(&shard.id).is_some_and(|(node, _)| *node == leader) {
             Rule::Kept
+        } else if policy.mode != LeaderMode::Auto {
+            Rule::SpreadInBoth
         } else if !may_gather || shard.id == ShardId::SYSTEM || !shard.pinned.is_empty() {
             Rule::SpreadInCluster
         } else if policy.overloaded.contains_key(&shard.keyspace) {

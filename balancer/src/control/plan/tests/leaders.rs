@@ -115,6 +115,24 @@ fn leaders_stay_spread_by_setting_level_or_node() {
 }
 
 #[test]
+fn setting_spreads_each_keyspace_and_the_sum() {
+    let mut model = gathered(3, 6);
+    let large = [DEFAULT, create(&mut model, "a", 6), create(&mut model, "b", 6)];
+    let small = ["c", "d", "e", "f", "g"].map(|name| create(&mut model, name, 1));
+    model.settle();
+    model.state.leaders.mode = LeaderMode::Spread;
+    model.settle();
+    for keyspace in large {
+        assert_eq!(leaders(&model, keyspace).into_values().collect::<Vec<_>>(), [2, 2, 2]);
+    }
+    let others: Vec<_> = small.into_iter().chain([KeyspaceId::SYSTEM]).map(|id| only_leader(&model, id)).collect();
+    assert!(others.iter().all(|node| others.iter().filter(|other| *other == node).count() == 2), "{others:?}");
+    let transfers = model.transfers;
+    model.settle();
+    assert_eq!(model.transfers, transfers);
+}
+
+#[test]
 fn manual_transfer_is_kept_for_an_hour() {
     let mut model = gathered(3, 8);
     let gathered_on = only_leader(&model, DEFAULT);
