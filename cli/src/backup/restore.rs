@@ -14,6 +14,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error, RefusalCode};
+use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, NewShard, PartitionRule, RestoreStep};
 use shkv_proto::{ShardId, etcd};
@@ -249,11 +250,11 @@ pub async fn check_fits_etcd(client: &Client, name: &str) -> Result<(), CliError
 async fn create_keyspace(client: &Client, keyspace: &Keyspace, name: &str) -> Result<(), CliError> {
     let part = |shard: &Shard| NewShard { part: shard.part.clone(), pinned: vec![] };
     let rule = keyspace.partition_by.clone().map(|separator| PartitionRule { separator, auto: keyspace.auto });
-    let mut shards: Vec<NewShard> = if keyspace.auto && rule.is_none() && !keyspace.etcd {
-        vec![]
-    } else {
-        keyspace.shards.iter().map(part).collect()
-    };
+    let is_auto = keyspace.auto && rule.is_none() && !keyspace.etcd;
+    // Automatic sharding would start with more shards than a small Redis database has, and never return to its number.
+    let is_small = is_auto && keyspace.shards.len() < SHARDS_DEFAULT as usize;
+    let mut shards: Vec<NewShard> =
+        if is_auto && !is_small { vec![] } else { keyspace.shards.iter().map(part).collect() };
     shards.sort_by_key(|shard| match &shard.part {
         Part::Hash { low, .. } => (*low, vec![]),
         Part::Range { start, .. } => (0, start.clone()),
@@ -264,6 +265,7 @@ async fn create_keyspace(client: &Client, keyspace: &Keyspace, name: &str) -> Re
         None => client.admin(&command).await,
     };
     match created {
+        Ok(_) if is_small => Ok(client.reshard(name).auto().await.map(drop)?),
         Ok(_) | Err(Error::Refused { code: RefusalCode::Exists, .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -44,6 +44,17 @@ fn leaders_are_gathered_unless_the_operator_objects() {
     wait_for_nodes(1);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_redis_database_has_one_shard_and_grows() {
+    let (folder, cluster) = start(&["--redis", "127.0.0.1:0"]);
+    assert_eq!(execute(&mut Redis::connect(&cluster), "SET a 1"), "OK");
+    let backup = folder.path().join("backup").display().to_string();
+    json_of(&cluster, &["backup", &backup]);
+    json_of(&cluster, &["restore", &backup, "--only", "default", "--into", "db1"]);
+    assert_eq!(leaders(&cluster, "db1").await.len(), 1);
+    assert_eq!(cluster.client().await.loads().await.unwrap().auto.len(), 2);
+}
+
 /// Runs pipelines that increment counters of several shards and write the same number to several keys. Returns how many.
 fn run_pipelines(cluster: &Cluster, client: usize, stop: &AtomicBool) -> usize {
     let mut redis = Redis::connect(cluster);
