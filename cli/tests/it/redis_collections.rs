@@ -165,6 +165,19 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
         other.check_replies(&format!("SET {key} 1 => OK\nDEL {key} => 1"));
         redis.check_replies(&format!("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => {reply}"));
     }
+
+    // The database is created after the WATCH, and then resharded after another one.
+    let client = cluster.client().await;
+    other.check_replies("SELECT 9 => OK");
+    for reshards in [false, true] {
+        redis.check_replies("SELECT 9 => OK\nWATCH claim => OK");
+        if reshards {
+            client.reshard("db9").shards(2).await.unwrap();
+        }
+        other.check_replies("SET claim 1 => OK\nDEL claim => 1");
+        redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => none");
+    }
+    redis.check_replies("WATCH claim => OK\nMULTI => OK\nSET mine 1 => QUEUED\nEXEC => [OK]");
 }
 
 /// Sets 1,000 fields of a hash, which expire after `ms`.

@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
 use crate::executor::Watched;
-use crate::storage::names;
+use crate::storage::names::{self, Resolved};
 use bytes::Bytes;
 use shkv_client::change_stream::Source;
 use shkv_client::connection::{RequestOptions, RowRead};
@@ -34,7 +34,7 @@ pub(crate) async fn read(
         let mut watched: Vec<Watched> = keys.iter().map(absent).collect();
         let Some(keyspace) = resolved.keyspace else { return Ok(watched) };
         let mut on_row = |index: usize, read: RowRead| {
-            watched[index].read_at = Some((read.shard, read.revision));
+            watched[index].read_at = Some((keyspace, read.shard, read.revision));
             watched[index].version = read.row.map(|row| row.version);
             Ok(())
         };
@@ -45,16 +45,26 @@ pub(crate) async fn read(
     }
 }
 
-/// Returns whether a row that was absent is known to have been written since. Writes that the shard no longer stores are not found.
+/// Returns whether a row that was absent may have been written since: its shard has stored a write, or was replaced by a reshard. Writes
+/// that the shard no longer stores are not found.
 pub(crate) async fn was_created(store: &Store, watched: &[Watched]) -> bool {
-    let search = async |Watched { key, read_at, .. }: &Watched| {
-        let (shard, mut after) = (*read_at)?;
-        let keyspace = store.routes().map().shard(shard)?.keyspace;
+    let search = async |Watched { database, key, read_at, .. }: &Watched| {
+        let current_shard = |keyspace| store.routes().shard_of(keyspace, key).map(|shard| shard.id);
+        let (keyspace, shard, mut after) = read_at.or_else(|| {
+            let keyspace = Resolved::cached(store, *database)?.keyspace?; // created since
+            Some((keyspace, current_shard(keyspace)?, 0))
+        })?;
+        let is_replaced = || current_shard(keyspace).is_some_and(|current| current != shard);
         for _ in 0..SEARCH_REQUESTS_MAX {
+            if is_replaced() {
+                return Some(());
+            }
             let (start, end, consistency) = (key.to_vec(), Some([&key[..], &[0]].concat()), Consistency::Linearizable);
             let changes = Changes { keyspace, start, end, after: Some(after), wait: false, bytes_max: 1, consistency };
-            let page = store.changes(shard, changes, SEARCH_TIMEOUT).await.ok()?;
-            if page.changes.iter().any(|change| change.value.is_some()) {
+            let Ok(page) = store.changes(shard, changes, SEARCH_TIMEOUT).await else {
+                return is_replaced().then_some(());
+            };
+            if page.is_over || page.changes.iter().any(|change| change.value.is_some()) {
                 return Some(());
             }
             // A page without changes is complete; one with only the removal of a row that had expired is not.

@@ -11,7 +11,7 @@ use shkv_client::connection::RequestOptions;
 use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::Failure;
-use shkv_proto::{Epoch, ShardId};
+use shkv_proto::{Epoch, KeyspaceId, ShardId};
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,8 +21,8 @@ pub(crate) struct Watched {
     pub(crate) key: Bytes,
     /// Version of the row when it was read; `None` if it was absent.
     pub(crate) version: Option<u64>,
-    /// The shard that was read, and its revision; `None` if the database did not exist.
-    pub(crate) read_at: Option<(ShardId, u64)>,
+    /// The keyspace and the shard that were read, and its revision; `None` if the database did not exist.
+    pub(crate) read_at: Option<(KeyspaceId, ShardId, u64)>,
     /// Epoch of the map in which the database was looked up.
     pub(crate) resolved_at: Epoch,
 }
