@@ -131,6 +131,7 @@ fn redis_transactions_are_strictly_serializable() {
 fn redis_commands_on_a_busy_key_end_in_time() {
     assert_directed_valid(directed::BUSY_KEY, 2);
     assert_directed_valid(directed::BUSY_KEY_AT_TWO_BALANCERS, 2);
+    assert_directed_valid(directed::BUSY_LOCKS, 2);
 }
 
 #[test]

@@ -53,6 +53,8 @@ pub(crate) struct Request {
     pub(crate) resolved_at: Option<Epoch>,
     /// Whether a write is retried only if its first attempt may have applied it.
     pub(crate) is_tentative: bool,
+    /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
+    pub(crate) yields_to_locks: bool,
 }
 
 /// The destination of one attempt.
@@ -77,6 +79,7 @@ impl Request {
             link_index,
             resolved_at: None,
             is_tentative: false,
+            yields_to_locks: false,
         }
     }
 
@@ -252,7 +255,8 @@ fn retry(request: Request, error: CallError, completion: impl Completion) {
     if let Some(failure) = call::final_failure(request.retry_kind(), &error) {
         return completion.complete(Err(failure));
     }
-    if request.is_tentative && !call::may_have_applied(&error) {
+    let yields = request.yields_to_locks && matches!(&error, CallError::Failure(failure) if failure.is_locked());
+    if yields || (request.is_tentative && !call::may_have_applied(&error)) {
         return completion.complete(Err(call::read_failure(&error)));
     }
     let cluster = completion.cluster().clone();

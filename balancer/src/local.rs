@@ -52,10 +52,24 @@ impl LocalBalancer for Local {
 
     fn send(&self, request: LocalRequest, on_response: OnResponse) {
         let cluster = &self.cluster;
-        let LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at, is_tentative } = request;
+        let LocalRequest {
+            frame,
+            received,
+            deadline,
+            link_index,
+            counted_as,
+            resolved_at,
+            is_tentative,
+            yields_to_locks,
+        } = request;
         cluster.metrics.in_flight.inc();
         let completion = LocalCompletion { cluster: cluster.clone(), counted_as, on_response };
-        let request = Request { resolved_at, is_tentative, ..Request::new(frame, received, deadline, link_index) };
+        let request = Request {
+            resolved_at,
+            is_tentative,
+            yields_to_locks,
+            ..Request::new(frame, received, deadline, link_index)
+        };
         dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, completion);
     }
 

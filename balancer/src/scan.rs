@@ -266,6 +266,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         link_index: read.link_index,
         resolved_at: None,
         is_tentative: false,
+        yields_to_locks: false,
     })
 }
 

@@ -259,6 +259,7 @@ async fn request(cluster: &Arc<Cluster>, kind: Kind, head: Vec<u8>, tail: Vec<u8
         link_index: 0,
         resolved_at: None,
         is_tentative: false,
+        yields_to_locks: false,
     };
     forward::forward(cluster, &cluster.routes(), request).await
 }

@@ -65,9 +65,19 @@ impl InProcess {
         let link_index = self.requests.fetch_add(usize::from(!is_corked()), Ordering::Relaxed); // corked ones share a link
         let counted_as = (request.kind, 1);
         let RequestOptions { deadline, resolved_at, .. } = *options;
-        let is_tentative = options.is_tentative && id.is_some_and(|id| id.age_ms == 0);
+        let is_first = id.is_some_and(|id| id.age_ms == 0);
+        let (is_tentative, yields_to_locks) = (options.is_tentative && is_first, options.yields_to_locks && is_first);
         let received = Instant::now();
-        let local = LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at, is_tentative };
+        let local = LocalRequest {
+            frame,
+            received,
+            deadline,
+            link_index,
+            counted_as,
+            resolved_at,
+            is_tentative,
+            yields_to_locks,
+        };
         let (sender, receiver) = oneshot::channel();
         self.balancer.send(local, Box::new(move |result| drop(sender.send(result)))); // fails if the caller no longer waits
         let text = "the balancer is stopping";
@@ -78,7 +88,9 @@ impl InProcess {
             Err(_) => Failure::Busy { retry_after_ms: RETRY_MS, text: text.into() },
         };
         Err(match failure {
-            Failure::Aborted { .. } if is_tentative => AttemptError::Final(failure),
+            Failure::Aborted { .. } if is_tentative || (yields_to_locks && failure.is_locked()) => {
+                AttemptError::Final(failure)
+            }
             // The next attempt selects the shards by the newer map.
             Failure::WrongShard { .. } if !matches!(request.target, RequestTarget::Shard(_)) => failure.into(),
             Failure::Unknown { .. } | Failure::Aborted { .. } if request.kind.is_write() => failure.into(),

@@ -65,6 +65,8 @@ pub struct RequestOptions {
     pub deadline: Instant,
     /// Whether a write fails at once if its first attempt has certainly not applied it. Only for front ends.
     pub is_tentative: bool,
+    /// Whether a batch fails at once if its first attempt meets the locks of another transaction. Only for front ends.
+    pub yields_to_locks: bool,
     /// Whether a batch is sent as [`Kind::DecideBatch`](shkv_proto::Kind::DecideBatch). Only for front ends.
     pub ends_at_decision: bool,
     /// The consistency of reads.
@@ -99,6 +101,7 @@ impl RequestOptions {
         Self {
             deadline,
             is_tentative: false,
+            yields_to_locks: false,
             ends_at_decision: false,
             consistency: Consistency::Linearizable,
             causal_token: BTreeMap::new(),

@@ -290,8 +290,6 @@ struct Executed {
     rest_of_tail: Bytes,
 }
 
-const LOCKED_TEXT: &str = "a key of the batch is locked by another transaction";
-
 type Answer = Result<Result<Done, NotDone>, BadEntry>;
 
 fn evicted() -> NotDone {
@@ -415,7 +413,7 @@ impl AppliedWrite<'_> {
         Some(if ops.iter().all(BatchOp::is_shared_read) {
             self.locked(by, kind, head, tail)
         } else {
-            aborted(LOCKED_TEXT)
+            Failure::locked().into()
         })
     }
 
@@ -506,7 +504,7 @@ impl AppliedWrite<'_> {
         let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
         let Prepare { txn, keyspace, ops } = prepare;
         if self.view.state.locks.is_held_by(&txn) {
-            return Ok(Err(aborted(LOCKED_TEXT)));
+            return Ok(Err(Failure::locked().into()));
         }
         if let Some(conflict) = self.conflict(&ops, WriteKind::Prepare, head, tail) {
             return Ok(Err(conflict));

@@ -1,6 +1,7 @@
 //! The state of one shard in its owner: the replica, queued writes, entries in flight and waiting reads.
 
 mod etcd;
+mod lock_watch;
 mod log_output;
 mod marks;
 mod stalls;
@@ -27,7 +28,7 @@ use shkv_proto::limits::{GROUP_BYTES_MAX, REPLICAS_MAX};
 use shkv_proto::message::{Failure, TxnId};
 use shkv_proto::{Epoch, NodeId, ReplicaId};
 use smallvec::SmallVec;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,13 +40,6 @@ const ENTRIES_IN_FLIGHT: usize = 1;
 /// Maximum number of elements in [`Shard::learned_nodes`].
 const LEARNED_NODES_MAX: usize = 2 * REPLICAS_MAX as usize;
 
-/// Age of a lock in nanoseconds at which its transaction is resolved.
-const LOCK_AGE_MAX: u64 = 1_000_000_000;
-/// Age of a lock in nanoseconds at which its transaction is resolved if a request waits for a lock.
-const LOCK_AGE_WAITED_FOR: u64 = 200_000_000;
-/// Interval in nanoseconds between attempts to resolve a transaction.
-const RESOLVE_INTERVAL: u64 = 500_000_000;
-
 /// A newer lease is published when less than this remains of the published one. Longer than the heartbeat interval, so that every heartbeat
 /// renews the lease.
 const LEASE_RENEWAL_MARGIN: Duration = Duration::from_millis(LEASE.as_millis() as u64 * 9 / 10);
@@ -56,15 +50,6 @@ struct LockedWrite {
     by: TxnId,
     waits_for_readers: bool,
     job: WriteJob,
-}
-
-/// A transaction that holds locks.
-#[derive(Clone, Copy, Debug)]
-struct WatchedLock {
-    /// When its locks were first seen.
-    since: u64,
-    /// When its resolution was last requested; 0 if never.
-    requested_at: u64,
 }
 
 /// An offer of the leadership to another replica.
@@ -150,8 +135,7 @@ pub struct Shard {
     in_flight: VecDeque<InFlightEntry>,
     /// Writes that wait for a lock. Their bytes count as queued.
     locked_writes: Vec<LockedWrite>,
-    /// While the replica leads: transactions that hold locks.
-    watched_locks: BTreeMap<TxnId, WatchedLock>,
+    lock_watch: lock_watch::LockWatch,
     /// The rules by which the next entry is applied.
     rules: Rules,
     /// The shard clock after the last applied entry, in Unix milliseconds; 0 until a write has needed the clock.
@@ -214,7 +198,7 @@ impl Shard {
             queued_bytes: 0,
             in_flight: VecDeque::new(),
             locked_writes: Vec::new(),
-            watched_locks: BTreeMap::new(),
+            lock_watch: lock_watch::LockWatch::default(),
             rules,
             shard_clock,
             expiry: ExpiryState::default(),
@@ -365,20 +349,10 @@ impl Shard {
     /// Requests the resolution of transactions that have held locks for too long.
     fn watch_locks(&mut self, round: &mut Round) {
         if self.replica_view.term().is_none() || !self.has_locks {
-            self.watched_locks.clear();
-            return;
+            return self.lock_watch.clear(round.now);
         }
-        let is_requested = self.replica_view.take_lock_resolution_request() || !self.locked_writes.is_empty();
-        let view = self.replica_view.view.read();
-        self.watched_locks.retain(|txn, _| view.state.locks.is_held_by(txn));
-        for txn in view.state.locks.holders() {
-            let lock = self.watched_locks.entry(*txn).or_insert(WatchedLock { since: round.now, requested_at: 0 });
-            let age_max = if is_requested { LOCK_AGE_WAITED_FOR } else { LOCK_AGE_MAX };
-            if round.now - lock.since >= age_max && round.now - lock.requested_at >= RESOLVE_INTERVAL.min(age_max) {
-                lock.requested_at = round.now;
-                round.recovery_tasks.push(RecoveryTask::ResolveLocks(self.replica_view.shard, *txn));
-            }
-        }
+        let resolve = |txn| round.recovery_tasks.push(RecoveryTask::ResolveLocks(self.replica_view.shard, txn));
+        self.lock_watch.watch(&self.replica_view, !self.locked_writes.is_empty(), round.now, resolve);
     }
 
     /// Records that a follower has received a message that was sent at `stamp` in `term`. Ignores responses of other terms: they do not
@@ -549,7 +523,7 @@ impl Shard {
         self.etcd = etcd::EtcdTimer::of(shard_state);
         self.has_locks = !shard_state.locks.is_empty();
         self.has_decisions = !shard_state.decisions.is_empty();
-        self.watched_locks.clear();
+        self.lock_watch = lock_watch::LockWatch::default();
         self.replica_view.unlocked.notify_waiters();
     }
 
@@ -614,7 +588,7 @@ impl Shard {
                     }
                     Err(NotDone::Failure(failure)) => {
                         if matches!(failure, Failure::Aborted { .. }) {
-                            self.replica_view.request_lock_resolution(); // a batch does not wait for a lock; its client retries
+                            self.lock_watch.has_aborted = true;
                         }
                         waiter.answer(Err(failure));
                     }

@@ -288,6 +288,8 @@ pub enum Bug {
     WritesIgnoreFence,
     /// Rows keep their versions when their keyspace is swapped.
     SwapKeepsVersions,
+    /// A transaction may take over the locks of another one although requests wait for them.
+    LocksTakenOver,
     /// Rows that a reshard has copied before a swap get their old versions back.
     RenumberingNotInherited,
     /// A shard continues to write while a snapshot is taken.
@@ -332,7 +334,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 75] = [
+    pub const ALL: [Self; 76] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -390,6 +392,7 @@ impl Bug {
         Self::ReadsIgnoreFence,
         Self::WritesIgnoreFence,
         Self::SwapKeepsVersions,
+        Self::LocksTakenOver,
         Self::RenumberingNotInherited,
         Self::LevelAlone,
         Self::EarlierRemoved,

@@ -117,6 +117,8 @@ pub struct LocalRequest {
     pub resolved_at: Option<Epoch>,
     /// Whether a write is retried only if its first attempt may have applied it.
     pub is_tentative: bool,
+    /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
+    pub yields_to_locks: bool,
 }
 
 /// The changes that [`LocalBalancer::edit_map`] can combine. Each is checked like the admin command of the same name, and returns its

@@ -457,7 +457,24 @@ pub enum RefusalCode {
 /// Names of the ways in which a request can end, indexed by [`Failure::outcome`].
 pub const OUTCOMES: [&str; 4] = ["done", "refused", "busy", "unknown"];
 
+/// Text of [`Failure::locked`]; the same in all releases.
+const LOCKED_TEXT: &str = "a key of the batch is locked by another transaction";
+
 impl Failure {
+    /// Returns the failure of a transaction that has met the locks of another one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn locked() -> Self {
+        Self::Aborted { text: LOCKED_TEXT.into() }
+    }
+
+    /// Returns whether this is [`Failure::locked`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        matches!(self, Self::Aborted { text } if text == LOCKED_TEXT)
+    }
+
     /// Returns the index of this failure in [`OUTCOMES`].
     #[must_use]
     pub const fn outcome(&self) -> usize {

@@ -229,7 +229,11 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Redis.
         Bug::ExecUnchecked => aimed(directed::REDIS_CONFLICTS, &["redis: "]),
         Bug::UndeclaredKeysNotHeld => aimed(directed::BUSY_KEY, &["a command is starved"]),
-        Bug::ClaimsIgnored => aimed(directed::BUSY_KEY_AT_TWO_BALANCERS, &["a command is starved"]),
+        Bug::ClaimsIgnored => {
+            let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
+            return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();
+        }
+        Bug::LocksTakenOver => aimed(directed::BUSY_LOCKS, &["a command is starved"]),
         Bug::ReadsIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::WritesIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::SwapKeepsVersions => aimed(directed::SWAP_OF_EQUALS, &["identifies two rows"]),

@@ -96,8 +96,16 @@ impl Connection {
         };
         let (received, resolved_at) = (target.received, Some(target.resolved_at));
         let (deadline, link_index, connection) = (received + COMMAND_TIMEOUT, self.id as usize, self.clone());
-        let request =
-            LocalRequest { frame, received, deadline, link_index, counted_as, resolved_at, is_tentative: false };
+        let request = LocalRequest {
+            frame,
+            received,
+            deadline,
+            link_index,
+            counted_as,
+            resolved_at,
+            is_tentative: false,
+            yields_to_locks: false,
+        };
         let on_response = move |result| kind.complete(&connection, target, first, result);
         self.server.store.balancer().send(request, Box::new(on_response));
     }

@@ -489,6 +489,7 @@ impl<'a> Access<'a> {
             Failure::Refusal { code: code @ RefusalCode::BatchLimits, text } => {
                 Failure::refusal(code, format!("the command changes too many keys or pages at once; split it: {text}"))
             }
+            Failure::Unknown { text } if !is_written => Failure::Busy { retry_after_ms: 0, text },
             failure => failure,
         })?;
         rows.pages.cache_created();
@@ -513,14 +514,17 @@ impl<'a> Access<'a> {
             ops.first().and_then(shard_of).filter(|first| ops.iter().all(|op| shard_of(op) == Some(*first)));
         // Redis has no versions, so the revisions of further shards are not worth a wait.
         let ends_at_decision = only_shard.is_none() && store.balancer().level() >= Kind::DecideBatch.since();
-        if only_shard.is_none() && can_share(ops) {
-            let options = RequestOptions { ends_at_decision, ..self.trusted() };
+        // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
+        let is_small_transaction = only_shard.is_none() && can_share(ops);
+        let mut options = RequestOptions { ends_at_decision, yields_to_locks: is_small_transaction, ..self.trusted() };
+        if is_small_transaction {
             if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &options)).await {
                 return result.map(|()| None);
             }
             self.options.deadline = request_deadline(self.deadline, time_min);
+            options.deadline = self.options.deadline;
         }
-        let done = store.batch(keyspace, ops, &RequestOptions { ends_at_decision, ..self.trusted() }).await?;
+        let done = store.batch(keyspace, ops, &options).await?;
         Ok(done.revisions.first().filter(|(shard, _)| Some(*shard) == only_shard).map(|(_, revision)| *revision))
     }
 }

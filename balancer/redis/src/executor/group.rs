@@ -63,6 +63,7 @@ struct WrittenRow {
 struct Retries {
     since: Instant,
     conflicts: u32,
+    has_met_locks: bool,
     /// The memory that the next round reserves at its start.
     memory_bytes: usize,
     claim: Option<Claim>,
@@ -72,6 +73,8 @@ struct Retries {
 enum RoundError {
     /// A row has changed since it was read, or the database was swapped.
     Conflict,
+    /// Another transaction has locked a row.
+    Locked,
     /// The round has used keys that another batch holds or waits for. The batch must wait in their queues.
     NotHeld,
     /// The round must start again, with this much memory.
@@ -84,6 +87,7 @@ enum RoundError {
 impl From<Failure> for RoundError {
     fn from(failure: Failure) -> Self {
         match failure {
+            failure if failure.is_locked() => Self::Locked,
             Failure::Condition { .. } | Failure::Aborted { .. } => Self::Conflict,
             failure => Self::Failure(failure),
         }
@@ -92,7 +96,7 @@ impl From<Failure> for RoundError {
 
 impl Retries {
     fn none() -> Self {
-        Self { since: Instant::now(), conflicts: 0, memory_bytes: 0, claim: None }
+        Self { since: Instant::now(), conflicts: 0, has_met_locks: false, memory_bytes: 0, claim: None }
     }
 }
 
@@ -141,7 +145,8 @@ impl Group {
                 Err(RoundError::NotHeld) => return,
                 Err(RoundError::Repeat(memory_bytes)) => retries.memory_bytes = memory_bytes,
                 // A smaller round reads fewer rows that others may change. A single command on a string has no conflicts at all.
-                Err(RoundError::Conflict) => {
+                Err(error @ (RoundError::Conflict | RoundError::Locked)) => {
+                    retries.has_met_locks |= matches!(error, RoundError::Locked);
                     retries.conflicts += 1;
                     count_max = if retries.conflicts > 3 { count.div_ceil(2) } else { count_max };
                     Box::pin(self.back_off(&mut retries)).await;
@@ -171,7 +176,7 @@ impl Group {
     fn finish_late_requests(&mut self, conflicts: u32) {
         let now = Instant::now();
         while self.requests.front().is_some_and(|request| request.deadline.at() <= now) {
-            let text = "rows that it has read were changed or expired in each attempt".into();
+            let text = "its rows were changed, locked or expired in each attempt".into();
             self.finish(
                 0,
                 Err(if conflicts > 0 { Failure::Busy { retry_after_ms: 0, text } } else { Request::late() }),
@@ -184,7 +189,11 @@ impl Group {
         if retries.conflicts < 2 {
             return;
         }
-        let keys = self.contention.keys_to_claim(self.requests[0].transaction.database, CLAIMED_KEYS_MAX);
+        let mut keys = self.contention.keys_to_claim(self.requests[0].transaction.database, CLAIMED_KEYS_MAX);
+        if retries.has_met_locks {
+            // The locked row is not known, and need not be one that was read.
+            keys.extend(self.keys.iter().take(CLAIMED_KEYS_MAX - keys.len()));
+        }
         if retries.since.elapsed() >= CLAIM_AFTER && !keys.is_empty() {
             tracing::debug!(keys = keys.len(), retries.conflicts, waited = ?retries.since.elapsed(), "claims contended keys");
             retries.claim = Some(self.executor.turns.claim(&self.executor.store, &keys, self.due()).await);

@@ -13,7 +13,7 @@ const LOCKED_TEXT: &str = "a transaction kept a key locked until the deadline";
 
 impl Shard {
     /// Checks that a write may be queued. No new shared locks are taken while a write waits for such locks: they could overlap forever.
-    pub(super) fn admit(&self, job: &WriteJob) -> Result<(), Failure> {
+    pub(super) fn admit(&mut self, job: &WriteJob) -> Result<(), Failure> {
         if self.queued_bytes > QUEUED_BYTES_MAX {
             return Err(Failure::Busy { retry_after_ms: 50, text: "too many writes wait for this shard".into() });
         }
@@ -23,7 +23,7 @@ impl Shard {
         {
             return Err(Failure::Aborted { text: "a write waits for the shared locks of other transactions".into() });
         }
-        Ok(())
+        self.lock_watch.admit(&self.replica_view, job.kind, &job.head)
     }
 
     /// Responds with `NotLeader` to the writes that are queued or wait for a lock. They have certainly not been applied.
@@ -71,6 +71,7 @@ impl Shard {
     pub(super) fn wait_for_lock(&mut self, locked: Locked, waiter: Waiter) {
         let Locked { by, waits_for_readers, kind, head, tail } = locked;
         if waiter.caller.is_some() {
+            self.replica_view.request_lock_resolution();
             self.queued_bytes += head.len() + tail.len();
             self.locked_writes.push(LockedWrite { by, waits_for_readers, job: WriteJob { kind, head, tail, waiter } });
         }

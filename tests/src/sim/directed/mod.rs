@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use etcd::ETCD;
-pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS};
+pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use leaders::{DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
 pub use moments::{HISTORY, MOMENTS};
@@ -42,7 +42,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 31] = [
+pub const ALL: [Scenario; 32] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -71,6 +71,7 @@ pub const ALL: [Scenario; 31] = [
     REDIS_CONFLICTS,
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,
+    BUSY_LOCKS,
     SWAPS,
     SWAP_OF_EQUALS,
     ETCD,
