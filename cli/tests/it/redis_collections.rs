@@ -166,15 +166,14 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
         redis.check_replies(&format!("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => {reply}"));
     }
 
-    // The database is created after the WATCH, and then resharded after another one.
+    // The database is created after the WATCH, resharded after it, or both.
     let client = cluster.client().await;
-    other.check_replies("SELECT 9 => OK");
-    for reshards in [false, true] {
-        redis.check_replies("SELECT 9 => OK\nWATCH claim => OK");
+    for (database, reshards) in [(9, false), (9, true), (10, true)] {
+        redis.check_replies(&format!("SELECT {database} => OK\nWATCH claim => OK"));
+        other.check_replies(&format!("SELECT {database} => OK\nSET claim 1 => OK\nDEL claim => 1"));
         if reshards {
-            client.reshard("db9").shards(2).await.unwrap();
+            client.reshard(&format!("db{database}")).shards(2).await.unwrap();
         }
-        other.check_replies("SET claim 1 => OK\nDEL claim => 1");
         redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => none");
     }
     redis.check_replies("WATCH claim => OK\nMULTI => OK\nSET mine 1 => QUEUED\nEXEC => [OK]");

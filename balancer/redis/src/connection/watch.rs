@@ -64,7 +64,10 @@ pub(crate) async fn was_created(store: &Store, watched: &[Watched]) -> bool {
             let Ok(page) = store.changes(shard, changes, SEARCH_TIMEOUT).await else {
                 return is_replaced().then_some(());
             };
-            if page.is_over || page.changes.iter().any(|change| change.value.is_some()) {
+            if page.is_over
+                || (read_at.is_none() && page.opened > 0)
+                || page.changes.iter().any(|change| change.value.is_some())
+            {
                 return Some(());
             }
             // A page without changes is complete; one with only the removal of a row that had expired is not.
