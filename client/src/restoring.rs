@@ -36,7 +36,7 @@ const VERSION_GAP: u64 = 1 << 40;
 /// Distance between the versions of keyspaces with consecutive ids that are restored from one backup.
 const KEYSPACE_GAP: u64 = 1 << 24;
 /// Restored versions also exceed the microseconds since this time, the start of 2026. No shard makes that many changes, so they exceed
-/// those of an earlier restore, also in another cluster.
+/// the versions of an earlier restore, also in another cluster.
 const CLOCK_ORIGIN: Duration = Duration::from_secs(1_767_225_600);
 /// Timeout of a write of rows, including retries. It is long, so that a restore survives the loss of a node.
 const FILL_TIME_MAX: Duration = Duration::from_secs(300);

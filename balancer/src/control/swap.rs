@@ -61,7 +61,10 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: In
     };
     if let Err(failure) = fence_shards(cluster, &swap, deadline.min(Instant::now() + FENCE_TIME_MAX)).await {
         cancel(cluster, swap.fence).await;
-        return Err(busy(format!("a shard of the keyspaces is not available: {failure}")));
+        return Err(match failure {
+            Failure::Refusal { code: RefusalCode::Conflict, .. } => failure, // an etcd keyspace
+            _ => busy(format!("a shard of the keyspaces is not available: {failure}")),
+        });
     }
     update_state(cluster, |state| finish(state, &swap, unix_s())).await
 }

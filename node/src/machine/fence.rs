@@ -25,7 +25,6 @@ impl AppliedWrite<'_> {
             self.view.state.version_min = revision;
             // Backups and reshards continue across the gap, because no value has changed. Watches do not: see `View::watchable_after`.
             self.view.history.jump_to(revision);
-            self.jump_etcd()?;
         }
         Ok(Ok(Done::Write(WriteDone { revision: self.view.revision, removed: 0 })))
     }

@@ -182,8 +182,9 @@ impl WriteKind {
             Self::Etcd | Self::EtcdTick | Self::Rules | Self::Clock | Self::Expire | Self::Advance | Self::Restore => {
                 true
             }
-            Self::Fence | Self::RoutedBy | Self::Marks | Self::Finish | Self::ForgetDecision => true,
+            Self::RoutedBy | Self::Marks | Self::Finish | Self::ForgetDecision => true,
             Self::Put | Self::Delete | Self::Batch | Self::Change | Self::FillRows => false,
+            Self::Fence => false, // keys keep their revisions, so a client's comparison could match a key of the other keyspace
             Self::Prepare | Self::Decide | Self::RecordFailure => false,
             Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => false,
         }

@@ -352,18 +352,11 @@ impl Reader<'_> {
     }
 
     fn read_events(&mut self, keys: Keys<'_>, mut at: Position) -> Result<(), ReadError> {
-        let EtcdReadDone { revision, compacted, .. } = self.found.done;
+        let revision = self.found.done.revision;
         let mut scanned_bytes = 0;
         while at.revision <= revision && !self.found.is_full() && scanned_bytes < SCANNED_BYTES_MAX {
             let row = self.event_row(at)?;
-            let Some(event) = row.as_deref().and_then(Event::decode) else {
-                // The revision to which a swap has skipped has no events.
-                if at != (Position { revision: compacted, change: 0 }) || self.is_compacted_beyond(compacted) {
-                    return Err(ReadError::Refused(EtcdError::Compacted));
-                }
-                at = Position::after(compacted);
-                continue;
-            };
+            let event = row.as_deref().and_then(Event::decode).ok_or(ReadError::Refused(EtcdError::Compacted))?;
             scanned_bytes += size_of::<Event<'_>>() + event.key.len() + event.after.1.len() + event.before.1.len();
             let is_wanted = keys.contains(event.key);
             #[cfg(debug_assertions)]
@@ -376,11 +369,6 @@ impl Reader<'_> {
         }
         self.found.done.next_event = at;
         Ok(())
-    }
-
-    /// Returns whether a later compaction has happened since the read started, so that the events may be trimmed.
-    fn is_compacted_beyond(&self, revision: i64) -> bool {
-        self.replica_view.view.read().state.etcd.as_ref().is_none_or(|state| state.compacted > revision)
     }
 
     fn event_row(&self, at: Position) -> Result<Option<Bytes>, StoreError> {

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 use shkv_proto::etcd::rows::LeaseRow;
 use shkv_proto::etcd::{EtcdError, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 
 /// Time after a compaction for which its events are kept, so that reads which have started can finish.
 const TRIM_DELAY_MS: u64 = 30_000;
@@ -28,9 +27,9 @@ pub struct Lease {
 /// The state of an etcd keyspace.
 ///
 /// # Invariants
-/// * `revision` never decreases, and is at most one above the shard's revision. So a restore or a swap, which continue
-///   from the shard's revision, never repeat a revision.
-/// * `trim_below <= compacted <= revision`, and the events from `trimmed` on are stored, except in `gaps`.
+/// * `revision` never decreases, and is at most one above the shard's revision. So a restore, which continues
+///   from the shard's revision, never repeats a revision.
+/// * `trim_below <= compacted <= revision`, and the events from `trimmed` on are stored.
 /// * `deadlines` has one element for each lease.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EtcdState {
@@ -46,8 +45,6 @@ pub struct EtcdState {
     trim_below: i64,
     /// The next value of `trim_below`, and when it takes effect.
     next_trim: Option<(u64, i64)>,
-    /// Revisions that were skipped, and have no events.
-    gaps: VecDeque<Range<i64>>,
     /// Times with the revision at that time, oldest first.
     samples: VecDeque<(u64, i64)>,
     leases: BTreeMap<i64, Lease>,
@@ -67,7 +64,6 @@ impl EtcdState {
             stripped: Position::default(),
             trim_below: -1,
             next_trim: None,
-            gaps: VecDeque::new(),
             samples: VecDeque::new(),
             leases: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -105,15 +101,6 @@ impl EtcdState {
         Ok(())
     }
 
-    /// Skips to a higher revision and compacts, so that clients list their keys again.
-    pub fn jump_to(&mut self, revision: i64) {
-        if revision > self.revision {
-            self.gaps.push_back(self.revision + 1..revision.saturating_add(1));
-            self.revision = revision;
-            self.compacted = revision;
-        }
-    }
-
     /// Compacts revisions that are older than the keyspace's history, and schedules the trimming of compacted events.
     pub fn advance_history(&mut self, now_ms: u64, history_ms: u64) {
         let keep_ms = keep_ms(history_ms);
@@ -137,12 +124,8 @@ impl EtcdState {
     }
 
     /// Returns the next event that can be deleted. The caller then advances `trimmed`.
-    pub fn next_to_trim(&mut self) -> Option<Position> {
-        while self.has_events_to_trim()
-            && let Some(gap) = self.gaps.pop_front_if(|gap| gap.start <= self.trimmed.revision)
-        {
-            self.trimmed = self.trimmed.max(Position { revision: gap.end, change: 0 });
-        }
+    #[must_use]
+    pub fn next_to_trim(&self) -> Option<Position> {
         self.has_events_to_trim().then_some(self.trimmed)
     }
 

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::redis::{Redis, execute};
-use shkv_tests::Server;
 
 fn shkv(cluster: &Cluster, args: &[&str]) -> String {
     stdout_of(&mut cluster.command(args))
@@ -127,31 +126,19 @@ fn restore_keeps_keys_and_makes_watchers_list_again() {
 }
 
 #[test]
-fn balancer_that_has_seen_a_swap_start_uses_the_new_keyspace() {
-    let (_data, cluster, _) = start(&["--etcd", "127.0.0.1:0=db2", "--etcd", "127.0.0.1:0=db3"]);
-    let names = ["blue", "green"];
-    for (listener, name) in (1..).zip(names) {
-        Gateway::of(&cluster, listener).put("name", name);
+fn etcd_keyspace_is_not_swapped() {
+    let (_data, cluster, _) = start(&["--etcd", "127.0.0.1:0=db2", "--redis", "127.0.0.1:0"]);
+    let (db2, mut redis) = (Gateway::of(&cluster, 1), Redis::connect(&cluster));
+    let written_at = db2.put("name", "etcd");
+    redis.check_replies("SELECT 3 => OK\nSET name redis => OK");
+    for line in ["SWAPDB 2 3", "SWAPDB 3 2"] {
+        let reply = execute(&mut redis, line);
+        assert!(reply.starts_with("ERR ") && reply.contains("it keeps its name"), "{reply}");
     }
-    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
-    let mut redis = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
-    let db2 = Gateway::of(&cluster, 1);
-    let read = || db2.try_call("kv/range", &all_keys(json!({})));
-    let mut last_revision = 0;
-    for swaps in 1..=10 {
-        let swapped = std::thread::scope(|scope| {
-            let swap = scope.spawn(|| execute(&mut redis, "SWAPDB 2 3"));
-            while !swap.is_finished() {
-                read(); // meets the fence, which makes the balancer read the map
-            }
-            swap.join().unwrap()
-        });
-        assert_eq!(swapped, "OK");
-        let response = wait_for_blocking("the keyspace is read", read, |response| response["code"] != UNAVAILABLE);
-        assert_eq!(decode(&response["kvs"][0]["value"]), names[swaps % 2], "after {swaps} swaps");
-        assert!(std::mem::replace(&mut last_revision, revision(&response)) < last_revision);
-    }
+    assert_eq!(execute(&mut redis, "GET name"), r#""redis""#);
+    let mut watch = db2.watch(&all_keys(json!({ "start_revision": written_at })));
+    assert_eq!(decode(&watch.nth(1).unwrap()["events"][0]["kv"]["value"]), "etcd");
+    assert_eq!(db2.put("name", "next"), written_at + 1);
 }
 
 /// Imports the sample from `source` into the keyspace of `copy`.

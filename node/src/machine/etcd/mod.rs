@@ -24,7 +24,7 @@ const TRIMMED_PER_TICK: usize = 1_024;
 /// Returns the refusal of a write that would bypass the revisions of an etcd keyspace.
 #[must_use]
 pub fn only_for_etcd() -> Failure {
-    let text = "this is an etcd keyspace: only etcd clients can write to it, and it keeps its one shard; \
+    let text = "this is an etcd keyspace: only etcd clients can write to it, and it keeps its name and its one shard; \
                 to empty it, drop it";
     Failure::refusal(RefusalCode::Conflict, text)
 }
@@ -124,15 +124,6 @@ impl AppliedWrite<'_> {
         })?;
         self.view.state.etcd = Some(Box::new(state));
         Ok(())
-    }
-
-    /// Raises the revision of an etcd keyspace to that of the shard, which a swap has renumbered.
-    pub(super) fn jump_etcd(&mut self) -> Result<(), BadEntry> {
-        let jump = |applier: &mut Applier<'_>| {
-            applier.state.jump_to(applier.view.revision as i64);
-            Ok(())
-        };
-        self.with_etcd(jump).map(drop)
     }
 
     /// Calls `change` if the keyspace is an etcd keyspace, and then lets its history advance.

@@ -21,7 +21,7 @@ pub const BUSY_KEY: Scenario =
 pub const BUSY_KEY_AT_TWO_BALANCERS: Scenario =
     Scenario { name: "busy-key-at-two-balancers", run: |seed, bug| run_with_redis(seed, bug, |run| share_key(run, 1)) };
 
-/// Clients at two balancers write and read the same keys of several shards. Those of one balancer never pause.
+/// Clients at two balancers write and read the same keys of several shards. At one balancer they never pause.
 pub const BUSY_LOCKS: Scenario = Scenario {
     name: "busy-locks",
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |run| run.cluster.shards = 4, share_locks),
