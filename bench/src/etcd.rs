@@ -117,13 +117,18 @@ impl EtcdChannel {
         Ok(channels)
     }
 
+    /// Returns a client that accepts responses of any size, like etcd's own. By default tonic refuses more than 4 MiB.
+    fn grpc(&self) -> Grpc<Channel> {
+        Grpc::new(self.0.clone()).max_decoding_message_size(usize::MAX)
+    }
+
     /// Sends one request, and returns the stream of responses.
     pub async fn stream<Q, A>(&self, path: &'static str, request: Q) -> anyhow::Result<tonic::Streaming<A>>
     where
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let mut grpc = Grpc::new(self.0.clone());
+        let mut grpc = self.grpc();
         grpc.ready().await?;
         let path = PathAndQuery::from_static(path);
         Ok(grpc.server_streaming(tonic::Request::new(request), path, ProstCodec::default()).await?.into_inner())
@@ -134,7 +139,7 @@ impl EtcdChannel {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        let mut grpc = Grpc::new(self.0.clone());
+        let mut grpc = self.grpc();
         grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
         let codec: ProstCodec<Q, A> = ProstCodec::default();
         Ok(grpc.unary(tonic::Request::new(request), PathAndQuery::from_static(path), codec).await?.into_inner())
