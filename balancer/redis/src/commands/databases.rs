@@ -169,6 +169,7 @@ async fn move_row(
     match execute(executor, if_unchanged(Command::Remove { keys: vec![key] }), options).await {
         Ok(Some(_)) => Ok(imported),
         Ok(None) => Ok(Reply::error("the key was copied, but not removed, because it was changed concurrently")),
+        Err(Failure::Refusal { text, .. }) => Ok(Reply::error(format!("the key was copied, but not removed: {text}"))),
         Err(failure) => Err(Failure::unknown(format!("the key was copied, but may not have been removed: {failure}"))),
     }
 }

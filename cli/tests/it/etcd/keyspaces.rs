@@ -141,6 +141,20 @@ fn etcd_keyspace_is_not_swapped() {
     assert_eq!(db2.put("name", "next"), written_at + 1);
 }
 
+#[test]
+fn move_from_etcd_keyspace_says_that_it_has_only_copied() {
+    let (_data, cluster, _) = start(&["--etcd", "127.0.0.1:0=db2", "--redis", "127.0.0.1:0"]);
+    Gateway::of(&cluster, 1).put("name", "etcd");
+    let mut redis = Redis::connect(&cluster);
+    redis.check_replies("SELECT 2 => OK");
+    let reply = execute(&mut redis, "MOVE name 3");
+    assert!(reply.starts_with("ERR the key was copied, but not removed: this is an etcd keyspace"), "{reply}");
+    for database in [2, 3] {
+        assert_eq!(execute(&mut redis, &format!("SELECT {database}")), "OK");
+        assert_eq!(execute(&mut redis, "GET name"), r#""etcd""#);
+    }
+}
+
 /// Imports the sample from `source` into the keyspace of `copy`.
 fn check_import(cluster: &Cluster, source: &Gateway, copy: &Gateway) {
     let copied_at = write_sample(source);
