@@ -177,6 +177,17 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
         redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => none");
     }
     redis.check_replies("WATCH claim => OK\nMULTI => OK\nSET mine 1 => QUEUED\nEXEC => [OK]");
+
+    // The database is created at another balancer. From the second time on, it follows a dropped one.
+    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let balancer = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let mut distant = Redis::connect_to(balancer.ready()["redis"].as_str().unwrap());
+    for (key, reply) in [("claim", "none"), ("claim", "none"), ("other", "[OK]")] {
+        distant.check_replies("SELECT 11 => OK\nWATCH claim => OK");
+        other.check_replies(&format!("SELECT 11 => OK\nSET {key} 1 => OK\nDEL {key} => 1"));
+        distant.check_replies(&format!("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => {reply}"));
+        client.drop_keyspace("db11").await.unwrap();
+    }
 }
 
 /// Sets 1,000 fields of a hash, which expire after `ms`.

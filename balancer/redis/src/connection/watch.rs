@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
 use crate::executor::Watched;
-use crate::storage::names::{self, Resolved};
+use crate::storage::names;
 use bytes::Bytes;
 use shkv_client::change_stream::Source;
 use shkv_client::connection::{RequestOptions, RowRead};
@@ -50,10 +50,14 @@ pub(crate) async fn read(
 pub(crate) async fn was_created(store: &Store, watched: &[Watched]) -> bool {
     let search = async |Watched { database, key, read_at, .. }: &Watched| {
         let current_shard = |keyspace| store.routes().shard_of(keyspace, key).map(|shard| shard.id);
-        let (keyspace, shard, mut after) = read_at.or_else(|| {
-            let keyspace = Resolved::cached(store, *database)?.keyspace?; // created since
-            Some((keyspace, current_shard(keyspace)?, 0))
-        })?;
+        let (keyspace, shard, mut after) = if let Some(read_at) = read_at {
+            *read_at
+        } else {
+            // The database may have been created since, also at another balancer.
+            let resolved = names::resolve(store, *database, &RequestOptions::within(SEARCH_TIMEOUT)).await;
+            let keyspace = resolved.ok()?.keyspace?;
+            (keyspace, current_shard(keyspace)?, 0)
+        };
         let is_replaced = || current_shard(keyspace).is_some_and(|current| current != shard);
         for _ in 0..SEARCH_REQUESTS_MAX {
             if is_replaced() {
@@ -69,6 +73,11 @@ pub(crate) async fn was_created(store: &Store, watched: &[Watched]) -> bool {
                 || page.changes.iter().any(|change| change.value.is_some())
             {
                 return Some(());
+            }
+            if page.first > after {
+                // The older changes are not stored. A keyspace that follows a dropped one starts far above revision 0.
+                after = page.first;
+                continue;
             }
             // A page without changes is complete; one with only the removal of a row that had expired is not.
             after = Some(page.upto).filter(|_| !page.changes.is_empty())?;
