@@ -51,8 +51,16 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: In
         Failure::Unknown { text } => busy(text), // the marks may have been written, and are then removed as stalled
         failure => failure,
     };
+    let start_unless_etcd = |state: &mut SystemState| {
+        // Their shards refuse the fence, too, but by then the marks have ended the watches of both keyspaces.
+        let etcd = cluster.health(|health, _| health.etcd_keyspaces());
+        match names.iter().find(|name| state.map.keyspace(name).is_some_and(|info| etcd.contains(&info.id))) {
+            Some(name) => refuse(RefusalCode::Conflict, format!("{name} is an etcd keyspace: it keeps its name")),
+            None => start(state, &names),
+        }
+    };
     let swap = loop {
-        match update_state(cluster, |state| start(state, &names)).await {
+        match update_state(cluster, start_unless_etcd).await {
             Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < deadline => {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }

@@ -88,8 +88,19 @@ pub(crate) async fn flush(store: &Store, database: Option<usize>, options: &Requ
             DATABASES.iter().filter_map(|name| Some(routes.map().keyspace(name)?.id)).collect()
         }
     };
-    for range in keyspaces.into_iter().flat_map(visible) {
-        flush_range(store, range, options).await?;
+    for (at, keyspace) in keyspaces.into_iter().enumerate() {
+        for range in visible(keyspace) {
+            match flush_range(store, range, options).await {
+                // An etcd keyspace. A refusal would claim that nothing was done.
+                Err(Failure::Refusal { code: RefusalCode::Conflict, text }) if at > 0 => {
+                    let routes = store.routes();
+                    let info = routes.map().keyspaces.iter().find(|info| info.id == keyspace);
+                    let name = info.map_or("a dropped one", |info| &info.name);
+                    return Err(Failure::unknown(format!("only the databases before {name} were emptied: {text}")));
+                }
+                flushed => flushed?,
+            }
+        }
     }
     Ok(())
 }

@@ -139,10 +139,21 @@ fn etcd_keyspace_is_not_swapped() {
     let mut watch = db2.watch(&all_keys(json!({ "start_revision": written_at })));
     assert_eq!(decode(&watch.nth(1).unwrap()["events"][0]["kv"]["value"]), "etcd");
     assert_eq!(db2.put("name", "next"), written_at + 1);
+
+    // Once a heartbeat has reported the etcd keyspace, a refusal disturbs no client.
+    let list = || shkv(&cluster, &["keyspace", "list", "--output", "json"]);
+    wait_for_blocking("the list shows it", list, |list| list.contains(r#""etcd":true"#));
+    let mut watch = db2.watch(&all_keys(json!({})));
+    assert_eq!(watch.next().unwrap()["created"], true);
+    redis.check_replies("WATCH name => OK");
+    assert!(execute(&mut redis, "SWAPDB 2 3").starts_with("ERR db2 is an etcd keyspace"));
+    redis.check_replies("MULTI => OK\nSET name mine => QUEUED\nEXEC => [OK]");
+    db2.put("name", "last");
+    assert_eq!(decode(&watch.next().unwrap()["events"][0]["kv"]["value"]), "last");
 }
 
 #[test]
-fn move_from_etcd_keyspace_says_that_it_has_only_copied() {
+fn move_and_flushall_say_how_far_they_got() {
     let (_data, cluster, _) = start(&["--etcd", "127.0.0.1:0=db2", "--redis", "127.0.0.1:0"]);
     Gateway::of(&cluster, 1).put("name", "etcd");
     let mut redis = Redis::connect(&cluster);
@@ -153,6 +164,8 @@ fn move_from_etcd_keyspace_says_that_it_has_only_copied() {
         assert_eq!(execute(&mut redis, &format!("SELECT {database}")), "OK");
         assert_eq!(execute(&mut redis, "GET name"), r#""etcd""#);
     }
+    let reply = execute(&mut redis, "FLUSHALL");
+    assert!(reply.starts_with("UNKNOWN ") && reply.contains("only the databases before db2 were emptied"), "{reply}");
 }
 
 /// Imports the sample from `source` into the keyspace of `copy`.
