@@ -135,6 +135,16 @@ fn redis_commands_on_a_busy_key_end_in_time() {
 }
 
 #[test]
+fn drop_takes_effect_at_all_balancers_before_its_reply() {
+    assert_directed_valid(directed::DROPS, 2);
+}
+
+#[test]
+fn restore_refuses_a_keyspace_that_was_just_swapped() {
+    assert_directed_valid(directed::SWAP_BEFORE_RESTORE, 2);
+}
+
+#[test]
 fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));

@@ -89,7 +89,9 @@ impl Request {
         let (shard, key, consistency) = match self.selector {
             ShardSelector::Key => {
                 let Get { keyspace, key, consistency } = self.key().map_err(|error| Failure::malformed(&error))?;
-                let shard = routes.shard_of(keyspace, key).ok_or_else(|| Failure::unknown_keyspace(keyspace))?;
+                let shard = routes
+                    .shard_of(keyspace, key)
+                    .ok_or_else(|| Routes::missing_keyspace(keyspace, self.resolved_at))?;
                 (shard, key, consistency)
             }
             ShardSelector::Shard(shard, consistency) => {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 /// Interval between heartbeats.
-const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// Interval while a shard has no leader or a node has an old map, so that clients wait less.
 const HEARTBEAT_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
 /// Number of such short intervals after a copy has started to lag. New shards and leaders look like that for a moment, and the cluster

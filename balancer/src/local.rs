@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::cluster::Cluster;
-use crate::control::{self, admin, auto_sharding, removal, swap};
+use crate::control::{self, admin, auto_sharding, removal, retiring, swap};
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
@@ -95,7 +95,7 @@ impl LocalBalancer for Local {
 
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()> {
         let cluster = &self.cluster;
-        Box::pin(control::update_state(cluster, move |state| edit(&mut StateEditor { cluster, state })))
+        Box::pin(retiring::update_and_wait(cluster, move |state| edit(&mut StateEditor { cluster, state })))
     }
 
     fn node_health(&self, node: NodeId) -> (NodeHealth, bool) {

@@ -90,6 +90,16 @@ impl ClosedKeyspace {
         Keyspace::new(client.inner().clone(), Some(self.id))
     }
 
+    /// Returns the name of the keyspace if a swap has changed it.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`].
+    pub async fn new_name(&self, client: &Client) -> Result<Option<String>, Error> {
+        let map = client.newest_map().await?;
+        let info = map.keyspaces.iter().find(|info| info.id == self.id && info.name != self.name);
+        Ok(info.map(|info| info.name.clone()))
+    }
+
     /// Executes a step on all shards.
     ///
     /// # Errors
@@ -177,9 +187,16 @@ pub async fn close(
     keyspace.is_empty = states.iter().any(Option::is_none); // rows are written only after all shards are closed
     if let Err(error) = close_shards(client, &keyspace, moment).await {
         keyspace.cancel(client, moment).await;
-        return Err(error);
+        // A swap raises the revision, which looks like a write.
+        let is_swapped = keyspace.new_name(client).await.is_ok_and(|new_name| new_name.is_some());
+        return Err(if is_swapped { swapped(name) } else { error });
     }
     client.advance_shards(keyspace.id, &keyspace.shards, first_revision(keyspace.id, revision_max)).await?;
+    // Closed shards refuse the fence of a swap, but one that has fenced them earlier may have ended by now.
+    if keyspace.new_name(client).await?.is_some() {
+        keyspace.cancel(client, moment).await;
+        return Err(swapped(name));
+    }
     Ok(keyspace)
 }
 
@@ -214,6 +231,11 @@ fn interrupted(keyspace: &ClosedKeyspace, moments: &BTreeSet<&str>) -> Error {
 
 fn taken_over(name: &str) -> Error {
     let text = format!("another restore writes to keyspace {name:?}; let it finish, or stop it and use --start-over");
+    Error::refused(RefusalCode::Conflict, text)
+}
+
+fn swapped(name: &str) -> Error {
+    let text = format!("keyspace {name:?} was swapped just now, and nothing was copied; run the command again");
     Error::refused(RefusalCode::Conflict, text)
 }
 

@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and starts tasks")]
 
-use super::{admin, observe, update_state};
+use super::{admin, observe, retiring, update_state};
 use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use crate::system_rows::SystemState;
@@ -48,7 +48,7 @@ pub(super) async fn run(cluster: &Arc<Cluster>, name: &str) -> Result<Vec<String
         state.first_revisions.record_drop(name, bound);
         Ok(names)
     };
-    update_state(cluster, drop_keyspace).await
+    retiring::update_and_wait(cluster, drop_keyspace).await
 }
 
 /// Returns the current revisions of those shards of a keyspace that respond in time. Heartbeats are not recent enough: a restore

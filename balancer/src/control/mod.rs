@@ -18,6 +18,7 @@ mod pins;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub mod removal;
+pub(crate) mod retiring;
 pub(crate) mod swap;
 
 use crate::clock_skew::LEADER_SKEW_MS_MAX;
@@ -313,8 +314,9 @@ pub(crate) async fn execute_admin_command(
             update_state(cluster, |state| admin::stop_reshard(state, &observed(state), keyspace)).await?
         }
         Admin::Recut { keyspace, remove, shards } => {
-            update_state(cluster, |state| admin::replace_shards(state, &observed(state), keyspace, remove, shards))
-                .await?
+            let replace =
+                |state: &mut SystemState| admin::replace_shards(state, &observed(state), keyspace, remove, shards);
+            retiring::update_and_wait(cluster, replace).await?
         }
     };
     Ok(AdminDone { epoch: cluster.routes().map().epoch, names })

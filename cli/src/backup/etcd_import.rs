@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
-use super::restore::{TargetKeyspace, bar, check_fits_etcd};
+use super::restore::{TargetKeyspace, bar, check_fits_etcd, warn_if_swapped};
 use crate::args::{EtcdTls, Global, Load};
 use crate::cluster::access::read_text_file;
 use crate::connection::connect_to_cluster;
@@ -68,6 +68,7 @@ pub async fn run(global: &Global, address: &str, args: &Load) -> Result<Outcome,
         outcome::warn(global.output, &format!("keyspace {name} stays closed; run the import again, or drop it"));
         return Err(error);
     }
+    warn_if_swapped(&client, &keyspace, global.output).await;
     let quota = client.keyspace_status().await.ok().and_then(|status| status.quota(keyspace.id));
     if quota.is_some_and(|quota| bytes as u64 >= quota.bytes_max) {
         outcome::warn(

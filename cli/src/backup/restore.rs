@@ -89,6 +89,9 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         return Err(error);
     }
     bar.finish_and_clear();
+    for (_, keyspace) in &closed {
+        warn_if_swapped(&client, keyspace, global.output).await;
+    }
     for (backup, name) in &targets {
         if let Some(history_ms) = backup.history_ms
             && let Err(error) = client.set_history(name, std::time::Duration::from_millis(history_ms)).await
@@ -221,6 +224,14 @@ async fn close_all<'a>(
         }
     }
     Ok(closed)
+}
+
+/// Warns if a swap that was under way when the keyspace was closed has given its rows another name.
+pub async fn warn_if_swapped(client: &Client, keyspace: &ClosedKeyspace, output: Output) {
+    if let Ok(Some(new_name)) = keyspace.new_name(client).await {
+        let text = format!("keyspace {} was swapped meanwhile: its rows are now in {new_name}", keyspace.name);
+        outcome::warn(output, &text);
+    }
 }
 
 /// Checks that a keyspace, which may be missing, can receive the rows of an etcd keyspace.

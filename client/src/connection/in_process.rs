@@ -111,7 +111,8 @@ impl InProcess {
         if request.level > 1 && request.kind != Kind::Changes {
             check_changes_supported(self.balancer.level())?;
         }
-        let shard = request.shard(&routes).ok_or_else(|| Failure::unknown_keyspace(request.keyspace))?;
+        let shard =
+            request.shard(&routes).ok_or_else(|| Routes::missing_keyspace(request.keyspace, options.resolved_at))?;
         let consistency = request.consistency(options.consistency);
         let required = || required_consistency(consistency, &options.causal_token, &routes, shard);
         let mut frame = request.frame(request.at_snapshot(options).unwrap_or_else(required), id)?;

@@ -77,7 +77,7 @@ pub struct RequestOptions {
     /// check the rights of a client.
     pub caller: Caller,
     /// The epoch of the map in which the keyspace was looked up by name. If set, a get or a write fails with [`Failure::Aborted`] once
-    /// the keyspace was swapped with another one. Only for front ends.
+    /// the keyspace was swapped with another one, or dropped. Only for front ends.
     pub resolved_at: Option<Epoch>,
     /// Whether a large Redis collection is one row: see [`crate::collections`]. Otherwise its root and its pages are rows like any other.
     pub hides_pages: bool,

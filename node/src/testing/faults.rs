@@ -324,6 +324,8 @@ pub enum Bug {
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
     ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
+    /// A drop is acknowledged while nodes still serve the keyspace.
+    DropNotAwaited = platform::FAULT_DROP_NOT_AWAITED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
     LagInEntries = platform::FAULT_LAG_IN_ENTRIES,
     /// Balancers ignore what nodes report about their links.
@@ -334,7 +336,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 76] = [
+    pub const ALL: [Self; 77] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -399,6 +401,7 @@ impl Bug {
         Self::ExecUnchecked,
         Self::UndeclaredKeysNotHeld,
         Self::ClaimsIgnored,
+        Self::DropNotAwaited,
         Self::LagInEntries,
         Self::LinksIgnored,
         Self::ReadyWhileCutOff,

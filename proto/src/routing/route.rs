@@ -100,6 +100,16 @@ impl Routes {
         }
     }
 
+    /// Returns the failure of a request for a keyspace that the map lacks. If the request relies on a name, as for
+    /// [`Self::check_name`], it is [`Failure::Aborted`]: another keyspace may have that name by now.
+    #[must_use]
+    pub fn missing_keyspace(keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Failure {
+        match resolved_at {
+            Some(_) => Failure::Aborted { text: "the keyspace was dropped".into() },
+            None => Failure::unknown_keyspace(keyspace),
+        }
+    }
+
     /// Returns the map.
     #[must_use]
     pub fn map(&self) -> &Map {

@@ -233,6 +233,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
             return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();
         }
+        Bug::DropNotAwaited => aimed(directed::DROPS, &["after a drop"]),
         Bug::LocksTakenOver => aimed(directed::BUSY_LOCKS, &["a command is starved"]),
         Bug::ReadsIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::WritesIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),

@@ -8,8 +8,8 @@ use shkv_proto::KeyspaceId;
 use shkv_proto::message::Failure;
 use tokio::time::Instant;
 
-/// Runs `request` on the keyspace `name`. Its gets and writes fail without an effect if the keyspace was swapped; it then runs again
-/// on the keyspace that has the name now. It must therefore write at most once.
+/// Runs `request` on the keyspace `name`. Its gets and writes fail without an effect if the keyspace was swapped or dropped; it then
+/// runs again on the keyspace that has the name now. It must therefore write at most once.
 ///
 /// # Errors
 /// A refusal if the keyspace does not exist; the failure of `request`.
@@ -25,10 +25,14 @@ pub(super) async fn on_keyspace<T, F: Future<Output = Result<T, Failure>>>(
     loop {
         let routes = store.routes_without_swap(name, options.deadline).await?;
         let resolved_at = Some(routes.map().epoch);
+        let has_lost_name = |keyspace| {
+            let newest = store.routes();
+            !newest.has(keyspace) || newest.check_name(keyspace, resolved_at).is_err()
+        };
         match routes.map().keyspace(name).map(|info| info.id) {
             None => drop(store.keyspace(name, options).await?),
             Some(keyspace) => match request(keyspace, RequestOptions { resolved_at, ..options.clone() }).await {
-                Err(Failure::Aborted { .. }) if store.routes().check_name(keyspace, resolved_at).is_err() => {}
+                Err(Failure::Aborted { .. }) if has_lost_name(keyspace) => {}
                 result => return result,
             },
         }

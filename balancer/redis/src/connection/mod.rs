@@ -385,7 +385,7 @@ fn complete_change(
         Ok(Some(mut replies)) => replies.pop(),
         Ok(None) => Some(Reply::from_failure(&Failure::unknown("the node's response cannot be decoded"))),
         Err(Failure::Condition { .. }) => change::condition_failed(commands),
-        Err(Failure::Aborted { .. }) => None, // the database was swapped
+        Err(Failure::Aborted { .. }) => None, // the database was swapped or dropped
         Err(failure) if change::is_refused_by_value(&failure) => None,
         Err(failure) => Some(Reply::from_failure(&failure)),
     };

@@ -1,7 +1,7 @@
 //! Finds the keyspace of a database. `SWAPDB` exchanges the names of two keyspaces, so the cached map may be out of date.
 //!
-//! A command therefore sends its requests with the epoch of the map that it has used. If the keyspace was swapped since, they fail with
-//! [`Failure::Aborted`], and the command starts again.
+//! A command therefore sends its requests with the epoch of the map that it has used. If the keyspace was swapped or dropped since,
+//! they fail with [`Failure::Aborted`], and the command starts again.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
@@ -90,8 +90,11 @@ pub(crate) async fn create(store: &Store, database: usize, options: &RequestOpti
 pub(crate) async fn swap(store: &Store, databases: [usize; 2], options: &RequestOptions) -> Result<(), Failure> {
     options.caller.check_admin()?;
     let names = databases.map(|database| DATABASES[database]);
-    let is_missing = async |name| store.find_keyspace(name, options).await.map(|found| found.is_none());
-    if names[0] == names[1] || (is_missing(names[0]).await? && is_missing(names[1]).await?) {
+    if names[0] == names[1] {
+        return Ok(());
+    }
+    store.catch_up(options).await?; // another balancer may have just created or dropped one
+    if names.iter().all(|name| store.routes().map().keyspace(name).is_none()) {
         return Ok(());
     }
     tracing::info!(target: "shkv::audit", by = options.caller.name(), ?names, "a Redis client swaps two keyspaces");

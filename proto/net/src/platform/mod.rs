@@ -61,6 +61,9 @@ pub const FAULT_UNDECLARED_KEYS_NOT_HELD: u64 = 1_003;
 /// Fault for [`has_fault`]: the balancer writes keys that another one has claimed for a Redis command.
 pub const FAULT_CLAIMS_IGNORED: u64 = 1_004;
 
+/// Fault for [`has_fault`]: the balancer acknowledges a drop before the nodes have the new map.
+pub const FAULT_DROP_NOT_AWAITED: u64 = 1_005;
+
 /// Fault for [`has_fault`]: the balancer takes a copy for complete if it lacks few log entries, however old they are.
 pub const FAULT_LAG_IN_ENTRIES: u64 = 1_010;
 

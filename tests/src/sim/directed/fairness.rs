@@ -50,7 +50,7 @@ const PAUSE_MS_MAX: u64 = 40;
 const LOCKED_KEYS: usize = 16;
 const LOCKING_CALLS: usize = 12;
 
-type Connection = BufReader<net::TcpStream>;
+pub(super) type Connection = BufReader<net::TcpStream>;
 
 fn share_key(run: &mut Run, balancer_of_long_script: usize) {
     run.stop_usual_clients();
@@ -108,7 +108,7 @@ async fn run_locking_clients(busy_addr: String, other_addr: String) -> Result<()
     busy.into_iter().chain([result]).collect()
 }
 
-async fn connect(addr: &str) -> Connection {
+pub(super) async fn connect(addr: &str) -> Connection {
     loop {
         match net::connect(addr).await {
             Ok(stream) => return BufReader::new(stream),

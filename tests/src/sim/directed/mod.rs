@@ -7,6 +7,7 @@ mod fairness;
 mod idempotency;
 mod leaders;
 mod moments;
+mod names;
 mod reshards;
 mod storage;
 
@@ -27,6 +28,7 @@ pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use leaders::{DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
 pub use moments::{HISTORY, MOMENTS};
+pub use names::{DROPS, SWAP_BEFORE_RESTORE};
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
@@ -42,7 +44,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 32] = [
+pub const ALL: [Scenario; 34] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -74,6 +76,8 @@ pub const ALL: [Scenario; 32] = [
     BUSY_LOCKS,
     SWAPS,
     SWAP_OF_EQUALS,
+    DROPS,
+    SWAP_BEFORE_RESTORE,
     ETCD,
 ];
 

@@ -1,0 +1,126 @@
+//! Scenarios in which a keyspace loses its name just before it is used under that name.
+
+use super::clients::run_with_redis;
+use super::fairness::{Connection, connect};
+use super::{NODES, Scenario, delay};
+use crate::sim::redis_workload::{Reply, send_pipeline};
+use crate::sim::run::Run;
+use crate::sim::workload;
+use futures_util::future::join;
+use shkv_client::restoring;
+use shkv_proto::message::RestoreStep;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// A database is dropped at one balancer, and used at once at another, which still has the old map. Its commands must
+/// succeed, see no dropped row, and lose no write.
+pub const DROPS: Scenario = Scenario { name: "drops", run: |seed, bug| run_with_redis(seed, bug, drop_and_use) };
+
+/// A swap ends while a slow client closes one of its keyspaces for a restore. The client must not get the renamed one.
+pub const SWAP_BEFORE_RESTORE: Scenario =
+    Scenario { name: "swap-before-restore", run: |seed, bug| run_with_redis(seed, bug, swap_and_close) };
+
+/// The first command after a drop, its reply, and the value that the key `new` has afterwards.
+const COMMANDS: [(&str, &[&str], &str); 8] = [
+    ("SET new 1", &["OK"], "1"),
+    ("INCR new", &["1"], "1"),
+    ("MSET new 1 other 2", &["OK"], "1"),
+    ("EVAL return(redis.call('INCR','new')) 0", &["1"], "1"),
+    ("GET old", &[""], ""),
+    ("MGET old new", &["", ""], ""),
+    ("DEL old", &["0"], ""),
+    ("DBSIZE", &["0"], ""),
+];
+/// Time after which all nodes and balancers have the newest map.
+const SETTLE_TIME: Duration = Duration::from_millis(700);
+/// Pause before a command is repeated while the balancer starts.
+const RETRY_PAUSE: Duration = Duration::from_millis(40);
+/// Delay of each request of the restoring client, in milliseconds. A whole swap takes less.
+const REQUEST_MS: u64 = 200;
+/// Number of swaps. Each starts half a request later in the restore than the one before.
+const SWAPS: u64 = 12;
+
+fn drop_and_use(run: &mut Run) {
+    run.stop_delaying_reads();
+    run.stop_usual_clients();
+    // The new map takes longer to reach the nodes than a command of the other balancer.
+    let dropping_ip = run.sim.hosts[run.cluster.balancers[0]].ip;
+    for node in NODES {
+        run.sim.net.set_link(dropping_ip, run.node_ip(node), delay(20..40));
+    }
+    let dropping_addr = run.cluster.addrs(&run.sim).remove(0);
+    let other_addr = run.cluster.redis_addrs(&run.sim).remove(1);
+    let result = run.start_task(use_after_drops(dropping_addr, other_addr));
+    if let Some(Err(violation)) = run.finish_task("the clients of a dropped database", &result) {
+        run.violations.push(violation);
+    }
+}
+
+async fn use_after_drops(dropping_addr: String, other_addr: String) -> Result<(), String> {
+    let admin = workload::connect(&[dropping_addr]).await;
+    let mut redis = connect(&other_addr).await;
+    expect(&mut redis, "SELECT 5", &["OK"]).await?;
+    for (line, reply, value) in COMMANDS {
+        while !matches!(send_pipeline(&mut redis, &["SET old 1".to_owned()]).await, Reply::Values(_)) {
+            sleep(RETRY_PAUSE).await;
+        }
+        admin.drop_keyspace("db5").await.map_err(|error| format!("a drop fails: {error}"))?;
+        expect(&mut redis, line, reply).await?;
+        sleep(SETTLE_TIME).await;
+        expect(&mut redis, "GET new", &[value]).await?;
+    }
+    Ok(())
+}
+
+async fn expect(redis: &mut Connection, line: &str, expected: &[&str]) -> Result<(), String> {
+    let outcome = match send_pipeline(redis, &[line.to_owned()]).await {
+        Reply::Values(values) if values == expected => return Ok(()),
+        Reply::Values(values) => format!("returns {values:?} instead of {expected:?}"),
+        Reply::Failed(error) => format!("fails with {error}"),
+        Reply::Unknown => "has no outcome".to_owned(),
+    };
+    Err(format!("after a drop, {line:?} {outcome}"))
+}
+
+fn swap_and_close(run: &mut Run) {
+    run.stop_delaying_reads();
+    run.stop_usual_clients();
+    let client_ip = run.sim.hosts[run.cluster.clients[0]].ip;
+    let slow_balancer_ip = run.sim.hosts[run.cluster.balancers[0]].ip;
+    for ip in NODES.map(|node| run.node_ip(node)).chain([slow_balancer_ip]) {
+        run.sim.net.set_link(client_ip, ip, delay(REQUEST_MS..REQUEST_MS + 1));
+    }
+    let restoring_addr = run.cluster.addrs(&run.sim).remove(0);
+    let swapping_addr = run.cluster.redis_addrs(&run.sim).remove(1);
+    let result = run.start_task(close_during_swaps(restoring_addr, swapping_addr));
+    if let Some(Err(violation)) = run.finish_task("restores during swaps", &result) {
+        run.violations.push(violation.to_string());
+    }
+}
+
+async fn close_during_swaps(
+    restoring_addr: String,
+    swapping_addr: String,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let client = workload::connect(&[restoring_addr]).await;
+    let mut redis = connect(&swapping_addr).await;
+    for name in ["db3", "db4"] {
+        client.create_keyspace(name).shards(1).await?;
+    }
+    let mut refusals = 0;
+    for round in 0..SWAPS {
+        let swap = async {
+            sleep(Duration::from_millis(round * REQUEST_MS / 2)).await;
+            send_pipeline(&mut redis, &["SWAPDB 3 4".to_owned()]).await
+        };
+        match join(restoring::close(&client, "db3", "noon", 0, false), swap).await.0 {
+            Ok(closed) if client.newest_map().await?.keyspace("db3").is_some_and(|info| info.id == closed.id) => {
+                closed.step(&client, "noon", RestoreStep::Open).await?;
+            }
+            Ok(_) => return Err("a restore has closed a keyspace with another name".into()),
+            Err(error) if error.to_string().contains("was swapped") => refusals += 1,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if refusals == 0 { Err("no swap has met a restore".into()) } else { Ok(()) }
+}
