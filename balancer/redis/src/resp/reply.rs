@@ -79,6 +79,8 @@ impl Reply {
         let code = match failure {
             Failure::Refusal { code: RefusalCode::NotAllowed, .. } => "NOPERM",
             Failure::Refusal { code: RefusalCode::DiskFull, .. } => "OOM",
+            // The database was dropped during the command. A retry looks up its name again.
+            Failure::Refusal { code: RefusalCode::UnknownKeyspace, .. } => "TRYAGAIN",
             Failure::Refusal { .. } | Failure::Condition { .. } => "ERR",
             Failure::Unknown { text } => return Self::Error(format!("UNKNOWN it may have been executed: {text}")),
             Failure::NotLeader { .. }
@@ -264,6 +266,7 @@ mod tests {
         for (failure, word) in [
             (Failure::unknown("x"), "UNKNOWN "),
             (busy, "TRYAGAIN "),
+            (Failure::refusal(RefusalCode::UnknownKeyspace, "x"), "TRYAGAIN "),
             (Failure::refusal(RefusalCode::DiskFull, "x"), "OOM "),
             (Failure::refusal(RefusalCode::NotAllowed, "x"), "NOPERM "),
             (Failure::refusal(RefusalCode::BatchLimits, "x"), "ERR "),
