@@ -187,15 +187,13 @@ pub async fn close(
     keyspace.is_empty = states.iter().any(Option::is_none); // rows are written only after all shards are closed
     if let Err(error) = close_shards(client, &keyspace, moment).await {
         keyspace.cancel(client, moment).await;
-        // A swap raises the revision, which looks like a write.
-        let is_swapped = keyspace.new_name(client).await.is_ok_and(|new_name| new_name.is_some());
-        return Err(if is_swapped { swapped(name) } else { error });
+        return Err(error);
     }
     client.advance_shards(keyspace.id, &keyspace.shards, first_revision(keyspace.id, revision_max)).await?;
     // Closed shards refuse the fence of a swap, but one that has fenced them earlier may have ended by now.
     if keyspace.new_name(client).await?.is_some() {
         keyspace.cancel(client, moment).await;
-        return Err(swapped(name));
+        return Err(just_changed(name));
     }
     Ok(keyspace)
 }
@@ -234,8 +232,9 @@ fn taken_over(name: &str) -> Error {
     Error::refused(RefusalCode::Conflict, text)
 }
 
-fn swapped(name: &str) -> Error {
-    let text = format!("keyspace {name:?} was swapped just now, and nothing was copied; run the command again");
+fn just_changed(name: &str) -> Error {
+    let text =
+        format!("keyspace {name:?} was swapped or written just now, and nothing was copied; run the command again");
     Error::refused(RefusalCode::Conflict, text)
 }
 
@@ -256,12 +255,11 @@ async fn close_shards(client: &Client, keyspace: &ClosedKeyspace, moment: &str) 
             continue;
         }
         // If a client writes between these two requests, the revision changes, and the shard stays open.
-        let is_closed = match client.empty_revision(shard).await? {
-            Some(revision) => client.restore_step(shard, moment, RestoreStep::Begin { revision }).await?.is_some(),
-            None => false,
-        };
-        if !is_closed {
-            return Err(has_rows(name));
+        let revision = client.empty_revision(shard).await?.ok_or_else(|| has_rows(name))?;
+        if client.restore_step(shard, moment, RestoreStep::Begin { revision }).await?.is_none() {
+            // A swap raises the revision, too.
+            let is_empty = client.empty_revision(shard).await?.is_some();
+            return Err(if is_empty { just_changed(name) } else { has_rows(name) });
         }
     }
     // A new reshard cannot copy closed shards, and so cannot replace them. A reshard that started earlier must finish first.

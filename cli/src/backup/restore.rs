@@ -226,10 +226,10 @@ async fn close_all<'a>(
     Ok(closed)
 }
 
-/// Warns if a swap that was under way when the keyspace was closed has given its rows another name.
+/// Warns if a swap that was in progress when the keyspace was closed has given its rows another name.
 pub async fn warn_if_swapped(client: &Client, keyspace: &ClosedKeyspace, output: Output) {
     if let Ok(Some(new_name)) = keyspace.new_name(client).await {
-        let text = format!("keyspace {} was swapped meanwhile: its rows are now in {new_name}", keyspace.name);
+        let text = format!("keyspace {} was swapped concurrently: its rows are now in {new_name}", keyspace.name);
         outcome::warn(output, &text);
     }
 }
