@@ -9,7 +9,7 @@ use crate::{DATABASES, HIDDEN_PREFIX};
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_proto::limits::{KEY_BYTES_MAX, REPLICAS_DEFAULT};
-use shkv_proto::message::Failure;
+use shkv_proto::message::{Failure, RefusalCode};
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, KeyspaceId};
 use std::sync::Arc;
@@ -89,12 +89,20 @@ pub(crate) async fn create(store: &Store, database: usize, options: &RequestOpti
 /// Exchanges two databases.
 pub(crate) async fn swap(store: &Store, databases: [usize; 2], options: &RequestOptions) -> Result<(), Failure> {
     options.caller.check_admin()?;
-    let names = databases.map(|database| DATABASES[database]);
-    if names[0] == names[1] {
-        return Ok(());
+    loop {
+        match try_swap(store, databases, options).await {
+            // The cached map has a keyspace that was dropped.
+            Err(Failure::Refusal { code: RefusalCode::NotFound, .. }) => store.catch_up(options).await?,
+            swapped => return swapped,
+        }
     }
-    store.catch_up(options).await?; // another balancer may have just created or dropped one
-    if names.iter().all(|name| store.routes().map().keyspace(name).is_none()) {
+}
+
+/// Creates the databases that the cached map lacks, and exchanges them.
+async fn try_swap(store: &Store, databases: [usize; 2], options: &RequestOptions) -> Result<(), Failure> {
+    let names = databases.map(|database| DATABASES[database]);
+    let is_missing = async |name| store.find_keyspace(name, options).await.map(|found| found.is_none());
+    if names[0] == names[1] || (is_missing(names[0]).await? && is_missing(names[1]).await?) {
         return Ok(());
     }
     tracing::info!(target: "shkv::audit", by = options.caller.name(), ?names, "a Redis client swaps two keyspaces");

@@ -21,7 +21,7 @@ pub const SWAP_BEFORE_RESTORE: Scenario =
     Scenario { name: "swap-before-restore", run: |seed, bug| run_with_redis(seed, bug, swap_and_close) };
 
 /// The first command after a drop, its reply, and the value that the key `new` has afterwards.
-const COMMANDS: [(&str, &[&str], &str); 8] = [
+const COMMANDS: [(&str, &[&str], &str); 9] = [
     ("SET new 1", &["OK"], "1"),
     ("INCR new", &["1"], "1"),
     ("MSET new 1 other 2", &["OK"], "1"),
@@ -30,6 +30,7 @@ const COMMANDS: [(&str, &[&str], &str); 8] = [
     ("MGET old new", &["", ""], ""),
     ("DEL old", &["0"], ""),
     ("DBSIZE", &["0"], ""),
+    ("SWAPDB 5 6", &["OK"], ""),
 ];
 /// Time after which all nodes and balancers have the newest map.
 const SETTLE_TIME: Duration = Duration::from_millis(700);
