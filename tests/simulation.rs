@@ -140,6 +140,21 @@ fn drop_takes_effect_at_all_balancers_before_its_reply() {
 }
 
 #[test]
+fn drop_beside_a_partition_is_final_or_fails() {
+    assert_directed_valid(directed::DROP_IN_PARTITION, 4);
+}
+
+#[test]
+fn late_attempt_of_an_evicted_write_is_not_applied() {
+    assert_directed_valid(directed::LATE_ATTEMPTS, 1);
+}
+
+#[test]
+fn consumers_empty_a_keyspace_above_its_quota() {
+    assert_directed_valid(directed::QUOTAS, 1);
+}
+
+#[test]
 fn restore_refuses_a_keyspace_that_was_just_swapped() {
     assert_directed_valid(directed::SWAP_BEFORE_RESTORE, 2);
 }

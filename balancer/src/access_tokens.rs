@@ -55,10 +55,9 @@ fn stored_tokens(rows: &[SystemRow]) -> Vec<StoredToken> {
     tokens.collect()
 }
 
-/// Returns the recorded tokens that are not revoked, including expired ones.
-pub(crate) fn grants(rows: &[SystemRow]) -> Vec<Grant> {
-    let all = stored_tokens(rows).into_iter().filter(|token| token.info.revoked_unix_s.is_none());
-    all.map(|token| token.info.grant).collect()
+/// Returns the records of all tokens.
+pub(crate) fn records(rows: &[SystemRow]) -> Vec<AccessInfo> {
+    stored_tokens(rows).into_iter().map(|token| token.info).collect()
 }
 
 /// Adds the revoked tokens among the rows of the system shard to the keyring.

@@ -296,6 +296,7 @@ impl Cluster {
             health.record_details(node, tail.details);
             health.record_history(node, tail.history);
             health.record_keyspaces(node, tail.keyspaces);
+            health.record_short_histories(node, tail.short_histories);
             health.record_capacity(node, tail.capacity);
             health.record_status(node, status, Instant::now())
         };

@@ -52,7 +52,9 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
             check_changes_supported(cluster.level())?;
             return Ok(Destination::Shard(ShardSelector::Key));
         }
-        Kind::Batch | Kind::DecideBatch if header.shard == ShardId::UNROUTED => {
+        Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch
+            if header.shard == ShardId::UNROUTED =>
+        {
             (lowest_shard(routes, &codec::decode_borrowed(head).map_err(malformed)?)?, Consistency::Linearizable)
         }
         Kind::Scan | Kind::Count => {

@@ -54,6 +54,8 @@ pub struct Health {
     histories: BTreeMap<NodeId, NodeHistory>,
     /// What each node last reported about keyspaces.
     keyspaces: BTreeMap<NodeId, NodeKeyspaces>,
+    /// The keyspaces whose history each node last reported as shortened.
+    short_histories: BTreeMap<NodeId, Vec<KeyspaceId>>,
     /// The last capacity of each node that reports it.
     capacities: BTreeMap<NodeId, NodeCapacity>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
@@ -94,6 +96,7 @@ impl Health {
             details: BTreeMap::new(),
             histories: BTreeMap::new(),
             keyspaces: BTreeMap::new(),
+            short_histories: BTreeMap::new(),
             capacities: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),

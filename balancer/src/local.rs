@@ -15,8 +15,9 @@ use shkv_net::local::{
 };
 use shkv_net::platform::notify::Subscription;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, PartitionRule, Problem};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, Problem};
 use shkv_proto::route::Routes;
+use shkv_proto::tail::AdminTail;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -85,8 +86,8 @@ impl LocalBalancer for Local {
         self.cluster.subscribe()
     }
 
-    fn admin(&self, command: Admin, options: AdminOptions, rule: Option<PartitionRule>) -> LocalCall<'_, AdminDone> {
-        Box::pin(control::execute_admin_command(&self.cluster, command, options, rule))
+    fn admin(&self, command: Admin, tail: AdminTail) -> LocalCall<'_, AdminDone> {
+        Box::pin(control::execute_admin_command(&self.cluster, command, tail))
     }
 
     fn swap_keyspaces(&self, names: [String; 2], deadline: Instant) -> LocalCall<'_, ()> {
@@ -95,7 +96,7 @@ impl LocalBalancer for Local {
 
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()> {
         let cluster = &self.cluster;
-        Box::pin(retiring::update_and_wait(cluster, move |state| edit(&mut StateEditor { cluster, state })))
+        Box::pin(retiring::update(cluster, move |state| edit(&mut StateEditor { cluster, state }), false))
     }
 
     fn node_health(&self, node: NodeId) -> (NodeHealth, bool) {
@@ -119,8 +120,23 @@ impl LocalBalancer for Local {
         self.cluster.own_readiness()
     }
 
+    fn refuses_puts(&self, keyspace: KeyspaceId) -> bool {
+        let quota = self.cluster.keyspaces().and_then(|keyspaces| keyspaces.quota(keyspace));
+        let has_full_leader = |shard| {
+            self.cluster.health(|health, now| {
+                health.leader(shard, now).and_then(|node| health.status(node)).is_some_and(|status| status.disk_full)
+            })
+        };
+        quota.is_some_and(|quota| quota.is_exceeded())
+            || self.cluster.routes().map().shards_of(keyspace).any(|shard| has_full_leader(shard.id))
+    }
+
     fn problems(&self) -> Vec<Problem> {
         status::problems(&self.cluster)
+    }
+
+    fn warnings(&self) -> Vec<Problem> {
+        status::warnings(&self.cluster)
     }
 
     fn status(&self) -> ClusterStatus {

@@ -2,7 +2,7 @@
 
 use crate::access_tokens;
 use crate::system_rows::{SystemRow, state_of};
-use shkv_proto::access::Grant;
+use shkv_proto::message::AccessInfo;
 use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, KeyspaceId, Map};
 use std::collections::BTreeMap;
@@ -18,8 +18,8 @@ pub struct OfflineState {
     pub separators: BTreeMap<KeyspaceId, Separator>,
     /// The quotas in bytes, by the name of their keyspace.
     pub quotas: BTreeMap<String, u64>,
-    /// Access tokens that are not revoked.
-    pub grants: Vec<Grant>,
+    /// The records of access tokens.
+    pub tokens: Vec<AccessInfo>,
 }
 
 /// Decodes rows given as key, version and value. Returns `None` if they contain no map.
@@ -33,6 +33,6 @@ pub fn decode(
     let rows: Vec<SystemRow> = rows.map(|(key, version, value)| SystemRow { key, version, value }).collect();
     let Some(state) = state_of(cluster, &rows).map_err(|error| error.to_string())? else { return Ok(None) };
     let auto = state.autos.iter().map(|auto| auto.keyspace).collect();
-    let grants = access_tokens::grants(&rows);
-    Ok(Some(OfflineState { map: state.map, auto, separators: state.separators, quotas: state.quotas, grants }))
+    let tokens = access_tokens::records(&rows);
+    Ok(Some(OfflineState { map: state.map, auto, separators: state.separators, quotas: state.quotas, tokens }))
 }

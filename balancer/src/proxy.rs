@@ -25,10 +25,11 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    AccessRequest, Admin, AdminOptions, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest,
-    LevelRequest, MapDone, PartitionRule, ReadModeRequest, RefusalCode, Role, SetQuota, Welcome, level,
+    AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest, LevelRequest, MapDone,
+    ReadModeRequest, RefusalCode, Role, SetQuota, Welcome, level,
 };
 use shkv_proto::route::Routes;
+use shkv_proto::tail::AdminTail;
 use shkv_proto::{Epoch, Frame, Header, Kind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -108,6 +109,7 @@ async fn serve(
         tracing::warn!(target: "shkv::audit", ?from, %error, untold = not_logged, "a connection was refused");
     }
     let Session { mut reader, writer, peer, build_info, caller, validity } = opened?;
+    reader.count_as_requests();
     let mut stream = SharedStream::new(writer);
     let connection = Arc::new(ProxyConnection {
         cluster: cluster.clone(),
@@ -261,6 +263,7 @@ impl ProxyConnection {
             | Kind::GetManyAt
             | Kind::TakeSnapshot
             | Kind::KeepSnapshot
+            | Kind::ListSnapshots
             | Kind::SetHistory
             | Kind::CopyRows
             | Kind::PauseWrites
@@ -290,12 +293,10 @@ impl ProxyConnection {
             Kind::Map => return done(header, &map_done(routes)).map(Some),
             Kind::Admin => {
                 let command: Admin = codec::decode(&frame.head).map_err(malformed)?;
-                let (options, rule) = admin_tail(&frame.tail).map_err(malformed)?;
+                let tail = AdminTail::decode(&frame.tail).map_err(malformed)?;
                 let cluster = self.cluster.clone();
-                tracing::info!(target: "shkv::audit", by = self.caller.name(), ?command, ?rule, "an operator changes the cluster");
-                self.answer_later(header, async move {
-                    control::execute_admin_command(&cluster, command, options, rule).await
-                });
+                tracing::info!(target: "shkv::audit", by = self.caller.name(), ?command, rule = ?tail.rule, without_quorum = tail.without_quorum, "an operator changes the cluster");
+                self.answer_later(header, async move { control::execute_admin_command(&cluster, command, tail).await });
                 return Ok(None);
             }
             Kind::Access => {
@@ -370,6 +371,7 @@ impl ProxyConnection {
             | Kind::CopyShards
             | Kind::FetchRows
             | Kind::Fence
+            | Kind::Close
             | Kind::FindOutcome
             | Kind::TransferLeader
             | Kind::ChangeReplicas
@@ -381,6 +383,10 @@ impl ProxyConnection {
             | Kind::SnapshotEnd
             | Kind::MarkShard
             | Kind::Prepare
+            | Kind::FreeingBatch
+            | Kind::MaintainingBatch
+            | Kind::FreeingPrepare
+            | Kind::MaintainingPrepare
             | Kind::Finish
             | Kind::Resolve
             | Kind::AppendEntries => {
@@ -388,7 +394,8 @@ impl ProxyConnection {
                 return Err(Failure::refusal(RefusalCode::NotAllowed, text));
             }
         }
-        let completion = ForwardedRequest { connection: self.clone(), header, _permit: permit };
+        let completion =
+            ForwardedRequest { connection: self.clone(), header, map_epoch: routes.map().epoch, _permit: permit };
         dispatch::start(
             &self.cluster,
             routes,
@@ -445,6 +452,8 @@ impl ProxyConnection {
 struct ForwardedRequest {
     connection: Arc<ProxyConnection>,
     header: Header,
+    /// The epoch of this balancer's map when the request arrived.
+    map_epoch: Epoch,
     /// The permit of a request that waits for changes.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -455,15 +464,17 @@ impl Completion for ForwardedRequest {
     }
 
     fn complete(self, result: Result<Frame, Failure>) {
+        let cluster = &self.connection.cluster;
+        let result = result.map_err(|failure| match failure {
+            // The client may have the keyspace from a balancer with a newer map.
+            Failure::Refusal { code: RefusalCode::UnknownKeyspace, text } if self.header.epoch > self.map_epoch => {
+                cluster.map_read_requested.notify_one();
+                Failure::Busy { retry_after_ms: NO_MAP_RETRY_MS, text }
+            }
+            failure => failure,
+        });
         self.connection.finish(self.header, result);
     }
-}
-
-/// Decodes the tail of an admin command. Earlier releases send none.
-fn admin_tail(tail: &[u8]) -> Result<(AdminOptions, Option<PartitionRule>), CodecError> {
-    let Ok((options, used)) = codec::decode_prefix(tail) else { return Ok((AdminOptions::default(), None)) };
-    let rule = if used < tail.len() { codec::decode_prefix(&tail[used..])?.0 } else { None };
-    Ok((options, rule))
 }
 
 fn map_done(routes: &Routes) -> MapDone {

@@ -140,6 +140,9 @@ pub(crate) struct AutoSharding {
     pub(crate) changed_unix_s: u64,
     /// Since when fewer shards would suffice, in seconds since 1970.
     pub(crate) small_since_unix_s: Option<u64>,
+    /// Whether it needs more shards, but has a history or a snapshot that a reshard would end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_postponed: bool,
 }
 
 /// Assigns shards to an unused keyspace id. They remain in the map until the controller finds that no other shard needs them: their

@@ -14,7 +14,7 @@ use shkv_proto::message::{
 };
 use shkv_proto::tail::StatusTail;
 use shkv_proto::{Epoch, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// Returns the head of the response to a status request.
@@ -44,8 +44,19 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
     let loads = StatusLoads { auto, nodes };
     let histories = StatusHistories { nodes: cluster.health(Health::histories) };
     let keyspaces = cluster.keyspaces().unwrap_or_default();
-    StatusTail { clocks, reshards, loads, notices: notices(cluster), separators, problems, histories, keyspaces }
-        .encode()
+    let warnings = StatusProblems { all: warnings_in(cluster, status) };
+    StatusTail {
+        clocks,
+        reshards,
+        loads,
+        notices: notices(cluster),
+        separators,
+        problems,
+        histories,
+        keyspaces,
+        warnings,
+    }
+    .encode()
 }
 
 /// Returns why the cluster is not well, the most severe problem first.
@@ -58,6 +69,19 @@ fn problems_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let notices = notices(cluster);
     let evidence = cluster.health(|health, now| Evidence::new(status, &clocks, &notices).with_health(health, now));
     problems::find(&evidence.with_quotas(cluster.keyspaces().unwrap_or_default().quotas))
+}
+
+/// Returns what an operator should know, also if the cluster is well.
+pub(crate) fn warnings(cluster: &Cluster) -> Vec<Problem> {
+    warnings_in(cluster, &head(cluster))
+}
+
+fn warnings_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
+    let state = cluster.state();
+    let postponed = state.iter().flat_map(|state| &state.autos).filter(|it| it.is_postponed).map(|it| it.keyspace);
+    let clocks = BTreeMap::new();
+    let notices = StatusNotices::default();
+    problems::warnings(&Evidence::new(status, &clocks, &notices).with_postponed_splits(postponed.collect()))
 }
 
 fn notices(cluster: &Cluster) -> StatusNotices {

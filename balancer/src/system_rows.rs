@@ -3,6 +3,7 @@
 //!
 //! | key             | value                                                                       | part of the map |
 //! |-----------------|-----------------------------------------------------------------------------|-----|
+//! | `closing`       | the epoch at which a drop has started to close shards, as JSON; from level 5  | yes |
 //! | `keyspace/<id>` | [`KeyspaceInfo`]                                                            | yes |
 //! | `meta`          | `Meta`; missing if the creation of the cluster was interrupted              | yes |
 //! | `node/<id>`     | [`NodeInfo`], the id in hexadecimal                                         | yes |
@@ -158,6 +159,8 @@ pub struct SystemState {
     pub(crate) swaps: BTreeMap<KeyspaceId, Swap>,
     /// The revisions at which keyspaces start whose names were used before.
     pub(crate) first_revisions: FirstRevisions,
+    /// Set while shards are being closed for a drop, to the epoch of the map before. Removing it opens them again.
+    pub(crate) closing: Option<Epoch>,
     /// Nodes that the provisioner is to start, by name.
     pub pending_nodes: BTreeMap<String, PendingNode>,
     /// Removed nodes, the oldest first.
@@ -208,6 +211,7 @@ impl SystemState {
             quotas: BTreeMap::new(),
             swaps: BTreeMap::new(),
             first_revisions: FirstRevisions::default(),
+            closing: None,
             pending_nodes,
             removed_nodes: vec![],
             events: vec![],
@@ -247,6 +251,9 @@ impl SystemState {
         }
         if self.first_revisions != FirstRevisions::default() {
             rows.insert(b"versions".to_vec(), json_of(&self.first_revisions)?);
+        }
+        if let Some(epoch) = self.closing {
+            rows.insert(b"closing".to_vec(), json_of(&epoch)?);
         }
         Ok(rows)
     }
@@ -400,6 +407,7 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
                 state.swaps.insert(keyspace, Swap { fence, is_pending });
             }
             Some(b"versions") => state.first_revisions = json_in(row)?,
+            Some(b"closing") => state.closing = Some(json_in(row)?),
             Some(b"event") => state.events.push(value_of(row)?),
             Some(_) | None => {}
         }

@@ -41,6 +41,7 @@ fn main() -> ExitCode {
     }
     if cli.command.serves() {
         process::raise_open_files_limit();
+        cli.command.balancer_memory_bytes().into_iter().for_each(shkv_net::memory::set_budget);
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if cli.command.serves() {

@@ -4,6 +4,7 @@ use crate::client::{Client, ClientConfig};
 use crate::error::Error;
 use shkv_net::access::{AccessToken, Credentials};
 use shkv_net::session::ConnectOptions;
+use shkv_proto::access::Grant;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::message::{
@@ -157,6 +158,21 @@ impl Client {
             .next()
             .map(Access::from)
             .ok_or_else(|| Error::Unknown { text: "the response contains no token".into() })
+    }
+}
+
+/// For backups, which carry revocations to another cluster.
+#[doc(hidden)]
+impl Client {
+    /// Returns the records of all access tokens.
+    pub async fn access_records(&self) -> Result<Vec<AccessInfo>, Error> {
+        Ok(self.call_balancer::<AccessDone>(Kind::Access, &AccessRequest::List).await?.tokens)
+    }
+
+    /// Revokes a token that the cluster may have no record of.
+    pub async fn revoke_grant(&self, grant: &Grant) -> Result<(), Error> {
+        self.call_balancer::<AccessDone>(Kind::Access, &AccessRequest::Record(grant.clone())).await?;
+        self.revoke_access(&grant.id.to_string()).await.map(drop)
     }
 }
 

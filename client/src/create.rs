@@ -6,10 +6,14 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::Call;
 use crate::table::Shards;
+use shkv_proto::Kind;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, NewShard, PartitionRule, RefusalCode, check_history, check_history_supported};
+use shkv_proto::message::{
+    Admin, AdminDone, NewShard, PartitionRule, RefusalCode, check_history, check_history_supported,
+};
 use shkv_proto::partition::Separator;
+use shkv_proto::tail::AdminTail;
 use std::future::IntoFuture;
 use std::time::Duration;
 
@@ -220,7 +224,8 @@ impl Client {
     /// Drops a keyspace with all its rows. The keyspace `default` cannot be dropped.
     ///
     /// # Errors
-    /// [`Error::Refused`], with [`RefusalCode::NotFound`] if it does not exist, or the errors of [`Client::admin`].
+    /// [`Error::Refused`], with [`RefusalCode::NotFound`] if it does not exist and with [`RefusalCode::WouldLose`] if one of its
+    /// shards has no quorum, or the errors of [`Client::admin`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -230,5 +235,23 @@ impl Client {
     /// ```
     pub async fn drop_keyspace(&self, name: &str) -> Result<(), Error> {
         self.admin(&Admin::DropKeyspace { name: name.to_owned() }).await.map(drop)
+    }
+
+    /// Like [`Client::drop_keyspace`], but also if shards have no quorum. Use it only if their copies are lost for good: copies that
+    /// are merely cut off keep acknowledging writes, and these are lost.
+    ///
+    /// # Errors
+    /// The same as [`Client::drop_keyspace`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.drop_keyspace_without_quorum("users").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn drop_keyspace_without_quorum(&self, name: &str) -> Result<(), Error> {
+        let command = Admin::DropKeyspace { name: name.to_owned() };
+        let tail = AdminTail { without_quorum: true, ..AdminTail::default() };
+        self.call_balancer_with::<AdminDone>(Kind::Admin, &command, &tail).await.map(drop)
     }
 }

@@ -41,6 +41,8 @@ const SEEDS_TIME_MAX: Duration = Duration::from_millis(100);
 const REFRESH_PAUSE: Duration = Duration::from_millis(500);
 /// Number of cached keyspace names at which the names of dropped keyspaces are evicted.
 const NAMES_MAX: usize = 1_000;
+/// Time within which a heartbeat brings a node the newest map. Unlike a balancer, a node cannot read it on request.
+const NODE_MAP_DELAY: Duration = Duration::from_millis(600);
 
 #[derive(Debug)]
 pub(crate) struct Inner {
@@ -200,6 +202,13 @@ impl Inner {
             return Ok(id);
         }
         self.fetch_map(self.view().routes.map().epoch, deadline).await?;
+        if !self.may_have_balancer()
+            && find_cached(&self.view()).is_none()
+            && Instant::now() + NODE_MAP_DELAY < deadline
+        {
+            tokio::time::sleep(NODE_MAP_DELAY).await;
+            self.fetch_map(self.view().routes.map().epoch, deadline).await?;
+        }
         let view = self.view();
         find_cached(&view).ok_or_else(|| {
             let names: Vec<&str> = view.routes.map().keyspaces.iter().map(|info| info.name.as_str()).collect();

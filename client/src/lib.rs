@@ -72,6 +72,7 @@ mod reshard;
 pub mod restoring;
 mod scan;
 mod snapshot;
+mod snapshot_list;
 #[doc(hidden)]
 pub mod store;
 pub mod table;
@@ -101,6 +102,7 @@ pub use read_mode::ReadModeStatus;
 pub use reshard::Reshard;
 pub use scan::{Rows, Scan};
 pub use snapshot::{NewSnapshot, Snapshot};
+pub use snapshot_list::SnapshotInfo;
 pub use token::{Consistency, Token, TokenError};
 pub use transact::Transaction;
 pub use txn::{Committed, Txn, WrittenRow};

@@ -215,4 +215,19 @@ impl Client {
         let (status, tail) = self.status_and_tail().await?;
         Ok((status, tail.problems.map(|problems| problems.all)))
     }
+
+    /// Returns what an operator should know although the cluster may be well, such as a domain whose loss would stop shards.
+    ///
+    /// # Errors
+    /// The same as [`Client::status`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.warnings().await?.iter().for_each(|warning| println!("{}", warning.text));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn warnings(&self) -> Result<Vec<Problem>, Error> {
+        Ok(self.status_and_tail().await?.1.warnings.all)
+    }
 }

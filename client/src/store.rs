@@ -8,8 +8,9 @@ use shkv_net::write_ids::WriteTicket;
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, PartitionRule, RefusalCode};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode};
 use shkv_proto::route::Routes;
+use shkv_proto::tail::AdminTail;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -171,7 +172,7 @@ impl Store {
     /// Executes an admin command with a single attempt. The caller must check the right to do so.
     pub async fn admin(&self, command: Admin, options: AdminOptions) -> Result<AdminDone, Failure> {
         self.local.routes()?;
-        self.balancer().admin(command, options, None).await
+        self.balancer().admin(command, AdminTail { options, ..AdminTail::default() }).await
     }
 
     /// Like [`Store::admin`], but retries until the deadline while the system shard is unavailable.
@@ -181,21 +182,20 @@ impl Store {
         options: AdminOptions,
         deadline: Instant,
     ) -> Result<AdminDone, Failure> {
-        self.admin_with_rule(command, options, None, deadline).await
+        self.admin_with_tail(command, AdminTail { options, ..AdminTail::default() }, deadline).await
     }
 
-    /// Like [`Store::admin_until`], with the rule of a partitioned keyspace that the command creates.
-    pub async fn admin_with_rule(
+    /// Like [`Store::admin_until`], with all parts of the command's tail.
+    pub async fn admin_with_tail(
         &self,
         command: Admin,
-        options: AdminOptions,
-        rule: Option<PartitionRule>,
+        tail: AdminTail,
         deadline: Instant,
     ) -> Result<AdminDone, Failure> {
         loop {
             let attempt = async {
                 self.local.routes()?;
-                self.balancer().admin(command.clone(), options, rule.clone()).await
+                self.balancer().admin(command.clone(), tail.clone()).await
             };
             match attempt.await {
                 Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < deadline => {

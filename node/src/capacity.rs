@@ -141,19 +141,10 @@ impl Processors {
 }
 
 impl Quota {
-    /// Returns the lowest quota of the groups in `/proc/self/cgroup` and of their ancestors. In a container, the
-    /// process's own group is the root of the mount.
+    /// Returns the lowest quota of the groups in `/proc/self/cgroup` and of their ancestors.
     fn find(mount: &Path, groups: &str) -> Option<Self> {
-        let directories = groups.lines().filter_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            let is_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
-            is_cpu.then(|| mount.join(controllers).join(path.trim_start_matches('/')))
-        });
-        let lowest = |directory: std::path::PathBuf| {
-            let ancestors = directory.ancestors().take_while(|ancestor| ancestor.starts_with(mount));
-            ancestors.filter_map(Self::read).min_by_key(|quota| quota.percent)
-        };
-        directories.filter_map(lowest).min_by_key(|quota| quota.percent)
+        let directories = platform::control_groups(mount, groups, "cpu");
+        directories.filter_map(|group| Self::read(&group)).min_by_key(|quota| quota.percent)
     }
 
     fn read(group: &Path) -> Option<Self> {

@@ -2,8 +2,11 @@
 //!
 //! Raft exchanges no messages between two followers, although they need each other as soon as their leader stops. So each node
 //! regularly sends its peers a frame without Raft messages, which every release accepts, and reports the peers that stay silent.
+//! Some of these frames are large, and use the connection for entries: a link with a wrong MTU passes only small packets.
 
 use crate::peers::Peers;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
 use shkv_proto::message::DETAILS_SINCE;
 use shkv_proto::route::Routes;
@@ -19,15 +22,28 @@ const PROBE_EVERY: Duration = Duration::from_millis(500);
 /// Consecutive intervals without contact after which a peer is unreachable. Intervals are counted instead of time, because a pause of
 /// this process says nothing about the peer.
 const SILENT_INTERVALS_MAX: u32 = 3;
+/// Intervals between two large probes of a peer.
+const LARGE_PROBE_INTERVALS: u32 = 4;
+/// The feature level from which nodes send large probes.
+const LARGE_PROBES_SINCE: u32 = 5;
 /// In a cluster of up to this many nodes, each node monitors all others; in a larger one, the nodes with which it shares a shard.
 const FULL_MESH_NODES_MAX: usize = 16;
 
 /// The contacts of a node with its peers.
 #[derive(Debug, Default)]
 pub struct Contacts {
-    /// For each node that has connected: whether a frame has arrived from it in the current interval.
-    received: Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>,
+    /// For each node that has connected.
+    received: Mutex<BTreeMap<NodeId, Received>>,
     monitored: Mutex<BTreeMap<NodeId, Contact>>,
+}
+
+/// What has arrived from a node in the current interval. Its connections set the flags.
+#[derive(Clone, Debug, Default)]
+pub struct Received {
+    /// Any frame.
+    pub frame: Arc<AtomicBool>,
+    /// Bytes on a connection that has carried large packets.
+    pub large: Arc<AtomicBool>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,11 +52,21 @@ struct Contact {
     has_worked: bool,
     /// Completed intervals since they last did.
     silent_intervals: u32,
+    /// Completed intervals since large packets last arrived.
+    small_intervals: u32,
+    /// Intervals until the next large probe.
+    large_probe_in: u32,
+}
+
+impl Contact {
+    fn lacks_large_packets(&self) -> bool {
+        self.small_intervals >= LARGE_PROBE_INTERVALS + SILENT_INTERVALS_MAX
+    }
 }
 
 impl Contacts {
-    /// Returns the flag that a connection from `node` sets whenever it receives frames.
-    pub fn received_flag(&self, node: NodeId) -> Arc<AtomicBool> {
+    /// Returns the flags that the connections from `node` set.
+    pub fn received_from(&self, node: NodeId) -> Received {
         self.received.lock().entry(node).or_default().clone()
     }
 
@@ -49,8 +75,10 @@ impl Contacts {
         let monitored = self.monitored.lock().clone();
         let report_of = |(node, contact): (NodeId, Contact)| {
             let is_connected = level_of(peers, node).is_some();
+            let received = self.received_from(node);
             match contact {
-                _ if is_connected && self.received_flag(node).load(Ordering::Relaxed) => Some((node, true)),
+                _ if contact.lacks_large_packets() && !received.large.load(Ordering::Relaxed) => Some((node, false)),
+                _ if is_connected && received.frame.load(Ordering::Relaxed) => Some((node, true)),
                 Contact { silent_intervals: SILENT_INTERVALS_MAX.., .. } => Some((node, false)),
                 Contact { has_worked: true, .. } => Some((node, is_connected)),
                 Contact { has_worked: false, .. } => None,
@@ -82,15 +110,27 @@ impl Contacts {
     fn end_interval(&self, peers: &Peers) {
         let mut monitored = self.monitored.lock();
         for (node, contact) in monitored.iter_mut() {
-            let has_received = self.received_flag(*node).swap(false, Ordering::Relaxed);
+            let received = self.received_from(*node);
+            let has_received = received.frame.swap(false, Ordering::Relaxed);
+            let sends_no_large_probes = level_of(peers, *node).is_some_and(|level| level < LARGE_PROBES_SINCE);
+            #[cfg(debug_assertions)]
+            let sends_no_large_probes = sends_no_large_probes || planted(Bug::OnlySmallProbes);
+            let passes_large = received.large.swap(false, Ordering::Relaxed) || sends_no_large_probes;
+            contact.small_intervals = if passes_large { 0 } else { contact.small_intervals.saturating_add(1) };
             // An earlier release sends no probes, so an open connection must suffice.
             let works = level_of(peers, *node).is_some_and(|level| has_received || level < DETAILS_SINCE);
             contact.has_worked |= works;
             contact.silent_intervals = if works { 0 } else { contact.silent_intervals.saturating_add(1) };
             peers.probe(*node);
+            // A peer that has just returned waits for the first large probe, too.
+            contact.large_probe_in = contact.large_probe_in.saturating_sub(1);
+            let is_due = contact.large_probe_in == 0 || contact.small_intervals > LARGE_PROBE_INTERVALS;
+            if is_due && !sends_no_large_probes && peers.probe_with_large_frame(*node) {
+                contact.large_probe_in = LARGE_PROBE_INTERVALS;
+            }
         }
         // Drops nodes that are neither monitored nor connected.
-        self.received.lock().retain(|node, flag| monitored.contains_key(node) || Arc::strong_count(flag) > 1);
+        self.received.lock().retain(|node, flags| monitored.contains_key(node) || Arc::strong_count(&flags.frame) > 1);
     }
 }
 

@@ -8,6 +8,7 @@
 //!    replica_view: active memtable ─► sealed memtable ─► flusher ─► redb
 //! ```
 
+mod admission;
 mod by_shard;
 mod capacity;
 mod clock;
@@ -21,7 +22,6 @@ pub mod offline;
 mod optimisation;
 mod owner;
 mod peers;
-mod quotas;
 mod read_mode;
 mod reads;
 mod replica;
@@ -29,6 +29,7 @@ mod replica_view;
 mod reply;
 mod request_stats;
 mod reshard;
+mod room;
 mod rows;
 mod server;
 mod service;

@@ -11,7 +11,7 @@ use serde::{Serialize, Serializer};
 use shkv_net::access::Keyring;
 use shkv_net::link::Link;
 use shkv_net::pool::{Connector, NodeLinks, Pool};
-use shkv_net::session::ConnectOptions;
+use shkv_net::session::{ConnectOptions, LARGE_PACKET_BYTES};
 use shkv_proto::codec;
 use shkv_proto::message::{RaftMessage, Role};
 use shkv_proto::{ClusterId, Frame, Header, Kind, NodeId};
@@ -23,6 +23,8 @@ use tokio::time::Instant;
 
 /// Bytes queued for one peer. Messages beyond that are dropped; Raft sends them again.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
+/// Bytes queued for one peer above which no large probe is added.
+const PROBE_BACKLOG_BYTES_MAX: usize = 64 << 10;
 /// Bytes of entry data in one frame, unless a single message has more.
 const FRAME_DATA_BYTES: usize = 2 << 20;
 /// Approximate size of an encoded message head.
@@ -128,6 +130,14 @@ impl Peers {
         if let Some(links) = self.links(node) {
             let _ = send_frame(links.heartbeat_link(), &[], 0); // the peer reports missing probes
         }
+    }
+
+    /// Like [`Peers::probe`], with a frame that fills a packet, on the connection for entries. Returns whether it was sent.
+    pub fn probe_with_large_frame(&self, node: NodeId) -> bool {
+        static PADDING: [u8; LARGE_PACKET_BYTES] = [0; LARGE_PACKET_BYTES];
+        let no_messages = codec::encode(&Heads(&[])).unwrap_or_default();
+        let frame = Frame::new(Header::new(Kind::Raft), no_messages, &PADDING[..]);
+        self.links(node).is_some_and(|links| links.link(0).send_one_way(&frame, PROBE_BACKLOG_BYTES_MAX))
     }
 
     /// Connects to nodes before messages are sent, because messages sent while a connection is down are dropped.

@@ -64,6 +64,10 @@ pub struct ReplicaView {
     is_filling: AtomicBool,
     /// [`ShardState::fence`].
     fence: AtomicU64,
+    /// [`ShardState::closed_until`].
+    closed_until: AtomicU64,
+    /// The epoch of the newest map by which `retired` was set.
+    map_epoch: AtomicU64,
     /// The term in which the replica leads and has applied an entry; 0 if it does not.
     term: AtomicU64,
     /// Notified when locks or decisions were removed.
@@ -108,6 +112,8 @@ impl ReplicaView {
             closed: AtomicBool::new(is_closed),
             is_filling: AtomicBool::new(is_filling),
             fence: AtomicU64::new(view.state.fence.0),
+            closed_until: AtomicU64::new(view.state.closed_until.0),
+            map_epoch: AtomicU64::new(0),
             view: RwLock::new(view),
             lease_until,
             leader,
@@ -145,6 +151,19 @@ impl ReplicaView {
         self.retired.store(is, Ordering::Relaxed);
     }
 
+    /// Records whether the map of `epoch` has retired the shard.
+    pub fn follow_map(&self, epoch: Epoch, is_retired: bool) {
+        self.set_retired(is_retired);
+        self.map_epoch.fetch_max(epoch.0, Ordering::Release); // last: the map that discards a closed shard must not open it
+    }
+
+    /// Returns the epoch with which a write passes the fence. A sender without a map gets this node's epoch, so that a
+    /// [`Close`](shkv_proto::message::Close) stops its writes, too. Must be called before the shard is found to serve the write.
+    #[must_use]
+    pub fn routed_by(&self, header_epoch: Epoch) -> Epoch {
+        if header_epoch == Epoch::NONE { Epoch(self.map_epoch.load(Ordering::Acquire)) } else { header_epoch }
+    }
+
     /// Returns whether the shard only completes operations in progress and accepts no new reads or writes.
     #[must_use]
     pub fn is_retired(&self) -> bool {
@@ -152,7 +171,8 @@ impl ReplicaView {
         if faults::planted(faults::Bug::EarlierAnswers) {
             return false;
         }
-        self.retired.load(Ordering::Relaxed) || self.closed.load(Ordering::Relaxed)
+        let awaits_map = self.closed_until.load(Ordering::Acquire) > self.map_epoch.load(Ordering::Acquire);
+        awaits_map || self.retired.load(Ordering::Relaxed) || self.closed.load(Ordering::Relaxed)
     }
 
     /// Returns whether a reshard has closed the shard, so that its targets can take over.
@@ -172,6 +192,7 @@ impl ReplicaView {
         self.keyspace.store(keyspace.0, Ordering::Relaxed);
         self.closed.store(shard_state.is_closed, Ordering::Relaxed);
         self.is_filling.store(shard_state.is_filling(), Ordering::Relaxed);
+        self.closed_until.store(shard_state.closed_until.0, Ordering::Release);
         self.fence.store(shard_state.fence.0, Ordering::Release);
     }
 

@@ -1,6 +1,7 @@
 //! State shared by the parts of a node: its identity, its replicas, and handles to its owners, log, flusher and peers.
 
 use crate::Tuning;
+use crate::admission::Quotas;
 use crate::by_shard::ByShard;
 use crate::capacity::CapacityMeter;
 use crate::clock::Clock;
@@ -12,7 +13,6 @@ use crate::log::writer::LogWriter;
 use crate::owner::Message;
 use crate::owner::replica_guard::ReplicaGuards;
 use crate::peers::Peers;
-use crate::quotas::Quotas;
 use crate::read_mode::KnownReadMode;
 use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
@@ -186,14 +186,18 @@ impl Shared {
         self.request_stats.set_keyspace(replica_view.shard, replica_view.keyspace());
         let published = replica_view.clone();
         self.replica_views.write().insert(replica_view.shard.0, replica_view);
-        published.set_retired(self.is_retired(&published)); // after the insertion, because a concurrent map update checks all visible replicas
+        self.apply_map(&published); // after the insertion, because a concurrent map update checks all visible replicas
     }
 
-    /// Returns whether the map no longer assigns a replica's shard to its keyspace.
-    fn is_retired(&self, replica_view: &ReplicaView) -> bool {
-        let routes = self.routes();
-        let info = routes.as_ref().and_then(|routes| routes.map().shard(replica_view.shard));
-        info.is_some_and(|info| info.keyspace != replica_view.keyspace())
+    /// Records in a replica whether the current map still assigns its shard to its keyspace.
+    fn apply_map(&self, replica_view: &ReplicaView) {
+        let routes = self.routes.read(); // held, so that the result of an older map cannot replace a newer result
+        let Some(map) = routes.as_ref().map(|routes| routes.map()) else { return };
+        match map.shard(replica_view.shard) {
+            Some(info) => replica_view.follow_map(map.epoch, info.keyspace != replica_view.keyspace()),
+            // The shard is newer than the map, or was removed from it. Such a map does not open a closed shard.
+            None => replica_view.set_retired(replica_view.shard < map.next_shard),
+        }
     }
 
     /// Returns whether a shard was removed from the map. A shard is removed only after all its decisions were delivered.
@@ -308,10 +312,7 @@ impl Shared {
         if is_newer {
             *current = Some(Arc::new(Routes::new(map, current.as_deref())));
             drop(current);
-            self.replica_views
-                .read()
-                .iter()
-                .for_each(|(_, replica_view)| replica_view.set_retired(self.is_retired(replica_view)));
+            self.replica_views.read().iter().for_each(|(_, replica_view)| self.apply_map(replica_view));
             self.reshard_targets.map_changed.notify_waiters();
         }
     }

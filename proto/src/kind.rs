@@ -1,7 +1,7 @@
 //! The kinds of frames, and the one table of their properties, from which clients, balancers and nodes derive their
 //! checks. Pure.
 
-use crate::message::{Failure, RefusalCode, Role, level};
+use crate::message::{Effect, Failure, RefusalCode, Role, level};
 
 /// The peers that may send a kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -227,6 +227,16 @@ kinds! {
     Fence = 73: 3, Members, Write(Idempotent), Slow;
     /// Reads a page of keys, also of a shard that a restore has closed.
     ScanClosed = 74: 4, Anyone(Admin), Read, Slow;
+    /// Makes a shard refuse all requests until a newer map still assigns it to its keyspace.
+    Close = 75: 5, Members, Write(Idempotent), Slow;
+    /// Like `DecideBatch`, for a batch that a front end has found to free space.
+    FreeingBatch = 76: 5, Members, Write(IdInBatch), Prompt;
+    /// Like `DecideBatch`, for a batch that a front end has found to maintain what exists.
+    MaintainingBatch = 77: 5, Members, Write(IdInBatch), Prompt;
+    /// Like `Prepare`, for a part of a `FreeingBatch`.
+    FreeingPrepare = 78: 5, Nodes, Write(Idempotent), Slow;
+    /// Like `Prepare`, for a part of a `MaintainingBatch`.
+    MaintainingPrepare = 79: 5, Nodes, Write(Idempotent), Slow;
     /// Checks that rows are unchanged since they were read.
     Validate = 80: 4, Anyone(NeededRight::EarlierReads), Query, Prompt;
     /// Takes a snapshot of keyspaces. It expires by itself, so it counts as no change.
@@ -241,6 +251,8 @@ kinds! {
     MarkShard = 94: 4, Nodes, Command, Slow;
     /// Old rows and changes in the stream of a Raft snapshot.
     SnapshotHistory = 95: 4, Nodes, Command, Slow;
+    /// Lists the snapshots of a keyspace.
+    ListSnapshots = 96: 5, Anyone(Admin), Query, Slow;
     /// Changes an etcd keyspace. Front ends check the rights of their own clients.
     EtcdWrite = 100: 4, Anyone(Admin), Write(IdInEtcdWrite), Prompt;
     /// Reads an etcd keyspace.
@@ -285,6 +297,22 @@ impl Kind {
     #[inline]
     pub const fn is_prompt(self) -> bool {
         matches!(self.properties().latency, Latency::Prompt)
+    }
+
+    /// Returns the effect that the sender of a write vouches for. The node may find a lesser one.
+    #[must_use]
+    pub const fn declared_effect(self) -> Effect {
+        match self {
+            Self::FreeingBatch | Self::FreeingPrepare => Effect::Frees,
+            Self::MaintainingBatch | Self::MaintainingPrepare => Effect::Maintains,
+            _ => Effect::Grows,
+        }
+    }
+
+    /// Returns whether this is a batch that is answered as soon as it is decided.
+    #[must_use]
+    pub const fn ends_at_decision(self) -> bool {
+        matches!(self, Self::DecideBatch | Self::FreeingBatch | Self::MaintainingBatch)
     }
 
     /// Checks that this process supports the kind, and that a peer in this role may send it.

@@ -5,16 +5,19 @@
 
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
+use crate::ids::KeyspaceId;
 use crate::message::{
-    HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, Quota,
-    StatusClocks, StatusHistories, StatusKeyspaces, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
-    StatusSeparators,
+    AdminOptions, HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeKeyspaces, NodeLoad,
+    NodeNotice, PartitionRule, Quota, StatusClocks, StatusHistories, StatusKeyspaces, StatusLoads, StatusNotices,
+    StatusProblems, StatusReshards, StatusSeparators,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The cluster level from which the revoked tokens of a [`HeartbeatTail`] are a list, which other parts can follow.
 const REVOKED_LIST_SINCE: u32 = 4;
+/// The level of a node and of its balancers from which the capacity of a [`HeartbeatDoneTail`] is an option.
+const OPTIONAL_CAPACITY_SINCE: u32 = 5;
 
 /// The parts of a tail that have not been decoded yet.
 struct Parts<'a>(&'a [u8]);
@@ -67,6 +70,8 @@ pub struct StatusTail {
     pub histories: StatusHistories,
     /// Quotas and etcd keyspaces; since level 4.
     pub keyspaces: StatusKeyspaces,
+    /// What an operator should know, although the cluster may be well; since level 5.
+    pub warnings: StatusProblems,
 }
 
 impl StatusTail {
@@ -75,7 +80,7 @@ impl StatusTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { clocks, reshards, loads, notices, separators, problems, histories, keyspaces } = self;
+        let Self { clocks, reshards, loads, notices, separators, problems, histories, keyspaces, warnings } = self;
         let mut tail = Encoder::default();
         tail.push(Some(clocks))?;
         tail.push(Some(reshards))?;
@@ -85,6 +90,7 @@ impl StatusTail {
         tail.push(problems.as_ref())?;
         tail.push(problems.as_ref().map(|_| histories))?;
         tail.push(problems.as_ref().map(|_| keyspaces))?;
+        tail.push(problems.as_ref().map(|_| warnings))?;
         Ok(tail.bytes)
     }
 
@@ -101,7 +107,32 @@ impl StatusTail {
             problems: parts.next(),
             histories: parts.next().unwrap_or_default(),
             keyspaces: parts.next().unwrap_or_default(),
+            warnings: parts.next().unwrap_or_default(),
         }
+    }
+}
+
+/// Tail of a [`Kind::Admin`](crate::Kind::Admin). Parts that an earlier release does not send have their defaults.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
+pub struct AdminTail {
+    /// Options of a removal or a drain.
+    pub options: AdminOptions,
+    /// Makes a new keyspace a partitioned one.
+    pub rule: Option<PartitionRule>,
+    /// Whether shards that have no quorum are discarded without being closed; since level 5.
+    pub without_quorum: bool,
+}
+
+impl AdminTail {
+    /// Decodes the tail of any release.
+    ///
+    /// # Errors
+    /// If the rule is malformed. To ignore it would create another kind of keyspace than the caller wants.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let mut parts = Parts(bytes);
+        let options = parts.next().unwrap_or_default();
+        let (rule, used) = if parts.0.is_empty() { (None, 0) } else { codec::decode_prefix(parts.0)? };
+        Ok(Self { options, rule, without_quorum: Parts(&parts.0[used..]).next().unwrap_or_default() })
     }
 }
 
@@ -167,6 +198,8 @@ pub struct HeartbeatDoneTail {
     pub keyspaces: Option<NodeKeyspaces>,
     /// How much of its processors is in use; since level 4.
     pub capacity: Option<NodeCapacity>,
+    /// The keyspaces whose history it has shortened for lack of space; since level 5.
+    pub short_histories: Vec<KeyspaceId>,
 }
 
 impl HeartbeatDoneTail {
@@ -175,7 +208,7 @@ impl HeartbeatDoneTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { levels, load, notice, details, history, keyspaces, capacity } = self;
+        let Self { levels, load, notice, details, history, keyspaces, capacity, short_histories } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
         tail.push(load.as_ref())?;
@@ -183,7 +216,12 @@ impl HeartbeatDoneTail {
         tail.push(details.as_ref())?;
         tail.push(history.as_ref())?;
         tail.push(keyspaces.as_ref())?;
-        tail.push(capacity.as_ref())?;
+        if has_optional_capacity(*levels) && keyspaces.is_some() {
+            tail.push(Some(capacity))?;
+            tail.push(Some(short_histories))?;
+        } else {
+            tail.push(capacity.as_ref())?;
+        }
         Ok(tail.bytes)
     }
 
@@ -191,14 +229,21 @@ impl HeartbeatDoneTail {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Self {
         let mut parts = Parts(bytes);
+        let levels = parts.next();
         Self {
-            levels: parts.next(),
+            levels,
             load: parts.next(),
             notice: parts.next(),
             details: parts.next(),
             history: parts.next(),
             keyspaces: parts.next(),
-            capacity: parts.next(),
+            capacity: if has_optional_capacity(levels) { parts.next().flatten() } else { parts.next() },
+            short_histories: parts.next().unwrap_or_default(),
         }
     }
+}
+
+/// Returns whether the capacity is encoded as an option, which other parts can follow. Earlier releases omit a missing one.
+fn has_optional_capacity(levels: Option<MemberLevels>) -> bool {
+    levels.is_some_and(|levels| levels.node.min(levels.balancers) >= OPTIONAL_CAPACITY_SINCE)
 }

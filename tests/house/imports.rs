@@ -166,10 +166,11 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
     (1, &["service"]),
     (1, &["offline"]),
     (1, &["testing"]),
-    (2, &["txn", "snapshots", "reshard", "reads"]),
+    (2, &["txn", "snapshots", "reshard", "reads", "room"]),
     (
         3,
         &[
+            "admission",
             "owner",
             "shared",
             "targets",
@@ -187,7 +188,7 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
     (5, &["rows"]),
     (6, &["log"]),
     (7, &["disk"]),
-    (8, &["by_shard", "capacity", "clock", "level", "optimisation", "quotas", "request_stats", "yielding"]),
+    (8, &["by_shard", "capacity", "clock", "level", "optimisation", "request_stats", "yielding"]),
     (8, &["testing::faults", "testing::txn_points"]),
 ];
 

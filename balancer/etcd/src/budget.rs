@@ -1,11 +1,10 @@
 //! Memory limit for large requests and responses, over all connections of a balancer.
 
 use crate::status::Status;
+use shkv_net::memory::Pool;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Maximum bytes of the requests and responses in memory.
-const BYTES_MAX: usize = 1 << 30;
 /// Bytes that a call may always use. The number of calls bounds their sum.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
@@ -40,9 +39,13 @@ impl Reservation {
         if after < before {
             self.budget.0.fetch_sub(before - after, Ordering::Relaxed);
         } else if after > before
-            && self.budget.0.fetch_add(after - before, Ordering::Relaxed) + after - before > BYTES_MAX
+            && self.budget.0.fetch_add(after - before, Ordering::Relaxed) + after - before > Pool::Etcd.bytes()
         {
-            return Err(if bytes > BYTES_MAX / 2 { Status::RESPONSE_TOO_LARGE } else { Status::TOO_MANY_REQUESTS });
+            return Err(if bytes > Pool::Etcd.bytes() / 2 {
+                Status::RESPONSE_TOO_LARGE
+            } else {
+                Status::TOO_MANY_REQUESTS
+            });
         }
         Ok(())
     }
@@ -62,10 +65,10 @@ mod tests {
     fn small_calls_succeed_while_the_budget_is_used_up() {
         let budget = Budget::default();
         let mut large = budget.reservation();
-        assert_eq!(large.resize(2 * BYTES_MAX), Err(Status::RESPONSE_TOO_LARGE));
+        assert_eq!(large.resize(2 * Pool::Etcd.bytes()), Err(Status::RESPONSE_TOO_LARGE));
         assert_eq!(budget.reservation().resize(SMALL_BYTES_MAX), Ok(()));
         assert_eq!(budget.reservation().resize(SMALL_BYTES_MAX + 1), Err(Status::TOO_MANY_REQUESTS));
         drop(large);
-        assert_eq!(budget.reservation().resize(BYTES_MAX), Ok(()));
+        assert_eq!(budget.reservation().resize(Pool::Etcd.bytes()), Ok(()));
     }
 }

@@ -79,6 +79,7 @@ async fn serve_connection(
 
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().header_read_timeout(None).auto_date_header(false);
+    builder.http1().writev(true); // over TLS hyper would copy a body into its buffer, which releases the body's reservation
     let mut http2 = builder.http2();
     http2.timer(TokioTimer::new()).keep_alive_interval(PING_EVERY).auto_date_header(false);
     http2.max_concurrent_streams(CALLS_MAX).initial_connection_window_size(CONNECTION_WINDOW_BYTES);

@@ -2,30 +2,44 @@
 
 use crate::call::{Call, MEMBER_ID, Peer, TERM};
 use crate::messages::{
-    AlarmRequest, AuthenticateRequest, AuthenticateResponse, CompactionRequest, HeaderOnly, Member, MemberListResponse,
-    ResponseHeader, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, CompactionRequest, HeaderOnly,
+    Member, MemberListResponse, ResponseHeader, StatusResponse,
 };
-use crate::server::Server;
+use crate::server::KEYSPACE_DEFAULT;
 use crate::status::{Code, Status};
 use crate::transport::{Reply, json_response};
 use hyper::header::HOST;
 use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
+use hyper::{Response, StatusCode, Uri};
 use serde_json::json;
 use shkv_proto::etcd::{EtcdCommand, EtcdQuery, Keys};
 
 /// The version of etcd whose behaviour this crate has. Kubernetes sends progress requests only from 3.5.13 on.
 const VERSION: &str = "3.5.16";
 const CLUSTER_VERSION: &str = "3.5.0";
+/// [`AlarmRequest::action`] that lists the alarms.
+const GET: i32 = 0;
 /// [`AlarmRequest::action`] that raises an alarm.
 const ACTIVATE: i32 = 1;
+/// The alarm of a keyspace that refuses puts.
+const NOSPACE: i32 = 1;
 
 /// Answers the requests for the version and the health, which need no credentials.
-pub(crate) fn probe(server: &Server, path: &str) -> Option<Response<Reply>> {
-    let (status, body) = match path {
+pub(crate) fn probe(peer: &Peer, uri: &Uri) -> Option<Response<Reply>> {
+    let server = &peer.server;
+    let has_alarm = || {
+        let is_excluded = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "exclude=NOSPACE"));
+        let routes = server.store.routes();
+        let keyspace = routes.map().keyspace(peer.keyspace.as_deref().unwrap_or(KEYSPACE_DEFAULT));
+        !is_excluded && keyspace.is_some_and(|keyspace| server.store.balancer().refuses_puts(keyspace.id))
+    };
+    let (status, body) = match uri.path() {
         "/version" => (StatusCode::OK, json!({ "etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION })),
         "/health" | "/readyz" if !server.store.balancer().readiness().ready => {
             (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": "RAFT NO LEADER" }))
+        }
+        "/health" if has_alarm() => {
+            (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": "ALARM NOSPACE" }))
         }
         "/health" | "/readyz" | "/livez" => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
         _ => return None,
@@ -69,16 +83,24 @@ pub(crate) async fn status(call: &Call) -> Result<StatusResponse, Status> {
         raft_index: done.revision as u64,
         raft_term: TERM,
         raft_applied_index: done.revision as u64,
+        errors: Vec::from_iter(is_full(call).then(|| format!("memberID:{MEMBER_ID} alarm:NOSPACE "))),
         db_size_in_use: done.count as i64,
     })
 }
 
-/// Lists no alarms: a keyspace that is below its quota again accepts writes automatically.
-pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<HeaderOnly, Status> {
+/// Lists the alarm `NOSPACE` while the keyspace refuses puts. It ends automatically, so a request to disarm it changes nothing.
+pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action == ACTIVATE {
         return Err(Status::own(Code::Unimplemented, "alarms cannot be raised"));
     }
-    header_only(call).await
+    let HeaderOnly { header } = header_only(call).await?;
+    let is_listed = request.action == GET && request.alarm <= NOSPACE && is_full(call);
+    let alarms = Vec::from_iter(is_listed.then_some(AlarmMember { member_id: MEMBER_ID, alarm: NOSPACE }));
+    Ok(AlarmResponse { header, alarms })
+}
+
+fn is_full(call: &Call) -> bool {
+    call.shard.server.store.balancer().refuses_puts(call.shard.keyspace)
 }
 
 /// Answers a call that has nothing to do.

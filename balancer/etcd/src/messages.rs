@@ -14,6 +14,7 @@ const EVENT_KINDS: &[&str] = &["PUT", "DELETE"];
 /// A filter has the number of the kind of event that it removes.
 const FILTERS: &[&str] = &["NOPUT", "NODELETE"];
 const ALARM_ACTIONS: &[&str] = &["GET", "ACTIVATE", "DEACTIVATE"];
+const ALARM_TYPES: &[&str] = &["NONE", "NOSPACE", "CORRUPT"];
 
 /// A message in both encodings.
 pub(crate) trait Message: prost::Message + Json + 'static {}
@@ -59,7 +60,7 @@ macro_rules! messages {
 messages! {
     /// A request whose fields make no difference.
     Empty {}
-    /// The response of `Compact`, `LeaseRevoke`, `Alarm` and `Defragment`.
+    /// The response of `Compact`, `LeaseRevoke` and `Defragment`.
     HeaderOnly {
         1 header: Option<ResponseHeader> = [message, optional],
     }
@@ -255,6 +256,17 @@ messages! {
     /// Lists or changes alarms.
     AlarmRequest {
         1 action: i32 = [int32] in ALARM_ACTIONS,
+        3 alarm: i32 = [int32] in ALARM_TYPES,
+    }
+    /// An active alarm.
+    AlarmMember {
+        1 member_id as "memberID": u64 = [uint64],
+        2 alarm: i32 = [int32] in ALARM_TYPES,
+    }
+    /// The alarms that were listed or changed.
+    AlarmResponse {
+        1 header: Option<ResponseHeader> = [message, optional],
+        2 alarms: Vec<AlarmMember> = [message, repeated],
     }
     /// The state of a member.
     StatusResponse {
@@ -265,6 +277,7 @@ messages! {
         5 raft_index as "raftIndex": u64 = [uint64],
         6 raft_term as "raftTerm": u64 = [uint64],
         7 raft_applied_index as "raftAppliedIndex": u64 = [uint64],
+        8 errors: Vec<String> = [string, repeated],
         9 db_size_in_use as "dbSizeInUse": i64 = [int64],
     }
     /// Exchanges a password for a token.

@@ -55,7 +55,7 @@ const AUTHENTICATE: [&str; 2] = ["Auth/Authenticate", "auth/authenticate"];
 pub(crate) async fn answer(peer: &Peer, request: Request<Incoming>) -> Response<Reply> {
     let (head, body) = request.into_parts();
     if head.method == hyper::Method::GET
-        && let Some(response) = maintenance::probe(&peer.server, head.uri.path())
+        && let Some(response) = maintenance::probe(peer, &head.uri)
     {
         return response;
     }

@@ -11,7 +11,7 @@ pub mod nullable;
 pub mod range_token;
 mod serve;
 
-use api::idempotency::{self, RunningKeys};
+use api::idempotency::{self, RecentSwaps, RunningKeys};
 use axum::extract::Request;
 pub use compat::causal::members::CausalMember;
 use compat::database::catalog_reads::CatalogReads;
@@ -27,6 +27,7 @@ pub(crate) use serve::response_budget::ResponseBudget;
 use serve::route::{ResponseFuture, Route};
 use serve::table::TABLE;
 use shkv_client::store::Store;
+use shkv_net::memory;
 use shkv_net::platform::net::TcpListener;
 use shkv_net::tls::WebTls;
 use std::net::SocketAddr;
@@ -36,12 +37,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// Memory budget for buffered request bodies, in KiB, over all connections. Further bodies wait before they are read.
-const BODIES_KIB_MAX: usize = 256 << 10;
-
-/// Memory budget for parsed request bodies, in KiB, over all connections. Further bodies wait before they are parsed.
-const PARSED_KIB_MAX: usize = 256 << 10;
 
 /// Response formats for older systems that have several incompatible editions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -99,7 +94,7 @@ impl Default for HttpLimits {
             idle: Duration::from_secs(620),
             body: Duration::from_secs(60),
             answer: Duration::from_secs(60),
-            answers_bytes_max: 256 << 20,
+            answers_bytes_max: memory::Pool::HttpResponses.bytes() / 5 * 4, // the rest is the reserve for writes
         }
     }
 }
@@ -139,6 +134,8 @@ pub struct Parts {
     pub(crate) node_listeners: Arc<NodeListeners>,
     /// The idempotency keys of the requests that are being handled.
     pub(crate) running_keys: Arc<RunningKeys>,
+    /// The swaps that may have moved the records of idempotency keys.
+    pub(crate) recent_swaps: Arc<RecentSwaps>,
     /// Free memory for request bodies, in KiB.
     pub(crate) body_permits: Arc<Semaphore>,
     /// Free memory for parsed request bodies, in KiB.
@@ -206,8 +203,9 @@ impl HttpServer {
             pool: Arc::default(),
             node_listeners: Arc::default(),
             running_keys: Arc::default(),
-            body_permits: Arc::new(Semaphore::new(BODIES_KIB_MAX)),
-            parsed_body_permits: Arc::new(Semaphore::new(PARSED_KIB_MAX)),
+            recent_swaps: Arc::default(),
+            body_permits: Arc::new(Semaphore::new(memory::Pool::HttpBodies.bytes() >> 10)),
+            parsed_body_permits: Arc::new(Semaphore::new(memory::Pool::HttpJson.bytes() >> 10)),
             response_budget: self.response_budget,
             tls: self.config.tls,
         }));

@@ -40,13 +40,14 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Nullable<T> {
     }
 }
 
-/// Returns the error message for the first condition that is `null`. Takes each field's name, and whether it is `null`.
+/// Returns the error message if a single condition is `null`. Takes each field's name, and whether it is `null`.
 ///
-/// The caller refuses the operation only if it has no other condition, because many JSON encoders write `null` for every
-/// unused field.
+/// Many JSON encoders write `null` for every unused field. So several of them are no error, and the caller refuses the
+/// operation only if it has no other condition.
 #[must_use]
 pub fn null_condition(fields: &[(&str, bool)]) -> Option<String> {
-    let (name, _) = fields.iter().find(|(_, is_null)| *is_null)?;
+    let mut nulls = fields.iter().filter(|(_, is_null)| *is_null);
+    let (name, _) = nulls.next().filter(|_| nulls.next().is_none())?;
     Some(format!(
         "null as {name}, which is not a condition: send \"if_absent\": true if the row must be missing, or omit {name}"
     ))

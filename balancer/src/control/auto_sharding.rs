@@ -7,7 +7,7 @@
 use super::admin;
 use super::partition_splits::PartitionSplits;
 use super::plan::{NodeReport, Observations};
-use crate::reshards::AutoSharding;
+use crate::reshards::{AutoSharding, Reshard};
 use crate::system_rows::SystemState;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::{KeyspaceInfo, Part};
@@ -48,7 +48,7 @@ pub(crate) fn enable(state: &mut SystemState, keyspace: KeyspaceId) -> Result<()
         return refuse(RefusalCode::Malformed, text);
     }
     if state.autos.iter().all(|auto| auto.keyspace != keyspace) {
-        state.autos.push(AutoSharding { keyspace, changed_unix_s: 0, small_since_unix_s: None });
+        state.autos.push(AutoSharding { keyspace, changed_unix_s: 0, small_since_unix_s: None, is_postponed: false });
         state.autos.sort_unstable_by_key(|auto| auto.keyspace);
     }
     Ok(())
@@ -130,6 +130,7 @@ impl LoadSamples {
     /// Starts a reshard in `state` for a keyspace that needs more or fewer shards: one at a time, and only while all nodes are up and no
     /// other reshard is in progress.
     pub(crate) fn reshard(&mut self, state: &mut SystemState, observed: &Observations, shard_bytes: u64) {
+        abort_for_past(state, observed);
         if state.autos.is_empty() || !self.sample(observed) {
             return;
         }
@@ -150,6 +151,12 @@ impl LoadSamples {
             };
             let shards: Vec<ShardId> = state.map.shards_of(keyspace.id).map(|info| info.id).collect();
             let may_change = is_stable && observed.unix_s >= auto.changed_unix_s + CHANGE_PAUSE_S;
+            let has_past = observed.keyspaces_with_past.contains(&keyspace.id);
+            state.autos[at].is_postponed =
+                has_past && shards.len() < shards_max && !self.overloaded(&shards, observed, shard_bytes).is_empty();
+            if has_past {
+                continue;
+            }
             if state.separators.contains_key(&keyspace.id) {
                 let overloaded = self.overloaded(&shards, observed, shard_bytes);
                 let splits_max = shards_max.saturating_sub(shards.len());
@@ -179,11 +186,34 @@ impl LoadSamples {
             }
             if count != shards.len() {
                 start_reshard(state, observed, &keyspace, count);
-                state.autos[at] =
-                    AutoSharding { keyspace: keyspace.id, changed_unix_s: observed.unix_s, small_since_unix_s: None };
+                state.autos[at] = AutoSharding {
+                    keyspace: keyspace.id,
+                    changed_unix_s: observed.unix_s,
+                    small_since_unix_s: None,
+                    is_postponed: false,
+                };
                 return;
             }
         }
+    }
+}
+
+/// Aborts the automatic reshards of keyspaces that have got a history or a snapshot since, unless the new shards already serve.
+fn abort_for_past(state: &mut SystemState, observed: &Observations) {
+    let SystemState { reshards, autos, map, .. } = state;
+    let ends_past = |reshard: &mut Reshard| {
+        let has_begun_it =
+            |auto: &AutoSharding| auto.keyspace == reshard.keyspace && auto.changed_unix_s == reshard.begun_unix_s;
+        !reshard.is_switched
+            && observed.keyspaces_with_past.contains(&reshard.keyspace)
+            && autos.iter().any(has_begun_it)
+    };
+    let aborted: Vec<Reshard> = reshards.extract_if(.., ends_past).collect();
+    aborted.iter().for_each(|reshard| reshard.abort(map));
+    for Reshard { keyspace, .. } in aborted {
+        let name = state.map.keyspaces.iter().find(|info| info.id == keyspace).map_or("", |info| &info.name);
+        let text = format!("keyspace {name} keeps its shards: the reshard would have ended its history or a snapshot");
+        state.note(observed.unix_s, text);
     }
 }
 

@@ -6,7 +6,6 @@
 pub mod admin;
 pub(crate) mod auto_sharding;
 mod capacity;
-mod dropping;
 mod executor;
 pub(crate) mod feature_level;
 mod key_scan;
@@ -40,9 +39,10 @@ use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_proto::message::{
-    self, Admin, AdminDone, AdminOptions, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement,
-    LeadersRequest, NodeHealth, PartitionRule, RefusalCode, Role, SetQuota,
+    self, Admin, AdminDone, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement,
+    LeadersRequest, NodeHealth, RefusalCode, Role, SetQuota,
 };
+use shkv_proto::tail::AdminTail;
 use shkv_proto::{Kind, NodeId, ShardId, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,6 +77,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut executor = Executor::new(cluster.clone());
     let mut history = ControllerHistory::default();
     let mut pending_swaps = swap::PendingSwaps::default();
+    let mut closing = retiring::ClosingWatch::default();
     let mut lease_checked_at: Option<Instant> = None;
     let stop = cluster.stop.clone();
     let control_loop = async {
@@ -86,6 +87,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
                 continue;
             }
             pending_swaps.cancel_stalled(&cluster).await; // every balancer does this, because a new controller takes seconds
+            closing.cancel_stalled(&cluster).await;
             if lease_checked_at.is_none_or(|at| at.elapsed() >= LEASE_CHECK_EVERY) {
                 lease_checked_at = Some(Instant::now());
                 if let Err(error) = check_lease(&cluster, &mut lease).await {
@@ -233,6 +235,7 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
             .collect(),
         lagging: lagging.into_iter().map(|copy| (copy.shard, copy.replica.id)).collect(),
         etcd_keyspaces: cluster.health(|health, _| health.etcd_keyspaces()),
+        keyspaces_with_past: cluster.health(Health::keyspaces_with_past),
         unix_s: unix_s(),
     }
 }
@@ -272,8 +275,7 @@ pub async fn update_state<T>(
 pub(crate) async fn execute_admin_command(
     cluster: &Arc<Cluster>,
     command: Admin,
-    options: AdminOptions,
-    rule: Option<PartitionRule>,
+    AdminTail { options, rule, without_quorum }: AdminTail,
 ) -> Result<AdminDone, Failure> {
     if rule.is_some() && !matches!(command, Admin::CreateKeyspace { .. }) {
         return admin::refuse(RefusalCode::Malformed, "a separator can be set only when a keyspace is created");
@@ -305,7 +307,10 @@ pub(crate) async fn execute_admin_command(
             };
             update_state(cluster, create).await?
         }
-        Admin::DropKeyspace { name } => dropping::run(cluster, name).await?,
+        Admin::DropKeyspace { name } => {
+            let drop = |state: &mut SystemState| admin::drop_keyspace(state, name);
+            retiring::update(cluster, drop, without_quorum).await?
+        }
         Admin::Pin { shard, nodes } => update_state(cluster, |state| admin::pin(state, *shard, nodes)).await?,
         Admin::Reshard { keyspace, shards } => {
             update_state(cluster, |state| admin::reshard_manually(state, &observed(state), keyspace, shards)).await?
@@ -316,7 +321,7 @@ pub(crate) async fn execute_admin_command(
         Admin::Recut { keyspace, remove, shards } => {
             let replace =
                 |state: &mut SystemState| admin::replace_shards(state, &observed(state), keyspace, remove, shards);
-            retiring::update_and_wait(cluster, replace).await?
+            retiring::update(cluster, replace, without_quorum).await?
         }
     };
     Ok(AdminDone { epoch: cluster.routes().map().epoch, names })

@@ -78,6 +78,8 @@ pub struct Observations {
     pub(crate) copy_progress: BTreeMap<ShardId, CopyShardsDone>,
     /// The etcd keyspaces.
     pub(crate) etcd_keyspaces: BTreeSet<shkv_proto::KeyspaceId>,
+    /// The keyspaces with a history or a snapshot.
+    pub(crate) keyspaces_with_past: BTreeSet<shkv_proto::KeyspaceId>,
     /// The current time in seconds since 1970, for events.
     pub(crate) unix_s: u64,
 }

@@ -1,7 +1,7 @@
-//! What the nodes report about keyspaces: which are etcd keyspaces, and how much of their quotas they use. Pure.
+//! What the nodes report about keyspaces: which are etcd keyspaces, how much of their quotas they use, and which have a past. Pure.
 
 use super::Health;
-use shkv_proto::message::{NodeKeyspaces, Quota, StatusKeyspaces};
+use shkv_proto::message::{KeyspaceHistory, NodeKeyspaces, Quota, StatusKeyspaces};
 use shkv_proto::{KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -11,6 +11,24 @@ impl Health {
     pub(crate) fn record_keyspaces(&mut self, node: NodeId, keyspaces: Option<NodeKeyspaces>) {
         self.keyspaces.remove(&node);
         self.keyspaces.extend(keyspaces.map(|keyspaces| (node, keyspaces)));
+    }
+
+    /// Records the keyspaces whose history a node has shortened.
+    pub(crate) fn record_short_histories(&mut self, node: NodeId, keyspaces: Vec<KeyspaceId>) {
+        self.short_histories.remove(&node);
+        self.short_histories.extend((!keyspaces.is_empty()).then_some((node, keyspaces)));
+    }
+
+    /// Returns the keyspaces whose history is shorter than its setting, each with a live node that has shortened it.
+    pub(crate) fn short_histories(&self, now: Instant) -> BTreeMap<KeyspaceId, NodeId> {
+        let live = self.short_histories.iter().filter(|(node, _)| self.is_live(**node, now));
+        live.flat_map(|(node, keyspaces)| keyspaces.iter().map(|keyspace| (*keyspace, *node))).collect()
+    }
+
+    /// Returns the keyspaces with a history or a snapshot, which a reshard would end.
+    pub(crate) fn keyspaces_with_past(&self, now: Instant) -> BTreeSet<KeyspaceId> {
+        let reports = KeyspaceHistory::of_nodes(&self.histories(now));
+        reports.into_iter().filter(|(_, it)| it.setting.keep_ms > 0 || it.snapshots > 0).map(|(id, _)| id).collect()
     }
 
     /// Returns the keyspaces that any node has last reported as etcd keyspaces.

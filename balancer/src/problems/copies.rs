@@ -125,6 +125,32 @@ pub(super) fn in_one_domain(evidence: &Evidence<'_>) -> Vec<String> {
     Vec::from_iter(join_names(domains).map(text))
 }
 
+/// Describes the domains without which shards would have no majority, whether or not a better placement exists.
+pub(super) fn stopped_by_domain(evidence: &Evidence<'_>) -> Vec<String> {
+    let Some(map) = &evidence.status.map else { return vec![] };
+    let mut stopped = BTreeMap::<&str, usize>::new();
+    // A shard that a single node can stop is a separate problem, so it causes no warning.
+    let mut with_several_copies = BTreeSet::new();
+    for shard in served(map) {
+        let domains: Vec<&str> = shard.voters().filter_map(|it| Some(&map.node(it.node)?.domain[..])).collect();
+        for domain in domains.iter().copied().filter(|domain| !domain.is_empty()).collect::<BTreeSet<_>>() {
+            let inside = domains.iter().filter(|other| **other == domain).count();
+            if 2 * inside >= domains.len() {
+                *stopped.entry(domain).or_default() += 1;
+                with_several_copies.extend((inside > 1).then_some(domain));
+            }
+        }
+    }
+    stopped.retain(|domain, _| with_several_copies.contains(domain));
+    let all = served(map).count();
+    let text = |(domain, count)| {
+        format!(
+            "the loss of the domain {domain} would stop {count} of {all} shards: have nodes in three domains, and check --domain"
+        )
+    };
+    stopped.into_iter().map(text).collect()
+}
+
 /// Describes nodes that have lost log entries.
 pub(super) fn reset_nodes(evidence: &Evidence<'_>) -> Vec<String> {
     let reset = evidence.lagging.iter().filter(|copy| copy.lag == Lag::LostEntries);

@@ -15,7 +15,7 @@ pub use copies::{outage, too_few_nodes};
 use crate::health::Health;
 use crate::health::copies::LaggingCopy;
 use crate::health::links::LinkFaults;
-use shkv_proto::map::{Map, ShardInfo};
+use shkv_proto::map::{KeyspaceInfo, Map, ShardInfo};
 use shkv_proto::message::{NodeHealth, Problem, Quota, StatusDone, StatusNotices};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ const NAMES_SHOWN: usize = 5;
 type Check = fn(&Evidence<'_>) -> Vec<String>;
 
 /// The kinds of problems with their checks, the most severe first. Programs rely on the names.
-const CHECKS: [(&str, Check); 17] = [
+const CHECKS: [(&str, Check); 18] = [
     ("foreign", foreign_clusters),
     ("closed", closed_keyspaces),
     ("no_balancer", no_balancer),
@@ -45,8 +45,12 @@ const CHECKS: [(&str, Check); 17] = [
     ("domain", copies::in_one_domain),
     ("clock", nodes::wrong_clocks),
     ("quota", reached_quotas),
+    ("history", short_histories),
     ("replicas", copies::without_redundancy),
 ];
+
+/// The kinds of warnings. They concern more than the stop of one member, so the cluster can be well with them.
+const WARNINGS: [(&str, Check); 2] = [("domain_loss", copies::stopped_by_domain), ("split", postponed_splits)];
 
 /// The facts from which problems are derived.
 #[derive(Debug)]
@@ -60,6 +64,10 @@ pub struct Evidence<'a> {
     /// Nodes whose syncs are so slow that a failover would wait for them.
     stalling_disks: BTreeSet<NodeId>,
     quotas: Vec<Quota>,
+    /// The keyspaces whose history a node has shortened, each with that node.
+    short_histories: BTreeMap<KeyspaceId, NodeId>,
+    /// The keyspaces whose automatic split is postponed.
+    postponed_splits: Vec<KeyspaceId>,
 }
 
 impl<'a> Evidence<'a> {
@@ -74,18 +82,31 @@ impl<'a> Evidence<'a> {
             links: LinkFaults::default(),
             stalling_disks: BTreeSet::new(),
             quotas: vec![],
+            short_histories: BTreeMap::new(),
+            postponed_splits: vec![],
         }
     }
 
     /// Adds what a balancer has learned from its heartbeats.
     pub(crate) fn with_health(self, health: &Health, now: Instant) -> Self {
         let lagging = self.status.map.as_ref().map(|map| health.lagging_copies(map, now)).unwrap_or_default();
-        Self { lagging, links: health.link_faults(now), stalling_disks: health.stalling_disks(now), ..self }
+        Self {
+            lagging,
+            links: health.link_faults(now),
+            stalling_disks: health.stalling_disks(now),
+            short_histories: health.short_histories(now),
+            ..self
+        }
     }
 
     /// Adds the quotas of keyspaces.
     pub(crate) fn with_quotas(self, quotas: Vec<Quota>) -> Self {
         Self { quotas, ..self }
+    }
+
+    /// Adds the keyspaces whose automatic split is postponed.
+    pub(crate) fn with_postponed_splits(self, postponed_splits: Vec<KeyspaceId>) -> Self {
+        Self { postponed_splits, ..self }
     }
 
     /// Adds the progress of copies, for a balancer that does not report problems. `earlier` is its status from a heartbeat before.
@@ -113,9 +134,19 @@ impl<'a> Evidence<'a> {
 /// Returns the problems of a cluster, the most severe first. The cluster is well if the list is empty.
 #[must_use]
 pub fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
+    run(CHECKS, evidence)
+}
+
+/// Returns what an operator should know, also if the cluster is well.
+#[must_use]
+pub fn warnings(evidence: &Evidence<'_>) -> Vec<Problem> {
+    run(WARNINGS, evidence)
+}
+
+fn run(checks: impl IntoIterator<Item = (&'static str, Check)>, evidence: &Evidence<'_>) -> Vec<Problem> {
     let found =
         |(kind, check): (&'static str, Check)| check(evidence).into_iter().map(move |text| Problem::new(kind, text));
-    CHECKS.into_iter().flat_map(found).collect()
+    checks.into_iter().flat_map(found).collect()
 }
 
 /// Iterates over the names of all kinds of problems.
@@ -180,6 +211,30 @@ fn reached_quotas(evidence: &Evidence<'_>) -> Vec<String> {
     keyspaces
         .map(|keyspace| format!("keyspace {} has reached its quota, and refuses puts: {advice}", keyspace.name))
         .collect()
+}
+
+fn short_histories(evidence: &Evidence<'_>) -> Vec<String> {
+    let describe = |keyspace: &KeyspaceInfo| {
+        let node = evidence.name(*evidence.short_histories.get(&keyspace.id)?);
+        Some(format!(
+            "the history of keyspace {} is shorter than its setting, because {node} has lacked space for it: raise \
+             --history-disk-bytes, free disk space, or set a shorter one with `shkv keyspace history`",
+            keyspace.name
+        ))
+    };
+    evidence.status.map.iter().flat_map(|map| &map.keyspaces).filter_map(describe).collect()
+}
+
+fn postponed_splits(evidence: &Evidence<'_>) -> Vec<String> {
+    let keyspaces = evidence.status.map.iter().flat_map(|map| &map.keyspaces);
+    let names = keyspaces.filter(|info| evidence.postponed_splits.contains(&info.id)).map(|info| info.name.clone());
+    let text = |names| {
+        format!(
+            "the automatic split of {names} is postponed, because it would end a history or a snapshot: when these are not needed, \
+             use `shkv keyspace reshard`"
+        )
+    };
+    Vec::from_iter(join_names(names).map(text))
 }
 
 fn no_balancer(Evidence { status, .. }: &Evidence<'_>) -> Vec<String> {

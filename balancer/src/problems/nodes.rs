@@ -36,7 +36,7 @@ pub(super) fn broken_links(evidence: &Evidence<'_>) -> Vec<String> {
     let pairs = |pairs: &BTreeSet<NodePair>| {
         join_names(pairs.iter().filter(|(one, other)| is_member(one) && is_member(other)).map(pair_text))
     };
-    let advice = "check routes and firewalls, and stop no other member";
+    let advice = "check routes, firewalls and the MTU, and stop no other member";
     let unreached = evidence.names(links.unreached.iter().copied().filter(is_member));
     let all = [
         pairs(&links.broken).map(|pairs| format!("the link between {pairs} is broken, although both run: {advice}")),

@@ -198,3 +198,18 @@ fn too_few_replicas_and_nodes_are_reported() {
     drained.map.as_mut().unwrap().nodes[0].state = NodeState::Draining;
     assert!(too_few_nodes(drained.map.as_ref().unwrap()).unwrap().contains("only 2 nodes are left for 3 replicas"));
 }
+
+#[test]
+fn domain_with_a_majority_is_a_warning_only() {
+    let found = |domains: [&str; 3]| {
+        let mut status = status(&[NodeHealth::Up; 3]);
+        let nodes = &mut status.map.as_mut().unwrap().nodes;
+        nodes.iter_mut().zip(domains).for_each(|(node, domain)| node.domain = domain.into());
+        let (clocks, notices) = (BTreeMap::new(), StatusNotices::default());
+        let evidence = Evidence::new(&status, &clocks, &notices);
+        assert_eq!(find(&evidence), []);
+        warnings(&evidence).into_iter().map(|warning| warning.text).collect::<String>()
+    };
+    assert!(found(["east", "west", "east"]).starts_with("the loss of the domain east would stop 2 of 2 shards"));
+    assert_eq!(found(["east", "west", "north"]) + &found([""; 3]), "");
+}

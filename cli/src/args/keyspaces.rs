@@ -18,7 +18,7 @@ pub enum KeyspaceCommand {
     Reshard(ReshardKeyspace),
     /// Set how long a keyspace keeps its history, for --as-of and for watches
     History(HistoryLength),
-    /// Limit the bytes of a keyspace; above them, it accepts only reads and deletes
+    /// Limit the bytes of a keyspace; above them, it refuses writes that add data
     Quota(KeyspaceQuota),
     /// Drop a keyspace and all its rows
     Drop(DropKeyspace),
@@ -142,4 +142,7 @@ pub struct DropKeyspace {
     /// Confirm that its rows are deleted; required
     #[arg(long, required = true)]
     pub yes: bool,
+    /// Drop it also if shards have lost their quorum for good. Copies that are only cut off keep acknowledging writes, which are lost
+    #[arg(long)]
+    pub without_quorum: bool,
 }

@@ -255,6 +255,16 @@ impl Command {
     pub fn serves(&self) -> bool {
         matches!(self, Self::Up(_) | Self::Node(_) | Self::Balancer(_) | Self::Serve(_))
     }
+
+    /// Returns the memory of the command's balancer, if it has one and the memory is set.
+    pub fn balancer_memory_bytes(&self) -> Option<usize> {
+        match self {
+            Self::Up(args) => args.healing.balancer_memory_bytes,
+            Self::Balancer(args) => args.healing.balancer_memory_bytes,
+            Self::Serve(args) => args.healing.balancer_memory_bytes,
+            _ => None,
+        }
+    }
 }
 
 /// Arguments of `top`.

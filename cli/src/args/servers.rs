@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::terminal::sizes;
+use shkv_net::memory::{BUDGET_BYTES_MAX, BUDGET_BYTES_MIN};
 use shkv_proto::limits::{CAPACITY_DEFAULT, CAPACITY_MAX};
 use shkv_server::{EtcdEndpoint, REPLACE_AFTER};
 
@@ -64,7 +65,7 @@ pub struct Layout {
     pub replicas: Option<u32>,
 }
 
-/// When a balancer replaces nodes and splits shards.
+/// When a balancer replaces nodes and splits shards, and how much memory it has.
 #[derive(Debug, Clone, Args)]
 pub struct Healing {
     /// Replace a node that has not responded for this long [default: 10s for nodes that the balancer starts itself; 5m for nodes on
@@ -74,6 +75,16 @@ pub struct Healing {
     /// Add shards to a keyspace with `--shards auto` when they are larger than this
     #[arg(long, default_value = "1GiB", value_parser = sizes::parse, value_name = "SIZE")]
     pub shard_bytes: u64,
+    /// Memory for the requests and responses of all clients, at least 416MiB [default: half of the memory limit of the container or
+    /// service, at most 4GiB]
+    #[arg(long, value_parser = balancer_memory, value_name = "SIZE")]
+    pub balancer_memory_bytes: Option<usize>,
+}
+
+fn balancer_memory(text: &str) -> Result<usize, String> {
+    let bytes =
+        usize::try_from(sizes::parse(text)?).ok().filter(|bytes| (BUDGET_BYTES_MIN..=BUDGET_BYTES_MAX).contains(bytes));
+    bytes.ok_or_else(|| format!("expected {}MiB to {}GiB", BUDGET_BYTES_MIN >> 20, BUDGET_BYTES_MAX >> 30))
 }
 
 /// Time that a machine takes to reboot, with a margin.

@@ -35,6 +35,9 @@ pub struct Snapshot {
     /// Release the snapshot with this id, instead of taking one
     #[arg(long, value_name = "ID", conflicts_with_all = ["keyspaces", "ttl", "as_of"])]
     pub release: Option<String>,
+    /// List the snapshots of these keyspaces, or of all, instead of taking one
+    #[arg(long, conflicts_with_all = ["ttl", "as_of", "release"])]
+    pub list: bool,
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {

@@ -2,7 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, and waits between two pages")]
 
-use super::format::{AccessToken, BackupDir, Keyspace, RestorePoint, Shard, Writer};
+use super::format::{BackupDir, Keyspace, RestorePoint, Shard, Writer};
+use super::revocations;
 use super::storage::{Lock, StorageError};
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Backup, Global, Output};
@@ -281,7 +282,8 @@ async fn add_restore_point(
         }
         bar.finish_and_clear();
         let keyspaces = finish_copies(client, &moment, &omitted, copies, output).await?;
-        let mut restore_point = RestorePoint::new(moment.unix_ms, keyspaces, access_tokens(client).await?);
+        let mut restore_point =
+            RestorePoint::new(moment.unix_ms, keyspaces, Some(&revocations::records(client).await?));
         for info in &moment.map.keyspaces {
             let restore = |moment: &String| UnfinishedRestore { keyspace: info.name.clone(), moment: moment.clone() };
             restore_point.unfinished.extend(closed.get(&info.id).map(restore));
@@ -359,19 +361,6 @@ async fn copy(
     }
     copies.extend(remaining);
     result
-}
-
-/// Returns the names and rights of valid access tokens. Open clusters have none.
-async fn access_tokens(client: &Client) -> Result<Vec<AccessToken>, CliError> {
-    let now = platform::unix_time().as_secs();
-    let all = match client.access_tokens().await {
-        Err(Error::Refused { .. }) => vec![],
-        all => all?,
-    };
-    let valid = all
-        .into_iter()
-        .filter(|token| token.revoked_unix_s.is_none() && token.expires_unix_s.is_none_or(|at| at > now));
-    Ok(valid.map(|token| AccessToken { name: token.name, rights: token.rights }).collect())
 }
 
 fn bar(output: Output) -> ProgressBar {

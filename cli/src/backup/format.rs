@@ -19,11 +19,13 @@ use super::unfinished::UnfinishedRestore;
 use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use shkv_client::copying::Page;
+use shkv_proto::access::Grant;
 use shkv_proto::codec;
 use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::hashing::key_hash;
 use shkv_proto::limits::FRAME_BYTES_MAX;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
+use shkv_proto::message::AccessInfo;
 use shkv_proto::message::FetchRowsDone;
 use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
@@ -63,6 +65,9 @@ pub struct RestorePoint {
     pub keyspaces: Vec<Keyspace>,
     /// Valid access tokens at that time. The tokens themselves are not in the backup, and must be created again after a restore.
     pub access_tokens: Vec<AccessToken>,
+    /// The tokens that were revoked at that time; `None` if they are not known, as in the backups of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revoked_tokens: Option<Vec<Grant>>,
     /// Keyspaces that a restore had closed. A backup omits them from `keyspaces`; `recover` lists them with the rows that
     /// they had so far.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -114,8 +119,14 @@ pub struct Shard {
 }
 
 impl RestorePoint {
-    /// Creates a restore point with the format and release of this build.
-    pub fn new(unix_ms: u64, keyspaces: Vec<Keyspace>, access_tokens: Vec<AccessToken>) -> Self {
+    /// Creates a restore point with the format and release of this build. `tokens` is `None` if their records are lost.
+    pub fn new(unix_ms: u64, keyspaces: Vec<Keyspace>, tokens: Option<&[AccessInfo]>) -> Self {
+        let now = std::time::Duration::from_millis(unix_ms);
+        let with_state = |is_revoked: bool| {
+            let all = tokens.into_iter().flatten().filter(move |token| token.revoked_unix_s.is_some() == is_revoked);
+            all.map(|token| token.grant.clone())
+        };
+        let valid = with_state(false).filter(|grant| !grant.is_expired(now));
         let at = std::time::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
         let time = humantime::format_rfc3339_millis(at).to_string();
         Self {
@@ -124,7 +135,10 @@ impl RestorePoint {
             time,
             unix_ms,
             keyspaces,
-            access_tokens,
+            access_tokens: valid
+                .map(|grant| AccessToken { name: grant.name, rights: grant.rights.to_strings() })
+                .collect(),
+            revoked_tokens: tokens.is_some().then(|| with_state(true).collect()),
             unfinished: vec![],
         }
     }
@@ -557,7 +571,7 @@ mod tests {
             etcd: false,
             shards: vec![shard],
         };
-        RestorePoint::new(unix_ms, vec![keyspace], vec![])
+        RestorePoint::new(unix_ms, vec![keyspace], None)
     }
 
     /// Creates a backup with two restore points.

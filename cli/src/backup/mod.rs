@@ -9,6 +9,7 @@ pub mod etcd_import;
 mod format;
 pub mod recover;
 pub mod restore;
+mod revocations;
 mod storage;
 mod unfinished;
 

@@ -1,6 +1,6 @@
 //! `recover DATA… --to DIR`: creates a backup from the data directories of a cluster that has permanently lost its quorum.
 
-use super::format::{AccessToken, BackupDir, Keyspace, RestorePoint, Shard, Writer};
+use super::format::{BackupDir, Keyspace, RestorePoint, Shard, Writer};
 use super::storage::StorageError;
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Recover};
@@ -14,6 +14,7 @@ use shkv_node::offline::{OfflineCluster, ShardCopy};
 use shkv_proto::etcd::rows::MARKER;
 use shkv_proto::idempotency::is_hidden;
 use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
+use shkv_proto::message::AccessInfo;
 use shkv_proto::message::{CopyProgress, FetchRowsDone};
 use shkv_proto::partition::Separator;
 use shkv_proto::{KeyspaceId, ShardId};
@@ -39,7 +40,8 @@ struct RecoveredKeyspace {
 /// Everything that can be recovered from the data directories.
 struct RecoverableData {
     keyspaces: Vec<RecoveredKeyspace>,
-    access_tokens: Vec<AccessToken>,
+    /// `None` if the system shard is lost.
+    access_tokens: Option<Vec<AccessInfo>>,
     /// Whether no acknowledged write can be missing.
     is_complete: bool,
 }
@@ -107,7 +109,8 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             shards,
         });
     }
-    let mut restore_point = RestorePoint::new(platform::unix_time().as_millis() as u64, keyspaces, access_tokens);
+    let mut restore_point =
+        RestorePoint::new(platform::unix_time().as_millis() as u64, keyspaces, access_tokens.as_deref());
     restore_point.unfinished = restores;
     folder.check(&restore_point)?;
     folder.add(&restore_point)?;
@@ -168,9 +171,9 @@ fn keyspaces_to_recover(
         }
         Ok(())
     })?;
-    let Some(OfflineState { map, auto, separators, quotas, grants }) = decode(offline.cluster, rows.into_iter())?
+    let Some(OfflineState { map, auto, separators, quotas, tokens }) = decode(offline.cluster, rows.into_iter())?
     else {
-        return Ok(RecoverableData { keyspaces: derive_keyspaces(copies), access_tokens: vec![], is_complete: false });
+        return Ok(RecoverableData { keyspaces: derive_keyspaces(copies), access_tokens: None, is_complete: false });
     };
     let recovered_keyspace = |info: &shkv_proto::map::KeyspaceInfo| RecoveredKeyspace {
         name: info.name.clone(),
@@ -183,10 +186,9 @@ fn keyspaces_to_recover(
             .map(|shard| (shard.part.clone(), Some(shard.id).filter(|id| copies.contains_key(id))))
             .collect(),
     };
-    let tokens = grants.into_iter().map(|grant| AccessToken { name: grant.name, rights: grant.rights.to_strings() });
     Ok(RecoverableData {
         keyspaces: map.keyspaces.iter().filter(|info| info.id != KeyspaceId::SYSTEM).map(recovered_keyspace).collect(),
-        access_tokens: tokens.collect(),
+        access_tokens: Some(tokens),
         is_complete: map.shards.iter().all(|shard| offline.has_majority(shard)),
     })
 }

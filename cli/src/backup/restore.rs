@@ -52,6 +52,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
                     read a part of them, and after a write or an interruption they stay open and incomplete";
         outcome::warn(global.output, text);
     }
+    super::revocations::restore(&client, &folder, global.output).await?; // before a revoked token can read any row
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
     for (backup, name) in &targets {
         if let Some(separator) = &backup.partition_by
@@ -110,8 +111,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     if !restore_point.access_tokens.is_empty() {
         let names: Vec<&str> = restore_point.access_tokens.iter().map(|token| &token.name[..]).collect();
         let text = format!(
-            "backups contain no access tokens: create the needed ones again ({}). In a new cluster with the old secret, \
-             revoked tokens work again: change the secret",
+            "backups contain no access tokens: in a cluster with another secret, create the needed ones again ({})",
             names.join(", ")
         );
         outcome::warn(global.output, &text);

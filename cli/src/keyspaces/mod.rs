@@ -69,7 +69,14 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
         }
         KeyspaceCommand::Reshard(args) => reshard::run(global, &client, args).await,
         KeyspaceCommand::Drop(args) => {
-            client.drop_keyspace(&args.name).await?;
+            if args.without_quorum {
+                let risk = "shards without a quorum are not closed: if their nodes still run, they go on acknowledging writes, which \
+                            are lost. Stop those nodes";
+                outcome::warn(global.output, risk);
+                client.drop_keyspace_without_quorum(&args.name).await?;
+            } else {
+                client.drop_keyspace(&args.name).await?;
+            }
             let text = format!("dropped {}", args.name);
             after_write(&text, print_result(global.output, &text, &json!({ "dropped": args.name })))
         }

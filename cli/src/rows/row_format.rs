@@ -8,7 +8,6 @@ use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use shkv_server::nullable::Nullable;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -60,10 +59,10 @@ struct RowInput<'a> {
     #[serde(borrow, default)]
     value_b64: Option<Cow<'a, str>>,
     #[serde(default)]
-    shkv_ttl_ms: Nullable<u64>,
+    shkv_ttl_ms: Option<u64>,
     /// Same format as in the operations of `/v1/txn`: `"30s"`, or a number of seconds.
     #[serde(borrow, default)]
-    ttl: Nullable<&'a RawValue>,
+    ttl: Option<&'a RawValue>,
 }
 
 /// The name of a field, which is borrowed unless it has escapes.
@@ -228,12 +227,10 @@ fn parse_json(line: &[u8], ignored: &mut Vec<String>) -> Result<Row, String> {
         return Err(refusal);
     }
     let expires_in_ms = match (input.shkv_ttl_ms, input.ttl) {
-        (Nullable::Missing, Nullable::Missing) => None,
-        (Nullable::Given(_), Nullable::Given(_)) => return Err("both shkv_ttl_ms and ttl; remove one of them".into()),
-        (Nullable::Given(ms), _) => Some(ms),
-        (_, Nullable::Given(ttl)) => Some(ttl_ms(ttl.get())?),
-        (Nullable::Null, _) => return Err(format!("shkv_ttl_ms is null: {EXPIRY_ADVICE}")),
-        (_, Nullable::Null) => return Err(format!("ttl is null: {EXPIRY_ADVICE}")),
+        (None, None) => None,
+        (Some(_), Some(_)) => return Err("both shkv_ttl_ms and ttl; remove one of them".into()),
+        (Some(ms), None) => Some(ms),
+        (None, Some(ttl)) => Some(ttl_ms(ttl.get())?),
     };
     Ok((key, decode_value("value", input.value, input.value_b64)?, expires_in_ms))
 }
@@ -430,7 +427,10 @@ mod tests {
         {
             assert!(load(&format!(r#""{name}":5"#)).unwrap_err().contains(name), "{name}");
         }
-        for fields in [r#""ttl":null"#, r#""shkv_ttl_ms":null"#, r#""ttl":5,"ttl":6"#, r#""ttl":5,"shkv_ttl_ms":6"#] {
+        for fields in [r#""ttl":null"#, r#""shkv_ttl_ms":null"#] {
+            assert_eq!(load(fields).unwrap().unwrap().2, None, "{fields}");
+        }
+        for fields in [r#""ttl":5,"ttl":6"#, r#""ttl":5,"shkv_ttl_ms":6"#] {
             assert!(load(fields).unwrap_err().contains("ttl"), "{fields}");
         }
         // Fields of the output of `get` and `watch`, and of other programs.

@@ -7,7 +7,8 @@ use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::print_result;
 use serde_json::{Value, json};
 use shkv_client::connection::SNAPSHOT_ID_PREFIX;
-use shkv_client::{Client, Error, Keyspace, RefusalCode, Snapshot};
+use shkv_client::{Client, Error, Keyspace, RefusalCode, Snapshot, SnapshotInfo};
+use shkv_proto::KeyspaceId;
 use std::time::{Duration, SystemTime};
 
 /// Time to live of a command's own snapshot, which it keeps after the command was killed.
@@ -169,12 +170,15 @@ fn report_time(output: Output, time: &str) {
     }
 }
 
-/// Runs the command `snapshot [KEYSPACE…]` or `snapshot --release ID`.
+/// Runs the command `snapshot [KEYSPACE…]`, `snapshot --list` or `snapshot --release ID`.
 pub async fn run(global: &Global, args: args::Snapshot) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
     if let Some(id) = &args.release {
         client.open_snapshot(id).await?.release().await?;
         return print_result(global.output, "released", &json!({"released": id}));
+    }
+    if args.list {
+        return list(global, &client, args.keyspaces).await;
     }
     let names = if args.keyspaces.is_empty() { vec![global.keyspace.clone()] } else { args.keyspaces };
     let snapshot = client.snapshot().keyspaces(names).ttl(args.ttl);
@@ -188,4 +192,22 @@ pub async fn run(global: &Global, args: args::Snapshot) -> Result<Outcome, CliEr
     }
     let id = snapshot.detach();
     print_result(global.output, &id, &json!({"id": id, "time": time, "ttl_ms": args.ttl.as_millis() as u64}))
+}
+
+/// Prints the snapshots of keyspaces; of all, if `names` is empty.
+async fn list(global: &Global, client: &Client, mut names: Vec<String>) -> Result<Outcome, CliError> {
+    if names.is_empty() {
+        let keyspaces = client.newest_map().await?.keyspaces;
+        names.extend(keyspaces.into_iter().filter(|info| info.id != KeyspaceId::SYSTEM).map(|info| info.name));
+    }
+    let snapshots = client.snapshots(names).await?;
+    let time = |snapshot: &SnapshotInfo| humantime::format_rfc3339_millis(snapshot.time).to_string();
+    let line = |it: &SnapshotInfo| {
+        let expires_in = humantime::format_duration(Duration::from_secs(it.expires_in.as_secs()));
+        format!("{}  of {} at {}, expires in {expires_in}", it.id, it.keyspaces.join(", "), time(it))
+    };
+    let object = |it: &SnapshotInfo| json!({"id": it.id, "keyspaces": it.keyspaces, "time": time(it), "ttl_ms": it.expires_in.as_millis() as u64});
+    let lines: Vec<String> = snapshots.iter().map(line).collect();
+    let text = if lines.is_empty() { "no snapshots".to_owned() } else { lines.join("\n") };
+    print_result(global.output, &text, &json!({"snapshots": snapshots.iter().map(object).collect::<Vec<_>>()}))
 }

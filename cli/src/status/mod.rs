@@ -53,6 +53,7 @@ struct StatusDetails {
     reshards: Vec<ReshardStatus>,
     notices: StatusNotices,
     problems: Vec<Problem>,
+    warnings: Vec<Problem>,
     /// What the nodes report about snapshots and histories.
     histories: Vec<(NodeId, NodeHistory)>,
 }
@@ -80,7 +81,9 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
             builds::request_builds(&status, token.clone()).await
         };
         let histories = client.histories().await.unwrap_or_default();
-        let details = StatusDetails { builds, clocks, level, leaders, reshards, notices, problems, histories };
+        let warnings = client.warnings().await.unwrap_or_default();
+        let details =
+            StatusDetails { builds, clocks, level, leaders, reshards, notices, problems, warnings, histories };
         // A problem may have appeared since the end of the wait.
         let is_healthy = first_unaccepted(&details.problems, args).is_none();
         if is_healthy || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -246,6 +249,7 @@ fn as_json(status: &StatusDone, details: &StatusDetails) -> Value {
         "epoch": map.map(|map| map.epoch.0),
         "well": details.problems.is_empty(),
         "problems": details.problems,
+        "warnings": details.warnings,
         "level": details.level.as_ref().map(feature_level::as_json),
         "leaders": details.leaders.as_ref().map(|placement| leaders::as_json(placement, map)),
         "answered_by": {"pid": status.process.0, "cpu_us": status.process.1},

@@ -27,6 +27,7 @@ pub fn text(status: &StatusDone, details: &StatusDetails, view: StatusView) -> S
     problems.iter().for_each(|problem| wrap(&mut lines, &format!("! {}", problem.text), " ", 2));
     if view == StatusView::All {
         healthy_summary(status).filter(|_| problems.is_empty()).iter().for_each(|well| wrap(&mut lines, well, " ", 2));
+        details.warnings.iter().for_each(|warning| wrap(&mut lines, &format!("warning: {}", warning.text), " ", 2));
         match map {
             Some(map) => lines.push(format!("cluster {}, map of epoch {}", map.cluster, map.epoch)),
             None => lines.push("no map: not in a cluster yet; wait until it has joined one".to_owned()),

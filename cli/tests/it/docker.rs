@@ -27,11 +27,11 @@ fn binary() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_shkv"))
 }
 
-fn image() -> String {
+pub(crate) fn image() -> String {
     std::env::var("SHKV_DOCKER_IMAGE").expect("run `docker/build IMAGE`, and set SHKV_DOCKER_IMAGE to IMAGE")
 }
 
-fn docker(args: &[&str]) -> Result<String, String> {
+pub(crate) fn docker(args: &[&str]) -> Result<String, String> {
     let output = Command::new("docker").args(args).output().map_err(|error| format!("docker: {error}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }

@@ -118,3 +118,17 @@ async fn watch_omits_records_of_idempotency_keys() {
         assert!(matches!(&event, Ok(shkv_client::WatchEvent::Change(change)) if change.key == key), "{event:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repetition_after_a_swap_is_not_run_again() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"]);
+    let mut http = Http::new(cluster.http());
+    let add = br#"{"ops":[{"op":"add","by":10}]}"#;
+    http.send("POST", "/v1/kv/default/paid", &[("idempotency-key", "order")], add).await.expect(200);
+    let mut redis = crate::redis::Redis::connect(&cluster);
+    crate::redis::execute(&mut redis, "SWAPDB 0 1");
+    let repeated = http.send("POST", "/v1/kv/default/paid", &[("idempotency-key", "order")], add).await;
+    assert!(repeated.status == 503 && repeated.text().contains("unknown_outcome"), "{}", repeated.text());
+    assert_eq!(http.get("/v1/kv/default/paid").await.status, 404);
+    http.send("POST", "/v1/kv/default/paid", &[("idempotency-key", "next")], add).await.expect(200);
+}

@@ -260,6 +260,11 @@ async fn transaction_is_atomic() {
         http.json("POST", "/v1/txn", &bad).await.expect(400);
     }
     http.json("POST", "/v1/txn", &json!({"keyspace": "no", "ops": [{"op": "read", "key": "a"}]})).await.expect(404);
+    let all_fields = json!([{"op": "put", "key": "f", "value": "1", "if_version": null, "if_value": null}]);
+    http.json("POST", "/v1/txn", &all_fields).await.expect(200);
+    assert_eq!(http.get("/v1/kv/default/f?_=17").await.text(), "1");
+    http.json("DELETE", "/v1/kv/default/f", &json!({"if_version": 1})).await.expect(400);
+    http.json("DELETE", "/v1/kv/default/f", &json!({"key": "f"})).await.expect(200);
     let long = br#"{"ops":[{"op":"put","key":"n","value":123456789012345678901234567890}]}"#;
     http.send("POST", "/v1/txn", &[], long).await.expect(200);
     assert_eq!(http.get("/v1/kv/default/n").await.text(), "123456789012345678901234567890", "the number has changed");

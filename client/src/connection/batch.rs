@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_proto::codec;
 use shkv_proto::message::{Batch, BatchDone, BatchOp, Expiry, Failure};
-use shkv_proto::{KeyspaceId, Kind, ShardId};
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
 /// An operation of a batch. A batch may write a key only once.
@@ -159,8 +159,7 @@ impl Connection {
     ) -> Result<BatchOutcome, Failure> {
         let borrowed: Vec<BatchOp<'_>> = ops.iter().map(|op| op.borrowed(options.hides_pages)).collect();
         let head = |_, id| codec::encode(&Batch { keyspace, ops: borrowed.clone(), id });
-        let kind = if options.ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
-        let mut request = Request::new(kind, keyspace, RequestTarget::Ops(&borrowed), &head);
+        let mut request = Request::new(options.batch_kind, keyspace, RequestTarget::Ops(&borrowed), &head);
         request.level = borrowed.iter().map(BatchOp::since).fold(request.level, u32::max);
         request.tail = concatenate_values(ops);
         let Response { head, tail, .. }: Response<BatchDone> =

@@ -33,6 +33,7 @@ use crate::inner::Inner;
 use crate::token::Consistency;
 use serde::de::DeserializeOwned;
 use shkv_net::call::{self, RetryKind, Span};
+use shkv_proto::Kind;
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::idempotency::RequestKey;
@@ -67,8 +68,8 @@ pub struct RequestOptions {
     pub is_tentative: bool,
     /// Whether a batch fails at once if its first attempt meets the locks of another transaction. Only for front ends.
     pub yields_to_locks: bool,
-    /// Whether a batch is sent as [`Kind::DecideBatch`](shkv_proto::Kind::DecideBatch). Only for front ends.
-    pub ends_at_decision: bool,
+    /// The kind as which a batch is sent. Only front ends use another one than [`Kind::Batch`].
+    pub batch_kind: Kind,
     /// The consistency of reads.
     pub consistency: Consistency,
     /// The latest revision that the caller has seen of each shard. Only for front ends: a client uses its own token.
@@ -102,7 +103,7 @@ impl RequestOptions {
             deadline,
             is_tentative: false,
             yields_to_locks: false,
-            ends_at_decision: false,
+            batch_kind: Kind::Batch,
             consistency: Consistency::Linearizable,
             causal_token: BTreeMap::new(),
             caller: Caller::Trusted,

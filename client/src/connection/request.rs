@@ -79,7 +79,9 @@ impl<'a> Request<'a> {
     pub(super) fn frame(&self, consistency: message::Consistency, id: Option<WriteId>) -> Result<Frame, Failure> {
         let too_large = |text| Failure::refusal(RefusalCode::BatchLimits, text);
         let head = (self.head)(consistency, id).map_err(|error| match self.kind {
-            Kind::Batch | Kind::DecideBatch => too_large(format!("the batch is too large: {error}")),
+            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch => {
+                too_large(format!("the batch is too large: {error}"))
+            }
             _ => Failure::malformed(&error),
         })?;
         let frame = Frame::new(Header::new(self.kind), head, self.tail.clone());

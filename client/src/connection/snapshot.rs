@@ -5,7 +5,8 @@
 use super::{Connection, Request, RequestOptions, RequestTarget, Response};
 use shkv_proto::access::Caller;
 use shkv_proto::message::{
-    Failure, KeepSnapshot, RefusalCode, SetHistory, SnapshotPurpose, TakeSnapshot, TakeSnapshotDone,
+    Failure, KeepSnapshot, ListSnapshots, ListedSnapshot, RefusalCode, SetHistory, SnapshotPurpose, TakeSnapshot,
+    TakeSnapshotDone,
 };
 use shkv_proto::{KeyspaceId, Kind, SnapshotId, codec};
 use std::fmt::{self, Write};
@@ -159,6 +160,16 @@ impl Connection {
         }
         let head = |_, _| codec::encode(&KeepSnapshot { keyspaces: remaining.clone(), id, keep_ms });
         self.call_coordinator(Kind::KeepSnapshot, &remaining, &head, options).await
+    }
+
+    /// Lists the snapshots of a keyspace.
+    pub async fn list_snapshots(
+        &self,
+        keyspace: KeyspaceId,
+        options: &RequestOptions,
+    ) -> Result<Vec<ListedSnapshot>, Failure> {
+        let head = |_, _| codec::encode(&ListSnapshots { keyspace });
+        self.call_coordinator(Kind::ListSnapshots, &[keyspace], &head, options).await
     }
 
     /// Sets the time for which a keyspace keeps its history; 0 for none.

@@ -105,6 +105,11 @@ pub trait DiskFile: Send + Sync {
     /// The operating system's.
     fn bytes(&self) -> io::Result<u64>;
 
+    /// Returns the bytes that the file takes on its disk, if they are known. Parts that were never written take none.
+    fn allocated_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Sets the length of the file; added bytes are zero.
     ///
     /// # Errors
@@ -260,6 +265,11 @@ mod real {
 
         fn bytes(&self) -> io::Result<u64> {
             Ok(self.metadata()?.len())
+        }
+
+        fn allocated_bytes(&self) -> Option<u64> {
+            let metadata = self.metadata().ok()?;
+            Some(metadata.len().min(std::os::unix::fs::MetadataExt::blocks(&metadata) * 512))
         }
 
         fn resize(&self, bytes: u64) -> io::Result<()> {

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub struct RedbSpace {
     reusable: AtomicU64,
+    /// Bytes of rows that flushes have written since the start.
+    written: AtomicU64,
     file: AtomicU64,
     /// Whether the disk is nearly full.
     low: AtomicBool,
@@ -32,6 +34,18 @@ impl RedbSpace {
     /// next flush on. Overwritten rows are not counted.
     pub fn record_flush(&self, written: u64, removed: u64) {
         self.reusable.store(self.bytes().saturating_sub(written) + removed, Ordering::Relaxed);
+        self.written.fetch_add(written, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes of rows that flushes have written since the start.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    /// Records that at least `bytes` were found to be unused.
+    pub fn record_unused(&self, bytes: u64) {
+        self.reusable.fetch_max(bytes, Ordering::Relaxed);
     }
 
     /// Records the length of the file. If the file shrank, the difference was returned to the file system, and redb can no longer reuse it.

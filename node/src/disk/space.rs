@@ -13,6 +13,8 @@ const FLUSHED_QUARTERS: u64 = 5;
 const SHARED_PAGES: u64 = 64;
 /// The reserve divided by this is the emergency reserve, which only the log may use.
 const EMERGENCY_DIVISOR: u64 = 4;
+/// The reserve divided by this is the free space at which the margin for writes that maintain rows ends, before flushes must wait.
+const MARGIN_DIVISOR: u64 = 3;
 
 /// The state of the data directory's disk.
 pub struct DiskSpace {
@@ -110,10 +112,24 @@ impl DiskSpace {
         self.redb.is_low()
     }
 
-    /// Returns the disk space that old rows and changes may take. It is 0 well before puts are refused.
-    pub fn history_bytes_max(&self) -> u64 {
+    /// Returns the bytes that are missing to twice the reserve.
+    fn history_deficit(&self) -> u64 {
         let available = self.last_free_bytes().saturating_add(self.redb.bytes());
-        if available < self.reserve_bytes.saturating_mul(2) || self.is_full() { 0 } else { self.history_disk_bytes }
+        self.reserve_bytes.saturating_mul(2).saturating_sub(available)
+    }
+
+    /// Returns whether old rows and changes must give way, so that they do not cause puts to be refused.
+    pub fn is_short_for_history(&self) -> bool {
+        self.history_deficit() > 0 || self.is_full()
+    }
+
+    /// Returns the disk space that old rows and changes may take, if they take `used_bytes` now.
+    pub fn history_bytes_max(&self, used_bytes: u64) -> u64 {
+        match self.history_deficit() {
+            _ if self.is_full() => 0,
+            0 => self.history_disk_bytes,
+            deficit => used_bytes.saturating_sub(deficit).min(self.history_disk_bytes),
+        }
     }
 
     /// Sets whether the disk is full. Logs each change.
@@ -133,6 +149,11 @@ impl DiskSpace {
     /// Returns whether puts are refused.
     pub fn is_full(&self) -> bool {
         self.full.load(Ordering::Relaxed) || self.redb.is_waiting()
+    }
+
+    /// Returns whether a full disk still has room for writes that maintain rows.
+    pub fn has_margin(&self) -> bool {
+        self.last_free_bytes() >= self.reserve_bytes / MARGIN_DIVISOR && !self.redb.is_waiting()
     }
 
     /// Returns the bytes that a flush leaves free for the log.

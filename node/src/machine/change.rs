@@ -51,6 +51,7 @@ pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::ReshardClose
         | WriteKind::Restore
         | WriteKind::Fence
+        | WriteKind::Close
         | WriteKind::Marks
         | WriteKind::Etcd
         | WriteKind::EtcdTick

@@ -12,8 +12,8 @@ use shkv_proto::limits::{
 };
 use shkv_proto::map::Part;
 use shkv_proto::message::{
-    Advance, Batch, BatchOp, Change, ChangeOp, Condition, Expiry, Failure, Fence, Finish, Prepare, REVISION_JUMP_MAX,
-    RefusalCode, Renumber, Restore, Write, WriteId,
+    Advance, Batch, BatchOp, Change, ChangeOp, Close, Condition, Expiry, Failure, Fence, Finish, Prepare,
+    REVISION_JUMP_MAX, RefusalCode, Renumber, Restore, Write, WriteId,
 };
 
 /// Maximum length of the text that identifies a restore.
@@ -161,6 +161,7 @@ pub fn check(
             }
             Ok(WriteScope::OneShard)
         }
+        WriteKind::Close => codec::decode::<Close>(head).map(|_| WriteScope::OneShard).map_err(malformed),
         WriteKind::Etcd => {
             let write: EtcdWrite<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             check_id(write.id.as_ref(), 0)?; // an idempotency key would write a hidden row that no revision covers
@@ -251,41 +252,6 @@ fn check_expiry(expiry: Expiry) -> Result<(), Failure> {
         return Err(Failure::refusal(RefusalCode::Malformed, "a row cannot expire after 0 ms; the least is 1"));
     }
     Ok(())
-}
-
-/// Returns whether a write may need more disk space, because it writes rows. Such writes are refused on a full disk.
-#[must_use]
-pub fn needs_disk_space(kind: WriteKind, head: &[u8]) -> bool {
-    let puts = |ops: &[BatchOp<'_>]| ops.iter().any(|op| op.is_write() && !matches!(op, BatchOp::Delete { .. }));
-    let grows = |op: &ChangeOp| !matches!(op, ChangeOp::Remove | ChangeOp::Read | ChangeOp::RefusePrefix { .. });
-    match kind {
-        WriteKind::Put | WriteKind::Decide | WriteKind::ReshardCopy => true,
-        // An invalid head is refused elsewhere.
-        WriteKind::Batch | WriteKind::FillRows => {
-            codec::decode_borrowed::<Batch<'_>>(head).is_ok_and(|batch| puts(&batch.ops))
-        }
-        WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| puts(&prepare.ops)),
-        WriteKind::Change => codec::decode_borrowed::<Change<'_>>(head).is_ok_and(|it| it.ops.iter().any(grows)),
-        WriteKind::Etcd => codec::decode_borrowed::<EtcdWrite<'_>>(head).is_ok_and(|write| {
-            matches!(write.command, EtcdCommand::Txn(steps) if steps.iter().any(|step| matches!(step, Step::Put { .. })))
-        }),
-        WriteKind::Delete
-        | WriteKind::EtcdTick
-        | WriteKind::Finish
-        | WriteKind::ForgetDecision
-        | WriteKind::RecordFailure
-        | WriteKind::Rules
-        | WriteKind::Clock
-        | WriteKind::Expire
-        | WriteKind::ReshardBegin
-        | WriteKind::ReshardOpen
-        | WriteKind::ReshardClose
-        | WriteKind::Advance
-        | WriteKind::Restore
-        | WriteKind::Fence
-        | WriteKind::Marks
-        | WriteKind::RoutedBy => false,
-    }
 }
 
 fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: BatchLimits) -> Result<(), Failure> {

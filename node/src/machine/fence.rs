@@ -1,4 +1,4 @@
-//! The fence of a shard, which stops writes of balancers that have missed a swap of its keyspace. Pure.
+//! The fence of a shard, which stops writes of balancers that have missed a swap or a drop of its keyspace. Pure.
 //!
 //! Writes are checked when they are applied, not when they are received: a write may wait for a lock or for other shards while the fence
 //! rises, and a new leader may propose writes before it has applied the fence.
@@ -6,7 +6,7 @@
 use super::{Answer, AppliedWrite, BadEntry, Done};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::message::{Failure, Fence, Renumber, WriteDone};
+use shkv_proto::message::{Close, Failure, Fence, Renumber, WriteDone};
 use shkv_proto::{Epoch, codec};
 
 impl AppliedWrite<'_> {
@@ -26,6 +26,15 @@ impl AppliedWrite<'_> {
             // Backups and reshards continue across the gap, because no value has changed. Watches do not: see `View::watchable_after`.
             self.view.history.jump_to(revision);
         }
+        Ok(Ok(Done::Write(WriteDone { revision: self.view.revision, removed: 0 })))
+    }
+
+    /// Closes the shard. Sessions refuse new requests from then on, and the fence stops the writes that they have accepted before.
+    pub(super) fn close(&mut self, head: &[u8]) -> Answer {
+        let Close { until } = codec::decode(head).map_err(BadEntry::from)?;
+        let shard_state = &mut self.view.state;
+        shard_state.closed_until = shard_state.closed_until.max(until);
+        shard_state.fence = shard_state.fence.max(until);
         Ok(Ok(Done::Write(WriteDone { revision: self.view.revision, removed: 0 })))
     }
 

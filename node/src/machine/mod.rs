@@ -21,7 +21,7 @@ mod write_kind;
 
 pub use crate::rows::items::BadEntry;
 pub use change::{Expire, depends_on_clock};
-pub use check::{WriteScope, check, check_key, needs_disk_space, scope_with_ranges, takes_shared_locks};
+pub use check::{WriteScope, check, check_key, scope_with_ranges, takes_shared_locks};
 pub use etcd::only_for_etcd;
 pub use ops::check_read_bytes;
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
@@ -227,6 +227,7 @@ pub fn apply(
                 routed_by = Some(codec::decode(head).map_err(BadEntry::from)?);
                 Ok(Ok(Done::Internal))
             }
+            WriteKind::Close => step.close(head), // a shard can be discarded in any state
             _ if step.view.state.is_closed && !kind.allowed_after_close() => Ok(Err(reshard::moved().into())),
             _ if step.view.state.reshard_target.is_some() && !kind.allowed_before_open() => {
                 Ok(Err(not_serving_yet().into()))
@@ -371,7 +372,7 @@ impl AppliedWrite<'_> {
             return self.earlier_keyed_result(key, request);
         }
         let shard_state = &mut self.view.state;
-        Ok(match shard_state.outcomes.check(id, shard_state.log_time_ms, shard_state.rules.generation_ms()) {
+        Ok(match shard_state.outcomes.check(id, shard_state.log_time_ms, shard_state.rules.retention()) {
             WriteStatus::New => None,
             WriteStatus::Outcome(outcome) => Some(repeat_outcome(outcome, request)),
             WriteStatus::Evicted => Some(Err(evicted())),

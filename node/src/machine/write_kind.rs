@@ -57,6 +57,8 @@ pub enum WriteKind {
     Etcd,
     /// Ends expired leases of an etcd keyspace, and trims its history. Since level 4.
     EtcdTick,
+    /// Closes the shard before the map discards it. Since level 5.
+    Close,
 }
 
 // A request that the table of kinds classifies as a write does not compile without its `WriteKind`, nor the reverse.
@@ -69,7 +71,7 @@ const _: () = {
 };
 
 impl WriteKind {
-    const ALL: [Self; 24] = [
+    const ALL: [Self; 25] = [
         Self::Put,
         Self::Delete,
         Self::Batch,
@@ -94,6 +96,7 @@ impl WriteKind {
         Self::Marks,
         Self::Etcd,
         Self::EtcdTick,
+        Self::Close,
     ];
 
     /// Returns the kind of a request; `None` if it is not a write.
@@ -102,8 +105,8 @@ impl WriteKind {
         match kind {
             Kind::Put => Some(Self::Put),
             Kind::Delete => Some(Self::Delete),
-            Kind::Batch | Kind::DecideBatch => Some(Self::Batch),
-            Kind::Prepare => Some(Self::Prepare),
+            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch => Some(Self::Batch),
+            Kind::Prepare | Kind::FreeingPrepare | Kind::MaintainingPrepare => Some(Self::Prepare),
             Kind::Finish => Some(Self::Finish),
             Kind::Change => Some(Self::Change),
             Kind::Advance => Some(Self::Advance),
@@ -111,6 +114,7 @@ impl WriteKind {
             Kind::FillRows => Some(Self::FillRows),
             Kind::Fence => Some(Self::Fence),
             Kind::EtcdWrite => Some(Self::Etcd),
+            Kind::Close => Some(Self::Close),
             _ => None,
         }
     }
@@ -142,6 +146,7 @@ impl WriteKind {
             Self::Marks => 150,
             Self::Etcd => Kind::EtcdWrite as u8,
             Self::EtcdTick => 151,
+            Self::Close => Kind::Close as u8,
         }
     }
 
@@ -167,6 +172,7 @@ impl WriteKind {
             Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => 2,
             Self::RoutedBy => 3,
             Self::Marks | Self::Etcd | Self::EtcdTick => 4,
+            Self::Close => Kind::Close.since(),
         }
     }
 
@@ -182,7 +188,7 @@ impl WriteKind {
             Self::Etcd | Self::EtcdTick | Self::Rules | Self::Clock | Self::Expire | Self::Advance | Self::Restore => {
                 true
             }
-            Self::RoutedBy | Self::Marks | Self::Finish | Self::ForgetDecision => true,
+            Self::RoutedBy | Self::Marks | Self::Finish | Self::ForgetDecision | Self::Close => true,
             Self::Put | Self::Delete | Self::Batch | Self::Change | Self::FillRows => false,
             Self::Fence => false, // keys keep their revisions, so a client's comparison could match a key of the other keyspace
             Self::Prepare | Self::Decide | Self::RecordFailure => false,

@@ -227,21 +227,23 @@ pub struct ReadState {
     pub first_expiry: Option<u64>,
 }
 
-/// Advances the shard clock to the current time, if a row with this expiry time is overdue. Returns whether it has done so.
-async fn expire_if_overdue(
+/// Returns the shard clock if a row with this expiry time is overdue.
+fn clock_if_overdue(replica_view: &ReplicaView, expires: Option<u64>) -> Option<u64> {
+    let expires = expires.filter(|expires| *expires != NEVER)?;
+    let clock_ms = replica_view.view.read().state.clock_ms;
+    replica_view.is_overdue(expires, clock_ms).then_some(clock_ms)
+}
+
+/// Advances the shard clock from `clock_ms` to the current time.
+async fn advance_clock(
     shared: &Shared,
     replica_view: &ReplicaView,
-    expires: Option<u64>,
+    clock_ms: u64,
     deadline: Instant,
-) -> Result<bool, Failure> {
-    let Some(expires) = expires.filter(|expires| *expires != NEVER) else { return Ok(false) };
-    let clock_ms = replica_view.view.read().state.clock_ms;
-    if !replica_view.is_overdue(expires, clock_ms) {
-        return Ok(false);
-    }
+) -> Result<(), Failure> {
     let head = codec::encode(&replica_view.now_ms(clock_ms)).map_err(|error| Failure::malformed(&error))?;
     match propose(shared, replica_view.shard, WriteKind::Clock, head.into(), Bytes::new(), Some(deadline)).await {
-        Ok(_) => Ok(true),
+        Ok(_) => Ok(()),
         // The outcome of the read is certain.
         Err(Failure::Unknown { text }) => Err(Failure::Busy { retry_after_ms: 50, text }),
         Err(failure) => Err(failure),
@@ -285,21 +287,25 @@ pub async fn read_consistent<T, F: Future<Output = Result<T, Failure>>>(
         let term = replica_view.term();
         let leased = if shared.read_mode.allows_leases() { Some(read().await?) } else { None };
         waited(WaitReason::Rows);
-        let result = match leased {
-            Some(result) if is_covered_by_lease(shared, replica_view, term) || replica_view.is_retired() => result,
-            Some(_) | None => {
-                read_index(shared, replica_view).await?;
-                waited(WaitReason::Lease);
-                read().await?
-            }
-        };
+        // No rows are held during a wait: thousands of reads may wait at once, each with a large value.
+        let result =
+            match leased.filter(|_| is_covered_by_lease(shared, replica_view, term) || replica_view.is_retired()) {
+                Some(result) => result,
+                None => {
+                    read_index(shared, replica_view).await?;
+                    waited(WaitReason::Lease);
+                    read().await?
+                }
+            };
         // Reshard targets may have taken over before the rows were read, and may have newer rows. This node may have learned of the
         // takeover only after it accepted the request.
         if replica_view.is_retired() {
             return Err(Failure::WrongShard { epoch: shared.epoch() });
         }
         let ReadState { is_locked, first_expiry, .. } = state(&result);
-        if !is_clock_advanced && expire_if_overdue(shared, replica_view, first_expiry, deadline).await? {
+        if !is_clock_advanced && let Some(clock_ms) = clock_if_overdue(replica_view, first_expiry) {
+            drop(result);
+            advance_clock(shared, replica_view, clock_ms, deadline).await?;
             is_clock_advanced = true;
             continue;
         }
@@ -308,6 +314,7 @@ pub async fn read_consistent<T, F: Future<Output = Result<T, Failure>>>(
             faults::served_read(replica_view.shard, replica_view.replica, Consistency::Linearizable, began);
             return Ok(result);
         }
+        drop(result);
         if Instant::now() >= deadline {
             let text = "a row was still locked by a transaction at the deadline".into();
             return Err(Failure::Busy { retry_after_ms: 50, text });

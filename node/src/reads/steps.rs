@@ -2,24 +2,36 @@
 
 use crate::owner::Message;
 use crate::replica_view::{ReplicaView, read_failed};
-use crate::rows::store::StoreError;
+use crate::rows::store::{StoreError, predict_read_bytes};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_net::memory::Pool;
+use shkv_net::platform;
 use shkv_proto::message::{Failure, RefusalCode};
-use tokio::sync::oneshot;
+use std::sync::LazyLock;
+use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum number of keys in a request: writes to the shard wait while they are looked up.
 const KEYS_MAX: usize = 1_000;
 
-/// Runs a read on a thread that may block on the disk.
+/// Memory for the results of blocking reads until their tasks have taken them, in KiB, for all nodes of the process. It is as large
+/// as the pool that the results enter next.
+static READ_MEMORY: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(Pool::Responses.bytes() >> 10));
+
+/// Runs a read on a thread that may block on the disk, once there is memory for its result.
 ///
 /// # Errors
 /// [`Failure::Busy`] if the disk cannot be read; [`Failure::Unknown`] if the node stops first.
 pub async fn read_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Failure> {
-    let read = shkv_net::platform::blocking(read).await;
+    let memory = match platform::is_simulated() {
+        true => None, // simulated processes must not affect each other
+        false => READ_MEMORY.acquire_many((predict_read_bytes().min(Pool::Responses.bytes()) >> 10) as u32).await.ok(),
+    };
+    let read = platform::blocking(read).await;
+    drop(memory);
     #[cfg(debug_assertions)]
     faults::delay_read().await;
     match read {

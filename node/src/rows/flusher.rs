@@ -10,7 +10,9 @@
 use crate::disk::space::DiskSpace;
 use crate::log::Log;
 use crate::rows::memtable::Memtable;
-use crate::rows::store::{FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError};
+use crate::rows::store::{
+    FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, SpaceSurvey, Store, StoreError,
+};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use bytes::Bytes;
@@ -35,6 +37,8 @@ const UNSYNCED_ROWS_BYTES_MAX: u64 = 64 << 20;
 /// threads can use the disk. A new job ends the wait.
 const REST_FACTOR: u32 = 3;
 const REST_MIN: Duration = Duration::from_millis(20);
+/// Interval at which an idle flusher checks whether the disk is full, until it has measured the unused space.
+const SURVEY_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The channel on which the result of a job is sent.
 pub type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
@@ -77,6 +81,8 @@ pub enum Job {
     DropRows(Vec<(Option<Arc<Memtable>>, FlushedRows)>),
     /// Removes a part of the dropped tables and of unneeded history from redb. The thread runs this automatically between other jobs.
     Sweep,
+    /// Takes the next step of the measurement of unused space.
+    Survey,
 }
 
 /// Effects of a flush on the shards of one owner. Every owner is notified, even if none of its memtables were flushed.
@@ -126,7 +132,8 @@ impl Flusher {
         let (sender, receiver) = mpsc::channel();
         let history = store.history().clone();
         let (staging, rest) = (BTreeMap::new(), REST_MIN);
-        let mut worker = FlusherThread { store, space, log, owners, flushed, staging, unsynced_bytes: 0, rest };
+        let survey = Some(SpaceSurvey::begin(store.redb_space()));
+        let mut worker = FlusherThread { store, space, log, owners, flushed, staging, unsynced_bytes: 0, rest, survey };
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {
             let notify = Arc::new(tokio::sync::Notify::new());
@@ -137,6 +144,7 @@ impl Flusher {
             let mut is_running = true;
             while is_running {
                 let job = match worker.store.is_swept() {
+                    true if worker.survey.is_some() => receiver.recv_timeout(worker.survey_pause()),
                     true => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
                     false => receiver.recv_timeout(worker.rest),
                 };
@@ -210,6 +218,8 @@ struct FlusherThread {
     unsynced_bytes: u64,
     /// Pause before the next sweep while the queue is empty.
     rest: Duration,
+    /// The measurement of the space that was unused at the start; `None` once it is complete.
+    survey: Option<SpaceSurvey>,
 }
 
 impl FlusherThread {
@@ -242,6 +252,9 @@ impl FlusherThread {
 
     /// Removes a part of the dropped tables, if there are any and the disk has space for the transaction. Returns `false` on an error.
     async fn sweep(&mut self) -> bool {
+        if self.survey.is_some() && !self.run_job(Job::Survey).await {
+            return false;
+        }
         if self.store.is_swept() || self.space.is_short_of(self.store.small_write_bytes_max()) {
             return true;
         }
@@ -324,6 +337,7 @@ impl FlusherThread {
                 Ok(())
             }
             Job::Sweep => self.sweep_step(),
+            Job::Survey => self.survey_step(),
             Job::Install { shard, meta, shard_state, owner } => {
                 self.staging.remove(&shard.0);
                 self.store.install(shard, &meta, &shard_state)?;
@@ -344,9 +358,25 @@ impl FlusherThread {
         if self.store.has_no_dropped_tables() { Ok(()) } else { self.store.sweep() }
     }
 
+    /// Continues the measurement while the disk is full. Otherwise its result is not needed, and it starts again.
+    fn survey_step(&mut self) -> Result<(), StoreError> {
+        let Some(survey) = &mut self.survey else { return Ok(()) };
+        if !self.space.is_full() {
+            *survey = SpaceSurvey::begin(self.store.redb_space());
+        } else if self.store.survey_step(survey)? {
+            self.survey = None;
+        }
+        Ok(())
+    }
+
+    /// Returns the pause before the next step of the measurement while the queue is empty.
+    fn survey_pause(&self) -> Duration {
+        if self.space.is_full() { Duration::ZERO } else { SURVEY_CHECK_EVERY }
+    }
+
     /// Starts to evict the oldest history if there is too much.
     fn limit_history(&self) {
-        let bytes_max = self.space.history_bytes_max();
+        let bytes_max = self.space.history_bytes_max(self.store.history().bytes());
         if self.store.history().limit_to(bytes_max) {
             tracing::debug!(bytes = self.store.history().bytes(), bytes_max, "gives up the oldest history");
         }
@@ -369,7 +399,7 @@ impl FlusherThread {
     ) -> Result<(), StoreError> {
         // History is evicted before the flush would wait for space.
         self.limit_history();
-        while self.space.history_bytes_max() == 0
+        while self.space.is_short_for_history()
             && !self.store.history().is_swept()
             && !self.space.is_short_of(self.store.small_write_bytes_max())
         {
@@ -442,7 +472,8 @@ impl FlusherThread {
         let mut flushing = self.store.begin_flush(tables, rows_done);
         loop {
             // Sweeps cannot run during a flush, so it may exceed the budget for a while.
-            flushing.limit_history(self.space.history_bytes_max().saturating_mul(2));
+            let budget = self.space.history_bytes_max(self.store.history().bytes());
+            flushing.limit_history(if self.space.is_short_for_history() { budget } else { budget.saturating_mul(2) });
             self.wait_while(|| self.space.is_short_of(flushing.bytes_needed())).await?;
             if flushing.write_batch()? {
                 return Ok(());
@@ -493,7 +524,7 @@ fn point_after(job: &Job) -> Option<Point> {
         Job::StageBegin(..) => Some(Point::SnapshotBegun),
         Job::Stage(..) | Job::StageHistory(..) => Some(Point::SnapshotRows),
         Job::Install { .. } => Some(Point::SnapshotInstalled),
-        Job::DropRows(_) | Job::Sweep => None,
+        Job::DropRows(_) | Job::Sweep | Job::Survey => None,
     }
 }
 

@@ -83,6 +83,11 @@ impl Marks {
         self.snapshots.len()
     }
 
+    /// Iterates over the snapshots, each with its mark and the time at which it expires.
+    pub fn snapshots(&self) -> impl Iterator<Item = (SnapshotId, Mark, u64)> {
+        self.snapshots.iter().map(|(id, (mark, expires_ms))| (*id, *mark, *expires_ms))
+    }
+
     /// Iterates over the marks of the snapshots.
     pub fn snapshot_marks(&self) -> impl Iterator<Item = &Mark> {
         self.snapshots.values().map(|(mark, _)| mark)

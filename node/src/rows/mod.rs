@@ -5,6 +5,7 @@ pub mod arena;
 pub mod change_log;
 pub mod chunk;
 pub mod etcd_state;
+mod evicted_clients;
 #[cfg(test)]
 mod expiry_tests;
 pub mod finished;

@@ -6,7 +6,7 @@ use super::items::{BadEntry, read_items, write_item};
 use super::locks::{Locks, PreparedPart};
 use super::marks::Marks;
 use super::reshard_target::ReshardTarget;
-use super::write_outcomes::{self, WriteOutcomes};
+use super::write_outcomes::{self, Retention, WriteOutcomes};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted, uses_other_rules};
 use bytes::Bytes;
@@ -63,6 +63,14 @@ impl Rules {
         self.0
     }
 
+    /// Returns how [`WriteOutcomes`] are retained.
+    pub fn retention(self) -> Retention {
+        let records_evicted = self.0 >= 5;
+        #[cfg(debug_assertions)]
+        let records_evicted = records_evicted && !planted(Bug::EvictedClientsForgotten);
+        Retention { generation_ms: self.generation_ms(), records_evicted }
+    }
+
     /// Returns how long a generation of [`WriteOutcomes`] accepts new outcomes, in milliseconds of log time. Since level 2 it is long
     /// enough for a client that was suspended or disconnected for half an hour to retry its last write.
     pub fn generation_ms(self) -> u64 {
@@ -77,7 +85,8 @@ impl Rules {
 /// The replicated state of a shard in addition to its rows.
 ///
 /// # Invariants
-/// * `log_time_ms`, `clock_ms`, `fence` and `version_min` never decrease.
+/// * `log_time_ms`, `clock_ms`, `fence`, `closed_until` and `version_min` never decrease.
+/// * `closed_until` is at most `fence`.
 /// * A closed shard has no locks and no decisions, and is neither the target of a reshard nor being restored.
 /// * There are at most [`DECISIONS_MAX`] decisions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -109,6 +118,8 @@ pub struct ShardState {
     pub marks: Marks,
     /// Set if the shard is that of an etcd keyspace. Since level 4.
     pub etcd: Option<Box<EtcdState>>,
+    /// The lowest epoch of a map with which a node may serve the shard; see [`Close`](shkv_proto::message::Close). Since level 5.
+    pub closed_until: Epoch,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -132,6 +143,8 @@ enum Record<'a> {
     /// Not stored if the shard never had a mark or a history.
     Marks(Marks),
     Etcd(Box<EtcdState>),
+    /// 0 is not stored.
+    ClosedUntil(Epoch),
 }
 
 impl ShardState {
@@ -177,6 +190,9 @@ impl ShardState {
         if let Some(etcd) = &self.etcd {
             put(&Record::Etcd(etcd.clone()), b"");
         }
+        if self.closed_until != Epoch::NONE {
+            put(&Record::ClosedUntil(self.closed_until), b"");
+        }
         result.map(|()| out)
     }
 
@@ -214,6 +230,7 @@ impl ShardState {
                 Record::VersionMin(version) => state.version_min = version,
                 Record::Marks(marks) => state.marks = marks,
                 Record::Etcd(etcd) => state.etcd = Some(etcd),
+                Record::ClosedUntil(epoch) => state.closed_until = epoch,
             }
             Ok(())
         })?;
@@ -241,6 +258,7 @@ impl ShardState {
         debug_assert!(!self.is_closed || self.decisions.is_empty(), "a closed shard has decisions");
         debug_assert!(!self.is_closed || self.reshard_target.is_none(), "a closed shard is the target of a reshard");
         debug_assert!(!self.is_closed || self.restore.is_none(), "a closed shard is being restored");
+        debug_assert!(self.closed_until <= self.fence, "a closed shard has no fence");
         debug_assert!(self.decisions.len() <= DECISIONS_MAX, "{} decisions", self.decisions.len());
     }
 }

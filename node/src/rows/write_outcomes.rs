@@ -4,6 +4,7 @@
 //! young generation is full or old enough, it becomes the old generation, and the previous old generation is evicted. So a client's
 //! outcomes are kept for one to two generation periods after its last write, unless very many clients write. All times are log time.
 
+use super::evicted_clients::{EvictedClients, EvictedRecord};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use shkv_proto::message::{BatchDone, ChangeDone, WriteDone, WriteId};
@@ -24,6 +25,15 @@ const WEIGHT_PER_CLIENT_MAX: usize = WEIGHT_MAX / 2;
 const WEIGHT_BYTES: usize = 64;
 /// Maximum bytes of values in an outcome. An outcome with more is stored as [`Outcome::Large`], without its result.
 pub const VALUES_BYTES_MAX: usize = 64 << 10;
+
+/// How a shard retains outcomes. It depends on the [rules](super::shard_state::Rules) of the shard.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// How long a generation stays young, in milliseconds.
+    pub generation_ms: u64,
+    /// Whether evicted clients are recorded, so that no delay makes a write apply twice. Since level 5.
+    pub records_evicted: bool,
+}
 
 /// The outcome of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -154,13 +164,24 @@ pub struct WriteOutcomes {
     rotated_at: u64,
     /// A client whose last write was at or before this log time may have lost all its outcomes; `None` if no client was ever evicted.
     evicted_until: Option<u64>,
+    evicted: EvictedClients,
 }
 
 impl WriteOutcomes {
-    /// Returns the status of a write at the log time `time`, and removes the outcomes that its client has acknowledged. `generation_ms` is
-    /// how long a generation stays young.
-    pub fn check(&mut self, id: &WriteId, time: u64, generation_ms: u64) -> WriteStatus {
-        self.rotate_if_due(time, generation_ms);
+    /// Returns the status of a write at the log time `time`, and removes the outcomes that its client has acknowledged.
+    pub fn check(&mut self, id: &WriteId, time: u64, retention: Retention) -> WriteStatus {
+        self.rotate_if_due(time, retention);
+        match self.look_up(id, time) {
+            WriteStatus::New if self.evicted.may_have(id, time) => WriteStatus::Evicted,
+            WriteStatus::New if id.age_ms > 0 && retention.records_evicted => {
+                if self.evicted.add_retry(id.client, time) { WriteStatus::New } else { WriteStatus::Evicted }
+            }
+            status => status,
+        }
+    }
+
+    /// Returns the status of a write by the outcomes of its client and by its age. Moves the client to the young generation.
+    fn look_up(&mut self, id: &WriteId, time: u64) -> WriteStatus {
         let evicted_until = self.evicted_until;
         let may_be_evicted = move || may_be_evicted(id, time, evicted_until);
         let entry = match self.young.entry(id.client) {
@@ -248,13 +269,20 @@ impl WriteOutcomes {
         }
     }
 
-    fn rotate_if_due(&mut self, time: u64, generation_ms: u64) {
-        if self.weight <= WEIGHT_MAX && time.saturating_sub(self.rotated_at) < generation_ms {
+    fn rotate_if_due(&mut self, time: u64, retention: Retention) {
+        if self.weight <= WEIGHT_MAX && time.saturating_sub(self.rotated_at) < retention.generation_ms {
             return;
         }
         // The evicted clients last wrote before the young generation was started.
         if !self.old.is_empty() {
             self.evicted_until = Some(self.rotated_at);
+        }
+        if retention.records_evicted {
+            self.evicted.prune(time);
+            for (client, entry) in &self.old {
+                let sequence = entry.outcomes.back().map_or(entry.floor, |(sequence, _)| *sequence);
+                self.evicted.add(*client, sequence, self.rotated_at);
+            }
         }
         self.old = std::mem::take(&mut self.young);
         self.weight = 0;
@@ -265,7 +293,9 @@ impl WriteOutcomes {
     #[must_use]
     pub fn may_have_evicted(&self, id: &WriteId, time: u64) -> bool {
         let entry = self.young.get(&id.client).or_else(|| self.old.get(&id.client));
-        entry.is_some_and(|entry| id.sequence <= entry.floor) || may_be_evicted(id, time, self.evicted_until)
+        entry.is_some_and(|entry| id.sequence <= entry.floor)
+            || may_be_evicted(id, time, self.evicted_until)
+            || self.evicted.may_have(id, time)
     }
 
     /// Adds a record of another shard whose log time is `time`. Returns `None` if the record is invalid. The inner value is how long ago
@@ -276,6 +306,10 @@ impl WriteOutcomes {
                 return Some(evicted_until.map(|evicted_until| time.saturating_sub(evicted_until)));
             }
             OutcomeRecord::Client { client, floor, .. } => (client, floor),
+            OutcomeRecord::Evicted(record) => {
+                self.evicted.read(record);
+                return Some(None);
+            }
         };
         let mut source = Self::default();
         source.read(record, values)?;
@@ -301,6 +335,7 @@ impl WriteOutcomes {
     /// evicted all outcomes of a client.
     pub fn finish_import(&mut self, time: u64, evicted_ago_ms: Option<u64>) {
         self.rotated_at = time;
+        self.evicted.set_time(time);
         self.evicted_until = evicted_ago_ms.map(|ago| time.saturating_sub(ago));
     }
 
@@ -318,6 +353,7 @@ impl WriteOutcomes {
                 put(&OutcomeRecord::Client { client: *client, is_young, floor: entry.floor, outcomes }, &values);
             }
         }
+        self.evicted.records().for_each(|record| put(&OutcomeRecord::Evicted(record), b""));
     }
 
     /// Adds a record that [`WriteOutcomes::write`] produced. Returns `None` if the record is invalid.
@@ -340,6 +376,7 @@ impl WriteOutcomes {
                     self.old.insert(client, entry);
                 }
             }
+            OutcomeRecord::Evicted(record) => self.evicted.read(record),
         }
         Some(())
     }
@@ -352,7 +389,7 @@ impl WriteOutcomes {
     }
 }
 
-/// Stored form of a part of the write outcomes: their times, or the outcomes of one client.
+/// Stored form of a part of the write outcomes: their times, the outcomes of one client, or some evicted clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum OutcomeRecord {
     /// The fields `rotated_at` and `evicted_until` of [`WriteOutcomes`].
@@ -368,6 +405,8 @@ pub enum OutcomeRecord {
         /// Sequences and outcomes, in ascending order.
         outcomes: Vec<(u64, EncodedOutcome)>,
     },
+    /// Since level 5.
+    Evicted(EvictedRecord),
 }
 
 /// Stored form of an [`Outcome`]. Values follow the record.

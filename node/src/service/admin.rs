@@ -63,7 +63,11 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
                 keyring.revoke(tail.revoked); // before the map is set: without a map no token is accepted
             }
             if let Some(quotas) = tail.quotas {
-                shared.quotas.replace(quotas);
+                let routes = shared.routes();
+                let shards = |keyspace| routes.iter().flat_map(move |routes| routes.map().shards_of(keyspace));
+                let record_bytes =
+                    |keyspace| shards(keyspace).map(|it| shared.sizes.hidden_bytes(it.id)).max().unwrap_or(0);
+                shared.quotas.replace(quotas, shared.clock.now(), record_bytes);
             }
             if let Err(failure) = shared.raise_level(tail.level.cluster) {
                 return reply.failed(&failure);
@@ -99,6 +103,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             tail.details = Some(shared.details());
             tail.history = Some(crate::snapshots::report(&shared, &status));
             tail.keyspaces = Some(report_keyspaces(&shared, &status));
+            tail.short_histories = crate::snapshots::shortened(&shared, &status);
             tail.capacity = shared.capacity.measure(times);
         }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
@@ -110,9 +115,13 @@ fn report_keyspaces(shared: &Shared, status: &NodeStatus) -> NodeKeyspaces {
     let mut report = NodeKeyspaces::default();
     for replica_view in status.replicas.iter().filter_map(|replica| shared.replica_view(replica.shard)) {
         let keyspace = replica_view.keyspace();
-        report.etcd.extend(replica_view.view.read().state.etcd.as_ref().map(|_| keyspace));
+        let is_etcd = replica_view.view.read().state.etcd.is_some();
+        report.etcd.extend(is_etcd.then_some(keyspace));
         if shared.quotas.of(keyspace).is_some() {
-            report.stored.push((replica_view.shard, shared.sizes.of(replica_view.shard).bytes.unwrap_or(0)));
+            // The hidden rows of an etcd keyspace are its revisions, which a compaction frees.
+            let shard = replica_view.shard;
+            let size = if is_etcd { shared.sizes.of(shard) } else { shared.sizes.visible(shard) };
+            report.stored.push((shard, size.bytes.unwrap_or(0)));
         }
     }
     report

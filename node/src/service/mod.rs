@@ -5,3 +5,4 @@ mod backup;
 mod changes;
 pub mod join;
 pub mod session;
+mod write_level;

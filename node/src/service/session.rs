@@ -5,12 +5,13 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: for slow requests; starts timers: for silent peers")]
 
+use super::write_level::check_level;
 use super::{admin, backup, changes};
 use crate::machine::{self, WriteKind, WriteScope};
 use crate::owner::snapshot_stream::IncomingSnapshot;
 use crate::owner::{Message, Waiter, WriteJob};
 use crate::reads::{self, scan};
-use crate::replica_view::{PREFETCHED_MIN, disk_full};
+use crate::replica_view::PREFETCHED_MIN;
 use crate::reply::{Conn, Reply, head_of, timeout_of};
 use crate::reshard::{source, target};
 use crate::shared::Shared;
@@ -25,7 +26,7 @@ use shkv_proto::access::Caller;
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Restore, Role, Scan, StatusDone,
+    Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId, codec, etcd};
@@ -50,9 +51,13 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
     let Session { mut reader, writer, peer, build_info, caller, validity } = session;
     let _connected = (peer.role == Role::Balancer).then(|| shared.levels.balancer_connected(build_info.level));
     let received = match peer.role {
-        Role::Node(node) => Some(shared.contacts.received_flag(node)),
+        Role::Node(node) => Some(shared.contacts.received_from(node)),
         Role::Balancer | Role::Client => None,
     };
+    received.iter().for_each(|received| reader.report_large_reads(received.large.clone()));
+    if peer.role == Role::Client {
+        reader.count_as_requests(); // a balancer has counted what it forwards
+    }
     let stream = SharedStream::new(writer);
     let conn = Arc::new(Conn::new(stream.clone(), shared.clock, shared.request_stats.clone()));
     let mut writing = tokio::spawn({
@@ -90,7 +95,7 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
         }
         match read {
             Ok(true) => {
-                received.iter().for_each(|flag| flag.store(true, Ordering::Relaxed));
+                received.iter().for_each(|received| received.frame.store(true, Ordering::Relaxed));
                 connection.batch(&mut frames).await;
                 conn.outbox.flush(&stream); // writes the responses that are ready together
             }
@@ -167,7 +172,7 @@ impl Connection {
             }
             match WriteKind::from_request(frame.header.kind) {
                 Some(kind) => {
-                    if let Err((reply, failure)) = self.write(kind, frame, reply) {
+                    if let Err((reply, failure)) = self.write(kind, frame, reply).await {
                         reply.failed(&failure);
                     }
                 }
@@ -222,38 +227,15 @@ impl Connection {
     }
 
     /// Checks a write and adds it to `writes`, or starts a transaction if its keys are in several shards.
-    fn write(&mut self, kind: WriteKind, frame: Frame, reply: Reply) -> Result<(), (Reply, Failure)> {
+    async fn write(&mut self, kind: WriteKind, mut frame: Frame, reply: Reply) -> Result<(), (Reply, Failure)> {
         let epoch = self.shared.epoch();
         let Some(replica_view) = self.shared.replica_view(frame.header.shard) else {
             return Err((reply, Failure::WrongShard { epoch }));
         };
-        // The system shard may use the reserve: every remedy for a full disk, such as a drop or a new node, changes the map.
-        // A follower redirects the write below: its leader may have space.
-        let no_space = self.shared.space.is_full().then(disk_full);
-        if let Some(failure) = no_space.or_else(|| self.shared.quotas.refusal(replica_view.keyspace()))
-            && replica_view.leader() == Some(self.shared.peers.me())
-            && replica_view.shard != ShardId::SYSTEM
-            && machine::needs_disk_space(kind, &frame.head)
-        {
-            return Err((reply, failure));
-        }
+        frame.header.epoch = replica_view.routed_by(frame.header.epoch);
         let level = self.shared.levels.cluster();
-        let (level_min, feature) = match kind {
-            _ if level < 2 && machine::depends_on_clock(kind, &frame.head) => {
-                (2, "rows that expire, and changes made on the server, need")
-            }
-            // An invalid head is refused below.
-            WriteKind::Restore => {
-                let restore = codec::decode::<Restore>(&frame.head);
-                (restore.map_or(Kind::Restore.since(), |restore| restore.step.since()), "this step of a restore needs")
-            }
-            WriteKind::Fence => (Kind::Fence.since(), "swapping keyspaces needs"),
-            WriteKind::Etcd => (Kind::EtcdWrite.since(), "etcd keyspaces need"),
-            _ => (frame.header.kind.since(), "restoring a backup needs"),
-        };
-        if level < level_min {
-            let text = format!("{feature} feature level {level_min}; the cluster has {level} (see shkv cluster level)");
-            return Err((reply, Failure::refusal(RefusalCode::Unsupported, text)));
+        if let Err(failure) = check_level(frame.header.kind, &frame.head, level) {
+            return Err((reply, failure));
         }
         if replica_view.shard == ShardId::SYSTEM && self.peer.role == Role::Client {
             let text = "only balancers may write to the system keyspace";
@@ -274,6 +256,12 @@ impl Connection {
             replica_view.check_serves(keyspace, epoch)?;
             Ok(machine::scope_with_ranges(kind, &frame.head, &replica_view.part))
         });
+        if scope.is_ok()
+            && let Some(room) = self.shared.room_of(&replica_view)
+            && let Err(failure) = Box::pin(room.check(&replica_view, &frame)).await
+        {
+            return Err((reply, failure));
+        }
         match scope {
             Ok(WriteScope::OneShard) => {}
             Ok(WriteScope::SeveralShards | WriteScope::WithRanges(_)) => {
@@ -355,7 +343,7 @@ impl Connection {
             Kind::EtcdRead | Kind::EtcdWatch => reads::etcd::serve(shared, frame, reply),
             Kind::Validate => reads::validate::validate(shared, &frame, reply),
             Kind::GetManyAt => drop(tokio::spawn(reads::past::get_many(shared.clone(), frame, reply))),
-            Kind::TakeSnapshot | Kind::KeepSnapshot | Kind::SetHistory | Kind::MarkShard => {
+            Kind::TakeSnapshot | Kind::KeepSnapshot | Kind::ListSnapshots | Kind::SetHistory | Kind::MarkShard => {
                 tokio::spawn(snapshots::serve(shared.clone(), frame, reply));
             }
             Kind::Scan => {
@@ -464,11 +452,16 @@ impl Connection {
             | Kind::DecideBatch
             | Kind::Change
             | Kind::Prepare
+            | Kind::FreeingBatch
+            | Kind::MaintainingBatch
+            | Kind::FreeingPrepare
+            | Kind::MaintainingPrepare
             | Kind::Finish
             | Kind::Advance
             | Kind::Restore
             | Kind::FillRows
             | Kind::Fence
+            | Kind::Close
             | Kind::EtcdWrite
             | Kind::SetQuota
             | Kind::Raft

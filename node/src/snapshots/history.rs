@@ -15,6 +15,7 @@ use shkv_proto::message::{
     TakeSnapshotDone, check_history,
 };
 use shkv_proto::{KeyspaceId, ShardId, SnapshotId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -54,6 +55,18 @@ pub fn report(shared: &Shared, status: &NodeStatus) -> NodeHistory {
         bytes_max: shared.tuning.history_disk_bytes,
         keyspaces: KeyspaceHistory::by_keyspace(reports).into_iter().collect(),
     }
+}
+
+/// Returns the keyspaces whose history has lost its oldest part in a shard that this node leads.
+pub fn shortened(shared: &Shared, status: &NodeStatus) -> Vec<KeyspaceId> {
+    let led =
+        status.replicas.iter().filter(|replica| replica.leads).filter_map(|replica| shared.replica_view(replica.shard));
+    let short = led.filter(|replica_view| {
+        let view = replica_view.view.read();
+        !replica_view.is_retired()
+            && view.state.marks.history().front().is_some_and(|(_, mark)| !view.has_rows_at(mark))
+    });
+    short.map(|replica_view| replica_view.keyspace()).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Handles a [`SetHistory`]. Returns when the history has its first mark.

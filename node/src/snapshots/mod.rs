@@ -15,9 +15,10 @@
 mod attempt;
 mod history;
 
-pub use history::{record, report};
+pub use history::{record, report, shortened};
 
 use crate::reply::{Reply, deadline_of};
+use crate::rows::marks::Mark;
 use crate::shared::Shared;
 use crate::snapshot_queues::{SnapshotRequest, Wanted};
 use crate::txn::{call, marking};
@@ -25,8 +26,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use shkv_net::platform;
 use shkv_proto::message::{
-    Failure, KeepSnapshot, MarkChange, MarkShard, RefusalCode, SnapshotPurpose, TakeSnapshot, TakeSnapshotDone,
-    WriteDone, check_history_supported, check_snapshot_ttl,
+    Failure, KeepSnapshot, ListSnapshots, ListedSnapshot, MarkChange, MarkShard, RefusalCode, SnapshotPurpose,
+    TakeSnapshot, TakeSnapshotDone, WriteDone, check_history_supported, check_snapshot_ttl,
 };
 use shkv_proto::{Frame, KeyspaceId, Kind, ShardId, codec};
 use std::collections::BTreeMap;
@@ -60,6 +61,10 @@ pub async fn serve(shared: Arc<Shared>, frame: Frame, reply: Reply) {
             }
             Kind::KeepSnapshot => {
                 keep(&shared, codec::decode(&head).map_err(malformed)?, deadline).await.map(|()| vec![])
+            }
+            Kind::ListSnapshots => {
+                let request = codec::decode(&head).map_err(malformed)?;
+                codec::encode(&list(&shared, header.shard, request, deadline).await?).map_err(malformed)
             }
             Kind::SetHistory => {
                 let request = codec::decode(&head).map_err(malformed)?;
@@ -109,6 +114,26 @@ async fn keep(shared: &Arc<Shared>, request: KeepSnapshot, deadline: Instant) ->
         keep_ms => MarkChange::Renew { id, keep_ms: check_snapshot_ttl(keep_ms.into())? },
     };
     change_all(shared, &shards_of(shared, &keyspaces)?, &change, deadline).await
+}
+
+/// Returns the snapshots that have a mark in the keyspace's lowest shard.
+async fn list(
+    shared: &Arc<Shared>,
+    shard: ShardId,
+    request: ListSnapshots,
+    deadline: Instant,
+) -> Result<Vec<ListedSnapshot>, Failure> {
+    check_coordinates(shared, shard, &[request.keyspace])?;
+    let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
+    // This entry removes the marks that have expired, and advances the log time of an idle shard.
+    change_all(shared, &[shard], &MarkChange::Remove(vec![]), deadline).await?;
+    let view = replica_view.view.read();
+    let listed = |(id, mark, expires_ms): (_, Mark, u64)| ListedSnapshot {
+        id,
+        unix_ms: mark.unix_ms,
+        expires_in_ms: expires_ms.saturating_sub(view.state.log_time_ms),
+    };
+    Ok(view.state.marks.snapshots().map(listed).collect())
 }
 
 /// Returns the shards of keyspaces in ascending order.

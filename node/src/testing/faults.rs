@@ -324,8 +324,16 @@ pub enum Bug {
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
     ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
+    /// A shard takes a write for new if it has evicted its client, and the write states a low age.
+    EvictedClientsForgotten = 300,
+    /// Above a quota, all writes but plain deletes are refused.
+    RemedyRefused = 301,
+    /// Above a quota, writes that maintain rows pass without a bound.
+    MarginUnbounded = 302,
+    /// Nodes take a link for working if small probes pass.
+    OnlySmallProbes = 303,
     /// A drop is acknowledged while nodes still serve the keyspace.
-    DropNotAwaited = platform::FAULT_DROP_NOT_AWAITED,
+    DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
     LagInEntries = platform::FAULT_LAG_IN_ENTRIES,
     /// Balancers ignore what nodes report about their links.
@@ -336,7 +344,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 77] = [
+    pub const ALL: [Self; 81] = [
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -401,7 +409,11 @@ impl Bug {
         Self::ExecUnchecked,
         Self::UndeclaredKeysNotHeld,
         Self::ClaimsIgnored,
-        Self::DropNotAwaited,
+        Self::DropNotClosed,
+        Self::EvictedClientsForgotten,
+        Self::RemedyRefused,
+        Self::MarginUnbounded,
+        Self::OnlySmallProbes,
         Self::LagInEntries,
         Self::LinksIgnored,
         Self::ReadyWhileCutOff,

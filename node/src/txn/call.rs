@@ -73,7 +73,7 @@ pub async fn leader_raw<T: serde::de::DeserializeOwned>(
                 CallError::Failure(Failure::NotLeader { hint }) => note_not_leader(*hint),
                 // A reshard may have moved keys of the batch to other shards: it must be partitioned again.
                 CallError::Failure(Failure::WrongShard { epoch })
-                    if kind == Kind::Prepare && *epoch > epoch_at_start =>
+                    if WriteKind::from_request(kind) == Some(WriteKind::Prepare) && *epoch > epoch_at_start =>
                 {
                     return Err(AttemptError::Final(Failure::WrongShard { epoch: *epoch }));
                 }
@@ -188,6 +188,9 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
     let scope = machine::check(kind, &frame.head, &frame.tail, shared.levels.cluster(), check_key_owner)?;
     if let machine::WriteScope::WithRanges(keyspace) = scope {
         replica_view.check_serves(keyspace, epoch)?;
+    }
+    if let Some(room) = shared.room_of(&replica_view) {
+        Box::pin(room.check(&replica_view, &frame)).await?;
     }
     match propose(shared, replica_view.shard, kind, frame.head, frame.tail, Some(deadline)).await? {
         Done::Prepare(done, values) => encoded(codec::encode(&done), values),

@@ -119,13 +119,14 @@ async fn coordinate(
     let coordinator = Arc::new(Coordinator::new(shared.clone(), replica_view.clone(), term, txn, participants));
     coordinator.register();
     shared.steps.reach(Step::BeforePrepare).await;
-    let decision = match coordinator.prepare(&batch, &parts, deadline).await {
-        Ok(prepared) => {
-            shared.steps.reach(Step::BeforeDecide).await;
-            coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared).await
-        }
-        Err(failure) => Err(failure),
-    };
+    let decision =
+        match coordinator.prepare(frame.header.kind.declared_effect().prepare_kind(), &batch, &parts, deadline).await {
+            Ok(prepared) => {
+                shared.steps.reach(Step::BeforeDecide).await;
+                coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared).await
+            }
+            Err(failure) => Err(failure),
+        };
     // At this point the decision is in the view, or can no longer be made, unless the outcome is unknown. In that case the transaction
     // stays registered until the next term, so that no participant gets a wrong outcome.
     if !matches!(decision, Err(Failure::Unknown { .. })) {
@@ -137,7 +138,7 @@ async fn coordinate(
             shared.steps.reach(Step::AfterDecide).await;
             let until = (deadline - REPLY_MARGIN).min(Instant::now() + FINISH_TIME_MAX);
             let mut tasks = coordinator.finish_all();
-            if frame.header.kind == Kind::DecideBatch {
+            if frame.header.kind.ends_at_decision() {
                 // Until the participants have finished, their locks delay all linearizable reads of the rows. The yield lets
                 // the requests to finish go first, so that the caller's next batch does not abort at these locks.
                 tokio::task::yield_now().await;
@@ -277,6 +278,7 @@ impl Coordinator {
     /// Makes all participants prepare. If several fail, returns the failure that is most useful to the client; see [`precedence`].
     async fn prepare(
         &self,
+        kind: Kind,
         batch: &Batch<'_>,
         parts: &BTreeMap<ShardId, ShardBatch<'_>>,
         deadline: Instant,
@@ -288,7 +290,7 @@ impl Coordinator {
             let head = Bytes::from(head.map_err(|error| Failure::malformed(&error))?);
             let (shared, shard, values) = (self.shared.clone(), *shard, part.values.clone().freeze());
             requests.spawn(async move {
-                let response = call::leader_raw::<PrepareDone>(&shared, shard, Kind::Prepare, head, values, deadline);
+                let response = call::leader_raw::<PrepareDone>(&shared, shard, kind, head, values, deadline);
                 (shard, response.await)
             });
         }

@@ -8,11 +8,12 @@ use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
-    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, NodeHistory, PartitionRule, Problem,
-    ReshardStatus, StatusKeyspaces,
+    Admin, AdminDone, AdminOptions, Failure, ForeignMember, NewShard, NodeHealth, NodeHistory, Problem, ReshardStatus,
+    StatusKeyspaces,
 };
 use shkv_proto::partition::Separator;
 use shkv_proto::route::Routes;
+use shkv_proto::tail::AdminTail;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,8 +53,8 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Subscribes to changes of the map and of the nodes' health.
     fn subscribe(&self) -> Subscription<'_>;
 
-    /// Executes an admin command with a single attempt. `rule` is only for [`Admin::CreateKeyspace`].
-    fn admin(&self, command: Admin, options: AdminOptions, rule: Option<PartitionRule>) -> LocalCall<'_, AdminDone>;
+    /// Executes an admin command with a single attempt.
+    fn admin(&self, command: Admin, tail: AdminTail) -> LocalCall<'_, AdminDone>;
 
     /// Exchanges the names of two keyspaces atomically. After any failure but [`Failure::Unknown`] the names are unchanged.
     fn swap_keyspaces(&self, names: [String; 2], deadline: Instant) -> LocalCall<'_, ()>;
@@ -67,11 +68,17 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Sends a request to a node, and waits for its response.
     fn ping(&self, node: NodeId, deadline: Instant) -> LocalCall<'_, ()>;
 
+    /// Returns whether a keyspace has reached its quota, or one of its shards has a leader with a full disk.
+    fn refuses_puts(&self, keyspace: KeyspaceId) -> bool;
+
     /// Returns whether this balancer should receive requests.
     fn readiness(&self) -> BalancerReadiness;
 
     /// Returns why the cluster is not well, the most severe problem first. Takes time in proportion to the number of shards.
     fn problems(&self) -> Vec<Problem>;
+
+    /// Returns what an operator should know, also if the cluster is well.
+    fn warnings(&self) -> Vec<Problem>;
 
     /// Returns what the balancer knows about the cluster, besides the map. Takes time in proportion to the number of shards.
     fn status(&self) -> ClusterStatus;

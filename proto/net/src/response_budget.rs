@@ -2,6 +2,7 @@
 //! its next requests are read only after its responses were sent. That does not bound the sum over many stalled connections, so stalled
 //! connections are closed: after a timeout, or sooner when memory is short.
 
+use crate::memory::Pool;
 use crate::platform;
 use shkv_proto::message::Failure;
 use std::future::poll_fn;
@@ -11,14 +12,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-/// Total bytes of unread responses above which no further large response is queued.
-pub const UNREAD_BYTES_MAX: usize = 256 << 20;
-/// Bytes of unread responses of a single connection above which no further large response is queued.
-pub const UNREAD_BYTES_PER_CONNECTION_MAX: usize = 128 << 20;
 /// Responses up to this size are always queued: the number of requests in flight bounds their sum.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// Total bytes of unread responses above which stalled connections are closed early.
-const EARLY_CLOSE_BYTES_MIN: usize = 64 << 20;
+/// The pool divided by this is what a single connection may have unread.
+const CONNECTION_DIVISOR: usize = 2;
+/// The pool divided by this is the total above which stalled connections are closed early.
+const EARLY_CLOSE_DIVISOR: usize = 4;
 /// Time for which a peer may stop reading.
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
 /// Interval at which a blocked write is checked. When memory is short, a stalled peer is disconnected at the first check.
@@ -29,14 +28,14 @@ const RETRY_AFTER_MS: u32 = 100;
 /// Approximate number of unread bytes of all connections: the error is below [`SMALL_BYTES_MAX`] per connection.
 static UNREAD: AtomicUsize = AtomicUsize::new(0);
 
-/// Contribution of one connection to [`UNREAD`].
+/// Contribution of one connection to the unread bytes of the process.
 #[derive(Debug, Default)]
-pub(crate) struct Share(usize);
+pub struct Share(usize);
 
 impl Share {
     /// Sets the unread bytes of the connection. Small changes are ignored, because an update of the shared counter for each response would
     /// cause cache misses on all CPUs.
-    pub(crate) fn update(&mut self, bytes: usize) {
+    pub fn update(&mut self, bytes: usize) {
         if bytes.abs_diff(self.0) >= SMALL_BYTES_MAX || (bytes == 0 && self.0 > 0) {
             self.set(bytes);
         }
@@ -61,7 +60,8 @@ fn total() -> usize {
 
 /// Returns whether a response may be queued on a connection. `queued` returns the bytes that are queued there already.
 pub(crate) fn has_room(response_bytes: usize, queued: impl FnOnce() -> usize) -> bool {
-    response_bytes <= SMALL_BYTES_MAX || (total() <= UNREAD_BYTES_MAX && queued() <= UNREAD_BYTES_PER_CONNECTION_MAX)
+    response_bytes <= SMALL_BYTES_MAX
+        || (total() <= Pool::Responses.bytes() && queued() <= Pool::Responses.bytes() / CONNECTION_DIVISOR)
 }
 
 /// Returns the failure for a read whose response exceeds the budget.
@@ -84,7 +84,7 @@ pub(crate) async fn with_read_timeout(write: impl Future<Output = io::Result<usi
             return written;
         }
         stalled += CHECK_EVERY;
-        if stalled >= STALL_TIME_MAX || total() >= EARLY_CLOSE_BYTES_MIN {
+        if stalled >= STALL_TIME_MAX || total() >= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR {
             let text = format!("the peer has not read any response for {stalled:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
@@ -101,18 +101,21 @@ mod tests {
         for share in &mut shares {
             share.update(SMALL_BYTES_MAX - 1);
             assert_eq!(share.0, 0, "a small change is ignored");
-            share.update(EARLY_CLOSE_BYTES_MIN / 8);
+            share.update(Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR / 8);
         }
-        assert!(total() >= EARLY_CLOSE_BYTES_MIN / 2);
+        assert!(total() >= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR / 2);
         shares[0].update(0);
         drop(shares);
-        assert!(total() < EARLY_CLOSE_BYTES_MIN / 2, "bytes that were read, or whose connection closed, do not count");
+        assert!(
+            total() < Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR / 2,
+            "bytes that were read, or whose connection closed, do not count"
+        );
     }
 
     #[test]
     fn large_responses_are_refused_above_the_budget() {
-        assert!(has_room(SMALL_BYTES_MAX + 1, || UNREAD_BYTES_PER_CONNECTION_MAX));
-        assert!(!has_room(SMALL_BYTES_MAX + 1, || UNREAD_BYTES_PER_CONNECTION_MAX + 1));
+        assert!(has_room(SMALL_BYTES_MAX + 1, || Pool::Responses.bytes() / CONNECTION_DIVISOR));
+        assert!(!has_room(SMALL_BYTES_MAX + 1, || Pool::Responses.bytes() / CONNECTION_DIVISOR + 1));
         assert!(has_room(SMALL_BYTES_MAX, || usize::MAX));
     }
 }

@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: limits how long a frame may stay incomplete")]
 
 use crate::access::{CREDENTIALS_REQUIRED, Credentials, Keyring, Proof, TokenInUse, Validity};
+use crate::intake::Intake;
 use crate::platform::net::{self, TcpStream};
 use crate::tls::{self, ReadHalf, Stream, WriteHalf};
 use bytes::{Bytes, BytesMut};
@@ -16,6 +17,7 @@ use shkv_proto::limits::{FRAME_BYTES_MAX, HALF_FRAME_TIME_MAX, HANDSHAKE_BYTES_M
 use shkv_proto::message::{BuildInfo, Failure, Hello, MAGIC, RefusalCode, Role, Welcome, level, no_common_version};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
@@ -29,6 +31,8 @@ const READ_BYTES: usize = 64 << 10;
 const READ_SPARE_BYTES_MIN: usize = 16 << 10;
 /// Maximum capacity reserved for bytes that are announced but not received yet.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
+/// Size of data that fills a packet on every network, also with jumbo frames.
+pub const LARGE_PACKET_BYTES: usize = 9 << 10;
 
 /// Reason why a connection ended.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +77,12 @@ pub struct FrameReader<R> {
     /// Time since which the current frame is incomplete. It is stored here so that neither a peer that sends single bytes nor a caller that
     /// cancels and retries can extend the timeout.
     partial_since: Option<Instant>,
+    /// The flag of [`FrameReader::report_large_reads`].
+    large_reads: Option<Arc<AtomicBool>>,
+    /// Whether [`LARGE_PACKET_BYTES`] have ever been in the buffer.
+    has_read_large: bool,
+    /// Set if the frames count towards the memory for requests.
+    intake: Option<Intake>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
@@ -84,6 +94,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             bytes_max: HANDSHAKE_BYTES_MAX,
             partial_time_max: HALF_FRAME_TIME_MAX,
             partial_since: None,
+            large_reads: None,
+            has_read_large: false,
+            intake: None,
         }
     }
 
@@ -92,6 +105,17 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn with_half_frame_time(mut self, time_max: Duration) -> Self {
         self.partial_time_max = time_max;
         self
+    }
+
+    /// Makes the reader set `flag` whenever bytes arrive, once the connection has carried [`LARGE_PACKET_BYTES`] at a time. A path that
+    /// drops large packets stalls the connection at the first of them.
+    pub fn report_large_reads(&mut self, flag: Arc<AtomicBool>) {
+        self.large_reads = Some(flag);
+    }
+
+    /// Counts large frames towards the process's [memory for requests](crate::intake), for as long as their heads exist.
+    pub fn count_as_requests(&mut self) {
+        self.intake = Some(Intake::default());
     }
 
     /// Raises the frame limit to [`FRAME_BYTES_MAX`].
@@ -106,12 +130,24 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// [`SessionError`]; the connection cannot be used any more.
     pub async fn next_batch(&mut self, frames: &mut Vec<Frame>) -> Result<bool, SessionError> {
         loop {
-            while let Some(frame) = Frame::decode(&mut self.buffer, self.bytes_max)? {
+            let buffered = self.buffer.len();
+            while let Some(mut frame) = Frame::decode(&mut self.buffer, self.bytes_max)? {
+                if let Some(intake) = &mut self.intake {
+                    intake.pass_to(&mut frame);
+                }
                 frames.push(frame);
                 self.partial_since = None;
             }
+            if buffered > READ_AHEAD_BYTES_MAX && !frames.is_empty() {
+                self.buffer = BytesMut::from(&self.buffer[..]); // an idle connection must not keep the memory of a large frame
+            }
             if !frames.is_empty() {
                 return Ok(true);
+            }
+            if let Some(intake) = &mut self.intake
+                && intake.make_room(self.buffer.len()).await?
+            {
+                self.partial_since = None; // the wait was not the peer's fault
             }
             let announced = peek_length(&self.buffer, self.bytes_max)?.map_or(0, |length| 4 + length);
             let missing = announced.saturating_sub(self.buffer.len());
@@ -123,10 +159,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             } else {
                 let time_max = self.partial_time_max + Duration::from_secs((announced / BYTES_PER_SEC_MIN) as u64);
                 let since = *self.partial_since.get_or_insert_with(Instant::now);
-                tokio::time::timeout_at(since + time_max, self.stream.read_buf(&mut self.buffer))
-                    .await
-                    .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
+                let turn_end = self.intake.as_ref().and_then(Intake::turn_end);
+                tokio::time::timeout_at(
+                    turn_end.map_or(since + time_max, |end| end.min(since + time_max)),
+                    self.stream.read_buf(&mut self.buffer),
+                )
+                .await
+                .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
             };
+            if let Some(flag) = &self.large_reads {
+                self.has_read_large |= self.buffer.len() >= LARGE_PACKET_BYTES;
+                flag.fetch_or(self.has_read_large, Ordering::Relaxed);
+            }
             if read == 0 {
                 return match self.buffer.len() {
                     0 => Ok(false),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = 5;
 
 /// Version text of this process, if [`BuildInfo::set_build`] was called.
 static BUILD: OnceLock<String> = OnceLock::new();

@@ -1,8 +1,43 @@
 //! Quotas of keyspaces, and what members report about keyspaces. Since feature level 4.
 
 use super::{Failure, RefusalCode};
+use crate::Kind;
 use crate::ids::{KeyspaceId, ShardId};
 use serde::{Deserialize, Serialize};
+
+/// What a write does to the space of its keyspace. It decides whether the write passes above a quota and on a full disk.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Effect {
+    /// It takes no additional space, and always passes.
+    #[default]
+    Frees,
+    /// It adds no data, but may take space to move or to mark what exists. It passes within a margin above the limit.
+    Maintains,
+    /// It adds data, and is refused.
+    Grows,
+}
+
+impl Effect {
+    /// Returns the kind of a front end's batch with this effect.
+    #[must_use]
+    pub const fn batch_kind(self) -> Kind {
+        match self {
+            Self::Frees => Kind::FreeingBatch,
+            Self::Maintains => Kind::MaintainingBatch,
+            Self::Grows => Kind::DecideBatch,
+        }
+    }
+
+    /// Returns the kind of the prepares of a batch with this effect.
+    #[must_use]
+    pub const fn prepare_kind(self) -> Kind {
+        match self {
+            Self::Frees => Kind::FreeingPrepare,
+            Self::Maintains => Kind::MaintainingPrepare,
+            Self::Grows => Kind::Prepare,
+        }
+    }
+}
 
 /// Head of [`crate::Kind::SetQuota`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,7 +55,7 @@ pub struct Quota {
     pub keyspace: KeyspaceId,
     /// The quota.
     pub bytes_max: u64,
-    /// Bytes of its flushed rows, hidden ones included, in one replica of each shard; `None` if a shard has not reported.
+    /// Bytes of its flushed rows, without the records of idempotency keys, in one replica of each shard; `None` if a shard has not reported.
     pub bytes: Option<u64>,
 }
 

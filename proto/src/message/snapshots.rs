@@ -56,6 +56,24 @@ pub struct KeepSnapshot {
     pub keep_ms: u32,
 }
 
+/// Head of [`crate::Kind::ListSnapshots`], sent like a [`TakeSnapshot`]. The response head is a list of [`ListedSnapshot`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListSnapshots {
+    /// The keyspace.
+    pub keyspace: KeyspaceId,
+}
+
+/// A snapshot of a keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListedSnapshot {
+    /// The snapshot.
+    pub id: SnapshotId,
+    /// The time of its rows, in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Time after which it expires unless it is renewed, in milliseconds.
+    pub expires_in_ms: u64,
+}
+
 /// Head of [`crate::Kind::SetHistory`], sent to the leader of the keyspace's lowest shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetHistory {

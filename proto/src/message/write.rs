@@ -403,6 +403,16 @@ pub struct Fence {
     pub epoch: Epoch,
 }
 
+/// Head of [`crate::Kind::Close`], since level 5. The response head is a [`WriteDone`] with the shard's revision.
+///
+/// A change of the map that discards shards closes them first, and is written only if no other change was written in between. So a newer
+/// map that still has the shard in its keyspace proves that the change has failed, and opens the shard without a further entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Close {
+    /// The lowest epoch of a map that opens the shard again. With [`Epoch::NONE`] the request changes nothing.
+    pub until: Epoch,
+}
+
 /// Highest revision to which a shard can be set. Versions are JSON numbers, which are exact up to 2^53; the upper half of that range
 /// is left for later writes.
 pub const REVISION_JUMP_MAX: u64 = 1 << 52;

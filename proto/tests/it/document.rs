@@ -33,7 +33,7 @@ const SOURCES: [&str; 19] = [
 ];
 
 /// Definitions in the sources that are never sent as such.
-const NOT_ON_THE_WIRE: [&str; 2] = ["KeyPrefix", "Chosen"];
+const NOT_ON_THE_WIRE: [&str; 3] = ["KeyPrefix", "Chosen", "Effect"];
 
 fn has_row(number: impl std::fmt::Display, name: &str) -> bool {
     let wanted = format!("| {number} | `{name}` |");

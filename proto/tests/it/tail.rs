@@ -24,6 +24,10 @@ fn status_tail_of_each_release_is_decoded() {
 
     bytes.extend([1, 1, b'k', 1, b't', 0, 0, 0]);
     expected.problems = Some(StatusProblems { all: vec![Problem::new("k", "t")] });
+    assert_eq!(StatusTail::decode(&bytes), expected, "level 4");
+
+    bytes.extend([1, 1, b'w', 1, b't']);
+    expected.warnings = StatusProblems { all: vec![Problem::new("w", "t")] };
     assert_eq!(expected.encode().unwrap(), bytes);
     assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
 }
@@ -31,8 +35,8 @@ fn status_tail_of_each_release_is_decoded() {
 #[test]
 fn status_tail_keeps_the_place_of_empty_parts() {
     let tail = StatusTail { problems: Some(StatusProblems::default()), ..StatusTail::default() };
-    assert_eq!(tail.encode().unwrap(), [0; 11]);
-    assert_eq!(StatusTail::decode(&[0; 11]), tail);
+    assert_eq!(tail.encode().unwrap(), [0; 12]);
+    assert_eq!(StatusTail::decode(&[0; 12]), tail);
 }
 
 #[test]
@@ -70,4 +74,17 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
     assert_eq!((capacity.pool, capacity.total_percent, capacity.spare_percent), (9, 200, 150));
     assert_eq!((capacity.thread_percent, capacity.disk_wait_percent), (30, 4));
     assert_eq!(current.encode().unwrap(), [&bytes[..], &details].concat());
+}
+
+#[test]
+fn short_histories_reach_only_balancers_of_level_5() {
+    // Load, notice, details, history and keyspaces, but no capacity.
+    let parts = [0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0, 7, 0, 0, 100, 0, 0, 9, 20, 0, 0, 0];
+    for (balancers, added) in [(4, &[][..]), (5, &[0, 1, 3])] {
+        let released = [&[5, balancers, 9][..], &parts].concat();
+        let tail = HeartbeatDoneTail { short_histories: vec![KeyspaceId(3)], ..HeartbeatDoneTail::decode(&released) };
+        let bytes = tail.encode().unwrap();
+        assert_eq!(bytes, [&released[..], added].concat());
+        assert_eq!(HeartbeatDoneTail::decode(&bytes) == tail, balancers == 5);
+    }
 }

@@ -176,6 +176,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             aimed(directed::RANGES, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer", "but their counter is"])
         }
         Bug::ChangeTwice => scenario(retry_after_reshard, &["1 was added to 1 once"]).long(),
+        Bug::EvictedClientsForgotten => aimed(directed::LATE_ATTEMPTS, &["was applied twice"]),
         Bug::OwnCalendar => aimed(directed::TRANSFERS, &[REPLICAS_DIFFER]).long(),
         Bug::CalendarBack => aimed(directed::TRANSFERS, &[r#""shard clock") has decreased"#]).long(),
         Bug::ExpiredUnseen => {
@@ -233,7 +234,9 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
             return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();
         }
-        Bug::DropNotAwaited => aimed(directed::DROPS, &["after a drop"]),
+        Bug::DropNotClosed => {
+            return [directed::DROPS, directed::DROP_IN_PARTITION].map(|it| aimed(it, &["after a drop"])).into();
+        }
         Bug::LocksTakenOver => aimed(directed::BUSY_LOCKS, &["a command is starved"]),
         Bug::ReadsIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::WritesIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
@@ -242,7 +245,12 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             scenario(swaps_during_reshards, &["versions of a row are Ok"]).seeds(SWAPS_FROM, 1)
         }
 
+        // Quotas.
+        Bug::RemedyRefused => aimed(directed::QUOTAS, &["above the quota"]),
+        Bug::MarginUnbounded => aimed(directed::QUOTAS, &["grows without bound"]).long(),
+
         // Upgrades and reports of health.
+        Bug::OnlySmallProbes => health(Fault::SmallPacketsOnly, &["although large packets are dropped"]),
         Bug::OtherRules => random_faults(&[REPLICAS_DIFFER]),
         Bug::RulesTooEarly => scenario(rolling_upgrade, &["a write of unknown kind"]),
         Bug::LevelAlone => scenario(rolling_upgrade, &["supports only"]).seeds(1, 2), // the level is not held

@@ -28,6 +28,8 @@ pub const READY_CHECKED: &str = "requests sent to a ready balancer";
 const ROUNDS: u64 = 2;
 /// Time that balancers may need to notice a fault, in milliseconds. What they report before then is not checked.
 const DETECTION_MS: u64 = 3_000;
+/// The additional time for a link that drops large packets, which are probed less often.
+const LARGE_PROBE_MS: u64 = 2_500;
 /// How long a fault lasts after that, in milliseconds.
 const FAULT_MS: Range<u64> = 500..3_000;
 /// Longest wait of a write after a member has stopped, in milliseconds: the same as after any kill of a leader.
@@ -60,10 +62,12 @@ pub(super) enum Fault {
     FullDisk,
     /// Its log cannot be synced.
     HangingDisk,
+    /// Only small packets pass between it and another node.
+    SmallPacketsOnly,
 }
 
 /// All faults, in the order of their declaration.
-const FAULTS: [Fault; 7] = [
+const FAULTS: [Fault; 8] = [
     Fault::Stopped,
     Fault::BrokenLink,
     Fault::SlowLinks,
@@ -71,6 +75,7 @@ const FAULTS: [Fault; 7] = [
     Fault::OneWayLink,
     Fault::FullDisk,
     Fault::HangingDisk,
+    Fault::SmallPacketsOnly,
 ];
 
 /// Number of consecutive seeds in which each fault comes first once.
@@ -185,6 +190,12 @@ impl Run {
         let context = format!("{fault:?} of {} at {} ms", self.cluster.nodes[faulty].name, self.sim.now_ms);
         self.begin_fault(fault, faulty, other);
         (0..DETECTION_MS).for_each(|_| self.step());
+        if matches!(fault, Fault::SmallPacketsOnly) {
+            (0..LARGE_PROBE_MS).for_each(|_| self.step());
+            if self.all_problems().iter().any(Vec::is_empty) {
+                self.violations.push(format!("{context}: all is well, although large packets are dropped"));
+            }
+        }
         self.check_ready_balancers(probes, &context);
         if matches!(fault, Fault::BrokenLink) {
             self.check_leaders_avoid([faulty, other], &context);
@@ -229,6 +240,10 @@ impl Run {
             }
             Fault::CutFromBalancer => cut_from(ip_of(self.cluster.balancers[other % self.cluster.balancers.len()])),
             Fault::OneWayLink => self.sim.net.cut(ip, other_ip),
+            Fault::SmallPacketsOnly => {
+                self.sim.net.drop_large_packets(ip, other_ip);
+                self.sim.net.drop_large_packets(other_ip, ip);
+            }
             Fault::FullDisk => node.disk.set_capacity(node.disk.used_bytes() + (1 << 20)),
             Fault::HangingDisk => self.stall_log(faulty, true),
         }

@@ -42,3 +42,15 @@ pub(super) async fn on_keyspace<T, F: Future<Output = Result<T, Failure>>>(
         }
     }
 }
+
+/// Runs `request`, and repeats it if it has failed on a keyspace that has lost the name `name` to a newer one.
+pub(super) async fn again_if_replaced<T, E, F: Future<Output = Result<T, E>>>(
+    store: &Store,
+    name: &str,
+    request: impl Fn() -> F,
+) -> Result<T, E> {
+    let before = store.routes().map().keyspace(name).map(|info| info.id);
+    let result = request().await;
+    let is_dropped = |id| !store.routes().has(id) && store.routes().map().keyspace(name).is_some();
+    if result.is_err() && before.is_some_and(is_dropped) { Box::pin(request()).await } else { result }
+}

@@ -1,6 +1,7 @@
 //! `/v1/count/{keyspace}`: counts the rows of a range.
 
 use crate::Front;
+use crate::api::by_name::again_if_replaced;
 use crate::api::cursor::keyspace_for;
 use crate::api::error::ApiResult;
 use crate::api::rows::{is_empty, range_of};
@@ -11,6 +12,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use serde_json::json;
 use shkv_client::connection::RequestOptions;
+use shkv_proto::message::Scan;
 
 pub(super) const ROUTES: &[Route] = &[route!(Native, GET, "/v1/count/{keyspace}", Rows, count)
     .doc("Counts the rows of a keyspace, or of a range", &[200, 400, 404, 410, 503])
@@ -24,9 +26,12 @@ async fn count(State(front): State<Front>, uri: Uri, mut query: Query, options: 
         return Err("unknown query parameter \"cursor\": a count has no pages".to_owned().into());
     }
     let options = super::snapshots::at_snapshot(query.take("snapshot"), &name, options)?;
-    let mut range = range_of(&mut query, false)?;
+    let range = range_of(&mut query, false)?;
     query.finish()?;
-    range.keyspace = keyspace_for(&front.store, &name, None, &options).await?;
-    let rows = if is_empty(&range) { 0 } else { front.store.count(&range, None, &options).await? };
+    let count = || async {
+        let range = Scan { keyspace: keyspace_for(&front.store, &name, None, &options).await?, ..range.clone() };
+        ApiResult::Ok(if is_empty(&range) { 0 } else { front.store.count(&range, None, &options).await? })
+    };
+    let rows = again_if_replaced(&front.store, &name, count).await?;
     Ok(json_answer(StatusCode::OK, &json!({ "count": rows })))
 }

@@ -15,7 +15,7 @@ use shkv_proto::KeyspaceId;
 const ID_LEVEL: u32 = 4;
 
 /// A position in a range.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Cursor {
     pub(super) key: Vec<u8>,
     keyspace: Option<KeyspaceId>,

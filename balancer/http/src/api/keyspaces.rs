@@ -2,8 +2,9 @@
 
 use crate::Front;
 use crate::api::error::ApiResult;
+use crate::api::rows::flag;
 use crate::cluster;
-use crate::serve::extract::{DEADLINE, JsonBody, name_in};
+use crate::serve::extract::{DEADLINE, JsonBody, Query, name_in};
 use crate::serve::response::json_answer;
 use crate::serve::route::{Route, route};
 use axum::extract::State;
@@ -19,6 +20,7 @@ use shkv_proto::message::AdminOptions;
 use shkv_proto::message::{Admin, KeyspaceHistory, NewShard, PartitionRule, check_history, check_history_supported};
 use shkv_proto::partition::Separator;
 use shkv_proto::repartition::Repartition;
+use shkv_proto::tail::AdminTail;
 
 /// Progress of a reshard.
 const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
@@ -37,7 +39,8 @@ pub(super) const ROUTES: &[Route] = &[
         .body(r#"{"name":"users","shards?":16,"split??":["m"],"partition_by??":"/","auto?":false,"replicas?":3,"history_ms??":600000}"#)
         .response(r#"{"name":"users","replicas":3,"shards":16,"partition_by??":"/","history_ms??":600000}"#),
     route!(Native, DELETE, "/v1/keyspaces/{keyspace}", Admin, remove)
-        .doc("Drops a keyspace with all its rows", &[200, 400, 404, 409, 503, 507])
+        .doc("Drops a keyspace with all its rows. It is refused if a shard has no quorum", &[200, 400, 404, 409, 503, 507])
+        .query(&["without_quorum"])
         .headers(&[DEADLINE])
         .response(r#"{"dropped":"users"}"#),
     route!(Native, GET, "/v1/keyspaces/{keyspace}/reshard", Token, reshard_status)
@@ -51,7 +54,7 @@ pub(super) const ROUTES: &[Route] = &[
         )
         .headers(&[DEADLINE])
         .body(r#"{"shards?":12,"split?":["m"],"auto?":false}"#)
-        .response(RESHARDING),
+        .response(r#"{"name":"users","shards":8,"resharding":null,"warning?":"the reshard ends the history"}"#),
     route!(Native, DELETE, "/v1/keyspaces/{keyspace}/reshard", Admin, stop_reshard)
         .doc("Cancels a reshard, unless the new shards already serve requests", &[200, 400, 404, 409, 503, 507])
         .headers(&[DEADLINE])
@@ -147,7 +150,7 @@ async fn create(
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
     let command = Admin::CreateKeyspace { name: body.name.clone(), replicas, shards };
     let rule = body.partition_by.clone().map(|separator| PartitionRule { separator, auto: body.auto.unwrap_or(true) });
-    front.store.admin_with_rule(command, AdminOptions::default(), rule, options.deadline).await?;
+    front.store.admin_with_tail(command, AdminTail { rule, ..AdminTail::default() }, options.deadline).await?;
     let id = front.store.keyspace(&body.name, &options).await?; // waits until this balancer has the keyspace in its map
     let shards = front.store.routes().map().shards_of(id).count();
     let mut json = keyspace_json(&body.name, replicas, shards, body.partition_by.as_ref());
@@ -187,7 +190,14 @@ async fn reshard(
     };
     let name = name_in(&uri, "the keyspace")?;
     cluster::start_reshard(&front.store, &name, &repartition, &options).await?;
-    Ok(json_answer(StatusCode::ACCEPTED, &reshard_json(&front, &name)))
+    let mut json = reshard_json(&front, &name);
+    let histories = KeyspaceHistory::of_nodes(&front.store.balancer().status().histories);
+    let past = front.store.routes().map().keyspace(&name).and_then(|keyspace| histories.get(&keyspace.id));
+    if !json["resharding"].is_null() && past.is_some_and(|past| past.setting.keep_ms > 0 || past.snapshots > 0) {
+        json["warning"] =
+            "the reshard ends the history and the snapshots; until the new shards serve, DELETE keeps them".into();
+    }
+    Ok(json_answer(StatusCode::ACCEPTED, &json))
 }
 
 async fn reshard_status(State(front): State<Front>, uri: Uri, options: RequestOptions) -> ApiResult {
@@ -227,7 +237,9 @@ fn reshard_json(front: &Front, name: &str) -> Value {
 async fn remove(State(front): State<Front>, uri: Uri, options: RequestOptions) -> ApiResult {
     let name = name_in(&uri, "the keyspace")?;
     let command = Admin::DropKeyspace { name: name.clone() };
-    front.store.admin_until(command, AdminOptions::default(), options.deadline).await?;
+    let mut query = Query::parse(uri.query().unwrap_or_default())?;
+    let tail = AdminTail { without_quorum: flag(&mut query, "without_quorum")?, ..AdminTail::default() };
+    front.store.admin_with_tail(command, tail, options.deadline).await?;
     Ok(json_answer(StatusCode::OK, &json!({ "dropped": name })))
 }
 

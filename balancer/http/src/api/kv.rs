@@ -16,8 +16,9 @@ use crate::serve::extract::{
 use crate::serve::response::{ErrorFormat, empty_answer, json_answer};
 use crate::serve::response_budget::HasPermits;
 use crate::serve::route::{RAW, Route, route};
+use crate::serve::unsupported;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{FromRequest, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use bytes::Bytes;
@@ -238,8 +239,17 @@ async fn write(
     Ok(with_token(answer, &options, &[(done.shard, done.revision)]))
 }
 
-async fn remove(State(front): State<Front>, uri: Uri, headers: HeaderMap, options: RequestOptions) -> ApiResult {
-    let ((keyspace, key), conditions, shard_condition) = write_target(&uri, &headers)?;
+async fn remove(State(front): State<Front>, uri: Uri, options: RequestOptions, request: Request) -> ApiResult {
+    let ((keyspace, key), conditions, shard_condition) = write_target(&uri, request.headers())?;
+    if unsupported::has_body(request.headers()) {
+        match RawBody::from_request(request, &front).await {
+            Ok(body) if unsupported::looks_like_condition(&body.bytes) => {
+                return Err("a DELETE of a row takes no body: send a condition as If-Match".to_owned().into());
+            }
+            Ok(_) => {}
+            Err(refusal) => return Ok(refusal),
+        }
+    }
     let delete = |keyspace, options| {
         write_conditionally(&front, (keyspace, &key), None, (&conditions, shard_condition), options)
     };

@@ -1,7 +1,7 @@
 //! `/v1/kv/{keyspace}`: lists rows of a range or with given keys, and deletes ranges.
 
 use crate::Front;
-use crate::api::by_name::on_keyspace;
+use crate::api::by_name::{again_if_replaced, on_keyspace};
 use crate::api::cursor::{Cursor, keyspace_for};
 use crate::api::error::ApiResult;
 use crate::api::kv::{check_length, parse_path};
@@ -125,7 +125,7 @@ pub(super) fn is_empty(range: &Scan) -> bool {
 }
 
 /// The state of a list that is being sent.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct ListState {
     scan: Scan,
     limit: u64,
@@ -191,9 +191,13 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
     let options = super::snapshots::at_snapshot(query.take("snapshot"), &keyspace, options)?;
     if keys.is_empty() {
         let cursor = Cursor::of(&query)?;
-        let mut state = parse_list(query, &keyspace)?;
-        state.scan.keyspace = keyspace_for(&front.store, &keyspace, cursor, &options).await?;
-        return Ok(list_range(&front, state, options).await?);
+        let state = parse_list(query, &keyspace)?;
+        let list = || async {
+            let mut state = state.clone();
+            state.scan.keyspace = keyspace_for(&front.store, &keyspace, cursor.clone(), &options).await?;
+            Ok(list_range(&front, state, options.clone()).await?)
+        };
+        return again_if_replaced(&front.store, &keyspace, list).await;
     }
     let with_expiry = flag(&mut query, "expiry")?;
     check_keys(&keys, query)?;
@@ -205,16 +209,23 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
 async fn remove(State(front): State<Front>, uri: Uri, query: Query, options: RequestOptions) -> ApiResult {
     let (name, _) = parse_path(&uri)?;
     let cursor = Cursor::of(&query)?;
-    let (mut range, only_counts) = parse_removal(query)?;
-    let keyspace = keyspace_for(&front.store, &name, cursor, &options).await?;
-    range.keyspace = keyspace;
+    let (range, only_counts) = parse_removal(query)?;
+    let remove = || async {
+        let keyspace = keyspace_for(&front.store, &name, cursor.clone(), &options).await?;
+        remove_range(&front, Scan { keyspace, ..range.clone() }, only_counts, &options).await
+    };
+    again_if_replaced(&front.store, &name, remove).await
+}
+
+async fn remove_range(front: &Front, range: Scan, only_counts: bool, options: &RequestOptions) -> ApiResult {
+    let keyspace = range.keyspace;
     let removed = if only_counts {
-        let rows = if is_empty(&range) { 0 } else { front.store.count(&range, None, &options).await? };
+        let rows = if is_empty(&range) { 0 } else { front.store.count(&range, None, options).await? };
         json!({"removed": 0, "would_remove": rows, "cursor": null})
     } else if is_empty(&range) {
         json!({"removed": 0, "cursor": null})
     } else {
-        let done = front.store.delete_range(range, &options).await?;
+        let done = front.store.delete_range(range, options).await?;
         json!({"removed": done.rows, "cursor": done.next.map(|next| Cursor::text(&front.store, keyspace, &next))})
     };
     Ok(json_answer(StatusCode::OK, &removed))

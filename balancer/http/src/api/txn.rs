@@ -69,7 +69,7 @@ struct OpBody {
     #[serde(default)]
     if_value_b64: Nullable<String>,
     #[serde(default)]
-    ttl: Nullable<String>,
+    ttl: Option<String>,
 }
 
 /// Deserializes a value without interpreting it. Unlike serde's default, distinguishes `null` from a missing field.
@@ -122,7 +122,7 @@ impl OpBody {
         if self.op != OpKind::Add && self.by.is_some() {
             return Err("has the field by and is not an add".into());
         }
-        if self.op != OpKind::Put && matches!(self.ttl, Nullable::Given(_)) {
+        if self.op != OpKind::Put && self.ttl.is_some() {
             return Err("has a ttl and is not a put".into());
         }
         if let Some(range) = range {
@@ -146,12 +146,8 @@ impl OpBody {
                 let value = value.ok_or(missing)?;
                 let condition = condition.unwrap_or_default();
                 match self.ttl {
-                    Nullable::Missing => Ok(Op::Put { key, value, condition }),
-                    Nullable::Null => {
-                        Err("has null as ttl: send a time such as \"30s\", or omit ttl if the row must not expire"
-                            .into())
-                    }
-                    Nullable::Given(text) => {
+                    None => Ok(Op::Put { key, value, condition }),
+                    Some(text) => {
                         let expiry = ttl(&text).map_err(|text| format!("has an {text}"))?;
                         Ok(Op::PutUntil { key, value, condition, expiry })
                     }
@@ -286,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn null_does_not_drop_a_condition_or_an_expiry() {
+    fn null_is_no_expiry_but_does_not_drop_a_condition() {
         for name in ["if_version", "if_value", "if_value_b64", "if_absent", "if_present"] {
             for mut body in [json!({"op": "put", "value": "v"}), json!({"op": "delete"}), json!({"op": "check"})] {
                 body["key"] = json!("k");
@@ -295,8 +291,8 @@ mod tests {
                 assert!(error.contains(&format!("null as {name},")) && error.contains("if_absent"), "{body}: {error}");
             }
         }
-        let error = op(&json!({"op": "put", "key": "k", "value": "v", "ttl": null})).unwrap_err();
-        assert!(error.contains("null as ttl"), "{error}");
+        let without_expiry = op(&json!({"op": "put", "key": "k", "value": "v", "ttl": null}));
+        assert!(matches!(without_expiry, Ok(Op::Put { .. })), "{without_expiry:?}");
         assert!(op(&json!({"op": "delete", "key": "k", "if_absent": false, "if_version": null})).is_err());
         assert!(
             read(r#"{"op":"delete","key":"k","if_version":3,"if_version":null}"#).unwrap_err().contains("duplicate")

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
+use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{DEADLINE_MS_MAX, VALUE_BYTES_MAX};
 use shkv_proto::{ShardId, token};
@@ -31,7 +32,6 @@ use tokio::time::Instant;
 pub(crate) const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX;
 /// Maximum memory of one parsed body.
 const PARSED_BYTES_MAX: usize = 192 << 20;
-const _: () = assert!(PARSED_BYTES_MAX <= crate::PARSED_KIB_MAX << 10);
 /// Prefix of the paths of rows.
 pub(crate) const ROW_PATHS: &str = "/v1/kv/";
 // The next five constants are upper bounds for the memory of a parsed JSON value, in addition to its text.
@@ -59,6 +59,8 @@ pub(crate) const TOKEN: &str = "shkv-token";
 pub(crate) const DEADLINE: &str = "shkv-deadline-ms";
 /// The header for the time to live of a row. A PUT sets it; the response to a read with `?expiry` has the remaining time.
 pub(crate) const TTL: &str = "shkv-ttl";
+/// The query parameter with which jQuery and others make each address unique. It is ignored.
+pub(crate) const CACHE_BUSTER: &str = "_";
 /// The header with the versions that a row must have.
 pub(crate) const IF_MATCH: &str = "if-match";
 /// The header with the versions that a row must not have.
@@ -137,7 +139,7 @@ impl FromRequest<Front> for RawBody {
             }
             let ParseEstimate { bytes: parsed, has_long_number } =
                 if is_json { estimate(&bytes) } else { ParseEstimate::default() };
-            if parsed > PARSED_BYTES_MAX {
+            if parsed > PARSED_BYTES_MAX.min(Pool::HttpJson.bytes()) {
                 let text = "the body has too many parts: send it in several requests";
                 return Err(error_format.error(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
@@ -365,7 +367,7 @@ impl Query {
     /// # Errors
     /// A message for the client that names an unknown parameter.
     pub(crate) fn finish(self) -> Result<(), String> {
-        match self.0.into_keys().next() {
+        match self.0.into_keys().find(|name| name != CACHE_BUSTER) {
             None => Ok(()),
             Some(name) => Err(format!("unknown query parameter {name:?}")),
         }

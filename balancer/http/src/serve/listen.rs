@@ -134,6 +134,7 @@ async fn serve_connection(stream: TcpStream, endpoint: Arc<Endpoint>, close: Can
     // Some clients, such as nc and socat, close their sending side after the request and still wait for the response. A client that has
     // disconnected is indistinguishable until the server writes to it, so its request also runs, at most until the deadline.
     builder.half_close(true).max_buf_size(HEAD_BYTES_MAX);
+    builder.writev(true); // over TLS hyper would copy a body into its buffer, which releases the body's share of the budget
     let service = service_fn(move |request: Request<Incoming>| {
         let (endpoint, phase) = (endpoint.clone(), phase.clone());
         async move {

@@ -14,4 +14,4 @@ pub(crate) mod route;
 pub(crate) mod stream;
 pub(crate) mod table;
 mod timeouts;
-mod unsupported;
+pub(crate) mod unsupported;

@@ -17,7 +17,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use serde::Serialize;
-use shkv_proto::message::Failure;
+use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -147,6 +147,11 @@ impl ResponseBudget {
     /// # Errors
     /// [`Failure::Busy`] if there was not enough memory before the deadline.
     pub(crate) async fn acquire(&self, bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, Failure> {
+        if kib(bytes) as usize > self.kib_max {
+            let text =
+                format!("the response has {bytes} bytes, more than --balancer-memory-bytes leaves for all of them");
+            return Err(Failure::refusal(RefusalCode::ValueTooLarge, text)); // waiting would also stop all later responses
+        }
         match timeout_at(deadline, self.free.clone().acquire_many_owned(kib(bytes))).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(exhausted()),

@@ -2,7 +2,7 @@
 //! a write could take effect without its condition or expiry.
 
 use crate::serve::extract::{
-    CONSISTENCY, DEADLINE, IDEMPOTENCY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL,
+    CACHE_BUSTER, CONSISTENCY, DEADLINE, IDEMPOTENCY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, TOKEN, TTL,
     idempotency_key,
 };
 use crate::serve::route::Route;
@@ -42,7 +42,9 @@ const MISSPELLED_HEADERS: [(&str, &str); 16] = [
     ("ttlms", TTL),
     ("expiry", TTL),
 ];
-/// Maximum size of a body that a `DELETE` of rows ignores. Some clients send `{}` or `null` if they have no body.
+/// Parts of the names that conditions have in this and other stores.
+const CONDITION_WORDS: [&str; 9] = ["version", "rev", "value", "match", "etag", "expect", "present", "exist", "cond"];
+/// Maximum size of a body that any `DELETE` of rows ignores. Some clients send `{}` or `null` if they have no body.
 const IGNORED_BODY_BYTES_MAX: u64 = 4;
 
 /// The content encoding of a request body.
@@ -84,7 +86,7 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
         {
             return Err(bad(&format!("the header {name} is given twice")));
         }
-        if !writes {
+        if !writes || (name == header::EXPIRES && is_against_caches(value, headers)) {
             continue;
         }
         if let Some((_, hint)) = UNSUPPORTED_HEADERS.iter().find(|(unknown, _)| name == unknown) {
@@ -103,15 +105,12 @@ pub(crate) fn check(route: &Route, method: &Method, uri: &Uri, headers: &HeaderM
     }
     if writes
         && !route.accepts_query
-        && let Some(query) = uri.query().filter(|query| !query.is_empty())
+        && let Some(name) = uri.query().and_then(first_parameter)
     {
-        let name = query.split(['=', '&']).next().unwrap_or_default();
         return Err(bad(&format!("unknown query parameter {name:?}; nothing was changed")));
     }
-    if method == Method::DELETE && uri.path().starts_with(ROW_PATHS) && has_body(headers) {
-        return Err(bad(
-            "a DELETE of rows takes no body: send a condition as If-Match, and a range as query parameters",
-        ));
+    if method == Method::DELETE && uri.path().starts_with(ROW_PATHS) && route.accepts_query && has_body(headers) {
+        return Err(bad("a DELETE of a range takes no body: send the range as query parameters"));
     }
     if headers.get_all(header::TRANSFER_ENCODING).iter().any(|value| !equals(value, "chunked")) {
         return Err(refused(StatusCode::NOT_IMPLEMENTED, "the only supported transfer encoding is chunked"));
@@ -141,8 +140,30 @@ fn misspelling_of(name: &str) -> Option<&'static str> {
     Some(*supported).filter(|supported| *supported != name)
 }
 
+/// Returns the name of the first parameter that has a meaning.
+fn first_parameter(query: &str) -> Option<&str> {
+    let mut names = query.split('&').filter(|pair| !pair.is_empty()).filter_map(|pair| pair.split('=').next());
+    names.find(|name| *name != CACHE_BUSTER)
+}
+
+/// Returns whether an `Expires` header is one that clients add to all their requests, and not the expiry of a row.
+fn is_against_caches(expires: &HeaderValue, headers: &HeaderMap) -> bool {
+    let forbids_caches = |name| headers.get(name).is_some_and(|value| text_of(value).contains("no-cache"));
+    let is_date = expires.as_bytes().ends_with(b"GMT");
+    equals(expires, "0")
+        || equals(expires, "-1")
+        || (is_date && [header::CACHE_CONTROL, header::PRAGMA].into_iter().any(forbids_caches))
+}
+
+/// Returns whether the body of a `DELETE` may be meant as a condition.
+pub(crate) fn looks_like_condition(body: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(body).to_ascii_lowercase();
+    let mut words = text.split(|letter: char| !letter.is_ascii_alphabetic());
+    words.any(|word| ["if", "cas"].contains(&word) || CONDITION_WORDS.iter().any(|part| word.contains(part)))
+}
+
 /// Returns whether a request announces a body that can hold a condition.
-fn has_body(headers: &HeaderMap) -> bool {
+pub(crate) fn has_body(headers: &HeaderMap) -> bool {
     let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     length.is_some_and(|length| length > IGNORED_BODY_BYTES_MAX)
 }
@@ -180,6 +201,9 @@ mod tests {
             (row, ("content-range", "bytes 0-9/100")),
             (row, ("if-unmodified-since", "Sat, 29 Oct 1994 19:43:31 GMT")),
             (row, ("shkv-expires", "5")),
+            (row, ("expires", "30")),
+            (row, ("expires", "Sat, 29 Oct 2094 19:43:31 GMT")),
+            ("/v1/kv/default/k?_=1&ttl=5", ("accept", "*/*")),
             (row, ("if_match", "\"7\"")),
             (row, ("x-if-none-match", "*")),
             (row, ("if-version", "7")),
@@ -201,8 +225,12 @@ mod tests {
             200
         );
         assert_eq!(status(&Method::PUT, row, &[(DEADLINE, "5"), (DEADLINE, "9")]), 400);
-        assert_eq!(status(&Method::DELETE, row, &[("content-length", "16")]), 400);
-        assert_eq!(status(&Method::DELETE, row, &[("content-length", "2")]), 200);
+        assert_eq!(status(&Method::DELETE, "/v1/kv/default?prefix=a", &[("content-length", "16")]), 400);
+        assert_eq!(status(&Method::DELETE, "/v1/kv/default?prefix=a", &[("content-length", "2")]), 200);
+        for body in [r#"{"if_version":7}"#, r#"{"ifMatch":"7"}"#, "prevValue=a", r#"{"CAS":7}"#] {
+            assert!(looks_like_condition(body.as_bytes()), "{body}");
+        }
+        assert!(!looks_like_condition(br#"{"key":"gift","reason":"a special case"}"#));
         assert_eq!(status(&Method::PUT, row, &[("expect", "200-ok")]), 417);
         assert_eq!(status(&Method::PUT, row, &[("transfer-encoding", "gzip, chunked")]), 501);
     }
@@ -215,6 +243,10 @@ mod tests {
         assert_eq!(status(&Method::PUT, "/v1/kv/default/k", &[&curl[..], &lines].concat()), 200);
         let read = [("if-modified-since", "Sat, 29 Oct 1994 19:43:31 GMT"), ("range", "bytes=0-9"), ("expires", "0")];
         assert_eq!(status(&Method::GET, "/v1/kv/default?prefix=a", &read), 200);
+        let with_date = [("expires", "Sat, 01 Jan 2000 00:00:00 GMT"), ("pragma", "no-cache")];
+        for against_caches in [&[("expires", "0")][..], &with_date] {
+            assert_eq!(status(&Method::PUT, "/set?_=1700000000", against_caches), 200);
+        }
     }
 
     #[test]

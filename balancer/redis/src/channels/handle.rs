@@ -12,18 +12,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
-/// Maximum size of the messages that wait to be written.
-const QUEUED_BYTES_MAX: usize = 256 << 20;
 /// Size that is counted for a request besides its messages.
 const REQUEST_BYTES: usize = 256;
-/// Maximum size of all subscriptions at a balancer.
-pub(super) const SUBSCRIPTION_BYTES_MAX: usize = 64 << 20;
 
 /// The channels of a cluster. Clones share the hub, which ends when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -31,7 +28,7 @@ pub(crate) struct Channels {
     requests: mpsc::UnboundedSender<Request>,
     directory: Arc<Mutex<Directory>>,
     queued_bytes: Arc<Semaphore>,
-    /// A permit for each byte of [`SUBSCRIPTION_BYTES_MAX`] that is not used.
+    /// A permit for each byte of the pool that is not used.
     pub(super) subscription_bytes: Arc<Semaphore>,
 }
 
@@ -43,8 +40,8 @@ impl Channels {
         Self {
             requests,
             directory,
-            queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
-            subscription_bytes: Arc::new(Semaphore::new(SUBSCRIPTION_BYTES_MAX)),
+            queued_bytes: Arc::new(Semaphore::new(Pool::RedisMessages.bytes())),
+            subscription_bytes: Arc::new(Semaphore::new(Pool::RedisSubscriptions.bytes())),
         }
     }
 

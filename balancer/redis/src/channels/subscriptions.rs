@@ -1,12 +1,13 @@
 //! The subscriptions of one connection.
 
-use super::handle::{Channels, SUBSCRIPTION_BYTES_MAX};
+use super::handle::Channels;
 use super::hub::Operation;
 use super::local::SubscriptionChange;
 use super::rows::{Topic, TopicKind};
 use super::subscriber::{Identity, Output, Subscriber, check_channel, put_confirmation};
 use crate::resp::reply::Reply;
 use bytes::{Bytes, BytesMut};
+use shkv_net::memory::Pool;
 use shkv_proto::message::Failure;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -63,7 +64,10 @@ impl Subscriptions {
         }
         let bytes = u32::try_from(new.into_iter().map(|name| cost(name)).sum::<usize>()).unwrap_or(u32::MAX);
         let mut permits = self.channels.subscription_bytes.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            Reply::error(format_args!("the subscriptions at this balancer exceed {SUBSCRIPTION_BYTES_MAX} bytes"))
+            Reply::error(format_args!(
+                "the subscriptions at this balancer exceed {} bytes",
+                Pool::RedisSubscriptions.bytes()
+            ))
         })?;
         for names in names.chunks(TOPICS_PER_REQUEST_MAX) {
             let change = self.change(kind, names, true);

@@ -41,6 +41,7 @@ impl RowSet {
         command.each_key(|key| {
             row_bytes += self.states.get(key).and_then(|state| state.row.as_ref()).map_or(0, |row| row.value.len());
         });
+        self.effect = self.effect.max(command.effect());
         let mut reply = self.evaluate(command).unwrap_or_else(|refused| refused);
         let reply_bytes = reply.bytes();
         self.processed_bytes += COMMAND_BYTES + reply_bytes;

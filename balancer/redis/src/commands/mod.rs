@@ -6,6 +6,7 @@ pub(crate) mod collections;
 pub(crate) mod command;
 pub(crate) mod cursors;
 pub(crate) mod databases;
+mod effect;
 pub(crate) mod evaluate;
 pub(crate) mod extra;
 pub(crate) mod glob;

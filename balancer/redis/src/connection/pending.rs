@@ -1,6 +1,7 @@
 //! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
 
 use crate::resp::reply::{Protocol, Reply};
+use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
 
 /// How a command is executed. All pending commands of a connection are on the same path.
@@ -36,6 +37,8 @@ pub(crate) struct Pending {
     path: Path,
     /// Bytes of the replies in `slots`.
     bytes: usize,
+    /// Counts `bytes` towards the unread responses of the process.
+    share: Share,
     /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
     pub(crate) is_reading: bool,
     /// Whether the reader waits for a command to complete.
@@ -57,6 +60,7 @@ impl Pending {
             return;
         };
         self.bytes += reply.bytes();
+        self.share.update(self.bytes);
         slot.reply = Some(reply);
         self.unanswered -= 1;
     }
@@ -73,6 +77,7 @@ impl Pending {
         self.first += 1;
         let reply = reply?;
         self.bytes -= reply.bytes();
+        self.share.update(self.bytes);
         Some((reply, protocol))
     }
 

@@ -2,6 +2,7 @@
 //! both sides would wait for each other once the socket buffers are full.
 
 use bytes::BytesMut;
+use shkv_net::memory::Pool;
 use shkv_net::outbox::Outbox;
 use shkv_net::tls::ReadHalf;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
@@ -14,8 +15,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const STEP_BYTES: usize = 1 << 20;
 /// Maximum bytes that are read ahead on a connection.
 const CONNECTION_BYTES_MAX: usize = 128 << 20;
-/// Maximum bytes that are read ahead on all connections.
-const TOTAL_BYTES_MAX: usize = 512 << 20;
 
 /// The memory that the connections of a listener share, with a permit for each [`STEP_BYTES`].
 #[derive(Debug)]
@@ -23,7 +22,7 @@ pub(crate) struct ReadAheadBudget(Arc<Semaphore>);
 
 impl Default for ReadAheadBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(TOTAL_BYTES_MAX / STEP_BYTES)))
+        Self(Arc::new(Semaphore::new(Pool::RedisPipelines.bytes() / STEP_BYTES)))
     }
 }
 

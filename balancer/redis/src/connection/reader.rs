@@ -21,6 +21,7 @@ use crate::resp::reply::Reply;
 use crate::script::{self, Preparation};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT, DATABASES};
 use bytes::{Bytes, BytesMut};
+use shkv_net::intake::{self, FREE_BYTES, Intake};
 use shkv_net::platform;
 use shkv_net::tls::ReadHalf;
 use shkv_proto::access::Caller;
@@ -63,6 +64,9 @@ pub(crate) struct Reader {
     replied_bytes: usize,
     /// Bytes of the messages that were started since all commands were last answered.
     published_bytes: usize,
+    /// Bytes of the commands that were started since the reader last found all of them answered.
+    started_bytes: usize,
+    intake: Intake,
     /// `None` until the first command for subscriptions.
     subscriptions: Option<Subscriptions>,
 }
@@ -73,7 +77,16 @@ impl Reader {
         let mut session = Session::new(connection.process().keyring.clone());
         session.scripts.cache = connection.server.scripts.clone();
         let segment = Segment::default();
-        let reader = Self { connection, session, segment, replied_bytes: 0, published_bytes: 0, subscriptions: None };
+        let reader = Self {
+            connection,
+            session,
+            segment,
+            replied_bytes: 0,
+            published_bytes: 0,
+            started_bytes: 0,
+            intake: Intake::default(),
+            subscriptions: None,
+        };
         reader.share_state();
         reader
     }
@@ -86,9 +99,10 @@ impl Reader {
         let authentication_deadline = Instant::now() + AUTHENTICATION_TIMEOUT;
         loop {
             read_ahead.release(&mut buffer);
-            buffer.reserve(READ_BYTES);
-            let reading = connection.process().stop.run_until_cancelled(half.read_buf(&mut buffer));
-            let read = if self.session.is_unauthenticated() {
+            let is_unauthenticated = self.session.is_unauthenticated();
+            let receiving = self.receive(&mut half, &mut buffer, parser.held_bytes());
+            let reading = connection.process().stop.run_until_cancelled(receiving);
+            let read = if is_unauthenticated {
                 let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the client did not authenticate in time");
                 tokio::time::timeout_at(authentication_deadline, reading).await.map_err(timed_out)?
             } else {
@@ -105,13 +119,19 @@ impl Reader {
                 } else if self.session.is_unauthenticated() {
                     connection.outbox.drained_to(OUTBOX_BYTES_SOFT).await;
                 } else {
+                    self.intake.end_turn();
                     let budget = &connection.server.read_ahead;
                     read_ahead.until_drained(budget, &connection.outbox, &mut half, &mut buffer).await?;
                 }
                 self.replied_bytes = 0;
                 self.session.check_token();
                 connection.begin_reading();
+                let buffered = buffer.len();
                 let outcome = self.process_buffer(&mut parser, &mut buffer).await;
+                self.started_bytes += buffered - buffer.len();
+                if buffered > READ_AHEAD_BYTES_MAX && buffer.len() < READ_BYTES {
+                    buffer = BytesMut::from(&buffer[..]); // an idle connection must not keep the memory of a large command
+                }
                 self.segment.start(&connection).await;
                 connection.end_reading();
                 match outcome {
@@ -129,6 +149,31 @@ impl Reader {
         }
     }
 
+    /// Reads more bytes, as far as the process has [memory for requests](shkv_net::intake).
+    async fn receive(&mut self, half: &mut ReadHalf, buffer: &mut BytesMut, parser_bytes: usize) -> io::Result<usize> {
+        let incomplete_bytes = buffer.len() + parser_bytes + self.session.queued_bytes();
+        if self.started_bytes > FREE_BYTES {
+            self.intake.end_turn();
+            self.intake.hold(incomplete_bytes + self.started_bytes);
+            buffer.reserve(READ_BYTES);
+            let may_read = !intake::is_scarce();
+            tokio::select! { // cancel-safe: bytes that were read are in the buffer
+                biased;
+                () = self.connection.wait_until_answered() => self.started_bytes = 0,
+                read = half.read_buf(buffer), if may_read => return read,
+            }
+        }
+        self.intake.make_room(incomplete_bytes).await?;
+        if buffer.is_empty() {
+            self.intake.end_turn(); // the client may take its time between the commands of a transaction
+        }
+        buffer.reserve(READ_BYTES);
+        match self.intake.turn_end() {
+            Some(end) => tokio::time::timeout_at(end, half.read_buf(buffer)).await?,
+            None => half.read_buf(buffer).await,
+        }
+    }
+
     /// Executes a blocking command, and reads ahead while it waits, to notice when the client disconnects. Returns false, and cancels the
     /// command, if the client has disconnected or the balancer stops.
     async fn block(
@@ -138,6 +183,7 @@ impl Reader {
         buffer: &mut BytesMut,
     ) -> io::Result<bool> {
         let connection = self.connection.clone();
+        self.intake.end_turn();
         connection.wait_until_answered().await;
         let caller = (self.caller(), self.session.token_check());
         let unblock = connection.server.clients.block(connection.id);

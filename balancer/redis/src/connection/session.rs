@@ -160,6 +160,11 @@ impl Session {
         self.caller.is_none()
     }
 
+    /// Returns the memory of the commands that wait for EXEC.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.txn.as_ref().map_or(0, |txn| txn.bytes + txn.commands.len() * size_of::<Command>())
+    }
+
     /// Returns the protocol version of the reply to the current command; `None` if the reply is not sent.
     pub(crate) fn reply_protocol(&self) -> Option<Protocol> {
         (self.reply_mode == ReplyMode::On).then_some(self.protocol)

@@ -27,7 +27,7 @@ use shkv_client::connection::{Op, RequestOptions, RowRead};
 use shkv_net::platform;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, LARGE_BATCH_LEVEL};
-use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
+use shkv_proto::message::{ChangeOp, Condition, Effect, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -439,7 +439,10 @@ impl<'a> Access<'a> {
                 _ => Condition::Always,
             };
             let (ops, value) = diff(state.before.as_ref().filter(|_| state.is_read), state.row.as_ref());
-            return Ok(store.change(keyspace, key, (&ops, &value), condition, &self.options).await?.done.version);
+            match store.change(keyspace, key, (&ops, &value), condition, &self.options).await {
+                Err(failure) if self.is_exempt(&failure, rows.effect_of_commit(&hidden)) => {} // only a batch can declare its effect
+                outcome => return Ok(outcome?.done.version),
+            }
         }
         let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
@@ -466,7 +469,7 @@ impl<'a> Access<'a> {
         }
         // A forged root, or one that an old export has restored after a RENAME, must not change the pages of another key.
         let mut owners = rows.pages.take_owners();
-        for (key, value) in hidden {
+        for (key, value) in hidden.iter().map(|(key, value)| (key.clone(), value.clone())) {
             let condition = owners.remove(&key).map_or(Check::Always, Check::Value);
             match value {
                 Some(value) if let Some(patch) = patch_of(rows.pages.stored_value(&key).as_ref(), &value) => {
@@ -479,7 +482,14 @@ impl<'a> Access<'a> {
         ops.extend(deletes.drain(..deletes.len().min(DELETED_PAGES_MAX)));
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
-        let done = self.send_batch(keyspace, &ops, time_min).await;
+        let mut done = self.send_batch(keyspace, &ops, time_min).await;
+        if let Err(failure) = &done
+            && let effect = rows.effect_of_commit(&hidden)
+            && self.is_exempt(failure, effect)
+        {
+            let options = RequestOptions { batch_kind: effect.batch_kind(), ..self.trusted() };
+            done = Box::pin(store.batch(keyspace, &ops, &options)).await.map(|_| None);
+        }
         if let Err(Failure::Condition { operation, .. }) = done
             && ops.get(operation as usize).is_some_and(|op| is_page_row(op.key()))
         {
@@ -500,6 +510,13 @@ impl<'a> Access<'a> {
         Ok(version)
     }
 
+    /// Returns whether a commit that has failed is sent again with its effect, because a full keyspace or disk may then admit it.
+    fn is_exempt(&self, failure: &Failure, effect: Effect) -> bool {
+        matches!(failure, Failure::Refusal { code: RefusalCode::DiskFull, .. })
+            && effect != Effect::Grows
+            && self.executor.store.balancer().level() >= effect.batch_kind().since()
+    }
+
     /// Sends the operations of a commit, and gives them at least `time_min`. Returns the revision of their shard, if
     /// they have only one.
     async fn send_batch(
@@ -516,7 +533,8 @@ impl<'a> Access<'a> {
         let ends_at_decision = only_shard.is_none() && store.balancer().level() >= Kind::DecideBatch.since();
         // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
         let is_small_transaction = only_shard.is_none() && can_share(ops);
-        let mut options = RequestOptions { ends_at_decision, yields_to_locks: is_small_transaction, ..self.trusted() };
+        let batch_kind = if ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
+        let mut options = RequestOptions { batch_kind, yields_to_locks: is_small_transaction, ..self.trusted() };
         if is_small_transaction {
             if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &options)).await {
                 return result.map(|()| None);

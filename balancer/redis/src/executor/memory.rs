@@ -4,6 +4,7 @@
 //! gives up what it has, waits for its turn, and starts again. So rounds cannot deadlock. The few rounds that need very much memory run one
 //! at a time from a separate budget, so that the others do not wait behind them.
 
+use shkv_net::memory::Pool;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -11,8 +12,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// Memory that a round may use without a reservation.
 const FREE_BYTES: usize = 1 << 20;
-/// Memory that the reservations of all rounds share, except the large one.
-const SHARED_BYTES: usize = 128 << 20;
 /// Maximum reservation from the shared memory. A round that needs more is *large*, and is bounded by the limits of a transaction.
 const SHARE_BYTES_MAX: usize = 48 << 20;
 /// Memory of one permit.
@@ -27,7 +26,10 @@ pub(super) struct MemoryBudget {
 
 impl Default for MemoryBudget {
     fn default() -> Self {
-        Self { shared: Arc::new(Semaphore::new(SHARED_BYTES / PERMIT_BYTES)), large: Arc::new(Semaphore::new(1)) }
+        Self {
+            shared: Arc::new(Semaphore::new(Pool::RedisCommands.bytes() / PERMIT_BYTES)),
+            large: Arc::new(Semaphore::new(1)),
+        }
     }
 }
 
@@ -39,6 +41,11 @@ pub(super) struct Reservation<'a> {
     bytes: usize,
     /// The memory that the round has needed and not got.
     lacking: Option<usize>,
+}
+
+/// Returns the maximum reservation from the shared memory of this process.
+fn share_bytes_max() -> usize {
+    SHARE_BYTES_MAX.min(Pool::RedisCommands.bytes() / 2)
 }
 
 fn permits_for(bytes: usize) -> u32 {
@@ -56,10 +63,10 @@ impl MemoryBudget {
         let mut reservation = Reservation { budget: self, permit: None, bytes: FREE_BYTES, lacking: None };
         if bytes > FREE_BYTES {
             let (semaphore, permits) =
-                if bytes > SHARE_BYTES_MAX { (&self.large, 1) } else { (&self.shared, permits_for(bytes)) };
+                if bytes > share_bytes_max() { (&self.large, 1) } else { (&self.shared, permits_for(bytes)) };
             let permit = Box::pin(timeout_at(deadline, semaphore.clone().acquire_many_owned(permits))).await;
             reservation.permit = Some(permit.ok().and_then(Result::ok).ok_or_else(exhausted)?);
-            reservation.bytes = if bytes > SHARE_BYTES_MAX { usize::MAX } else { bytes };
+            reservation.bytes = if bytes > share_bytes_max() { usize::MAX } else { bytes };
         }
         Ok(reservation)
     }
@@ -74,7 +81,7 @@ impl Reservation<'_> {
         if bytes <= self.bytes {
             return Ok(());
         }
-        let is_large = bytes > SHARE_BYTES_MAX;
+        let is_large = bytes > share_bytes_max();
         let acquired = match is_large {
             true => self.budget.large.clone().try_acquire_owned(),
             false => self.budget.shared.clone().try_acquire_many_owned(permits_for(bytes) - permits_for(self.bytes)),
@@ -121,7 +128,7 @@ mod tests {
         third.cover(40 << 20).unwrap();
         assert!(third.cover(SHARE_BYTES_MAX + 1).is_err() && reserve(SHARE_BYTES_MAX + 1).is_none());
         drop((first, second, third));
-        assert_eq!(budget.shared.available_permits() * PERMIT_BYTES, SHARED_BYTES);
+        assert_eq!(budget.shared.available_permits() * PERMIT_BYTES, Pool::RedisCommands.bytes());
         assert!(reserve(usize::MAX).is_some());
     }
 }

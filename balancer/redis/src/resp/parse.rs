@@ -73,6 +73,11 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
+    /// Returns the memory for an incomplete command, besides its bytes in the buffer.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.arguments.len() * size_of::<Range<usize>>()
+    }
+
     /// Removes the next request from the buffer. Returns `None` if it is incomplete.
     ///
     /// # Errors

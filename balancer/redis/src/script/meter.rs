@@ -27,20 +27,19 @@ impl Budget {
         steps: 300_000,
         speculative_steps: 100_000,
         time: Duration::from_millis(10),
-        memory_bytes: Capacity::Inline.memory_bytes(),
-    };
-    /// For a blocking thread. A script gets more time for many rows; see [`Meter::allow_time`].
-    pub(super) const LARGE: Self = Self {
-        steps: 500_000_000,
-        speculative_steps: 2_000_000,
-        time: Duration::from_secs(2),
-        memory_bytes: Capacity::Large.memory_bytes(),
+        memory_bytes: Capacity::INLINE_BYTES,
     };
 
+    /// Returns the budget of a capacity. On a blocking thread, a script gets more time for many rows; see [`Meter::allow_time`].
     pub(super) fn of(capacity: Capacity) -> Self {
         match capacity {
             Capacity::Inline => Self::INLINE,
-            Capacity::Thread | Capacity::Large => Self { memory_bytes: capacity.memory_bytes(), ..Self::LARGE },
+            Capacity::Thread | Capacity::Large => Self {
+                steps: 500_000_000,
+                speculative_steps: 2_000_000,
+                time: Duration::from_secs(2),
+                memory_bytes: capacity.memory_bytes(),
+            },
         }
     }
 }
@@ -77,7 +76,7 @@ pub(super) struct Meter {
 impl Meter {
     pub(super) fn new() -> Self {
         Self {
-            budget: Cell::new(Budget::LARGE),
+            budget: Cell::new(Budget::of(Capacity::Large)),
             steps: Cell::new(0),
             steps_since_clock: Cell::new(0),
             steps_cut: Cell::new(None),

@@ -328,7 +328,7 @@ mod tests {
         #[test]
         fn dry_run_ends_where_lua_does(cases in vec(("[aaabb \\]%^\\x00\\x0b-]{0,8}", vec(select(PARTS), 0..6)), 100)) {
             let (lua, meter) = (Lua::new(), Meter::new());
-            meter.start(&lua, Budget { time: std::time::Duration::from_secs(3_600), ..Budget::LARGE });
+            meter.start(&lua, Budget { time: std::time::Duration::from_secs(3_600), ..Budget::of(crate::storage::capacity::Capacity::Large) });
             let call = Call { lua: &lua, meter: &meter, name: "find", arguments: lua.create_table().unwrap(), count: 0 };
             let find: Function = lua.load("return string.find").eval().unwrap();
             for (text, parts) in cases {

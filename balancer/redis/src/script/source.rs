@@ -4,6 +4,7 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use indexmap::IndexMap;
 use parking_lot::Mutex;
+use shkv_net::memory::Pool;
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,8 +14,6 @@ const SCRIPT_BYTES_MAX: usize = 1 << 20;
 const JUMPS_MAX: usize = 10_000;
 /// Maximum number of scripts in the cache.
 const CACHED_SCRIPTS_MAX: usize = 10_000;
-/// Maximum size of all scripts in the cache.
-const CACHED_BYTES_MAX: usize = 64 << 20;
 
 /// The SHA-1 digest that names a script.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -158,7 +157,7 @@ impl ScriptCache {
         if entries.scripts.insert(script.digest, (Arc::clone(script), entries.uses)).is_none() {
             entries.bytes += script.code.len();
         }
-        while entries.scripts.len() > CACHED_SCRIPTS_MAX || entries.bytes > CACHED_BYTES_MAX {
+        while entries.scripts.len() > CACHED_SCRIPTS_MAX || entries.bytes > Pool::RedisScripts.bytes() {
             entries.scripts.sort_unstable_by(|_, (_, a), _, (_, b)| b.cmp(a));
             entries.scripts.truncate(entries.scripts.len() / 2);
             entries.bytes = entries.scripts.values().map(|(script, _)| script.code.len()).sum();

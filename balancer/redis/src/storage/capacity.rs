@@ -1,5 +1,6 @@
 //! The memory and the time that an evaluation gets.
 
+use shkv_net::memory::Pool;
 use std::time::Duration;
 
 /// Memory for the state of a row in an evaluation, besides its value.
@@ -26,12 +27,15 @@ pub(crate) enum Capacity {
 }
 
 impl Capacity {
+    /// The memory of [`Capacity::Inline`].
+    pub(crate) const INLINE_BYTES: usize = 8 << 20;
+
     /// Returns the memory for the interpreter, the replies and the new values.
-    pub(crate) const fn memory_bytes(self) -> usize {
+    pub(crate) fn memory_bytes(self) -> usize {
         match self {
-            Self::Inline => 8 << 20,
+            Self::Inline => Self::INLINE_BYTES,
             Self::Thread => 16 << 20,
-            Self::Large => 256 << 20,
+            Self::Large => Pool::RedisLargeCommand.bytes() / 5 * 4, // the rest is for the rows that it reads,
         }
     }
 

@@ -11,13 +11,31 @@ use crate::commands::collections::scores::Sorted;
 use crate::commands::key_listing::Listing;
 use crate::resp::reply::{Reply, wrong_type};
 use bytes::Bytes;
-use shkv_proto::message::NEVER;
+use shkv_proto::message::{Effect, NEVER};
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Memory for an item of a decoded collection, besides its bytes.
 const ITEM_BYTES: usize = 32;
+
+/// Bytes that a transaction may add above a quota, if it takes an item from a collection or adds none. New pages and their keys need
+/// some, and so does a worker that notes which job it has taken.
+const MAINTENANCE_BYTES_MAX: i64 = 4 << 10;
+
+/// What commands have done to the items of collections.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+enum ItemChange {
+    #[default]
+    None,
+    /// Each command has left as many items as it found.
+    Replaced,
+    /// A command has added items, and none has removed any.
+    Added,
+    /// A command has removed items.
+    Removed,
+}
 
 /// The value and expiry of a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -102,6 +120,8 @@ pub(crate) struct RowSet {
     pub(crate) processed_bytes: usize,
     /// Bytes by which writes have enlarged values. A short command such as SETRANGE or COPY can add 16 MiB.
     pub(crate) added_bytes: usize,
+    /// The greatest effect of the commands that have run.
+    pub(crate) effect: Effect,
     /// Raised above `capacity` by a command that needs more time or memory. The evaluation is then repeated.
     pub(crate) needed_capacity: Capacity,
     /// Set by a command to fail its whole transaction without any effect. The text is the reply, without the code `ERR`.
@@ -110,6 +130,9 @@ pub(crate) struct RowSet {
     pub(crate) is_encoded: bool,
     /// Decoded collections, each with whether it has changed since it was last encoded into its row.
     decoded: BTreeMap<Bytes, (Contents, bool)>,
+    item_change: ItemChange,
+    /// Number of transactions that have run.
+    transactions: usize,
     seeds_drawn: u64,
     lacks_rows: bool,
     loader: Option<Arc<Loader>>,
@@ -123,6 +146,7 @@ impl RowSet {
 
     /// Sets the seed and the time of the next commands.
     pub(crate) fn begin_transaction(&mut self, seed: u64, time_us: u64) {
+        self.transactions += 1;
         self.seed = seed;
         self.seeds_drawn = 0;
         self.time_us = time_us;
@@ -167,6 +191,28 @@ impl RowSet {
         (self.lacks_rows, self.is_encoded) = (false, false);
         self.needed_capacity = Capacity::Inline;
         self.script_steps = 0;
+        (self.effect, self.item_change, self.transactions) = (Effect::Frees, ItemChange::None, 0);
+    }
+
+    /// Returns the effect of a commit with these writes of pages. Whatever its commands, it frees space if it stores no more than it replaces.
+    pub(crate) fn effect_of_commit(&self, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Effect {
+        let bytes = |key: &Bytes, value: Option<&Bytes>| value.map_or(0, |value| (key.len() + value.len()) as i64);
+        let row_growth = |(key, state): (&Bytes, &RowState)| {
+            let before = state.before.as_ref().filter(|_| state.is_read); // other rows may have changed since
+            bytes(key, state.row.as_ref().map(|row| &row.value)) - bytes(key, before.map(|row| &row.value))
+        };
+        let page_growth = |(key, value): (&Bytes, &Option<Bytes>)| {
+            bytes(key, value.as_ref()) - bytes(key, self.pages.stored_value(key).as_ref())
+        };
+        let rows = self.states.iter().filter(|(_, state)| state.is_written).map(row_growth);
+        // The round of several transactions is split when it is refused, so that one cannot pass because of another.
+        let maintains =
+            self.transactions == 1 && matches!(self.item_change, ItemChange::Replaced | ItemChange::Removed);
+        match rows.chain(pages.iter().map(page_growth)).sum() {
+            ..=0 => Effect::Frees,
+            1..=MAINTENANCE_BYTES_MAX if maintains => self.effect.min(Effect::Maintains),
+            _ => self.effect,
+        }
     }
 
     /// Returns whether a command has needed a row, a page or a listing that is not loaded.
@@ -273,8 +319,16 @@ impl RowSet {
                 (Contents::of(key, value.as_ref(), kind, &self.pages, self.now)?, false)
             }
         };
+        let items_before = contents.len();
         let result = operation(&mut contents);
         let is_changed = matches!(&result, Ok(OpResult { is_changed: true, .. }));
+        if is_changed {
+            self.item_change = self.item_change.max(match contents.len().cmp(&items_before) {
+                Ordering::Less => ItemChange::Removed,
+                Ordering::Equal => ItemChange::Replaced,
+                Ordering::Greater => ItemChange::Added,
+            });
+        }
         if contents.exists() {
             let state = self.read(key);
             state.row.get_or_insert_with(|| Row { value: contents.kind().tree_prefix().freeze(), expires: NEVER });

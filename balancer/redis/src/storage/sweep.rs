@@ -24,6 +24,8 @@ use std::time::Duration;
 
 /// Pause between two sweeps.
 const SWEEP_PAUSE: Duration = Duration::from_secs(30);
+/// Pause between two sweeps of the keyspaces that refuse puts, because their clients wait for the space.
+const URGENT_SWEEP_PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two pages of owners, which limits the load of a sweep.
 const PAGE_PAUSE: Duration = Duration::from_millis(100);
 /// Number of owners that are checked together.
@@ -39,12 +41,17 @@ const RECLAIM_TRANSACTIONS_MAX: usize = 4_000;
 
 /// Sweeps all keyspaces, because a load or a restore can put collections into any of them. Runs until the future is dropped.
 pub(crate) async fn run(executor: &Arc<Executor>) {
+    let is_full = |keyspace| executor.store.balancer().refuses_puts(keyspace);
+    tokio::join!(repeat(executor, || jitter(SWEEP_PAUSE), |_| true), repeat(executor, || URGENT_SWEEP_PAUSE, is_full));
+}
+
+async fn repeat(executor: &Arc<Executor>, pause: fn() -> Duration, is_swept: impl Fn(KeyspaceId) -> bool) {
     let (store, mut suspects) = (&executor.store, BTreeSet::new());
     loop {
-        tokio::time::sleep(jitter(SWEEP_PAUSE)).await;
+        tokio::time::sleep(pause()).await;
         let mut sweep = Sweep { store, executor, suspects: std::mem::take(&mut suspects), unused: &mut suspects };
         let routes = store.routes();
-        for keyspace in &routes.map().keyspaces {
+        for keyspace in routes.map().keyspaces.iter().filter(|keyspace| is_swept(keyspace.id)) {
             let database = DATABASES.iter().position(|name| *name == keyspace.name);
             if let Err(failure) = sweep.keyspace(keyspace.id, database).await {
                 tracing::debug!(%failure, keyspace = keyspace.name, "cannot delete unused pages");

@@ -182,6 +182,7 @@ impl Model {
             unfit_leaders: self.unfit_leaders.clone(),
             lagging: BTreeSet::new(),
             etcd_keyspaces: BTreeSet::new(),
+            keyspaces_with_past: BTreeSet::new(),
             unix_s: self.unix_s,
         }
     }

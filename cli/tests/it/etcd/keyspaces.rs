@@ -74,14 +74,20 @@ fn quota_refuses_puts_until_rows_are_deleted() {
     for name in ["etcd", "default"] {
         shkv(&cluster, &["keyspace", "quota", name, "1MiB"]);
     }
-    let mut etcd_keys = 0..;
+    // The old revisions of these keys fill the quota.
+    let mut etcd_keys = (0..3).cycle();
     let mut put = || etcd.try_call("kv/put", &put_op(etcd_keys.next().unwrap().to_string(), &value)["request_put"]);
     (0..11).for_each(|_| drop(put()));
     let refused = wait_for_blocking("the quota is reached", &mut put, |response| response.get("error").is_some());
     assert_eq!(refused["error"], "etcdserver: mvcc: database space exceeded");
     let status = || String::from_utf8(cluster.command(&["status"]).output().unwrap().stdout).unwrap();
     wait_for_blocking("status shows it", status, |status| status.contains("keyspace etcd has reached its quota"));
-    // No put can follow, so the compaction must free the values that this last revision has deleted.
+    let alarms = || etcd.call("maintenance/alarm", &json!({}))["alarms"].clone();
+    assert_eq!(alarms(), json!([{ "memberID": "1", "alarm": "NOSPACE" }]));
+    assert!(etcd.call("maintenance/status", &json!({}))["errors"].to_string().contains("NOSPACE"));
+    assert_eq!(etcd.error("lease/grant", &json!({ "TTL": 60 })), "etcdserver: mvcc: database space exceeded");
+    etcd.put("compact_rev_key", "1"); // Kubernetes writes it before each compaction
+    // No other put can follow, so the compaction must free the values that this last revision has deleted.
     let deleted_at = revision(&etcd.call("kv/deleterange", &all_keys(json!({}))));
     etcd.call("kv/compaction", &json!({ "revision": deleted_at }));
 
@@ -93,6 +99,7 @@ fn quota_refuses_puts_until_rows_are_deleted() {
     wait_for_blocking("the space is free", put_row, |output| output.status.success());
 
     wait_for_blocking("the compaction has freed the space", put, |response| response.get("error").is_none());
+    wait_for_blocking("the alarm has ended", alarms, Value::is_null);
     let first = etcd.watch(&all_keys(json!({ "start_revision": deleted_at }))).nth(1).unwrap();
     assert_eq!(first["events"][0]["type"], "DELETE");
     shkv(&cluster, &["keyspace", "quota", "etcd", "off"]);

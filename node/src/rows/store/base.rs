@@ -6,6 +6,7 @@ use crate::rows::change_log::ChangeReader;
 use crate::rows::owned_row::{FastGetResult, OwnedRow};
 use crate::rows::store::expiries::{self, ExpiringRow};
 use crate::rows::store::history_table::{HistoryTable, OldRows};
+use crate::rows::store::large_rows;
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::BaseCache;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -369,6 +370,7 @@ fn split_if_row(stored: &[u8]) -> Result<Option<StoredRow<'_>>, StoreError> {
 }
 
 pub(super) fn decode_row(stored: &[u8]) -> Result<StoredRow<'_>, StoreError> {
+    large_rows::record(stored.len());
     if let Some((fixed, rest)) = stored.split_first_chunk::<ROW_FIXED_BYTES>() {
         match (fixed, rest.split_first_chunk()) {
             ([0, version @ ..], _) => {

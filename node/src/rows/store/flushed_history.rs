@@ -5,7 +5,7 @@ use super::history_table::{self, Header, changes_key};
 use super::{SMALL_WRITE_BYTES_MAX, ShardFlush, Store, StoreError};
 use crate::rows::marks::Retention;
 use redb::WriteTransaction;
-use shkv_proto::ShardId;
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
 static NOTHING: Retention = Retention { revisions: Vec::new(), changes_after: None, removals: 0 };
@@ -13,12 +13,14 @@ static NOTHING: Retention = Retention { revisions: Vec::new(), changes_after: No
 /// The shards of a flush that have marks, a history, or a history table.
 pub(super) struct FlushedHistory {
     shards: BTreeMap<ShardId, ShardHistory>,
-    /// Whether old rows and changes are no longer written, because they take too much space.
-    is_given_up: bool,
     added_bytes: u64,
 }
 
 struct ShardHistory {
+    keyspace: KeyspaceId,
+    /// Whether old rows and changes are no longer written, because they take too much space.
+    is_given_up: bool,
+    added_bytes: u64,
     /// `None` while the shard has no table.
     header: Option<Header>,
     /// What must be kept, without the marks that were evicted before.
@@ -37,19 +39,37 @@ impl FlushedHistory {
             let (needs_table, revision) = (!retention.is_empty(), flush.meta.revision);
             retention.revisions.retain(|revision| header.is_none_or(|header| *revision >= header.floor));
             let changes_written = retention.changes_after.unwrap_or(u64::MAX);
-            let history = ShardHistory { header, retention, needs_table, revision, changes_written };
+            let history = ShardHistory {
+                keyspace: flush.meta.keyspace,
+                is_given_up: false,
+                added_bytes: 0,
+                header,
+                retention,
+                needs_table,
+                revision,
+                changes_written,
+            };
             (needs_table || header.is_some()).then_some((flush.shard, history))
         });
-        Self { shards: shards.collect(), is_given_up: false, added_bytes: 0 }
+        Self { shards: shards.collect(), added_bytes: 0 }
     }
 
     /// Returns whether the flush may write old rows or changes.
     pub(super) fn is_kept(&self) -> bool {
-        !self.is_given_up && self.shards.values().any(|shard| !shard.retention.is_empty())
+        self.shards.values().any(|shard| !shard.is_given_up && !shard.retention.is_empty())
     }
 
+    /// If the tables have reached `bytes_max`, evicts the history of the keyspaces that have an equal share of it or more.
     pub(super) fn limit(&mut self, store: &Store, bytes_max: u64) {
-        self.is_given_up |= self.is_kept() && store.history.bytes() + self.added_bytes >= bytes_max;
+        if !self.is_kept() || store.history.bytes() + self.added_bytes < bytes_max {
+            return;
+        }
+        let mut keyspaces = store.history.bytes_by_keyspace();
+        self.shards.values().for_each(|shard| *keyspaces.entry(shard.keyspace).or_default() += shard.added_bytes);
+        let share = bytes_max / keyspaces.len() as u64;
+        for shard in self.shards.values_mut().filter(|shard| !shard.retention.is_empty()) {
+            shard.is_given_up |= keyspaces[&shard.keyspace] >= share;
+        }
     }
 
     /// Returns the maximum bytes of pages for a batch whose current rows take `rows_bytes`.
@@ -58,13 +78,14 @@ impl FlushedHistory {
     }
 
     pub(super) fn retention(&self, shard: ShardId) -> &Retention {
-        self.shards.get(&shard).filter(|_| !self.is_given_up).map_or(&NOTHING, |shard| &shard.retention)
+        self.shards.get(&shard).filter(|shard| !shard.is_given_up).map_or(&NOTHING, |shard| &shard.retention)
     }
 
     /// Records that rows were added to a shard's table.
     pub(super) fn add(&mut self, shard: ShardId, bytes: u64) {
         if let Some(shard) = self.shards.get_mut(&shard).filter(|_| bytes > 0) {
             shard.header.get_or_insert_default().bytes += bytes;
+            shard.added_bytes += bytes;
             self.added_bytes += bytes;
         }
     }
@@ -76,7 +97,7 @@ impl FlushedHistory {
     /// Writes the next few megabytes of changes. Returns `false` if none are left.
     pub(super) fn write_changes(&mut self, store: &Store, flushes: &[ShardFlush]) -> Result<bool, StoreError> {
         for flush in flushes {
-            let Some(shard) = self.shards.get_mut(&flush.shard).filter(|_| !self.is_given_up) else { continue };
+            let Some(shard) = self.shards.get_mut(&flush.shard).filter(|shard| !shard.is_given_up) else { continue };
             let blocks = flush.table.changes.blocks_after(shard.changes_written);
             if blocks.is_empty() {
                 continue;
@@ -108,7 +129,7 @@ impl FlushedHistory {
             if !shard.needs_table {
                 store.dropped_tables.add(txn, &history_table::name(*id))?;
                 shard.header = None;
-            } else if self.is_given_up {
+            } else if shard.is_given_up {
                 shard.header = Some(store.clear_history(txn, *id, shard.revision)?);
                 shard.retention.revisions.retain(|revision| *revision >= shard.revision);
             } else if let Some(header) = shard.header {
@@ -122,7 +143,7 @@ impl FlushedHistory {
     pub(super) fn publish(&mut self, store: &Store) {
         for (id, shard) in std::mem::take(&mut self.shards) {
             match shard.header {
-                Some(header) => store.history.update(id, header, shard.retention, shard.revision),
+                Some(header) => store.history.update(id, shard.keyspace, header, shard.retention, shard.revision),
                 None => store.history.remove(id),
             }
         }

@@ -8,13 +8,13 @@ use super::base::decode_row;
 use super::history_table::{
     self, CHANGES, END_KEY, Header, HistoryTable, OLD_ROWS, WritableTable, changes_key, split_old_row_key,
 };
-use super::{SMALL_WRITE_BYTES_MAX, Store, StoreError, rows_named, yield_every_few_rows};
+use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, StoreError, rows_named, yield_every_few_rows};
 use crate::rows::marks::Retention;
 use crate::rows::shard_state::ShardState;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use redb::{ReadableDatabase, ReadableTable, TableError, WriteTransaction};
-use shkv_proto::ShardId;
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
 /// Bytes of a table that one step of a sweep examines.
@@ -33,8 +33,9 @@ pub struct HistorySpace {
 }
 
 /// The state of a history table as of the shard's last flush.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct TableState {
+    keyspace: KeyspaceId,
     /// The floor may be higher than the stored one until the next step of the sweep.
     header: Header,
     retention: Retention,
@@ -89,18 +90,39 @@ impl HistorySpace {
         self.tables.lock().values().map(|table| table.header.bytes).sum()
     }
 
+    /// Returns the bytes of the tables of each keyspace.
+    pub(super) fn bytes_by_keyspace(&self) -> BTreeMap<KeyspaceId, u64> {
+        by_keyspace(self.tables.lock().values(), |table| table.header.bytes)
+    }
+
     /// Returns the header of a shard's table, if it has one.
     pub(super) fn header(&self, shard: ShardId) -> Option<Header> {
         self.tables.lock().get(&shard).map(|table| table.header)
     }
 
     /// Records the state of a table after a flush.
-    pub(super) fn update(&self, shard: ShardId, header: Header, retention: Retention, revision: u64) {
+    pub(super) fn update(
+        &self,
+        shard: ShardId,
+        keyspace: KeyspaceId,
+        header: Header,
+        retention: Retention,
+        revision: u64,
+    ) {
         let mut tables = self.tables.lock();
-        let table = tables.entry(shard).or_default();
+        let new = || TableState {
+            keyspace,
+            header,
+            retention: Retention::default(),
+            revision,
+            swept_removals: 0,
+            sweep: None,
+        };
+        let table = tables.entry(shard).or_insert_with(new);
         if let Some(sweep) = &mut table.sweep {
             sweep.debt_bytes += SWEPT_PER_ADDED * header.bytes.saturating_sub(table.header.bytes);
         }
+        table.keyspace = keyspace;
         table.header = header;
         table.retention = retention;
         table.revision = revision;
@@ -111,7 +133,7 @@ impl HistorySpace {
         self.tables.lock().remove(&shard);
     }
 
-    /// Evicts the oldest history of the largest tables, until they are expected to fit into `bytes_max`. Returns whether it did so.
+    /// Evicts the oldest history of the keyspace that has the most, until the tables are expected to fit into `bytes_max`. Returns whether it did so.
     pub fn limit_to(&self, bytes_max: u64) -> bool {
         let mut tables = self.tables.lock();
         let mut has_given_up = false;
@@ -120,10 +142,14 @@ impl HistorySpace {
                 true => table.header.bytes - table.header.bytes / GIVEN_UP_DIVISOR as u64,
                 false => table.header.bytes,
             };
-            if tables.values().map(expected).sum::<u64>() <= bytes_max {
+            let keyspaces = by_keyspace(tables.values(), expected);
+            if keyspaces.values().sum::<u64>() <= bytes_max {
                 return has_given_up;
             }
-            let candidates = tables.values_mut().filter(|table| table.header.bytes > 0 && !table.is_giving_up());
+            // If all tables of that keyspace are being swept, the next call continues. Its neighbours must not pay until then.
+            let payer = keyspaces.iter().max_by_key(|(_, bytes)| **bytes).map(|(keyspace, _)| *keyspace);
+            let must_pay = |table: &TableState| bytes_max == 0 || Some(table.keyspace) == payer;
+            let candidates = tables.values_mut().filter(|it| must_pay(it) && it.header.bytes > 0 && !it.is_giving_up());
             let Some(largest) = candidates.max_by_key(|table| table.header.bytes) else { return has_given_up };
             let revisions = &largest.retention.revisions;
             let floor = revisions.get(revisions.len().div_ceil(GIVEN_UP_DIVISOR)).filter(|_| bytes_max > 0);
@@ -154,6 +180,15 @@ impl HistorySpace {
     }
 }
 
+fn by_keyspace<'a>(
+    tables: impl Iterator<Item = &'a TableState>,
+    bytes: impl Fn(&TableState) -> u64,
+) -> BTreeMap<KeyspaceId, u64> {
+    let mut sums = BTreeMap::new();
+    tables.for_each(|table| *sums.entry(table.keyspace).or_default() += bytes(table));
+    sums
+}
+
 impl Store {
     /// Returns the state of the history tables.
     #[must_use]
@@ -162,7 +197,7 @@ impl Store {
     }
 
     /// Reads the state of a shard's history table, when the store is opened or a snapshot was installed.
-    pub(super) fn load_history(&self, shard: ShardId, revision: u64) -> Result<(), StoreError> {
+    pub(super) fn load_history(&self, shard: ShardId, meta: &ReplicaMeta) -> Result<(), StoreError> {
         self.history.remove(shard);
         let read = self.db.begin_read().map_err(StoreError::of)?;
         let Some(HistoryTable { header, .. }) = HistoryTable::open(&read, shard)? else { return Ok(()) };
@@ -170,7 +205,7 @@ impl Store {
             ShardState::decode(self.base(shard)?.shard_state()).map_err(|error| StoreError(error.to_string()))?;
         let mut retention = state.marks.retention();
         retention.revisions.retain(|revision| *revision >= header.floor);
-        self.history.update(shard, header, retention, revision);
+        self.history.update(shard, meta.keyspace, header, retention, meta.revision);
         Ok(())
     }
 
@@ -271,4 +306,25 @@ fn step(table: &mut WritableTable<'_>, state: &mut TableState) -> Result<u64, St
     }
     state.sweep = next.map(|position| Sweep { position, debt_bytes: debt_bytes.saturating_sub(examined), gives_up });
     Ok(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspace_that_uses_the_space_loses_its_history() {
+        let space = HistorySpace::default();
+        // The quiet keyspace has the largest table, and the busy one the most bytes.
+        for (shard, keyspace, bytes) in [(1, 1, 120), (2, 2, 100), (3, 2, 100), (4, 2, 100)] {
+            let retention = Retention { revisions: vec![1, 2, 3, 4], ..Retention::default() };
+            space.update(ShardId(shard), KeyspaceId(keyspace), Header { bytes, floor: 0 }, retention, 5);
+        }
+        let floors = || [1, 2, 3, 4].map(|shard| space.header(ShardId(shard)).unwrap().floor);
+        assert!(space.limit_to(200));
+        assert_eq!(floors(), [0, 2, 2, 2]);
+        assert!(!space.limit_to(200), "the sweeps of the busy keyspace come first");
+        assert!(space.limit_to(0));
+        assert_eq!(floors(), [5, 2, 2, 2]);
+    }
 }

@@ -11,11 +11,13 @@ mod flushed_history;
 mod flushing;
 mod history_space;
 mod history_table;
+mod large_rows;
 mod page_checksums;
 pub mod read_latency;
 pub mod readers;
 pub mod row_cache;
 mod sizes;
+mod space_survey;
 #[cfg(test)]
 mod tests;
 mod write_behind;
@@ -38,6 +40,7 @@ pub use expiries::{ExpiringRow, ReadSnapshot};
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
+pub use large_rows::predict_read_bytes;
 use page_checksums::CHECKSUM_MISMATCH;
 use page_checksums::PAGE_BYTES;
 pub use page_checksums::PageChecksums;
@@ -51,6 +54,7 @@ use shkv_proto::map::Part;
 use shkv_proto::message::SnapshotHead;
 use shkv_proto::{KeyspaceId, NodeId, ReplicaId, ShardId};
 pub use sizes::{ShardSize, ShardSizes};
+pub use space_survey::SpaceSurvey;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
@@ -339,7 +343,7 @@ impl Store {
         if has_leftovers {
             store.write(|txn| store.dropped_tables.load(txn))?; // an interrupted snapshot starts again from the beginning
         }
-        replicas.iter().try_for_each(|(shard, meta)| store.load_history(ShardId(*shard), meta.revision))?;
+        replicas.iter().try_for_each(|(shard, meta)| store.load_history(ShardId(*shard), meta))?;
         store.file.wait_for_space();
         Ok((store, replicas))
     }
@@ -348,6 +352,12 @@ impl Store {
     #[must_use]
     pub fn redb_space(&self) -> &Arc<RedbSpace> {
         self.file.redb_space()
+    }
+
+    /// Takes a [step](SpaceSurvey::step) of a survey, with its result and errors.
+    pub(crate) fn survey_step(&self, survey: &mut SpaceSurvey) -> Result<bool, StoreError> {
+        let Some(file_bytes) = self.file.allocated_bytes() else { return Ok(true) };
+        survey.step(&self.db, file_bytes, self.redb_space()).map_err(StoreError::of)
     }
 
     /// Returns the checksums of the file's pages.
@@ -581,7 +591,7 @@ impl Store {
             put_meta(txn, shard, meta)
         })?;
         self.sizes.set(shard, size);
-        self.load_history(shard, meta.revision)
+        self.load_history(shard, meta)
     }
 }
 

@@ -95,6 +95,12 @@ impl ShardSizes {
         ShardSize { rows: rows.saturating_add_signed(-hidden.rows), bytes }
     }
 
+    /// Returns the bytes of a shard's hidden rows.
+    #[must_use]
+    pub fn hidden_bytes(&self, shard: ShardId) -> u64 {
+        self.hidden_of(shard).bytes.max(0).unsigned_abs()
+    }
+
     fn hidden_of(&self, shard: ShardId) -> HiddenSize {
         self.hidden.lock().get(&shard.0).copied().unwrap_or_default()
     }

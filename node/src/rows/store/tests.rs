@@ -342,3 +342,25 @@ fn first_pages_of_a_new_node_get_checksums() {
 fn damaged_page_without_checksum_names_the_file() {
     assert!(open_with_each_page_damaged(false) > 0);
 }
+
+#[test]
+fn space_of_deleted_rows_is_found_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = || Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0;
+    let surveyed = |store: &Store| {
+        let mut survey = SpaceSurvey::begin(store.redb_space());
+        while !store.survey_step(&mut survey).unwrap() {}
+        store.redb_space().bytes()
+    };
+    let store = open();
+    store.create_replica(SHARD, &meta()).unwrap();
+    flush(&store, (0..ROWS).map(|key| (key, true)));
+    let all = u64::from(ROWS) * VALUE_BYTES as u64;
+    assert!(surveyed(&store) < all / 10, "{} of {all} bytes are free in a full file", store.redb_space().bytes());
+    flush(&store, (0..ROWS / 2).map(|key| (key, false)));
+    drop(store);
+    let store = open();
+    assert_eq!(store.redb_space().bytes(), 0);
+    let found = surveyed(&store);
+    assert!((all / 3..all).contains(&found), "{found} of {all} bytes are free");
+}

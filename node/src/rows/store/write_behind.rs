@@ -131,6 +131,11 @@ impl WriteBehind {
         }
     }
 
+    /// Returns [`DiskFile::allocated_bytes`].
+    pub fn allocated_bytes(&self) -> Option<u64> {
+        self.file.allocated_bytes()
+    }
+
     /// Runs `work`. Pages that are written to the file while it runs bypass the system's page cache. Use it to write many pages that will
     /// not be read soon: copying them into the page cache would take most of the processor time.
     pub fn bypassing_cache<T>(&self, work: impl FnOnce() -> T) -> T {

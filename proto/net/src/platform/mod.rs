@@ -13,6 +13,7 @@ pub mod notify;
 pub mod sim;
 
 use rand::RngExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -61,8 +62,8 @@ pub const FAULT_UNDECLARED_KEYS_NOT_HELD: u64 = 1_003;
 /// Fault for [`has_fault`]: the balancer writes keys that another one has claimed for a Redis command.
 pub const FAULT_CLAIMS_IGNORED: u64 = 1_004;
 
-/// Fault for [`has_fault`]: the balancer acknowledges a drop before the nodes have the new map.
-pub const FAULT_DROP_NOT_AWAITED: u64 = 1_005;
+/// Fault for [`has_fault`]: the balancer drops a keyspace without closing its shards.
+pub const FAULT_DROP_NOT_CLOSED: u64 = 1_005;
 
 /// Fault for [`has_fault`]: the balancer takes a copy for complete if it lacks few log entries, however old they are.
 pub const FAULT_LAG_IN_ENTRIES: u64 = 1_010;
@@ -84,6 +85,19 @@ pub fn has_fault(_bug: u64) -> bool {
     #[cfg(not(debug_assertions))]
     let is = false;
     is
+}
+
+/// Iterates over the directories of a controller's groups in the text of `/proc/self/cgroup`, and over their ancestors. In a container,
+/// the process's own group is the root of the mount.
+pub fn control_groups(mount: &Path, groups: &str, controller: &str) -> impl Iterator<Item = PathBuf> {
+    let directories = groups.lines().filter_map(move |line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let has_controller = controllers.is_empty() || controllers.split(',').any(|name| name == controller);
+        has_controller.then(|| mount.join(controllers).join(path.trim_start_matches('/')))
+    });
+    directories.flat_map(move |directory| {
+        directory.ancestors().take_while(|ancestor| ancestor.starts_with(mount)).map(Path::to_owned).collect::<Vec<_>>()
+    })
 }
 
 /// Returns the time since 1970.

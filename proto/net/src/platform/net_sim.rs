@@ -27,6 +27,9 @@ const SEGMENT_BYTES_MAX: usize = 16 << 10;
 /// First ephemeral port.
 const ANY_PORT_FROM: u16 = 20_000;
 
+/// Size of the segments that pass a link with a wrong MTU.
+const SMALL_SEGMENT_BYTES: usize = 1_400;
+
 /// Latency of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
@@ -75,6 +78,8 @@ struct NetworkState {
     links: BTreeMap<(IpAddr, IpAddr), Link>,
     uplinks: BTreeMap<IpAddr, Uplink>,
     cut: BTreeSet<(IpAddr, IpAddr)>,
+    /// The links that hold back segments of more than [`SMALL_SEGMENT_BYTES`].
+    narrow: BTreeSet<(IpAddr, IpAddr)>,
     down: BTreeSet<IpAddr>,
     listeners: BTreeMap<SocketAddr, Listening>,
     conns: BTreeMap<u64, Conn>,
@@ -196,6 +201,7 @@ impl Net {
             links: BTreeMap::new(),
             uplinks: BTreeMap::new(),
             cut: BTreeSet::new(),
+            narrow: BTreeSet::new(),
             down: BTreeSet::new(),
             listeners: BTreeMap::new(),
             conns: BTreeMap::new(),
@@ -253,6 +259,11 @@ impl Net {
         self.state.lock().cut.insert((from, to));
     }
 
+    /// Lets only small segments pass from one host to another, as a wrong MTU does, until [`Net::heal_all`].
+    pub fn drop_large_packets(&self, from: IpAddr, to: IpAddr) {
+        self.state.lock().narrow.insert((from, to));
+    }
+
     /// Repairs a link, and sends the messages that were held.
     pub fn heal(&self, from: IpAddr, to: IpAddr) {
         let mut state = self.state.lock();
@@ -267,6 +278,7 @@ impl Net {
     pub fn heal_all(&self) {
         let mut state = self.state.lock();
         state.cut.clear();
+        state.narrow.clear();
         state.links.clear();
         state.uplinks.clear();
         for event in std::mem::take(&mut state.held) {
@@ -402,7 +414,8 @@ impl NetworkState {
     fn deliver(&mut self, event: Event, trace: &Trace) {
         let Some(conn) = self.conns.get_mut(&event.conn) else { return };
         let (from, to) = (conn.ends[1 - event.to].addr, conn.ends[event.to].addr);
-        if self.cut.contains(&(from.ip(), to.ip())) {
+        let is_large = matches!(&event.segment, Segment::Data(bytes) if bytes.len() > SMALL_SEGMENT_BYTES);
+        if self.cut.contains(&(from.ip(), to.ip())) || (is_large && self.narrow.contains(&(from.ip(), to.ip()))) {
             self.stats.held += 1;
             self.held.push(event);
             return;

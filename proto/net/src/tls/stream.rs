@@ -10,6 +10,7 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConnection, Connection, Error as TlsError, ServerConnection};
 use shkv_proto::access::Grant;
+use std::borrow::Cow;
 use std::io::{self, BufRead, IoSlice, Write};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -349,7 +350,7 @@ impl AsyncWrite for WriteHalf {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(half) => Pin::new(half).poll_write_vectored(cx, slices),
-            Self::Tls(writer) => writer.poll_write(cx, first_of(slices)),
+            Self::Tls(writer) => writer.poll_write(cx, &start_of(slices)),
         }
     }
 
@@ -375,8 +376,17 @@ impl AsyncWrite for WriteHalf {
     }
 }
 
-fn first_of<'a>(slices: &'a [IoSlice<'a>]) -> &'a [u8] {
-    slices.iter().find(|slice| !slice.is_empty()).map_or(&[], |slice| slice)
+/// Returns the first bytes of `slices`. Small slices are joined, so that they share a record and a system call.
+fn start_of<'a>(slices: &'a [IoSlice<'a>]) -> Cow<'a, [u8]> {
+    const JOINED_BYTES_MAX: usize = 16 << 10;
+    match slices {
+        [only] => Cow::Borrowed(only),
+        [first, ..] if first.len() >= JOINED_BYTES_MAX => Cow::Borrowed(first),
+        _ => Cow::Owned(slices.iter().fold(Vec::new(), |mut joined, slice| {
+            joined.extend_from_slice(&slice[..slice.len().min(JOINED_BYTES_MAX - joined.len())]);
+            joined
+        })),
+    }
 }
 
 impl AsyncRead for Stream {
@@ -404,7 +414,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(_, stream) => Pin::new(stream).poll_write_vectored(cx, slices),
-            Self::Tls(_, writer) => writer.poll_write(cx, first_of(slices)),
+            Self::Tls(_, writer) => writer.poll_write(cx, &start_of(slices)),
         }
     }
 

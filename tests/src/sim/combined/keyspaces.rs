@@ -12,7 +12,7 @@ use shkv_client::{Client, Error, Keyspace};
 use shkv_net::platform::{self, net};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::RestoreStep;
-use shkv_proto::{KeyspaceId, ShardId};
+use shkv_proto::{KeyspaceId, Kind, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,6 +27,8 @@ pub(super) const NAMED_PREFIX: &str = "named/";
 const RESTORE_BATCH: usize = 40;
 /// Largest number of swaps that are aimed at one reshard.
 const SWAPS_IN_RESHARD_MAX: u32 = 8;
+/// Timeout of a write to a dropped keyspace.
+const STALE_WRITE_TIME: Duration = Duration::from_millis(100);
 /// Pause before a restore is continued.
 const RESTORE_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -131,8 +133,19 @@ impl KeyspaceAdmin {
 
     /// Replaces a keyspace by an empty one. After a failure, the next swap creates it.
     async fn replace(&self, client: &Client, name: &str) {
+        let is_final = self.shared.level.load(Ordering::Relaxed) >= Kind::Close.since();
+        let stale = if is_final { look_up(&connect(&self.shared.addrs).await, name).await } else { None };
         if client.drop_keyspace(name).await.is_ok() {
             self.shared.count_operation(Outcome::Dropped);
+            // A swap may have given the name to other rows.
+            if let (Some((id, rows)), Ok(map)) = (stale, client.newest_map().await)
+                && map.keyspaces.iter().all(|keyspace| keyspace.id != id)
+            {
+                match rows.put(format!("{NAMED_PREFIX}late"), id.to_string()).deadline(STALE_WRITE_TIME).await {
+                    Ok(_) => self.shared.report(format!("after a drop, keyspace {id} acknowledges a write")),
+                    Err(_) => self.shared.count(Outcome::StaleWriteStopped),
+                }
+            }
         }
         let _ = client.create_keyspace(name).shards(platform::rng().random_range(1..=2)).await;
     }

@@ -12,6 +12,7 @@
 mod keyspaces;
 mod named_rows;
 mod nodes;
+mod quotas;
 
 use super::cluster::DISK_BYTES;
 use super::redis_workload::REDIS_FROM;
@@ -37,6 +38,8 @@ const PHASE_MS: Range<u64> = 6_000..9_000;
 /// Time for which disks are full, and time between the restarts of two nodes in an upgrade, in milliseconds.
 const FULL_MS: Range<u64> = 500..2_000;
 const UPGRADE_STEP_MS: Range<u64> = 1..500;
+/// Time for which the servers are partitioned, in milliseconds.
+const PARTITION_MS: Range<u64> = 500..2_500;
 /// Largest free space of a full disk: enough for the log, but below the reserve for puts.
 const FULL_FREE_BYTES_MAX: u64 = 1 << 20;
 /// One in this many Redis commands on `db1` and `db2` is a swap. A backup needs a moment at which the map does not change.
@@ -74,6 +77,10 @@ pub enum Outcome {
     LevelRaised,
     /// A write was refused because a disk is full.
     DiskFull,
+    /// Writes that free space have passed above a quota.
+    AboveQuota,
+    /// A write to a dropped keyspace, by a client with an old map, has failed.
+    StaleWriteStopped,
     /// A swap, backup, restore or drop has ended during a reshard.
     DuringReshard,
     /// A reshard, swap, backup, restore or drop has ended while replicas were moving between nodes.
@@ -82,7 +89,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// All outcomes.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::Resharded,
         Self::DefaultResharded,
         Self::Swapped,
@@ -94,6 +101,8 @@ impl Outcome {
         Self::Removed,
         Self::LevelRaised,
         Self::DiskFull,
+        Self::AboveQuota,
+        Self::StaleWriteStopped,
         Self::DuringReshard,
         Self::DuringMove,
     ];
@@ -113,6 +122,8 @@ impl Outcome {
             Self::Removed => "admin: node removed",
             Self::LevelRaised => "admin: feature level raised",
             Self::DiskFull => "admin: write refused by a full disk",
+            Self::AboveQuota => "admin: space freed above a quota",
+            Self::StaleWriteStopped => "admin: write to a dropped keyspace stopped",
             Self::DuringReshard => "admin: operation ended during a reshard",
             Self::DuringMove => "admin: operation ended while replicas moved",
         }
@@ -179,8 +190,13 @@ impl Shared {
 enum MachineStep {
     UpgradeNode(usize),
     StartNode(usize),
-    FillDisks { all: bool },
+    FillDisks {
+        all: bool,
+    },
     FreeDisks,
+    /// Divides the nodes and balancers in two. Clients reach both sides.
+    Partition,
+    Heal,
 }
 
 impl Run {
@@ -250,6 +266,8 @@ impl Run {
         self.spawn_task(&shared, "snapshots", snapshots);
         self.spawn_task(&shared, "restores", admin.clone().restore());
         self.spawn_task(&shared, "drops", admin.clone().drop_and_create());
+        self.spawn_task(&shared, "quotas", quotas::limit_others(shared.clone()));
+        self.spawn_task(&shared, "writes above a quota", quotas::free_space(shared.clone()));
         self.spawn_task(&shared, "changes of nodes", nodes::change(shared.clone()));
         self.spawn_task(&shared, "reads of the map", nodes::observe(shared.clone()));
         for name in keyspaces::REPLACED {
@@ -320,6 +338,11 @@ impl Run {
             steps.push((due_ms, MachineStep::FillDisks { all: rng.random_bool(0.7) }));
             steps.push((due_ms + rng.random_range(FULL_MS), MachineStep::FreeDisks));
         }
+        if rng.random_bool(0.4) {
+            let due_ms = rng.random_range(0..phase_ms - PARTITION_MS.start);
+            steps.push((due_ms, MachineStep::Partition));
+            steps.push((due_ms + rng.random_range(PARTITION_MS), MachineStep::Heal));
+        }
         steps.sort_by_key(|(due_ms, _)| std::cmp::Reverse(*due_ms));
         steps
     }
@@ -345,6 +368,20 @@ impl Run {
                 for (_, node) in self.cluster.nodes.iter().enumerate().filter(|(at, _)| all || *at == one) {
                     node.disk.set_capacity(node.disk.used_bytes() + self.sim.rng.random_range(0..FULL_FREE_BYTES_MAX));
                 }
+            }
+            MachineStep::Partition => {
+                let servers =
+                    self.cluster.nodes.iter().map(|node| node.host).chain(self.cluster.balancers.iter().copied());
+                let ips: Vec<_> = servers.map(|host| self.sim.hosts[host].ip).collect();
+                let (left, right): (Vec<_>, Vec<_>) = ips.into_iter().partition(|_| self.sim.rng.random_bool(0.4));
+                for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (*one, *other))) {
+                    self.sim.net.cut(one, other);
+                    self.sim.net.cut(other, one);
+                }
+            }
+            MachineStep::Heal => {
+                let ips = || self.sim.hosts.iter().map(|host| host.ip);
+                ips().for_each(|one| ips().for_each(|other| self.sim.net.heal(one, other)));
             }
             MachineStep::FreeDisks => self.cluster.nodes.iter().for_each(|node| node.disk.set_capacity(DISK_BYTES)),
         }

@@ -5,9 +5,11 @@ mod clients;
 mod etcd;
 mod fairness;
 mod idempotency;
+mod late_attempts;
 mod leaders;
 mod moments;
 mod names;
+mod quotas;
 mod reshards;
 mod storage;
 
@@ -26,9 +28,11 @@ pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS
 pub use etcd::ETCD;
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
+pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
 pub use moments::{HISTORY, MOMENTS};
-pub use names::{DROPS, SWAP_BEFORE_RESTORE};
+pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
+pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
@@ -44,7 +48,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 34] = [
+pub const ALL: [Scenario; 37] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -77,9 +81,15 @@ pub const ALL: [Scenario; 34] = [
     SWAPS,
     SWAP_OF_EQUALS,
     DROPS,
+    DROP_IN_PARTITION,
+    LATE_ATTEMPTS,
+    QUOTAS,
     SWAP_BEFORE_RESTORE,
     ETCD,
 ];
+
+/// The result of the clients of a scenario.
+type ClientResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Indexes of the nodes that form the cluster.
 const NODES: Range<usize> = 0..INITIAL_NODES as usize;
@@ -169,6 +179,16 @@ impl Run {
     fn stop_delaying_reads(&self) {
         let contexts = self.cluster.nodes.iter().filter_map(|node| self.sim.context(node.host));
         contexts.for_each(|context| context.delays_reads.store(false, Ordering::Relaxed));
+    }
+
+    /// Runs the clients of a scenario to their end. Their error is a violation.
+    fn run_clients(&mut self, name: &str, clients: impl Future<Output = ClientResult> + Send + 'static) {
+        self.stop_delaying_reads();
+        self.stop_usual_clients();
+        let result = self.start_task(clients);
+        if let Some(Err(violation)) = self.finish_task(name, &result) {
+            self.violations.push(violation.to_string());
+        }
     }
 
     /// Sends an admin command, without waiting for its outcome.

@@ -9,8 +9,12 @@
 //! for only one sync. Taking effect once never depends on the claim.
 
 mod stored_response;
+mod swapped;
+
+pub(crate) use swapped::RecentSwaps;
 
 use crate::Front;
+use crate::api::by_name::again_if_replaced;
 use crate::api::error::ApiResult;
 use crate::api::kv::write_target;
 use crate::serve::extract::{
@@ -145,9 +149,16 @@ async fn run_once(route: Route, request: Request, front: Front) -> ApiResult {
         return Ok(response);
     }
 
-    let _running = front.running_keys.enter(keyspace, key)?;
-    let records = KeyRecords { store: front.store.clone(), keyspace, key, options };
-    let is_claimed = records.is_claimed().await?;
+    let read_claim = || async {
+        let keyspace =
+            name.as_ref().and_then(|name| Some(front.store.routes().map().keyspace(name)?.id)).unwrap_or(keyspace);
+        let running = front.running_keys.enter(keyspace, key)?;
+        let records = KeyRecords { store: front.store.clone(), keyspace, key, options: options.clone() };
+        records.is_claimed().await.map(|is_claimed| (running, records, is_claimed))
+    };
+    let (_running, records, is_claimed) =
+        again_if_replaced(&front.store, name.as_deref().unwrap_or_default(), read_claim).await?;
+    Box::pin(front.recent_swaps.check(&records)).await?;
     let claim = async {
         if !is_claimed && let Err(failure) = records.claim().await {
             tracing::debug!(%failure, "an idempotency key was not claimed"); // a full disk must not refuse a delete

@@ -30,6 +30,7 @@ use hash::HashOp;
 use list::ListOp;
 use rand::{RngExt, SeedableRng};
 use set::SetOp;
+use shkv_proto::message::Effect;
 use sorted::SortedOp;
 
 /// Maximum number of randomly selected items if they may repeat.
@@ -115,6 +116,19 @@ impl CollectionCommand {
             Self::Sorted(_, op) => op.writes(),
             Self::List(_, op) => op.writes(),
             Self::MultiKey(command) => command.writes(),
+        }
+    }
+
+    /// Returns the effect of a command that writes.
+    pub(super) fn effect(&self) -> Effect {
+        match self {
+            Self::Hash(_, HashOp::Remove { .. })
+            | Self::Set(_, SetOp::Remove { .. } | SetOp::Pop { .. })
+            | Self::Sorted(_, SortedOp::Remove { .. } | SortedOp::RemoveRange { .. } | SortedOp::Pop { .. })
+            | Self::List(_, ListOp::Pop { .. } | ListOp::Remove { .. } | ListOp::Trim { .. })
+            | Self::MultiKey(MultiKeyCommand::PopItems { .. } | MultiKeyCommand::PopMembers { .. }) => Effect::Frees,
+            Self::MultiKey(MultiKeyCommand::MoveItem { .. } | MultiKeyCommand::MoveMember { .. }) => Effect::Maintains,
+            Self::Hash(..) | Self::Set(..) | Self::Sorted(..) | Self::List(..) | Self::MultiKey(_) => Effect::Grows,
         }
     }
 

@@ -19,6 +19,7 @@ use entries::EntryOp;
 use groups::GroupOp;
 use info::InfoOp;
 pub(crate) use read::Read;
+use shkv_proto::message::Effect;
 use storage::with_stream;
 
 /// A command on streams.
@@ -118,6 +119,21 @@ impl StreamCommand {
             },
             Self::Read(read) => read.writes(),
             Self::Help(_) => false,
+        }
+    }
+
+    /// Returns the effect of a command that writes. Deliveries and claims add consumers and pending entries, which workers need.
+    pub(super) fn effect(&self) -> Effect {
+        let Self::Single(_, op) = self else { return Effect::Maintains };
+        match &**op {
+            StreamOp::Entries(EntryOp::Trim(_) | EntryOp::Remove(_))
+            | StreamOp::Group(_, GroupOp::Destroy | GroupOp::RemoveConsumer(_) | GroupOp::Acknowledge(_))
+            | StreamOp::Info(_) => Effect::Frees,
+            StreamOp::Group(_, GroupOp::SetId(_) | GroupOp::CreateConsumer(_))
+            | StreamOp::Entries(EntryOp::SetId { .. })
+            | StreamOp::Claim(_)
+            | StreamOp::AutoClaim(_) => Effect::Maintains,
+            StreamOp::Entries(_) | StreamOp::Group(..) => Effect::Grows,
         }
     }
 

@@ -4,12 +4,11 @@ use super::page::{Node, PageVersion, page_of};
 use crate::storage::loader::{Loader, Needed};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use shkv_net::memory::Pool;
 use shkv_proto::KeyspaceId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Memory for cached pages, in bytes.
-const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Memory for an entry of a decoded node, besides its key and value.
 const ENTRY_BYTES: usize = 64;
 
@@ -71,7 +70,7 @@ impl PageCache {
         let replaced = generations.young.insert((keyspace, version.number), page);
         generations.young_bytes -= replaced.as_ref().map_or(0, |page| page.bytes);
         let mut evicted = BTreeMap::new();
-        if generations.young_bytes > CACHE_BYTES_MAX / 2 {
+        if generations.young_bytes > Pool::RedisPages.bytes() / 2 {
             let young = std::mem::take(&mut generations.young);
             generations.young_bytes = 0;
             evicted = std::mem::replace(&mut generations.old, young);

@@ -201,6 +201,19 @@ impl AsyncWrite for TcpStream {
         }
     }
 
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Real(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
+            Self::Sim(_, SimWrite(half)) => {
+                half.poll_write(cx, slices.iter().find(|it| !it.is_empty()).map_or(&[], |it| it))
+            }
+        }
+    }
+
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Real(stream) => Pin::new(stream).poll_flush(cx),

@@ -1,0 +1,9 @@
+//! Admission of writes above a quota and on a full disk.
+
+mod effect;
+mod quotas;
+#[cfg(test)]
+mod tests;
+
+pub use effect::{Limit, Room, Stored, admit};
+pub use quotas::Quotas;

@@ -1,0 +1,156 @@
+//! Tests of the rule for writes above a limit.
+
+use super::effect::{Limit, Room, Stored, admit};
+use super::quotas::Quotas;
+use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Keys, Step};
+use shkv_proto::idempotency::{HiddenRow, RETENTION_MS, RequestKey};
+use shkv_proto::message::{
+    Batch, BatchOp, Change, ChangeOp, Condition, Effect, ExpireIf, Expiry, Failure, Quota, RefusalCode, Write, WriteId,
+};
+use shkv_proto::{Frame, Header, KeyspaceId, Kind, codec};
+
+const KEYSPACE: KeyspaceId = KeyspaceId(1);
+const NEW_KEY: RequestKey = RequestKey { hash: 1, fingerprint: 1 };
+const USED_KEY: RequestKey = RequestKey { hash: 2, fingerprint: 2 };
+const RETAIN: ChangeOp = ChangeOp::Expire { expiry: Expiry::After { ms: RETENTION_MS }, only: ExpireIf::Always };
+
+fn stored(key: &[u8]) -> Stored {
+    match key {
+        b"small" => Stored::Row(10),
+        b"large" => Stored::Row(100_000),
+        b"remote" => Stored::Elsewhere,
+        _ if key == HiddenRow::Outcome.key(USED_KEY.hash) => Stored::Row(20),
+        _ => Stored::Nothing,
+    }
+}
+
+/// Returns the effect of a write, as judged by the limit that `room_with` sets.
+fn effect_at(frame: &Frame, room_with: fn(Option<Limit>) -> Room) -> Effect {
+    let passes = |has_margin| {
+        let limit = Limit { refusal: Failure::refusal(RefusalCode::DiskFull, "full"), has_margin };
+        admit(frame, &room_with(Some(limit)), stored).is_ok()
+    };
+    match [false, true].map(passes) {
+        [true, _] => Effect::Frees,
+        [false, true] => Effect::Maintains,
+        [false, false] => Effect::Grows,
+    }
+}
+
+/// Returns the effects on the rows and on the records. Asserts that the disk has the greater one.
+fn effects(frame: &Frame) -> (Effect, Effect) {
+    let rows = effect_at(frame, |rows| Room { rows, ..Room::default() });
+    let records = effect_at(frame, |records| Room { records, ..Room::default() });
+    assert_eq!(effect_at(frame, |disk| Room { disk, ..Room::default() }), rows.max(records));
+    (rows, records)
+}
+
+fn frame(kind: Kind, head: &impl serde::Serialize, tail_bytes: usize) -> Frame {
+    Frame::new(Header::new(kind), codec::encode(head).unwrap(), vec![0; tail_bytes])
+}
+
+fn write(kind: Kind, key: &[u8], value_bytes: usize, id: Option<WriteId>) -> Frame {
+    frame(kind, &Write { keyspace: KEYSPACE, key, condition: Condition::Always, id }, value_bytes)
+}
+
+fn change(key: &[u8], ops: &[ChangeOp], id: Option<WriteId>) -> Frame {
+    let tail_bytes = ops.iter().map(|op| op.value_bytes() as usize).sum();
+    let change = Change { keyspace: KEYSPACE, key, condition: Condition::Always, ops: ops.to_vec(), id };
+    frame(Kind::Change, &change, tail_bytes)
+}
+
+fn batch(kind: Kind, ops: &[BatchOp<'_>], id: Option<WriteId>) -> Frame {
+    frame(kind, &Batch { keyspace: KEYSPACE, ops: ops.to_vec(), id }, 0)
+}
+
+fn put(key: &[u8], value_bytes: u32) -> BatchOp<'_> {
+    BatchOp::Put { key, value_bytes, condition: Condition::Always }
+}
+
+#[test]
+fn write_passes_if_it_makes_no_row_larger() {
+    let splice = |replaced_bytes, value_bytes| ChangeOp::Splice { at: 0, replaced_bytes, value_bytes };
+    let delete = BatchOp::Delete { key: b"large", condition: Condition::Always };
+    for (index, (frame, expected)) in [
+        (write(Kind::Delete, b"small", 0, None), Effect::Frees),
+        (write(Kind::Put, b"small", 10, None), Effect::Frees),
+        (write(Kind::Put, b"small", 11, None), Effect::Grows),
+        (write(Kind::Put, b"new", 0, None), Effect::Grows),
+        (change(b"small", &[RETAIN], None), Effect::Frees),
+        (change(b"new", &[RETAIN], None), Effect::Frees),
+        (change(b"small", &[splice(4, 4)], None), Effect::Frees),
+        (change(b"small", &[splice(4, 5)], None), Effect::Grows),
+        (change(b"new", &[splice(0, 0)], None), Effect::Grows),
+        (change(b"small", &[ChangeOp::Remove, ChangeOp::Set { value_bytes: 11 }], None), Effect::Grows),
+        (change(b"small", &[ChangeOp::Append { value_bytes: 1 }], None), Effect::Grows),
+        (change(b"small", &[ChangeOp::Add { by: 1 }], None), Effect::Grows),
+        (batch(Kind::Batch, &[put(b"small", 3), delete, put(b"remote", 9)], None), Effect::Frees),
+        (batch(Kind::Batch, &[delete, put(b"new", 100_000)], None), Effect::Maintains),
+        (batch(Kind::Batch, &[delete, put(b"new", 200_000)], None), Effect::Grows),
+        (batch(Kind::MaintainingBatch, &[put(b"new", 1)], None), Effect::Maintains),
+        (batch(Kind::FreeingBatch, &[put(b"new", 1)], None), Effect::Frees),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(effects(&frame), (expected, Effect::Frees), "write {index}");
+    }
+}
+
+#[test]
+fn only_small_expiring_records_pass_their_limit() {
+    let id = Some(NEW_KEY.write_id());
+    let claim = HiddenRow::Claim.key(1);
+    let append = |value_bytes| ChangeOp::Append { value_bytes };
+    for (index, (frame, expected)) in [
+        (write(Kind::Delete, b"small", 0, id), Effect::Maintains),
+        (change(b"large", &[ChangeOp::Read, ChangeOp::Remove], id), Effect::Maintains),
+        (change(b"large", &[ChangeOp::Read], id), Effect::Grows),
+        (batch(Kind::Batch, &[BatchOp::Read { key: b"small" }], id), Effect::Maintains),
+        (batch(Kind::Batch, &[BatchOp::Read { key: b"large" }], id), Effect::Grows),
+        (change(&claim, &[append(8), RETAIN], None), Effect::Maintains),
+        (change(&claim, &[append(8)], None), Effect::Grows),
+        (change(&claim, &[append(100_000), RETAIN], None), Effect::Grows),
+        (write(Kind::Put, b"new", 5, Some(USED_KEY.write_id())), Effect::Frees),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(effects(&frame), (Effect::Frees, expected), "write {index}");
+    }
+    assert_eq!(effects(&write(Kind::Put, &claim, 1, None)).1, Effect::Grows);
+}
+
+#[test]
+fn etcd_keyspace_can_be_compacted_above_its_quota() {
+    let put = |key, value| Step::Put { key, value, keeps_value: false, lease: None };
+    for (command, expected) in [
+        (EtcdCommand::Txn(vec![put(b"compact_rev_key", b"1234")]), Effect::Maintains),
+        (EtcdCommand::Txn(vec![put(b"compact_rev_key", &[0; 99])]), Effect::Grows),
+        (EtcdCommand::Txn(vec![put(b"small", b"")]), Effect::Grows),
+        (EtcdCommand::Txn(vec![Step::Delete(Keys::ALL)]), Effect::Frees),
+        (EtcdCommand::Compact { revision: 4 }, Effect::Frees),
+        (EtcdCommand::Renew { lease: 1 }, Effect::Frees),
+        (EtcdCommand::Grant { lease: 1, ttl_s: 5 }, Effect::Grows),
+    ] {
+        let write = EtcdWrite { keyspace: KEYSPACE, command, id: None };
+        assert_eq!(effects(&frame(Kind::EtcdWrite, &write, 0)).0, expected, "{write:?}");
+    }
+}
+
+#[test]
+fn margin_starts_at_the_size_that_reached_the_quota() {
+    const MIB: u64 = 1 << 20;
+    let quotas = Quotas::default();
+    let has_margin = |at_s: u64, bytes| {
+        quotas.replace(vec![Quota { keyspace: KEYSPACE, bytes_max: MIB, bytes }], at_s * 1_000_000_000, |_| 0);
+        quotas.limit(KEYSPACE).map(|limit| limit.has_margin)
+    };
+    assert_eq!(has_margin(0, Some(MIB - 1)), None);
+    assert_eq!(has_margin(1, Some(2 * MIB)), Some(true));
+    assert_eq!(has_margin(3, Some(50 * MIB)), Some(true), "these writes were admitted below the quota");
+    assert_eq!(has_margin(9, Some(51 * MIB - 1)), Some(true));
+    assert_eq!(has_margin(10, Some(51 * MIB)), Some(false));
+    assert_eq!(has_margin(99, None), Some(false), "a new balancer has no sizes yet");
+    assert_eq!(has_margin(100, Some(40 * MIB)), Some(true));
+}

@@ -1,0 +1,80 @@
+//! Finds what [`admit`] needs to know: the limits that a shard has reached, and the rows that a write replaces.
+
+use crate::admission::{Limit, Room, Stored, admit};
+use crate::reads::read_blocking;
+use crate::replica_view::{ReplicaView, disk_full};
+use crate::rows::store::StoreError;
+use crate::shared::Shared;
+use shkv_proto::idempotency::HiddenRow;
+use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::{Frame, ShardId};
+use std::sync::Arc;
+
+impl Shared {
+    /// Returns the limits that a shard has reached; `None` if all its writes pass.
+    pub fn room_of(&self, replica_view: &ReplicaView) -> Option<Room> {
+        if !self.space.is_full() && !self.quotas.is_any_reached() {
+            return None;
+        }
+        // The system shard may use the reserve: every remedy for a full disk, such as a drop or a new node, changes the map.
+        // A follower redirects the write: its leader may have space.
+        if replica_view.shard == ShardId::SYSTEM || replica_view.leader() != Some(self.peers.me()) {
+            return None;
+        }
+        let keyspace = replica_view.keyspace();
+        let disk = self.space.is_full().then(|| Limit { refusal: disk_full(), has_margin: self.space.has_margin() });
+        let records = self.quotas.of(keyspace).filter(|it| self.sizes.hidden_bytes(replica_view.shard) >= it.bytes_max);
+        let records = records.map(|quota| Limit { refusal: too_many_records(quota.bytes_max), has_margin: true });
+        let room = Room { disk, rows: self.quotas.limit(keyspace), records };
+        (room.disk.is_some() || room.rows.is_some() || room.records.is_some()).then_some(room)
+    }
+}
+
+fn too_many_records(bytes_max: u64) -> Failure {
+    let text = format!(
+        "the stored responses of idempotency keys have reached the keyspace's quota of {bytes_max} bytes, and expire within 30 \
+         minutes: until then, read values without a key, or raise the quota with `shkv keyspace quota`"
+    );
+    Failure::refusal(RefusalCode::DiskFull, text)
+}
+
+impl Room {
+    /// Admits a valid write to a shard.
+    ///
+    /// # Errors
+    /// The refusal of a limit, or a failure to read a row.
+    pub async fn check(self, replica_view: &Arc<ReplicaView>, frame: &Frame) -> Result<(), Failure> {
+        let mut small_value = Vec::new();
+        let without_delay = |key: &[u8]| {
+            small_value.clear();
+            let lookup = replica_view.try_get(key, &mut small_value).ok().flatten().ok_or(())?;
+            Ok(lookup.found.map(|(.., large_value)| large_value.map_or(small_value.len(), |value| value.len())))
+        };
+        if let Ok::<_, ()>(admitted) = self.admit_with(replica_view, frame, without_delay) {
+            return admitted;
+        }
+        let replica_view = replica_view.clone();
+        let frame = frame.clone();
+        let from_disk = move || -> Result<_, StoreError> {
+            self.admit_with(&replica_view, &frame, |key| Ok(replica_view.get(key)?.found.map(|row| row.value.len())))
+        };
+        read_blocking(from_disk).await?
+    }
+
+    /// Calls [`admit`] with the lengths that `value_bytes` returns, unless that fails.
+    fn admit_with<E>(
+        &self,
+        replica_view: &ReplicaView,
+        frame: &Frame,
+        mut value_bytes: impl FnMut(&[u8]) -> Result<Option<usize>, E>,
+    ) -> Result<Result<(), Failure>, E> {
+        let mut error = None;
+        let admitted = admit(frame, self, |key| {
+            if error.is_some() || !(replica_view.part.contains(key) || HiddenRow::Outcome.has_key(key)) {
+                return Stored::Elsewhere;
+            }
+            value_bytes(key).map_err(|failed| error = Some(failed)).ok().flatten().map_or(Stored::Nothing, Stored::Row)
+        });
+        error.map_or(Ok(admitted), Err)
+    }
+}

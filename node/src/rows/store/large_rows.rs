@@ -1,0 +1,27 @@
+//! Predicts the memory that the next read from redb needs. A row's size is not known before the row is in memory.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// What any read is assumed to need: a page of rows, and the pages of redb that have them.
+const USUAL_BYTES: usize = 2 << 20;
+/// Each prediction lowers the next one by 1 / `DECAY_DIVISOR`.
+const DECAY_DIVISOR: usize = 256;
+
+/// The size of the largest row that this process has read lately.
+static RECENT_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Records that a row of this size was read.
+pub(super) fn record(bytes: usize) {
+    if bytes > USUAL_BYTES {
+        RECENT_BYTES.fetch_max(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Returns the bytes that the next read will probably need.
+pub fn predict_read_bytes() -> usize {
+    let recent = RECENT_BYTES.load(Ordering::Relaxed);
+    if recent > USUAL_BYTES {
+        RECENT_BYTES.store(recent - recent / DECAY_DIVISOR, Ordering::Relaxed); // a concurrent update may be lost
+    }
+    recent.max(USUAL_BYTES)
+}
