@@ -141,5 +141,7 @@ async fn member_in_1_gib_survives_all_protocols_at_once() {
     let pid = state.strip_prefix("true false ").unwrap_or_else(|| panic!("running, killed, process: {state}"));
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     println!("sent {} MiB; {:?}", sent_bytes.into_inner() >> 20, status.lines().find(|line| line.starts_with("VmHWM")));
+    let ended = Instant::now();
     wait_until("the memory is free again", async || put(&vec![b'w'; LARGE_BYTES]).await).await;
+    println!("a large value is accepted again after {:.1?}", ended.elapsed());
 }
