@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 import httpx
 
 from shkv._errors import ConditionFailed, Error, Refused, Unavailable, UnknownOutcome
+from shkv._released import reason_in
 from shkv._rows import Duration, Json, to_seconds
 
 T = TypeVar("T")
@@ -48,7 +49,8 @@ def error_of(response: httpx.Response) -> Error:
         code, message = details["code"], details["message"]
     except (ValueError, KeyError, TypeError):
         details, code, message = {}, "", f"{response.url} has returned {response.status_code}: {response.text[:200]}"
-    if code == "not_found" and message.startswith("there is no route"):
+    reason = details.get("reason") or reason_in(message)
+    if reason == "no_route":
         code = "no_route"  # not a missing row
     if code == "condition":
         return ConditionFailed(message, details.get("version"))
@@ -56,7 +58,7 @@ def error_of(response: httpx.Response) -> Error:
         return Unavailable(message)
     if response.status_code >= 500 and response.status_code not in (501, 507):
         return UnknownOutcome(message)
-    return Refused(message, code)
+    return Refused(message, code, reason)
 
 
 def transport_error(request: httpx.Request, error: httpx.RequestError) -> Error:
@@ -177,5 +179,4 @@ class Cluster:
     @staticmethod
     def _lacks_keys(error: Error) -> bool:
         """Returns whether the cluster's feature level, or the balancer's release, is too old for idempotency keys."""
-        texts = ("Idempotency-Key needs feature level", "unknown header shkv-idempotency")
-        return isinstance(error, Refused) and str(error).startswith(texts)
+        return isinstance(error, Refused) and error.reason == "idempotency_unsupported"

@@ -6,11 +6,12 @@ class Error(Exception):
 
 
 class Refused(Error):
-    """Not executed, and a retry would be refused again. `code` is the reason for programs."""
+    """Not executed, and a retry would be refused again. `code` is for programs; `reason` narrows some codes."""
 
-    def __init__(self, message: str, code: str = "") -> None:
+    def __init__(self, message: str, code: str = "", reason: str | None = None) -> None:
         super().__init__(message)
         self.code = code
+        self.reason = reason
 
 
 class ConditionFailed(Error):
