@@ -1,18 +1,25 @@
 """A real cluster of three members on loopback ports. SHKV names the binary."""
 
+import asyncio
+import contextlib
+import inspect
 import os
 import socket
 import subprocess
+import sys
 import time
 import uuid
 from pathlib import Path
 
 import httpx
 import pytest
+from proxy import Proxy
 
 import shkv
 
 START_S_MAX = 120
+
+os.environ.setdefault("SHKV", str(Path(__file__).parents[3] / "target/debug/shkv"))
 
 
 def free_addresses(count):
@@ -67,8 +74,7 @@ class Cluster:
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
-    binary = os.environ.get("SHKV") or Path(__file__).parents[3] / "target/debug/shkv"
-    cluster = Cluster(binary, tmp_path_factory.mktemp("cluster"))
+    cluster = Cluster(os.environ["SHKV"], tmp_path_factory.mktemp("cluster"))
     try:
         for at in range(3):
             cluster.start(at)
@@ -89,3 +95,71 @@ def db(cluster):
 def prefix():
     """A prefix that no other test uses."""
     return f"{uuid.uuid4().hex}/"
+
+
+class Awaited:
+    """Gives an `AsyncClient` the calls of a `Client`. Each runs in a new event loop."""
+
+    def __init__(self, client):
+        self.client = client
+
+    def __getattr__(self, name):
+        async def call(*arguments, **options):
+            result = getattr(self.client, name)(*arguments, **options)
+            return [item async for item in result] if inspect.isasyncgen(result) else await result
+
+        return lambda *arguments, **options: asyncio.run(call(*arguments, **options))
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def connect(request, shkv_keyspace):
+    """Creates clients of the test's keyspace, of each kind in turn."""
+    with contextlib.ExitStack() as stack:
+
+        def create(urls, **options):
+            options = {"keyspace": shkv_keyspace, "timeout": 60, **options}
+            is_blocking = request.param == "blocking"
+            client = shkv.Client(urls, **options) if is_blocking else Awaited(shkv.AsyncClient(urls, **options))
+            stack.callback(client.close)
+            return client
+
+        yield create
+
+
+@pytest.fixture
+def either(connect, shkv_url):
+    return connect(shkv_url)
+
+
+@pytest.fixture
+def proxy(shkv_url):
+    with contextlib.closing(Proxy(shkv_url)) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def proxied(proxy, shkv_keyspace):
+    with shkv.Client(proxy.url, keyspace=shkv_keyspace, timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def proxied_async(proxy, shkv_keyspace):
+    client = shkv.AsyncClient(proxy.url, keyspace=shkv_keyspace, timeout=60)
+    yield client
+    asyncio.run(client.close())
+
+
+@pytest.fixture
+def run_program(proxy, shkv_keyspace):
+    """Runs a program in a new interpreter, in which `db` and `adb` are clients behind the proxy."""
+
+    def run(text):
+        options = f"{proxy.url!r}, keyspace={shkv_keyspace!r}, timeout=60"
+        head = f"import asyncio, gc, os, sys, shkv\ndb = shkv.Client({options})\nadb = shkv.AsyncClient({options})\n"
+        line = [sys.executable, "-c", head + inspect.cleandoc(text)]
+        done = subprocess.run(line, capture_output=True, text=True, timeout=START_S_MAX)
+        assert done.returncode == 0, done.stderr
+        return done
+
+    return run

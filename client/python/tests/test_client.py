@@ -122,6 +122,7 @@ def test_both_clients_have_the_same_methods():
 
     assert methods(shkv.Client) == methods(shkv.AsyncClient)
     assert methods(shkv.Transaction) == methods(shkv.AsyncTransaction)
+    assert methods(shkv.Snapshot) == methods(shkv.AsyncSnapshot)
 
 
 def test_asyncio_client(cluster, prefix):

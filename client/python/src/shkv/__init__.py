@@ -4,14 +4,17 @@
 `Unavailable` without any effect, or raises `UnknownOutcome`.
 """
 
-from shkv._asyncio import AsyncClient, AsyncLock, AsyncTransaction
-from shkv._blocking import Client, Lock, Transaction
+from shkv._asyncio import AsyncClient, AsyncLock, AsyncSnapshot, AsyncTransaction
+from shkv._blocking import Client, Lock, Snapshot, Transaction
 from shkv._errors import ConditionFailed, Error, LockLost, Refused, Unavailable, UnknownOutcome
 from shkv._rows import Event, Row
+
+__version__ = "0.2.3"
 
 __all__ = [
     "AsyncClient",
     "AsyncLock",
+    "AsyncSnapshot",
     "AsyncTransaction",
     "Client",
     "ConditionFailed",
@@ -21,6 +24,7 @@ __all__ = [
     "LockLost",
     "Refused",
     "Row",
+    "Snapshot",
     "Transaction",
     "Unavailable",
     "UnknownOutcome",

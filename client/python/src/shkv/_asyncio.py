@@ -2,98 +2,44 @@
 
 import asyncio
 import os
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing
-from itertools import count
+from contextlib import closing
+from datetime import datetime
 from types import TracebackType
 from typing import Self
 
-import httpx
-
-from shkv._calls import Call, Cluster, Reply, T, transport_options
-from shkv._errors import Unavailable
-from shkv._keyspace import Keyspace, Lines, Scan, Watch, bounds_of, condition_of
-from shkv._lease import Lease
+from shkv import _admin
+from shkv._cluster import Cluster
+from shkv._conditions import UNSET, Unset, condition_of
+from shkv._keyspace import Keyspace, Rows, bounds_of
+from shkv._lease import LOCK_PREFIX, Hold, Lease
 from shkv._rows import Data, Duration, Event, Row
+from shkv._scan import Scan
+from shkv._snapshot import SnapshotState, close_client
+from shkv._steps import T, run_async
+from shkv._transact import RESULT_PREFIX, Transact
 from shkv._transaction import TransactionState
+from shkv._watch import Watch
 
 
-class AsyncClient:
-    """Like `Client`, for asyncio. Tasks may share a client. A write that is cancelled may have been applied."""
+class AsyncReader(ABC):
+    """The reads of a client and of a snapshot."""
 
-    def __init__(
-        self,
-        urls: str | Sequence[str] = "http://127.0.0.1:8080",
-        *,
-        keyspace: str = "default",
-        token: str | None = None,
-        ca: str | os.PathLike[str] | None = None,
-        timeout: Duration = 10,
-    ) -> None:
-        self._keyspace = Keyspace(Cluster(urls, token, timeout), keyspace)
-        self._http = httpx.AsyncClient(**transport_options(ca))
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    async def close(self) -> None:
-        """Closes the connections."""
-        await self._http.aclose()
+    @abstractmethod
+    def _source(self) -> Keyspace: ...
 
     async def get(self, key: Data) -> Row | None:
         """Returns a row, or None if it is missing."""
-        return await self._run(self._keyspace.get(key))
+        return await run_async(self._source().get(key))
 
     async def get_many(self, keys: Iterable[Data]) -> list[Row | None]:
         """Returns the rows of these keys as of one moment, in the same order."""
-        return await self._run(self._keyspace.get_many(keys))
-
-    async def put(
-        self,
-        key: Data,
-        value: Data,
-        *,
-        ttl: Duration | None = None,
-        if_absent: bool = False,
-        if_version: int | None = None,
-        if_value: Data | None = None,
-        idempotency_key: str | None = None,
-    ) -> int:
-        """Writes a row, and returns its version. `if_version=0` means that the row must be missing."""
-        condition = condition_of(if_absent, if_version, if_value)
-        return await self._run(self._keyspace.put(key, value, ttl, condition, idempotency_key))
-
-    async def delete(
-        self,
-        key: Data,
-        *,
-        if_version: int | None = None,
-        if_value: Data | None = None,
-        idempotency_key: str | None = None,
-    ) -> bool:
-        """Deletes a row, and returns whether it existed."""
-        return await self._run(self._keyspace.delete(key, condition_of(False, if_version, if_value), idempotency_key))
-
-    async def add(
-        self, key: Data, by: int = 1, *, ttl: Duration | None = None, idempotency_key: str | None = None
-    ) -> int:
-        """Adds to a counter, and returns the sum. A missing row counts as 0. `ttl` applies if the row has none."""
-        return await self._run(self._keyspace.add(key, by, ttl, idempotency_key))
-
-    async def append(self, key: Data, value: Data, *, idempotency_key: str | None = None) -> int:
-        """Appends to a value, and returns its new length in bytes."""
-        return await self._run(self._keyspace.append(key, value, idempotency_key))
-
-    async def expire(self, key: Data, ttl: Duration | None) -> bool:
-        """Sets the time to live of a row, or removes it with None. Returns whether the row exists."""
-        return await self._run(self._keyspace.expire(key, ttl))
+        return await run_async(self._source().get_many(keys))
 
     async def count(self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None) -> int:
         """Returns the number of rows in a range. `end` is exclusive."""
-        return await self._run(self._keyspace.count(bounds_of(prefix, start, end)))
+        return await run_async(self._source().count(bounds_of(prefix, start, end)))
 
     async def scan(
         self,
@@ -105,35 +51,161 @@ class AsyncClient:
         limit: int | None = None,
     ) -> AsyncGenerator[Row, None]:
         """Yields the rows of a range in key order, as of one moment. `end` is exclusive."""
-        scan = Scan(self._keyspace, bounds_of(prefix, start, end), reverse, limit)
-        try:
+        bounds = bounds_of(prefix, start, end)
+        with closing(Scan(self._source(), bounds, limit, reverse=reverse, keys_only=False)) as scan:
             while not scan.is_complete:
-                for row in await self._run(scan.next_page()):
+                for row in await run_async(scan.next_page()):
                     yield row
-        finally:
-            if not self._http.is_closed:
-                await self._run(scan.close())
 
-    async def transact(self, function: Callable[["AsyncTransaction"], Awaitable[T]]) -> T:
-        """Runs `function` as a serializable transaction, and returns its result. After a conflict it runs again."""
-        deadline = self._keyspace.cluster.deadline()
-        for attempt in count(1):
-            txn = AsyncTransaction(self)
-            try:
-                result = await function(txn)
-            except Exception as error:
-                if isinstance(error, Unavailable) or not await self._run(txn._has_stale_reads(deadline)):
-                    raise
-                continue
-            if await self._run(txn._commit(attempt, deadline)):
-                break
+    async def scan_keys(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> AsyncGenerator[bytes, None]:
+        """Yields the keys that `scan` would yield, without transferring the values."""
+        bounds = bounds_of(prefix, start, end)
+        with closing(Scan(self._source(), bounds, limit, reverse=reverse, keys_only=True)) as scan:
+            while not scan.is_complete:
+                for row in await run_async(scan.next_page()):
+                    yield row.key
+
+
+class AsyncClient(AsyncReader):
+    """Like `Client`, for asyncio. Tasks and event loops may share it. A cancelled write may have been applied."""
+
+    def __init__(
+        self,
+        urls: str | Sequence[str] = "http://127.0.0.1:8080",
+        *,
+        keyspace: str = "default",
+        token: str | None = None,
+        ca: str | os.PathLike[str] | None = None,
+        timeout: Duration = 10,
+    ) -> None:
+        self._keyspace = Keyspace(Cluster(urls, token, ca, timeout), keyspace)
+
+    def _source(self) -> Keyspace:
+        return self._keyspace
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections, and releases snapshots. Requests in flight get their outcome."""
+        await run_async(close_client(self._keyspace.cluster))
+
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        if_absent: bool = False,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        if_row: Row | Unset | None = UNSET,
+        idempotency_key: str | None = None,
+    ) -> int:
+        """Writes a row, and returns its version. `if_row` is the row as it was read, or None if it was missing."""
+        condition = condition_of(key, if_absent=if_absent, if_version=if_version, if_value=if_value, if_row=if_row)
+        return await run_async(self._keyspace.put(key, value, ttl, condition, idempotency_key))
+
+    async def put_many(self, rows: Rows, *, ttl: Duration | None = None, idempotency_key: str | None = None) -> None:
+        """Writes a mapping, or pairs of key and value, in one transaction: at most 10,000 rows and 8 MiB."""
+        await run_async(self._keyspace.put_many(rows, ttl, idempotency_key))
+
+    async def delete(
+        self,
+        key: Data,
+        *,
+        if_version: int | Unset = UNSET,
+        if_value: Data | Unset = UNSET,
+        if_row: Row | Unset | None = UNSET,
+        idempotency_key: str | None = None,
+    ) -> bool:
+        """Deletes a row, and returns whether it existed."""
+        condition = condition_of(key, if_version=if_version, if_value=if_value, if_row=if_row)
+        return await run_async(self._keyspace.delete(key, condition, idempotency_key))
+
+    async def delete_prefix(self, prefix: Data) -> int:
+        """Deletes the rows with a prefix in several steps, and returns their number. Repeat it after an error."""
+        return await run_async(self._keyspace.delete_prefix(prefix))
+
+    async def add(
+        self, key: Data, by: int = 1, *, ttl: Duration | None = None, idempotency_key: str | None = None
+    ) -> int:
+        """Adds to a counter, and returns the sum. A missing row counts as 0. `ttl` applies if the row has none."""
+        return await run_async(self._keyspace.add(key, by, ttl, idempotency_key))
+
+    async def append(self, key: Data, value: Data, *, idempotency_key: str | None = None) -> int:
+        """Appends to a value, and returns its new length in bytes."""
+        return await run_async(self._keyspace.append(key, value, idempotency_key))
+
+    async def expire(self, key: Data, ttl: Duration | None) -> bool:
+        """Sets the time to live of a row, or removes it with None. Returns whether the row exists."""
+        return await run_async(self._keyspace.expire(key, ttl))
+
+    async def ttl(self, key: Data) -> float | None:
+        """Returns the seconds until a row expires: `math.inf` if it never does, and None if it is missing."""
+        return await run_async(self._keyspace.ttl(key))
+
+    async def keyspaces(self) -> list[str]:
+        """Returns the names of the cluster's keyspaces, sorted."""
+        return await run_async(_admin.keyspaces(self._keyspace.cluster))
+
+    async def create_keyspace(
+        self,
+        name: str,
+        *,
+        shards: int | None = None,
+        split: Sequence[Data] | None = None,
+        partition_by: Data | None = None,
+        replicas: int | None = None,
+        history: Duration | None = None,
+    ) -> None:
+        """Creates a keyspace, as `shkv keyspace create` does. If it exists, raises `Refused` with the code `exists`."""
+        layout = _admin.layout_of(shards=shards, split=split, partition_by=partition_by, replicas=replicas)
+        await run_async(_admin.create_keyspace(self._keyspace.cluster, name, layout, history))
+
+    async def drop_keyspace(self, name: str) -> None:
+        """Deletes a keyspace with its rows."""
+        await run_async(_admin.drop_keyspace(self._keyspace.cluster, name))
+
+    def snapshot(self, *, as_of: datetime | Duration | None = None) -> "AsyncSnapshot":
+        """Returns a snapshot for `async with`. `as_of` is a time or an age within the history of the keyspace."""
+        return AsyncSnapshot(self._keyspace, as_of)
+
+    async def transact(
+        self,
+        function: Callable[["AsyncTransaction"], Awaitable[T]],
+        *,
+        idempotency_key: str | None = None,
+        idempotency_prefix: Data = RESULT_PREFIX,
+    ) -> T:
+        """Runs `function` as a serializable transaction, and returns its result. After a conflict it runs again.
+
+        With an `idempotency_key`, the result is stored for 30 minutes in a row under `idempotency_prefix`, and a
+        repetition returns it. It must then be a Python literal.
+        """
+        transact = Transact(self._keyspace, idempotency_key, idempotency_prefix)
+        await run_async(transact.run(lambda: AsyncTransaction(self), function))
+        result: T = transact.outcome()
         return result
 
-    def lock(self, name: str, *, ttl: Duration = 10, wait: float | None = None) -> "AsyncLock":
-        """Returns a lock for `async with`. It waits for at most `wait` seconds, then raises `ConditionFailed`."""
-        return AsyncLock(self, name, ttl, wait)
+    def lock(
+        self, name: Data, *, ttl: Duration = 10, wait: Duration | None = None, prefix: Data = LOCK_PREFIX
+    ) -> "AsyncLock":
+        """Returns a lock for `async with`, whose row is `prefix` and `name`. After `wait`, raises `ConditionFailed`."""
+        return AsyncLock(self, name, ttl, wait, prefix)
 
-    def watch(
+    async def watch(
         self,
         *,
         key: Data | None = None,
@@ -144,45 +216,21 @@ class AsyncClient:
         token: str | None = None,
     ) -> AsyncGenerator[Event, None]:
         """Yields each change once, from the first iteration or from `token`. `initial` yields existing rows first."""
-        return self._events(Watch(self._keyspace, {"key": key, **bounds_of(prefix, start, end)}, initial, token))
+        with closing(Watch(self._keyspace, {"key": key, **bounds_of(prefix, start, end)}, initial, token)) as watch:
+            while True:
+                for event in await run_async(watch.next_events()):
+                    yield event
 
-    async def _events(self, watch: Watch) -> AsyncGenerator[Event, None]:
-        while not watch.is_over():
-            request = watch.request()
-            end: httpx.Response | httpx.RequestError
-            try:
-                async with aclosing(await self._http.send(request, stream=True)) as end:
-                    if not end.is_success:
-                        await end.aread()
-                    lines = Lines()
-                    async for chunk in end.aiter_bytes():
-                        if not end.is_success:
-                            break
-                        for line in lines.add(chunk):
-                            for event in watch.events_of(line):
-                                yield event
-                        if watch.needs_shorter_timeout(request):
-                            break
-            except httpx.RequestError as error:
-                end = error
-            await asyncio.sleep(watch.pause_after(request, end))
 
-    async def _run(self, call: Call[T]) -> T:
-        reply: Reply = None
-        while True:
-            try:
-                step = call.send(reply)
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            reply = None
-            if not isinstance(step, httpx.Request):
-                await asyncio.sleep(step)
-                continue
-            try:
-                reply = await self._http.send(step)
-            except httpx.RequestError as error:
-                reply = error
+class AsyncSnapshot(SnapshotState, AsyncReader):
+    """The rows of a keyspace at one moment, which is `time`. It can be read inside its `async with` block."""
+
+    async def __aenter__(self) -> Self:
+        await run_async(self._take())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await run_async(self._release())
 
 
 class AsyncTransaction(TransactionState):
@@ -190,43 +238,43 @@ class AsyncTransaction(TransactionState):
 
     def __init__(self, client: AsyncClient) -> None:
         super().__init__(client._keyspace)
-        self._client = client
 
     async def get(self, key: Data) -> Row | None:
         """Returns a row, or None if it is missing."""
-        return await self._client._run(self._get(key))
+        return await run_async(self._get(key))
 
     async def scan(
-        self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
     ) -> list[Row]:
-        """Returns the rows of a range. A row that another client inserts into the range is a conflict, too."""
-        return await self._client._run(self._scan(bounds_of(prefix, start, end)))
+        """Returns the rows of a range. A row that another client inserts among them is a conflict, too."""
+        return await run_async(self._scan(bounds_of(prefix, start, end), limit))
 
 
 class AsyncLock(Lease):
     """A lock that a task renews while it is held. Leaving its block raises `LockLost` if it was lost."""
 
-    def __init__(self, client: AsyncClient, name: str, ttl: Duration, wait: float | None) -> None:
-        super().__init__(client._keyspace, name, ttl, wait)
-        self._client = client
+    def __init__(
+        self, client: AsyncClient, name: Data, ttl: Duration, wait: Duration | None, prefix: Data = LOCK_PREFIX
+    ) -> None:
+        super().__init__(client._keyspace, name, prefix, ttl, wait)
 
     async def __aenter__(self) -> Self:
-        self._begin()
-        while not await self._client._run(self._try_acquire()):
-            async with aclosing(self._client._events(self._watch())) as events:
-                async for event in events:
-                    if self._is_free_after(event):
-                        break
-        self._renewer = asyncio.create_task(self._keep())
+        self._renewer = asyncio.create_task(self._keep(await run_async(self._acquire())))
         return self
 
-    async def _keep(self) -> None:
-        await asyncio.sleep(self._seconds_until_renewal())
-        while await self._client._run(self._renew()):  # noqa: ASYNC110
-            await asyncio.sleep(self._seconds_until_renewal())
+    @staticmethod
+    async def _keep(hold: Hold) -> None:
+        while await run_async(hold.renew_if_due()):  # noqa: ASYNC110
+            await asyncio.sleep(hold.seconds_to_sleep())
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._renewer.cancel()
-        await self._client._run(self._release(is_failing=error is not None))
+        if not self._renewer.get_loop().is_closed():
+            self._renewer.cancel()
+        await run_async(self._release(error))

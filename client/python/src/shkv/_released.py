@@ -2,6 +2,7 @@
 
 REASONS_BY_START = {
     "there is no route": "no_route",
+    "there is nothing at /": "no_route",
     "Idempotency-Key needs feature level": "idempotency_unsupported",
     "unknown header shkv-idempotency": "idempotency_unsupported",
 }

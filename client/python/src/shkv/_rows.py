@@ -50,15 +50,23 @@ def to_bytes(data: Data) -> bytes:
     raise TypeError(f"keys and values are str or bytes, not {type(data).__name__}; use str() or json.dumps()")
 
 
+def signed_seconds(duration: Duration) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
 def to_seconds(duration: Duration) -> float:
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    seconds = signed_seconds(duration)
     if not 0 < seconds < math.inf:
         raise ValueError(f"the duration is {duration!r}; expected a positive number of seconds, or a timedelta")
-    return seconds
+    return float(seconds)
+
+
+def to_ms(duration: Duration) -> int:
+    return math.ceil(to_seconds(duration) * 1000)
 
 
 def ttl_text(ttl: Duration) -> str:
-    return f"{math.ceil(to_seconds(ttl) * 1000)}ms"
+    return f"{to_ms(ttl)}ms"
 
 
 def b64(data: Data) -> str:

@@ -1,13 +1,14 @@
 """An optimistic transaction: records what it reads, buffers its writes, and commits both in one request."""
 
 import re
-import time
 
-from shkv._calls import Call, backoff
-from shkv._errors import ConditionFailed, Refused
-from shkv._keyspace import Bounds, Keyspace, condition_of, put_op
+from shkv._conditions import row_condition
+from shkv._errors import Refused
+from shkv._keyspace import Bounds, Keyspace, put_op
 from shkv._lease import Lease
-from shkv._rows import Data, Duration, Json, Row, b64, field, row_of, to_bytes
+from shkv._rows import Data, Duration, Json, Row, b64, field, to_bytes
+from shkv._scan import check_limit
+from shkv._steps import Call
 
 RANGE_ROWS_MAX = 10_000
 COUNTER_VALUES = range(-(2**63), 2**63)
@@ -24,9 +25,12 @@ class TransactionState:
         self._leases: list[Lease] = []
         self._is_over = False
 
-    def _key_to_write(self, key: Data) -> bytes:
+    def _check_running(self) -> None:
         if self._is_over:
-            raise RuntimeError("the function of this transaction has returned, so the write would be lost")
+            raise RuntimeError("the function of this transaction has returned; use the transaction only inside it")
+
+    def _key_to_write(self, key: Data) -> bytes:
+        self._check_running()
         return to_bytes(key)
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
@@ -49,9 +53,11 @@ class TransactionState:
 
     def require(self, lock: Lease) -> None:
         """Commits only while this lock of the same keyspace is held. Otherwise `transact` raises `LockLost`."""
+        self._check_running()
         if lock._keyspace.name != self._keyspace.name:
             raise ValueError(f"the lock {lock.name!r} belongs to another keyspace")
-        self._leases.append(lock)
+        if lock not in self._leases:  # the server refuses a key that is named twice
+            self._leases.append(lock)
 
     def _with_own_write(self, key: bytes, row: Row | None) -> Row | None:
         write = self._writes.get(key)
@@ -61,58 +67,47 @@ class TransactionState:
         return None if value is None else Row(key, value, 0)
 
     def _get(self, data: Data) -> Call[Row | None]:
+        self._check_running()
         key = to_bytes(data)
         is_overwritten = key in self._writes and self._writes[key]["op"] != "add"
         if not is_overwritten and key not in self._reads:
-            self._reads[key] = yield from self._keyspace.get(key)
+            row = yield from self._keyspace.get(key)
+            self._check_running()  # another task or thread may have started this read
+            self._reads.setdefault(key, row)  # of concurrent reads, all must return the row that is checked
         return self._with_own_write(key, self._reads.get(key))
 
-    def _scan(self, bounds: Bounds) -> Call[list[Row]]:
+    def _scan(self, bounds: Bounds, limit: int | None) -> Call[list[Row]]:
+        self._check_running()
+        check_limit(limit)
+        if limit == 0:
+            return []
+        # Rows that this transaction deletes do not count towards the limit.
+        deleted = sum(write["op"] == "delete" and _contains(bounds, key) for key, write in self._writes.items())
+        wanted = RANGE_ROWS_MAX + 1 if limit is None else limit + deleted
         rows: dict[bytes, Row] = {}
-        parameters: Bounds = {**bounds, "check": "true", "limit": str(RANGE_ROWS_MAX)}
-        while True:
+        parameters: Bounds = {**bounds, "check": "true"}
+        while len(rows) < wanted:
+            parameters["limit"] = str(min(wanted - len(rows), RANGE_ROWS_MAX))
             page = yield from self._keyspace.list_page(parameters)
-            self._range_checks.append({"op": "check", "range": page["range"]})
-            rows.update((row.key, row) for row in map(row_of, page["rows"]))
+            self._check_running()
+            if page.range is None:
+                raise Refused("this server is too old for a scan in a transaction; upgrade it", "unsupported")
+            self._range_checks.append({"op": "check", "range": page.range})
+            rows.update((row.key, row) for row in page.rows)
             if len(rows) > RANGE_ROWS_MAX:
                 raise Refused(f"a transaction can read at most {RANGE_ROWS_MAX} rows of ranges", "batch_limits")
-            if page["cursor"] is None:
+            if page.cursor is None:
                 break
-            parameters["cursor"] = page["cursor"]
+            parameters["cursor"] = page.cursor
         keys = sorted(rows.keys() | {key for key in self._writes if _contains(bounds, key)})
-        return [row for key in keys if (row := self._with_own_write(key, rows.get(key)))]
+        return [row for key in keys if (row := self._with_own_write(key, rows.get(key)))][:limit]
 
-    def _send(self, writes: dict[bytes, Json]) -> Call[None]:
+    def _ops(self, writes: dict[bytes, Json]) -> list[Json]:
+        """Returns the operations that apply `writes` if nothing that was read has changed."""
         ops = dict(writes)
         for key, row in self._reads.items():
-            op = writes.get(key, {"op": "check", "key_b64": b64(key)})
-            ops[key] = op | condition_of(False, row.version if row else 0, None)
-        checks = self._range_checks + [lease.check_op() for lease in self._leases]
-        if ops or checks:
-            yield from self._keyspace.txn([*checks, *ops.values()], needs_key=bool(writes))
-
-    def _commit(self, attempt: int, deadline: float) -> Call[bool]:
-        """Returns whether the transaction is committed. After a conflict, waits until it should run again."""
-        self._is_over = True
-        try:
-            yield from self._send(self._writes)
-        except ConditionFailed as conflict:
-            for lease in self._leases:
-                yield from lease.verify()
-            if time.monotonic() >= deadline:
-                raise ConditionFailed(f"other writes have conflicted with {attempt} attempts") from conflict
-            yield backoff(attempt - 1)
-            return False
-        return True
-
-    def _has_stale_reads(self, deadline: float) -> Call[bool]:
-        """Returns whether the function should run again after an exception, which inconsistent reads may cause."""
-        try:
-            self._leases.clear()
-            yield from self._send({})
-        except ConditionFailed:
-            return time.monotonic() < deadline
-        return False
+            ops[key] = writes.get(key, {"op": "check", "key_b64": b64(key)}) | row_condition(row)
+        return [*self._range_checks, *ops.values()]
 
 
 def _sum(value: bytes | None, by: int) -> bytes:

@@ -1,0 +1,67 @@
+"""Reads a range page by page."""
+
+import warnings
+
+from shkv._errors import Refused
+from shkv._keyspace import Bounds, Keyspace, Page
+from shkv._rows import Row
+from shkv._snapshot import SnapshotLease, take_snapshot
+from shkv._steps import Call
+
+PAGE_ROWS = 1_000
+
+
+def check_limit(limit: int | None) -> None:
+    if limit is not None and limit < 0:
+        raise Refused(f"the limit is {limit}; expected 0 or more", "bad_request")
+
+
+class Scan:
+    """The pages of a range. A range of more than one page is read from a snapshot."""
+
+    def __init__(
+        self, keyspace: Keyspace, bounds: Bounds, limit: int | None, *, reverse: bool, keys_only: bool
+    ) -> None:
+        self._snapshot: SnapshotLease | None = None
+        check_limit(limit)
+        self._keyspace = keyspace
+        flags = {"reverse": reverse, "keys_only": keys_only}
+        self._parameters: Bounds = {**bounds, **{name: "true" for name, is_set in flags.items() if is_set}}
+        self._rows_left = limit
+        self._needs_snapshot = keyspace.snapshot is None
+        self.is_complete = limit == 0
+
+    def next_page(self) -> Call[list[Row]]:
+        self._parameters["limit"] = str(min(PAGE_ROWS, self._rows_left or PAGE_ROWS))
+        page = yield from self._keyspace.list_page(self._parameters)
+        if self._needs_snapshot and not self._is_last(page) and (yield from self._take_snapshot()):
+            page = yield from self._keyspace.list_page(self._parameters)
+        self._needs_snapshot = False
+        self.is_complete = self._is_last(page)
+        self._parameters["cursor"] = page.cursor
+        if self._rows_left is not None:
+            self._rows_left -= len(page.rows)
+        if self.is_complete and self._snapshot:
+            yield from self._snapshot.release(self._keyspace.cluster.deadline())
+        return page.rows
+
+    def _is_last(self, page: Page) -> bool:
+        return page.cursor is None or len(page.rows) == self._rows_left
+
+    def _take_snapshot(self) -> Call[bool]:
+        try:
+            self._snapshot = yield from take_snapshot(self._keyspace, None)
+        except Refused as refusal:
+            if refusal.code not in ("unsupported", "no_route"):
+                raise
+            warnings.warn(f"the pages of this scan are read at different times: {refusal}", stacklevel=1)
+            return False
+        self._keyspace = self._snapshot.keyspace
+        return True
+
+    def close(self) -> None:
+        """Does no I/O, because the garbage collector may call it."""
+        if self._snapshot:
+            self._snapshot.abandon()
+
+    __del__ = close  # an asynchronous generator is not closed once its event loop is
