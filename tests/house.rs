@@ -8,6 +8,8 @@ mod folders;
 mod honest_tests;
 #[path = "house/imports.rs"]
 mod imports;
+#[path = "house/owners.rs"]
+mod owners;
 #[path = "house/pages.rs"]
 mod pages;
 

@@ -4,10 +4,9 @@ use crate::cluster::Cluster;
 use crate::forward::{self, Completion, Request, ShardSelector};
 use crate::scan::{self, MultiShardRead};
 use shkv_net::pool::LinksByNode;
+use shkv_proto::Feature;
 use shkv_proto::codec;
-use shkv_proto::message::{
-    Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan, check_changes_supported,
-};
+use shkv_proto::message::{Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
 
@@ -49,7 +48,7 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
     let (shard, consistency) = match header.kind {
         Kind::Get | Kind::Put | Kind::Delete => return Ok(Destination::Shard(ShardSelector::Key)),
         Kind::Change | Kind::GetWithExpiry => {
-            check_changes_supported(cluster.level())?;
+            Feature::Changes.check(cluster.level())?;
             return Ok(Destination::Shard(ShardSelector::Key));
         }
         Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch

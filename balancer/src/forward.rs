@@ -12,9 +12,9 @@ use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::EtcdWrite;
-use shkv_proto::idempotency::is_hidden;
 use shkv_proto::kind::{Class, Deduplication};
-use shkv_proto::message::{Batch, Change, Consistency, Failure, Get, KeyPrefix, RefusalCode, Write, WriteId};
+use shkv_proto::message::{Batch, Change, Consistency, Failure, Get, KeyPrefix, RefusalCode, RetryId, Write};
+use shkv_proto::reserved::is_hidden;
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Kind, NodeId, ShardId};
 use std::sync::Arc;
@@ -126,9 +126,9 @@ impl Request {
 
     /// Returns the request with the write's current age in its id, so that a shard that no longer stores the outcome does not apply the
     /// write again. `original_id` is the id as received, with the age that the write had then.
-    fn with_age(&self, original_id: WriteId, age: Duration) -> Result<Self, Failure> {
+    fn with_age(&self, original_id: RetryId, age: Duration) -> Result<Self, Failure> {
         let age_ms = age.as_millis().clamp(1, u128::from(u32::MAX)) as u32;
-        let id = Some(WriteId { age_ms: original_id.age_ms.saturating_add(age_ms), ..original_id });
+        let id = Some(original_id.older_by(age_ms));
         let head = &self.frame.head;
         let head = match deduplication(&self.frame) {
             Some(Deduplication::IdInWrite) => {
@@ -168,7 +168,7 @@ fn deduplication(frame: &Frame) -> Option<Deduplication> {
 }
 
 /// Returns the id of a write, if it has one.
-fn id_of(frame: &Frame) -> Option<WriteId> {
+fn id_of(frame: &Frame) -> Option<RetryId> {
     match deduplication(frame)? {
         Deduplication::IdInWrite => codec::decode_borrowed::<Write<'_>>(&frame.head).ok()?.id,
         Deduplication::IdInBatch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
@@ -292,7 +292,8 @@ async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: Call
         }
         cluster.metrics.retries.inc();
         // If the write was already a retry when it was received, an earlier attempt of the client may have been applied.
-        let age = next.age.or_else(|| original_id.filter(|id| id.age_ms > 0).map(|_| request.received.elapsed()));
+        let age =
+            next.age.or_else(|| original_id.filter(|id| id.may_be_repeated()).map(|_| request.received.elapsed()));
         let answer = match original_id.zip(age) {
             Some((id, age)) => attempt(cluster, &request.with_age(id, age)?, next.number).await,
             None => attempt(cluster, request, next.number).await,
@@ -340,9 +341,9 @@ pub(crate) async fn attempt(cluster: &Arc<Cluster>, request: &Request, tries: u3
 /// Returns a refusal if the node does not support this kind of request. A node of the first release would close the connection if it
 /// received the request.
 fn unsupported_by(link: &Link, kind: Kind) -> Option<Failure> {
-    let build_info = if kind.since() > 1 { link.build_info() } else { None }?;
+    let build_info = if kind.feature().is_in_all_releases() { None } else { link.build_info() }?;
     let text = format!("a node runs shkv {}, which cannot do this; upgrade it first", build_info.build);
-    (build_info.level < kind.since()).then(|| Failure::refusal(RefusalCode::Unsupported, text))
+    (!kind.feature().is_in(build_info.level)).then(|| Failure::refusal(RefusalCode::Unsupported, text))
 }
 
 fn no_address(node: NodeId) -> LinkError {

@@ -11,8 +11,9 @@ use crate::health::{HEARTBEAT_TIME_MAX, Health};
 use bytes::Bytes;
 use shkv_net::link::{Link, LinkError, done_or_failure};
 use shkv_net::pool::NodeLinks;
+use shkv_proto::Feature;
 use shkv_proto::codec;
-use shkv_proto::message::{Heartbeat, HeartbeatLevel, NodeHealth, NodeStatus, level};
+use shkv_proto::message::{Heartbeat, HeartbeatLevel, NodeHealth, NodeStatus};
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Epoch, Frame, Header, Kind, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,7 +117,7 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
         quotas: cluster.keyspaces().map(|keyspaces| keyspaces.quotas),
     };
     // The first release, feature level 1, sends no tail.
-    let tail = if level() > 1 { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };
+    let tail = if Feature::Levels.is_in_this_build() { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };
     let (Ok(without_map), Ok(tail)) = (encode_heartbeat(None), tail) else {
         return tracing::error!("the list of addresses or of revoked tokens is too large for a frame");
     };

@@ -5,8 +5,9 @@
 //! processors and disks of more machines.
 
 use serde::{Deserialize, Serialize};
+use shkv_proto::Feature;
 use shkv_proto::message::{LeaderMode, LeaderPlacement, NodeCapacity};
-use shkv_proto::{KeyspaceId, Kind, Map, NodeId, ShardId};
+use shkv_proto::{KeyspaceId, Map, NodeId, ShardId};
 use std::collections::BTreeMap;
 
 /// Seconds for which a leader stays on the node to which an operator has transferred it.
@@ -33,8 +34,8 @@ impl LeaderPolicy {
     ) -> Option<&'static str> {
         if self.mode != LeaderMode::Auto {
             Some("set by `shkv cluster leaders spread`")
-        } else if level < Kind::Leaders.since() {
-            Some("gathering them needs feature level 4")
+        } else if !Feature::GatheredLeaders.is_in(level) {
+            Some("gathering them needs a higher feature level")
         } else if capacities.any(|capacity| capacity.is_none()) {
             Some("a node cannot measure its processors")
         } else {

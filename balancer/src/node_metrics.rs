@@ -53,7 +53,7 @@ struct NodeMetric {
     read_value: fn(&NodeMetrics) -> Option<f64>,
 }
 
-const NODE_METRICS: [NodeMetric; 21] = [
+const NODE_METRICS: [NodeMetric; 22] = [
     gauge("up", "1 if the node has answered recently", |node| Some(f64::from(u8::from(node.is_up)))),
     counter("cpu_seconds", "Processor time of the node's process", |node| {
         node.status.as_ref().map(|it| it.cpu_us as f64 / 1e6)
@@ -61,16 +61,17 @@ const NODE_METRICS: [NodeMetric; 21] = [
     counter("log_syncs", "Times that the log was synced to the disk", |node| {
         node.status.as_ref().map(|it| it.log_syncs as f64)
     }),
-    counter("snapshots_installed", "Replicas that were filled or brought up by a snapshot", |node| {
+    counter("snapshots_installed", "Replicas that were filled or brought up by a Raft snapshot", |node| {
         node.status.as_ref().map(|it| it.replicas.iter().map(|replica| replica.snapshots_installed as f64).sum())
     }),
     gauge("memory_rows_bytes", "Rows in memory that are not yet in the file of the rows", |node| {
         node.status.as_ref().map(|it| it.table_bytes as f64)
     }),
     gauge("log_bytes", "The log on the disk", |node| node.status.as_ref().map(|it| it.log_bytes as f64)),
-    gauge("history_bytes", "Replaced rows and changes on the disk, for snapshots and histories", |node| {
+    gauge("history_disk_bytes", "Replaced rows and changes on the disk, for snapshots and histories", |node| {
         node.history_bytes.map(|bytes| bytes as f64)
     }),
+    gauge("history_bytes", "The same as history_disk_bytes", |node| node.history_bytes.map(|bytes| bytes as f64)),
     gauge("disk_free_bytes", "Free space on the disk", |node| node.status.as_ref().map(|it| it.disk_free_bytes as f64)),
     gauge("disk_full", "1 while puts are refused because the disk is full", |node| {
         node.status.as_ref().map(|it| f64::from(u8::from(it.disk_full)))

@@ -20,13 +20,14 @@ use shkv_net::pool::LinksByNode;
 use shkv_net::response_budget;
 use shkv_net::session::{self, Session, SessionError};
 use shkv_net::tls::WriteHalf;
+use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest, LevelRequest, MapDone,
-    ReadModeRequest, RefusalCode, Role, SetQuota, Welcome, level,
+    ReadModeRequest, RefusalCode, Role, SetQuota, Welcome,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
@@ -233,7 +234,7 @@ impl ProxyConnection {
         if header.kind == Kind::Status {
             let head = status::head(&self.cluster);
             let mut answer = done(header, &head)?;
-            if level() > 1 {
+            if Feature::Levels.is_in_this_build() {
                 answer.tail = status::tail(&self.cluster, &head).unwrap_or_default().into();
             }
             return Ok(Some(answer));
@@ -467,7 +468,7 @@ impl Completion for ForwardedRequest {
         let cluster = &self.connection.cluster;
         let result = result.map_err(|failure| match failure {
             // The client may have the keyspace from a balancer with a newer map.
-            Failure::Refusal { code: RefusalCode::UnknownKeyspace, text } if self.header.epoch > self.map_epoch => {
+            Failure::Refusal { code: RefusalCode::UnknownKeyspace, text, .. } if self.header.epoch > self.map_epoch => {
                 cluster.map_read_requested.notify_one();
                 Failure::Busy { retry_after_ms: NO_MAP_RETRY_MS, text }
             }
@@ -498,5 +499,5 @@ fn failed(header: Header, failure: &Failure) -> Frame {
     // An encoded failure is short and cannot exceed the size limit of a head. If it did, the client would read the empty head as an unknown
     // outcome, which is always correct.
     let head = codec::encode(failure).unwrap_or_default();
-    Frame::new(header.answer(Kind::Failed), head, vec![])
+    Frame::new(header.answer(Kind::Failed), head, failure.tail())
 }

@@ -8,6 +8,7 @@
 use crate::cluster::Cluster;
 use crate::system::{self, SystemError};
 use serde::{Deserialize, Serialize};
+use shkv_proto::Feature;
 use shkv_proto::message::{
     BatchOp, Condition, Failure, ReadMode, ReadModeDone, ReadModeRequest, RefusalCode, UseReadMode, UseReadModeDone,
 };
@@ -38,7 +39,7 @@ struct StoredMode {
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let distribute_repeatedly = async {
         loop {
-            if cluster.level() >= Kind::UseReadMode.since()
+            if Feature::QuorumReads.is_in(cluster.level())
                 && let Err(error) = distribute(&cluster).await
             {
                 tracing::debug!(%error, "cannot read the read mode");
@@ -54,15 +55,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 /// # Errors
 /// A refusal if the cluster's feature level is too low; [`Failure::Unknown`] if the mode may have been set.
 pub(crate) async fn handle_request(cluster: &Arc<Cluster>, request: ReadModeRequest) -> Result<ReadModeDone, Failure> {
-    let level = cluster.level();
-    let level_min = Kind::UseReadMode.since();
-    if level < level_min {
-        if request.set.is_none_or(|mode| mode == ReadMode::Lease) {
-            return Ok(ReadModeDone { mode: ReadMode::Lease, pending: vec![] });
-        }
-        let text =
-            format!("quorum reads need feature level {level_min}; the cluster has {level} (see shkv cluster level)");
-        return Err(Failure::refusal(RefusalCode::Unsupported, text));
+    if let Err(refusal) = Feature::QuorumReads.check(cluster.level()) {
+        let keeps_leases = request.set.is_none_or(|mode| mode == ReadMode::Lease);
+        return if keeps_leases { Ok(ReadModeDone { mode: ReadMode::Lease, pending: vec![] }) } else { Err(refusal) };
     }
     let Some(mode) = request.set else {
         return distribute(cluster).await.map_err(|error| busy(&error));

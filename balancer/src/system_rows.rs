@@ -30,6 +30,7 @@ use crate::leaders::LeaderPolicy;
 use crate::reshards::{AutoSharding, Reshard};
 use crate::versions::FirstRevisions;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use shkv_proto::Feature;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{MAP_NODES_MAX, MAP_SHARDS_MAX};
 use shkv_proto::message::{Batch, BatchOp, Condition, Controller, Event, RemovedNode};
@@ -197,6 +198,11 @@ pub(crate) enum RowsError {
 }
 
 impl SystemState {
+    /// Returns whether the cluster has a feature.
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.level.level)
+    }
+
     /// Creates a state with this map only.
     pub(crate) fn of(map: Map) -> Self {
         let (level, pending_nodes) = (Level::default(), BTreeMap::new());

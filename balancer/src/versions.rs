@@ -9,8 +9,6 @@ use shkv_proto::{Map, ShardId};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The feature level from which versions do not repeat.
-pub(crate) const LEVEL: u32 = 4;
 /// Over twice as many changes as a shard applies between the moment at which its revision is read and the moment at which it loses its name.
 const GAP: u64 = 1 << 24;
 /// Replaces [`GAP`] for a shard whose revision is unknown: more changes than most shards ever apply.

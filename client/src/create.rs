@@ -6,12 +6,11 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::Call;
 use crate::table::Shards;
+use shkv_proto::Feature;
 use shkv_proto::Kind;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
-use shkv_proto::message::{
-    Admin, AdminDone, NewShard, PartitionRule, RefusalCode, check_history, check_history_supported,
-};
+use shkv_proto::message::{Admin, AdminDone, NewShard, PartitionRule, RefusalCode, check_history};
 use shkv_proto::partition::Separator;
 use shkv_proto::tail::AdminTail;
 use std::future::IntoFuture;
@@ -154,7 +153,7 @@ impl NewKeyspace {
     async fn create(self) -> Result<Keyspace, Error> {
         if !self.history.is_zero() {
             check_history(self.history.as_millis().max(1))?;
-            check_history_supported(self.client.feature_level(None).await?.level)?;
+            Feature::Snapshots.check(self.client.feature_level(None).await?.level)?;
         }
         let parts = match &self.partitioning {
             None if self.separator.is_none() => Part::by_hash(SHARDS_DEFAULT),

@@ -79,7 +79,7 @@ impl Error {
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Refusal { code, text } => Self::Refused { code, text },
+            Failure::Refusal { code, text, .. } => Self::Refused { code, text },
             Failure::Condition { operation, version } => Self::Condition { operation, version },
             Failure::Busy { text, .. } => Self::Unavailable { text },
             Failure::Unknown { text } => Self::Unknown { text },
@@ -103,8 +103,8 @@ mod tests {
             Failure::WrongShard { epoch: Epoch(1) },
             Failure::Busy { retry_after_ms: 1, text: "x".into() },
             Failure::Behind { revision: 1 },
-            Failure::Aborted { text: "x".into() },
-            Failure::Aborted { text: "x".into() },
+            Failure::aborted("x"),
+            Failure::aborted("x"),
         ];
         for failure in not_done {
             assert!(matches!(Error::from(failure), Error::Unavailable { .. }));

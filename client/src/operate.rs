@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use shkv_net::call::{RetryKind, call};
 use shkv_net::link::{CallError, LinkError};
 use shkv_net::session::ConnectOptions;
+use shkv_proto::Feature;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::message::{
@@ -104,15 +105,15 @@ impl Client {
     }
 
     /// Returns whether the cluster is known to have a feature level. Asks a balancer until it has reported that level once.
-    pub(crate) async fn has_level(&self, wanted: u32) -> bool {
+    pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
         let inner = self.inner();
-        if inner.level.load(Ordering::Relaxed) < wanted
+        if !feature.is_in(inner.level.load(Ordering::Relaxed))
             && inner.may_have_balancer()
             && let Ok(found) = self.feature_level(None).await
         {
             inner.level.fetch_max(found.level, Ordering::Relaxed);
         }
-        inner.level.load(Ordering::Relaxed) >= wanted
+        feature.is_in(inner.level.load(Ordering::Relaxed))
     }
 
     /// Sends an administrative request to a balancer. Retries it until the deadline, unless it may have been executed.
@@ -161,7 +162,7 @@ async fn call_once<T: DeserializeOwned>(
         return Err(Failure::refusal(RefusalCode::NotAllowed, text).into());
     }
     // The first release closes the connection when it receives an unknown request.
-    if let Some(build_info) = link.build_info().filter(|build_info| build_info.level < kind.since()) {
+    if let Some(build_info) = link.build_info().filter(|build_info| !kind.feature().is_in(build_info.level)) {
         let text = format!(
             "the balancer runs shkv {}, which does not support this request; upgrade it first",
             build_info.build

@@ -4,10 +4,9 @@ use crate::call::span_of;
 use crate::client::Client;
 use crate::connection::RequestOptions;
 use crate::error::Error;
+use shkv_proto::Feature;
 use shkv_proto::map::Part;
-use shkv_proto::message::{
-    Admin, AdminDone, AdminOptions, PartitionRule, RefusalCode, StatusDone, check_partitions_supported,
-};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, PartitionRule, RefusalCode, StatusDone};
 use shkv_proto::partition::Separator;
 use shkv_proto::tail::StatusTail;
 use shkv_proto::{KeyspaceId, Kind};
@@ -18,7 +17,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn create_partitioned(&self, command: &Admin, rule: PartitionRule) -> Result<AdminDone, Error> {
         // A balancer of an earlier release would ignore the rule, and create a plain keyspace.
-        check_partitions_supported(self.feature_level(None).await.map_err(not_executed)?.level)?;
+        Feature::Partitions.check(self.feature_level(None).await.map_err(not_executed)?.level)?;
         let tail = (AdminOptions::default(), Some(rule));
         self.call_balancer_with(Kind::Admin, command, &tail).await.map(|(done, _)| done)
     }

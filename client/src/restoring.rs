@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_net::platform;
+use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId};
@@ -154,7 +155,7 @@ pub async fn close(
     for shard in &keyspace.shards {
         match client.restore_step((info.id, *shard), moment, RestoreStep::Query).await {
             Err(Error::Refused { code: RefusalCode::Unsupported, .. })
-                if client.feature_level(None).await?.level < Kind::Restore.since() =>
+                if !Feature::ClosedRestores.is_in(client.feature_level(None).await?.level) =>
             {
                 return leave_open(client, keyspace, revision_max).await;
             }

@@ -9,8 +9,9 @@ use crate::keyspace::Keyspace;
 use crate::point::{check_key, check_value};
 use crate::range_check::RangeCheck;
 use bytes::Bytes;
+use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
-use shkv_proto::limits::{ATOMIC_READS_LEVEL, Limits};
+use shkv_proto::limits::Limits;
 use shkv_proto::merge::Row;
 use shkv_proto::message::RefusalCode;
 use std::collections::BTreeMap;
@@ -307,8 +308,9 @@ impl Txn {
     pub async fn commit_with_writes(self) -> Result<(Committed, Vec<WrittenRow>), Error> {
         let (keyspace, done) = self.send().await?;
         let client = Client { inner: self.keyspace.inner().clone() };
-        let trusts_participants =
-            done.revisions.len() > 1 && self.ops.iter().any(Op::is_write) && client.has_level(ATOMIC_READS_LEVEL).await;
+        let trusts_participants = done.revisions.len() > 1
+            && self.ops.iter().any(Op::is_write)
+            && client.has_feature(Feature::AtomicReads).await;
         let written = self.keyspace.connection().written_rows(keyspace, &self.ops, &done, trusts_participants);
         Ok((self.committed(done), written))
     }

@@ -53,7 +53,7 @@ impl Watch {
     }
 
     /// Returns the existing rows first, each as a change, followed by [`WatchEvent::Ready`]. If the stream falls behind
-    /// the cluster's change history, it returns [`WatchEvent::Reset`] and then all rows again, instead of an error.
+    /// the cluster's change buffer, it returns [`WatchEvent::Reset`] and then all rows again, instead of an error.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -67,7 +67,7 @@ impl Watch {
     }
 
     /// Continues after the token of an earlier stream ([`WatchEvents::token`]). Without [`Watch::initial`] the stream fails with
-    /// [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten) if the change history no longer contains all changes since then.
+    /// [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten) if the change buffer no longer contains all changes since then.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client, earlier: shkv_client::WatchEvents) -> Result<(), shkv_client::Error> {
@@ -111,7 +111,7 @@ pub enum WatchEvent {
     Change(RowChange),
     /// All existing rows were returned, if [`Watch::initial`] was set. Changes follow.
     Ready,
-    /// The change history no longer contains all changes since the last event. Discard the rows received so far: all existing rows are sent
+    /// The change buffer no longer contains all changes since the last event. Discard the rows received so far: all existing rows are sent
     /// again. Only for streams with [`Watch::initial`].
     Reset,
 }
@@ -157,7 +157,7 @@ impl WatchEvents {
     /// Cancel safe: no event is lost.
     ///
     /// # Errors
-    /// [`Error::Refused`] ends the stream. With [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten), the change history no longer
+    /// [`Error::Refused`] ends the stream. With [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten), the change buffer no longer
     /// contains all changes after the stream's position. With [`RefusalCode::NotAllowed`](crate::RefusalCode::NotAllowed), the client's
     /// access token has expired or was revoked.
     /// [`Error::Unavailable`] means that no server has responded for several seconds; call `next` again to continue at the same position.
@@ -189,7 +189,7 @@ impl WatchEvents {
 
     /// Returns the position after the last event, from which another stream can continue, even in another process. Returns `None` until the
     /// stream has started and, if [`Watch::initial`] was set, has returned all existing rows. Save the token regularly, even if there are
-    /// no changes: the cluster's change history is limited.
+    /// no changes: the cluster's change buffer is limited.
     ///
     /// ```no_run
     /// # fn example(events: shkv_client::WatchEvents) {

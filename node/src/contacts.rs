@@ -8,7 +8,7 @@ use crate::peers::Peers;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
-use shkv_proto::message::DETAILS_SINCE;
+use shkv_proto::Feature;
 use shkv_proto::route::Routes;
 use shkv_proto::{Map, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +24,6 @@ const PROBE_EVERY: Duration = Duration::from_millis(500);
 const SILENT_INTERVALS_MAX: u32 = 3;
 /// Intervals between two large probes of a peer.
 const LARGE_PROBE_INTERVALS: u32 = 4;
-/// The feature level from which nodes send large probes.
-const LARGE_PROBES_SINCE: u32 = 5;
 /// In a cluster of up to this many nodes, each node monitors all others; in a larger one, the nodes with which it shares a shard.
 const FULL_MESH_NODES_MAX: usize = 16;
 
@@ -112,13 +110,13 @@ impl Contacts {
         for (node, contact) in monitored.iter_mut() {
             let received = self.received_from(*node);
             let has_received = received.frame.swap(false, Ordering::Relaxed);
-            let sends_no_large_probes = level_of(peers, *node).is_some_and(|level| level < LARGE_PROBES_SINCE);
+            let sends_no_large_probes = level_of(peers, *node).is_some_and(|level| !Feature::LargeProbes.is_in(level));
             #[cfg(debug_assertions)]
             let sends_no_large_probes = sends_no_large_probes || planted(Bug::OnlySmallProbes);
             let passes_large = received.large.swap(false, Ordering::Relaxed) || sends_no_large_probes;
             contact.small_intervals = if passes_large { 0 } else { contact.small_intervals.saturating_add(1) };
             // An earlier release sends no probes, so an open connection must suffice.
-            let works = level_of(peers, *node).is_some_and(|level| has_received || level < DETAILS_SINCE);
+            let works = level_of(peers, *node).is_some_and(|level| has_received || !Feature::NodeDetails.is_in(level));
             contact.has_worked |= works;
             contact.silent_intervals = if works { 0 } else { contact.silent_intervals.saturating_add(1) };
             peers.probe(*node);

@@ -2,7 +2,8 @@
 
 use parking_lot::Mutex;
 use shkv_net::platform;
-use shkv_proto::message::{MemberLevels, level};
+use shkv_proto::feature::{is_behind, level};
+use shkv_proto::message::MemberLevels;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -35,7 +36,7 @@ impl Levels {
     /// Raises the cluster's level, after the node has stored it durably.
     pub fn raise(&self, to: u32) {
         self.cluster.fetch_max(to, Ordering::Relaxed);
-        debug_assert!(self.cluster() >= to, "the cluster's level never decreases");
+        debug_assert!(!is_behind(self.cluster(), to), "the cluster's level never decreases");
     }
 
     /// Registers a connected balancer that supports levels up to `supported_level`, until the returned guard is dropped.

@@ -117,7 +117,7 @@ pub struct Tuning {
     pub table_bytes: usize,
     /// Bytes for cached redb data. Pages get three quarters, but at most 32 MiB; single rows get the rest.
     pub cache_bytes: usize,
-    /// Bytes of change history for watches; 0 disables watches.
+    /// Bytes of change buffer for watches; 0 disables watches.
     pub history_bytes: usize,
     /// Bytes on disk for the old rows of snapshots and histories, and for the changes of histories.
     pub history_disk_bytes: u64,

@@ -7,7 +7,7 @@ use crate::level::Levels;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
-use shkv_proto::Kind;
+use shkv_proto::Feature;
 use shkv_proto::message::{ReadMode, UseReadMode, UseReadModeDone};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,7 +54,7 @@ impl KnownReadMode {
     }
 
     fn cluster_has_modes(&self) -> bool {
-        self.levels.cluster() >= Kind::UseReadMode.since()
+        Feature::QuorumReads.is_in(self.levels.cluster())
     }
 }
 

@@ -9,10 +9,11 @@ use crate::rows::view::{FastGetResult, OwnedRow, View};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use parking_lot::RwLock;
+use shkv_proto::Feature;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Failure, Fence, GetManyDone, GetManyRow, KeySpan, NEVER, RefusalCode};
-use shkv_proto::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId, etcd};
+use shkv_proto::{Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -330,10 +331,10 @@ impl ReplicaView {
     /// # Errors
     /// A refusal.
     pub fn check_fits_etcd(&self, level: u32) -> Result<(), Failure> {
-        if level >= etcd::LEVEL && (KeySpan { start: &[], end: None, skips_pages: false }).is_within(&self.part) {
+        if Feature::Etcd.is_in(level) && (KeySpan { start: &[], end: None, skips_pages: false }).is_within(&self.part) {
             return Ok(());
         }
-        let text = "an etcd keyspace needs feature level 4 and one shard: use a keyspace that does not exist yet";
+        let text = format!("{} and one shard: use a keyspace that does not exist yet", Feature::Etcd.requirement());
         Err(Failure::refusal(RefusalCode::Conflict, text))
     }
 

@@ -148,7 +148,7 @@ impl Reply {
     pub fn failed(mut self, failure: &Failure) {
         self.outcome = failure.outcome() as u8;
         // A failure always fits in a head. If encoding fails, the client times out and treats the outcome as unknown, which is correct.
-        let _ = self.push(Kind::Failed, failure, &[]);
+        let _ = self.push(Kind::Failed, failure, failure.tail());
     }
 
     /// Responds with a result.

@@ -5,8 +5,8 @@ use crate::reads::read_blocking;
 use crate::replica_view::{ReplicaView, disk_full};
 use crate::rows::store::StoreError;
 use crate::shared::Shared;
-use shkv_proto::idempotency::HiddenRow;
 use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::reserved::HiddenRow;
 use shkv_proto::{Frame, ShardId};
 use std::sync::Arc;
 

@@ -25,8 +25,9 @@ use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::platform;
 use shkv_net::platform::net::{self, StdListener, TcpListener, TcpStream};
 use shkv_net::session::accept_with_keyring;
+use shkv_proto::Feature;
 use shkv_proto::limits::Limits;
-use shkv_proto::message::{BuildInfo, DETAILS_SINCE, Failure, Hello, NodeOptions, RefusalCode, Role, Welcome, level};
+use shkv_proto::message::{BuildInfo, Failure, Hello, NodeOptions, RefusalCode, Role, Welcome};
 use shkv_proto::{ClusterId, NodeId, ShardId};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -164,7 +165,7 @@ impl Node {
         if !platform::is_simulated() {
             handles[0].spawn(tracker.track_future(scrub::run(shared.clone())));
         }
-        if level() >= DETAILS_SINCE {
+        if Feature::NodeDetails.is_in_this_build() {
             let probing = shared.clone();
             handles[0].spawn(tracker.track_future(async move {
                 let probes = probing.contacts.probe_regularly(&probing.peers, || probing.routes());
@@ -328,7 +329,7 @@ fn open(
         return Err(StartError::RowsMissing(data.clone()));
     }
     let (store, replicas) = Store::open(&*rows, tuning.cache_bytes).map_err(store_error)?;
-    if identity.level() > 1 {
+    if Feature::Checksums.is_in(identity.level()) {
         store.checksums().begin(&*rows);
     }
     let parts = (store.cache().clone(), store.sizes().clone(), store.checksums().clone());

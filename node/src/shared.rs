@@ -27,7 +27,8 @@ use crate::testing::txn_points::Steps;
 use crate::write_pause::WritePause;
 use parking_lot::{Mutex, RwLock};
 use rand::RngExt;
-use shkv_proto::message::{Failure, NodeDetails, NodeLoad, NodeOptions, NodeStatus, ShardLoad, TxnId, level};
+use shkv_proto::feature::{is_behind, level};
+use shkv_proto::message::{Failure, NodeDetails, NodeLoad, NodeOptions, NodeStatus, ShardLoad, TxnId};
 use shkv_proto::route::Routes;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ReplicaId, ShardId};
 use std::collections::BTreeSet;
@@ -248,7 +249,7 @@ impl Shared {
         self.tuning.table_bytes / self.owners.len()
     }
 
-    /// Returns one owner's share of the memory for the change history, in bytes.
+    /// Returns one owner's share of the memory for the change buffer, in bytes.
     pub fn history_bytes_per_owner(&self) -> u64 {
         (self.tuning.history_bytes / self.owners.len()) as u64
     }
@@ -333,8 +334,8 @@ impl Shared {
     /// # Errors
     /// If the level cannot be stored; nothing has changed then.
     pub fn raise_level(&self, to: u32) -> Result<(), Failure> {
-        if to > self.levels.cluster() {
-            if to > level() {
+        if is_behind(self.levels.cluster(), to) {
+            if is_behind(level(), to) {
                 self.fail(&format!("the cluster's feature level is {to}; this build supports up to level {}", level()));
                 return Ok(());
             }

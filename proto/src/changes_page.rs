@@ -17,7 +17,7 @@ pub struct Change {
     pub txn: Option<TxnId>,
 }
 
-/// A page of a shard's change history.
+/// A page of a shard's change buffer.
 #[derive(Clone, Debug)]
 pub struct ChangesPage {
     /// The changes, in log order. They share the memory of the response.

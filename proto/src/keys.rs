@@ -1,8 +1,5 @@
 //! Bounds of key ranges. Keys are ordered bytewise. Pure.
 
-/// The keys of the rows that hold the pages of large Redis collections, and name their owners. Ranges of other clients skip them.
-pub const PAGE_ROWS: std::ops::Range<&[u8]> = b"\xff\xffshkvo"..b"\xff\xffshkvq";
-
 /// Returns the bound at which a scan continues after `key`: the new start or, in a reverse scan, the new end.
 #[must_use]
 pub fn bound_after(key: &[u8], reverse: bool) -> Vec<u8> {

@@ -1,7 +1,8 @@
 //! The kinds of frames, and the one table of their properties, from which clients, balancers and nodes derive their
 //! checks. Pure.
 
-use crate::message::{Effect, Failure, RefusalCode, Role, level};
+use crate::Feature;
+use crate::message::{Effect, Failure, RefusalCode, Role};
 
 /// The peers that may send a kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,14 +87,14 @@ enum Latency {
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
 struct Properties {
-    since: u32,
+    feature: Feature,
     senders: Senders,
     class: Class,
     latency: Latency,
 }
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $number:literal: $since:literal, $senders:expr, $class:expr, $latency:expr;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $number:literal: $feature:ident, $senders:expr, $class:expr, $latency:expr;)*) => {
         /// Type of a frame. Numbers are never reused.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[repr(u8)]
@@ -120,154 +121,153 @@ macro_rules! kinds {
                 use NeededRight::Snapshot;
                 use Senders::{Anyone, Members, Nodes};
                 match self {
-                    // No build has this level, so the request is refused as unsupported.
-                    Self::Unknown => Properties { since: u32::MAX, senders: Anyone(Nothing), class: Command, latency: Slow },
-                    $(Self::$name => Properties { since: $since, senders: $senders, class: $class, latency: $latency },)*
+                    Self::Unknown => Properties { feature: Feature::Unknown, senders: Anyone(Nothing), class: Command, latency: Slow },
+                    $(Self::$name => Properties { feature: Feature::$feature, senders: $senders, class: $class, latency: $latency },)*
                 }
             }
         }
     };
 }
 
-// Name = number: feature level, senders, class, latency;
+// Name = number: feature, senders, class, latency;
 kinds! {
     /// First frame of the side that opens a connection.
-    Hello = 1: 1, Members, NotRequest, Slow;
+    Hello = 1: Rows, Members, NotRequest, Slow;
     /// Accepts the connection.
-    Welcome = 2: 1, Members, NotRequest, Slow;
+    Welcome = 2: Rows, Members, NotRequest, Slow;
     /// Response: the request succeeded.
-    Done = 3: 1, Members, NotRequest, Slow;
+    Done = 3: Rows, Members, NotRequest, Slow;
     /// Response: the request failed, or its outcome is unknown. The head is a [`crate::message::Failure`].
-    Failed = 4: 1, Members, NotRequest, Slow;
+    Failed = 4: Rows, Members, NotRequest, Slow;
     /// Reads a row.
-    Get = 16: 1, Anyone(Key), Read, Prompt;
+    Get = 16: Rows, Anyone(Key), Read, Prompt;
     /// Writes a row.
-    Put = 17: 1, Anyone(Key), Write(IdInWrite), Prompt;
+    Put = 17: Rows, Anyone(Key), Write(IdInWrite), Prompt;
     /// Removes a row.
-    Delete = 18: 1, Anyone(Key), Write(IdInWrite), Prompt;
+    Delete = 18: Rows, Anyone(Key), Write(IdInWrite), Prompt;
     /// Atomic batch of operations.
-    Batch = 19: 1, Anyone(Ops), Write(IdInBatch), Prompt;
+    Batch = 19: Rows, Anyone(Ops), Write(IdInBatch), Prompt;
     /// Reads a page of rows in order.
-    Scan = 20: 1, Anyone(ScanRange), Read, Prompt;
+    Scan = 20: Rows, Anyone(ScanRange), Read, Prompt;
     /// Counts rows.
-    Count = 21: 1, Anyone(ScanRange), Query, Slow;
+    Count = 21: Rows, Anyone(ScanRange), Query, Slow;
     /// Reads the shard map.
-    Map = 32: 1, Anyone(Nothing), Query, Slow;
+    Map = 32: Rows, Anyone(Nothing), Query, Slow;
     /// Reads the status of a member.
-    Status = 33: 1, Anyone(Nothing), Query, Slow;
+    Status = 33: Rows, Anyone(Nothing), Query, Slow;
     /// Heartbeat of a balancer, with addresses and the map; the node responds with its status.
-    Heartbeat = 34: 1, Members, Command, Slow;
+    Heartbeat = 34: Rows, Members, Command, Slow;
     /// Creates a replica of a shard on the node.
-    CreateReplica = 35: 1, Members, Command, Slow;
+    CreateReplica = 35: Rows, Members, Command, Slow;
     /// Transfers the leadership of a shard to another replica.
-    TransferLeader = 36: 1, Members, Command, Slow;
+    TransferLeader = 36: Rows, Members, Command, Slow;
     /// Registers a node.
-    Join = 37: 1, Nodes, Command, Slow;
+    Join = 37: Rows, Nodes, Command, Slow;
     /// Changes the configuration of a Raft group.
-    ChangeReplicas = 38: 1, Members, Command, Slow;
+    ChangeReplicas = 38: Rows, Members, Command, Slow;
     /// Deletes the node's replica of a shard.
-    RemoveReplica = 39: 1, Members, Command, Slow;
+    RemoveReplica = 39: Rows, Members, Command, Slow;
     /// Admin command.
-    Admin = 40: 1, Anyone(Admin), Command, Slow;
+    Admin = 40: Rows, Anyone(Admin), Command, Slow;
     /// Reads the cluster's feature level, or keeps it from rising.
-    Level = 41: 2, Anyone(AdminToSet), Command, Slow;
+    Level = 41: Levels, Anyone(AdminToSet), Command, Slow;
     /// Reads or sets the cluster's read mode.
-    ReadMode = 42: 4, Anyone(Admin), Command, Slow;
+    ReadMode = 42: QuorumReads, Anyone(Admin), Command, Slow;
     /// Passes the cluster's read mode to a node.
-    UseReadMode = 43: 4, Members, Command, Slow;
+    UseReadMode = 43: QuorumReads, Members, Command, Slow;
     /// Reads how leaders are placed, or sets it.
-    Leaders = 44: 4, Anyone(AdminToSet), Command, Slow;
+    Leaders = 44: GatheredLeaders, Anyone(AdminToSet), Command, Slow;
     /// Sets the quota of a keyspace.
-    SetQuota = 45: 4, Anyone(Admin), Command, Slow;
+    SetQuota = 45: Quotas, Anyone(Admin), Command, Slow;
     /// Raft messages of many shards, without a response.
-    Raft = 48: 1, Nodes, OneWay, Slow;
+    Raft = 48: Rows, Nodes, OneWay, Slow;
     /// Start of a snapshot stream.
-    SnapshotBegin = 49: 1, Nodes, Command, Slow;
+    SnapshotBegin = 49: Rows, Nodes, Command, Slow;
     /// Rows of a snapshot.
-    SnapshotChunk = 50: 1, Nodes, Command, Slow;
+    SnapshotChunk = 50: Rows, Nodes, Command, Slow;
     /// End of a snapshot stream.
-    SnapshotEnd = 51: 1, Nodes, Command, Slow;
+    SnapshotEnd = 51: Rows, Nodes, Command, Slow;
     /// First phase of a transaction over several shards: checks conditions and locks keys.
-    Prepare = 52: 1, Nodes, Write(Idempotent), Slow;
+    Prepare = 52: Rows, Nodes, Write(Idempotent), Slow;
     /// Second phase: applies or drops the prepared writes.
-    Finish = 53: 1, Nodes, Write(Idempotent), Slow;
+    Finish = 53: Rows, Nodes, Write(Idempotent), Slow;
     /// Queries the decision about a transaction.
-    Resolve = 54: 1, Nodes, Query, Slow;
+    Resolve = 54: Rows, Nodes, Query, Slow;
     /// Compact AppendEntries and acknowledgements, without a response.
-    AppendEntries = 55: 1, Nodes, OneWay, Slow;
+    AppendEntries = 55: Rows, Nodes, OneWay, Slow;
     /// Lists, records and revokes access tokens.
-    Access = 56: 2, Anyone(Admin), Command, Slow;
+    Access = 56: AccessTokens, Anyone(Admin), Command, Slow;
     /// Atomic operations on one row.
-    Change = 60: 2, Anyone(Key), Write(IdInChange), Prompt;
+    Change = 60: Changes, Anyone(Key), Write(IdInChange), Prompt;
     /// Reads a row with its expiry.
-    GetWithExpiry = 61: 2, Anyone(Key), Read, Prompt;
+    GetWithExpiry = 61: Changes, Anyone(Key), Read, Prompt;
     /// Reads several rows of a shard, but skips rows that cannot be read without waiting.
-    GetMany = 62: 2, Anyone(Keys), Read, Prompt;
+    GetMany = 62: GetMany, Anyone(Keys), Read, Prompt;
     /// Like `Batch`, but answered as soon as it is decided, with the revision of only the first shard.
-    DecideBatch = 63: 4, Anyone(Ops), Write(IdInBatch), Prompt;
-    /// Reads the change history of a shard.
-    Changes = 64: 2, Anyone(ChangesRange), Read, Slow;
+    DecideBatch = 63: EarlyResponses, Anyone(Ops), Write(IdInBatch), Prompt;
+    /// Reads the change buffer of a shard.
+    Changes = 64: Watches, Anyone(ChangesRange), Read, Slow;
     /// Starts or continues copying source shards into a target shard.
-    CopyShards = 65: 2, Members, Command, Slow;
+    CopyShards = 65: Resharding, Members, Command, Slow;
     /// Fetches rows, changes and write outcomes from a source shard.
-    FetchRows = 66: 2, Nodes, Command, Slow;
+    FetchRows = 66: Resharding, Nodes, Command, Slow;
     /// Looks up the outcome of a retried batch.
-    FindOutcome = 67: 2, Nodes, Query, Slow;
+    FindOutcome = 67: Resharding, Nodes, Query, Slow;
     /// Copies rows of a shard for a backup.
-    CopyRows = 68: 2, Anyone(Keyspace), Read, Slow;
+    CopyRows = 68: Backups, Anyone(Keyspace), Read, Slow;
     /// Pauses writes and returns the revision of a shard. The pause ends by itself, so it counts as no change.
-    PauseWrites = 69: 2, Anyone(Admin), Query, Slow;
+    PauseWrites = 69: Backups, Anyone(Admin), Query, Slow;
     /// Raises the revision of a shard.
-    Advance = 70: 2, Anyone(Admin), Write(Idempotent), Slow;
+    Advance = 70: Backups, Anyone(Admin), Write(Idempotent), Slow;
     /// Closes a shard to clients while a backup is restored, or opens it.
-    Restore = 71: 3, Anyone(Admin), Write(Idempotent), Slow;
+    Restore = 71: ClosedRestores, Anyone(Admin), Write(Idempotent), Slow;
     /// Writes rows of a backup to a closed shard.
-    FillRows = 72: 3, Anyone(Admin), Write(IdInBatch), Slow;
+    FillRows = 72: ClosedRestores, Anyone(Admin), Write(IdInBatch), Slow;
     /// Makes a shard refuse requests that were routed by an older map.
-    Fence = 73: 3, Members, Write(Idempotent), Slow;
+    Fence = 73: Swaps, Members, Write(Idempotent), Slow;
     /// Reads a page of keys, also of a shard that a restore has closed.
-    ScanClosed = 74: 4, Anyone(Admin), Read, Slow;
+    ScanClosed = 74: ClosedStartOver, Anyone(Admin), Read, Slow;
     /// Makes a shard refuse all requests until a newer map still assigns it to its keyspace.
-    Close = 75: 5, Members, Write(Idempotent), Slow;
+    Close = 75: FinalDrops, Members, Write(Idempotent), Slow;
     /// Like `DecideBatch`, for a batch that a front end has found to free space.
-    FreeingBatch = 76: 5, Members, Write(IdInBatch), Prompt;
+    FreeingBatch = 76: DeclaredEffects, Members, Write(IdInBatch), Prompt;
     /// Like `DecideBatch`, for a batch that a front end has found to maintain what exists.
-    MaintainingBatch = 77: 5, Members, Write(IdInBatch), Prompt;
+    MaintainingBatch = 77: DeclaredEffects, Members, Write(IdInBatch), Prompt;
     /// Like `Prepare`, for a part of a `FreeingBatch`.
-    FreeingPrepare = 78: 5, Nodes, Write(Idempotent), Slow;
+    FreeingPrepare = 78: DeclaredEffects, Nodes, Write(Idempotent), Slow;
     /// Like `Prepare`, for a part of a `MaintainingBatch`.
-    MaintainingPrepare = 79: 5, Nodes, Write(Idempotent), Slow;
+    MaintainingPrepare = 79: DeclaredEffects, Nodes, Write(Idempotent), Slow;
     /// Checks that rows are unchanged since they were read.
-    Validate = 80: 4, Anyone(NeededRight::EarlierReads), Query, Prompt;
+    Validate = 80: AtomicReads, Anyone(NeededRight::EarlierReads), Query, Prompt;
     /// Takes a snapshot of keyspaces. It expires by itself, so it counts as no change.
-    TakeSnapshot = 90: 4, Anyone(Snapshot), Query, Slow;
+    TakeSnapshot = 90: Snapshots, Anyone(Snapshot), Query, Slow;
     /// Renews or releases a snapshot.
-    KeepSnapshot = 91: 4, Anyone(Snapshot), Query, Slow;
+    KeepSnapshot = 91: Snapshots, Anyone(Snapshot), Query, Slow;
     /// Sets how long a keyspace keeps its history. Repeating it has no further effect.
-    SetHistory = 92: 4, Anyone(Admin), Query, Slow;
+    SetHistory = 92: Snapshots, Anyone(Admin), Query, Slow;
     /// Reads several rows of a shard at a snapshot.
-    GetManyAt = 93: 4, Anyone(Keys), Read, Prompt;
+    GetManyAt = 93: Snapshots, Anyone(Keys), Read, Prompt;
     /// Holds back the writes of a shard, or changes its marks.
-    MarkShard = 94: 4, Nodes, Command, Slow;
+    MarkShard = 94: Snapshots, Nodes, Command, Slow;
     /// Old rows and changes in the stream of a Raft snapshot.
-    SnapshotHistory = 95: 4, Nodes, Command, Slow;
+    SnapshotHistory = 95: Snapshots, Nodes, Command, Slow;
     /// Lists the snapshots of a keyspace.
-    ListSnapshots = 96: 5, Anyone(Admin), Query, Slow;
+    ListSnapshots = 96: SnapshotLists, Anyone(Admin), Query, Slow;
     /// Changes an etcd keyspace. Front ends check the rights of their own clients.
-    EtcdWrite = 100: 4, Anyone(Admin), Write(IdInEtcdWrite), Prompt;
+    EtcdWrite = 100: Etcd, Anyone(Admin), Write(IdInEtcdWrite), Prompt;
     /// Reads an etcd keyspace.
-    EtcdRead = 101: 4, Anyone(Admin), Read, Prompt;
+    EtcdRead = 101: Etcd, Anyone(Admin), Read, Prompt;
     /// Like `EtcdRead`, for a query that may wait for changes.
-    EtcdWatch = 102: 4, Anyone(Admin), Read, Slow;
+    EtcdWatch = 102: Etcd, Anyone(Admin), Read, Slow;
 }
 
 impl Kind {
-    /// Returns the feature level that introduced this kind. The first release closes a connection on which it receives
-    /// an unsupported request.
+    /// Returns the feature that this kind belongs to. The first release closes a connection on which it receives an
+    /// unsupported request.
     #[must_use]
     #[inline]
-    pub const fn since(self) -> u32 {
-        self.properties().since
+    pub const fn feature(self) -> Feature {
+        self.properties().feature
     }
 
     /// Returns the peers that may send this kind as a request.
@@ -321,7 +321,7 @@ impl Kind {
     /// The refusal `Unsupported` or `NotAllowed`.
     #[inline]
     pub fn check_sender(self, role: Role) -> Result<(), Failure> {
-        if level() < self.since() {
+        if !self.feature().is_in_this_build() {
             return Err(Failure::unsupported());
         }
         let is_allowed = match self.senders() {

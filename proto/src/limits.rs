@@ -15,14 +15,10 @@ pub const BATCH_OPS_MAX: usize = 10_000;
 pub const CHANGE_OPS_MAX: usize = 16;
 /// Maximum bytes of keys and values in a batch.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
-/// Feature level from which nodes accept batches up to [`LARGE_BATCH_OPS_MAX`] and [`LARGE_BATCH_BYTES_MAX`].
-pub const LARGE_BATCH_LEVEL: u32 = 4;
 /// Maximum number of operations in a large batch. The handshake does not report it: only the transactions of Redis clients need it.
 pub const LARGE_BATCH_OPS_MAX: usize = 200_000;
 /// Maximum length of the head and the tail of a large batch: 16 MiB of keys and values, and room for the encoding of their operations.
 pub const LARGE_BATCH_BYTES_MAX: usize = (16 << 20) + (7 << 18);
-/// Feature level from which reads of several rows are atomic, and nodes accept ranges, adds, appends, shared reads and repeated keys in a batch.
-pub const ATOMIC_READS_LEVEL: u32 = 4;
 /// Maximum number of ranges in a batch.
 pub const BATCH_RANGES_MAX: usize = 100;
 /// Maximum number of rows in all ranges of a batch together, and in a range that is validated.

@@ -3,6 +3,7 @@
 //! A tail is a sequence of parts. A release appends its new parts, and earlier releases ignore them. To add one, append
 //! a field to the tail's type, and a line to its `encode` and `decode`.
 
+use crate::Feature;
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
 use crate::ids::KeyspaceId;
@@ -13,11 +14,6 @@ use crate::message::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-/// The cluster level from which the revoked tokens of a [`HeartbeatTail`] are a list, which other parts can follow.
-const REVOKED_LIST_SINCE: u32 = 4;
-/// The level of a node and of its balancers from which the capacity of a [`HeartbeatDoneTail`] is an option.
-const OPTIONAL_CAPACITY_SINCE: u32 = 5;
 
 /// The parts of a tail that have not been decoded yet.
 struct Parts<'a>(&'a [u8]);
@@ -156,7 +152,7 @@ impl HeartbeatTail {
         let Self { level, revoked, quotas } = self;
         let mut tail = Encoder::default();
         tail.push(Some(level))?;
-        if level.cluster < REVOKED_LIST_SINCE {
+        if !Feature::RevokedList.is_in(level.cluster) {
             // Earlier releases read all remaining bytes as ids.
             tail.bytes.extend(revoked.iter().flat_map(|id| id.0.to_le_bytes()));
             return Ok(tail.bytes);
@@ -171,7 +167,7 @@ impl HeartbeatTail {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut parts = Parts(bytes);
         let level: HeartbeatLevel = parts.next()?;
-        if level.cluster < REVOKED_LIST_SINCE {
+        if !Feature::RevokedList.is_in(level.cluster) {
             let (ids, _) = parts.0.as_chunks();
             let revoked = ids.iter().map(|id| AccessId(u64::from_le_bytes(*id))).collect();
             return Some(Self { level, revoked, quotas: None });
@@ -245,5 +241,5 @@ impl HeartbeatDoneTail {
 
 /// Returns whether the capacity is encoded as an option, which other parts can follow. Earlier releases omit a missing one.
 fn has_optional_capacity(levels: Option<MemberLevels>) -> bool {
-    levels.is_some_and(|levels| levels.node.min(levels.balancers) >= OPTIONAL_CAPACITY_SINCE)
+    levels.is_some_and(|levels| Feature::OptionalCapacity.is_in(levels.node.min(levels.balancers)))
 }

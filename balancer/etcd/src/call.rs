@@ -9,9 +9,11 @@ use hyper::header::AUTHORIZATION;
 use shkv_client::connection::RequestOptions;
 use shkv_net::access::{AccessCheck, Keyring, Proof};
 use shkv_net::tls::WebClient;
+use shkv_proto::Feature;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::etcd::{self, EtcdCommand, EtcdError, EtcdQuery, EtcdReadDone, EtcdWriteDone, Keys};
 use shkv_proto::limits::REPLICAS_DEFAULT;
+use shkv_proto::reserved;
 use shkv_proto::{Epoch, KeyspaceId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -90,7 +92,7 @@ impl Call {
         // A token that was meant for another protocol must not turn its keyspace into an etcd keyspace by reading it.
         let may_create = peer.keyspace.is_some() || name == KEYSPACE_DEFAULT || rights.cover(name, &[], None, true);
         let store = &peer.server.store;
-        if store.routes().map().keyspace(name).is_none() || store.balancer().level() < etcd::LEVEL {
+        if store.routes().map().keyspace(name).is_none() || !store.has(Feature::Etcd) {
             Box::pin(create_keyspace(&peer.server, name, may_create, access.as_ref())).await?;
         }
         let routes = store.routes_without_swap(name, RequestOptions::within(TIMEOUT).deadline).await?;
@@ -172,12 +174,7 @@ async fn create_keyspace(
     let (store, options) = (&server.store, RequestOptions::within(TIMEOUT));
     store.catch_up(&options).await?;
     check_valid(access)?;
-    let level = store.balancer().level();
-    if level < etcd::LEVEL {
-        let text =
-            format!("etcd's API needs feature level {}; the cluster has {level} (see shkv cluster level)", etcd::LEVEL);
-        return Err(Status::own(Code::Unavailable, text));
-    }
+    Feature::Etcd.check(store.balancer().level()).map_err(|refusal| Status::own(Code::Unavailable, refusal))?;
     if !may_create && store.routes().map().keyspace(name).is_none() {
         return Err(not_an_etcd_keyspace());
     }
@@ -253,7 +250,7 @@ pub(crate) fn bounded<'a>(key: &'a [u8], range_end: &'a [u8]) -> Keys<'a> {
     let cut = |bound: &'a [u8]| &bound[..bound.len().min(etcd::KEY_BYTES_MAX + 1)];
     let keys = Keys { key: cut(key), end: cut(range_end) };
     // No key has the reserved prefix, so it replaces an empty range.
-    if is_empty(keys) { Keys::one(etcd::RESERVED_PREFIX) } else { keys }
+    if is_empty(keys) { Keys::one(reserved::PREFIX) } else { keys }
 }
 
 /// Returns whether a range ends before it starts.

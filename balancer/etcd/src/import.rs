@@ -11,6 +11,7 @@ use shkv_client::restoring::RestoredRow;
 use shkv_proto::etcd::rows::{self, LeaseRow};
 use shkv_proto::etcd::{self, KeyState, Keys, Position};
 use shkv_proto::keys::bound_after;
+use shkv_proto::reserved;
 use std::collections::BTreeMap;
 
 /// Size of a page that is aimed at. etcd counts all remaining keys for each page, so small pages are slow.
@@ -110,17 +111,14 @@ impl Import {
                 return Err(format!("it has {} leases; the limit is {}", self.leases.len(), etcd::LEASES_MAX));
             }
             rows.extend(self.leases.iter().map(|(id, lease)| row(rows::lease_key(*id), lease.encode())));
-            rows.push(row(rows::MARKER, Bytes::new()));
+            rows.push(row(reserved::ETCD_MARKER, Bytes::new()));
         }
         Ok(Some((rows, count)))
     }
 
     fn convert(&mut self, kv: KeyValue, rows: &mut Vec<RestoredRow>) -> Result<(), String> {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-        if key.len() > etcd::KEY_BYTES_MAX
-            || key.starts_with(etcd::RESERVED_PREFIX)
-            || value.len() > etcd::VALUE_BYTES_MAX
-        {
+        if key.len() > etcd::KEY_BYTES_MAX || key.starts_with(reserved::PREFIX) || value.len() > etcd::VALUE_BYTES_MAX {
             return Err(format!(
                 "the key {} has {} bytes and a value of {}; the limits are {} and {}, and the prefix {} is reserved",
                 key[..key.len().min(100)].escape_ascii(),
@@ -128,7 +126,7 @@ impl Import {
                 value.len(),
                 etcd::KEY_BYTES_MAX,
                 etcd::VALUE_BYTES_MAX,
-                etcd::RESERVED_PREFIX.escape_ascii(),
+                reserved::PREFIX.escape_ascii(),
             ));
         }
         if lease != 0 {

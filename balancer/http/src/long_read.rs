@@ -3,8 +3,9 @@
 use shkv_client::Consistency;
 use shkv_client::connection::{RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotLease, SnapshotRead};
 use shkv_client::store::Store;
+use shkv_proto::Feature;
+use shkv_proto::KeyspaceId;
 use shkv_proto::message::{Failure, SnapshotPurpose};
-use shkv_proto::{KeyspaceId, Kind};
 
 /// A snapshot for one response. It is renewed until this is dropped.
 #[derive(Debug)]
@@ -20,7 +21,7 @@ impl ResponseSnapshot {
         keyspace: KeyspaceId,
         options: &RequestOptions,
     ) -> Result<Option<Self>, Failure> {
-        if options.consistency != Consistency::Linearizable || store.balancer().level() < Kind::TakeSnapshot.since() {
+        if options.consistency != Consistency::Linearizable || !store.has(Feature::Snapshots) {
             return Ok(None);
         }
         let keep_ms = SNAPSHOT_TTL_DEFAULT.as_millis() as u32;

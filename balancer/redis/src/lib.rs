@@ -14,8 +14,8 @@ mod storage;
 
 pub use connection::listen::serve;
 pub use connection::server::Server;
-use shkv_client::collections::page::HIDDEN_PREFIX;
 use shkv_proto::limits::VALUE_BYTES_MAX;
+use shkv_proto::reserved::PREFIX as HIDDEN_PREFIX;
 use std::time::Duration;
 pub use storage::{encoding, import};
 

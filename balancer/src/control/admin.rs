@@ -8,13 +8,12 @@ use super::{auto_sharding, capacity, pins};
 use crate::reshards::{Reshard, retire};
 use crate::system_rows::{PendingNode, SystemState};
 use shkv_net::addr;
+use shkv_proto::Feature;
 use shkv_proto::limits::{
     CAPACITY_MAX, MAP_KEYSPACES_MAX, MAP_NODES_MAX, MAP_SHARDS_MAX, NAME_BYTES_MAX, REPLICAS_MAX, SHARDS_DEFAULT,
 };
 use shkv_proto::map::{DEFAULT_KEYSPACE, KeyspaceInfo, NodeInfo, NodeState, Part, ReplicaInfo, ShardInfo};
-use shkv_proto::message::{
-    Failure, Join, NewShard, NodeHealth, NodeOptions, PartitionRule, RefusalCode, check_partitions_supported,
-};
+use shkv_proto::message::{Failure, Join, NewShard, NodeHealth, NodeOptions, PartitionRule, RefusalCode};
 use shkv_proto::names::check_name;
 use shkv_proto::partition::Separator;
 use shkv_proto::{KeyspaceId, Map, NodeId, ShardId};
@@ -197,7 +196,7 @@ pub(crate) fn create_partitioned(
     shards: &[NewShard],
     rule: &PartitionRule,
 ) -> Result<Vec<String>, Failure> {
-    check_partitions_supported(state.level.level)?;
+    Feature::Partitions.check(state.level.level)?;
     let one_shard = [NewShard { part: Part::all(), pinned: vec![] }];
     let shards = if shards.is_empty() { &one_shard[..] } else { shards };
     check_partitions(name, Some(&rule.separator), shards)?;
@@ -378,11 +377,7 @@ pub(crate) fn reshard(
     let Some(keyspace) = state.map.keyspace(name).cloned() else {
         return refuse(RefusalCode::NotFound, format!("there is no keyspace {name:?}"));
     };
-    if state.level.level < 2 {
-        let text =
-            "changing the shards of a keyspace needs feature level 2; the cluster has 1 (see shkv cluster level)";
-        return refuse(RefusalCode::Unsupported, text);
-    }
+    Feature::Resharding.check(state.level.level)?;
     check_no_reshard(state, &keyspace)?;
     check_partitions(name, state.separators.get(&keyspace.id), new_shards)?;
     let (map, id) = (&state.map, keyspace.id);

@@ -9,6 +9,7 @@ use super::partition_splits::PartitionSplits;
 use super::plan::{NodeReport, Observations};
 use crate::reshards::{AutoSharding, Reshard};
 use crate::system_rows::SystemState;
+use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::{KeyspaceInfo, Part};
 use shkv_proto::message::{Failure, NewShard, NodeHealth, NodeLoad, RefusalCode};
@@ -38,10 +39,7 @@ const SHARDS_PER_THREAD_MAX: usize = 4;
 /// A refusal, without any change: the feature level is too low, or the keyspace has key ranges but no separator.
 pub(crate) fn enable(state: &mut SystemState, keyspace: KeyspaceId) -> Result<(), Failure> {
     let refuse = |code, text: &str| Err(Failure::refusal(code, text));
-    if state.level.level < 2 {
-        let text = "automatic sharding needs feature level 2; the cluster has 1 (see shkv cluster level)";
-        return refuse(RefusalCode::Unsupported, text);
-    }
+    Feature::AutoSharding.check(state.level.level)?;
     let has_ranges = state.map.shards_of(keyspace).any(|info| matches!(info.part, Part::Range { .. }));
     if has_ranges && !state.separators.contains_key(&keyspace) {
         let text = "automatic sharding needs a keyspace that is partitioned by hash or by a separator: other key ranges are split at keys that you choose";

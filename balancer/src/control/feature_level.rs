@@ -8,7 +8,8 @@ use crate::health::Health;
 use crate::system_rows::{Level, SystemState};
 use shkv_net::platform;
 use shkv_proto::Map;
-use shkv_proto::message::{Failure, LevelDone, LevelRequest, NodeHealth, level};
+use shkv_proto::feature::{is_behind, level};
+use shkv_proto::message::{Failure, LevelDone, LevelRequest, NodeHealth};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,7 +34,7 @@ pub(crate) struct SupportedLevel {
 pub(crate) fn supported_level(health: &Health, map: &Map, now: Instant) -> SupportedLevel {
     let mut supported = SupportedLevel { level: level(), behind: vec![] };
     let mut note_member = |supports: u32, member: String| {
-        if supports < level() {
+        if is_behind(supports, level()) {
             supported.level = supported.level.min(supports);
             supported.behind.push(member);
         }
@@ -73,7 +74,7 @@ impl LevelRaise {
     /// Raises the level in `state` if all members have supported a higher one for [`STABLE_TIME`].
     pub(crate) fn update(&mut self, state: &mut SystemState, supported: &SupportedLevel, now: Instant, unix_s: u64) {
         let Level { level, hold } = state.level;
-        if hold || supported.level <= level {
+        if hold || !is_behind(level, supported.level) {
             self.0 = None;
             return;
         }

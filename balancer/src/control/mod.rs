@@ -38,12 +38,13 @@ use rand::RngExt;
 use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
+use shkv_proto::Feature;
 use shkv_proto::message::{
-    self, Admin, AdminDone, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement,
-    LeadersRequest, NodeHealth, RefusalCode, Role, SetQuota,
+    Admin, AdminDone, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement, LeadersRequest,
+    NodeHealth, RefusalCode, Role, SetQuota,
 };
 use shkv_proto::tail::AdminTail;
-use shkv_proto::{Kind, NodeId, ShardId, codec};
+use shkv_proto::{NodeId, ShardId, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -166,7 +167,7 @@ async fn run_iteration(
     let plan = plan::plan(&state, &observed);
     let mut after = plan.after;
     executor.record_failures(&mut after, observed.unix_s);
-    if message::level() > 1 {
+    if Feature::Levels.is_in_this_build() {
         let supported = cluster.health(|health, now| (feature_level::supported_level(health, &state.map, now), now));
         level_raise.update(&mut after, &supported.0, supported.1, observed.unix_s);
     }
@@ -334,13 +335,7 @@ pub(crate) async fn execute_admin_command(
 pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersRequest) -> Result<LeaderPlacement, Failure> {
     if let Some(mode) = request.set {
         let change = |state: &mut SystemState| {
-            let (level, level_min) = (state.level.level, Kind::Leaders.since());
-            if level < level_min {
-                let text = format!(
-                    "placing leaders needs feature level {level_min}; the cluster has {level} (see shkv cluster level)"
-                );
-                return admin::refuse(RefusalCode::Unsupported, text);
-            }
+            Feature::GatheredLeaders.check(state.level.level)?;
             // Earlier decisions end, so that an operator can gather the leaders without waiting for an hour.
             state.leaders = LeaderPolicy { mode, ..LeaderPolicy::default() };
             Ok(())
@@ -357,12 +352,7 @@ pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersReques
 /// A refusal if the keyspace does not exist or the cluster's feature level is too low, or a failure to write the change.
 pub(crate) async fn set_quota(cluster: &Arc<Cluster>, request: SetQuota) -> Result<(), Failure> {
     let change = |state: &mut SystemState| {
-        let (level, level_min) = (state.level.level, Kind::SetQuota.since());
-        if level < level_min {
-            let text =
-                format!("quotas need feature level {level_min}; the cluster has {level} (see shkv cluster level)");
-            return admin::refuse(RefusalCode::Unsupported, text);
-        }
+        Feature::Quotas.check(state.level.level)?;
         if state.map.keyspace(&request.keyspace).is_none() {
             return admin::refuse(RefusalCode::NotFound, format!("there is no keyspace {:?}", request.keyspace));
         }
@@ -384,7 +374,7 @@ fn random_name() -> String {
 async fn transfer(cluster: &Arc<Cluster>, shard: ShardId, node: &str) -> Result<Vec<String>, Failure> {
     let state = cluster.state().ok_or(Failure::Busy { retry_after_ms: 100, text: "there is no map yet".into() })?;
     let (name, replica) = admin::transfer(&state, &observe(cluster, &state), shard, node)?;
-    if state.level.level >= Kind::Leaders.since() {
+    if state.has(Feature::GatheredLeaders) {
         // Without this record, the controller would gather the leader again at once.
         let record = |state: &mut SystemState| {
             state.leaders.transferred.insert(shard, (replica.node, unix_s()));

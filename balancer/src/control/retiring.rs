@@ -20,6 +20,7 @@ use crate::heartbeat::HEARTBEAT_EVERY;
 use crate::system_rows::SystemState;
 use crate::versions;
 use shkv_net::platform;
+use shkv_proto::Feature;
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{Advance, Close, Consistency, Failure, RefusalCode, WriteDone};
 use shkv_proto::{Epoch, Frame, Header, Kind, NodeId, ShardId, codec};
@@ -73,7 +74,7 @@ pub(crate) async fn update<T>(
 
     let revisions =
         probe(cluster, &before, &shards, if without_quorum { LOST_TIME_MAX } else { QUORUM_TIME_MAX }).await;
-    let is_probed = before.level.level >= Kind::Advance.since();
+    let is_probed = before.has(Kind::Advance.feature());
     let silent: BTreeSet<ShardId> = shards.iter().filter(|shard| !revisions.contains_key(shard)).copied().collect();
     let is_unchecked = platform::has_fault(platform::FAULT_DROP_NOT_CLOSED);
     if is_probed && !silent.is_empty() && !without_quorum && !is_unchecked {
@@ -81,7 +82,7 @@ pub(crate) async fn update<T>(
     }
 
     let mut retirement = Retirement { cluster, change, shards, silent, revisions };
-    let result = if before.level.level < Kind::Close.since() || is_unchecked {
+    let result = if !before.has(Feature::FinalDrops) || is_unchecked {
         update_state(cluster, |state| retirement.apply_unclosed(&before, state)).await?
     } else {
         retirement.close_and_apply().await?
@@ -170,7 +171,7 @@ impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
         let before = state.clone();
         let result = (self.change)(state)?;
         let dropped: Vec<_> = before.map.keyspaces.iter().filter(|it| state.map.keyspace(&it.name).is_none()).collect();
-        for keyspace in dropped.into_iter().filter(|_| before.level.level >= versions::LEVEL) {
+        for keyspace in dropped.into_iter().filter(|_| before.has(Feature::NewVersions)) {
             if before.swaps.get(&keyspace.id).is_some_and(|swap| swap.is_pending) {
                 return Err(busy(format!("keyspace {:?} is being swapped", keyspace.name)));
             }
@@ -212,7 +213,7 @@ fn discarded_shards(before: &SystemState, after: &SystemState) -> BTreeSet<Shard
         before.map.shards.iter().filter(is_retired).filter(has_name).map(|it| it.id).collect();
     // After the switch of a reshard, its sources serve callers with an older map until the targets have taken over.
     for reshard in before.reshards.iter().filter(|it| it.is_switched && it.opened_unix_s.is_none()) {
-        if before.level.level >= Kind::Close.since() && reshard.new.iter().any(|target| shards.contains(target)) {
+        if before.has(Feature::FinalDrops) && reshard.new.iter().any(|target| shards.contains(target)) {
             shards.extend(reshard.old.iter().filter(|source| before.map.shard(**source).is_some()));
         }
     }
@@ -223,10 +224,10 @@ fn discarded_shards(before: &SystemState, after: &SystemState) -> BTreeSet<Shard
 async fn probe(cluster: &Arc<Cluster>, state: &SystemState, shards: &BTreeSet<ShardId>, time: Duration) -> Revisions {
     let deadline = Instant::now() + time;
     let infos = shards.iter().filter_map(|shard| state.map.shard(*shard));
-    if state.level.level >= Kind::Close.since() {
+    if state.has(Feature::FinalDrops) {
         let requests: Vec<_> = infos.map(|info| (info.id, Close { until: Epoch::NONE })).collect();
         send(cluster, requests, Kind::Close, deadline).await
-    } else if state.level.level >= Kind::Advance.since() {
+    } else if state.has(Kind::Advance.feature()) {
         let requests: Vec<_> = infos.map(|info| (info.id, Advance { keyspace: info.keyspace, revision: 0 })).collect();
         send(cluster, requests, Kind::Advance, deadline).await
     } else {

@@ -14,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use crate::system_rows::SystemState;
 use crate::versions;
+use shkv_proto::Feature;
 use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode, Renumber, WriteDone};
 use shkv_proto::route::Swap;
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, ShardId, codec};
@@ -83,12 +84,7 @@ fn busy(text: String) -> Failure {
 
 /// Marks two keyspaces as pending.
 fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Failure> {
-    let (level, level_min) = (state.level.level, Kind::Fence.since());
-    if level < level_min {
-        let text =
-            format!("swapping needs feature level {level_min}; the cluster has {level} (see shkv cluster level)");
-        return refuse(RefusalCode::Unsupported, text);
-    }
+    Feature::Swaps.check(state.level.level)?;
     let id_of = |name: &String| match state.map.keyspace(name) {
         None => refuse(RefusalCode::NotFound, format!("keyspace {name:?} does not exist")),
         Some(info) if state.swaps.get(&info.id).is_some_and(|swap| swap.is_pending) => {
@@ -100,7 +96,7 @@ fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Fa
     state.swaps.extend(keyspaces.map(|id| (id, Swap { fence, is_pending: true })));
     // Shards that a reshard adds later need no fence: older maps route no requests to them.
     let shards = keyspaces.map(|id| state.map.shards_of(id).map(|shard| shard.id).collect());
-    Ok(StartedSwap { keyspaces, fence, shards, renumbers: level >= versions::LEVEL })
+    Ok(StartedSwap { keyspaces, fence, shards, renumbers: state.has(Feature::NewVersions) })
 }
 
 /// Fences all shards of a swap, and renumbers their rows.
@@ -147,7 +143,7 @@ async fn send_fences(
 
 /// Exchanges the names and removes the marks, unless the swap was cancelled or a keyspace was dropped.
 fn finish(state: &mut SystemState, swap: &StartedSwap, unix_s: u64) -> Result<(), Failure> {
-    if !swap.renumbers && state.level.level >= versions::LEVEL {
+    if !swap.renumbers && state.has(Feature::NewVersions) {
         return Err(busy("the feature level has risen during the swap".into()));
     }
     let pending = Swap { fence: swap.fence, is_pending: true };

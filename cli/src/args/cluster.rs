@@ -53,7 +53,7 @@ pub struct Reads {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum ReadsMode {
-    /// A leader answers alone while its lease is valid. This is the default
+    /// A leader answers alone while its leader lease is valid. This is the default
     Lease,
     /// A leader asks a quorum before each read: slower, but right even after its virtual machine was paused
     Quorum,

@@ -15,7 +15,16 @@ pub const NAME_DEFAULT: &str = "Server0";
 
 // In each struct, flattened groups with a help heading come last, because the heading also applies to all later options without one.
 
+/// The options that `shkv up -h` shows. `--help` shows all.
+const FIRST_OPTIONS_OF_UP: [&str; 6] = ["nodes", "data", "listen", "http", "redis", "etcd"];
+
+fn hide_unless_first(option: clap::Arg) -> clap::Arg {
+    let is_first = FIRST_OPTIONS_OF_UP.contains(&option.get_id().as_str());
+    option.hide_short_help(!is_first)
+}
+
 #[derive(Debug, Args)]
+#[command(mut_args = hide_unless_first)]
 pub struct Up {
     /// Number of nodes [default: 3, or all in the data directory]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
@@ -118,8 +127,8 @@ pub struct Tuning {
     /// Memory for the store's cache of pages and rows
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub cache_bytes: Option<u64>,
-    /// Memory for recent changes, which watches need; 0 disables watches
-    #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
+    /// Memory for the change buffer: recent changes, which watches need; 0 disables watches
+    #[arg(long = "change-buffer-bytes", visible_alias = "history-bytes", value_parser = sizes::parse, value_name = "SIZE")]
     pub history_bytes: Option<u64>,
     /// Disk space for snapshots and histories of keyspaces; beyond it the oldest rows are given up
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
@@ -127,7 +136,7 @@ pub struct Tuning {
     /// Size of one segment of the log
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub log_segment_bytes: Option<u64>,
-    /// Log retained for followers; a follower that is further behind gets a snapshot
+    /// Log retained for followers; a follower that is further behind gets a Raft snapshot
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub log_retain_bytes: Option<u64>,
     /// Refuse puts when less disk space than this is free
@@ -144,7 +153,7 @@ const MEMORY_SHARED_BYTES: u64 = 1 << 30;
 const MEMORY_SHARE_BYTES_MIN: u64 = 4 << 20;
 /// With at least this many nodes on one machine, each gets less memory and smaller log segments.
 const NODES_MANY: u64 = 9;
-/// Size of the change history of each node if there are [`NODES_MANY`] or more.
+/// Size of the change buffer of each node if there are [`NODES_MANY`] or more.
 const HISTORY_BYTES_OF_MANY: u64 = 4 << 20;
 /// Size of a log segment of each node if there are [`NODES_MANY`] or more.
 const SEGMENT_BYTES_OF_MANY: u64 = 2 << 20;
@@ -182,7 +191,7 @@ impl Tuning {
         let named = [
             ("--table-bytes", *table_bytes),
             ("--cache-bytes", *cache_bytes),
-            ("--history-bytes", *history_bytes),
+            ("--history-bytes", *history_bytes), // the name that images of all releases know
             ("--history-disk-bytes", *history_disk_bytes),
             ("--log-segment-bytes", *log_segment_bytes),
             ("--log-retain-bytes", *log_retain_bytes),

@@ -275,7 +275,7 @@ async fn add_restore_point(
             continue; // a keyspace was resharded since the map was read
         }
         match copy(client, folder, copies, &bar, Some(&moment.revisions)).await {
-            // A shard's change history no longer has the missing changes. The next attempt has fewer changes to copy.
+            // A shard's change buffer no longer has the missing changes. The next attempt has fewer changes to copy.
             Err(CliError::Client(Error::Refused { code: RefusalCode::Forgotten, .. })) => continue,
             Err(_) if is_outdated(client, &map, &omitted).await => continue,
             done => done?,

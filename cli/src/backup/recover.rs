@@ -11,12 +11,12 @@ use shkv_client::copying::Page;
 use shkv_net::platform;
 use shkv_node::DataDirInfo;
 use shkv_node::offline::{OfflineCluster, ShardCopy};
-use shkv_proto::etcd::rows::MARKER;
-use shkv_proto::idempotency::is_hidden;
 use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
 use shkv_proto::message::AccessInfo;
 use shkv_proto::message::{CopyProgress, FetchRowsDone};
 use shkv_proto::partition::Separator;
+use shkv_proto::reserved::ETCD_MARKER;
+use shkv_proto::reserved::is_hidden;
 use shkv_proto::{KeyspaceId, ShardId};
 use shkv_server::offline_system::{OfflineState, decode};
 use std::collections::BTreeMap;
@@ -92,7 +92,7 @@ fn recover(output: Output, args: &Recover) -> Result<Outcome, CliError> {
             let writer = folder.begin_recovered_copy(numbers.next().unwrap_or_default())?;
             let mut inspect = |page: &FetchRowsDone| {
                 rows += page.rows.iter().filter(|row| !is_hidden(&row.key)).count() as u64;
-                etcd |= page.rows.iter().any(|row| row.key == MARKER);
+                etcd |= page.rows.iter().any(|row| row.key == ETCD_MARKER);
             };
             shards.push(write(writer, &offline, part, copy, &mut inspect)?);
         }

@@ -14,6 +14,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error, RefusalCode};
+use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, NewShard, PartitionRule, RestoreStep};
@@ -48,9 +49,12 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         .map(|keyspace| (keyspace, args.into.clone().unwrap_or_else(|| keyspace.name.clone())))
         .collect();
     if args.start_over && restoring::can_start_over_closed(&client).await.is_ok_and(|can| !can) {
-        let text = "below feature level 4, --start-over opens the keyspaces while it deletes their rows: programs can \
-                    read a part of them, and after a write or an interruption they stay open and incomplete";
-        outcome::warn(global.output, text);
+        let text = format!(
+            "below feature level {}, --start-over opens the keyspaces while it deletes their rows: programs can \
+                    read a part of them, and after a write or an interruption they stay open and incomplete",
+            Feature::ClosedStartOver.level()
+        );
+        outcome::warn(global.output, &text);
     }
     super::revocations::restore(&client, &folder, global.output).await?; // before a revoked token can read any row
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
@@ -67,8 +71,11 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     }
     let is_closed = closed.iter().all(|(_, keyspace)| keyspace.is_closed);
     if !is_closed {
-        let text = "below feature level 3, keyspaces stay open during a restore: stop the programs that write to them";
-        outcome::warn(global.output, text);
+        let level = Feature::ClosedRestores.level();
+        let text = format!(
+            "below feature level {level}, keyspaces stay open during a restore: stop the programs that write to them"
+        );
+        outcome::warn(global.output, &text);
     }
     let (bar, began, mut bytes) = (bar(global.output, rows), Instant::now(), 0);
     let restored = async {
@@ -237,10 +244,7 @@ pub async fn warn_if_swapped(client: &Client, keyspace: &ClosedKeyspace, output:
 /// Checks that a keyspace, which may be missing, can receive the rows of an etcd keyspace.
 pub async fn check_fits_etcd(client: &Client, name: &str) -> Result<(), CliError> {
     let level = client.feature_level(None).await?.level;
-    if level < etcd::LEVEL {
-        let text = format!("etcd keyspaces need feature level {}; the cluster has {level}", etcd::LEVEL);
-        return Err(CliError::Failed(text));
-    }
+    Feature::Etcd.check(level).map_err(|refusal| CliError::Failed(refusal.to_string()))?;
     let map = client.newest_map().await?;
     let Some(keyspace) = map.keyspace(name) else { return Ok(()) };
     let shards: Vec<_> = map.shards_of(keyspace.id).map(|shard| (keyspace.id, shard.id)).collect();

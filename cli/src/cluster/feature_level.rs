@@ -6,6 +6,7 @@ use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::Out;
 use serde_json::{Value, json};
 use shkv_client::FeatureLevel;
+use shkv_proto::feature::is_behind;
 
 /// Runs the command `cluster level [--hold|--release]`.
 pub async fn run(global: &Global, args: &Level) -> Result<Outcome, CliError> {
@@ -24,7 +25,7 @@ pub fn text(level: &FeatureLevel) -> String {
     let FeatureLevel { level: current, hold, highest, behind, .. } = level;
     match () {
         () if *hold => format!("feature level {current}, held: `shkv cluster level --release` lets it rise"),
-        () if current >= highest => format!("feature level {current}"),
+        () if !is_behind(*current, *highest) => format!("feature level {current}"),
         () if behind.is_empty() => format!("feature level {current}; it rises to {highest} in some seconds"),
         () => format!("feature level {current}; it does not rise to {highest} yet: {}", behind.join(", ")),
     }

@@ -15,8 +15,9 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use shkv_client::{Client, Error, Keyspace};
 use shkv_net::platform;
+use shkv_proto::Feature;
 use shkv_server::REDIS_DATABASES;
-use shkv_server::redis_collections::{CollectionType, FLAT_BYTES_MAX, TREE_LEVEL};
+use shkv_server::redis_collections::{CollectionType, FLAT_BYTES_MAX};
 use shkv_server::redis_import::last_field_expiry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{IsTerminal, stderr};
@@ -226,7 +227,7 @@ impl BatchWriter {
         if self.level.is_none() {
             self.level = Some(feature_level(&self.client).await?);
         }
-        Ok(self.level >= Some(TREE_LEVEL))
+        Ok(self.level.is_some_and(|level| Feature::Trees.is_in(level)))
     }
 
     /// Sends the collected rows as soon as fewer than [`IN_FLIGHT_MAX`] batches are in flight and none of them has one of these keys.

@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::json;
-use shkv_client::collections::page::HIDDEN_PREFIX;
 use shkv_client::{Client, ClientConfig, KeyRange, Keyspace, RefusalCode, Row, WatchEvent};
+use shkv_proto::reserved;
 use shkv_server::redis_collections::{Collection, CollectionType, Items};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, TIMEOUT};
@@ -70,7 +70,7 @@ async fn rows_of(scan: shkv_client::Scan) -> Vec<Row> {
 }
 
 async fn page_rows(keyspace: &Keyspace) -> u64 {
-    keyspace.count(KeyRange::prefix(HIDDEN_PREFIX)).await.unwrap()
+    keyspace.count(KeyRange::prefix(reserved::PREFIX)).await.unwrap()
 }
 
 async fn default_keyspace(client: &Client) -> Keyspace {

@@ -282,7 +282,7 @@ async fn closed_cluster_requires_credentials() {
         for role in [Role::Node(NodeId(7)), Role::Balancer, Role::Client] {
             let refused = connect(addr, Hello::new(None, role)).await.err();
             let is_clear = |error: &SessionError| match error {
-                SessionError::Refused(Failure::Refusal { code: RefusalCode::NotAllowed, text }) => {
+                SessionError::Refused(Failure::Refusal { code: RefusalCode::NotAllowed, text, .. }) => {
                     text.contains("closed")
                 }
                 _ => false,

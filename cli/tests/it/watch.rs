@@ -145,9 +145,12 @@ async fn late_watch_is_reset_or_refused() {
         assert_eq!(again.next_event().await["event"], "ready");
     }
 
-    let without_history = start(&["--nodes", "1", "--shards", "1", "--history-bytes", "0"]);
+    let without_history = start(&["--nodes", "1", "--shards", "1", "--change-buffer-bytes", "0"]);
     let error = without_history.1.client().await.watch(..).events().next().await.unwrap_err();
-    assert!(error.code() == Some(RefusalCode::Unsupported) && error.to_string().contains("--history-bytes"), "{error}");
+    assert!(
+        error.code() == Some(RefusalCode::Unsupported) && error.to_string().contains("--change-buffer-bytes"),
+        "{error}"
+    );
 }
 
 /// Lines of an endless HTTP response.

@@ -254,7 +254,7 @@ impl<S: Source> ShardWatcher<S> {
         loop {
             let failure = match request().await {
                 Ok(done) => return Ok(done),
-                Err(Failure::Refusal { code: RefusalCode::Forgotten, text }) => {
+                Err(Failure::Refusal { code: RefusalCode::Forgotten, text, .. }) => {
                     return Err(Some(Update::Truncated(text)));
                 }
                 Err(failure @ Failure::Refusal { .. }) => return Err(Some(Update::Failed(failure))),

@@ -15,8 +15,6 @@ pub const MARK: [u8; 5] = *b"\xffshkv";
 pub const COLLECTION_BYTES_MAX: usize = 1 << 20;
 /// Size above which a collection that is written becomes a tree.
 pub const FLAT_BYTES_MAX: usize = 8 << 10;
-/// Feature level from which trees may be written.
-pub const TREE_LEVEL: u32 = 3;
 /// Bit that is set in the type byte of a tree.
 const TREE_FLAG: u8 = 16;
 /// Maximum length of a length prefix in bytes.

@@ -2,16 +2,13 @@
 
 use super::whole::Root;
 use bytes::Bytes;
-use shkv_proto::idempotency::is_hidden;
-use shkv_proto::keys::PAGE_ROWS;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
+use shkv_proto::reserved::{KEYS, PAGE_ROWS, is_hidden};
 
 /// First key of the range, inclusive: the prefix of the rows that name owners.
 pub(crate) const START: &[u8] = PAGE_ROWS.start;
 /// End of the range, exclusive: the key after the prefix of pages.
 pub(crate) const END: &[u8] = PAGE_ROWS.end;
-/// The prefix of all internal rows of the Redis front end, and the key after it.
-const INTERNAL: [&[u8]; 2] = [super::page::HIDDEN_PREFIX, b"\xff\xffshkw"];
 
 /// Returns whether a key is that of a page, or of a row that names the owner of pages.
 #[must_use]
@@ -21,7 +18,7 @@ pub fn is_page_row(key: &[u8]) -> bool {
 
 /// Returns whether a range contains page rows that it must skip. A range within the internal rows asks for them, and skips nothing.
 pub(crate) fn are_skipped(start: &[u8], end: Option<&[u8]>) -> bool {
-    let is_explicit = start >= INTERNAL[0] && end.is_some_and(|end| end <= INTERNAL[1]);
+    let is_explicit = start >= KEYS.start && end.is_some_and(|end| end <= KEYS.end);
     !is_explicit && start < END && end.is_none_or(|end| end > START)
 }
 
@@ -75,11 +72,11 @@ mod tests {
     #[test]
     fn only_ranges_that_ask_for_pages_contain_them() {
         assert!(is_page_row(&owner_key(0)) && is_page_row(&page_key(u64::MAX, u64::MAX)));
-        assert!(!is_page_row(b"\xff\xffshkvc") && !is_page_row(END));
+        assert!(!is_page_row(&shkv_proto::reserved::RedisRow::Cursor.prefix()) && !is_page_row(END));
         assert_eq!(visible_parts(scan(b"a", None)), [scan(b"a", Some(START)), scan(END, None)]);
         assert_eq!(visible_parts(scan(&page_key(1, 1), None)), [scan(END, None)]);
         assert_eq!(visible_parts(scan(b"", Some(&page_key(1, 1)))), [scan(b"", Some(START))]);
-        for unchanged in [scan(b"a", Some(b"b")), scan(INTERNAL[0], Some(INTERNAL[1])), scan(END, None)] {
+        for unchanged in [scan(b"a", Some(b"b")), scan(KEYS.start, Some(KEYS.end)), scan(END, None)] {
             assert_eq!(visible_parts(unchanged.clone()), [unchanged]);
         }
     }

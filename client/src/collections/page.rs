@@ -10,9 +10,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
+use shkv_proto::reserved::RedisRow;
 
-/// Start of the keys of the Redis front end's internal rows. No UTF-8 text starts with it.
-pub const HIDDEN_PREFIX: &[u8] = b"\xff\xffshkv";
 /// Maximum height of a tree. It limits the recursion if a root is forged.
 const HEIGHT_MAX: u8 = 48;
 /// Maximum number of items below a child, so that sums cannot overflow.
@@ -198,7 +197,7 @@ impl Child {
 
 /// Returns the common prefix of the rows that name the owners of trees. The id of the tree follows it, and the value is the owner's key.
 pub fn owners_prefix() -> Vec<u8> {
-    [HIDDEN_PREFIX, b"o"].concat()
+    RedisRow::PageOwner.prefix().to_vec()
 }
 
 /// Returns the key of the row that names the owner of a tree.
@@ -208,7 +207,7 @@ pub fn owner_key(tree: u64) -> Bytes {
 
 /// Returns the common prefix of the pages of a tree.
 pub fn pages_prefix(tree: u64) -> Vec<u8> {
-    [HIDDEN_PREFIX, b"p", &tree.to_be_bytes()].concat()
+    [&RedisRow::Page.prefix()[..], &tree.to_be_bytes()].concat()
 }
 
 /// Returns the key of a page.
@@ -218,12 +217,12 @@ pub fn page_key(tree: u64, number: u64) -> Bytes {
 
 /// Returns the tree whose owner a row names. Reverses [`owner_key`].
 pub fn tree_of_owner(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.strip_prefix(HIDDEN_PREFIX)?.strip_prefix(b"o")?.try_into().ok()?))
+    Some(u64::from_be_bytes(key.strip_prefix(&RedisRow::PageOwner.prefix())?.try_into().ok()?))
 }
 
 /// Returns the tree and the number of a page. Reverses [`page_key`].
 pub fn page_of(key: &[u8]) -> Option<(u64, u64)> {
-    let (tree, number) = key.strip_prefix(HIDDEN_PREFIX)?.strip_prefix(b"p")?.split_first_chunk()?;
+    let (tree, number) = key.strip_prefix(&RedisRow::Page.prefix())?.split_first_chunk()?;
     Some((u64::from_be_bytes(*tree), u64::from_be_bytes(number.try_into().ok()?)))
 }
 

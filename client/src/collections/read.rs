@@ -1,7 +1,7 @@
 //! Reads the pages of a root, and returns the collection as it was at one version of its row.
 //!
 //! Pages are overwritten in place, so a page may have changed since the root was read. The version that the root names is then looked up
-//! in the change history of the shard. If it is too old for that, the root is read again, and the unchanged pages are kept. A page that
+//! in the change buffer of the shard. If it is too old for that, the root is read again, and the unchanged pages are kept. A page that
 //! changes between two attempts is in the history, so continuous writes do not starve a reader.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
@@ -32,7 +32,7 @@ const FRONT_END_BYTES_MAX: usize = 64 << 20;
 const LARGE_BYTES_MIN: usize = 1 << 20;
 /// Number of pages that are read at once, before and after the collection has turned out to be large.
 const STEP_PAGES: [usize; 2] = [256, 4_096];
-/// Maximum number of changed pages that an attempt looks up in the change history.
+/// Maximum number of changed pages that an attempt looks up in the change buffer.
 const CHANGED_PAGES_MAX: usize = 64;
 /// Number of revisions in which a page is looked up first. Each further step covers 16 times as many.
 const HISTORY_REVISIONS_MIN: u64 = 32;
@@ -207,7 +207,7 @@ impl<'a> CollectionReader<'a> {
         Ok(())
     }
 
-    /// Searches the change history backwards for a version of a page. Returns whether it was found.
+    /// Searches the change buffer backwards for a version of a page. Returns whether it was found.
     async fn look_up(&mut self, tree: u64, page: PageVersion, changed: ChangedPage, root_version: u64) -> bool {
         let root_shard = self.connection.with_routes(|routes| Some(routes.shard_of(self.keyspace, self.key)?.id));
         // The revisions of different shards cannot be compared.

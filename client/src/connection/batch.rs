@@ -8,8 +8,10 @@ use crate::range_check::RangeCheck;
 use crate::txn::WrittenRow;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{Batch, BatchDone, BatchOp, Expiry, Failure};
+use shkv_proto::reason::Reason;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
@@ -160,7 +162,7 @@ impl Connection {
         let borrowed: Vec<BatchOp<'_>> = ops.iter().map(|op| op.borrowed(options.hides_pages)).collect();
         let head = |_, id| codec::encode(&Batch { keyspace, ops: borrowed.clone(), id });
         let mut request = Request::new(options.batch_kind, keyspace, RequestTarget::Ops(&borrowed), &head);
-        request.level = borrowed.iter().map(BatchOp::since).fold(request.level, u32::max);
+        request.feature = borrowed.iter().map(BatchOp::feature).fold(request.feature, Feature::newer);
         request.tail = concatenate_values(ops);
         let Response { head, tail, .. }: Response<BatchDone> =
             self.call(&request, options).await.map_err(explain_refused_prefix)?;
@@ -248,12 +250,10 @@ impl Connection {
 
 /// Replaces the text with which a shard refuses an append to a Redis collection.
 pub(super) fn explain_refused_prefix(failure: Failure) -> Failure {
-    match failure {
-        Failure::Refusal { code, text } if text.contains(&format!("begins with \"{}\"", MARK.escape_ascii())) => {
-            Failure::refusal(code, "the row is a Redis collection, which this would corrupt; use Redis commands")
-        }
-        failure => failure,
+    if failure.reason() != Some(Reason::RefusedPrefix) {
+        return failure;
     }
+    failure.map_refusal_text(|_| "the row is a Redis collection, which this would corrupt; use Redis commands".into())
 }
 
 /// Concatenates the values of all puts. A single value is not copied.

@@ -9,7 +9,8 @@ use shkv_net::call::AttemptError;
 use shkv_net::cork::is_corked;
 use shkv_net::local::{LocalBalancer, LocalRequest};
 use shkv_net::write_ids::WriteIds;
-use shkv_proto::message::{Failure, WriteId, check_changes_supported};
+use shkv_proto::Feature;
+use shkv_proto::message::{Failure, RetryId};
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Kind, ShardId};
 use std::sync::Arc;
@@ -59,13 +60,13 @@ impl InProcess {
         &self,
         request: &Request<'_>,
         options: &RequestOptions,
-        id: Option<WriteId>,
+        id: Option<RetryId>,
     ) -> Result<Frame, AttemptError> {
         let frame = self.checked_frame(request, options, id).map_err(AttemptError::Final)?;
         let link_index = self.requests.fetch_add(usize::from(!is_corked()), Ordering::Relaxed); // corked ones share a link
         let counted_as = (request.kind, 1);
         let RequestOptions { deadline, resolved_at, .. } = *options;
-        let is_first = id.is_some_and(|id| id.age_ms == 0);
+        let is_first = id.is_some_and(|id| !id.may_be_repeated());
         let (is_tentative, yields_to_locks) = (options.is_tentative && is_first, options.yields_to_locks && is_first);
         let received = Instant::now();
         let local = LocalRequest {
@@ -103,13 +104,13 @@ impl InProcess {
         &self,
         request: &Request<'_>,
         options: &RequestOptions,
-        id: Option<WriteId>,
+        id: Option<RetryId>,
     ) -> Result<Frame, Failure> {
         let routes = self.routes()?;
         routes.check_name(request.keyspace, options.resolved_at)?;
         // A watch stores nothing, so it needs only nodes that support it.
-        if request.level > 1 && request.kind != Kind::Changes {
-            check_changes_supported(self.balancer.level())?;
+        if !request.feature.is_in_all_releases() && request.kind != Kind::Changes {
+            Feature::Changes.check(self.balancer.level())?;
         }
         let shard =
             request.shard(&routes).ok_or_else(|| Routes::missing_keyspace(request.keyspace, options.resolved_at))?;

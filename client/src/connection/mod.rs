@@ -39,6 +39,7 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::idempotency::RequestKey;
 use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::message::Failure;
+use shkv_proto::message::RetryId;
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, KeyspaceId, ShardId};
 use std::collections::BTreeMap;
@@ -161,12 +162,12 @@ impl Connection {
             Transport::InProcess(local) => &local.write_ids,
         };
         let is_write = request.kind.is_write();
-        let keyed_id = options.request_key.filter(|_| is_write).map(RequestKey::write_id);
+        let keyed_id = options.request_key.filter(|_| is_write).map(RetryId::Key);
         let ticket = (is_write && keyed_id.is_none()).then(|| write_ids.begin());
         let kind = RetryKind::of(request.kind, is_write);
         let (span, decode) = (Span::until(options.deadline), &decode);
         let attempt = |next: call::Attempt| {
-            let id = ticket.as_ref().map(|ticket| ticket.id(next.age)).or(keyed_id);
+            let id = ticket.as_ref().map(|ticket| RetryId::Write(ticket.id(next.age))).or(keyed_id);
             async move {
                 let response = match &self.0 {
                     Transport::Network(inner) => network::attempt(inner, request, options, span, next, id).await?,

@@ -9,10 +9,11 @@ use crate::token::Consistency;
 use crate::view::{Peer, View};
 use shkv_net::call::{Attempt, AttemptError, Span};
 use shkv_net::link::{CallError, Link, LinkError, done_or_failure};
+use shkv_proto::Feature;
 use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::ShardId;
 use shkv_proto::map::ShardInfo;
-use shkv_proto::message::{self, Failure, RefusalCode, WriteId};
+use shkv_proto::message::{self, Failure, RefusalCode, RetryId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,7 +43,7 @@ pub(super) async fn attempt(
     options: &RequestOptions,
     Span { started, deadline }: Span,
     next: Attempt,
-    id: Option<WriteId>,
+    id: Option<RetryId>,
 ) -> Result<Frame, AttemptError> {
     if next.needs_new_map {
         Box::pin(inner.refresh(deadline)).await;
@@ -72,8 +73,8 @@ pub(super) async fn attempt(
         until = until.min(now + attempt_max(next.number)); // the others wait on the server until their own timeout
     }
     until = deadline.min(until + TIME_PER_MIB * (request.tail.len() >> 20) as u32);
-    if request.level > 1 {
-        Box::pin(check_level(link, request.level, until)).await?;
+    if !request.feature.is_in_all_releases() {
+        Box::pin(check_feature(link, request.feature, until)).await?;
     }
     match send(link, frame, now, until).await.map_err(CallError::from).and_then(|answer| Ok(done_or_failure(answer)?)) {
         Ok(answer) => {
@@ -103,11 +104,11 @@ fn attempt_max(tries: u32) -> Duration {
 
 /// Refuses a request that the server does not support, because a server of the first release would close the connection. Succeeds if the
 /// server cannot be reached: the attempt then reports that error.
-async fn check_level(link: &Link, level: u32, until: Instant) -> Result<(), Failure> {
+async fn check_feature(link: &Link, feature: Feature, until: Instant) -> Result<(), Failure> {
     if !link.is_up() {
         let _ = link.connected(until.min(Instant::now() + CONNECT_TIME_MAX)).await;
     }
-    match link.build_info().filter(|build_info| build_info.level < level) {
+    match link.build_info().filter(|build_info| !feature.is_in(build_info.level)) {
         Some(build_info) => {
             let text = format!(
                 "a server runs shkv {}, which does not support the request; upgrade it first",

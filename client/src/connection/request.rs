@@ -3,21 +3,22 @@
 use super::RequestOptions;
 use crate::token::Consistency;
 use bytes::Bytes;
+use shkv_proto::Feature;
 use shkv_proto::codec::CodecError;
 use shkv_proto::limits::BATCH_BYTES_MAX;
-use shkv_proto::message::{self, BatchOp, Failure, RefusalCode, Scan, WriteId};
+use shkv_proto::message::{self, BatchOp, Failure, RefusalCode, RetryId, Scan};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, ShardId};
 
 /// Encodes the head of a request, with the consistency of a read or the id of a write.
 pub(super) type EncodeHead<'a> =
-    &'a (dyn Fn(message::Consistency, Option<WriteId>) -> Result<Vec<u8>, CodecError> + Sync);
+    &'a (dyn Fn(message::Consistency, Option<RetryId>) -> Result<Vec<u8>, CodecError> + Sync);
 
 /// A request for rows.
 pub(crate) struct Request<'a> {
     pub(crate) kind: Kind,
-    /// The feature level that a server needs to support the request.
-    pub(crate) level: u32,
+    /// The newest feature that the request needs.
+    pub(crate) feature: Feature,
     pub(crate) keyspace: KeyspaceId,
     pub(crate) target: RequestTarget<'a>,
     pub(crate) head: EncodeHead<'a>,
@@ -42,7 +43,7 @@ pub(crate) enum RequestTarget<'a> {
 impl<'a> Request<'a> {
     /// Creates a request without a tail.
     pub(crate) fn new(kind: Kind, keyspace: KeyspaceId, target: RequestTarget<'a>, head: EncodeHead<'a>) -> Self {
-        Self { kind, level: kind.since(), keyspace, target, head, tail: Bytes::new() }
+        Self { kind, feature: kind.feature(), keyspace, target, head, tail: Bytes::new() }
     }
 
     /// Returns the consistency of the request, given the one that the caller wants for reads.
@@ -76,7 +77,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the frame of an attempt. Its header names no shard yet.
-    pub(super) fn frame(&self, consistency: message::Consistency, id: Option<WriteId>) -> Result<Frame, Failure> {
+    pub(super) fn frame(&self, consistency: message::Consistency, id: Option<RetryId>) -> Result<Frame, Failure> {
         let too_large = |text| Failure::refusal(RefusalCode::BatchLimits, text);
         let head = (self.head)(consistency, id).map_err(|error| match self.kind {
             Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch => {

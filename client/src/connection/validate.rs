@@ -9,7 +9,8 @@ use crate::call::attempt_deadline;
 use crate::token::Consistency;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_net::platform::jitter;
-use shkv_proto::limits::{ATOMIC_READS_LEVEL, BATCH_BYTES_MAX, MERGED_SHARDS_MAX, VALIDATED_READS_MAX};
+use shkv_proto::Feature;
+use shkv_proto::limits::{BATCH_BYTES_MAX, MERGED_SHARDS_MAX, VALIDATED_READS_MAX};
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, EarlierRead, Failure, RefusalCode, ShardReads, Validate, ValidateDone,
 };
@@ -61,7 +62,7 @@ impl Connection {
         options.consistency == Consistency::Linearizable
             && match &self.0 {
                 Transport::Network(_) => true,
-                Transport::InProcess(local) => local.balancer.level() >= ATOMIC_READS_LEVEL,
+                Transport::InProcess(local) => Feature::AtomicReads.is_in(local.balancer.level()),
             }
     }
 
@@ -153,7 +154,7 @@ impl Connection {
     }
 
     /// Sends a batch of shared reads, and returns its rows. Returns `None` if it is refused, for example because the rows are too large.
-    /// Below [`ATOMIC_READS_LEVEL`] it fails with [`RefusalCode::Unsupported`].
+    /// Without [`Feature::AtomicReads`] it fails with [`RefusalCode::Unsupported`].
     pub(super) async fn read_locked(
         &self,
         keyspace: KeyspaceId,
@@ -163,7 +164,7 @@ impl Connection {
         // Without a write id, because the reads can be repeated, and the shard need not store their results.
         let head = |_, _| codec::encode(&Batch { keyspace, ops: ops.to_vec(), id: None });
         let request = Request {
-            level: ATOMIC_READS_LEVEL,
+            feature: Feature::AtomicReads,
             ..Request::new(Kind::Batch, keyspace, RequestTarget::Ops(ops), &head)
         };
         let Response { head, tail, .. }: Response<BatchDone> = match self.call(&request, options).await {

@@ -8,10 +8,11 @@ use crate::client::Client;
 use crate::copying::{PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use bytes::Bytes;
-use shkv_proto::etcd;
+use shkv_proto::Feature;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::ShardId;
 use shkv_proto::message::{Advance, BatchOp, Condition, RestoreStep, RowHead, Scan, ScanDone, WriteDone};
+use shkv_proto::reserved;
 
 /// End of the moment of shards whose rows are being deleted.
 pub(super) const STARTING_OVER: &str = " (starting over)";
@@ -37,7 +38,7 @@ pub(super) async fn run(
     }
     for shard in shards {
         // A scan of all rows skips those that describe the keys of an etcd keyspace.
-        for range in [(etcd::rows::ALL.start.to_vec(), Some(etcd::rows::ALL.end)), (vec![], None)] {
+        for range in [(reserved::ETCD_ROWS.start.to_vec(), Some(reserved::ETCD_ROWS.end)), (vec![], None)] {
             delete_rows(client, keyspace, *shard, range, u64::MAX).await?;
         }
         let revision = empty_revision(client, keyspace, *shard).await?.ok_or_else(|| taken_over(&keyspace.name))?;
@@ -51,7 +52,7 @@ pub(super) async fn run(
 /// # Errors
 /// [`Error::Refused`]; [`Error::Unavailable`].
 pub async fn can_start_over_closed(client: &Client) -> Result<bool, Error> {
-    Ok(client.feature_level(None).await?.level >= Kind::ScanClosed.since())
+    Ok(Feature::ClosedStartOver.is_in(client.feature_level(None).await?.level))
 }
 
 /// Opens a shard that the restore of `interrupted` has closed, and deletes the rows of that restore. Rows that clients

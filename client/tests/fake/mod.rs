@@ -12,6 +12,7 @@ use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
 use shkv_proto::limits::Limits;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
+use shkv_proto::message::RetryId;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, CountDone, Failure, Get, GetDone, GetMany, GetManyDone,
     GetManyRow, MapDone, Role, RowHead, RowRead, Scan, ScanDone, Welcome, Write, WriteDone, WriteId,
@@ -222,11 +223,11 @@ impl Fake {
     }
 
     /// Applies a write unless its id was received before. Returns its outcome.
-    fn once(&self, id: Option<WriteId>, work: impl FnOnce() -> Response) -> Response {
-        let id = id.expect("every write has an id");
+    fn once(&self, id: Option<RetryId>, work: impl FnOnce() -> Response) -> Response {
+        let id = WriteId::from(id.expect("every write has an id"));
         self.ids.lock().push(id);
         if self.abort_next.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
-            return Err(Failure::Aborted { text: "a key is locked".into() });
+            return Err(Failure::aborted("a key is locked"));
         }
         assert!(id.answered < id.sequence && id.client != 0);
         let mut outcomes = self.outcomes.lock();

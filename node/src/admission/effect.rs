@@ -4,10 +4,11 @@ use crate::machine::WriteKind;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Step};
-use shkv_proto::idempotency::{self, HiddenRow, RETENTION_MS, RequestKey};
+use shkv_proto::idempotency::RETENTION_MS;
 use shkv_proto::message::{
-    Batch, BatchOp, Change, ChangeOp, Effect, ExpireIf, Expiry, Failure, Prepare, Write, WriteId,
+    Batch, BatchOp, Change, ChangeOp, Effect, ExpireIf, Expiry, Failure, Prepare, RetryId, Write,
 };
+use shkv_proto::reserved::{HiddenRow, is_hidden};
 use shkv_proto::{Frame, codec};
 
 /// The key in which Kubernetes notes a revision before it compacts.
@@ -127,21 +128,21 @@ fn effects(frame: &Frame, mut stored: impl FnMut(&[u8]) -> Stored) -> Option<Eff
 }
 
 /// Returns whether a write has an idempotency key with an outcome. It only returns that outcome, so a refusal would be untrue.
-fn is_repetition(id: Option<WriteId>, mut stored: impl FnMut(&[u8]) -> Stored) -> bool {
-    let key = id.as_ref().and_then(RequestKey::of);
+fn is_repetition(id: Option<RetryId>, mut stored: impl FnMut(&[u8]) -> Stored) -> bool {
+    let key = id.and_then(RetryId::key);
     key.is_some_and(|key| matches!(stored(&HiddenRow::Outcome.key(key.hash)), Stored::Row(_)))
 }
 
 /// Returns the effect of the outcome that a write with an idempotency key records, with the `values_bytes` that it has read.
-fn of_outcome(id: Option<WriteId>, values_bytes: impl FnOnce() -> usize) -> Effect {
-    match id.as_ref().and_then(RequestKey::of) {
+fn of_outcome(id: Option<RetryId>, values_bytes: impl FnOnce() -> usize) -> Effect {
+    match id.and_then(RetryId::key) {
         None => Effect::Frees,
         Some(_) if values_bytes() <= SMALL_RECORD_BYTES_MAX => Effect::Maintains,
         Some(_) => Effect::Grows,
     }
 }
 
-fn of_ops(ops: &[BatchOp<'_>], id: Option<WriteId>, mut stored: impl FnMut(&[u8]) -> Stored) -> Effects {
+fn of_ops(ops: &[BatchOp<'_>], id: Option<RetryId>, mut stored: impl FnMut(&[u8]) -> Stored) -> Effects {
     if is_repetition(id, &mut stored) {
         return Effects::default();
     }
@@ -156,7 +157,7 @@ fn of_ops(ops: &[BatchOp<'_>], id: Option<WriteId>, mut stored: impl FnMut(&[u8]
     };
     let mut records = of_outcome(id, || ops.iter().map(read_bytes).sum());
     let stores = |op: &&BatchOp<'_>| op.is_write() && !matches!(op, BatchOp::Delete { .. });
-    if ops.iter().filter(stores).any(|op| idempotency::is_hidden(op.key())) {
+    if ops.iter().filter(stores).any(|op| is_hidden(op.key())) {
         records = Effect::Grows; // front ends write their records by changes
     }
     if !ops.iter().any(|op| stores(&op)) {
@@ -208,7 +209,7 @@ fn of_change(change: &Change<'_>, tail_bytes: usize, stored: Stored) -> Effects 
     // A value that is read and removed only moves into the record.
     let moved_bytes = if after.is_none() { before.unwrap_or(0) } else { 0 };
     let outcome = of_outcome(change.id, || (reads * (before.unwrap_or(0) + tail_bytes)).saturating_sub(moved_bytes));
-    if !idempotency::is_hidden(change.key) {
+    if !is_hidden(change.key) {
         return Effects { rows: effect, records: outcome };
     }
     let expires = matches!(

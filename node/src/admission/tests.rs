@@ -3,10 +3,11 @@
 use super::effect::{Limit, Room, Stored, admit};
 use super::quotas::Quotas;
 use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Keys, Step};
-use shkv_proto::idempotency::{HiddenRow, RETENTION_MS, RequestKey};
+use shkv_proto::idempotency::{RETENTION_MS, RequestKey};
 use shkv_proto::message::{
-    Batch, BatchOp, Change, ChangeOp, Condition, Effect, ExpireIf, Expiry, Failure, Quota, RefusalCode, Write, WriteId,
+    Batch, BatchOp, Change, ChangeOp, Condition, Effect, ExpireIf, Expiry, Failure, Quota, RefusalCode, RetryId, Write,
 };
+use shkv_proto::reserved::HiddenRow;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, codec};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -49,17 +50,17 @@ fn frame(kind: Kind, head: &impl serde::Serialize, tail_bytes: usize) -> Frame {
     Frame::new(Header::new(kind), codec::encode(head).unwrap(), vec![0; tail_bytes])
 }
 
-fn write(kind: Kind, key: &[u8], value_bytes: usize, id: Option<WriteId>) -> Frame {
+fn write(kind: Kind, key: &[u8], value_bytes: usize, id: Option<RetryId>) -> Frame {
     frame(kind, &Write { keyspace: KEYSPACE, key, condition: Condition::Always, id }, value_bytes)
 }
 
-fn change(key: &[u8], ops: &[ChangeOp], id: Option<WriteId>) -> Frame {
+fn change(key: &[u8], ops: &[ChangeOp], id: Option<RetryId>) -> Frame {
     let tail_bytes = ops.iter().map(|op| op.value_bytes() as usize).sum();
     let change = Change { keyspace: KEYSPACE, key, condition: Condition::Always, ops: ops.to_vec(), id };
     frame(Kind::Change, &change, tail_bytes)
 }
 
-fn batch(kind: Kind, ops: &[BatchOp<'_>], id: Option<WriteId>) -> Frame {
+fn batch(kind: Kind, ops: &[BatchOp<'_>], id: Option<RetryId>) -> Frame {
     frame(kind, &Batch { keyspace: KEYSPACE, ops: ops.to_vec(), id }, 0)
 }
 
@@ -99,7 +100,7 @@ fn write_passes_if_it_makes_no_row_larger() {
 
 #[test]
 fn only_small_expiring_records_pass_their_limit() {
-    let id = Some(NEW_KEY.write_id());
+    let id = Some(RetryId::Key(NEW_KEY));
     let claim = HiddenRow::Claim.key(1);
     let append = |value_bytes| ChangeOp::Append { value_bytes };
     for (index, (frame, expected)) in [
@@ -111,7 +112,7 @@ fn only_small_expiring_records_pass_their_limit() {
         (change(&claim, &[append(8), RETAIN], None), Effect::Maintains),
         (change(&claim, &[append(8)], None), Effect::Grows),
         (change(&claim, &[append(100_000), RETAIN], None), Effect::Grows),
-        (write(Kind::Put, b"new", 5, Some(USED_KEY.write_id())), Effect::Frees),
+        (write(Kind::Put, b"new", 5, Some(RetryId::Key(USED_KEY))), Effect::Frees),
     ]
     .into_iter()
     .enumerate()

@@ -10,8 +10,10 @@ use parking_lot::RwLock;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use shkv_net::platform;
+use shkv_proto::Feature;
+use shkv_proto::feature::{is_behind, level};
 use shkv_proto::limits::NAME_BYTES_MAX;
-use shkv_proto::message::{Failure, RefusalCode, level};
+use shkv_proto::message::{Failure, RefusalCode};
 use shkv_proto::{ClusterId, NodeId, codec};
 use std::any::Any;
 use std::path::Path;
@@ -102,7 +104,7 @@ impl Identity {
                 stored
             }
         };
-        if stored.level > level() {
+        if is_behind(level(), stored.level) {
             return Err(StartError::Level {
                 data: data.to_owned(),
                 cluster_level: stored.level,
@@ -149,7 +151,7 @@ impl Identity {
     /// [`Failure::Busy`] if the file cannot be written; nothing has changed then.
     pub fn raise_level(&self, level: u32) -> Result<(), Failure> {
         let mut stored = self.stored.write();
-        if stored.level < level {
+        if is_behind(stored.level, level) {
             let raised = StoredIdentity { level, ..stored.clone() };
             write(&*self.data_dir, &raised).map_err(|error| write_failure(&error))?;
             *stored = raised;
@@ -214,7 +216,7 @@ fn read(data_dir: &dyn DataDir) -> Result<Option<StoredIdentity>, StartError> {
     let Some(bytes) = data_dir.identity().map_err(failed)? else { return Ok(None) };
     let stored = match bytes.split_first() {
         Some((&FORMAT, body)) => codec::decode::<StoredIdentity>(body).ok(),
-        Some((&FORMAT_LEVEL, body)) if level() >= 2 => decode_with_level(body).ok(),
+        Some((&FORMAT_LEVEL, body)) if Feature::Levels.is_in_this_build() => decode_with_level(body).ok(),
         Some(_) | None => None,
     };
     stored.map(Some).ok_or_else(|| StartError::Identity(data.to_owned()))
@@ -228,10 +230,11 @@ fn decode_with_level(body: &[u8]) -> Result<StoredIdentity, codec::CodecError> {
 }
 
 fn write(data_dir: &dyn DataDir, stored: &StoredIdentity) -> std::io::Result<()> {
-    debug_assert!(stored.level >= 1, "feature levels start at 1");
-    let mut bytes = vec![if stored.level > 1 { FORMAT_LEVEL } else { FORMAT }];
+    debug_assert!(Feature::Rows.is_in(stored.level), "feature levels start at 1");
+    let has_level = Feature::Levels.is_in(stored.level);
+    let mut bytes = vec![if has_level { FORMAT_LEVEL } else { FORMAT }];
     codec::encode_into(stored, &mut bytes).map_err(std::io::Error::other)?;
-    if stored.level > 1 {
+    if has_level {
         codec::encode_into(&stored.level, &mut bytes).map_err(std::io::Error::other)?;
     }
     data_dir.set_identity(&bytes)

@@ -8,10 +8,9 @@ use crate::testing::faults::{Bug, entry_clock, planted};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
-use shkv_proto::idempotency::RequestKey;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::message::{
-    Batch, BatchOp, Change, ChangeDone, ChangeOp, Failure, NEVER, Prepare, RefusalCode, Write, WriteId,
+    Batch, BatchOp, Change, ChangeDone, ChangeOp, Failure, NEVER, Prepare, RefusalCode, RetryId, Write,
 };
 
 /// Head of a [`WriteKind::Expire`].
@@ -29,7 +28,7 @@ pub struct Expire<'a> {
 pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
     let expires = |ops: &[BatchOp<'_>]| ops.iter().any(|op| matches!(op, BatchOp::PutUntil { .. }));
     // The outcome of a write with an idempotency key expires.
-    let has_key = |id: Option<WriteId>| id.as_ref().and_then(RequestKey::of).is_some();
+    let has_key = |id: Option<RetryId>| id.and_then(RetryId::key).is_some();
     match kind {
         WriteKind::Change | WriteKind::Clock | WriteKind::Expire | WriteKind::Advance => true,
         // An invalid head is refused elsewhere.
@@ -115,8 +114,7 @@ impl RowChange {
             ChangeOp::RefusePrefix { value_bytes } => {
                 let prefix = tail.split_to(value_bytes as usize);
                 if self.value.as_ref().is_some_and(|value| value.starts_with(&prefix)) {
-                    let text = format!("the value begins with \"{}\"", prefix.escape_ascii());
-                    return Err(Failure::refusal(RefusalCode::Conflict, text));
+                    return Err(Failure::refused_prefix(&prefix));
                 }
                 Ok(0)
             }

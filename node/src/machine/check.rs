@@ -2,19 +2,20 @@
 
 use super::write_kind::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
+use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::{self, EtcdCommand, EtcdWrite, Keys, Step};
-use shkv_proto::idempotency::{self, RequestKey};
 use shkv_proto::limits::{
-    ATOMIC_READS_LEVEL, BATCH_BYTES_MAX, BATCH_OPS_MAX, BATCH_RANGES_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX,
-    KEY_BYTES_MAX, LARGE_BATCH_BYTES_MAX, LARGE_BATCH_LEVEL, LARGE_BATCH_OPS_MAX, RANGE_ROWS_MAX, VALUE_BYTES_MAX,
+    BATCH_BYTES_MAX, BATCH_OPS_MAX, BATCH_RANGES_MAX, CHANGE_OPS_MAX, CONDITION_BYTES_MAX, KEY_BYTES_MAX,
+    LARGE_BATCH_BYTES_MAX, LARGE_BATCH_OPS_MAX, RANGE_ROWS_MAX, VALUE_BYTES_MAX,
 };
 use shkv_proto::map::Part;
 use shkv_proto::message::{
     Advance, Batch, BatchOp, Change, ChangeOp, Close, Condition, Expiry, Failure, Fence, Finish, Prepare,
-    REVISION_JUMP_MAX, RefusalCode, Renumber, Restore, Write, WriteId,
+    REVISION_JUMP_MAX, RefusalCode, Renumber, Restore, RetryId, Write,
 };
+use shkv_proto::reserved;
 
 /// Maximum length of the text that identifies a restore.
 const MOMENT_BYTES_MAX: usize = 256;
@@ -38,7 +39,7 @@ struct BatchLimits {
     ops_max: usize,
     /// Head and tail together.
     bytes_max: usize,
-    /// Whether the operations of [`ATOMIC_READS_LEVEL`] are allowed, and a key may occur in several operations.
+    /// Whether the operations of [`Feature::TxnRanges`] are allowed, and a key may occur in several operations.
     allows_ranges: bool,
 }
 
@@ -50,7 +51,7 @@ impl BatchLimits {
 
     /// Returns these limits if the feature level allows large batches.
     fn at_level(self, level: u32) -> Self {
-        if level >= LARGE_BATCH_LEVEL { self } else { Self::with_bytes(BATCH_BYTES_MAX) }
+        if Feature::LargeBatches.is_in(level) { self } else { Self::with_bytes(BATCH_BYTES_MAX) }
     }
 }
 
@@ -86,7 +87,7 @@ pub fn check(
             let limits = BatchLimits {
                 ops_max: LARGE_BATCH_OPS_MAX,
                 bytes_max: LARGE_BATCH_BYTES_MAX,
-                allows_ranges: level >= ATOMIC_READS_LEVEL,
+                allows_ranges: Feature::TxnRanges.is_in(level),
             };
             check_ops(&batch.ops, head.len(), tail.len(), limits.at_level(level))?;
             if batch.ops.iter().any(|op| op.range().is_some()) {
@@ -104,7 +105,7 @@ pub fn check(
             let limits = BatchLimits {
                 ops_max: LOCKED_KEYS_MAX,
                 bytes_max: PREPARED_BYTES_MAX,
-                allows_ranges: level >= ATOMIC_READS_LEVEL,
+                allows_ranges: Feature::TxnRanges.is_in(level),
             };
             check_ops(&prepare.ops, head.len(), tail.len(), limits.at_level(level))?;
             let mut key_ops = prepare.ops.iter().filter(|op| op.range().is_none());
@@ -168,7 +169,7 @@ pub fn check(
             if !tail.is_empty() || !is_valid_for_etcd(&write.command) {
                 return Err(Failure::refusal(RefusalCode::Malformed, "the request exceeds a limit of etcd keyspaces"));
             }
-            check_key_owner(write.keyspace, etcd::rows::MARKER)?;
+            check_key_owner(write.keyspace, reserved::ETCD_MARKER)?;
             Ok(WriteScope::OneShard)
         }
         // Proposed only by the node itself.
@@ -215,7 +216,7 @@ fn is_valid_for_etcd(command: &EtcdCommand<'_>) -> bool {
         Step::If { compares, .. } => compares.iter().all(|compare| Keys::fits(compare.keys)),
         Step::Put { key, value, .. } => {
             (1..=etcd::KEY_BYTES_MAX).contains(&key.len())
-                && !key.starts_with(etcd::RESERVED_PREFIX)
+                && !key.starts_with(reserved::PREFIX)
                 && value.len() <= etcd::VALUE_BYTES_MAX
         }
         Step::Delete(keys) => keys.fits(),
@@ -268,14 +269,9 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
     }
     let mut values = 0_usize;
     for (at, op) in ops.iter().enumerate() {
-        let item = |failure| match failure {
-            Failure::Refusal { code, text } => Failure::Refusal { code, text: format!("operation {at}: {text}") },
-            other => other,
-        };
-        if op.since() >= ATOMIC_READS_LEVEL && !allows_ranges {
-            let text = format!(
-                "ranges, add and append in a transaction need feature level {ATOMIC_READS_LEVEL} (see shkv cluster level)"
-            );
+        let item = |failure: Failure| failure.map_refusal_text(|text| format!("operation {at}: {text}"));
+        if !allows_ranges && matches!(op.feature(), Feature::TxnRanges | Feature::AtomicReads | Feature::Patches) {
+            let text = format!("{} (see shkv cluster level)", Feature::TxnRanges.requirement());
             return Err(item(Failure::refusal(RefusalCode::Unsupported, text)));
         }
         if op.is_shared_read() != ops[0].is_shared_read() {
@@ -361,13 +357,13 @@ fn duplicate_key(ops: &[BatchOp<'_>], counts: impl Fn(&BatchOp<'_>) -> bool) -> 
     duplicates.map(|pair| (pair[0].1, pair[1].1)).min_by_key(|(_, second)| *second)
 }
 
-fn check_id(id: Option<&WriteId>, level: u32) -> Result<(), Failure> {
+fn check_id(id: Option<&RetryId>, level: u32) -> Result<(), Failure> {
     match id {
-        Some(id) if RequestKey::of(id).is_some() && level >= idempotency::LEVEL => Ok(()),
-        Some(id) if id.client == 0 || id.sequence <= id.answered => Err(Failure::refusal(
+        Some(RetryId::Key(_)) => Feature::IdempotencyKeys.check(level),
+        Some(RetryId::Write(id)) if id.sequence <= id.answered => Err(Failure::refusal(
             RefusalCode::Malformed,
             format!(
-                "invalid write id: client {}, sequence {}, answered {}; the client must not be 0, and the sequence must be above answered",
+                "invalid write id: client {}, sequence {}, answered {}; the sequence must be above answered",
                 id.client, id.sequence, id.answered
             ),
         )),

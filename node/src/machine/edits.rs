@@ -90,10 +90,7 @@ fn edit(op: &BatchOp<'_>, before: Option<&[u8]>, operand: &[u8], out: &mut Bytes
     if let BatchOp::Append { refused_prefix: prefix @ [_, ..], .. } = op
         && before.starts_with(prefix)
     {
-        return Err(Failure::refusal(
-            RefusalCode::Conflict,
-            format!("the value begins with \"{}\"", prefix.escape_ascii()),
-        ));
+        return Err(Failure::refused_prefix(prefix));
     }
     let length = before.len() + operand.len();
     if length > VALUE_BYTES_MAX {
@@ -106,6 +103,5 @@ fn edit(op: &BatchOp<'_>, before: Option<&[u8]>, operand: &[u8], out: &mut Bytes
 
 /// Adds the key to a refusal. The index of the operation would be that in this shard's part of the batch.
 fn with_key(failure: Failure, key: &[u8]) -> Failure {
-    let Failure::Refusal { code, text } = failure else { return failure };
-    Failure::refusal(code, format!("key \"{}\": {text}", key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii()))
+    failure.map_refusal_text(|text| format!("key \"{}\": {text}", key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii()))
 }

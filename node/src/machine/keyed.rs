@@ -8,10 +8,12 @@ use crate::rows::view::View;
 use crate::rows::write_outcomes::{EncodedOutcome, Outcome};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use shkv_proto::Feature;
 use shkv_proto::codec;
-use shkv_proto::idempotency::{self, HiddenRow, RETENTION_MS, RequestKey};
+use shkv_proto::idempotency::{self, RETENTION_MS, RequestKey};
 use shkv_proto::limits::BATCH_BYTES_MAX;
 use shkv_proto::message::{BatchDone, Failure};
+use shkv_proto::reserved::HiddenRow;
 
 /// Retry delay in milliseconds for a write that reaches a shard before the shard can record it.
 const NOT_READY_RETRY_MS: u32 = 10;
@@ -83,7 +85,7 @@ impl AppliedWrite<'_> {
     ) -> Result<Option<Result<Done, NotDone>>, BadEntry> {
         let shard_state = &self.view.state;
         // Without the shard clock, the row would expire as soon as the clock is set.
-        if shard_state.rules.level() < idempotency::LEVEL || shard_state.clock_ms == 0 {
+        if !shard_state.rules.have(Feature::IdempotencyKeys) || shard_state.clock_ms == 0 {
             let text = "the shard does not record idempotency keys yet".into();
             return Ok(Some(Err(Failure::Busy { retry_after_ms: NOT_READY_RETRY_MS, text }.into())));
         }

@@ -4,8 +4,8 @@ use super::{BadEntry, Decide, ENTRY_FIXED_BYTES, WriteKind};
 use crate::rows::items::read_items;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Step, rows};
-use shkv_proto::idempotency::{HiddenRow, RequestKey};
-use shkv_proto::message::{Batch, BatchOp, Change, Condition, KeyPrefix, Prepare, Write, WriteId};
+use shkv_proto::message::{Batch, BatchOp, Change, Condition, KeyPrefix, Prepare, RetryId, Write};
+use shkv_proto::reserved::HiddenRow;
 
 /// Calls `notify` with the keys of an entry's single-row writes.
 pub fn keys_of<'a>(data: &'a [u8], mut notify: impl FnMut(&'a [u8])) {
@@ -23,7 +23,7 @@ pub fn keys_read_by(data: &[u8], mut notify: impl FnMut(&[u8])) {
     let _ = read_items(data, ENTRY_FIXED_BYTES, |number, head, _| {
         let Some(kind) = WriteKind::from_number(number) else { return Ok(()) };
         let id = keys_read_by_write(kind, head, &mut notify).map_err(BadEntry::from)?;
-        if let Some(key) = id.as_ref().and_then(RequestKey::of) {
+        if let Some(key) = id.and_then(RetryId::key) {
             notify(&HiddenRow::Outcome.key(key.hash));
         }
         Ok(())
@@ -35,7 +35,7 @@ fn keys_read_by_write(
     kind: WriteKind,
     head: &[u8],
     notify: &mut impl FnMut(&[u8]),
-) -> Result<Option<WriteId>, CodecError> {
+) -> Result<Option<RetryId>, CodecError> {
     let (ops, id) = match kind {
         WriteKind::Put | WriteKind::Delete => {
             let write: Write<'_> = codec::decode_borrowed(head)?;

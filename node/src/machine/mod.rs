@@ -40,10 +40,10 @@ use ops::ReadContext;
 use serde::{Deserialize, Serialize};
 use shkv_proto::ShardId;
 use shkv_proto::codec;
-use shkv_proto::idempotency::RequestKey;
+use shkv_proto::message::OutcomeId;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, ChangeDone, Failure, Finish, FinishDone, Prepare, PrepareDone, RefusalCode, RestoreDone,
-    RowRead, TxnId, Write, WriteDone, WriteId,
+    RetryId, RowRead, TxnId, Write, WriteDone,
 };
 
 const FORMAT: u8 = 2;
@@ -63,7 +63,7 @@ pub struct Decide<'a> {
     #[serde(borrow)]
     pub ops: Vec<BatchOp<'a>>,
     /// Write id of the batch.
-    pub id: Option<WriteId>,
+    pub id: Option<RetryId>,
     /// The other participants, all of which have prepared.
     pub others: Vec<ShardId>,
     /// Number of rows that the other participants will delete.
@@ -86,7 +86,7 @@ pub struct ForgetDecision {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecordFailure {
     /// Write id of the batch.
-    pub id: WriteId,
+    pub id: RetryId,
     /// Index of the operation whose condition does not hold.
     pub operation: u32,
     /// The version of its row; `None` if the row is missing.
@@ -303,7 +303,7 @@ fn too_many_transactions() -> NotDone {
 }
 
 fn aborted(text: &str) -> NotDone {
-    Failure::Aborted { text: text.to_owned() }.into()
+    Failure::aborted(text).into()
 }
 
 /// The kind of a write with an id. A retry must be of the same kind.
@@ -336,20 +336,22 @@ fn repeat_outcome(outcome: Outcome, request: RetriedKind) -> Result<Done, NotDon
 
 /// Returns the result of a batch that was applied before; `None` if no outcome is recorded for `id`.
 #[must_use]
-pub fn outcome_of(view: &View, id: &WriteId) -> Option<Result<Done, Failure>> {
-    let result = match RequestKey::of(id).map(|key| keyed::earlier_result(view, key, RetriedKind::Batch)) {
-        Some(Ok(result)) => result?,
-        Some(Err(error)) => Err(Failure::unknown(error.to_string()).into()),
-        None => repeat_outcome(view.state.outcomes.get(id)?.clone(), RetriedKind::Batch),
+pub fn outcome_of(view: &View, id: &RetryId) -> Option<Result<Done, Failure>> {
+    let result = match id {
+        RetryId::Write(id) => repeat_outcome(view.state.outcomes.get(id)?.clone(), RetriedKind::Batch),
+        RetryId::Key(key) => match keyed::earlier_result(view, *key, RetriedKind::Batch) {
+            Ok(result) => result?,
+            Err(error) => Err(Failure::unknown(error.to_string()).into()),
+        },
     };
     Some(result.map_err(into_failure))
 }
 
 /// Like [`outcome_of`], but returns an error if the batch may have been applied and its outcome evicted.
 #[must_use]
-pub fn outcome_or_evicted(view: &View, id: &WriteId) -> Option<Result<Done, Failure>> {
+pub fn outcome_or_evicted(view: &View, id: &RetryId) -> Option<Result<Done, Failure>> {
     let may_be_evicted =
-        || RequestKey::of(id).is_none() && view.state.outcomes.may_have_evicted(id, view.state.log_time_ms);
+        || matches!(id, RetryId::Write(id) if view.state.outcomes.may_have_evicted(id, view.state.log_time_ms));
     outcome_of(view, id).or_else(|| may_be_evicted().then(|| Err(into_failure(evicted()))))
 }
 
@@ -364,13 +366,14 @@ impl AppliedWrite<'_> {
     /// Returns the recorded result of a retried write, or an error if its outcome may have been evicted; `None` for a new write.
     fn earlier_outcome(
         &mut self,
-        id: Option<&WriteId>,
+        id: Option<&RetryId>,
         request: RetriedKind,
     ) -> Result<Option<Result<Done, NotDone>>, BadEntry> {
-        let Some(id) = id else { return Ok(None) };
-        if let Some(key) = RequestKey::of(id) {
-            return self.earlier_keyed_result(key, request);
-        }
+        let id = match id {
+            None => return Ok(None),
+            Some(RetryId::Key(key)) => return self.earlier_keyed_result(*key, request),
+            Some(RetryId::Write(id)) => id,
+        };
         let shard_state = &mut self.view.state;
         Ok(match shard_state.outcomes.check(id, shard_state.log_time_ms, shard_state.rules.retention()) {
             WriteStatus::New => None,
@@ -380,21 +383,21 @@ impl AppliedWrite<'_> {
     }
 
     /// Records the outcome of a write that has an id.
-    fn record(&mut self, id: Option<&WriteId>, outcome: impl FnOnce() -> Outcome) {
-        let Some(id) = id else { return };
-        match RequestKey::of(id) {
-            Some(key) => self.record_keyed(key, Ok(outcome())),
-            None => self.view.state.outcomes.record(id, outcome()),
+    fn record(&mut self, id: Option<&RetryId>, outcome: impl FnOnce() -> Outcome) {
+        match id {
+            None => {}
+            Some(RetryId::Write(id)) => self.view.state.outcomes.record(id, outcome()),
+            Some(RetryId::Key(key)) => self.record_keyed(*key, Ok(outcome())),
         }
     }
 
     /// Records that a condition did not hold, and any refusal of a write with an idempotency key. Other failures are not recorded, so that
     /// a retry runs the write again.
-    fn record_refusal(&mut self, id: Option<&WriteId>, failure: Failure) -> NotDone {
+    fn record_refusal(&mut self, id: Option<&RetryId>, failure: Failure) -> NotDone {
         if let Failure::Condition { operation, version } = failure {
             self.record(id, || Outcome::Condition { operation, version });
-        } else if let (Failure::Refusal { .. }, Some(key)) = (&failure, id.and_then(RequestKey::of)) {
-            self.record_keyed(key, Err(failure.clone()));
+        } else if let (Failure::Refusal { .. }, Some(RetryId::Key(key))) = (&failure, id) {
+            self.record_keyed(*key, Err(failure.clone()));
         }
         failure.into()
     }
@@ -594,7 +597,7 @@ impl AppliedWrite<'_> {
         let (rows, values) = merge_reads(reads, own.rest_of_tail, own.rows, own.values)?;
         let done = Box::new(BatchDone { removed, revisions: vec![(self.origin.shard, self.view.revision)], rows });
         self.record(id.as_ref(), || Outcome::Batch(done.clone(), values.clone()));
-        let id = id.map(|id| (id.client, id.sequence));
+        let id = id.map(RetryId::outcome_id);
         self.view.state.decisions.insert(txn, Decision { others, id });
         Ok(Ok(Done::Batch(done, values, true)))
     }
@@ -625,8 +628,10 @@ impl AppliedWrite<'_> {
             done.revisions.dedup_by_key(|(shard, _)| *shard);
         };
         match self.view.state.decisions.remove(&txn).and_then(|decision| decision.id) {
-            Some((0, key_hash)) => self.update_keyed_batch(key_hash, add_revisions)?,
-            Some((client, sequence)) => self.view.state.outcomes.update_batch(client, sequence, add_revisions),
+            Some(OutcomeId::Key { hash }) => self.update_keyed_batch(hash, add_revisions)?,
+            Some(OutcomeId::Write { client, sequence }) => {
+                self.view.state.outcomes.update_batch(client, sequence, add_revisions);
+            }
             None => {}
         }
         Ok(Ok(Done::ForgetDecision))

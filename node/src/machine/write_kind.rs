@@ -2,8 +2,8 @@
 
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
+use shkv_proto::Feature;
 use shkv_proto::Kind;
-use shkv_proto::message::level;
 
 /// The kinds of writes in an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -151,28 +151,30 @@ impl WriteKind {
     }
 
     pub(super) fn from_number(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.number() == number).filter(|kind| kind.since() <= level())
+        Self::ALL.into_iter().find(|kind| kind.number() == number).filter(|kind| kind.feature().is_in_this_build())
     }
 
-    /// Returns the feature level that introduced this kind.
-    fn since(self) -> u32 {
+    /// Returns the feature that this kind belongs to.
+    fn feature(self) -> Feature {
         match self {
-            Self::Put => Kind::Put.since(),
-            Self::Delete => Kind::Delete.since(),
-            Self::Batch => Kind::Batch.since(),
-            Self::Prepare => Kind::Prepare.since(),
-            Self::Finish => Kind::Finish.since(),
-            Self::Change => Kind::Change.since(),
-            Self::Advance => Kind::Advance.since(),
-            Self::Restore => Kind::Restore.since(),
-            Self::FillRows => Kind::FillRows.since(),
-            Self::Fence => Kind::Fence.since(),
-            Self::Decide | Self::ForgetDecision | Self::RecordFailure => 1,
-            Self::Rules | Self::Clock | Self::Expire => 2,
-            Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => 2,
-            Self::RoutedBy => 3,
-            Self::Marks | Self::Etcd | Self::EtcdTick => 4,
-            Self::Close => Kind::Close.since(),
+            Self::Put => Kind::Put.feature(),
+            Self::Delete => Kind::Delete.feature(),
+            Self::Batch => Kind::Batch.feature(),
+            Self::Prepare => Kind::Prepare.feature(),
+            Self::Finish => Kind::Finish.feature(),
+            Self::Change => Kind::Change.feature(),
+            Self::Advance => Kind::Advance.feature(),
+            Self::Restore => Kind::Restore.feature(),
+            Self::FillRows => Kind::FillRows.feature(),
+            Self::Fence => Kind::Fence.feature(),
+            Self::Decide | Self::ForgetDecision | Self::RecordFailure => Feature::Rows,
+            Self::Rules => Feature::Levels,
+            Self::Clock | Self::Expire => Feature::Changes,
+            Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => Feature::Resharding,
+            Self::RoutedBy => Feature::Swaps,
+            Self::Marks => Feature::Snapshots,
+            Self::Etcd | Self::EtcdTick => Feature::Etcd,
+            Self::Close => Kind::Close.feature(),
         }
     }
 

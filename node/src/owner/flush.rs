@@ -264,7 +264,7 @@ fn sum_until(bytes: impl IntoIterator<Item = usize>, bytes_min: usize) -> usize 
 }
 
 impl Shard {
-    /// Drops the oldest changes from the change history if they no longer fit into the budget that all shards of the owner share.
+    /// Drops the oldest changes from the change buffer if they no longer fit into the budget that all shards of the owner share.
     pub fn drop_old_changes(&mut self, budget: HistoryBudget) {
         if self.history_since.is_some_and(|since| budget.written - since > budget.bytes_max) {
             let mut view = self.replica_view.view.write();

@@ -113,7 +113,7 @@ pub struct Owner {
     sealed_bytes: usize,
     /// Bytes of entries applied since the owner started.
     applied_bytes: u64,
-    /// Memory budget for the change history of all shards.
+    /// Memory budget for the change buffer of all shards.
     history: HistoryBudget,
     /// Shards with rows that are not in redb, sorted by [`Shard::unflushed_since`]. An element whose value differs from the shard's current
     /// one is stale and is ignored.
@@ -405,7 +405,7 @@ impl Owner {
         self.round.level = self.shared.levels.cluster();
         #[cfg(debug_assertions)]
         if planted(Bug::RulesTooEarly) {
-            self.round.level = shkv_proto::message::level();
+            self.round.level = shkv_proto::feature::level();
         }
     }
 
@@ -658,7 +658,7 @@ pub struct Round {
     pub table_growth: isize,
     /// Bytes of entries applied since the owner started.
     pub applied_bytes: u64,
-    /// Memory budget for the change history of all shards.
+    /// Memory budget for the change buffer of all shards.
     pub history: HistoryBudget,
     /// Shards that have applied their first unflushed entry in this round, with their [`Shard::unflushed_since`].
     pub unflushed: Vec<(u32, u64)>,

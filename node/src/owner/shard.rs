@@ -24,6 +24,7 @@ use crate::testing::faults;
 use crate::testing::txn_points::{Step, crash_at};
 use bytes::Bytes;
 use shkv_proto::codec;
+use shkv_proto::feature::is_behind;
 use shkv_proto::limits::{GROUP_BYTES_MAX, REPLICAS_MAX};
 use shkv_proto::message::{Failure, TxnId};
 use shkv_proto::{Epoch, NodeId, ReplicaId};
@@ -444,7 +445,7 @@ impl Shard {
             let entry_builder = &mut round.entry_builder;
             entry_builder.begin(self.log_time(round.now));
             let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));
-            if self.rules.level() < round.level
+            if is_behind(self.rules.level(), round.level)
                 && let Ok(head) = codec::encode(&round.level)
             {
                 entry_builder.add(WriteKind::Rules, &head, &[]);

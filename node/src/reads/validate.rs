@@ -4,7 +4,7 @@
 //! had these values at the moment between the two rounds. A lock counts as a change, because its transaction may be committed already.
 //!
 //! An equal version proves that a row is unchanged. A missing row may have existed in between, so missing rows and ranges are looked up in
-//! the change history. In doubt a read counts as changed, which only causes a retry.
+//! the change buffer. In doubt a read counts as changed, which only causes a retry.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: for validations that have to wait")]
 
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Maximum number of revisions that are searched in the change history, because writes wait during the search.
+/// Maximum number of revisions that are searched in the change buffer, because writes wait during the search.
 const SEARCHED_REVISIONS_MAX: u64 = 100_000;
 
 /// The indexes of the reads that count as changed.

@@ -8,6 +8,7 @@ use super::{ELECTION_TICKS, ELECTION_TIME, HEARTBEAT_TICKS, LEASE, Replica};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use raft::{CAMPAIGN_TRANSFER, INVALID_ID, StateRole};
+use shkv_proto::Feature;
 use shkv_proto::ReplicaId;
 use shkv_proto::append_entries::Append;
 use std::time::Duration;
@@ -121,10 +122,12 @@ pub(super) struct LostLeader {
 impl Replica {
     /// Sets the cluster's feature level. From level 4 on, no leader has the longer lease of an earlier release.
     pub fn set_level(&mut self, level: u32) {
-        self.promise.length = match level {
-            4.. => PROMISE,
-            3 => PROMISE_LEVEL_3,
-            ..=2 => PROMISE_LEVEL_2,
+        self.promise.length = if Feature::ShortestLeases.is_in(level) {
+            PROMISE
+        } else if Feature::ShorterLeases.is_in(level) {
+            PROMISE_LEVEL_3
+        } else {
+            PROMISE_LEVEL_2
         };
     }
 

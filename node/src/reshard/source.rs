@@ -24,10 +24,10 @@ use bytes::Bytes;
 use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
-use shkv_proto::etcd::rows::BACKED_UP;
-use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, HiddenRow, is_hidden};
 use shkv_proto::map::Part;
 use shkv_proto::message::{CopiedRow, CopyProgress, Failure, FetchRows, FetchRowsDone, NEVER, RefusalCode, Scan};
+use shkv_proto::reserved::BACKED_UP;
+use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START, HiddenRow, is_hidden};
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl CopyPurpose {
 /// * [`Failure::WrongShard`], [`Failure::NotLeader`] or [`Failure::Behind`] if another replica must respond.
 /// * [`Failure::Busy`] while a backup is being restored, or if transactions are still unfinished at the deadline.
 /// * A refusal with [`RefusalCode::Forgotten`] if the target must copy all rows again, or with [`RefusalCode::Unsupported`] if this
-///   node has no change history.
+///   node has no change buffer.
 pub async fn fetch(
     shared: &Arc<Shared>,
     shard: ShardId,
@@ -85,8 +85,8 @@ pub async fn fetch(
 ) -> Result<SourcePage, Failure> {
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
     if shared.tuning.history_bytes == 0 {
-        let text = "reshards and backups need the change history, which is disabled on this node: start it with \
-                    --history-bytes above 0";
+        let text = "reshards and backups need the change buffer, which is disabled on this node: start it with \
+                    --change-buffer-bytes above 0";
         return Err(Failure::refusal(RefusalCode::Unsupported, text));
     }
     if replica_view.view.read().state.restore.is_some() {
@@ -240,7 +240,7 @@ pub fn read_source_page(
     let changed = changed.filter(|_| request.progress.is_recopy || !has_lost_history());
     let Some(ChangePage { changes, expires, values, upto, has_more }) = changed else {
         let text = format!(
-            "the changes of shard {} since the last page are no longer in its node's history; give the node more --history-bytes",
+            "the changes of shard {} since the last page are no longer in its node's change buffer; give the node more --change-buffer-bytes",
             replica_view.shard
         );
         return Ok(Err(Failure::refusal(RefusalCode::Forgotten, text)));

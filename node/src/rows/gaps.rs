@@ -3,7 +3,7 @@
 
 use crate::rows::memtable::{Key, KeyRange};
 use parking_lot::RwLock;
-use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START};
+use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START};
 use std::ops::Bound;
 
 /// Maximum number of gaps of a shard; the oldest is evicted first.

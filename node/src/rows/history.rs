@@ -1,4 +1,4 @@
-//! Change history: the last changes of a shard's rows in log order, kept in memory for watches. Pure.
+//! Change buffer: the last changes of a shard's rows in log order, kept in memory for watches. Pure.
 //!
 //! All shards of an owner share one memory budget: a change is evicted once the later changes in all of these shards exceed the budget. So
 //! a shard with many changes may use most of the budget. The history is lost when the process ends. After a restart it contains the changes
@@ -8,8 +8,8 @@
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use shkv_proto::ShardId;
-use shkv_proto::idempotency::is_hidden;
 use shkv_proto::message::{ChangeHead, NEVER, TxnId};
+use shkv_proto::reserved::is_hidden;
 use std::collections::VecDeque;
 
 /// Maximum bytes of a block with several changes. A new block is also started once the owner's shards have written more than 1 /

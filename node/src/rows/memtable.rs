@@ -10,7 +10,7 @@ use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use hashbrown::HashTable;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use shkv_proto::idempotency::is_hidden;
+use shkv_proto::reserved::is_hidden;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};

@@ -13,9 +13,9 @@ use crate::rows::store::{FlushedRows, StoreError};
 use crate::rows::view::{OwnedRow, View};
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
-use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, is_hidden};
 use shkv_proto::keys;
 use shkv_proto::message::Scan;
+use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START, is_hidden};
 use smallvec::smallvec;
 
 /// A page ends once it has skipped this many keys without a row at the mark, which bounds its time.

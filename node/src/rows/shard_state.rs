@@ -11,7 +11,10 @@ use super::write_outcomes::{self, Retention, WriteOutcomes};
 use crate::testing::faults::{Bug, planted, uses_other_rules};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shkv_proto::message::{Prepare, RestoreState, TxnId, level};
+use shkv_proto::Feature;
+use shkv_proto::feature::{is_behind, level};
+use shkv_proto::message::OutcomeId;
+use shkv_proto::message::{Prepare, RestoreState, TxnId};
 use shkv_proto::{Epoch, ShardId, codec};
 use std::collections::BTreeMap;
 
@@ -27,7 +30,7 @@ pub struct Decision {
     /// The other participants.
     pub others: Vec<ShardId>,
     /// Write id of the batch: client and sequence.
-    pub id: Option<(u64, u64)>,
+    pub id: Option<OutcomeId>,
 }
 
 /// The feature level that determines how log entries are applied.
@@ -50,7 +53,7 @@ impl Rules {
     /// [`BadEntry`] if this build does not support that level.
     pub fn from_level(number: u32) -> Result<Self, BadEntry> {
         match number {
-            number if number <= level() => Ok(Self(number.max(1))),
+            number if !is_behind(level(), number) => Ok(Self(number.max(1))),
             number => Err(BadEntry::new(format!(
                 "the shard follows the rules of level {number}; this build knows {}",
                 level()
@@ -63,9 +66,14 @@ impl Rules {
         self.0
     }
 
+    /// Returns whether these rules include those of a feature.
+    pub fn have(self, feature: Feature) -> bool {
+        feature.is_in(self.0)
+    }
+
     /// Returns how [`WriteOutcomes`] are retained.
     pub fn retention(self) -> Retention {
-        let records_evicted = self.0 >= 5;
+        let records_evicted = self.have(Feature::LateRetries);
         #[cfg(debug_assertions)]
         let records_evicted = records_evicted && !planted(Bug::EvictedClientsForgotten);
         Retention { generation_ms: self.generation_ms(), records_evicted }
@@ -78,7 +86,7 @@ impl Rules {
         if uses_other_rules() {
             return 1_000;
         }
-        if self.0 >= 2 { 1_800_000 } else { 300_000 }
+        if self.have(Feature::LongRetries) { 1_800_000 } else { 300_000 }
     }
 }
 
@@ -163,7 +171,7 @@ impl ShardState {
         self.outcomes.write(|record, values| put(&Record::Outcomes(record.clone()), values));
         self.locks.prepared().for_each(|(_, part)| put(&Record::Part(&part.head), &part.tail));
         self.decisions.iter().for_each(|(txn, decision)| put(&Record::Decision(*txn, decision.clone()), b""));
-        if self.rules > Rules::default() {
+        if self.rules.have(Feature::Levels) {
             put(&Record::Rules(self.rules.level()), b"");
         }
         if self.clock_ms > 0 {

@@ -16,8 +16,8 @@ use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::KeyspaceId;
-use shkv_proto::idempotency::is_hidden;
 use shkv_proto::message::NEVER;
+use shkv_proto::reserved::is_hidden;
 use std::sync::Arc;
 
 impl OwnedRow {

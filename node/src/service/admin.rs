@@ -18,10 +18,11 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{
-    ChangeReplicas, CreateReplica, DETAILS_SINCE, Failure, FirstRevision, Heartbeat, Hello, NodeKeyspaces, NodeNotice,
-    NodeStatus, REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader, level,
+    ChangeReplicas, CreateReplica, Failure, FirstRevision, Heartbeat, Hello, NodeKeyspaces, NodeNotice, NodeStatus,
+    REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader,
 };
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Frame, ReplicaId, ShardId};
@@ -55,7 +56,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
     if peer.role == Role::Balancer {
         shared.record_heartbeat();
         // Balancers of the first release neither send nor expect a feature level.
-        if level() > 1
+        if Feature::Levels.is_in_this_build()
             && is_same_cluster
             && let Some(tail) = HeartbeatTail::decode(&frame.tail)
         {
@@ -91,7 +92,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             threads_us: load.threads_us.clone(),
             disk_wait_us: disk_wait_us(),
         };
-        if level() > 1 {
+        if Feature::Levels.is_in_this_build() {
             let restores = BTreeSet::from_iter(shared.restores(&status)).into_iter().collect();
             let sync_us = shared.sync_us.iter().map(|time| time.load(Ordering::Relaxed)).max().unwrap_or(0);
             let is_stopping = shared.is_stopping.load(Ordering::Relaxed);
@@ -99,7 +100,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             tail.load = Some(load);
             tail.notice = Some(NodeNotice { is_stopping, restores, sync_us });
         }
-        if level() >= DETAILS_SINCE {
+        if Feature::NodeDetails.is_in_this_build() {
             tail.details = Some(shared.details());
             tail.history = Some(crate::snapshots::report(&shared, &status));
             tail.keyspaces = Some(report_keyspaces(&shared, &status));

@@ -35,7 +35,7 @@ pub async fn write_pause_ended(shared: &Shared) {
 /// * [`Failure::WrongShard`], [`Failure::NotLeader`] or [`Failure::Behind`] if another replica must respond.
 /// * [`Failure::Busy`] while a reshard or a restore fills the shard.
 /// * A refusal with [`RefusalCode::Forgotten`](shkv_proto::message::RefusalCode::Forgotten) if the backup must copy all rows again, or
-///   with [`RefusalCode::Unsupported`](shkv_proto::message::RefusalCode::Unsupported) if this node has no change history.
+///   with [`RefusalCode::Unsupported`](shkv_proto::message::RefusalCode::Unsupported) if this node has no change buffer.
 pub async fn copy(
     shared: &Arc<Shared>,
     shard: ShardId,

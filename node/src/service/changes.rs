@@ -1,4 +1,4 @@
-//! Requests for the change history of a shard, by which clients watch rows.
+//! Requests for the change buffer of a shard, by which clients watch rows.
 //!
 //! The reply is sent as soon as there is a matching change, or else after half of the request's timeout. The node keeps no state between
 //! requests: each request contains the revision from which to continue. All replicas have the same history, so any replica can serve the
@@ -92,7 +92,7 @@ async fn wait(
         return Err(Failure::refusal(RefusalCode::KeyTooLarge, text));
     }
     if shared.tuning.history_bytes == 0 {
-        let text = "the change history is disabled on this node: start it with --history-bytes above 0";
+        let text = "the change buffer is disabled on this node: start it with --change-buffer-bytes above 0";
         return Err(Failure::refusal(RefusalCode::Unsupported, text));
     }
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
@@ -145,7 +145,7 @@ async fn wait(
     }
 }
 
-/// Reads changes that are no longer in the change history in memory. Also returns the shard's revision, and the revision from which a watch
+/// Reads changes that are no longer in the change buffer in memory. Also returns the shard's revision, and the revision from which a watch
 /// can continue.
 async fn read_logged(
     replica_view: &Arc<ReplicaView>,

@@ -12,10 +12,9 @@ use crate::shared::Shared;
 use bytes::BytesMut;
 use shkv_net::link::done_or_failure;
 use shkv_net::session::{self, Session, SessionError};
+use shkv_proto::Feature;
 use shkv_proto::limits::DEADLINE_MS_MAX;
-use shkv_proto::message::{
-    DETAILS_SINCE, Failure, Join, JoinDone, JoinProcess, NodeOptions, RefusalCode, Role, Welcome, level,
-};
+use shkv_proto::message::{Failure, Join, JoinDone, JoinProcess, NodeOptions, RefusalCode, Role, Welcome};
 use shkv_proto::{ClusterId, Frame, Header, Kind, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -224,8 +223,9 @@ async fn send_join(
         instance,
     };
     let head = codec::encode(&join).map_err(|error| RegisterError::Temporary(error.to_string()))?;
-    let process =
-        (level() >= DETAILS_SINCE).then(|| codec::encode(&JoinProcess { run: shared.run }).unwrap_or_default());
+    let process = Feature::NodeDetails
+        .is_in_this_build()
+        .then(|| codec::encode(&JoinProcess { run: shared.run }).unwrap_or_default());
     let deadline_ms = (REGISTER_TIME_MAX.as_millis() as u32).min(DEADLINE_MS_MAX);
     let frame = Frame::new(Header { deadline_ms, ..Header::new(Kind::Join) }, head, process.unwrap_or_default());
     let mut bytes = BytesMut::with_capacity(frame.wire_bytes());
@@ -238,7 +238,7 @@ async fn send_join(
 
 fn join_error(failure: Failure, theirs: Option<ClusterId>) -> RegisterError {
     match failure {
-        Failure::Refusal { code, text } => RegisterError::Refused(code, text, theirs),
+        Failure::Refusal { code, text, .. } => RegisterError::Refused(code, text, theirs),
         other => RegisterError::Temporary(other.to_string()),
     }
 }

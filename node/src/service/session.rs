@@ -28,8 +28,9 @@ use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone,
 };
+use shkv_proto::reserved;
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, Kind, ShardId, codec, etcd};
+use shkv_proto::{Frame, Kind, ShardId, codec};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -242,7 +243,7 @@ impl Connection {
             return Err((reply, Failure::refusal(RefusalCode::NotAllowed, text)));
         }
         let check_key_owner = |keyspace, key: &[u8]| match kind {
-            WriteKind::FillRows if etcd::rows::ALL.contains(&key) => {
+            WriteKind::FillRows if reserved::ETCD_ROWS.contains(&key) => {
                 replica_view.check_fits_etcd(level).and_then(|()| replica_view.check_restored_key(keyspace, key, epoch))
             }
             WriteKind::FillRows => replica_view.check_restored_key(keyspace, key, epoch),

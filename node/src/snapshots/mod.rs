@@ -25,9 +25,10 @@ use crate::txn::{call, marking};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use shkv_net::platform;
+use shkv_proto::Feature;
 use shkv_proto::message::{
     Failure, KeepSnapshot, ListSnapshots, ListedSnapshot, MarkChange, MarkShard, RefusalCode, SnapshotPurpose,
-    TakeSnapshot, TakeSnapshotDone, WriteDone, check_history_supported, check_snapshot_ttl,
+    TakeSnapshot, TakeSnapshotDone, WriteDone, check_snapshot_ttl,
 };
 use shkv_proto::{Frame, KeyspaceId, Kind, ShardId, codec};
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ pub async fn serve(shared: Arc<Shared>, frame: Frame, reply: Reply) {
     let Frame { header, head, .. } = frame;
     let malformed = |error| Failure::malformed(&error);
     let encoded = async {
-        check_history_supported(shared.levels.cluster())?;
+        Feature::Snapshots.check(shared.levels.cluster())?;
         match header.kind {
             Kind::TakeSnapshot => {
                 let request = codec::decode(&head).map_err(malformed)?;
@@ -231,11 +232,11 @@ async fn call_all<T: DeserializeOwned + Send + 'static>(
                 continue;
             }
             // The shard's node learns of a new feature level with its next heartbeat.
-            Ok((_, Ok(Err(Failure::Refusal { code: RefusalCode::Unsupported, text })))) => busy(text),
+            Ok((_, Ok(Err(Failure::Refusal { code: RefusalCode::Unsupported, text, .. })))) => busy(text),
             Ok((_, Ok(Err(refusal @ Failure::Refusal { .. })))) => refusal,
             Ok((
                 shard,
-                Ok(Err(Failure::Aborted { text } | Failure::Busy { text, .. } | Failure::Unknown { text })),
+                Ok(Err(Failure::Aborted { text, .. } | Failure::Busy { text, .. } | Failure::Unknown { text })),
             )) => busy(format!("shard {shard}: {text}")),
             Ok((shard, Ok(Err(failure)))) => busy(format!("shard {shard}: {failure}")),
             Ok((shard, Err(_))) => busy(format!("shard {shard} does not respond")),

@@ -55,7 +55,7 @@ impl ShardRows {
         builder.begin(1);
         for ((key, value), sequence) in puts.iter().zip(first..) {
             let id = WriteId { client, sequence, answered: sequence - 1, age_ms: 0 };
-            let write = Write { keyspace: KEYSPACE, key, condition: Condition::Always, id: Some(id) };
+            let write = Write { keyspace: KEYSPACE, key, condition: Condition::Always, id: Some(id.into()) };
             builder.add(WriteKind::Put, &codec::encode(&write)?, value);
         }
         Ok(builder.finish())

@@ -248,9 +248,9 @@ pub enum Bug {
     ChangeTwice,
     /// A watch skips changes when a response is full.
     MarkTooEarly,
-    /// The last change before a flush is missing from the change history.
+    /// The last change before a flush is missing from the change buffer.
     ChangeLostAtFlush,
-    /// The change history from before a snapshot is kept, although the changes between its end and the snapshot are missing.
+    /// The change buffer from before a snapshot is kept, although the changes between its end and the snapshot are missing.
     HistoryOverSnapshot,
     /// A watch returns writes whose condition did not hold.
     UndoneTold,
@@ -484,7 +484,7 @@ pub fn planted(bug: Bug) -> bool {
     platform::has_fault(bug as u64)
 }
 
-/// Returns whether the simulation makes this process act as if it had lost its change history.
+/// Returns whether the simulation makes this process act as if it had lost its change buffer.
 pub fn has_lost_history() -> bool {
     sim::here().is_some_and(|host| host.history_lost.load(Ordering::Relaxed))
 }

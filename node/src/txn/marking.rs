@@ -28,7 +28,7 @@ pub async fn serve(shared: &Shared, shard: ShardId, head: &[u8], deadline: Insta
             let (waiter, held) = oneshot::channel();
             let until = shared.clock.now() + u64::from(hold_ms.min(HOLD_MS_MAX)) * 1_000_000;
             send(HoldRequest::Begin { attempt, until, waiter }).await;
-            encoded(&held.await.map_err(|_| Failure::Aborted { text: "the hold has ended".into() })??)
+            encoded(&held.await.map_err(|_| Failure::aborted("the hold has ended"))??)
         }
         MarkShard::Resume { attempt } => {
             send(HoldRequest::End { attempt }).await;
@@ -63,7 +63,7 @@ async fn probe(
         return Err(Failure::NotLeader { hint: replica_view.leader().filter(|node| *node != shared.peers.me()) });
     }
     if replica_view.is_retired() {
-        return Err(Failure::Aborted { text: "it was replaced or dropped".into() });
+        return Err(Failure::aborted("it was replaced or dropped"));
     }
     let (is_restored, clock_ms) = {
         let state = &replica_view.view.read().state;

@@ -32,8 +32,8 @@ use crate::testing::txn_points::Step;
 use bytes::Bytes;
 use partition::{GatheredReads, ShardBatch};
 use shkv_proto::codec;
-use shkv_proto::idempotency::RequestKey;
 use shkv_proto::message::RefusalCode;
+use shkv_proto::message::RetryId;
 use shkv_proto::message::{Batch, BatchDone, Failure, Finish, FinishDone, Prepare, PrepareDone, TxnId};
 use shkv_proto::{Epoch, Frame, Kind, ShardId};
 use std::collections::BTreeMap;
@@ -183,9 +183,7 @@ async fn record_refusal(shared: &Shared, txn: TxnId, batch: &Batch<'_>, failure:
     let Some(id) = batch.id else { return Err(failure) };
     let (operation, version, refusal) = match &failure {
         Failure::Condition { operation, version } => (*operation, *version, Bytes::new()),
-        Failure::Refusal { code: RefusalCode::Conflict | RefusalCode::ValueTooLarge, .. }
-            if RequestKey::of(&id).is_some() =>
-        {
+        Failure::Refusal { code: RefusalCode::Conflict | RefusalCode::ValueTooLarge, .. } if id.key().is_some() => {
             (0, Default::default(), codec::encode(&failure).map_err(|error| Failure::malformed(&error))?.into())
         }
         _ => return Err(failure),
@@ -207,7 +205,7 @@ async fn local_outcome(replica_view: &ReplicaView, batch: &Batch<'_>, deadline: 
         let (outcome, is_unfinished) = {
             let view = replica_view.view.read();
             let outcome = machine::outcome_of(&view, id)?;
-            let sent_as = Some((id.client, id.sequence));
+            let sent_as = Some(id.outcome_id());
             (outcome, view.state.decisions.values().any(|decision| decision.id == sent_as))
         };
         if !is_unfinished || tokio::time::timeout_at(deadline - REPLY_MARGIN, released).await.is_err() {
@@ -302,10 +300,8 @@ impl Coordinator {
                 Ok((shard, Err(failure))) => {
                     let failure = match (parts.get(&shard), failure) {
                         // The outcome of the batch is still certain: it is not committed unless this participant has prepared.
-                        (_, Failure::Unknown { text }) => Failure::Aborted { text: format!("shard {shard}: {text}") },
-                        (_, Failure::NotLeader { .. }) => {
-                            Failure::Aborted { text: format!("shard {shard} has no leader") }
-                        }
+                        (_, Failure::Unknown { text }) => Failure::aborted(format!("shard {shard}: {text}")),
+                        (_, Failure::NotLeader { .. }) => Failure::aborted(format!("shard {shard} has no leader")),
                         (Some(part), failure) => part.failure_in_batch(failure),
                         (None, failure) => failure,
                     };
@@ -314,7 +310,7 @@ impl Coordinator {
                         _ => failure,
                     });
                 }
-                Err(error) => failed = Some(Failure::Aborted { text: error.to_string() }),
+                Err(error) => failed = Some(Failure::aborted(error.to_string())),
             }
         }
         failed.map_or(Ok(prepared), Err)
@@ -337,7 +333,7 @@ impl Coordinator {
             .collect();
         let GatheredReads { mut reads, values: read_values, own_ops } =
             partition::gather_reads(batch, own_part, &responses)?;
-        if batch.id.as_ref().and_then(RequestKey::of).is_some() {
+        if batch.id.and_then(RetryId::key).is_some() {
             // The batch may be repeated after a reshard, when no map shows which of the revisions belongs to a row.
             let all_parts = parts.iter().map(|(shard, part)| (*shard, part)).chain([(self.txn.shard, own_part)]);
             reads.extend(partition::shards_of_writes(all_parts).into_iter().map(|shard| Some(Some(shard))));

@@ -98,7 +98,7 @@ pub fn gather_reads<'a>(
     own_part: &ShardBatch<'a>,
     responses: &[(&ShardBatch<'_>, PrepareDone, Bytes)],
 ) -> Result<GatheredReads<'a>, Failure> {
-    let invalid = || Failure::Aborted { text: "unexpected answer of a shard".into() };
+    let invalid = || Failure::aborted("unexpected answer of a shard");
     let mut own_ops = own_part.ops.clone();
     let mut found: Vec<(u32, Option<RowRead>, Bytes)> = Vec::new();
     for (part, done, values) in responses {

@@ -6,7 +6,7 @@ use super::{BatchOutcome, call};
 use crate::machine::{self, Done};
 use crate::shared::Shared;
 use bytes::Bytes;
-use shkv_proto::message::{BatchDone, Failure, FindOutcome, FindOutcomeDone, WriteId};
+use shkv_proto::message::{BatchDone, Failure, FindOutcome, FindOutcomeDone, RetryId};
 use shkv_proto::{Kind, ShardId};
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -16,11 +16,11 @@ use tokio::time::Instant;
 /// of it. Returns a failure if a shard cannot be reached, because that shard may have the record.
 pub async fn outcome(
     shared: &Arc<Shared>,
-    id: Option<WriteId>,
+    id: Option<RetryId>,
     shards: impl Iterator<Item = ShardId>,
     deadline: Instant,
 ) -> Option<BatchOutcome> {
-    let id = id.filter(|id| id.age_ms > 0 && shared.levels.cluster() > 1)?;
+    let id = id.filter(|id| id.may_be_repeated() && Kind::FindOutcome.feature().is_in(shared.levels.cluster()))?;
     let mut requests = JoinSet::new();
     for shard in shards {
         let shared = shared.clone();
@@ -53,7 +53,7 @@ pub async fn outcome(
 ///
 /// # Errors
 /// [`Failure::NotLeader`], [`Failure::WrongShard`], or [`Failure::Busy`] while the shard is a reshard target and does not serve yet.
-pub fn recall(shared: &Shared, shard: ShardId, id: &WriteId) -> Result<(FindOutcomeDone, Bytes), Failure> {
+pub fn recall(shared: &Shared, shard: ShardId, id: &RetryId) -> Result<(FindOutcomeDone, Bytes), Failure> {
     let epoch = shared.epoch();
     let replica_view = shared.replica_view(shard).ok_or(Failure::WrongShard { epoch })?;
     replica_view.check_serves(replica_view.keyspace(), epoch)?; // a reshard target may not have received the record yet

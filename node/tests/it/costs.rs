@@ -143,7 +143,7 @@ const WRITES: u64 = 40;
 /// Writes to one shard. `way` is 0 for a put without a write id, 1 for a put with one, 2 and 3 for batches without and with one.
 async fn write(group: &Group, way: usize, n: u64) {
     let id = WriteId { client: way as u64, sequence: n + 1, answered: n, age_ms: 0 };
-    let id = (way % 2 == 1).then_some(id);
+    let id = (way % 2 == 1).then_some(id.into());
     if way < 2 {
         let write = Write { keyspace: KEYSPACE, key: b"key", condition: Condition::Always, id };
         drop(group.at_leader::<WriteDone>(Kind::Put, &write, b"value").await);

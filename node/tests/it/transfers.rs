@@ -94,7 +94,7 @@ impl TransferClient {
             // Not sent with `ask`, because the age of the write id changes with each attempt.
             attempt += 1;
             let age_ms = if attempt == 1 { 0 } else { began.elapsed().as_millis().max(1) as u32 };
-            let id = Some(WriteId { client: self.client, sequence, answered: sequence - 1, age_ms });
+            let id = Some(WriteId { client: self.client, sequence, answered: sequence - 1, age_ms }.into());
             let batch = Batch { keyspace: KEYSPACE, ops: ops.clone(), id };
             let at = self.random_below(self.links.len());
             let header = Header { shard: shard_of(lowest), ..Header::new(Kind::Batch) };

@@ -272,8 +272,12 @@ async fn reads_and_writes_of_locked_keys_wait_for_the_decision() {
     // A write of a locked key is applied after the batch.
     let ops = [put("apple", "4"), put("kiwi", "4")];
     trap.stop_at(&mut shards, Step::AfterDecide, &ops, "44", first_time(5, 4)).await;
-    let write =
-        Write { keyspace: KEYSPACE, key: b"kiwi", condition: Condition::Value(b"4"), id: Some(first_time(6, 1)) };
+    let write = Write {
+        keyspace: KEYSPACE,
+        key: b"kiwi",
+        condition: Condition::Value(b"4"),
+        id: Some(first_time(6, 1).into()),
+    };
     shards.attempt::<WriteDone>(SECOND, Kind::Put, &write, b"5").await.unwrap();
     assert_eq!(shards.get("kiwi").await.as_deref(), Some("5"));
 }
@@ -532,7 +536,8 @@ async fn lock_is_resolved_while_a_replica_is_unreachable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outcomes_and_locks_survive_a_restart_of_all_nodes() {
     let (trap, mut shards) = shards_with_trap().await;
-    let write = Write { keyspace: KEYSPACE, key: b"kiwi", condition: Condition::Absent, id: Some(first_time(9, 1)) };
+    let write =
+        Write { keyspace: KEYSPACE, key: b"kiwi", condition: Condition::Absent, id: Some(first_time(9, 1).into()) };
     let first: WriteDone = shards.until_done(SECOND, Kind::Put, &write, b"once").await.0;
     let ops = [put("apple", "1"), put("pear", "1")];
     let done = shards.batch(&ops, "11", Some(first_time(9, 2))).await;
@@ -559,7 +564,7 @@ async fn outcomes_and_locks_survive_a_restart_of_all_nodes() {
     for at in 0..3 {
         shards.restart(at).await;
     }
-    let retry = Write { id: Some(retried(first_time(9, 1))), ..write };
+    let retry = Write { id: Some(retried(first_time(9, 1)).into()), ..write };
     assert_eq!(shards.until_done::<WriteDone>(SECOND, Kind::Put, &retry, b"once").await.0, first);
     assert_eq!(shards.batch(&ops, "11", Some(retried(first_time(9, 2)))).await, done);
     assert_eq!(shards.get("zebra").await.as_deref(), Some("2"));
@@ -571,7 +576,8 @@ async fn snapshot_contains_write_outcomes() {
     let mut shards = Shards::new(3, small(), Steps::default()).await;
     let late = (shards.leader(SECOND).await + 1) % 3;
     shards.group.crash(late);
-    let write = Write { keyspace: KEYSPACE, key: b"kiwi", condition: Condition::Absent, id: Some(first_time(9, 1)) };
+    let write =
+        Write { keyspace: KEYSPACE, key: b"kiwi", condition: Condition::Absent, id: Some(first_time(9, 1).into()) };
     let first: WriteDone = shards.until_done(SECOND, Kind::Put, &write, b"once").await.0;
     let deadline = Instant::now() + TIMEOUT;
     let of_second =
@@ -592,6 +598,6 @@ async fn snapshot_contains_write_outcomes() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     shards.transfer(SECOND, late).await;
-    let retry = Write { id: Some(retried(first_time(9, 1))), ..write };
+    let retry = Write { id: Some(retried(first_time(9, 1)).into()), ..write };
     assert_eq!(shards.until_done::<WriteDone>(SECOND, Kind::Put, &retry, b"once").await.0, first);
 }

@@ -226,7 +226,7 @@ impl Attempts {
             self.uncertain = Some(error.to_string());
         }
         match decide(error, self.kind == RetryKind::PlainWrite, self.tries) {
-            RetryDecision::Fail(Failure::Refusal { code: RefusalCode::Forgotten, text })
+            RetryDecision::Fail(Failure::Refusal { code: RefusalCode::Forgotten, text, .. })
                 if self.kind != RetryKind::Read =>
             {
                 RetryDecision::Fail(Failure::Unknown { text })
@@ -333,7 +333,7 @@ mod tests {
             CallError::Failure(Failure::WrongShard { epoch: shkv_proto::Epoch(1) }),
             CallError::Failure(Failure::Busy { retry_after_ms: 7, text: "x".into() }),
             CallError::Failure(Failure::Behind { revision: 1 }),
-            CallError::Failure(Failure::Aborted { text: "x".into() }),
+            CallError::Failure(Failure::aborted("x")),
         ];
         for error in not_done {
             for tries in 1..100 {

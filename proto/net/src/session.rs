@@ -9,12 +9,13 @@ use crate::intake::Intake;
 use crate::platform::net::{self, TcpStream};
 use crate::tls::{self, ReadHalf, Stream, WriteHalf};
 use bytes::{Bytes, BytesMut};
+use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::codec;
 use shkv_proto::frame::{Frame, FrameError, Header, Kind, VERSION_MIN, peek_length};
 use shkv_proto::ids::ClusterId;
 use shkv_proto::limits::{FRAME_BYTES_MAX, HALF_FRAME_TIME_MAX, HANDSHAKE_BYTES_MAX, HANDSHAKE_TIME_MAX};
-use shkv_proto::message::{BuildInfo, Failure, Hello, MAGIC, RefusalCode, Role, Welcome, level, no_common_version};
+use shkv_proto::message::{BuildInfo, Failure, Hello, MAGIC, RefusalCode, Role, Welcome, no_common_version};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -369,7 +370,7 @@ fn encode_head(head: &impl serde::Serialize) -> Result<Vec<u8>, SessionError> {
 /// Encodes a handshake message, followed by the build information.
 fn encode_handshake(head: &impl serde::Serialize) -> Result<Vec<u8>, SessionError> {
     let mut message = encode_head(head)?;
-    if level() > 1 {
+    if Feature::Levels.is_in_this_build() {
         message.append(&mut encode_head(&BuildInfo::current())?);
     }
     Ok(message)
@@ -456,7 +457,8 @@ async fn open_with_token(addr: &str, credentials: &TokenInUse) -> Result<Stream,
 /// Decodes the failure in a [`Kind::Failed`] frame.
 #[must_use]
 pub fn failure_of(frame: &Frame) -> Failure {
-    codec::decode(&frame.head).unwrap_or_else(|error| Failure::unknown(format!("cannot decode the response: {error}")))
+    Failure::decode(&frame.head, &frame.tail)
+        .unwrap_or_else(|error| Failure::unknown(format!("cannot decode the response: {error}")))
 }
 
 fn encode_frame(frame: &Frame) -> BytesMut {

@@ -244,7 +244,7 @@ mod tests {
     fn is_refused(done: Result<(), Failure>) -> bool {
         match done {
             Ok(()) => false,
-            Err(Failure::Refusal { code: RefusalCode::NotAllowed, text }) => {
+            Err(Failure::Refusal { code: RefusalCode::NotAllowed, text, .. }) => {
                 assert!(text.contains("web") && text.contains("write default/city/"), "{text}");
                 true
             }

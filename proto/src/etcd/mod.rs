@@ -10,12 +10,10 @@ pub use txn::{Chosen, Compare, Operand, Relation, Step, choose};
 
 use crate::codec::as_bytes;
 use crate::ids::KeyspaceId;
-use crate::message::WriteId;
+use crate::message::RetryId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Feature level from which a keyspace can be an etcd keyspace.
-pub const LEVEL: u32 = 4;
 /// Maximum length of a key. The rest of a row's key names the kind of row and a lease.
 pub const KEY_BYTES_MAX: usize = 4_080;
 /// Maximum length of a value. An event has two values, and must fit into one row.
@@ -30,8 +28,6 @@ pub const KEYS_BYTES_MAX: u64 = 128 << 20;
 pub const LEASES_MAX: usize = 100_000;
 /// Maximum time to live of a lease, in seconds.
 pub const TTL_S_MAX: i64 = 9_000_000_000;
-/// Prefix of the keys that cannot be written, because shkv stores rows of its own there.
-pub const RESERVED_PREFIX: &[u8] = b"\xff\xffshkv";
 
 /// One key or a range of keys, in etcd's notation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -131,7 +127,7 @@ pub struct EtcdWrite<'a> {
     /// The keyspace.
     pub keyspace: KeyspaceId,
     /// Makes a retry idempotent.
-    pub id: Option<WriteId>,
+    pub id: Option<RetryId>,
     /// What to do.
     #[serde(borrow)]
     pub command: EtcdCommand<'a>,

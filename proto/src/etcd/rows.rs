@@ -1,7 +1,7 @@
 //! The rows of an etcd keyspace. Pure.
 //!
 //! Each key is an ordinary row with its value, so every interface reads it. All other rows are
-//! [hidden](crate::idempotency), and their keys continue with a letter:
+//! [hidden](HiddenRow), and their keys continue with a letter:
 //!
 //! | key | value | in backups |
 //! |---|---|---|
@@ -17,22 +17,15 @@
 
 use super::{KeyState, Keys, Position};
 use crate::codec::{self, as_bytes};
-use crate::idempotency::HIDDEN_START;
+use crate::keys::prefix_end;
 use crate::patch;
+use crate::reserved::{HIDDEN_PREFIX_BYTES, HiddenRow};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// The keys of all hidden rows of an etcd keyspace.
-pub const ALL: Range<&[u8]> = b"\xff\xffshkviA"..b"\xff\xffshkviZ";
-/// The keys of the hidden rows that backups contain.
-pub const BACKED_UP: Range<&[u8]> = ALL.start..b"\xff\xffshkviN";
-/// The keys of the rows of leases.
-pub const LEASES: Range<&[u8]> = b"\xff\xffshkviL"..MARKER;
-/// The key of the row that marks an etcd keyspace.
-pub const MARKER: &[u8] = b"\xff\xffshkviM";
 /// Length of the prefix of [`index_key`].
-pub const INDEX_PREFIX_BYTES: usize = HIDDEN_START.len() + 1;
+pub const INDEX_PREFIX_BYTES: usize = HIDDEN_PREFIX_BYTES;
 /// Length of the prefix of [`attachment_key`].
 pub const ATTACHMENT_PREFIX_BYTES: usize = INDEX_PREFIX_BYTES + size_of::<i64>();
 
@@ -42,49 +35,50 @@ const _: () = assert!(2 * super::VALUE_BYTES_MAX + (64 << 10) <= crate::limits::
 /// Returns the key of the row that attaches a key to a lease.
 #[must_use]
 pub fn attachment_key(lease: i64, key: &[u8]) -> Vec<u8> {
-    [HIDDEN_START, b"A", &lease.to_be_bytes(), key].concat()
+    [&HiddenRow::EtcdAttachment.prefix()[..], &lease.to_be_bytes(), key].concat()
 }
 
 /// Returns the key of the row with the state of a key.
 #[must_use]
 pub fn index_key(key: &[u8]) -> Vec<u8> {
-    [HIDDEN_START, b"I", key].concat()
+    [&HiddenRow::EtcdIndex.prefix()[..], key].concat()
 }
 
 /// Returns the keys of the rows with the states of some keys.
 #[must_use]
 pub fn index_range(keys: Keys<'_>) -> Range<Vec<u8>> {
-    index_key(keys.key)..keys.upper().map_or_else(|| [HIDDEN_START, b"J"].concat(), |end| index_key(&end))
+    let after_all = || prefix_end(&HiddenRow::EtcdIndex.prefix()).expect("the prefix ends with a letter");
+    index_key(keys.key)..keys.upper().map_or_else(after_all, |end| index_key(&end))
 }
 
 /// Returns the key of the row of a lease.
 #[must_use]
 pub fn lease_key(lease: i64) -> Vec<u8> {
-    [LEASES.start, &lease.to_be_bytes()].concat()
+    [&HiddenRow::EtcdLease.prefix()[..], &lease.to_be_bytes()].concat()
 }
 
 /// Returns the lease that a row's key names.
 #[must_use]
 pub fn lease_of(row_key: &[u8]) -> Option<i64> {
-    Some(i64::from_be_bytes(row_key.strip_prefix(LEASES.start)?.try_into().ok()?))
+    Some(i64::from_be_bytes(row_key.strip_prefix(&HiddenRow::EtcdLease.prefix())?.try_into().ok()?))
 }
 
 /// Returns the key of the event of a revision that consists of one put.
 #[must_use]
 pub fn single_put_key(revision: i64) -> Vec<u8> {
-    [HIDDEN_START, b"X", &revision.to_be_bytes()].concat()
+    [&HiddenRow::EtcdSinglePut.prefix()[..], &revision.to_be_bytes()].concat()
 }
 
 /// Returns the key of an event of any other revision.
 #[must_use]
 pub fn event_key(at: Position) -> Vec<u8> {
-    [HIDDEN_START, b"Y", &at.revision.to_be_bytes(), &at.change.to_be_bytes()].concat()
+    [&HiddenRow::EtcdEvent.prefix()[..], &at.revision.to_be_bytes(), &at.change.to_be_bytes()].concat()
 }
 
 /// Returns whether a row is the state of a deleted key. A restore omits these, because it has no events that trim them.
 #[must_use]
 pub fn is_deleted_state(row_key: &[u8], value: &[u8]) -> bool {
-    row_key.strip_prefix(HIDDEN_START).is_some_and(|rest| rest.starts_with(b"I")) && !KeyState::decode(value).exists()
+    HiddenRow::EtcdIndex.has_key(row_key) && !KeyState::decode(value).exists()
 }
 
 impl KeyState {
@@ -194,6 +188,7 @@ impl<'a> Event<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reserved::{BACKED_UP, ETCD_MARKER, ETCD_ROWS};
 
     #[test]
     fn rows_have_their_documented_bytes() {
@@ -201,10 +196,10 @@ mod tests {
         assert_eq!(attachment_key(7, b"k"), b"\xff\xffshkviA\0\0\0\0\0\0\0\x07k");
         assert_eq!(lease_of(&lease_key(-7)), Some(-7));
         assert_eq!(event_key(at), b"\xff\xffshkviY\0\0\0\0\0\0\0\x05\0\0\0\x01");
-        let backed_up = [attachment_key(-1, b"k"), index_key(b"\xff"), lease_key(-1), MARKER.to_vec()];
+        let backed_up = [attachment_key(-1, b"k"), index_key(b"\xff"), lease_key(-1), ETCD_MARKER.to_vec()];
         assert!(backed_up.iter().all(|key| BACKED_UP.contains(&&key[..])));
         let events = [single_put_key(5), event_key(at)];
-        assert!(events.iter().all(|key| !BACKED_UP.contains(&&key[..]) && ALL.contains(&&key[..])));
+        assert!(events.iter().all(|key| !BACKED_UP.contains(&&key[..]) && ETCD_ROWS.contains(&&key[..])));
 
         let state = KeyState { changed: at, create_revision: 2, version: 3, lease: 7 };
         assert_eq!(state.encode(), [10, 1, 4, 6, 14]);

@@ -1,35 +1,13 @@
-//! Build information, and the feature level of a cluster: the newest message and storage forms that all of its members support.
-//!
-//! A member may store or send a new form only when every member of the cluster supports it. So each side reports its own level in the
-//! handshake, the controller raises the level of the cluster once all members support a higher one, and heartbeats carry it to every
-//! member. `proto.md` lists the forms of each level.
+//! Build information, and what members report about their [feature levels](crate::feature) and their load.
 
 use super::{Failure, RefusalCode, Role};
+use crate::feature::{is_behind, level};
 use crate::ids::{KeyspaceId, ShardId};
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
 
-/// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.
-pub const LEVEL: u32 = 5;
-
 /// Version text of this process, if [`BuildInfo::set_build`] was called.
 static BUILD: OnceLock<String> = OnceLock::new();
-
-#[cfg(debug_assertions)]
-thread_local! {
-    /// Feature level of the simulated process that runs on this thread; 0 for the level of this build.
-    pub static SIMULATED_LEVEL: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
-}
-
-/// Returns the feature level of this process: [`LEVEL`], unless a simulation runs it as an older release.
-#[must_use]
-pub fn level() -> u32 {
-    #[cfg(debug_assertions)]
-    if let level @ 1.. = SIMULATED_LEVEL.get() {
-        return level;
-    }
-    LEVEL
-}
 
 /// Version of a build. It follows the [`Hello`](super::Hello) or [`Welcome`](super::Welcome) in the same head; the first release
 /// does not send it.
@@ -65,7 +43,7 @@ impl BuildInfo {
     /// # Errors
     /// A refusal that names both levels, and a release that can join.
     pub fn check_member(&self, role: Role, cluster_level: u32) -> Result<(), Failure> {
-        if role == Role::Client || self.level >= cluster_level {
+        if role == Role::Client || !is_behind(self.level, cluster_level) {
             return Ok(());
         }
         let Self { level, build } = self;
@@ -75,31 +53,6 @@ impl BuildInfo {
         );
         Err(Failure::refusal(RefusalCode::Version, text))
     }
-}
-
-/// Checks that a cluster with this feature level supports rows that expire, and changes that are computed on the server.
-///
-/// # Errors
-/// A refusal that names the required level.
-pub fn check_changes_supported(cluster_level: u32) -> Result<(), Failure> {
-    if cluster_level > 1 {
-        return Ok(());
-    }
-    let text = "rows that expire, and changes made on the server, need feature level 2; the cluster has 1 (see shkv cluster level)";
-    Err(Failure::refusal(RefusalCode::Unsupported, text))
-}
-
-/// Checks that a cluster with this feature level supports partitioned keyspaces.
-///
-/// # Errors
-/// A refusal that names the required level.
-pub fn check_partitions_supported(cluster_level: u32) -> Result<(), Failure> {
-    if cluster_level >= 3 {
-        return Ok(());
-    }
-    let text =
-        format!("partitioned keyspaces need feature level 3; the cluster has {cluster_level} (see shkv cluster level)");
-    Err(Failure::refusal(RefusalCode::Unsupported, text))
 }
 
 /// First part of a [`HeartbeatTail`](crate::tail::HeartbeatTail).

@@ -1,6 +1,7 @@
 //! Requests of a backup and of a restore: copying rows together with later changes, pausing writes, and writing rows to closed shards.
 
 use super::CopyProgress;
+use crate::Feature;
 use crate::ids::KeyspaceId;
 use serde::{Deserialize, Serialize};
 
@@ -72,12 +73,12 @@ pub enum RestoreStep {
 }
 
 impl RestoreStep {
-    /// Returns the feature level that introduced this step.
+    /// Returns the feature that the step belongs to.
     #[must_use]
-    pub fn since(self) -> u32 {
+    pub fn feature(self) -> Feature {
         match self {
-            Self::Query | Self::Begin { .. } | Self::Complete | Self::Open => 3,
-            Self::Replace { .. } => 4,
+            Self::Query | Self::Begin { .. } | Self::Complete | Self::Open => Feature::ClosedRestores,
+            Self::Replace { .. } => Feature::ClosedStartOver,
         }
     }
 }

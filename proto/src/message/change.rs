@@ -3,7 +3,7 @@
 //! The shard clock decides when a row expires. It is part of the shard's replicated state: only log entries advance it, and it never
 //! goes back. So all replicas agree, and an expired row never reappears.
 
-use super::{Condition, WriteId};
+use super::{Condition, RetryId};
 use crate::ids::KeyspaceId;
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +81,7 @@ pub struct Change<'a> {
     #[serde(borrow)]
     pub condition: Condition<'a>,
     /// Makes a retry idempotent; without an id, a repeated request may apply twice.
-    pub id: Option<WriteId>,
+    pub id: Option<RetryId>,
     /// The operations, 1 to [`CHANGE_OPS_MAX`](crate::limits::CHANGE_OPS_MAX).
     pub ops: Vec<ChangeOp>,
 }

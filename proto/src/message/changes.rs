@@ -1,4 +1,4 @@
-//! Reading the change history of a shard.
+//! Reading the change buffer of a shard.
 
 use super::{Consistency, TxnId};
 use crate::ids::KeyspaceId;

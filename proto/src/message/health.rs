@@ -3,9 +3,6 @@
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// The feature level from which nodes probe their peers, and send [`NodeDetails`] and [`JoinProcess`].
-pub const DETAILS_SINCE: u32 = 4;
-
 /// Identity, options and connections of a node's process; follows the [`NodeNotice`](super::NodeNotice). More data may follow it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeDetails {

@@ -1,4 +1,4 @@
-//! Message heads of requests and responses, and the failures.
+//! Message heads of requests and responses.
 //!
 //! `proto.md` specifies the sender and the meaning of each message. Fields and variants are only appended, never moved.
 //! Heads that name a key start with keyspace and key, so that a balancer decodes only those two fields ([`KeyPrefix`]).
@@ -10,12 +10,14 @@ mod change;
 mod changes;
 mod cluster;
 mod consensus;
+mod failure;
 mod health;
 mod leaders;
 mod quotas;
 mod ranges;
 mod read_mode;
 mod reshard;
+mod retry_id;
 mod snapshots;
 mod write;
 
@@ -26,17 +28,19 @@ pub use change::*;
 pub use changes::*;
 pub use cluster::*;
 pub use consensus::*;
+pub use failure::*;
 pub use health::*;
 pub use leaders::*;
 pub use quotas::*;
 pub use ranges::*;
 pub use read_mode::*;
 pub use reshard::*;
+pub use retry_id::*;
 pub use snapshots::*;
 pub use write::*;
 
 use crate::frame::{VERSION, VERSION_MIN};
-use crate::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId, SnapshotId};
+use crate::ids::{ClusterId, KeyspaceId, NodeId, ShardId, SnapshotId};
 use crate::limits::Limits;
 use crate::map::{Map, Part, ShardInfo};
 use bytes::Bytes;
@@ -349,174 +353,4 @@ pub struct CountDone {
     pub rows: u64,
     /// Cursor, as in [`ScanDone::next`].
     pub next: Option<Vec<u8>>,
-}
-
-// ---------------------------------------------------------------------------------------------- failures
-
-/// Reason why a request was not carried out, or may not have been. Variants differ in what the receiver must do.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum Failure {
-    /// Not done; a retry gives the same result. Report it to the caller.
-    #[error("{text}")]
-    Refusal {
-        /// Machine-readable reason.
-        code: RefusalCode,
-        /// What is wrong and what to do.
-        text: String,
-    },
-    /// Not done; another replica leads the shard. Retry there.
-    #[error("the node is not the leader of the shard{}", hint.map(|node| format!("; node {node} may be")).unwrap_or_default())]
-    NotLeader {
-        /// The likely leader.
-        hint: Option<NodeId>,
-    },
-    /// Not done; the node has no replica of the shard, or the key belongs to another shard. Refresh the map and retry.
-    #[error("the node does not have the shard, or the shard does not contain the key (map epoch {epoch})")]
-    WrongShard {
-        /// Epoch of the node's map.
-        epoch: Epoch,
-    },
-    /// Not done; retry later, here or on another member.
-    #[error("busy: {text}")]
-    Busy {
-        /// Time to wait before the retry.
-        retry_after_ms: u32,
-        /// Reason.
-        text: String,
-    },
-    /// Not done; the replica has not reached the revision of the caller's causal token yet.
-    #[error("the replica is at revision {revision}, behind the causal token")]
-    Behind {
-        /// Revision of the replica.
-        revision: u64,
-    },
-    /// The outcome is unknown: the request may have been carried out, or may still be. Retry a read or a write with an id; otherwise report
-    /// it to the caller.
-    #[error("outcome unknown: {text}")]
-    Unknown {
-        /// Reason.
-        text: String,
-    },
-    /// Not done: a condition is not met.
-    #[error("operation {operation}: condition not met, {}", version.map_or("no such row".into(), |v| format!("the row has version {v}")))]
-    Condition {
-        /// Index of the operation in the batch, from 0.
-        operation: u32,
-        /// Current version of the row, or `None` if it does not exist.
-        version: Option<u64>,
-    },
-    /// Not done: the request conflicted with another transaction. Retry.
-    #[error("aborted: {text}")]
-    Aborted {
-        /// The conflict.
-        text: String,
-    },
-}
-
-/// Machine-readable reason of a [`Failure::Refusal`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum RefusalCode {
-    /// The body cannot be decoded, or is inconsistent.
-    Malformed,
-    /// The key is empty.
-    KeyEmpty,
-    /// The key exceeds its limit.
-    KeyTooLarge,
-    /// The value exceeds its limit.
-    ValueTooLarge,
-    /// The batch is empty or exceeds its limits.
-    BatchLimits,
-    /// No keyspace has this id or name.
-    UnknownKeyspace,
-    /// The peer belongs to another cluster.
-    WrongCluster,
-    /// The two sides have no protocol version in common.
-    Version,
-    /// The sender is not allowed to send this request.
-    NotAllowed,
-    /// The disk is full; reads and deletes still succeed.
-    DiskFull,
-    /// The node has not joined a cluster yet.
-    NotBootstrapped,
-    /// The request conflicts with the current state.
-    Conflict,
-    /// The named object does not exist.
-    NotFound,
-    /// The named object exists already.
-    Exists,
-    /// The request would lose the last replica of a shard, or its quorum.
-    WouldLose,
-    /// The node was removed from the cluster or replaced.
-    Retired,
-    /// The receiver does not support the request.
-    Unsupported,
-    /// The outcome of a retried write, or the requested part of the change history, is not stored any more.
-    Forgotten,
-}
-
-/// Names of the ways in which a request can end, indexed by [`Failure::outcome`].
-pub const OUTCOMES: [&str; 4] = ["done", "refused", "busy", "unknown"];
-
-/// Text of [`Failure::locked`]; the same in all releases.
-const LOCKED_TEXT: &str = "a key of the batch is locked by another transaction";
-
-impl Failure {
-    /// Returns the failure of a transaction that has met the locks of another one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn locked() -> Self {
-        Self::Aborted { text: LOCKED_TEXT.into() }
-    }
-
-    /// Returns whether this is [`Failure::locked`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_locked(&self) -> bool {
-        matches!(self, Self::Aborted { text } if text == LOCKED_TEXT)
-    }
-
-    /// Returns the index of this failure in [`OUTCOMES`].
-    #[must_use]
-    pub const fn outcome(&self) -> usize {
-        match self {
-            Self::Refusal { .. } | Self::Condition { .. } => 1,
-            Self::Busy { .. }
-            | Self::NotLeader { .. }
-            | Self::WrongShard { .. }
-            | Self::Behind { .. }
-            | Self::Aborted { .. } => 2,
-            Self::Unknown { .. } => 3,
-        }
-    }
-
-    /// Creates a [`Failure::Refusal`].
-    #[must_use]
-    pub fn refusal(code: RefusalCode, text: impl Into<String>) -> Self {
-        Self::Refusal { code, text: text.into() }
-    }
-
-    /// Creates the refusal of bytes that cannot be decoded.
-    #[must_use]
-    pub fn malformed(error: &crate::codec::CodecError) -> Self {
-        Self::refusal(RefusalCode::Malformed, error.to_string())
-    }
-
-    /// Creates the refusal of a request kind that this build does not support.
-    #[must_use]
-    pub fn unsupported() -> Self {
-        let text = format!("this member runs shkv {}, which does not support the request", BuildInfo::current().build);
-        Self::refusal(RefusalCode::Unsupported, text)
-    }
-
-    /// Creates the refusal for a keyspace that is not in the map.
-    #[must_use]
-    pub fn unknown_keyspace(keyspace: KeyspaceId) -> Self {
-        Self::refusal(RefusalCode::UnknownKeyspace, format!("there is no keyspace {keyspace}"))
-    }
-
-    /// Creates a [`Failure::Unknown`].
-    #[must_use]
-    pub fn unknown(text: impl Into<String>) -> Self {
-        Self::Unknown { text: text.into() }
-    }
 }

@@ -1,8 +1,8 @@
 //! Ranges in batches, and the validation of earlier reads. Since feature level 4.
 
 use crate::ids::{KeyspaceId, ShardId};
-use crate::keys::PAGE_ROWS;
 use crate::map::Part;
+use crate::reserved::PAGE_ROWS;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 

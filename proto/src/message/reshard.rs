@@ -1,6 +1,6 @@
 //! Messages of a reshard: the controller drives the target shards, and their leaders copy rows from the source shards.
 
-use super::{BatchDone, Failure, WriteId};
+use super::{BatchDone, Failure, RetryId};
 use crate::ids::{KeyspaceId, ShardId};
 use crate::map::Part;
 use bytes::Bytes;
@@ -105,7 +105,7 @@ pub struct CopiedRow {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FindOutcome {
     /// Id of the batch.
-    pub id: WriteId,
+    pub id: RetryId,
 }
 
 /// Response head of a [`FindOutcome`]; the tail is the values that the batch read.

@@ -219,21 +219,6 @@ pub fn check_history(keep_ms: u128) -> Result<u64, Failure> {
     })
 }
 
-/// Checks that a cluster of this feature level has snapshots and histories.
-///
-/// # Errors
-/// A refusal with both levels.
-pub fn check_history_supported(level: u32) -> Result<(), Failure> {
-    let level_min = crate::Kind::TakeSnapshot.since();
-    if level >= level_min {
-        return Ok(());
-    }
-    let text = format!(
-        "snapshots and histories need feature level {level_min}; the cluster has {level} (see shkv cluster level)"
-    );
-    Err(Failure::refusal(RefusalCode::Unsupported, text))
-}
-
 /// Returns the refusal of a request for a snapshot that a shard no longer has.
 #[must_use]
 pub fn snapshot_lost() -> Failure {

@@ -3,25 +3,11 @@
 //! A batch is a mini-transaction (Aguilera et al., Sinfonia, SOSP 2007, section 2.2): it atomically compares, reads and writes, or
 //! does nothing.
 
-use super::{Expiry, Failure, KeySpan, RowsDigest};
+use super::{Expiry, Failure, KeySpan, RetryId, RowsDigest};
+use crate::Feature;
 use crate::ids::{Epoch, KeyspaceId, ShardId};
-use crate::limits::ATOMIC_READS_LEVEL;
 use crate::route::Routes;
 use serde::{Deserialize, Serialize};
-
-/// Id of a write. A shard stores the write's outcome under this id, and answers a retry with the stored outcome instead of applying the
-/// write again.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WriteId {
-    /// Id of the client, a random number other than 0. With 0, the id is a [`RequestKey`](crate::idempotency::RequestKey).
-    pub client: u64,
-    /// Sequence number of the write within the client, from 1.
-    pub sequence: u64,
-    /// The client has received the outcome of every write up to this sequence number, and will not retry any of them.
-    pub answered: u64,
-    /// Milliseconds since the write was first sent; 0 if no earlier attempt can have been applied.
-    pub age_ms: u32,
-}
 
 /// Condition on a row. It is checked when the write is applied, in log order, so no other write can come between check and write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -51,7 +37,7 @@ pub struct Write<'a> {
     #[serde(borrow)]
     pub condition: Condition<'a>,
     /// Makes a retry idempotent; without an id, a repeated request may apply twice.
-    pub id: Option<WriteId>,
+    pub id: Option<RetryId>,
 }
 
 /// Head of [`crate::Kind::Batch`]; the tail is the values of the puts, concatenated. The header names the lowest shard that the batch
@@ -65,7 +51,7 @@ pub struct Batch<'a> {
     #[serde(borrow)]
     pub ops: Vec<BatchOp<'a>>,
     /// Makes a retry idempotent; without an id, a repeated request may apply twice.
-    pub id: Option<WriteId>,
+    pub id: Option<RetryId>,
 }
 
 /// Operation of a batch.
@@ -236,23 +222,23 @@ impl<'a> BatchOp<'a> {
         }
     }
 
-    /// Returns the feature level that introduced the operation, whether it writes its row, and whether it has a result in the response.
-    fn properties(&self) -> (u32, bool, bool) {
+    /// Returns the feature of the operation, whether it writes its row, and whether it has a result in the response.
+    fn properties(&self) -> (Feature, bool, bool) {
         match self {
-            Self::Put { .. } | Self::Delete { .. } => (1, true, false),
-            Self::Check { .. } => (1, false, false),
-            Self::Read { .. } => (1, false, true),
-            Self::PutUntil { .. } => (2, true, false),
-            Self::Add { .. } | Self::Append { .. } => (ATOMIC_READS_LEVEL, true, true),
-            Self::Patch { .. } => (ATOMIC_READS_LEVEL, true, false),
-            Self::CheckRange { .. } => (ATOMIC_READS_LEVEL, false, false),
-            Self::ReadShared { .. } | Self::ReadRange { .. } => (ATOMIC_READS_LEVEL, false, true),
+            Self::Put { .. } | Self::Delete { .. } => (Feature::Rows, true, false),
+            Self::Check { .. } => (Feature::Rows, false, false),
+            Self::Read { .. } => (Feature::Rows, false, true),
+            Self::PutUntil { .. } => (Feature::Changes, true, false),
+            Self::Add { .. } | Self::Append { .. } => (Feature::TxnRanges, true, true),
+            Self::Patch { .. } => (Feature::Patches, true, false),
+            Self::CheckRange { .. } => (Feature::TxnRanges, false, false),
+            Self::ReadShared { .. } | Self::ReadRange { .. } => (Feature::AtomicReads, false, true),
         }
     }
 
-    /// Returns the feature level that introduced the operation.
+    /// Returns the feature that the operation belongs to.
     #[must_use]
-    pub fn since(&self) -> u32 {
+    pub fn feature(&self) -> Feature {
         self.properties().0
     }
 

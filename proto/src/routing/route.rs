@@ -94,7 +94,7 @@ impl Routes {
     pub fn check_name(&self, keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Result<(), Failure> {
         match resolved_at {
             Some(epoch) if epoch < self.swap(keyspace).fence => {
-                Err(Failure::Aborted { text: "the keyspace was swapped with another one".into() })
+                Err(Failure::aborted("the keyspace was swapped with another one"))
             }
             Some(_) | None => Ok(()),
         }
@@ -105,7 +105,7 @@ impl Routes {
     #[must_use]
     pub fn missing_keyspace(keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Failure {
         match resolved_at {
-            Some(_) => Failure::Aborted { text: "the keyspace was dropped".into() },
+            Some(_) => Failure::aborted("the keyspace was dropped"),
             None => Failure::unknown_keyspace(keyspace),
         }
     }

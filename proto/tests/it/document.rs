@@ -3,14 +3,19 @@
 //! The definitions are read from the sources, so that a new one must be documented.
 
 use serde::Serialize;
+use shkv_proto::Feature;
+use shkv_proto::feature::LEVEL;
 use shkv_proto::kind::{Class, Senders};
 use shkv_proto::limits::*;
 use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::reason::Reason;
 use shkv_proto::{Epoch, Kind, codec};
 
 const DOCUMENT: &str = include_str!("../../../proto.md");
 const LIMITS: &str = include_str!("../../src/limits.rs");
-const SOURCES: [&str; 19] = [
+const SOURCES: [&str; 21] = [
+    include_str!("../../src/message/retry_id.rs"),
+    include_str!("../../src/message/failure.rs"),
     include_str!("../../src/etcd/mod.rs"),
     include_str!("../../src/etcd/txn.rs"),
     include_str!("../../src/message/quotas.rs"),
@@ -33,7 +38,7 @@ const SOURCES: [&str; 19] = [
 ];
 
 /// Definitions in the sources that are never sent as such.
-const NOT_ON_THE_WIRE: [&str; 3] = ["KeyPrefix", "Chosen", "Effect"];
+const NOT_ON_THE_WIRE: [&str; 5] = ["RetryId", "OutcomeId", "KeyPrefix", "Chosen", "Effect"];
 
 fn has_row(number: impl std::fmt::Display, name: &str) -> bool {
     let wanted = format!("| {number} | `{name}` |");
@@ -63,6 +68,42 @@ fn senders_of_requests_are_documented() {
 }
 
 #[test]
+fn reasons_are_documented() {
+    for reason in Reason::ALL {
+        let start = format!("| `{}` | ", reason.name());
+        assert!(DOCUMENT.lines().any(|line| line.starts_with(&start)), "proto.md lacks a row {start}");
+    }
+}
+
+/// Returns Markdown without code marks and link targets.
+fn plain_text(markdown: &str) -> String {
+    let mut parts = markdown.split("](");
+    let first = parts.next().into_iter();
+    let text: String = first.chain(parts.map(|part| part.split_once(')').map_or(part, |(_, rest)| rest))).collect();
+    text.replace(['[', '`'], "")
+}
+
+#[test]
+fn page_on_upgrades_lists_the_features_of_each_level() {
+    let page = include_str!("../../../docs/operate/upgrade.md");
+    let table = page.lines().skip_while(|line| *line != "| level | release | enables |").skip(2);
+    let listed: Vec<(String, String)> = table
+        .take_while(|line| !line.is_empty())
+        .map(|row| {
+            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+            (cells[1].to_owned(), plain_text(cells[3]))
+        })
+        .collect();
+    let of_level = |level: u32| {
+        let features = Feature::ALL.iter().filter(|feature| feature.level() == level);
+        let names: Vec<&str> = features.filter_map(|feature| feature.listed_name()).collect();
+        (level.to_string(), names.join("; "))
+    };
+    assert_eq!(listed, (1..=LEVEL).map(of_level).collect::<Vec<_>>());
+    assert!(DOCUMENT.contains(&format!("This build has level {LEVEL}.")));
+}
+
+#[test]
 fn limits_are_documented() {
     let limits = [
         ("KEY_BYTES_MAX", KEY_BYTES_MAX as u64),
@@ -70,10 +111,8 @@ fn limits_are_documented() {
         ("BATCH_OPS_MAX", BATCH_OPS_MAX as u64),
         ("CHANGE_OPS_MAX", CHANGE_OPS_MAX as u64),
         ("BATCH_BYTES_MAX", BATCH_BYTES_MAX as u64),
-        ("LARGE_BATCH_LEVEL", u64::from(LARGE_BATCH_LEVEL)),
         ("LARGE_BATCH_OPS_MAX", LARGE_BATCH_OPS_MAX as u64),
         ("LARGE_BATCH_BYTES_MAX", LARGE_BATCH_BYTES_MAX as u64),
-        ("ATOMIC_READS_LEVEL", u64::from(ATOMIC_READS_LEVEL)),
         ("BATCH_RANGES_MAX", BATCH_RANGES_MAX as u64),
         ("RANGE_ROWS_MAX", RANGE_ROWS_MAX as u64),
         ("VALIDATED_READS_MAX", VALIDATED_READS_MAX as u64),
@@ -166,7 +205,7 @@ fn failures_and_refusals_are_documented() {
         ("Behind", Failure::Behind { revision: 0 }),
         ("Unknown", Failure::unknown("")),
         ("Condition", Failure::Condition { operation: 0, version: None }),
-        ("Aborted", Failure::Aborted { text: String::new() }),
+        ("Aborted", Failure::aborted(String::new())),
     ];
     for (at, (name, failure)) in failures.iter().enumerate() {
         assert_eq!(usize::from(index(failure)), at, "the number of {name} has changed");

@@ -73,7 +73,7 @@ fn rows() -> [Example; 11] {
     let get = Get { keyspace: KEYSPACE, key: b"key", consistency: Consistency::Causal { revision: 250 } };
     let got = GetDone { version: Some(251), revision: 65_536, consistency: get.consistency };
     let id = WriteId { client: 1 << 40, sequence: 9, answered: 7, age_ms: 250 };
-    let write = Write { keyspace: KEYSPACE, key: b"key", condition: Condition::Always, id: Some(id) };
+    let write = Write { keyspace: KEYSPACE, key: b"key", condition: Condition::Always, id: Some(id.into()) };
     let delete = Write { condition: Condition::Version(300), id: None, ..write };
     let written = WriteDone { revision: 1 << 32, removed: 0 };
     let ops = vec![
@@ -82,7 +82,7 @@ fn rows() -> [Example; 11] {
         BatchOp::Check { key: b"c", condition: Condition::Value(b"v") },
         BatchOp::Read { key: b"d" },
     ];
-    let batch = Batch { keyspace: KEYSPACE, ops, id: Some(id) };
+    let batch = Batch { keyspace: KEYSPACE, ops, id: Some(id.into()) };
     let batched = BatchDone {
         removed: 1,
         revisions: vec![(ShardId(3), 12), (ShardId(4), 300)],
@@ -144,7 +144,7 @@ fn updates() -> [Example; 5] {
     let id = WriteId { client: 1 << 40, sequence: 9, answered: 7, age_ms: 0 };
     let expire = ChangeOp::Expire { expiry: Expiry::After { ms: 60_000 }, only: ExpireIf::Unset };
     let ops = vec![ChangeOp::Add { by: -1 }, expire, ChangeOp::Append { value_bytes: 1 }];
-    let change = Change { keyspace: KEYSPACE, key: b"n", condition: Condition::Always, id: Some(id), ops };
+    let change = Change { keyspace: KEYSPACE, key: b"n", condition: Condition::Always, id: Some(id.into()), ops };
     let (expires, now) = (Some(1_766_240_060_000), 1_766_240_000_000);
     let changed = ChangeDone { revision: 12, version: Some(12), expires, now, results: vec![-1, 1, 3] };
     let got = GetWithExpiryDone { version: Some(12), revision: 13, expires, now };
@@ -193,7 +193,7 @@ fn failures() -> [Example; 8] {
         failed("Behind", &Failure::Behind { revision: 12 }),
         failed("Unknown", &Failure::unknown("lost")),
         failed("Condition", &Failure::Condition { operation: 2, version: Some(9) }),
-        failed("Aborted", &Failure::Aborted { text: "locked".into() }),
+        failed("Aborted", &Failure::aborted("locked")),
     ]
 }
 

@@ -241,7 +241,7 @@ impl RawClient {
             let target = routes.target(info, Consistency::Linearizable, b"", self.attempts);
             let node = target.ok_or(AttemptError::NotDone)?;
             let addr = routes.map().node(node).ok_or(AttemptError::NotDone)?.addr.clone();
-            let batch = Batch { keyspace, ops: ops.to_vec(), id: Some(id) };
+            let batch = Batch { keyspace, ops: ops.to_vec(), id: Some(id.into()) };
             (info.id, node, addr, codec::encode(&batch).map_err(|_| AttemptError::NotDone)?)
         };
         let link = self.link(&addr);

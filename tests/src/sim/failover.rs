@@ -183,7 +183,7 @@ impl Run {
 
     pub(super) fn has_newest_level(&self) -> bool {
         let levels = self.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());
-        levels.min() == Some(shkv_proto::message::LEVEL)
+        levels.min() == Some(shkv_proto::feature::LEVEL)
     }
 
     /// Requests that a node leads another of its shards, and returns at a random step of the transfer.

@@ -1,4 +1,4 @@
-//! A scenario: a node is lost during a reshard, and the other nodes have lost their change history.
+//! A scenario: a node is lost during a reshard, and the other nodes have lost their change buffer.
 
 use super::faults::replica_states;
 use super::run::{Run, SeedReport};
@@ -18,7 +18,7 @@ const SERVE_MS_MAX: u64 = 30_000;
 /// Label in [`SeedReport::faults`] for runs in which the reshard completed.
 pub const RESHARD_COMPLETED: &str = "new shards served beside a lost machine";
 
-/// Just before the target shards of a reshard take over, discards the change history of all nodes and cuts the power of one node. The
+/// Just before the target shards of a reshard take over, discards the change buffer of all nodes and cuts the power of one node. The
 /// reshard must complete soon, although requests to that node time out.
 #[must_use]
 pub fn reshard_after_node_and_history_loss(seed: u64) -> SeedReport {
@@ -46,7 +46,7 @@ impl Run {
         };
         // Waits until a source shard is closed: it accepts no more writes, and its clients wait for the target shards.
         if !self.run_until(COPY_MS_MAX, |run| count(run, |state| !state.expires_rows, false) > 0) {
-            return self.check_all(); // the copy cannot catch up: writes overflow the small change histories of this simulation
+            return self.check_all(); // the copy cannot catch up: writes overflow the small change buffers of this simulation
         }
         for node in &self.cluster.nodes {
             if let Some(context) = self.sim.context(node.host) {

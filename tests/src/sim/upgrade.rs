@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
-use shkv_proto::message::LEVEL;
+use shkv_proto::feature::LEVEL;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,6 +5,7 @@ use crate::messages::{self, DeleteRangeRequest, PutRequest, RangeRequest, Reques
 use crate::range;
 use crate::status::Status;
 use shkv_proto::etcd::{self, Compare, Keys, Operand, Relation, Step};
+use shkv_proto::reserved;
 use std::collections::BTreeSet;
 
 /// Maximum number of comparisons, and of operations in each branch. A nested transaction has what its parents leave.
@@ -175,10 +176,9 @@ impl<'a> Compiler<'a, '_> {
             () if *ignore_value && !value.is_empty() => Err(Status::VALUE_PROVIDED),
             () if *ignore_lease && *lease != 0 => Err(Status::LEASE_PROVIDED),
             () if key.len() > etcd::KEY_BYTES_MAX => Err(Status::REQUEST_TOO_LARGE),
-            () if key.starts_with(etcd::RESERVED_PREFIX) => Err(Status::invalid(format!(
-                "keys that start with {} are reserved",
-                etcd::RESERVED_PREFIX.escape_ascii()
-            ))),
+            () if key.starts_with(reserved::PREFIX) => {
+                Err(Status::invalid(format!("keys that start with {} are reserved", reserved::PREFIX.escape_ascii())))
+            }
             () => Ok(Step::Put { key, value, keeps_value: *ignore_value, lease: (!ignore_lease).then_some(*lease) }),
         }
     }

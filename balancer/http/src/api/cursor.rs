@@ -9,10 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
-
-/// The feature level from which all balancers accept cursors with an id.
-const ID_LEVEL: u32 = 4;
 
 /// A position in a range.
 #[derive(Clone, Debug)]
@@ -40,7 +38,7 @@ impl Cursor {
     /// Returns the text of a cursor that continues at `key`.
     pub(super) fn text(store: &Store, keyspace: KeyspaceId, key: &[u8]) -> String {
         let key = URL_SAFE_NO_PAD.encode(key);
-        if store.balancer().level() >= ID_LEVEL { format!("{key}.{keyspace}") } else { key }
+        if store.has(Feature::CursorIds) { format!("{key}.{keyspace}") } else { key }
     }
 }
 

@@ -40,7 +40,7 @@ impl IntoResponse for ApiError {
 /// Returns the response to a failed request. If a condition did not hold, the response contains the current version of the row.
 pub(super) fn failure_response(failure: &Failure) -> Response {
     // Writes report a forgotten outcome as unknown, so this refusal is for a snapshot or a history.
-    if let Failure::Refusal { code: RefusalCode::Forgotten, text } = failure {
+    if let Failure::Refusal { code: RefusalCode::Forgotten, text, .. } = failure {
         return ErrorFormat::Own.error(StatusCode::GONE, text);
     }
     let Failure::Condition { operation, version } = failure else { return ErrorFormat::Own.failure(failure) };

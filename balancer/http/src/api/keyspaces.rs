@@ -13,11 +13,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use shkv_client::connection::RequestOptions;
 use shkv_net::local::ClusterStatus;
+use shkv_proto::Feature;
 use shkv_proto::Map;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
 use shkv_proto::message::AdminOptions;
-use shkv_proto::message::{Admin, KeyspaceHistory, NewShard, PartitionRule, check_history, check_history_supported};
+use shkv_proto::message::{Admin, KeyspaceHistory, NewShard, PartitionRule, check_history};
 use shkv_proto::partition::Separator;
 use shkv_proto::repartition::Repartition;
 use shkv_proto::tail::AdminTail;
@@ -144,7 +145,7 @@ async fn create(
     let parts = body.parts()?;
     let history_ms = check_history(body.history_ms.unwrap_or(0).into())?;
     if history_ms > 0 {
-        check_history_supported(front.store.balancer().level())?;
+        Feature::Snapshots.check(front.store.balancer().level())?;
     }
     let replicas = body.replicas.unwrap_or(REPLICAS_DEFAULT);
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();

@@ -1,7 +1,7 @@
 //! `/openapi.json`: the OpenAPI 3.1 document, generated from the route table.
 
 use crate::serve::extract::{IDEMPOTENCY, IDEMPOTENCY_KEY};
-use crate::serve::response::json_bytes;
+use crate::serve::response::{ErrorFormat, json_bytes};
 use crate::serve::route::{RAW, Route, TEXT, route};
 use crate::serve::table::TABLE;
 use axum::http::StatusCode;
@@ -88,6 +88,11 @@ fn content_of(route: &Route, status: u16) -> Option<Value> {
         (200..300, RAW) => return Some(json!({"application/octet-stream": {"schema": text()}})),
         (200..300, example) => serde_json::from_str(example).unwrap_or_default(),
         _ if route.method == "HEAD" => return None,
+        _ if route.error_format == ErrorFormat::Own => {
+            let mut example = ErrorFormat::Own.body("code", "what is wrong");
+            example["error"]["reason??"] = "reason".into();
+            example
+        }
         _ => route.error_format.body("code", "what is wrong"),
     };
     Some(json_content(example))

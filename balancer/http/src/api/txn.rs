@@ -20,8 +20,9 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use shkv_client::connection::{Op, RequestOptions, StoredRow};
 use shkv_client::{Check, WrittenRow};
+use shkv_proto::Feature;
 use shkv_proto::ShardId;
-use shkv_proto::limits::{ATOMIC_READS_LEVEL, BATCH_OPS_MAX};
+use shkv_proto::limits::BATCH_OPS_MAX;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::Failure;
 use std::collections::BTreeMap;
@@ -199,7 +200,7 @@ async fn transact(State(front): State<Front>, options: RequestOptions, raw: RawB
     }
     let options = raw.extend_deadline(options);
     let (store, ops) = (&front.store, &ops);
-    let trusts_participants = store.balancer().level() >= ATOMIC_READS_LEVEL;
+    let trusts_participants = store.has(Feature::AtomicReads);
     let batch = |keyspace, options| async move {
         let done = store.batch(keyspace, ops, &options).await?;
         Ok((store.written_rows(keyspace, ops, &done, trusts_participants), done))

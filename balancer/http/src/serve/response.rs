@@ -5,8 +5,8 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use serde::Serialize;
 use serde_json::{Value, json};
-use shkv_proto::idempotency::is_reused;
 use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::reason::Reason;
 use std::borrow::Cow;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -28,7 +28,7 @@ pub(crate) fn truncate_message(message: &str) -> Cow<'_, str> {
 /// The error format of a route. All except [`ErrorFormat::Own`] are formats of the older systems that `crate::compat` supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ErrorFormat {
-    /// The native API: `{"error":{"code","message"}}`.
+    /// The native API: `{"error":{"code","message"}}`, with a `reason` if there is one.
     Own,
     /// The load balancer and the sharded database: `{"message","status":"failure"}`.
     Status,
@@ -59,7 +59,11 @@ impl ErrorFormat {
     /// Returns the response to a failure of the store.
     pub(crate) fn failure(self, failure: &Failure) -> Response {
         let (status, code) = status_of(failure);
-        with_retry(json_answer(status, &self.body(code, &failure.to_string())))
+        let mut body = self.body(code, &failure.to_string());
+        if let (Self::Own, Some(reason)) = (self, failure.reason()) {
+            body["error"]["reason"] = reason.name().into();
+        }
+        with_retry(json_answer(status, &body))
     }
 }
 
@@ -73,7 +77,9 @@ fn with_retry(mut answer: Response) -> Response {
 /// Returns the HTTP status of a failure and its code in the native API.
 pub(crate) fn status_of(failure: &Failure) -> (StatusCode, &'static str) {
     match failure {
-        _ if is_reused(failure) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused"),
+        _ if failure.reason() == Some(Reason::IdempotencyKeyReused) => {
+            (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused")
+        }
         Failure::Refusal { code, .. } => match code {
             RefusalCode::Malformed => (StatusCode::BAD_REQUEST, "malformed"),
             RefusalCode::KeyEmpty => (StatusCode::BAD_REQUEST, "key_empty"),

@@ -8,6 +8,8 @@ use crate::{api, compat};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
+use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::reason::Reason;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -134,7 +136,11 @@ async fn not_found(request: Request) -> Response {
             text_answer(StatusCode::NOT_FOUND, text)
         }
         ErrorFormat::Status if method == Method::GET || method == Method::HEAD => load_balancer::no_endpoint(path),
-        error_format => error_format.error(StatusCode::NOT_FOUND, &format!("there is no route {path}")),
+        error_format => {
+            // The Python package of release 0.2.2 reads the start of this text.
+            let refusal = Failure::refusal(RefusalCode::NotFound, format!("there is no route {path}"));
+            error_format.failure(&refusal.with_reason(Reason::NoRoute))
+        }
     }
 }
 

@@ -1,15 +1,15 @@
 //! Parser of the commands for subscriptions and of `PUBSUB`. Pure.
 
 use super::rows::{Message, TopicKind};
-use crate::commands::glob::Glob;
 use crate::commands::table::{unknown_command, unknown_subcommand};
 use crate::resp::arguments::wrong_argument_count;
+use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// Maximum length of the name of a channel that has subscribers. It is part of a key.
 const CHANNEL_BYTES_MAX: usize = 4_000;
-/// Maximum length of the payload of a message. The change history of a node must hold many of them.
+/// Maximum length of the payload of a message. The change buffer of a node must hold many of them.
 const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// A command for channels, except `PUBLISH` and `SPUBLISH`.

@@ -2,7 +2,7 @@
 
 use super::flags::EventFlags;
 use super::rows::{HubId, Message, RowKey, Topic, TopicKind};
-use crate::commands::glob::Glob;
+use crate::resp::glob::Glob;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 

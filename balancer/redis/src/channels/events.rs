@@ -1,6 +1,6 @@
 //! Keyspace notifications: a task per database turns the store's watch into events.
 //!
-//! The change history has writes and removals of rows, not commands, and does not mark the removal of an expired row. So the task reads the
+//! The change buffer has writes and removals of rows, not commands, and does not mark the removal of an expired row. So the task reads the
 //! expiry of every key: of existing keys in the background, and of a written key when its change arrives. A removal after that time is
 //! reported as `expired`.
 
@@ -201,7 +201,7 @@ impl Task {
 }
 
 fn swapped() -> Failure {
-    Failure::Aborted { text: "the keyspace was swapped or dropped".into() }
+    Failure::aborted("the keyspace was swapped or dropped")
 }
 
 /// Returns the changes of visible keys that have arrived. With `waits`, waits for the first.

@@ -1,7 +1,7 @@
 //! The setting `notify-keyspace-events`, and the messages that it selects. Pure.
 
 use super::rows::{Message, TopicKind};
-use crate::commands::glob::Glob;
+use crate::resp::glob::Glob;
 use bytes::Bytes;
 
 /// The letters of the setting, in the order in which `CONFIG GET` lists them.

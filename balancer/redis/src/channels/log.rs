@@ -1,6 +1,6 @@
 //! Requests to the shard that orders messages and subscriptions.
 //!
-//! The hub reads the shard's change history itself. A [`Watch`](shkv_client::change_stream::Watch) reads it at most every 10 ms, which
+//! The hub reads the shard's change buffer itself. A [`Watch`](shkv_client::change_stream::Watch) reads it at most every 10 ms, which
 //! would limit a connection to 100 sequential `PUBLISH`es per second.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: waits before a retry")]
@@ -92,7 +92,9 @@ impl Log {
                     return Err(interrupted("was resharded"));
                 }
                 Ok(page) if after.is_some_and(|after| page.first > after) => {
-                    return Err(interrupted("no longer stores some messages; give the nodes more --history-bytes"));
+                    return Err(interrupted(
+                        "no longer stores some messages; give the nodes more --change-buffer-bytes",
+                    ));
                 }
                 Ok(page) => {
                     if after.is_some_and(|after| page.upto <= after) {
@@ -107,7 +109,7 @@ impl Log {
     }
 
     /// Writes a batch, with retries until the future is dropped. The batch must have a condition that fails once it was applied. Returns
-    /// `Ok` if the batch was applied or its condition has failed; the change history shows which.
+    /// `Ok` if the batch was applied or its condition has failed; the change buffer shows which.
     pub(super) async fn write(&self, ops: &[Op]) -> Result<(), Failure> {
         loop {
             match self.connection.batch(self.keyspace, ops, &RequestOptions::within(ATTEMPT_TIMEOUT)).await {

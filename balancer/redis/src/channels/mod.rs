@@ -1,7 +1,7 @@
 //! Channels (publish and subscribe) and keyspace notifications, across all balancers.
 //!
 //! Each balancer has a `hub`. Hubs write messages and subscription counts to a keyspace with one shard (`rows`), and read that shard's
-//! change history (`log`). So all hubs see one order: a subscription receives exactly the messages that follow it, a publisher's hub knows
+//! change buffer (`log`). So all hubs see one order: a subscription receives exactly the messages that follow it, a publisher's hub knows
 //! the number of receivers (`directory`), and a failover of the shard loses nothing. Balancers need no connections to each other.
 //! Keyspace notifications come from watches of the databases (`events`).
 

@@ -13,7 +13,7 @@ pub(super) use crate::storage::rows::Message;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Name of the keyspace. It has one shard, whose log orders all messages and subscriptions.
-pub(super) const KEYSPACE: &str = "redis-channels";
+pub(super) const KEYSPACE: &str = shkv_proto::reserved::REDIS_CHANNELS;
 /// Bytes of an encoded message besides its channel and payload.
 const MESSAGE_HEADER_BYTES: usize = 9;
 

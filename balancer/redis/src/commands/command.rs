@@ -3,11 +3,11 @@
 use super::collections::CollectionCommand;
 use super::collections::field_expiry::FieldExpiryOp;
 use super::extra::ExtraCommand;
-use super::key_listing::Listing;
 use super::stream::StreamCommand;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
 use crate::script::ScriptCall;
+use crate::storage::listing::Listing;
 use crate::storage::rows::{Message, Row};
 use bytes::Bytes;
 use shkv_proto::limits::VALUE_BYTES_MAX;

@@ -2,7 +2,6 @@
 //! memory, and for other balancers in a row of the keyspace [`KEYSPACE`]. Each process numbers its cursors from a random start, so that
 //! the cursors of different processes do not collide.
 
-use crate::HIDDEN_PREFIX;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -13,13 +12,14 @@ use shkv_net::platform;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::REPLICAS_DEFAULT;
 use shkv_proto::message::{Expiry, Failure, RefusalCode};
+use shkv_proto::reserved::RedisRow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Maximum number of cursors in memory. The oldest is evicted first.
 const CURSORS_MAX: usize = 4_096;
 /// The keyspace in which the balancers share their cursors. It is created for the first one.
-const KEYSPACE: &str = "redis-cursors";
+const KEYSPACE: &str = shkv_proto::reserved::REDIS_CURSORS;
 /// Lifetime of a cursor's row.
 const LIFETIME_MS: u64 = 3_600_000;
 /// Time for which a page of SCAN waits until its cursor is shared. Afterwards the cursor may be valid only at this balancer.
@@ -53,7 +53,7 @@ fn scope(database: usize, caller: &Caller) -> String {
 }
 
 fn row_key(scope: &str, cursor: u64) -> Bytes {
-    [HIDDEN_PREFIX, format!("c{scope}/{cursor}").as_bytes()].concat().into()
+    [&RedisRow::Cursor.prefix()[..], format!("{scope}/{cursor}").as_bytes()].concat().into()
 }
 
 impl Default for Cursors {

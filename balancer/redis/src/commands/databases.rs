@@ -1,13 +1,13 @@
 //! Commands that cannot be part of a transaction, because they concern whole databases or two of them.
 
 use super::command::Command;
-use super::key_listing::KeyListing;
 use super::keys;
 use crate::connection::watch;
 use crate::executor::{Executor, Transaction};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::listing::KeyListing;
 use crate::storage::names;
 use crate::storage::rows::Row;
 use crate::{COMMAND_TIMEOUT, DATABASES};
@@ -197,7 +197,7 @@ fn copy(arguments: &[Bytes]) -> Result<DatabaseCommand, Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::glob::Glob;
+    use crate::resp::glob::Glob;
 
     #[test]
     fn invalid_arguments_are_refused() {

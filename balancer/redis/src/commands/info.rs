@@ -1,9 +1,9 @@
 //! Replies about the server and the connection: HELLO, INFO, CLIENT, CONFIG and commands for monitoring. Pure.
 
-use super::glob::Glob;
 use super::table::unknown_subcommand;
 use crate::channels::EventFlags;
 use crate::resp::arguments::wrong_argument_count;
+use crate::resp::glob::Glob;
 use crate::resp::reply::{Protocol, Reply};
 use bytes::Bytes;
 use std::time::Duration;

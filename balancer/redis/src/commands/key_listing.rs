@@ -1,35 +1,15 @@
-//! Commands that list or count the keys of a database, or channels. Pure.
+//! Parses the commands that list or count the keys of a database. Pure.
 
-use super::glob::Glob;
 use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
+use crate::resp::glob::Glob;
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::listing::KeyListing;
 use bytes::Bytes;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 
 /// Number of keys that SCAN reads if COUNT is missing.
 const COUNT_DEFAULT: u32 = 10;
-
-/// A command in a transaction whose reply does not come from its rows.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Listing {
-    Keys(KeyListing),
-    /// PUBSUB, with its arguments.
-    Channels(Vec<Bytes>),
-}
-
-/// A read-only command on all keys of a database.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum KeyListing {
-    /// SCAN: a page of keys.
-    Scan { cursor: u64, pattern: Glob, count: u32, kind: Option<Bytes> },
-    /// KEYS.
-    Keys { pattern: Glob },
-    /// RANDOMKEY.
-    Random,
-    /// DBSIZE.
-    Size,
-}
 
 impl KeyListing {
     /// Parses the arguments of the command `name`, which is in upper case. Returns `None` if it is another kind of command.

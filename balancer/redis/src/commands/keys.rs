@@ -3,10 +3,10 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
 use super::cursors::Cursors;
-use super::glob::Glob;
-use super::key_listing::KeyListing;
+use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
+use crate::storage::listing::KeyListing;
 use crate::storage::names;
 use crate::{DATABASES, HIDDEN_PREFIX};
 use bytes::Bytes;
@@ -76,7 +76,7 @@ fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
 }
 
-/// Removes all keys of a database, or of all databases. Pages are left to [`crate::storage::sweep`], because a collection may be created
+/// Removes all keys of a database, or of all databases. Pages are left to [`crate::executor::sweep`], because a collection may be created
 /// concurrently.
 pub(crate) async fn flush(store: &Store, database: Option<usize>, options: &RequestOptions) -> Result<(), Failure> {
     let keyspaces = match database {
@@ -92,7 +92,7 @@ pub(crate) async fn flush(store: &Store, database: Option<usize>, options: &Requ
         for range in visible(keyspace) {
             match flush_range(store, range, options).await {
                 // An etcd keyspace. A refusal would claim that nothing was done.
-                Err(Failure::Refusal { code: RefusalCode::Conflict, text }) if at > 0 => {
+                Err(Failure::Refusal { code: RefusalCode::Conflict, text, .. }) if at > 0 => {
                     let routes = store.routes();
                     let info = routes.map().keyspaces.iter().find(|info| info.id == keyspace);
                     let name = info.map_or("a dropped one", |info| &info.name);

@@ -2,11 +2,11 @@
 
 use super::blocking::BlockingCommand;
 use super::command::Command;
-use super::key_listing::{KeyListing, Listing};
 use super::table;
 use crate::resp::arguments::wrong_argument_count;
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::listing::{KeyListing, Listing};
 use bytes::Bytes;
 
 /// Parses the arguments of the command `name`, which is in upper case. Returns `None` if it is unknown or cannot be part of a transaction.

@@ -19,6 +19,7 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::storage::names::Resolved;
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
+use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{Change, Condition, Failure, Write};
 use shkv_proto::route::Routes;
@@ -148,7 +149,8 @@ impl Segment {
         let (Set { key, value, .. }, keyspace) = (set, target.keyspace);
         self.caller.check_key(routes.map(), keyspace, key, true)?;
         let ticket = connection.server.store.ticket();
-        let head = codec::encode(&Write { keyspace, key, condition: Condition::Always, id: Some(ticket.id(None)) });
+        let head =
+            codec::encode(&Write { keyspace, key, condition: Condition::Always, id: Some(ticket.id(None).into()) });
         let frame =
             Frame::new(Header::new(Kind::Put), head.map_err(|error| Failure::malformed(&error))?, value.clone());
         connection.send(frame, target, first, RequestKind::Put(self.entries.len(), set.clone(), ticket));
@@ -161,7 +163,7 @@ impl Segment {
         let changes = Changes::from_commands(std::slice::from_ref(command))?;
         let key = key_id(self.database, command.key()?);
         let is_free = server.executor.allows_direct_write(key) && !server.executor.direct_changes.has(key);
-        (is_free && server.store.balancer().level() >= Kind::Change.since()).then_some(changes)
+        (is_free && server.store.has(Feature::Changes)).then_some(changes)
     }
 
     fn send_change(
@@ -176,7 +178,8 @@ impl Segment {
         let key = command.key().expect("it changes one row");
         self.caller.check_key(routes.map(), target.keyspace, key, true)?;
         let ticket = connection.server.store.ticket();
-        let head = codec::encode(&Change { keyspace: target.keyspace, key, condition, id: Some(ticket.id(None)), ops });
+        let head =
+            codec::encode(&Change { keyspace: target.keyspace, key, condition, id: Some(ticket.id(None).into()), ops });
         let frame = Frame::new(Header::new(Kind::Change), head.map_err(|error| Failure::malformed(&error))?, values);
         connection.server.executor.direct_changes.begin(key_id(self.database, key));
         connection.send(frame, target, first, RequestKind::Change(command, ticket));

@@ -3,10 +3,10 @@
 //! The keyspace [`KEYSPACE`] has a row `library/NAME` with the code of each library, and a row [`STAMP`] with random bytes. Each change
 //! replaces these, on the condition that they are still the ones that it has read. So one read tells whether a copy is current.
 
-use crate::commands::glob::Glob;
 use crate::commands::table::unknown_subcommand;
 use crate::executor::Executor;
 use crate::resp::arguments::wrong_argument_count;
+use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::script::{Libraries, Library};
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use shkv_proto::{KeyspaceId, keys};
 use std::sync::Arc;
 
 /// The keyspace of the libraries. The first FUNCTION LOAD creates it.
-const KEYSPACE: &str = "redis-functions";
+const KEYSPACE: &str = shkv_proto::reserved::REDIS_FUNCTIONS;
 /// Key of the row that changes with each change of a library.
 const STAMP: &[u8] = b"stamp";
 /// Start of the keys of the libraries.

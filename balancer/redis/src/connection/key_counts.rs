@@ -5,9 +5,9 @@
 
 use crate::DATABASES;
 use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
-use crate::commands::key_listing::KeyListing;
 use crate::executor::Executor;
 use crate::resp::reply::Reply;
+use crate::storage::listing::KeyListing;
 use shkv_client::connection::RequestOptions;
 use shkv_proto::access::Caller;
 use std::sync::Arc;

@@ -17,7 +17,7 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: Cancellatio
     let process = server.store.process();
     let executor = server.executor.clone();
     process.tasks.spawn(process.stop.clone().run_until_cancelled_owned(async move {
-        tokio::join!(Box::pin(crate::storage::sweep::run(&executor)), Box::pin(executor.keep_fair()))
+        tokio::join!(Box::pin(crate::executor::sweep::run(&executor)), Box::pin(executor.keep_fair()))
     }));
     let mut id = 0;
     loop {

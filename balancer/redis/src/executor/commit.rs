@@ -10,11 +10,11 @@ use crate::channels::ChannelCommand;
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
 use crate::commands::evaluate::{needs_row, to_expiry};
-use crate::commands::key_listing::Listing;
 use crate::commands::keys;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
 use crate::storage::encoding::CollectionType;
+use crate::storage::listing::Listing;
 use crate::storage::loader::Needed;
 use crate::storage::names::{self, Resolved};
 use crate::storage::rows::{Row, RowSet, RowState};
@@ -25,8 +25,9 @@ use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
 use shkv_net::platform;
+use shkv_proto::Feature;
 use shkv_proto::access::Caller;
-use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX, LARGE_BATCH_LEVEL};
+use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX};
 use shkv_proto::message::{ChangeOp, Condition, Effect, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
 use std::time::Duration;
@@ -139,7 +140,7 @@ impl<'a> Access<'a> {
             self.resolved = names::resolve(store, self.database, &self.options).await?;
             self.options = self.resolved.guard(self.options.clone());
         }
-        self.resolved.keyspace.ok_or_else(|| Failure::Aborted { text: "the keyspace was dropped".into() })
+        self.resolved.keyspace.ok_or_else(|| Failure::aborted("the keyspace was dropped"))
     }
 
     /// Executes requests that need no evaluation: operations on one row that its shard can apply, plain SETs, or a
@@ -199,7 +200,7 @@ impl<'a> Access<'a> {
     /// Sends commands on one row as one `Change` request. Returns `None` if the shard cannot execute them.
     async fn change_on_shard(&self, key: &Bytes, commands: &[Command]) -> Result<Option<Vec<Reply>>, Failure> {
         let store = &self.executor.store;
-        let keyspace = self.resolved.keyspace.filter(|_| store.balancer().level() >= Kind::Change.since());
+        let keyspace = self.resolved.keyspace.filter(|_| store.has(Feature::Changes));
         let (Some(keyspace), Some(Changes { ops, values, condition })) = (keyspace, Changes::from_commands(commands))
         else {
             return Ok(None);
@@ -227,7 +228,7 @@ impl<'a> Access<'a> {
     }
 
     fn part_keys_max(&self) -> usize {
-        if self.executor.store.balancer().level() >= LARGE_BATCH_LEVEL { ATOMIC_KEYS_MAX } else { BATCH_OPS_MAX }
+        if self.executor.store.has(Feature::LargeBatches) { ATOMIC_KEYS_MAX } else { BATCH_OPS_MAX }
     }
 
     /// Writes unconditional operations, of which the last one for a key counts. They are atomic only if they fit into one batch. Returns the
@@ -275,7 +276,7 @@ impl<'a> Access<'a> {
             reads[index] = Some(read);
             Ok(())
         };
-        let with_expiry = store.balancer().level() >= Kind::Change.since();
+        let with_expiry = store.has(Feature::Changes);
         if is_atomic {
             store.get_many_atomic(keyspace, keys, with_expiry, &options, &mut on_row).await?;
         } else {
@@ -429,9 +430,7 @@ impl<'a> Access<'a> {
             Some(version) => Check::Version(version),
             None => Check::Absent,
         };
-        if let ([(key, state)], true) =
-            (&states[..], hidden.is_empty() && store.balancer().level() >= Kind::Change.since())
-        {
+        if let ([(key, state)], true) = (&states[..], hidden.is_empty() && store.has(Feature::Changes)) {
             // A single value may exceed the size limit of a batch.
             let condition = match condition(state) {
                 Check::Version(version) => Condition::Version(version),
@@ -446,7 +445,7 @@ impl<'a> Access<'a> {
         }
         let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
-        let may_patch = store.balancer().level() >= Kind::DecideBatch.since() && bytes <= PATCHED_BYTES_MAX;
+        let may_patch = store.has(Feature::Patches) && bytes <= PATCHED_BYTES_MAX;
         let patch_of =
             |before: Option<&Bytes>, value: &Bytes| patch::short(before.filter(|_| may_patch)?, value).map(Bytes::from);
         for (key, state) in states {
@@ -496,7 +495,7 @@ impl<'a> Access<'a> {
             Box::pin(self.check_roots_changed(rows)).await?;
         }
         let version = done.map_err(|failure| match failure {
-            Failure::Refusal { code: code @ RefusalCode::BatchLimits, text } => {
+            Failure::Refusal { code: code @ RefusalCode::BatchLimits, text, .. } => {
                 Failure::refusal(code, format!("the command changes too many keys or pages at once; split it: {text}"))
             }
             Failure::Unknown { text } if !is_written => Failure::Busy { retry_after_ms: 0, text },
@@ -514,7 +513,7 @@ impl<'a> Access<'a> {
     fn is_exempt(&self, failure: &Failure, effect: Effect) -> bool {
         matches!(failure, Failure::Refusal { code: RefusalCode::DiskFull, .. })
             && effect != Effect::Grows
-            && self.executor.store.balancer().level() >= effect.batch_kind().since()
+            && self.executor.store.has(effect.batch_kind().feature())
     }
 
     /// Sends the operations of a commit, and gives them at least `time_min`. Returns the revision of their shard, if
@@ -530,7 +529,7 @@ impl<'a> Access<'a> {
         let only_shard =
             ops.first().and_then(shard_of).filter(|first| ops.iter().all(|op| shard_of(op) == Some(*first)));
         // Redis has no versions, so the revisions of further shards are not worth a wait.
-        let ends_at_decision = only_shard.is_none() && store.balancer().level() >= Kind::DecideBatch.since();
+        let ends_at_decision = only_shard.is_none() && store.has(Feature::EarlyResponses);
         // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
         let is_small_transaction = only_shard.is_none() && can_share(ops);
         let batch_kind = if ends_at_decision { Kind::DecideBatch } else { Kind::Batch };

@@ -15,11 +15,12 @@ use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::commands::evaluate::needs_row;
 use crate::script::Digest;
-use crate::storage::encoding::{CollectionType, TREE_LEVEL};
+use crate::storage::encoding::CollectionType;
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Pages;
 use bytes::Bytes;
 use shkv_net::platform::{self, jitter};
+use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::{BTreeSet, VecDeque};
@@ -35,9 +36,6 @@ const BACKOFF_MAX: Duration = Duration::from_millis(100);
 const TOUCH_CONFLICTS_MIN: u32 = 4;
 /// Time without a successful round from which a batch claims its keys from other balancers. A claim stops them for about as long.
 const CLAIM_AFTER: Duration = Duration::from_millis(150);
-
-/// Feature level from which DUMP has a separate format for collections.
-const COLLECTION_DUMP_LEVEL: u32 = 4;
 
 /// A running batch.
 pub(super) struct Group {
@@ -297,8 +295,8 @@ impl Group {
         }
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(platform::unix_time().as_millis() as u64, 0, pages);
-        rows.is_flat_only = executor.store.balancer().level() < TREE_LEVEL;
-        rows.dumps_released_format = executor.store.balancer().level() < COLLECTION_DUMP_LEVEL;
+        rows.is_flat_only = !executor.store.has(Feature::Trees);
+        rows.dumps_released_format = !executor.store.has(Feature::CollectionDumps);
         rows.caller = requests[0].options.caller.clone();
         let mut keys = rows_to_read(requests);
         // The clock of the shard comes with a read, so the last row is reused only by commands that need no clock.

@@ -42,6 +42,7 @@ mod memory;
 mod parts;
 mod queues;
 mod shared_commits;
+pub(crate) mod sweep;
 mod transaction;
 mod turns;
 mod used_keys;

@@ -155,7 +155,7 @@ mod tests {
     fn round_does_not_fail_because_of_another() {
         let condition = |operation| Err(Failure::Condition { operation, version: Some(7) });
         assert_eq!(outcomes(&condition(3), &[3, 2, 4]), [None, Some(condition(0)), None]);
-        let aborted = Err(Failure::Aborted { text: "shard 2 has no leader".into() });
+        let aborted = Err(Failure::aborted("shard 2 has no leader"));
         assert_eq!(outcomes(&aborted, &[3, 2]), [None, None]);
         assert_eq!(outcomes(&aborted, &[3]), [Some(aborted)]);
     }

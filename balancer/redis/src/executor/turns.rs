@@ -26,7 +26,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The keyspace of the claims. The first claim creates it.
-const KEYSPACE: &str = "redis-turns";
+const KEYSPACE: &str = shkv_proto::reserved::REDIS_TURNS;
 /// Maximum number of keys in a claim.
 pub(super) const CLAIMED_KEYS_MAX: usize = 4_096;
 /// Interval at which a balancer reads the claims while no other balancer has one.

@@ -5,7 +5,7 @@
 use super::meter::Budget;
 use super::sandbox::{self, Entry, Host, Input};
 use super::source::Script;
-use crate::commands::glob::Glob;
+use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::Capacity;
 use bytes::Bytes;

@@ -1,13 +1,13 @@
 //! Converts a collection or a stream of another server to rows. Pure, except for the random numbers of pages.
 
-use crate::commands::collections::contents::Contents;
-pub use crate::commands::collections::expiring::{Field, last_field_expiry};
-use crate::commands::collections::expiring::{HashFields, stored_row};
-pub use crate::commands::stream::dump::{GroupDump, PendingEntry, StreamDump};
-pub use crate::commands::stream::id::EntryId;
 use crate::resp::reply::Reply;
+use crate::storage::collections::contents::Contents;
+pub use crate::storage::collections::expiring::{Field, last_field_expiry};
+use crate::storage::collections::expiring::{HashFields, stored_row};
 use crate::storage::encoding::{CollectionType, FLAT_BYTES_MAX};
 use crate::storage::rows::Row;
+pub use crate::storage::stream::dump::{GroupDump, PendingEntry, StreamDump};
+pub use crate::storage::stream::id::EntryId;
 use crate::storage::tree::Pages;
 use bytes::Bytes;
 
@@ -29,7 +29,7 @@ pub struct ImportedRows {
     pub root: Bytes,
 }
 
-/// Returns the rows that store a value under `key`. They require the feature level [`crate::storage::encoding::TREE_LEVEL`].
+/// Returns the rows that store a value under `key`. They require [`shkv_proto::Feature::Trees`].
 ///
 /// # Errors
 /// The value is corrupt, or exceeds a limit.

@@ -1,11 +1,13 @@
 //! Rows and pages in which Redis data is stored, and the keyspaces of its databases.
 
 pub(crate) mod capacity;
+pub(crate) mod collections;
 pub mod import;
+pub(crate) mod listing;
 pub(crate) mod loader;
 pub(crate) mod names;
 pub(crate) mod rows;
-pub(crate) mod sweep;
+pub(crate) mod stream;
 pub(crate) mod tree;
 
 pub use shkv_client::collections::encoding;

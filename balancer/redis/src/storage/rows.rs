@@ -4,12 +4,12 @@ use super::capacity::{Capacity, time_for_size};
 use super::encoding::{CollectionType, FLAT_BYTES_MAX, tree_in};
 use super::loader::{Loader, Needed};
 use super::tree::{Pages, Tree};
-use crate::commands::collections::contents::{Contents, OpResult};
-use crate::commands::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
-use crate::commands::collections::fields::Fields;
-use crate::commands::collections::scores::Sorted;
-use crate::commands::key_listing::Listing;
 use crate::resp::reply::{Reply, wrong_type};
+use crate::storage::collections::contents::{Contents, OpResult};
+use crate::storage::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
+use crate::storage::collections::fields::Fields;
+use crate::storage::collections::scores::Sorted;
+use crate::storage::listing::Listing;
 use bytes::Bytes;
 use shkv_proto::message::{Effect, NEVER};
 use std::cmp::Ordering;
@@ -285,7 +285,7 @@ impl RowSet {
         self.put(key, value, expires);
     }
 
-    /// Removes a row. Returns whether it existed. The pages of a collection are left to [`crate::storage::sweep`].
+    /// Removes a row. Returns whether it existed. The pages of a collection are left to [`crate::executor::sweep`].
     pub(crate) fn remove(&mut self, key: &Bytes) -> bool {
         self.decoded.remove(key);
         let state = self.read(key);

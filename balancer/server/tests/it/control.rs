@@ -35,7 +35,7 @@ async fn holder(world: &World) -> Controller {
 
 fn refusal(answer: Result<impl std::fmt::Debug, CallError>) -> (RefusalCode, String) {
     match answer {
-        Err(CallError::Failure(Failure::Refusal { code, text })) => (code, text),
+        Err(CallError::Failure(Failure::Refusal { code, text, .. })) => (code, text),
         other => panic!("expected a refusal: {other:?}"),
     }
 }

@@ -17,9 +17,9 @@ const ID: WriteId = WriteId { client: 9, sequence: 4, answered: 2, age_ms: 0 };
 /// Returns the heads of writes that a balancer may send again after an attempt with an unknown outcome.
 fn repeatable_writes() -> Vec<(Kind, Vec<u8>)> {
     let keyspace = KEYSPACE;
-    let write = Write { keyspace, key: KEY, condition: Condition::Always, id: Some(ID) };
+    let write = Write { keyspace, key: KEY, condition: Condition::Always, id: Some(ID.into()) };
     let ops = vec![BatchOp::Delete { key: KEY, condition: Condition::Always }];
-    let batch = Batch { keyspace, ops, id: Some(ID) };
+    let batch = Batch { keyspace, ops, id: Some(ID.into()) };
     let restore = Restore { keyspace, moment: "noon".into(), step: RestoreStep::Open };
     vec![
         (Kind::Put, codec::encode(&write).unwrap()),
@@ -52,7 +52,7 @@ async fn balancer_reports_unknown_outcome_of_every_write() {
 
     // Without its age, a shard that has evicted the outcome would apply the retry again.
     let retry = setup.nodes[0].seen(Kind::FillRows).pop().unwrap();
-    assert!(codec::decode_borrowed::<Batch<'_>>(&retry.head).unwrap().id.unwrap().age_ms > 0);
+    assert!(codec::decode_borrowed::<Batch<'_>>(&retry.head).unwrap().id.unwrap().may_be_repeated());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -191,9 +191,9 @@ async fn write_with_id_is_retried_with_its_age() {
     let setup = setup(3, LAYOUT).await;
     let (leader, _) = leader_and_other(&setup);
     let id = WriteId { client: 9, sequence: 4, answered: 2, age_ms: 30 };
-    let put = Write { keyspace: KEYSPACE, key: KEY, condition: Condition::Always, id: Some(id) };
+    let put = Write { keyspace: KEYSPACE, key: KEY, condition: Condition::Always, id: Some(id.into()) };
     let ops = vec![BatchOp::Put { key: KEY, value_bytes: 1, condition: Condition::Always }];
-    let batch = Batch { keyspace: KEYSPACE, ops, id: Some(id) };
+    let batch = Batch { keyspace: KEYSPACE, ops, id: Some(id.into()) };
     for (kind, head) in [(Kind::Put, codec::encode(&put).unwrap()), (Kind::Batch, codec::encode(&batch).unwrap())] {
         // The age must also grow after `Busy`: the client's earlier attempt may have been applied.
         let busy = Failure::Busy { retry_after_ms: 1, text: "planted by a test".into() };
@@ -204,9 +204,11 @@ async fn write_with_id_is_retried_with_its_age() {
             let answer = send_request(&setup.client, kind, ShardId::UNROUTED, head.clone(), vec![7]).await;
             done_or_failure(answer).unwrap();
             let seen = setup.node(leader).seen(kind).split_off(before);
-            let id_of = |frame: &Frame| match kind {
-                Kind::Put => codec::decode_borrowed::<Write<'_>>(&frame.head).unwrap().id.unwrap(),
-                _ => codec::decode_borrowed::<Batch<'_>>(&frame.head).unwrap().id.unwrap(),
+            let id_of = |frame: &Frame| -> WriteId {
+                match kind {
+                    Kind::Put => codec::decode_borrowed::<Write<'_>>(&frame.head).unwrap().id.unwrap().into(),
+                    _ => codec::decode_borrowed::<Batch<'_>>(&frame.head).unwrap().id.unwrap().into(),
+                }
             };
             let [first, .., last] = &seen[..] else { panic!("the write was sent {} times", seen.len()) };
             assert_eq!(id_of(first), id);

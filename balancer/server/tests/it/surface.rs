@@ -90,7 +90,7 @@ async fn slow_http_write_does_not_block_write_ids() {
         assert_eq!(put(n.to_string()).await, 200);
     }
     let id = |frame: &shkv_proto::Frame| codec::decode_borrowed::<Write<'_>>(&frame.head).unwrap().id.unwrap();
-    let ids: Vec<WriteId> = node.seen(Kind::Put).iter().map(id).collect();
+    let ids: Vec<WriteId> = node.seen(Kind::Put).iter().map(id).map(WriteId::from).collect();
     let wrong: Vec<_> = ids.iter().filter(|id| id.sequence - id.answered > LANE || id.age_ms > 0).collect();
     assert!(wrong.is_empty(), "{wrong:?}");
     setup.world.release();

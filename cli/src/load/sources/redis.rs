@@ -6,10 +6,11 @@ use super::{Out, Warnings, object, write_row};
 use crate::terminal::sizes;
 use bytes::Bytes;
 use shkv_net::platform;
+use shkv_proto::Feature;
 use shkv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use shkv_proto::message::NEVER;
 use shkv_proto::resp::Element;
-use shkv_server::redis_collections::{COLLECTION_BYTES_MAX, Collection, CollectionType, TREE_LEVEL};
+use shkv_server::redis_collections::{COLLECTION_BYTES_MAX, Collection, CollectionType};
 use shkv_server::redis_import::{Field, Imported, ImportedRows, rows_of, rows_of_hash};
 
 /// Approximate number of keys that a `SCAN` returns. The rows of these keys are read in one pipeline.
@@ -71,8 +72,9 @@ fn convert_rows(
                 warnings.omit(key, &format!("the key is {} bytes; the limit is {KEY_BYTES_MAX}", key.len()));
             }
             b"stream" if target.as_json => warnings.omit(key, "its type is stream, which has no form in JSON"),
-            b"stream" if target.level < TREE_LEVEL => {
-                warnings.omit(key, &format!("its type is stream, which needs feature level {TREE_LEVEL}"));
+            b"stream" if !Feature::Trees.is_in(target.level) => {
+                warnings
+                    .omit(key, &format!("its type is stream, which needs feature level {}", Feature::Trees.level()));
             }
             b"string" | b"hash" | b"list" | b"set" | b"zset" | b"stream" => rows.push((key, kind)),
             other => warnings.omit(key, &format!("its type is {}, which is not supported", other.escape_ascii())),
@@ -173,8 +175,8 @@ fn convert_hashes(
                 collection_rows(hash.key, b"hash", &items, target).map(|rows| (rows, hash.expires))
             }
             None if target.as_json => Err("it has expiring fields, which have no form in JSON".to_owned()),
-            None if target.level < TREE_LEVEL => {
-                Err(format!("it has expiring fields, which need feature level {TREE_LEVEL}"))
+            None if !Feature::Trees.is_in(target.level) => {
+                Err(format!("it has expiring fields, which need feature level {}", Feature::Trees.level()))
             }
             None => rows_of_hash(hash.key, fields, hash.expires),
         };
@@ -230,9 +232,13 @@ fn collection_rows(key: &Bytes, kind: &[u8], items: &[Bytes], target: Target) ->
     }
     let value = collection_of(kind, items)?;
     match value.len() {
-        _ if target.level >= TREE_LEVEL => rows_of(key, Imported::Flat(value)),
+        _ if Feature::Trees.is_in(target.level) => rows_of(key, Imported::Flat(value)),
         0..=COLLECTION_BYTES_MAX => Ok(one_row(value)),
-        _ => Err(format!("{} below feature level {TREE_LEVEL}", too_large(kind, &value, COLLECTION_BYTES_MAX))),
+        _ => Err(format!(
+            "{} below feature level {}",
+            too_large(kind, &value, COLLECTION_BYTES_MAX),
+            Feature::Trees.level()
+        )),
     }
 }
 

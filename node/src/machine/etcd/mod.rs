@@ -12,10 +12,12 @@ use crate::rows::store::StoreError;
 use crate::rows::view::View;
 use crate::rows::write_outcomes::Outcome;
 use bytes::Bytes;
+use shkv_proto::Feature;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
 use shkv_proto::etcd::{self, EtcdCommand, EtcdError, EtcdWrite, EtcdWriteDone, KeyState, rows};
 use shkv_proto::message::{Failure, KeySpan, RefusalCode, TxnId};
+use shkv_proto::reserved;
 use std::ops::{ControlFlow, Range};
 
 /// Maximum number of events that one [`WriteKind::EtcdTick`](super::WriteKind::EtcdTick) trims.
@@ -88,7 +90,7 @@ impl AppliedWrite<'_> {
     /// Makes the keyspace an etcd keyspace, if the shard has neither rows nor transactions.
     fn enable_etcd(&mut self) -> Result<(), BadEntry> {
         let mut is_empty = self.view.state.locks.is_empty() && self.view.state.decisions.is_empty();
-        for (start, end) in [(&[][..], None), (rows::ALL.start, Some(rows::ALL.end))] {
+        for (start, end) in [(&[][..], None), (reserved::ETCD_ROWS.start, Some(reserved::ETCD_ROWS.end))] {
             scan(self.view, start, end, |_, _| {
                 is_empty = false;
                 ControlFlow::Break(())
@@ -96,7 +98,7 @@ impl AppliedWrite<'_> {
         }
         if is_empty {
             self.view.state.etcd = Some(Box::new(EtcdState::new(self.view.revision)));
-            put(self.view, rows::MARKER, &[])?;
+            put(self.view, reserved::ETCD_MARKER, &[])?;
         }
         Ok(())
     }
@@ -104,19 +106,19 @@ impl AppliedWrite<'_> {
     /// Prepares the shard for a restore. Returns `false` if it is an etcd keyspace with events or leases.
     pub(super) fn disable_etcd(&mut self) -> Result<bool, BadEntry> {
         if self.view.state.etcd.take_if(|state| state.is_unused()).is_some() {
-            ops::delete(self.view, rows::MARKER, false)?;
+            ops::delete(self.view, reserved::ETCD_MARKER, false)?;
         }
         Ok(self.view.state.etcd.is_none())
     }
 
     /// Makes the keyspace an etcd keyspace if a restore has written the rows of one. Its leases start again.
     pub(super) fn enable_restored_etcd(&mut self) -> Result<(), BadEntry> {
-        if self.view.state.rules.level() < etcd::LEVEL || get(self.view, rows::MARKER)?.is_none() {
+        if !self.view.state.rules.have(Feature::Etcd) || get(self.view, reserved::ETCD_MARKER)?.is_none() {
             return Ok(());
         }
         let mut state = EtcdState::new(self.view.revision);
         let now_ms = self.view.state.log_time_ms;
-        scan(self.view, rows::LEASES.start, Some(rows::LEASES.end), |key, value| {
+        scan(self.view, reserved::ETCD_LEASES.start, Some(reserved::ETCD_LEASES.end), |key, value| {
             if let Some((id, row)) = rows::lease_of(key).zip(codec::decode(value).ok()) {
                 state.start_lease(id, row, now_ms);
             }

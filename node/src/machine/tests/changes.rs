@@ -4,7 +4,13 @@ use super::*;
 use shkv_proto::message::{Change, ChangeOp, ExpireIf, Expiry, NEVER};
 
 fn change(key: &[u8], ops: &[ChangeOp], id: Option<WriteId>) -> Vec<u8> {
-    encoded(&Change { keyspace: KEYSPACE, key, condition: Condition::Always, id, ops: ops.to_vec() })
+    encoded(&Change {
+        keyspace: KEYSPACE,
+        key,
+        condition: Condition::Always,
+        id: id.map(Into::into),
+        ops: ops.to_vec(),
+    })
 }
 
 fn done(answer: Result<Done, NotDone>) -> (Vec<i64>, Vec<u8>) {

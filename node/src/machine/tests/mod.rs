@@ -11,8 +11,10 @@ use crate::rows::shard_state::ShardState;
 use crate::rows::store::FlushedRows;
 use crate::rows::write_outcomes;
 use shkv_proto::KeyspaceId;
+use shkv_proto::idempotency::RequestKey;
 use shkv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use shkv_proto::message::Condition;
+use shkv_proto::message::WriteId;
 
 const SHARD: ShardId = ShardId(1);
 const ORIGIN: EntryOrigin = EntryOrigin { shard: SHARD, term: 1 };
@@ -27,7 +29,7 @@ fn encoded<T: Serialize>(head: &T) -> Vec<u8> {
 }
 
 fn write(key: &[u8], condition: Condition<'_>, id: Option<WriteId>) -> Vec<u8> {
-    encoded(&Write { keyspace: KEYSPACE, key, condition, id })
+    encoded(&Write { keyspace: KEYSPACE, key, condition, id: id.map(Into::into) })
 }
 
 fn head(key: &[u8]) -> Vec<u8> {
@@ -35,7 +37,7 @@ fn head(key: &[u8]) -> Vec<u8> {
 }
 
 fn batch(ops: Vec<BatchOp<'_>>, id: Option<WriteId>) -> Vec<u8> {
-    encoded(&Batch { keyspace: KEYSPACE, ops, id })
+    encoded(&Batch { keyspace: KEYSPACE, ops, id: id.map(Into::into) })
 }
 
 fn put<'a>(key: &'a [u8], value: &[u8]) -> BatchOp<'a> {
@@ -70,9 +72,9 @@ fn first_outcome_binds_all_attempts_of_a_batch() {
     let batch_id = id(7, 1, 0, 0);
     let decide = |number| {
         let (ops, txn) = (vec![put(b"a", b"1")], TxnId { shard: SHARD, term: 1, number });
-        encoded(&Decide { txn, ops, id: Some(batch_id), others: vec![ShardId(2)], removed: 0, reads: vec![] })
+        encoded(&Decide { txn, ops, id: Some(batch_id.into()), others: vec![ShardId(2)], removed: 0, reads: vec![] })
     };
-    let conclude = encoded(&RecordFailure { id: batch_id, operation: 1, version: Some(5) });
+    let conclude = encoded(&RecordFailure { id: batch_id.into(), operation: 1, version: Some(5) });
     let refused = Err(NotDone::Failure(Failure::Condition { operation: 1, version: Some(5) }));
     assert_eq!(apply_one(&mut view, WriteKind::RecordFailure, conclude.clone(), b""), refused);
     assert_eq!(apply_one(&mut view, WriteKind::Decide, decide(1), b"1"), refused, "the recorded failure is final");
@@ -200,7 +202,7 @@ fn refusal_of_too_large_reads_names_no_operation() {
     let (txn, ops) = (TxnId { shard: ShardId(0), term: 1, number: 1 }, vec![BatchOp::Read { key: b"r" }]);
     let prepare = encoded(&Prepare { txn, keyspace: KEYSPACE, ops });
     match apply_one(&mut view, WriteKind::Prepare, prepare, b"") {
-        Err(NotDone::Failure(Failure::Refusal { code: RefusalCode::BatchLimits, text })) => {
+        Err(NotDone::Failure(Failure::Refusal { code: RefusalCode::BatchLimits, text, .. })) => {
             assert!(text.contains(&BATCH_BYTES_MAX.to_string()) && !text.contains("operation"), "{text}");
         }
         other => panic!("{other:?}"),
@@ -439,7 +441,7 @@ fn prepared_bytes_are_bounded() {
 }
 
 fn decide<'a>(txn: TxnId, ops: Vec<BatchOp<'a>>, id: Option<WriteId>) -> Vec<u8> {
-    encoded(&Decide { txn, ops, id, others: vec![ShardId(2)], removed: 2, reads: vec![] })
+    encoded(&Decide { txn, ops, id: id.map(Into::into), others: vec![ShardId(2)], removed: 2, reads: vec![] })
 }
 
 #[test]
@@ -462,7 +464,7 @@ fn decision_needs_its_term_and_applies_once_per_id() {
     let forget = encoded(&ForgetDecision { txn: txn(2), revisions: vec![(ShardId(2), 9)] });
     assert_eq!(apply_one(&mut view, WriteKind::ForgetDecision, forget, b""), Ok(Done::ForgetDecision));
     assert!(view.state.decisions.is_empty());
-    let known = outcome_of(&view, &id(1, 1, 0, 5)).expect("the outcome is kept");
+    let known = outcome_of(&view, &id(1, 1, 0, 5).into()).expect("the outcome is kept");
     assert!(matches!(known, Ok(Done::Batch(done, _, _)) if done.revisions == [(ShardId(0), 1), (ShardId(2), 9)]));
 }
 
@@ -610,10 +612,10 @@ fn only_rows_that_are_read_are_prefetched() {
     let mut entry = EntryBuilder::default();
     entry.begin(0);
     entry.add(WriteKind::Put, &head(b"blind"), b"");
-    entry.add(WriteKind::Put, &write(b"a", Condition::Absent, Some(key.write_id())), b"");
+    entry.add(WriteKind::Put, &write(b"a", Condition::Absent, Some(RetryId::Key(key).into())), b"");
     entry.add(WriteKind::Delete, &head(b"b"), b"");
     entry.add(WriteKind::Batch, &batch(vec![put(b"blind", b""), BatchOp::Read { key: b"c" }], None), b"");
     let mut keys = Vec::new();
     keys::keys_read_by(&entry.finish(), |key| keys.push(key.to_vec()));
-    assert_eq!(keys, [&b"a"[..], &shkv_proto::idempotency::HiddenRow::Outcome.key(7), b"b", b"c"]);
+    assert_eq!(keys, [&b"a"[..], &shkv_proto::reserved::HiddenRow::Outcome.key(7), b"b", b"c"]);
 }

@@ -150,8 +150,8 @@ impl World {
         let first = *parts.keys().next().expect("two parts");
         let others: Vec<u32> = parts.keys().skip(1).copied().collect();
         let at = &mut self.shards[first as usize];
-        if let Some(known) = outcome_of(&at.view, id) {
-            let mine = Some((id.client, id.sequence));
+        if let Some(known) = outcome_of(&at.view, &RetryId::Write(*id)) {
+            let mine = Some(RetryId::Write(*id).outcome_id());
             if at.view.state.decisions.values().all(|decision| decision.id != mine) {
                 let Ok(Done::Batch(done, _, _)) = known else { panic!("{known:?}") };
                 self.report(transfer, true, &done);
@@ -214,7 +214,7 @@ impl World {
                     put(&marker, b"m"),
                 ];
                 let others: Vec<ShardId> = others.into_iter().map(ShardId).collect();
-                let decide = Decide { txn, ops, id: Some(id), others, removed: 0, reads: vec![] };
+                let decide = Decide { txn, ops, id: Some(id.into()), others, removed: 0, reads: vec![] };
                 let tail = [&after[..], b"m"].concat();
                 let answer = self.apply(txn.shard.0, WriteKind::Decide, encoded(&decide), &tail);
                 self.shards[txn.shard.0 as usize].undecided.remove(&txn);

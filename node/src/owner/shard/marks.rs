@@ -43,7 +43,7 @@ struct Hold {
 }
 
 fn aborted(text: &str) -> Failure {
-    Failure::Aborted { text: text.into() }
+    Failure::aborted(text)
 }
 
 impl Shard {

@@ -21,7 +21,7 @@ impl Shard {
             && self.locked_writes.iter().any(|locked_write| locked_write.waits_for_readers)
             && machine::takes_shared_locks(job.kind, &job.head)
         {
-            return Err(Failure::Aborted { text: "a write waits for the shared locks of other transactions".into() });
+            return Err(Failure::aborted("a write waits for the shared locks of other transactions"));
         }
         self.lock_watch.admit(&self.replica_view, job.kind, &job.head)
     }

@@ -7,7 +7,7 @@ use super::{ReplicaMeta, Rows, StoreError};
 use parking_lot::Mutex;
 use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError, WriteTransaction};
 use shkv_proto::ShardId;
-use shkv_proto::idempotency::{HIDDEN_END, HIDDEN_START, is_hidden};
+use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START, is_hidden};
 use std::collections::BTreeMap;
 
 /// For each shard, the index of the last log entry that its rows include, and the bytes of its rows.

@@ -211,13 +211,13 @@ impl Shards {
         id: Option<WriteId>,
     ) -> Result<BatchResponse, CallError> {
         let shard = lowest(ops);
-        let batch = Batch { keyspace: KEYSPACE, ops: ops.to_vec(), id };
+        let batch = Batch { keyspace: KEYSPACE, ops: ops.to_vec(), id: id.map(Into::into) };
         let (done, values) = self.attempt(shard, Kind::Batch, &batch, values.as_bytes()).await?;
         Ok(BatchResponse { done, values })
     }
 
     pub async fn batch(&mut self, ops: &[BatchOp<'_>], values: &str, id: Option<WriteId>) -> BatchResponse {
-        let batch = Batch { keyspace: KEYSPACE, ops: ops.to_vec(), id };
+        let batch = Batch { keyspace: KEYSPACE, ops: ops.to_vec(), id: id.map(Into::into) };
         let (done, values) = self.until_done(lowest(ops), Kind::Batch, &batch, values.as_bytes()).await;
         BatchResponse { done, values }
     }

@@ -7,7 +7,7 @@ pub use super::net_sim::{ConnectionLoss, Link, Net, NetStats};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng, TryRng};
-use shkv_proto::message::SIMULATED_LEVEL;
+use shkv_proto::feature::SIMULATED_LEVEL;
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -41,7 +41,7 @@ pub struct Host {
     pub log_stalls: AtomicBool,
     /// Whether some of its reads are delayed by a second or so, although the disk is not slow.
     pub delays_reads: AtomicBool,
-    /// Whether it has lost the change history of its shards, as after a restart.
+    /// Whether it has lost the change buffer of its shards, as after a restart.
     pub history_lost: AtomicBool,
     /// Whether its node reports idle processors. Otherwise it reports none, and leaders stay spread.
     pub reports_capacity: AtomicBool,

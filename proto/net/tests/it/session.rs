@@ -122,7 +122,7 @@ async fn missing_build_information_means_the_first_release() {
 async fn refused_handshake_gets_the_reason() {
     let addr = echo_server().await;
     let code_of = async |hello: Hello| match refusal_to(&addr, &encoded(&hello_frame(&hello))).await {
-        Failure::Refusal { code, text } => (code, text),
+        Failure::Refusal { code, text, .. } => (code, text),
         other => panic!("{other:?}"),
     };
     let (code, _) = code_of(Hello { magic: MAGIC + 1, ..hello() }).await;

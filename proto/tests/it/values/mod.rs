@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use shkv_proto::frame::{Frame, Header, VERSION};
 use shkv_proto::limits::{DEADLINE_MS_MAX, Limits};
 use shkv_proto::map::{KeyspaceInfo, NodeInfo, NodeState, Part, ReplicaInfo, ReplicaRole, ShardInfo};
+use shkv_proto::message::RetryId;
 use shkv_proto::message::{
     Admin, BatchDone, BatchOp, ChangeReplicas, Condition, Consistency, Control, Controller, CreateReplica, EntryHead,
     Event, Failure, GroupStatus, Heartbeat, Hello, Join, MapDone, NewShard, NodeHealth, NodeStatus, RaftMessage,
@@ -104,13 +105,9 @@ pub fn batch_ops() -> impl Strategy<Value = Vec<(Vec<u8>, Option<u32>)>> {
 }
 
 /// Write ids.
-pub fn write_id() -> impl Strategy<Value = WriteId> {
-    (number(), number(), number(), small()).prop_map(|(client, sequence, answered, age_ms)| WriteId {
-        client,
-        sequence,
-        answered,
-        age_ms,
-    })
+pub fn write_id() -> impl Strategy<Value = RetryId> {
+    (number(), number(), number(), small())
+        .prop_map(|(client, sequence, answered, age_ms)| WriteId { client, sequence, answered, age_ms }.into())
 }
 
 /// Transaction ids.
@@ -444,14 +441,14 @@ pub fn snapshot_begin() -> impl Strategy<Value = SnapshotBegin> {
 pub fn failure() -> impl Strategy<Value = Failure> {
     let codes = prop_oneof![Just(RefusalCode::Malformed), Just(RefusalCode::Conflict), Just(RefusalCode::DiskFull)];
     prop_oneof![
-        (codes, text()).prop_map(|(code, text)| Failure::Refusal { code, text }),
+        (codes, text()).prop_map(|(code, text)| Failure::refusal(code, text)),
         of(number()).prop_map(|hint| Failure::NotLeader { hint: hint.map(NodeId) }),
         number().prop_map(|epoch| Failure::WrongShard { epoch: Epoch(epoch) }),
         (small(), text()).prop_map(|(retry_after_ms, text)| Failure::Busy { retry_after_ms, text }),
         number().prop_map(|revision| Failure::Behind { revision }),
         (small(), of(number())).prop_map(|(operation, version)| Failure::Condition { operation, version }),
         text().prop_map(|text| Failure::Unknown { text }),
-        text().prop_map(|text| Failure::Aborted { text })
+        text().prop_map(Failure::aborted)
     ]
 }
 

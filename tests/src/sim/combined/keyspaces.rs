@@ -10,9 +10,10 @@ use rand::RngExt;
 use shkv_client::restoring::{self, RestoredRow};
 use shkv_client::{Client, Error, Keyspace};
 use shkv_net::platform::{self, net};
+use shkv_proto::Feature;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::RestoreStep;
-use shkv_proto::{KeyspaceId, Kind, ShardId};
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,7 +134,7 @@ impl KeyspaceAdmin {
 
     /// Replaces a keyspace by an empty one. After a failure, the next swap creates it.
     async fn replace(&self, client: &Client, name: &str) {
-        let is_final = self.shared.level.load(Ordering::Relaxed) >= Kind::Close.since();
+        let is_final = Feature::FinalDrops.is_in(self.shared.level.load(Ordering::Relaxed));
         let stale = if is_final { look_up(&connect(&self.shared.addrs).await, name).await } else { None };
         if client.drop_keyspace(name).await.is_ok() {
             self.shared.count_operation(Outcome::Dropped);

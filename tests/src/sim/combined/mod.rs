@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_net::platform::sim::{ConnectionLoss, Link};
-use shkv_proto::message::LEVEL;
+use shkv_proto::feature::LEVEL;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;

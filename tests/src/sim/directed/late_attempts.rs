@@ -34,7 +34,7 @@ impl RawClient {
             key: key.as_bytes(),
             condition: Condition::Always,
             ops: vec![op],
-            id: Some(id),
+            id: Some(id.into()),
         };
         let mut bytes = bytes::BytesMut::new();
         Frame::new(Header::new(Kind::Change), codec::encode(&change).expect("a small head"), vec![]).encode(&mut bytes);

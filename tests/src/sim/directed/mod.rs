@@ -93,7 +93,7 @@ type ClientResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Indexes of the nodes that form the cluster.
 const NODES: Range<usize> = 0..INITIAL_NODES as usize;
-/// A change history in which no change of a scenario is evicted.
+/// A change buffer in which no change of a scenario is evicted.
 const LARGE_HISTORY_BYTES: usize = 4 << 20;
 
 /// Calls `configure`, starts the cluster and its clients, calls `scenario`, repairs the network, and checks all guarantees.

@@ -43,7 +43,7 @@ pub const RESTARTED_NODE: Scenario = Scenario {
     run: |seed, bug| run_directed(seed, bug, |run| run.with_expiry = true, restart_after_flush),
 };
 
-/// A node is cut off until it needs snapshots. It keeps running, so they replace rows and a change history in memory.
+/// A node is cut off until it needs snapshots. It keeps running, so they replace rows and a change buffer in memory.
 pub const SNAPSHOTS: Scenario =
     Scenario { name: "snapshots", run: |seed, bug| run_directed(seed, bug, compact_early, install_snapshots) };
 
@@ -59,7 +59,7 @@ pub const CORRUPTED_LOG: Scenario = Scenario {
     run: |seed, bug| run_directed(seed, bug, avoid_flushes, restart_with_corrupted_log),
 };
 
-/// Makes nodes release log segments as early as they can, while the change history keeps everything.
+/// Makes nodes release log segments as early as they can, while the change buffer keeps everything.
 fn compact_early(run: &mut Run) {
     run.cluster.tuning.log_segment_bytes = 16 << 10;
     run.cluster.tuning.log_retain_bytes = 0;

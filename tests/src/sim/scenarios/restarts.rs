@@ -12,9 +12,10 @@ use serde::Serialize;
 use shkv_net::link::{Link, done_or_failure};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
+use shkv_proto::feature::LEVEL;
 use shkv_proto::map::Part;
 use shkv_proto::message::{
-    ChangeReplicas, Condition, Consistency, CreateReplica, Get, Heartbeat, HeartbeatLevel, Hello, LEVEL, Role, Write,
+    ChangeReplicas, Condition, Consistency, CreateReplica, Get, Heartbeat, HeartbeatLevel, Hello, Role, Write,
 };
 use shkv_proto::{ClusterId, Frame, Header, KeyspaceId, Kind, NodeId, ReplicaId, ShardId, codec};
 use std::ops::Range;

@@ -33,12 +33,15 @@ use serde::Deserialize;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::cork::corked;
+use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::hashing::key_hash;
-use shkv_proto::idempotency::{self, HiddenRow, RETENTION_MS, RequestKey};
+use shkv_proto::idempotency::{self, RETENTION_MS, RequestKey};
 use shkv_proto::map::DEFAULT_KEYSPACE;
-use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure, RefusalCode};
+use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure};
+use shkv_proto::reason::Reason;
+use shkv_proto::reserved::HiddenRow;
 use std::collections::BTreeMap;
 
 /// Maximum length of a key.
@@ -183,14 +186,7 @@ fn is_invalid(status: StatusCode) -> bool {
 }
 
 fn check_level(level: u32) -> Result<(), Failure> {
-    if level >= idempotency::LEVEL {
-        return Ok(());
-    }
-    let text = format!(
-        "Idempotency-Key needs feature level {}; the cluster has {level} (see shkv cluster level). Nothing was changed",
-        idempotency::LEVEL
-    );
-    Err(Failure::refusal(RefusalCode::Unsupported, text))
+    Feature::IdempotencyKeys.check(level).map_err(|refusal| refusal.with_reason(Reason::IdempotencyUnsupported))
 }
 
 /// Returns the key, without the quotes that the IETF draft requires and most clients omit.

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shkv_client::connection::RequestOptions;
 use shkv_proto::codec;
-use shkv_proto::idempotency::{self, HiddenRow, RETENTION_MS};
+use shkv_proto::idempotency::{self, RETENTION_MS};
 use shkv_proto::message::{ChangeOp, Condition, Failure};
+use shkv_proto::reserved::HiddenRow;
 use std::time::Duration;
 use tokio::time::Instant;
 

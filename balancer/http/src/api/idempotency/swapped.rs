@@ -4,8 +4,9 @@
 
 use super::KeyRecords;
 use parking_lot::Mutex;
-use shkv_proto::idempotency::{HiddenRow, RETENTION_MS};
+use shkv_proto::idempotency::RETENTION_MS;
 use shkv_proto::message::{Failure, Scan};
+use shkv_proto::reserved::HiddenRow;
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, KeyspaceId, codec};
 use std::collections::BTreeMap;

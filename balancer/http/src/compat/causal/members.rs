@@ -208,7 +208,7 @@ pub(crate) async fn change<T, E: From<Failure>>(
             Err(failure) => return Err(failure.into()),
         }
     }
-    Err(Failure::Aborted { text: "the members kept changing".into() }.into())
+    Err(Failure::aborted("the members kept changing").into())
 }
 
 /// Returns the keyspace for a write, and creates it if it does not exist. It has one shard unless a member has set the number of shards.

@@ -390,7 +390,7 @@ pub(crate) async fn change(
             Err(failure) => return Err(failure.into()),
         }
     }
-    Err(Failure::Aborted { text: "other updates of the row were faster".into() }.into())
+    Err(Failure::aborted("other updates of the row were faster").into())
 }
 
 /// Deletes an existing row.
@@ -503,7 +503,7 @@ mod tests {
             let answer = DatabaseError::from(failure).response();
             (answer.status(), answer.headers().contains_key(header::RETRY_AFTER))
         };
-        let aborted = Failure::Aborted { text: "others were faster".into() };
+        let aborted = Failure::aborted("others were faster");
         assert_eq!(answer(aborted), (StatusCode::INTERNAL_SERVER_ERROR, false));
         assert_eq!(answer(Failure::unknown("lost")), (StatusCode::SERVICE_UNAVAILABLE, true));
         let busy = Failure::Busy { retry_after_ms: 100, text: "no leader".into() };

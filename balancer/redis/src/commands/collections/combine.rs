@@ -1,15 +1,15 @@
 //! Commands on several collections: union, intersection and difference, and moving items between collections. Pure.
 
 use super::OpResult;
-use super::contents::Contents;
-use super::fields::Fields;
 use super::list::End;
 use super::range::RangeQuery;
-use super::scores::Sorted;
 use super::sorted::member_replies;
 use crate::resp::arguments::{Arguments, not_an_integer, syntax_error};
 use crate::resp::numbers::{Score, integer};
 use crate::resp::reply::{Reply, wrong_type};
+use crate::storage::collections::contents::Contents;
+use crate::storage::collections::fields::Fields;
+use crate::storage::collections::scores::Sorted;
 use crate::storage::encoding::CollectionType;
 use crate::storage::rows::RowSet;
 use crate::storage::tree;

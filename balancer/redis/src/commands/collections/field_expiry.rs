@@ -1,16 +1,16 @@
 //! Commands on the expiry of the fields of a hash. Replies and errors are those of Valkey 9. Pure.
 
 use super::OpResult;
-use super::expiring::{Field, HashFields};
 use crate::commands::command::expire_condition;
 use crate::commands::evaluate::time_left;
 use crate::commands::table;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
-use crate::storage::encoding::TREE_LEVEL;
+use crate::storage::collections::expiring::{Field, HashFields};
 use crate::storage::rows::RowSet;
 use crate::storage::tree;
 use bytes::Bytes;
+use shkv_proto::Feature;
 use shkv_proto::message::{ExpireIf, Expiry, NEVER};
 
 /// An operation on a hash that sets or reports expiries.
@@ -26,7 +26,7 @@ pub(crate) enum FieldExpiryOp {
     Get { names: Vec<Bytes>, expiry: Option<Expiry> },
     /// HSETEX. `None` keeps the expiry, and does not require that the key or all fields exist or are absent.
     Set { fields: Vec<(Bytes, Bytes)>, expiry: Option<Expiry>, key_exists: Option<bool>, fields_exist: Option<bool> },
-    /// Removes expired fields for [`crate::storage::sweep`], and replies with their number.
+    /// Removes expired fields for [`crate::executor::sweep`], and replies with their number.
     Reclaim { count_max: usize },
 }
 
@@ -65,7 +65,8 @@ impl FieldExpiryOp {
             && (rows.now + 1..NEVER).contains(&expiry.at(rows.now))
         {
             return Err(Reply::error(format_args!(
-                "the expiry of fields needs feature level {TREE_LEVEL}: complete the upgrade of the cluster"
+                "{}: complete the upgrade of the cluster",
+                Feature::Trees.requirement()
             )));
         }
         rows.with_hash(key, |hash| self.apply(hash))

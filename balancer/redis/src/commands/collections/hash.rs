@@ -1,10 +1,10 @@
 //! Commands on hashes. Pure, except for HRANDFIELD.
 
-use super::expiring::{Field, HashFields};
 use super::{OpResult, Scan, flat_bytes, parse_random_count, random_indexes};
 use crate::resp::arguments::Arguments;
 use crate::resp::numbers::{self, SumError, integer};
 use crate::resp::reply::Reply;
+use crate::storage::collections::expiring::{Field, HashFields};
 use crate::storage::tree;
 use bytes::Bytes;
 use shkv_proto::message::NEVER;

@@ -3,8 +3,7 @@
 use super::OpResult;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
-use crate::storage::encoding::{Damaged, Items};
-use crate::storage::tree::{Item, Pages, Tree};
+use crate::storage::tree::Tree;
 use bytes::Bytes;
 
 /// Number of items that a search reads first. Each further step reads twice as many.
@@ -107,17 +106,6 @@ pub(crate) struct Find {
     count: Option<usize>,
     /// Maximum number of items to compare; 0 for all.
     compared_max: usize,
-}
-
-/// Decodes a flat list. An absent row is an empty list.
-pub(super) fn read(items: Option<Items<'_>>, pages: &Pages) -> Result<Tree, Damaged> {
-    let mut list = Vec::new();
-    if let Some(mut items) = items {
-        while let Some(item) = items.item()? {
-            list.push(Item { key: Bytes::new(), value: items.share(item) });
-        }
-    }
-    Ok(Tree::new(list, pages))
 }
 
 /// Returns `number`, or no limit if it is 0.

@@ -3,11 +3,11 @@
 use super::CollectionCommand;
 use super::hash::HashOp;
 use super::list::{ListOp, index, index_range};
-use super::scores::{Position, SortedMembers, ordinal};
 use super::set::SetOp;
 use super::sorted::{SortedOp, member_replies};
 use crate::resp::numbers::Score;
 use crate::resp::reply::Reply;
+use crate::storage::collections::scores::{Position, SortedMembers, ordinal};
 use crate::storage::encoding::{CollectionType, Damaged, Items, tree_in};
 use bytes::Bytes;
 use std::ops;

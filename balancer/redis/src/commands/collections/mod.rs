@@ -2,30 +2,26 @@
 //! items.
 
 mod combine;
-pub(crate) mod contents;
-pub(crate) mod expiring;
 pub(crate) mod field_expiry;
-pub(crate) mod fields;
 mod hash;
 mod list;
 mod lookup;
 mod parts;
 mod range;
-pub(crate) mod scores;
 mod set;
 mod sorted;
 
-use super::glob::Glob;
 use super::table;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
+use crate::resp::glob::Glob;
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+pub(crate) use crate::storage::collections::contents::OpResult;
+use crate::storage::collections::fields::BUCKET_SHIFT;
 use crate::storage::encoding::COLLECTION_BYTES_MAX;
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
 pub(crate) use combine::MultiKeyCommand;
-pub(crate) use contents::OpResult;
-use fields::BUCKET_SHIFT;
 use hash::HashOp;
 use list::ListOp;
 use rand::{RngExt, SeedableRng};

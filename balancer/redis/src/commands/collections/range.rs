@@ -1,10 +1,10 @@
 //! Ranges of a sorted set: by rank, by score, or by member. Pure.
 
 use super::list::index_range;
-use super::scores::{Position, SortedMembers, ordinal};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::{Score, float, integer};
 use crate::resp::reply::Reply;
+use crate::storage::collections::scores::{Position, SortedMembers, ordinal};
 use bytes::Bytes;
 use std::ops;
 

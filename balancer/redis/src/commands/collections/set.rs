@@ -1,9 +1,9 @@
 //! Commands on sets. Pure, except for SPOP and SRANDMEMBER.
 
-use super::fields::Fields;
 use super::{OpResult, Scan, parse_random_count, random_indexes};
 use crate::resp::arguments::Arguments;
 use crate::resp::reply::Reply;
+use crate::storage::collections::fields::Fields;
 use bytes::Bytes;
 
 /// An operation on a set.

@@ -1,11 +1,11 @@
 //! Commands on sorted sets. Pure, except for ZRANDMEMBER.
 
 use super::range::{Range, RangeQuery};
-use super::scores::{Sorted, SortedMembers};
 use super::{OpResult, Scan, parse_random_count, random_indexes};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::{Score, format_float};
 use crate::resp::reply::Reply;
+use crate::storage::collections::scores::{Sorted, SortedMembers};
 use crate::storage::tree;
 use bytes::Bytes;
 

@@ -3,11 +3,11 @@
 use super::geohash::{Point, Shape};
 use super::reserve_work;
 use crate::commands::collections::OpResult;
-use crate::commands::collections::contents::Contents;
-use crate::commands::collections::scores::Sorted;
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::Score;
 use crate::resp::reply::Reply;
+use crate::storage::collections::contents::Contents;
+use crate::storage::collections::scores::Sorted;
 use crate::storage::rows::RowSet;
 use crate::storage::tree;
 use bytes::Bytes;

@@ -3,10 +3,10 @@
 use super::reserve_work;
 use crate::HIDDEN_PREFIX;
 use crate::commands::collections::OpResult;
-use crate::commands::collections::contents::Contents;
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::{Score, float};
 use crate::resp::reply::{Reply, wrong_type};
+use crate::storage::collections::contents::Contents;
 use crate::storage::encoding::CollectionType;
 use crate::storage::rows::RowSet;
 use crate::storage::tree::{Item, Tree};

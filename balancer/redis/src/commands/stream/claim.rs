@@ -1,10 +1,10 @@
 //! XCLAIM and XAUTOCLAIM, which move pending entries to another consumer. Pure.
 
-use super::id::EntryId;
-use super::storage::{self, Entry, PendingEntry, Stream, deliveries_max, first_of};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::stream::id::EntryId;
+use crate::storage::stream::{self, Entry, PendingEntry, Stream, deliveries_max, first_of};
 use crate::storage::tree;
 use bytes::Bytes;
 
@@ -60,7 +60,7 @@ fn integer_or_invalid(rest: &mut Arguments<'_>, what: &str) -> Result<i64, Reply
 
 impl Claimant {
     fn parse(rest: &mut Arguments<'_>) -> Result<Self, Reply> {
-        let (group, consumer) = (storage::name(rest)?, storage::name(rest)?);
+        let (group, consumer) = (stream::name(rest)?, stream::name(rest)?);
         let idle_ms_min = integer_or_invalid(rest, "min-idle-time")?.max(0) as u64;
         Ok(Self { group, consumer, idle_ms_min, is_ids_only: false })
     }

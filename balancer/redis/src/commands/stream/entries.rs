@@ -1,9 +1,9 @@
 //! Commands on the entries of a stream: XADD, XTRIM, XDEL, XLEN, XRANGE, XREVRANGE and XSETID. Pure.
 
-use super::id::{EntryId, half, invalid_id};
-use super::storage::{Entry, Stream, first_of};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
+use crate::storage::stream::id::{EntryId, half, invalid_id};
+use crate::storage::stream::{Entry, Stream, first_of};
 use crate::storage::tree;
 use bytes::Bytes;
 

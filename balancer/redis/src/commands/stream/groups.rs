@@ -1,9 +1,9 @@
 //! Commands on a consumer group: XGROUP, XACK and XPENDING. Pure.
 
-use super::id::EntryId;
-use super::storage::{self, ALL_IDS, Group, Stream, first_of};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::reply::Reply;
+use crate::storage::stream::id::EntryId;
+use crate::storage::stream::{self, ALL_IDS, Group, Stream, first_of};
 use crate::storage::tree::{self, ITEMS_MAX};
 use bytes::Bytes;
 use std::ops::RangeInclusive;
@@ -60,8 +60,8 @@ impl GroupOp {
         Ok(match rest.name {
             "XGROUP|CREATE" | "XGROUP|SETID" => parse_position(rest)?,
             "XGROUP|DESTROY" => Self::Destroy,
-            "XGROUP|CREATECONSUMER" => Self::CreateConsumer(storage::name(rest)?),
-            "XGROUP|DELCONSUMER" => Self::RemoveConsumer(storage::name(rest)?),
+            "XGROUP|CREATECONSUMER" => Self::CreateConsumer(stream::name(rest)?),
+            "XGROUP|DELCONSUMER" => Self::RemoveConsumer(stream::name(rest)?),
             "XACK" => Self::Acknowledge(rest.all()?.iter().map(|id| EntryId::parse(id)).collect::<Result<_, _>>()?),
             "XPENDING" if rest.is_empty() => Self::PendingSummary,
             "XPENDING" => Self::PendingRange(PendingRange::parse(rest)?),
@@ -182,7 +182,7 @@ impl PendingRange {
         }
         let ids = EntryId::parse_first(&rest.next()?)?..=EntryId::parse_last(&rest.next()?)?;
         let count = rest.integer()?.max(0) as usize;
-        Ok(Self { idle_ms_min, ids, count, consumer: (!rest.is_empty()).then(|| storage::name(rest)).transpose()? })
+        Ok(Self { idle_ms_min, ids, count, consumer: (!rest.is_empty()).then(|| stream::name(rest)).transpose()? })
     }
 
     fn run(&self, stream: &Stream<'_>, group: &[u8]) -> Result<Reply, Reply> {

@@ -1,9 +1,9 @@
 //! XINFO, and the read counters and lags of groups that it reports. Pure.
 
-use super::id::EntryId;
-use super::storage::{self, ALL_IDS, Consumer, Entry, Group, Header, Stream, first_of};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::reply::Reply;
+use crate::storage::stream::id::EntryId;
+use crate::storage::stream::{self, ALL_IDS, Consumer, Entry, Group, Header, Stream, first_of};
 use crate::storage::tree;
 use bytes::Bytes;
 
@@ -87,7 +87,7 @@ impl InfoOp {
     pub(super) fn parse(rest: &mut Arguments<'_>) -> Result<Self, Reply> {
         match rest.name {
             "XINFO|GROUPS" => return Ok(Self::Groups),
-            "XINFO|CONSUMERS" => return Ok(Self::Consumers(storage::name(rest)?)),
+            "XINFO|CONSUMERS" => return Ok(Self::Consumers(stream::name(rest)?)),
             _ => {}
         }
         Ok(match (rest.option().as_deref(), rest.option().as_deref(), rest.count()) {

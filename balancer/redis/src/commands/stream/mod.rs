@@ -1,18 +1,16 @@
-//! Commands on streams and their consumer groups. `storage` describes the stored format. Pure.
+//! Commands on streams and their consumer groups. [`crate::storage::stream`] describes the stored format. Pure.
 
 mod claim;
-pub(crate) mod dump;
 mod entries;
 mod groups;
-pub(crate) mod id;
 mod info;
 mod read;
-mod storage;
 
 use crate::commands::table;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
 use crate::storage::rows::RowSet;
+use crate::storage::stream::{self, with_stream};
 use bytes::Bytes;
 use claim::{AutoClaim, Claim};
 use entries::EntryOp;
@@ -20,7 +18,6 @@ use groups::GroupOp;
 use info::InfoOp;
 pub(crate) use read::Read;
 use shkv_proto::message::Effect;
-use storage::with_stream;
 
 /// A command on streams.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,7 +56,7 @@ impl StreamCommand {
         let (key, op) = match name {
             "XREAD" | "XREADGROUP" => return Ok(Some(Self::Read(Box::new(Read::parse(rest)?)))),
             "XGROUP" | "XINFO" => return Self::parse_subcommand(name, arguments).map(Some),
-            "XACK" | "XPENDING" => (rest.key()?, StreamOp::Group(storage::name(rest)?, GroupOp::parse(rest)?)),
+            "XACK" | "XPENDING" => (rest.key()?, StreamOp::Group(stream::name(rest)?, GroupOp::parse(rest)?)),
             "XCLAIM" => (rest.key()?, StreamOp::Claim(Claim::parse(rest)?)),
             "XAUTOCLAIM" => (rest.key()?, StreamOp::AutoClaim(AutoClaim::parse(rest)?)),
             _ => (rest.key()?, StreamOp::Entries(EntryOp::parse(rest)?)),
@@ -75,7 +72,7 @@ impl StreamCommand {
             "XGROUP|HELP" => Self::Help(groups::HELP),
             "XINFO|HELP" => Self::Help(info::HELP),
             "XGROUP|CREATE" | "XGROUP|SETID" | "XGROUP|DESTROY" | "XGROUP|CREATECONSUMER" | "XGROUP|DELCONSUMER" => {
-                Self::Single(rest.key()?, Box::new(StreamOp::Group(storage::name(rest)?, GroupOp::parse(rest)?)))
+                Self::Single(rest.key()?, Box::new(StreamOp::Group(stream::name(rest)?, GroupOp::parse(rest)?)))
             }
             "XINFO|STREAM" | "XINFO|GROUPS" | "XINFO|CONSUMERS" => {
                 Self::Single(rest.key()?, Box::new(StreamOp::Info(InfoOp::parse(rest)?)))

@@ -1,12 +1,12 @@
 //! XREAD and XREADGROUP. Pure.
 
-use super::id::EntryId;
 use super::info::Progress;
-use super::storage::{self, Entry, PendingEntry, Stream, deliveries_max, first_of, with_stream};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::integer;
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::rows::RowSet;
+use crate::storage::stream::id::EntryId;
+use crate::storage::stream::{self, Entry, PendingEntry, Stream, deliveries_max, first_of, with_stream};
 use crate::storage::tree;
 use bytes::Bytes;
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Read {
                 (Some("STREAMS"), 1..) => break,
                 (Some("COUNT"), 1..) => count = usize::try_from(rest.integer()?).ok().filter(|n| *n > 0).unwrap_or(!0),
                 (Some("BLOCK"), 1..) => timeout = Some(parse_timeout(&rest.next()?)?),
-                (Some("GROUP"), 2..) if is_group => names = Some((storage::name(rest)?, storage::name(rest)?)),
+                (Some("GROUP"), 2..) if is_group => names = Some((stream::name(rest)?, stream::name(rest)?)),
                 (Some("NOACK"), _) if is_group => needs_ack = false,
                 (Some(option @ "GROUP"), 2..) | (Some(option @ "NOACK"), _) => {
                     return Err(only_for_groups(option.to_owned()));

@@ -152,7 +152,7 @@ fn field_expiry_needs_feature_level_3() {
     rows.is_flat_only = true;
     let mut run = |line| shown(&rows.run(&parsed(line).unwrap().unwrap()));
     for line in ["HEXPIRE h 5 FIELDS 1 a", "HGETEX h EX 5 FIELDS 1 a", "HSETEX h EX 5 FIELDS 1 a 2"] {
-        assert!(run(line).contains("needs feature level 3"), "{line}");
+        assert!(run(line).contains("need feature level 3"), "{line}");
     }
     assert_eq!([run("HTTL h FIELDS 1 a"), run("HGETDEL h FIELDS 1 a")], ["[-1]", r#"["1"]"#]);
 }

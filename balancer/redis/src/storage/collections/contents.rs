@@ -2,12 +2,14 @@
 
 use super::expiring::HashFields;
 use super::fields::Fields;
-use super::list;
 use super::scores::Sorted;
 use crate::resp::reply::{Reply, wrong_type};
-use crate::storage::encoding::{COLLECTION_BYTES_MAX, Collection, CollectionType, FLAT_BYTES_MAX, Items, tree_in};
-use crate::storage::tree::{Pages, Tree};
+use crate::storage::encoding::{
+    COLLECTION_BYTES_MAX, Collection, CollectionType, Damaged, FLAT_BYTES_MAX, Items, tree_in,
+};
+use crate::storage::tree::{Item, Pages, Tree};
 use bytes::Bytes;
+use shkv_proto::Feature;
 
 /// The result of an operation on a collection.
 pub(crate) struct OpResult<T = Reply> {
@@ -70,7 +72,7 @@ impl Contents {
             CollectionType::Hash => Self::Hash(HashFields::decode(Fields::read(items, true)?, pages, now)?),
             CollectionType::Set => Self::Set(Fields::read(items, false)?),
             CollectionType::SortedSet => Self::Sorted(Sorted::read(items, pages)?),
-            CollectionType::List => Self::List(list::read(items, pages)?),
+            CollectionType::List => Self::List(read_list(items, pages)?),
             CollectionType::Stream => Self::Stream(Tree::new(vec![], pages)),
         })
     }
@@ -160,7 +162,8 @@ impl Contents {
         }
         if !allows_trees && !self.tree().is_some_and(|tree| tree.has_pages()) {
             return Err(format!(
-                "streams, expiring fields, and collections of more than {COLLECTION_BYTES_MAX} bytes, need feature level 3: complete the upgrade of the cluster"
+                "{}, and other collections have up to {COLLECTION_BYTES_MAX} bytes: complete the upgrade of the cluster",
+                Feature::Trees.requirement()
             ));
         }
         let tree = match &mut self {
@@ -177,4 +180,15 @@ fn whole_tree(kind: CollectionType, tree: &Tree) -> Result<Bytes, Reply> {
     let mut value = kind.tree_prefix();
     tree.encode_whole(&mut value)?;
     Ok(value.freeze())
+}
+
+/// Decodes a flat list. An absent row is an empty list.
+fn read_list(items: Option<Items<'_>>, pages: &Pages) -> Result<Tree, Damaged> {
+    let mut list = Vec::new();
+    if let Some(mut items) = items {
+        while let Some(item) = items.item()? {
+            list.push(Item { key: Bytes::new(), value: items.share(item) });
+        }
+    }
+    Ok(Tree::new(list, pages))
 }

@@ -17,14 +17,14 @@ const BY_SCORE: u8 = 0xff;
 
 /// A place in the order of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Position<'a> {
+pub(crate) struct Position<'a> {
     /// The score, as returned by [`ordinal`].
-    pub(super) score: u64,
-    pub(super) member: &'a [u8],
+    pub(crate) score: u64,
+    pub(crate) member: &'a [u8],
 }
 
 /// Returns a number that sorts like the score. Both zeros have the same one, and no score has [`u64::MAX`].
-pub(super) fn ordinal(score: Score) -> u64 {
+pub(crate) fn ordinal(score: Score) -> u64 {
     let bits = (score.number() + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
@@ -36,7 +36,7 @@ impl Position<'_> {
 }
 
 /// Members sorted by score, then by bytes.
-pub(super) trait SortedMembers {
+pub(crate) trait SortedMembers {
     fn count(&self) -> usize;
 
     /// Returns the number of members before a position.
@@ -48,7 +48,7 @@ pub(super) trait SortedMembers {
 
 /// The members of a sorted set with their scores.
 #[derive(Clone, Debug)]
-pub(crate) struct Sorted(pub(super) Tree);
+pub(crate) struct Sorted(pub(crate) Tree);
 
 fn by_member(member: &[u8], score: Score) -> Item {
     Item { key: hashed(member), value: Bytes::copy_from_slice(&score.number().to_be_bytes()) }
@@ -75,7 +75,7 @@ impl Sorted {
     }
 
     /// Decodes a sorted set that is stored in one row.
-    pub(super) fn read(items: Option<Items<'_>>, pages: &Pages) -> Result<Self, Damaged> {
+    pub(crate) fn read(items: Option<Items<'_>>, pages: &Pages) -> Result<Self, Damaged> {
         let mut members = Vec::new();
         if let Some(mut items) = items {
             while let Some((score, member)) = items.scored()? {
@@ -120,7 +120,7 @@ impl Sorted {
     }
 
     /// Returns the index and the score of a member.
-    pub(super) fn rank(&self, member: &[u8]) -> Result<Option<(usize, Score)>, Reply> {
+    pub(crate) fn rank(&self, member: &[u8]) -> Result<Option<(usize, Score)>, Reply> {
         let Some(score) = self.score(member)? else { return Ok(None) };
         let rank = self.count_before(Position { score: ordinal(score), member })?;
         Ok((rank < self.len()).then_some((rank, score)))
@@ -148,7 +148,7 @@ impl Sorted {
     }
 
     /// Removes and returns the members at a range of indexes.
-    pub(super) fn take(&mut self, indexes: Range<usize>) -> Result<Vec<(Bytes, Score)>, Reply> {
+    pub(crate) fn take(&mut self, indexes: Range<usize>) -> Result<Vec<(Bytes, Score)>, Reply> {
         let (length, members) = (self.len(), self.slice(indexes.clone())?);
         if members.len() == length {
             self.0.remove_range(0..usize::MAX)?;
@@ -161,7 +161,7 @@ impl Sorted {
     }
 
     /// Removes and returns up to `count` members, lowest score first, or highest score first if `is_highest` is set.
-    pub(super) fn pop(&mut self, is_highest: bool, count: usize) -> Result<Vec<(Bytes, Score)>, Reply> {
+    pub(crate) fn pop(&mut self, is_highest: bool, count: usize) -> Result<Vec<(Bytes, Score)>, Reply> {
         let (length, count) = (self.len(), count.min(self.len()));
         let mut popped = self.take(if is_highest { length - count..length } else { 0..count })?;
         if is_highest {
@@ -171,7 +171,7 @@ impl Sorted {
     }
 
     /// Returns a page of a scan and the next cursor. A sorted set in one row is one page.
-    pub(super) fn scan(&self, (cursor, count): (u64, usize)) -> Result<(Vec<(Bytes, Score)>, u64), Reply> {
+    pub(crate) fn scan(&self, (cursor, count): (u64, usize)) -> Result<(Vec<(Bytes, Score)>, u64), Reply> {
         if !self.0.has_pages() {
             return Ok((self.all()?.into_iter().filter(|(member, _)| cursor_of(member) >= cursor).collect(), 0));
         }

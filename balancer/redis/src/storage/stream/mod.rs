@@ -14,18 +14,21 @@
 //! An id has 16 bytes, big-endian. A *name* in italics is prefixed with its length. Lengths, counts and times (milliseconds since 1970) are
 //! LEB128 varints. An optional number is stored plus 1, or as 0 if it is absent.
 
-use super::id::EntryId;
-use crate::commands::collections::contents::{Contents, OpResult};
+pub(crate) mod dump;
+pub(crate) mod id;
+
 use crate::resp::arguments::Arguments;
 use crate::resp::reply::{Reply, wrong_type};
+use crate::storage::collections::contents::{Contents, OpResult};
 use crate::storage::encoding::{CollectionType, Damaged, put_item, put_varint, take_item, take_varint};
 use crate::storage::rows::RowSet;
 use crate::storage::tree::{self, Item, Tree};
 use bytes::{BufMut, Bytes, BytesMut};
+use id::EntryId;
 use std::ops::{Range, RangeInclusive};
 
 /// Maximum length of the name of a group or a consumer. Each pending entry repeats both names.
-pub(super) const NAME_BYTES_MAX: usize = 1 << 10;
+pub(crate) const NAME_BYTES_MAX: usize = 1 << 10;
 /// Maximum number of entries of a stream that one call of XREADGROUP or XAUTOCLAIM delivers.
 const DELIVERIES_MAX: usize = 10_000;
 /// Maximum size of the pending entries that such a call writes. With long names, their pages are twice as large.
@@ -35,7 +38,7 @@ const PENDING_BYTES: usize = 64;
 /// Age from which a command that delivers nothing updates the time of a consumer's last command. Otherwise each poll would be a write.
 const SEEN_PRECISION_MS: u64 = 1_000;
 /// All ids.
-pub(super) const ALL_IDS: RangeInclusive<EntryId> = EntryId::MIN..=EntryId::MAX;
+pub(crate) const ALL_IDS: RangeInclusive<EntryId> = EntryId::MIN..=EntryId::MAX;
 
 const ENTRY: u8 = b'e';
 const GROUP: u8 = b'g';
@@ -46,42 +49,42 @@ const PENDING_BY_CONSUMER: u8 = b'q';
 
 /// The counters of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Header {
+pub(crate) struct Header {
     /// A new entry must have a greater id.
-    pub(super) last_id: EntryId,
+    pub(crate) last_id: EntryId,
     /// The greatest id that XDEL has removed.
-    pub(super) deleted_id_max: EntryId,
+    pub(crate) deleted_id_max: EntryId,
     /// Number of entries. They are the first items of the tree.
-    pub(super) length: usize,
+    pub(crate) length: usize,
     /// Number of entries that were ever added.
-    pub(super) added: u64,
+    pub(crate) added: u64,
 }
 
 /// An entry with its encoded fields.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) id: EntryId,
-    pub(super) fields: Bytes,
+pub(crate) struct Entry {
+    pub(crate) id: EntryId,
+    pub(crate) fields: Bytes,
 }
 
 /// A consumer group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Group {
-    pub(super) name: Bytes,
+pub(crate) struct Group {
+    pub(crate) name: Bytes,
     /// The last delivered id.
-    pub(super) last_id: EntryId,
+    pub(crate) last_id: EntryId,
     /// Number of entries that were added up to `last_id`; `None` if unknown.
-    pub(super) entries_read: Option<u64>,
+    pub(crate) entries_read: Option<u64>,
 }
 
 /// A member of a group.
 #[derive(Clone, Debug)]
-pub(super) struct Consumer {
-    pub(super) name: Bytes,
+pub(crate) struct Consumer {
+    pub(crate) name: Bytes,
     /// Time of its last command.
-    pub(super) seen_ms: u64,
+    pub(crate) seen_ms: u64,
     /// Time at which it last received an entry.
-    pub(super) active_ms: Option<u64>,
+    pub(crate) active_ms: Option<u64>,
 }
 
 /// An entry that was delivered and not acknowledged.
@@ -98,19 +101,19 @@ pub struct PendingEntry {
 }
 
 /// A stream during one operation. Reads and writes fail while a page is missing; see [`crate::storage::tree`].
-pub(super) struct Stream<'a> {
-    pub(super) key: &'a Bytes,
-    pub(super) header: Header,
+pub(crate) struct Stream<'a> {
+    pub(crate) key: &'a Bytes,
+    pub(crate) header: Header,
     /// Whether the stream existed before the operation. Any change creates it.
-    pub(super) exists: bool,
+    pub(crate) exists: bool,
     /// Time of the operation, in milliseconds since 1970.
-    pub(super) now: u64,
+    pub(crate) now: u64,
     tree: &'a mut Tree,
     is_changed: bool,
 }
 
 /// Removes and returns the next argument as the name of a group or a consumer.
-pub(super) fn name(rest: &mut Arguments<'_>) -> Result<Bytes, Reply> {
+pub(crate) fn name(rest: &mut Arguments<'_>) -> Result<Bytes, Reply> {
     let name = rest.next()?;
     match name.len() {
         0..=NAME_BYTES_MAX => Ok(name),
@@ -119,12 +122,12 @@ pub(super) fn name(rest: &mut Arguments<'_>) -> Result<Bytes, Reply> {
 }
 
 /// Returns the maximum number of entries that one call delivers to a consumer, so that its writes fit into one commit.
-pub(super) fn deliveries_max(group: &[u8], consumer: &[u8]) -> usize {
+pub(crate) fn deliveries_max(group: &[u8], consumer: &[u8]) -> usize {
     DELIVERIES_MAX.min(DELIVERY_BYTES_MAX / (PENDING_BYTES + 2 * group.len() + 3 * consumer.len()))
 }
 
 /// Runs an operation on a stream. An absent row is an empty stream. The operation must return its own errors before its first change.
-pub(super) fn with_stream<T>(
+pub(crate) fn with_stream<T>(
     rows: &mut RowSet,
     key: &Bytes,
     operation: impl FnOnce(&mut Stream<'_>) -> Result<T, Reply>,
@@ -182,7 +185,7 @@ fn pending_key(group: &[u8], consumer: Option<&[u8]>, id: EntryId) -> BytesMut {
 }
 
 impl Header {
-    pub(super) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(48);
         out.put_slice(&self.last_id.to_bytes());
         out.put_slice(&self.deleted_id_max.to_bytes());
@@ -200,18 +203,18 @@ impl Header {
 
 impl Entry {
     /// Encodes the names and values of an entry's fields.
-    pub(super) fn encode_fields(words: &[Bytes]) -> Bytes {
+    pub(crate) fn encode_fields(words: &[Bytes]) -> Bytes {
         let mut out = BytesMut::with_capacity(words.iter().map(|word| word.len() + 2).sum());
         words.iter().for_each(|word| put_item(word, &mut out));
         out.freeze()
     }
 
-    pub(super) fn item(self) -> Item {
+    pub(crate) fn item(self) -> Item {
         Item { key: entry_key(self.id), value: self.fields }
     }
 
     /// Returns the id and the fields.
-    pub(super) fn reply(mut self) -> Result<Reply, Reply> {
+    pub(crate) fn reply(mut self) -> Result<Reply, Reply> {
         let mut words = Vec::new();
         while !self.fields.is_empty() {
             words.push(Reply::Bulk(take_item(&mut self.fields)?));
@@ -220,13 +223,13 @@ impl Entry {
     }
 
     /// Returns an array of entries.
-    pub(super) fn replies(entries: Vec<Self>) -> Result<Reply, Reply> {
+    pub(crate) fn replies(entries: Vec<Self>) -> Result<Reply, Reply> {
         entries.into_iter().map(Self::reply).collect::<Result<_, _>>().map(Reply::Array)
     }
 }
 
 impl Group {
-    pub(super) fn item(&self) -> Item {
+    pub(crate) fn item(&self) -> Item {
         let mut value = BytesMut::from(&self.last_id.to_bytes()[..]);
         put_optional(self.entries_read, &mut value);
         Item { key: group_key(&self.name), value: value.freeze() }
@@ -238,7 +241,7 @@ impl Group {
 }
 
 impl Consumer {
-    pub(super) fn item(&self, group: &[u8]) -> Item {
+    pub(crate) fn item(&self, group: &[u8]) -> Item {
         let mut value = BytesMut::new();
         put_varint(self.seen_ms, &mut value);
         put_optional(self.active_ms, &mut value);
@@ -255,7 +258,7 @@ impl PendingEntry {
         [None, Some(&self.consumer[..])].map(|consumer| pending_key(group, consumer, self.id).freeze())
     }
 
-    pub(super) fn items(&self, group: &[u8]) -> [Item; 2] {
+    pub(crate) fn items(&self, group: &[u8]) -> [Item; 2] {
         let mut value = BytesMut::with_capacity(self.consumer.len() + 8);
         put_varint(self.delivered_ms, &mut value);
         put_varint(self.deliveries, &mut value);
@@ -269,13 +272,13 @@ impl PendingEntry {
     }
 
     /// Returns the milliseconds since the last delivery.
-    pub(super) fn idle_ms(&self, now: u64) -> u64 {
+    pub(crate) fn idle_ms(&self, now: u64) -> u64 {
         now.saturating_sub(self.delivered_ms)
     }
 }
 
 /// Returns up to `count` indexes from the start of a range.
-pub(super) fn first_of(indexes: Range<usize>, count: usize) -> Range<usize> {
+pub(crate) fn first_of(indexes: Range<usize>, count: usize) -> Range<usize> {
     indexes.start..indexes.end.min(indexes.start.saturating_add(count))
 }
 
@@ -296,7 +299,7 @@ impl Stream<'_> {
     }
 
     /// Adds or replaces an item.
-    pub(super) fn put(&mut self, Item { key, value }: Item) -> Result<(), Reply> {
+    pub(crate) fn put(&mut self, Item { key, value }: Item) -> Result<(), Reply> {
         self.is_changed = true;
         self.tree.insert(key, value).map(drop)
     }
@@ -308,7 +311,7 @@ impl Stream<'_> {
     }
 
     /// Returns the number of entries whose id is less than `id`.
-    pub(super) fn count_before(&self, id: EntryId) -> Result<usize, Reply> {
+    pub(crate) fn count_before(&self, id: EntryId) -> Result<usize, Reply> {
         match id {
             EntryId::MIN => Ok(0),
             _ if id > self.header.last_id => Ok(self.header.length),
@@ -317,35 +320,35 @@ impl Stream<'_> {
     }
 
     /// Returns the number of entries whose id is not greater than `id`.
-    pub(super) fn count_through(&self, id: EntryId) -> Result<usize, Reply> {
+    pub(crate) fn count_through(&self, id: EntryId) -> Result<usize, Reply> {
         id.next().map_or(Ok(self.header.length), |next| self.count_before(next))
     }
 
     /// Returns up to `count` entries whose id is greater than `id`.
-    pub(super) fn entries_after(&self, id: EntryId, count: usize) -> Result<Vec<Entry>, Reply> {
+    pub(crate) fn entries_after(&self, id: EntryId, count: usize) -> Result<Vec<Entry>, Reply> {
         self.entries(first_of(self.count_through(id)?..self.header.length, count))
     }
 
     /// Returns the entries at a range of indexes. Indexes beyond the last entry are ignored.
-    pub(super) fn entries(&self, indexes: Range<usize>) -> Result<Vec<Entry>, Reply> {
+    pub(crate) fn entries(&self, indexes: Range<usize>) -> Result<Vec<Entry>, Reply> {
         let indexes = indexes.start..indexes.end.min(self.header.length);
         self.decode_all(indexes, |item| Ok(Entry { id: EntryId::in_key(&item.key)?, fields: item.value }))
     }
 
-    pub(super) fn first_entry(&self) -> Result<Option<Entry>, Reply> {
+    pub(crate) fn first_entry(&self) -> Result<Option<Entry>, Reply> {
         Ok(self.entries(0..1)?.pop())
     }
 
-    pub(super) fn last_entry(&self) -> Result<Option<Entry>, Reply> {
+    pub(crate) fn last_entry(&self) -> Result<Option<Entry>, Reply> {
         Ok(self.entries(self.header.length.saturating_sub(1)..self.header.length)?.pop())
     }
 
-    pub(super) fn entry(&self, id: EntryId) -> Result<Option<Entry>, Reply> {
+    pub(crate) fn entry(&self, id: EntryId) -> Result<Option<Entry>, Reply> {
         Ok(self.tree.get(&entry_key(id))?.map(|fields| Entry { id, fields }))
     }
 
     /// Adds an entry whose id is greater than the last one.
-    pub(super) fn append(&mut self, entry: Entry) -> Result<(), Reply> {
+    pub(crate) fn append(&mut self, entry: Entry) -> Result<(), Reply> {
         debug_assert!(entry.id > self.header.last_id);
         self.header.last_id = entry.id;
         self.header.length += 1;
@@ -354,7 +357,7 @@ impl Stream<'_> {
     }
 
     /// Removes an entry. Returns whether it existed. It stays pending in its groups.
-    pub(super) fn remove_entry(&mut self, id: EntryId) -> Result<bool, Reply> {
+    pub(crate) fn remove_entry(&mut self, id: EntryId) -> Result<bool, Reply> {
         let existed = self.remove(&entry_key(id))?;
         if existed {
             self.header.length = self.header.length.saturating_sub(1);
@@ -364,17 +367,17 @@ impl Stream<'_> {
     }
 
     /// Removes the oldest entries.
-    pub(super) fn remove_first(&mut self, count: usize) -> Result<(), Reply> {
+    pub(crate) fn remove_first(&mut self, count: usize) -> Result<(), Reply> {
         self.header.length = self.header.length.saturating_sub(count);
         self.tree.remove_range(0..count)
     }
 
-    pub(super) fn group(&self, name: &Bytes) -> Result<Option<Group>, Reply> {
+    pub(crate) fn group(&self, name: &Bytes) -> Result<Option<Group>, Reply> {
         Ok(self.tree.get(&group_key(name))?.map(|value| Group::decode(name.clone(), value)).transpose()?)
     }
 
     /// Returns a group, or the error `NOGROUP`, which ends with `context`.
-    pub(super) fn existing_group(&self, name: &Bytes, context: &str) -> Result<Group, Reply> {
+    pub(crate) fn existing_group(&self, name: &Bytes, context: &str) -> Result<Group, Reply> {
         self.group(name)?.ok_or_else(|| {
             let (key, name) = (String::from_utf8_lossy(self.key), String::from_utf8_lossy(name));
             Reply::Error(format!("NOGROUP No such key '{key}' or consumer group '{name}'{context}"))
@@ -382,7 +385,7 @@ impl Stream<'_> {
     }
 
     /// Returns a group, or the error `NOGROUP` in the form that XGROUP and XINFO use.
-    pub(super) fn administered_group(&self, name: &Bytes) -> Result<Group, Reply> {
+    pub(crate) fn administered_group(&self, name: &Bytes) -> Result<Group, Reply> {
         self.group(name)?.ok_or_else(|| {
             let (key, name) = (String::from_utf8_lossy(self.key), String::from_utf8_lossy(name));
             Reply::Error(format!("NOGROUP No such consumer group '{name}' for key name '{key}'"))
@@ -390,40 +393,40 @@ impl Stream<'_> {
     }
 
     /// Returns the indexes of the groups.
-    pub(super) fn group_indexes(&self) -> Result<Range<usize>, Reply> {
+    pub(crate) fn group_indexes(&self) -> Result<Range<usize>, Reply> {
         self.between(&[GROUP], &[GROUP + 1])
     }
 
     /// Returns all groups, sorted by name.
-    pub(super) fn groups(&self) -> Result<Vec<Group>, Reply> {
+    pub(crate) fn groups(&self) -> Result<Vec<Group>, Reply> {
         self.decode_all(self.group_indexes()?, |item| Group::decode(suffix(&item.key, 1), item.value))
     }
 
     /// Removes a group with its consumers and pending entries. Returns whether it existed.
-    pub(super) fn remove_group(&mut self, group: &[u8]) -> Result<bool, Reply> {
+    pub(crate) fn remove_group(&mut self, group: &[u8]) -> Result<bool, Reply> {
         let indexes = self.between(&group_prefix(group, 0), &group_prefix(group, u8::MAX))?;
         self.tree.remove_range(indexes)?;
         self.remove(&group_key(group))
     }
 
-    pub(super) fn consumer(&self, group: &[u8], name: &Bytes) -> Result<Option<Consumer>, Reply> {
+    pub(crate) fn consumer(&self, group: &[u8], name: &Bytes) -> Result<Option<Consumer>, Reply> {
         let value = self.tree.get(&consumer_key(group, name))?;
         Ok(value.map(|value| Consumer::decode(name.clone(), value)).transpose()?)
     }
 
     /// Returns the indexes of the consumers of a group.
-    pub(super) fn consumer_indexes(&self, group: &[u8]) -> Result<Range<usize>, Reply> {
+    pub(crate) fn consumer_indexes(&self, group: &[u8]) -> Result<Range<usize>, Reply> {
         self.between(&group_prefix(group, CONSUMER), &group_prefix(group, CONSUMER + 1))
     }
 
     /// Returns the consumers of a group, sorted by name.
-    pub(super) fn consumers(&self, group: &[u8]) -> Result<Vec<Consumer>, Reply> {
+    pub(crate) fn consumers(&self, group: &[u8]) -> Result<Vec<Consumer>, Reply> {
         let at = group_prefix(group, CONSUMER).len();
         self.decode_all(self.consumer_indexes(group)?, |item| Consumer::decode(suffix(&item.key, at), item.value))
     }
 
     /// Records a command of a consumer, and creates the consumer if it is new. Set `is_active` if it has received an entry.
-    pub(super) fn touch_consumer(&mut self, group: &[u8], name: &Bytes, is_active: bool) -> Result<(), Reply> {
+    pub(crate) fn touch_consumer(&mut self, group: &[u8], name: &Bytes, is_active: bool) -> Result<(), Reply> {
         let active_ms = match self.consumer(group, name)? {
             _ if is_active => Some(self.now),
             Some(before) if self.now.saturating_sub(before.seen_ms) < SEEN_PRECISION_MS => return Ok(()),
@@ -433,19 +436,19 @@ impl Stream<'_> {
     }
 
     /// Removes a consumer and its pending entries. Returns their number.
-    pub(super) fn remove_consumer(&mut self, group: &[u8], name: &[u8]) -> Result<usize, Reply> {
+    pub(crate) fn remove_consumer(&mut self, group: &[u8], name: &[u8]) -> Result<usize, Reply> {
         let pending = self.pending_at(self.pending_indexes(group, Some(name), ALL_IDS)?)?;
         tree::all(pending.iter().map(|pending| self.remove_pending(group, pending)))?;
         self.remove(&consumer_key(group, name))?;
         Ok(pending.len())
     }
 
-    pub(super) fn pending(&self, group: &[u8], id: EntryId) -> Result<Option<PendingEntry>, Reply> {
+    pub(crate) fn pending(&self, group: &[u8], id: EntryId) -> Result<Option<PendingEntry>, Reply> {
         Ok(self.tree.get(&pending_key(group, None, id))?.map(|value| PendingEntry::decode(id, value)).transpose()?)
     }
 
     /// Returns the indexes of the pending entries of a group, or of one of its consumers, within a range of ids.
-    pub(super) fn pending_indexes(
+    pub(crate) fn pending_indexes(
         &self,
         group: &[u8],
         consumer: Option<&[u8]>,
@@ -457,12 +460,12 @@ impl Stream<'_> {
     }
 
     /// Returns the pending entries at some of the indexes that [`Stream::pending_indexes`] has returned.
-    pub(super) fn pending_at(&self, indexes: Range<usize>) -> Result<Vec<PendingEntry>, Reply> {
+    pub(crate) fn pending_at(&self, indexes: Range<usize>) -> Result<Vec<PendingEntry>, Reply> {
         self.decode_all(indexes, |item| PendingEntry::decode(EntryId::in_key(&item.key)?, item.value))
     }
 
     /// Adds or replaces a pending entry, which may have had another consumer.
-    pub(super) fn put_pending(&mut self, group: &[u8], pending: &PendingEntry) -> Result<(), Reply> {
+    pub(crate) fn put_pending(&mut self, group: &[u8], pending: &PendingEntry) -> Result<(), Reply> {
         let removed = match self.pending(group, pending.id) {
             Ok(Some(before)) if before.consumer != pending.consumer => {
                 self.remove(&pending_key(group, Some(&before.consumer), pending.id)).map(drop)
@@ -472,7 +475,7 @@ impl Stream<'_> {
         tree::all(pending.items(group).into_iter().map(|item| self.put(item))).and(removed)
     }
 
-    pub(super) fn remove_pending(&mut self, group: &[u8], pending: &PendingEntry) -> Result<(), Reply> {
+    pub(crate) fn remove_pending(&mut self, group: &[u8], pending: &PendingEntry) -> Result<(), Reply> {
         tree::all(pending.keys(group).iter().map(|key| self.remove(key))).map(drop)
     }
 }

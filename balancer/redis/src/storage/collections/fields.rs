@@ -9,7 +9,7 @@ use shkv_client::collections::whole::NAME_HASH_BYTES;
 use shkv_proto::hashing::key_hash;
 
 /// Number of low bits that are 0 in the position at which a page of a scan ends. A client's cursor leaves them out.
-pub(super) const BUCKET_SHIFT: u32 = 23;
+pub(crate) const BUCKET_SHIFT: u32 = 23;
 
 /// Names and values.
 #[derive(Clone, Debug)]
@@ -21,7 +21,7 @@ pub(crate) enum Fields {
 }
 
 /// Returns the position of a name in a scan. Its highest bit is 0, so that other keys of the tree can follow all names.
-pub(super) fn cursor_of(name: &[u8]) -> u64 {
+pub(crate) fn cursor_of(name: &[u8]) -> u64 {
     key_hash(name) >> (65 - 8 * NAME_HASH_BYTES)
 }
 
@@ -36,20 +36,20 @@ fn key_at(cursor: u64) -> Vec<u8> {
 }
 
 /// Returns the key of a name in a tree: the name's hash, then the name.
-pub(super) fn hashed(name: &[u8]) -> Bytes {
+pub(crate) fn hashed(name: &[u8]) -> Bytes {
     let mut key = key_at(cursor_of(name));
     key.extend_from_slice(name);
     key.into()
 }
 
 /// Returns the name and the value of an item whose key is [`hashed`] after a prefix.
-pub(super) fn unhashed(Item { key, value }: Item, prefix_bytes: usize) -> (Bytes, Bytes) {
+pub(crate) fn unhashed(Item { key, value }: Item, prefix_bytes: usize) -> (Bytes, Bytes) {
     (key.slice((prefix_bytes + NAME_HASH_BYTES).min(key.len())..), value)
 }
 
 /// Returns about `count` items from `cursor` on, and the next cursor, or 0 at the end. It scans the keys that are [`hashed`] after `prefix`,
 /// among the first `length` items of the tree.
-pub(super) fn scan_tree(
+pub(crate) fn scan_tree(
     tree: &Tree,
     prefix: &[u8],
     length: usize,
@@ -71,7 +71,7 @@ pub(super) fn scan_tree(
 
 impl Fields {
     /// Decodes a hash, or a set unless `has_values` is set.
-    pub(super) fn read(items: Option<Items<'_>>, has_values: bool) -> Result<Self, Damaged> {
+    pub(crate) fn read(items: Option<Items<'_>>, has_values: bool) -> Result<Self, Damaged> {
         let mut fields = IndexMap::new();
         if let Some(mut items) = items {
             while let Some(name) = items.item()? {
@@ -84,7 +84,7 @@ impl Fields {
     }
 
     /// Returns the tree, after moving the items to one if necessary.
-    pub(super) fn make_tree(&mut self, pages: &Pages) -> &mut Tree {
+    pub(crate) fn make_tree(&mut self, pages: &Pages) -> &mut Tree {
         if let Self::Flat(fields) = self {
             let mut items: Vec<Item> =
                 fields.drain(..).map(|(name, value)| Item { key: hashed(&name), value }).collect();
@@ -150,7 +150,7 @@ impl Fields {
     }
 
     /// Returns the names and values at some indexes.
-    pub(super) fn at(&self, indexes: Vec<usize>) -> Result<Vec<(Bytes, Bytes)>, Reply> {
+    pub(crate) fn at(&self, indexes: Vec<usize>) -> Result<Vec<(Bytes, Bytes)>, Reply> {
         let found = tree::all(indexes.into_iter().map(|at| match self {
             Self::Flat(fields) => Ok(fields.get_index(at).map(|(name, value)| (name.clone(), value.clone()))),
             Self::Paged(tree) => Ok(tree.item(at)?.map(|item| unhashed(item, 0))),
@@ -159,7 +159,7 @@ impl Fields {
     }
 
     /// Returns a page of a scan and the next cursor. A collection in one row is one page.
-    pub(super) fn scan(&self, (cursor, count): (u64, usize)) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
+    pub(crate) fn scan(&self, (cursor, count): (u64, usize)) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
         match self {
             Self::Flat(_) => Ok((self.all()?.into_iter().filter(|(name, _)| cursor_of(name) >= cursor).collect(), 0)),
             Self::Paged(tree) => scan_tree(tree, &[], tree.len(), (cursor, count)),

@@ -1,8 +1,8 @@
 //! The complete state of a stream, as an import reads it from Redis. Pure.
 
+pub use super::PendingEntry;
 use super::id::EntryId;
-pub use super::storage::PendingEntry;
-use super::storage::{Consumer, Entry, Group, Header, NAME_BYTES_MAX};
+use super::{Consumer, Entry, Group, Header, NAME_BYTES_MAX};
 use crate::storage::tree::{Item, Pages, Tree};
 use bytes::Bytes;
 

@@ -9,21 +9,21 @@ use bytes::{Buf, Bytes};
 pub struct EntryId(u128);
 
 /// Returns the error for an argument that is not an id.
-pub(super) fn invalid_id() -> Reply {
+pub(crate) fn invalid_id() -> Reply {
     Reply::error("Invalid stream ID specified as stream command argument")
 }
 
 /// Parses one half of an id.
-pub(super) fn half(text: &[u8]) -> Option<u64> {
+pub(crate) fn half(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 impl EntryId {
     /// `0-0`, which no entry has.
-    pub(super) const MIN: Self = Self(0);
-    pub(super) const MAX: Self = Self(u128::MAX);
+    pub(crate) const MIN: Self = Self(0);
+    pub(crate) const MAX: Self = Self(u128::MAX);
 
-    pub(super) fn new(ms: u64, sequence: u64) -> Self {
+    pub(crate) fn new(ms: u64, sequence: u64) -> Self {
         Self(u128::from(ms) << 64 | u128::from(sequence))
     }
 
@@ -41,12 +41,12 @@ impl EntryId {
     }
 
     /// Parses an argument like [`EntryId::from_text`].
-    pub(super) fn parse(text: &[u8]) -> Result<Self, Reply> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, Reply> {
         Self::from_text(text).ok_or_else(invalid_id)
     }
 
     /// Parses an id, `-` or `+`. `sequence` completes an id that has only a time.
-    pub(super) fn parse_bound(text: &[u8], sequence: u64) -> Result<Self, Reply> {
+    pub(crate) fn parse_bound(text: &[u8], sequence: u64) -> Result<Self, Reply> {
         match text {
             b"-" => Ok(Self::MIN),
             b"+" => Ok(Self::MAX),
@@ -55,43 +55,43 @@ impl EntryId {
     }
 
     /// Parses the start of a range, which is exclusive after `(`. Returns the first id in the range.
-    pub(super) fn parse_first(text: &[u8]) -> Result<Self, Reply> {
+    pub(crate) fn parse_first(text: &[u8]) -> Result<Self, Reply> {
         let Some(text) = text.strip_prefix(b"(") else { return Self::parse_bound(text, 0) };
         Self::parse(text)?.next().ok_or_else(|| Reply::error("invalid start ID for the interval"))
     }
 
     /// Parses the end of a range, which is exclusive after `(`. Returns the last id in the range.
-    pub(super) fn parse_last(text: &[u8]) -> Result<Self, Reply> {
+    pub(crate) fn parse_last(text: &[u8]) -> Result<Self, Reply> {
         let Some(text) = text.strip_prefix(b"(") else { return Self::parse_bound(text, u64::MAX) };
         let id = Self::with_default(text, u64::MAX).ok_or_else(invalid_id)?;
         id.0.checked_sub(1).map(Self).ok_or_else(|| Reply::error("invalid end ID for the interval"))
     }
 
-    pub(super) fn ms(self) -> u64 {
+    pub(crate) fn ms(self) -> u64 {
         (self.0 >> 64) as u64
     }
 
     /// Returns the smallest greater id.
-    pub(super) fn next(self) -> Option<Self> {
+    pub(crate) fn next(self) -> Option<Self> {
         self.0.checked_add(1).map(Self)
     }
 
     /// Returns 16 bytes that sort like the id.
-    pub(super) fn to_bytes(self) -> [u8; 16] {
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 
     /// Removes and returns what [`EntryId::to_bytes`] has returned.
-    pub(super) fn take(rest: &mut Bytes) -> Result<Self, Damaged> {
+    pub(crate) fn take(rest: &mut Bytes) -> Result<Self, Damaged> {
         rest.try_get_u128().map(Self).map_err(|_| Damaged)
     }
 
     /// Returns the id with which a key of the tree ends.
-    pub(super) fn in_key(key: &[u8]) -> Result<Self, Damaged> {
+    pub(crate) fn in_key(key: &[u8]) -> Result<Self, Damaged> {
         Ok(Self(u128::from_be_bytes(*key.last_chunk().ok_or(Damaged)?)))
     }
 
-    pub(super) fn reply(self) -> Reply {
+    pub(crate) fn reply(self) -> Reply {
         Reply::Bulk(format!("{}-{}", self.ms(), self.0 as u64).into())
     }
 }

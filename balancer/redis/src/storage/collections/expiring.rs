@@ -128,14 +128,14 @@ fn field_in(mut value: Bytes) -> Result<Field, Damaged> {
 #[derive(Clone, Debug)]
 pub(crate) struct HashFields {
     /// Its own methods see the fields without an expiry, but count all items.
-    pub(super) fields: Fields,
+    pub(crate) fields: Fields,
     header: Header,
     pages: Pages,
     now: u64,
 }
 
 impl HashFields {
-    pub(super) fn decode(fields: Fields, pages: &Pages, now: u64) -> Result<Self, Damaged> {
+    pub(crate) fn decode(fields: Fields, pages: &Pages, now: u64) -> Result<Self, Damaged> {
         let header = match &fields {
             Fields::Paged(tree) if !tree.header.is_empty() => {
                 Header::decode(&tree.header).filter(|header| header.count <= tree.len() / 2).ok_or(Damaged)?
@@ -156,30 +156,30 @@ impl HashFields {
     }
 
     /// Returns a copy in memory without the expired fields.
-    pub(super) fn copy(&self) -> Result<Self, Reply> {
+    pub(crate) fn copy(&self) -> Result<Self, Reply> {
         Self::new(self.all()?, &self.pages, self.now)
     }
 
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         self.now
     }
 
     /// Returns whether a stored field has an expiry.
-    pub(super) fn has_expiries(&self) -> bool {
+    pub(crate) fn has_expiries(&self) -> bool {
         self.header.count > 0
     }
 
     /// Returns whether a field exists. It needs no pages.
-    pub(super) fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.fields.len() > 0 && self.header.last > self.now
     }
 
     /// Returns the number of fields.
-    pub(super) fn count(&self) -> Result<usize, Reply> {
+    pub(crate) fn count(&self) -> Result<usize, Reply> {
         Ok(self.lasting_count() + self.header.count - self.expired_count()?)
     }
 
-    pub(super) fn field(&self, name: &[u8]) -> Result<Option<Field>, Reply> {
+    pub(crate) fn field(&self, name: &[u8]) -> Result<Option<Field>, Reply> {
         Ok(self.stored_field(name)?.filter(|field| field.expires > self.now))
     }
 
@@ -188,7 +188,7 @@ impl HashFields {
     }
 
     /// Sets a field, or removes it if its expiry has passed. Returns the previous field.
-    pub(super) fn set(&mut self, name: &Bytes, field: Field) -> Result<Option<Field>, Reply> {
+    pub(crate) fn set(&mut self, name: &Bytes, field: Field) -> Result<Option<Field>, Reply> {
         let (before, Field { value, expires }) = (self.stored_field(name)?, field);
         if let Some(before) = before.as_ref().filter(|before| before.expires != expires) {
             self.remove_stored(name, before.expires)?;
@@ -207,7 +207,7 @@ impl HashFields {
     }
 
     /// Removes fields. Returns how many existed.
-    pub(super) fn remove(&mut self, names: &[Bytes]) -> Result<usize, Reply> {
+    pub(crate) fn remove(&mut self, names: &[Bytes]) -> Result<usize, Reply> {
         if !self.has_expiries() {
             return self.fields.remove(names);
         }
@@ -219,7 +219,7 @@ impl HashFields {
     }
 
     /// Returns all fields with their names.
-    pub(super) fn all(&self) -> Result<Vec<(Bytes, Field)>, Reply> {
+    pub(crate) fn all(&self) -> Result<Vec<(Bytes, Field)>, Reply> {
         let Some(tree) = self.tree() else { return Ok(self.fields.all()?.into_iter().map(lasting).collect()) };
         let (start, count, expired) = (self.lasting_count(), self.header.count, self.expired_count()?);
         let is_sparse = expired > (count - expired) * SPARSE_RATIO;
@@ -233,7 +233,7 @@ impl HashFields {
     }
 
     /// Returns the fields at some indexes below [`HashFields::count`].
-    pub(super) fn at(&self, indexes: Vec<usize>) -> Result<Vec<(Bytes, Field)>, Reply> {
+    pub(crate) fn at(&self, indexes: Vec<usize>) -> Result<Vec<(Bytes, Field)>, Reply> {
         let Some(tree) = self.tree() else { return Ok(self.fields.at(indexes)?.into_iter().map(lasting).collect()) };
         let (start, skipped) = (self.lasting_count(), self.header.count + self.expired_count()?);
         tree::all(indexes.into_iter().map(|at| {
@@ -248,7 +248,7 @@ impl HashFields {
 
     /// Returns a page of a scan and the next cursor. A cursor is a position in both ranges of names, so a scan also finds a field that moves
     /// from one to the other.
-    pub(super) fn scan(&self, page: (u64, usize)) -> Result<(Vec<(Bytes, Field)>, u64), Reply> {
+    pub(crate) fn scan(&self, page: (u64, usize)) -> Result<(Vec<(Bytes, Field)>, u64), Reply> {
         let Some(tree) = self.tree() else {
             return self.fields.scan(page).map(|(found, next)| (found.into_iter().map(lasting).collect(), next));
         };
@@ -271,7 +271,7 @@ impl HashFields {
         Ok(count)
     }
 
-    /// Updates the header after a change. A hash without pages also loses its expired fields; the others are left to [`crate::storage::sweep`].
+    /// Updates the header after a change. A hash without pages also loses its expired fields; the others are left to [`crate::executor::sweep`].
     pub(crate) fn finish(&mut self) -> Result<(), Reply> {
         if self.tree().is_some_and(|tree| !tree.has_pages()) {
             self.reclaim(usize::MAX)?;

@@ -4,14 +4,14 @@
 
 #![expect(clippy::disallowed_methods, reason = "waits between two sweeps")]
 
-use super::encoding::tree_in;
-use super::tree::{Tree, page};
+use super::{Executor, Transaction};
 use crate::DATABASES;
-use crate::commands::collections::expiring::first_field_expiry;
 use crate::commands::collections::field_expiry::FieldExpiryOp;
 use crate::commands::command::Command;
-use crate::executor::{Executor, Transaction};
 use crate::resp::reply::Reply;
+use crate::storage::collections::expiring::first_field_expiry;
+use crate::storage::encoding::tree_in;
+use crate::storage::tree::{Tree, page};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
