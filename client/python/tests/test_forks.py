@@ -48,13 +48,15 @@ def test_child_neither_renews_nor_releases_an_asyncio_lock(run_program):
     run_program("""
         async def main():
             async with adb.lock("a", ttl=300) as lock:
-                if os.fork() == 0:
+                if (child := os.fork()) == 0:
                     later = shkv._clock.now() + 200
                     shkv._lease.now = lambda: later
                     assert not shkv._steps.run(lock._hold.renew_if_due())
-                    return
-                assert os.wait()[1] == 0
-                assert (await adb.get("lock/a")).version == lock.fencing_token
+                else:
+                    assert os.wait()[1] == 0
+                    assert (await adb.get("lock/a")).version == lock.fencing_token
+            if child == 0:
+                os._exit(0)  # a child cannot continue the event loop of its parent
         asyncio.run(main())
     """)
 
