@@ -15,8 +15,10 @@ import shkv
 
 
 @pytest.fixture
-def two_addresses(proxy, shkv_url, shkv_keyspace, monkeypatch):
+def two_addresses(proxy, shkv_url, shkv_keyspace, shkv_client, monkeypatch):
     """A client that no timeout rescues within a test."""
+    # A watch of a new keyspace can get a 503, after which the client would leave the proxy too early.
+    next(shkv_client.watch(initial=True))
     is_ready = shkv._cluster.Cluster._is_ready
 
     def is_ready_on_a_slow_machine(cluster, at, seconds):
