@@ -13,6 +13,7 @@ use shkv_net::addr;
 use shkv_net::link::{CallError, Link};
 use shkv_net::platform::net::TcpListener;
 use shkv_net::session::{ConnectOptions, Session};
+use shkv_net::task::boxed;
 use shkv_proto::map::{NodeInfo, ShardInfo};
 use shkv_proto::message::{CreateReplica, MapDone, NodeOptions, NodeStatus, Role, Welcome};
 use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, Map, NodeId, ShardId};
@@ -125,7 +126,7 @@ pub(crate) async fn find(
     let start_probe = |addr: &str| {
         let probing = probe_until_found(addr.to_owned(), keyring.cloned(), sender.clone());
         let stop = stop.clone();
-        tasks.spawn(async move { stop.run_until_cancelled(probing).await });
+        tasks.spawn(boxed(async move { stop.run_until_cancelled(probing).await }));
     };
     let unanswered: BTreeMap<String, String> = addrs.iter().map(|addr| (addr.clone(), "no answer".into())).collect();
     unanswered.keys().for_each(|addr| start_probe(addr));
@@ -502,7 +503,7 @@ pub(crate) async fn discover_nodes(cluster: &Cluster) {
     let mut probes = JoinSet::new();
     for links in cluster.pool.nodes().values() {
         let (link, frame) = (links.link(0).clone(), Frame::new(Header::new(Kind::Map), vec![], vec![]));
-        probes.spawn(async move { link.ask::<MapDone>(frame, Instant::now() + MAP_TIME_MAX).await });
+        probes.spawn(boxed(async move { link.ask::<MapDone>(frame, Instant::now() + MAP_TIME_MAX).await }));
     }
     while let Some(probed) = probes.join_next().await {
         let Ok(Ok((MapDone { map, .. }, _))) = probed else { continue };

@@ -4,6 +4,7 @@ use crate::cluster::Cluster;
 use crate::forward::{self, Completion, Request, ShardSelector};
 use crate::scan::{self, MultiShardRead};
 use shkv_net::pool::LinksByNode;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan};
@@ -33,10 +34,10 @@ pub(crate) fn start(
         Ok(Destination::Merged(scan, shards)) => {
             let Request { frame, deadline, link_index, .. } = request;
             let read = MultiShardRead { header: frame.header, scan, deadline, link_index };
-            cluster.tasks.spawn(async move {
+            cluster.tasks.spawn(boxed(async move {
                 let cluster = completion.cluster().clone();
                 completion.complete(Box::pin(scan::read_shards(&cluster, read, shards)).await);
-            });
+            }));
         }
         Err(failure) => completion.complete(Err(failure)),
     }

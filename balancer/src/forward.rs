@@ -10,6 +10,7 @@ use crate::cluster::Cluster;
 use shkv_net::call::{self, AttemptError, RetryKind, Span};
 use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
+use shkv_net::task::boxed;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::EtcdWrite;
 use shkv_proto::kind::{Class, Deduplication};
@@ -218,7 +219,7 @@ pub(crate) fn start(
     };
     if let Err((frame, callback)) = link.try_submit(frame, received, deadline, callback) {
         let link = link.clone();
-        cluster.tasks.spawn(async move { link.submit(frame, deadline, callback).await });
+        cluster.tasks.spawn(boxed(async move { link.submit(frame, deadline, callback).await }));
     }
 }
 
@@ -263,7 +264,7 @@ fn retry(request: Request, error: CallError, completion: impl Completion) {
     }
     let cluster = completion.cluster().clone();
     let tasks = cluster.tasks.clone();
-    tasks.spawn(async move { completion.complete(retry_until_done(&cluster, &request, error).await) });
+    tasks.spawn(boxed(async move { completion.complete(retry_until_done(&cluster, &request, error).await) }));
 }
 
 /// Retries a request whose first attempt has failed.

@@ -11,6 +11,7 @@ use crate::health::{HEARTBEAT_TIME_MAX, Health};
 use bytes::Bytes;
 use shkv_net::link::{Link, LinkError, done_or_failure};
 use shkv_net::pool::NodeLinks;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{Heartbeat, HeartbeatLevel, NodeHealth, NodeStatus};
@@ -179,7 +180,7 @@ fn submit(
     let deadline = now + HEARTBEAT_TIME_MAX;
     if let Err((frame, done)) = link.try_submit(frame, now, deadline, done) {
         let link = link.clone();
-        tasks.spawn(async move { link.submit(frame, deadline, done).await });
+        tasks.spawn(boxed(async move { link.submit(frame, deadline, done).await }));
     }
 }
 

@@ -51,6 +51,7 @@ use rand::RngExt;
 use shkv_net::access::Keyring;
 use shkv_net::platform;
 use shkv_net::platform::net::TcpListener;
+use shkv_net::task::boxed;
 use shkv_proto::{ClusterId, NodeId};
 use std::io;
 use std::sync::Arc;
@@ -212,20 +213,20 @@ pub async fn start(
     search.add_nodes(&cluster);
     let tasks = &cluster.tasks;
     let search_cluster = cluster.clone();
-    tasks.spawn(async move { stop.run_until_cancelled(search.add_late_nodes(search_cluster)).await });
-    tasks.spawn(heartbeat::run(cluster.clone()));
-    tasks.spawn(load_history::run(cluster.clone()));
-    tasks.spawn(read_mode::run(cluster.clone()));
+    tasks.spawn(boxed(async move { stop.run_until_cancelled(search.add_late_nodes(search_cluster)).await }));
+    tasks.spawn(boxed(heartbeat::run(cluster.clone())));
+    tasks.spawn(boxed(load_history::run(cluster.clone())));
+    tasks.spawn(boxed(read_mode::run(cluster.clone())));
     if is_new && let Some(plan) = &plan {
         Box::pin(bootstrap::create_cluster(&cluster, plan)).await?;
     }
-    tasks.spawn(map_refresh::run(cluster.clone(), plan));
+    tasks.spawn(boxed(map_refresh::run(cluster.clone(), plan)));
     if !config.never_controls {
-        tasks.spawn(control::run(cluster.clone()));
+        tasks.spawn(boxed(control::run(cluster.clone())));
     }
     if cluster.setup.provisioner.can_start() {
-        tasks.spawn(restarts::run(cluster.clone()));
+        tasks.spawn(boxed(restarts::run(cluster.clone())));
     }
-    tasks.spawn(proxy::listen(cluster.clone(), listener, kill));
+    tasks.spawn(boxed(proxy::listen(cluster.clone(), listener, kill)));
     Ok(cluster)
 }

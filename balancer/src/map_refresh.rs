@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::system_rows::SystemState;
 use crate::{control, system};
 use shkv_net::addr;
+use shkv_net::task::boxed;
 use shkv_proto::Map;
 use shkv_proto::map::NodeInfo;
 use std::sync::Arc;
@@ -79,7 +80,7 @@ async fn confirm_moved(cluster: &Arc<Cluster>, map: &Map) -> Vec<NodeInfo> {
         let reported_addr =
             map.node(moved.id).map(|node| node.addr.clone()).filter(|reported_addr| addr::check(reported_addr).is_ok());
         let cluster = cluster.clone();
-        trying.spawn(async move {
+        trying.spawn(boxed(async move {
             match reported_addr {
                 Some(reported_addr) if control::check_address(&cluster, moved.id, &reported_addr).await.is_ok() => {
                     cluster.set_advertised_addr(moved.id, reported_addr);
@@ -87,7 +88,7 @@ async fn confirm_moved(cluster: &Arc<Cluster>, map: &Map) -> Vec<NodeInfo> {
                 }
                 Some(_) | None => Some(moved),
             }
-        });
+        }));
     }
     trying.join_all().await.into_iter().flatten().collect()
 }

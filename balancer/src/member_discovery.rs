@@ -15,6 +15,7 @@ use crate::{OwnNode, pre_bootstrap};
 use rand::RngExt;
 use shkv_net::access::Keyring;
 use shkv_net::platform::net::TcpListener;
+use shkv_net::task::boxed;
 use shkv_net::{addr, platform};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ pub(crate) async fn find(
     let start_probe = |addr: &str| {
         let probing = probe_until_found(addr.to_owned(), keyring.cloned(), sender.clone());
         let stop = stop.clone();
-        tasks.spawn(async move { stop.run_until_cancelled(probing).await });
+        tasks.spawn(boxed(async move { stop.run_until_cancelled(probing).await }));
     };
     let mut search = Search::for_member(own.clone(), config.members.iter().cloned(), answers);
     let mut probed: BTreeSet<String> = config.members.iter().chain([&own.addr]).cloned().collect();

@@ -6,6 +6,7 @@ use shkv_net::access::Keyring;
 use shkv_net::admission;
 use shkv_net::platform::net::{TcpListener, TcpStream};
 use shkv_net::session::{Session, accept_with_keyring};
+use shkv_net::task::boxed;
 use shkv_proto::limits::Limits;
 use shkv_proto::message::{BuildInfo, Failure, Hello, Join, Role, Welcome};
 use shkv_proto::{Frame, Kind, codec};
@@ -32,10 +33,10 @@ pub(crate) async fn accept_registrations(
         let report = |error| tracing::warn!(%error, "cannot accept a connection");
         let (stream, permit) = admission::accept(listener, permits.clone().acquire_owned(), report).await;
         let (registrations, name, keyring) = (registrations.clone(), name.to_owned(), keyring.cloned());
-        serving.spawn(async move {
+        serving.spawn(boxed(async move {
             serve(stream, name, keyring.as_ref(), &registrations).await;
             drop(permit);
-        });
+        }));
         while serving.try_join_next().is_some() {}
     }
 }

@@ -19,6 +19,7 @@ use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
 use shkv_net::pool::LinksByNode;
 use shkv_net::response_budget;
 use shkv_net::session::{self, Session, SessionError};
+use shkv_net::task::boxed;
 use shkv_net::tls::WriteHalf;
 use shkv_proto::Feature;
 use shkv_proto::access::Caller;
@@ -55,7 +56,7 @@ pub(crate) async fn listen(cluster: Arc<Cluster>, listener: TcpListener, kill: C
         link_index += 1;
         let (cluster, kill) = (cluster.clone(), kill.clone());
         let tasks = cluster.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let gauge = cluster.metrics.connections.clone();
             gauge.inc();
             let serving = Box::pin(serve(cluster, stream, permit, link_index, kill.clone()));
@@ -64,7 +65,7 @@ pub(crate) async fn listen(cluster: Arc<Cluster>, listener: TcpListener, kill: C
                 Some(Err(error)) => tracing::debug!(%error, "a client's connection ended"),
             }
             gauge.dec();
-        });
+        }));
     }
 }
 
@@ -125,11 +126,11 @@ async fn serve(
         is_remote,
     });
     let writing = connection.clone();
-    let mut writing = cluster.tasks.spawn(kill.run_until_cancelled_owned(async move {
+    let mut writing = cluster.tasks.spawn(boxed(kill.run_until_cancelled_owned(async move {
         if let Err(error) = writing.outbox.write_to(&mut stream).await {
             tracing::debug!(%error, "cannot write answers");
         }
-    }));
+    })));
     let ended = tokio::select! { // requests that the first arm has taken are completed; only their answers are discarded
         biased;
         ended = connection.read_from(&mut reader) => ended,
@@ -304,7 +305,7 @@ impl ProxyConnection {
                 let request: AccessRequest = codec::decode(&frame.head).map_err(malformed)?;
                 let signer = codec::decode(&frame.tail).unwrap_or_default(); // earlier releases send no signer
                 let (connection, by) = (self.clone(), self.caller.name().to_owned());
-                self.cluster.tasks.spawn(async move {
+                self.cluster.tasks.spawn(boxed(async move {
                     let answer =
                         Box::pin(access_tokens::handle_request(&connection.cluster, (request, signer), by)).await;
                     let answer = answer.and_then(|(head, stale)| {
@@ -312,7 +313,7 @@ impl ProxyConnection {
                         Ok(Frame { tail, ..done(header, &head)? })
                     });
                     connection.finish(header, answer);
-                });
+                }));
                 return Ok(None);
             }
             Kind::Join => {
@@ -414,10 +415,10 @@ impl ProxyConnection {
         work: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) {
         let connection = self.clone();
-        self.cluster.tasks.spawn(async move {
+        self.cluster.tasks.spawn(boxed(async move {
             let answer = Box::pin(work).await.and_then(|head| done(header, &head));
             connection.finish(header, answer);
-        });
+        }));
     }
 
     /// Answers a request. The node's answer is sent with the client's request id.

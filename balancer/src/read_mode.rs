@@ -8,6 +8,7 @@
 use crate::cluster::Cluster;
 use crate::system::{self, SystemError};
 use serde::{Deserialize, Serialize};
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{
     BatchOp, Condition, Failure, ReadMode, ReadModeDone, ReadModeRequest, RefusalCode, UseReadMode, UseReadModeDone,
@@ -113,7 +114,7 @@ async fn call_nodes(cluster: &Cluster, requests: Vec<(NodeId, UseReadMode)>) -> 
         let (Some(links), Ok(head)) = (cluster.pool.get(node), codec::encode(&request)) else { continue };
         let link = links.heartbeat_link().clone();
         let frame = Frame::new(Header::new(Kind::UseReadMode), head, vec![]);
-        calls.spawn(async move { Some((node, link.ask::<UseReadModeDone>(frame, deadline).await.ok()?.0)) });
+        calls.spawn(boxed(async move { Some((node, link.ask::<UseReadModeDone>(frame, deadline).await.ok()?.0)) }));
     }
     calls.join_all().await.into_iter().flatten().collect()
 }

@@ -11,6 +11,7 @@
 use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use bytes::{BufMut, Bytes, BytesMut};
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::limits::{MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX, PAGE_ROWS_MAX};
@@ -180,7 +181,7 @@ async fn fetch(
             let is_merged = !other_shards.is_empty();
             let mut request = request(read, &Scan { other_shards, ..remaining.clone() }, shards[0])?;
             let cluster = cluster.clone();
-            fetches.spawn(async move {
+            fetches.spawn(boxed(async move {
                 if is_merged {
                     let time = request.deadline.saturating_duration_since(request.received) / 2;
                     request.deadline = request.received + time.min(MERGED_TIME_MAX);
@@ -190,7 +191,7 @@ async fn fetch(
                     );
                 }
                 (index, forward::forward(&cluster, &cluster.routes(), request).await)
-            });
+            }));
         }
         while let Some(fetched) = fetches.join_next().await {
             let (index, answer) = fetched.map_err(|error| busy(error.to_string()))?;
@@ -231,7 +232,7 @@ async fn count(cluster: &Arc<Cluster>, read: &MultiShardRead, shards: &[ShardId]
         let mut counts = JoinSet::new();
         for shard in chunk {
             let (cluster, read, shard) = (cluster.clone(), read.clone(), *shard);
-            counts.spawn(async move { count_shard(&cluster, &read, shard).await });
+            counts.spawn(boxed(async move { count_shard(&cluster, &read, shard).await }));
         }
         while let Some(counted) = counts.join_next().await {
             sum += counted.map_err(|error| busy(error.to_string()))??;

@@ -10,6 +10,7 @@ use crate::system_rows::{self, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, Sys
 use bytes::Bytes;
 use shkv_net::call::{self, Attempt, AttemptError, RetryKind, Span};
 use shkv_net::link::{self, CallError};
+use shkv_net::task::boxed;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::{
@@ -283,7 +284,7 @@ async fn create_concurrently(cluster: &Arc<Cluster>, creations: Vec<(NodeId, Cre
             && let Some((node, create)) = creations.next()
         {
             let cluster = cluster.clone();
-            in_flight.spawn(async move { create_one(&cluster, node, &create, 0).await });
+            in_flight.spawn(boxed(async move { create_one(&cluster, node, &create, 0).await }));
         }
         match in_flight.join_next().await {
             None => return Ok(()),

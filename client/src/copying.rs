@@ -15,6 +15,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId};
@@ -212,11 +213,11 @@ impl Client {
             let (client, shard) = (self.clone(), (info.keyspace, info.id));
             let request = PauseWrites { pause_ms: time.as_millis() as u32 };
             let timeout = time.max(Duration::from_millis(u64::from(WRITE_PAUSE_MS_MAX)));
-            requests.spawn(async move {
+            requests.spawn(boxed(async move {
                 let response =
                     call_shard::<_, PauseWritesDone>(&client, Kind::PauseWrites, shard, &request, timeout).await?;
                 Ok::<_, Error>((shard.1, response.head.revision))
-            });
+            }));
         }
         while let Some(response) = requests.join_next().await {
             let revision = response.map_err(|error| Error::Unavailable { text: error.to_string() })?;

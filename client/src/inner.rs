@@ -18,6 +18,7 @@ use shkv_net::link::{CallError, Link, LinkError};
 use shkv_net::pool::Connector;
 use shkv_net::session::ConnectOptions;
 use shkv_net::staggered;
+use shkv_net::task::boxed;
 use shkv_net::write_ids::WriteIds;
 use shkv_proto::codec;
 use shkv_proto::frame::{Frame, Header, Kind};
@@ -239,7 +240,7 @@ impl Inner {
             return;
         }
         let inner = Arc::downgrade(self);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let Some(inner) = inner.upgrade() else { return };
             if inner.refreshing_in_background.swap(true, Ordering::Acquire) {
                 return;
@@ -247,7 +248,7 @@ impl Inner {
             let _reset = ResetOnDrop(&inner.refreshing_in_background);
             let _ = inner.fetch_map(Epoch::NONE, Instant::now() + REFRESH_TIME_MAX).await;
             tokio::time::sleep(REFRESH_PAUSE).await; // the flag stays set, so that a burst of failed calls causes one fetch
-        });
+        }));
     }
 
     /// Fetches the map. Unless `stale_epoch` is `Epoch::NONE`, it is the epoch of a map that the caller found outdated, and a balancer then

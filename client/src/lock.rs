@@ -14,6 +14,7 @@ use crate::watch::WatchEvent;
 use bytes::Bytes;
 use rand::RngExt;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use std::future::IntoFuture;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -77,7 +78,7 @@ impl Lock {
                     let (sender, held_until) = watch::channel(held_until);
                     let (release, released) = oneshot::channel();
                     let key = self.key.clone();
-                    let renewals = tokio::spawn(self.hold(holder.clone(), sender, released));
+                    let renewals = tokio::spawn(boxed(self.hold(holder.clone(), sender, released)));
                     return Ok(LockGuard { fencing_token, key, holder, held_until, release, renewals });
                 }
                 Err(Error::Condition { .. }) if Instant::now() < wait_until => {

@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
@@ -282,7 +283,7 @@ impl Client {
         for info in copying::shards(map) {
             let client = self.clone();
             let shard = (info.keyspace, info.id);
-            queries.spawn(async move { (shard.0, client.restore_state(shard).await) });
+            queries.spawn(boxed(async move { (shard.0, client.restore_state(shard).await) }));
         }
         let mut closed = BTreeMap::new();
         while let Some(joined) = queries.join_next().await {

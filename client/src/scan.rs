@@ -18,6 +18,7 @@ use crate::range::KeyRange;
 use crate::token::Consistency;
 use bytes::Bytes;
 use shkv_net::call::Span;
+use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::ids::{KeyspaceId, NodeId, ShardId};
@@ -340,7 +341,7 @@ impl Rows {
                     let span = input.span.take().unwrap_or_else(|| span_of(self.scan.timeout));
                     let snapshot = self.scan.keyspace.snapshot_read();
                     let page = fetch(inner, input.shards.clone(), scan, self.scan.consistency, snapshot, span);
-                    self.fetches.spawn(async move { (at, page.await) });
+                    self.fetches.spawn(boxed(async move { (at, page.await) }));
                 }
             }
             if merge.needs_rows().next().is_none() {

@@ -25,6 +25,7 @@ use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::platform;
 use shkv_net::platform::net::{self, StdListener, TcpListener, TcpStream};
 use shkv_net::session::accept_with_keyring;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::limits::Limits;
 use shkv_proto::message::{BuildInfo, Failure, Hello, NodeOptions, RefusalCode, Role, Welcome};
@@ -150,9 +151,9 @@ impl Node {
         let tracker = TaskTracker::new();
         let std_listener = listener.into_std().map_err(StartError::Thread)?;
         let listening = listen(shared.clone(), std_listener, handles.clone(), tracker.clone());
-        handles[0].spawn(tracker.track_future(listening));
+        handles[0].spawn(tracker.track_future(boxed(listening)));
         let watching = shared.clone();
-        handles[0].spawn(async move {
+        handles[0].spawn(boxed(async move {
             let mut interval = tokio::time::interval(DISK_CHECK_EVERY);
             loop {
                 interval.tick().await;
@@ -161,20 +162,20 @@ impl Node {
                     interval.reset_after(LOW_DISK_CHECK_EVERY);
                 }
             }
-        });
+        }));
         if !platform::is_simulated() {
-            handles[0].spawn(tracker.track_future(scrub::run(shared.clone())));
+            handles[0].spawn(tracker.track_future(boxed(scrub::run(shared.clone()))));
         }
         if Feature::NodeDetails.is_in_this_build() {
             let probing = shared.clone();
-            handles[0].spawn(tracker.track_future(async move {
+            handles[0].spawn(tracker.track_future(boxed(async move {
                 let probes = probing.contacts.probe_regularly(&probing.peers, || probing.routes());
                 probing.stop.run_until_cancelled(probes).await;
-            }));
+            })));
         }
         let advertised_addr = registration.addr.clone();
         if !registration.balancers.is_empty() {
-            handles[0].spawn(tracker.track_future(keep_registered(shared.clone(), registration)));
+            handles[0].spawn(tracker.track_future(boxed(keep_registered(shared.clone(), registration))));
         }
         tracing::info!(node = %shared.identity.id(), name = shared.identity.name(), %addr, "the node is listening");
         Ok(Self { shared, addr, advertised_addr, failed, tracker, threads })
@@ -410,14 +411,14 @@ fn open(
     for (number, ((mailbox, shards), handle)) in owners.into_iter().zip(shards).zip(handles).enumerate() {
         let shared = shared.clone();
         let recovery =
-            txn::recovery(&shared, |shared, shard| drop(tokio::spawn(crate::snapshots::record(shared, shard))));
-        let owner = handle.spawn(Owner::new(shared.clone(), number, shards, Box::new(recovery)).run(mailbox));
+            txn::recovery(&shared, |shared, shard| drop(tokio::spawn(boxed(crate::snapshots::record(shared, shard)))));
+        let owner = handle.spawn(boxed(Owner::new(shared.clone(), number, shards, Box::new(recovery)).run(mailbox)));
         // raft-rs panics if its state is inconsistent. A node without one of its owners must not appear healthy.
-        handle.spawn(async move {
+        handle.spawn(boxed(async move {
             if owner.await.is_err_and(|error| error.is_panic()) {
                 shared.fail("the state of a shard's replica is inconsistent; see the message above");
             }
-        });
+        }));
     }
     Ok((shared, failed))
 }
@@ -441,7 +442,7 @@ async fn listen(shared: Arc<Shared>, listener: StdListener, handles: Vec<Handle>
                 serve(shared, stream, permit).await;
             }
         };
-        handles[next].spawn(tracker.track_future(serving));
+        handles[next].spawn(tracker.track_future(boxed(serving)));
     }
 }
 

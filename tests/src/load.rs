@@ -4,6 +4,7 @@
 
 use crate::wait_for;
 use shkv_client::{Client, Error};
+use shkv_net::task::boxed;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -49,7 +50,7 @@ impl Load {
             let client = client.clone();
             let progress = progress.clone();
             let name = format!("{name}/{number}");
-            tokio::spawn(async move { write(&client, &name, &progress).await })
+            tokio::spawn(boxed(async move { write(&client, &name, &progress).await }))
         };
         Self { writers: (0..count).map(writer).collect(), progress }
     }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, clippy::expect_used, reason = "tests start tasks, and panic on failure")]
 
+use shkv_net::task::boxed;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, copy_bidirectional};
@@ -57,7 +58,7 @@ impl Proxy {
         let target = Arc::new(parking_lot::Mutex::new(String::new()));
         let (is_connected, state) = watch::channel(true);
         let shared_target = target.clone();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let mut state = state;
             loop {
                 let accepted = tokio::select! { // both arms are cancel-safe
@@ -74,7 +75,7 @@ impl Proxy {
                 }
                 let target = shared_target.lock().clone();
                 let connections = connections.clone();
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     let Ok(mut server) = TcpStream::connect(target).await else { return };
                     if let Some(responses_max) = responses_max {
                         let number = connections.fetch_add(1, Ordering::Relaxed);
@@ -85,9 +86,9 @@ impl Proxy {
                         _ = copy_bidirectional(&mut client, &mut server) => {}
                         _ = state.wait_for(|is_connected| !is_connected) => {}
                     }
-                });
+                }));
             }
-        });
+        }));
         Self { addr, target, is_connected, lost_responses }
     }
 

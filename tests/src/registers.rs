@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use shkv_client::{Client, Error};
+use shkv_net::task::boxed;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -124,7 +125,7 @@ impl Registers {
         let workers = numbered.map(|(number, client)| {
             let (client, shared) = (client.clone(), shared.clone());
             let rng = SmallRng::seed_from_u64(seed ^ (number << 32));
-            tokio::spawn(async move { shared.work(&client, rng).await })
+            tokio::spawn(boxed(async move { shared.work(&client, rng).await }))
         });
         Self { workers: workers.collect(), shared }
     }

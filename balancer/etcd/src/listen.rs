@@ -10,6 +10,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use shkv_net::admission;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
+use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebClient};
 use shkv_proto::message::Role;
 use std::convert::Infallible;
@@ -42,7 +43,7 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, keyspace: Option<
             continue;
         };
         let (server, keyspace, kill) = (server.clone(), keyspace.clone(), kill.child_token());
-        process.tasks.spawn(async move {
+        process.tasks.spawn(boxed(async move {
             server.store.balancer().add_connections(1);
             let connection = Box::pin(serve_connection(server.clone(), stream, keyspace));
             if let Some(Err(error)) = kill.run_until_cancelled(connection).await {
@@ -50,7 +51,7 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, keyspace: Option<
             }
             server.store.balancer().add_connections(-1);
             drop(permit);
-        });
+        }));
     }
 }
 

@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::ORIGIN;
 use hyper::http::request::Parts;
 use hyper::{Request, Response};
+use shkv_net::task::boxed;
 
 /// A method that is implemented.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -146,9 +147,9 @@ where
 {
     let (outbox, response) = encoding.stream();
     let running = run(outbox);
-    peer.server.store.process().tasks.spawn(async move {
+    peer.server.store.process().tasks.spawn(boxed(async move {
         let (result, outbox) = running.await;
         outbox.finish(result).await;
-    });
+    }));
     response
 }

@@ -29,6 +29,7 @@ use serve::table::TABLE;
 use shkv_client::store::Store;
 use shkv_net::memory;
 use shkv_net::platform::net::TcpListener;
+use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -183,7 +184,7 @@ impl HttpServer {
         let endpoint = Endpoint::new(config.limits, response_budget.clone(), config.tls.clone());
         let addr = listener.as_ref().map(|(_, addr)| *addr);
         if let Some((listener, _)) = listener {
-            tasks.spawn(serve::listen::serve(endpoint.clone(), tasks.clone(), listener, stop, kill.clone()));
+            tasks.spawn(boxed(serve::listen::serve(endpoint.clone(), tasks.clone(), listener, stop, kill.clone())));
         }
         Self { config, endpoint, addr, response_budget, kill }
     }
@@ -209,9 +210,9 @@ impl HttpServer {
             response_budget: self.response_budget,
             tls: self.config.tls,
         }));
-        tasks.spawn(compat::database::recovery::run(front.store.clone()));
+        tasks.spawn(boxed(compat::database::recovery::run(front.store.clone())));
         if let Some(member) = self.config.causal {
-            tasks.spawn(compat::causal::members::join_store(front.store.clone(), member));
+            tasks.spawn(boxed(compat::causal::members::join_store(front.store.clone(), member)));
         }
         if let (Some(node), Some(addr)) = (&self.config.http_node, self.addr) {
             front.node_listeners.register(node, addr);
@@ -219,7 +220,7 @@ impl HttpServer {
         let own_front = self.config.http_node.as_ref().map_or_else(|| front.clone(), |node| front.at(node));
         self.endpoint.open(own_front, self.addr);
         if let Some(base) = self.config.node_http {
-            tasks.spawn(node_listeners::run(front.clone(), base, self.kill));
+            tasks.spawn(boxed(node_listeners::run(front.clone(), base, self.kill)));
         }
         front
     }

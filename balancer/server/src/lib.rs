@@ -16,6 +16,7 @@ use shkv_http::{Front, HttpConfig, HttpServer};
 use shkv_net::access::Keyring;
 use shkv_net::local::LocalBalancer;
 use shkv_net::platform::net::{self, BACKLOG_MAX, TcpListener};
+use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
 use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
@@ -262,11 +263,16 @@ impl Balancer {
         let etcd_server = shkv_etcd::Server::new(store.clone(), config.web_tls.clone());
         let etcd_addrs = etcd.iter().map(|(_, addr)| *addr).collect();
         for ((listener, _), endpoint) in etcd.into_iter().zip(config.etcd) {
-            cluster.tasks.spawn(shkv_etcd::serve(etcd_server.clone(), listener, endpoint.keyspace, kill.clone()));
+            cluster.tasks.spawn(boxed(shkv_etcd::serve(
+                etcd_server.clone(),
+                listener,
+                endpoint.keyspace,
+                kill.clone(),
+            )));
         }
         if let Some((listener, addr)) = redis {
             let server = shkv_redis::Server::new(store.clone(), addr, config.web_tls);
-            cluster.tasks.spawn(shkv_redis::serve(server, listener, kill.clone()));
+            cluster.tasks.spawn(boxed(shkv_redis::serve(server, listener, kill.clone())));
         }
         let front = http.open(store);
         tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?etcd_addrs, "the balancer is running");

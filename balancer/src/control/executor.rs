@@ -13,6 +13,7 @@ use crate::{layout, system};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_net::link::{CallError, LinkError};
+use shkv_net::task::boxed;
 use shkv_proto::message::{ChangeReplicas, CopyShardsDone, RemoveReplica, TransferLeader};
 use shkv_proto::{Frame, Header, Kind, NodeId, ReplicaId, ShardId, codec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -156,7 +157,7 @@ impl Executor {
         self.last_listed = Some(Instant::now());
         let (cluster, in_flight, listing) = (self.cluster.clone(), self.in_flight.clone(), self.listing.clone());
         let tasks = cluster.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let listed = cluster.setup.provisioner.list(cluster.id);
             let listed = cluster.stop.run_until_cancelled(tokio::time::timeout(STEP_TIME_MAX, listed)).await;
             *listing.lock() = match listed {
@@ -168,7 +169,7 @@ impl Executor {
                 Some(Err(_)) | None => None,
             };
             in_flight.lock().remove(&StepKey::Listing);
-        });
+        }));
     }
 
     /// Adds failures to start nodes to `after`, and removes instances whose nodes have not joined in time.
@@ -280,7 +281,7 @@ impl Executor {
         let (cluster, in_flight) = (self.cluster.clone(), self.in_flight.clone());
         let (started, failed) = (self.started.clone(), self.failed.clone());
         let tasks = cluster.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let starting = cluster.setup.provisioner.start(&spec);
             match tokio::time::timeout(PROVISION_TIME_MAX, starting).await {
                 Ok(Ok(())) => drop(started.lock().insert(spec.name.clone(), (Instant::now(), spec.instance.clone()))),
@@ -288,7 +289,7 @@ impl Executor {
                 Err(_) => failed.lock().push((spec.name.clone(), format!("not started within {PROVISION_TIME_MAX:?}"))),
             }
             in_flight.lock().remove(&step_key);
-        });
+        }));
     }
 
     fn remove_instance(&self, instance: String) {
@@ -299,7 +300,7 @@ impl Executor {
         let (cluster, in_flight) = (self.cluster.clone(), self.in_flight.clone());
         let (started, removed) = (self.started.clone(), self.removed.clone());
         let tasks = cluster.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let removing = cluster.setup.provisioner.remove(cluster.id, &instance);
             match tokio::time::timeout(PROVISION_TIME_MAX, removing).await {
                 Ok(Ok(())) => {
@@ -311,7 +312,7 @@ impl Executor {
                 Err(_) => tracing::warn!(instance, "cannot remove an instance within {PROVISION_TIME_MAX:?}"),
             }
             in_flight.lock().remove(&step_key);
-        });
+        }));
     }
 
     fn spawn(&self, step_key: StepKey, work: impl Future<Output = Result<(), CallError>> + Send + 'static) {
@@ -320,7 +321,7 @@ impl Executor {
         }
         let (cluster, in_flight) = (self.cluster.clone(), self.in_flight.clone());
         let tasks = cluster.tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             match cluster.stop.run_until_cancelled(work).await {
                 Some(Ok(())) if matches!(step_key, StepKey::Target(_)) => {} // the answer has reported the progress
                 Some(Ok(())) => cluster.heartbeat_requested.notify_one(), // a heartbeat reports the effect of the step
@@ -328,7 +329,7 @@ impl Executor {
                 None => {}
             }
             in_flight.lock().remove(&step_key);
-        });
+        }));
     }
 }
 

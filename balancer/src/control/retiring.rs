@@ -20,6 +20,7 @@ use crate::heartbeat::HEARTBEAT_EVERY;
 use crate::system_rows::SystemState;
 use crate::versions;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{Advance, Close, Consistency, Failure, RefusalCode, WriteDone};
@@ -248,11 +249,11 @@ async fn send(
         let selector = ShardSelector::Shard(shard, Consistency::Linearizable);
         let request = Request { selector, is_internal: true, ..Request::new(frame, Instant::now(), deadline, 0) };
         let cluster = cluster.clone();
-        requests.spawn(async move {
+        requests.spawn(boxed(async move {
             let response = forward::forward(&cluster, &cluster.routes(), request).await.ok()?;
             let done: WriteDone = codec::decode(&response.head).ok()?;
             Some((shard, done.revision))
-        });
+        }));
     }
     requests.join_all().await.into_iter().flatten().collect()
 }

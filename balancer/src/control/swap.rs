@@ -14,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use crate::system_rows::SystemState;
 use crate::versions;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode, Renumber, WriteDone};
 use shkv_proto::route::Swap;
@@ -131,7 +132,7 @@ async fn send_fences(
             let (cluster, selector) = (cluster.clone(), ShardSelector::Shard(*shard, Consistency::Linearizable));
             let request =
                 Request { selector, is_internal: true, ..Request::new(frame.clone(), Instant::now(), deadline, 0) };
-            requests.spawn(async move { forward::forward(&cluster, &cluster.routes(), request).await });
+            requests.spawn(boxed(async move { forward::forward(&cluster, &cluster.routes(), request).await }));
         }
     }
     let mut responses = vec![];

@@ -24,6 +24,7 @@ use object_store::{
 use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use std::error::Error as _;
 use std::fmt;
 use std::io::{self, Read};
@@ -293,7 +294,7 @@ impl Drop for Upload {
     /// Aborts an unfinished upload, whose parts would otherwise stay in the store.
     fn drop(&mut self) {
         if let (Some(parts), Ok(runtime)) = (self.parts.take(), Handle::try_current()) {
-            runtime.spawn(parts.abort());
+            runtime.spawn(boxed(parts.abort()));
         }
     }
 }
@@ -374,7 +375,7 @@ impl BucketLease {
         let id = platform::rng().random();
         let Some(version) = write_lease(&object, id, last).await.map_err(failed)? else { return taken() };
         let stop = CancellationToken::new();
-        tokio::spawn(renew(object.clone(), id, version, stop.clone()));
+        tokio::spawn(boxed(renew(object.clone(), id, version, stop.clone())));
         Ok(Self { object, _renewing: stop.drop_guard() })
     }
 }

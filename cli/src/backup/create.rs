@@ -15,6 +15,7 @@ use serde_json::json;
 use shkv_client::copying::{self, Moment, Page};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::map::Map;
 use shkv_proto::message::CopyProgress;
 use shkv_proto::{KeyspaceId, ShardId};
@@ -347,7 +348,7 @@ async fn copy(
             && let Some((shard, shard_copy)) = remaining.next()
         {
             let revision = upto.and_then(|upto| upto.get(&shard).copied());
-            tasks.spawn(shard_copy.copy_until(client.clone(), folder.clone(), bar.clone(), revision));
+            tasks.spawn(boxed(shard_copy.copy_until(client.clone(), folder.clone(), bar.clone(), revision)));
         }
         let Some(joined) = tasks.join_next().await else { break };
         match joined.map_err(|error| CliError::Failed(error.to_string())).flatten() {

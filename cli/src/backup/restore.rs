@@ -14,6 +14,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error, RefusalCode};
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
@@ -300,7 +301,7 @@ async fn restore_keyspace(
         while tasks.len() < RESTORED_AT_ONCE
             && let Some(shard) = remaining.next()
         {
-            tasks.spawn(restore_shard(target.clone(), folder.clone(), shard.clone(), bar.clone()));
+            tasks.spawn(boxed(restore_shard(target.clone(), folder.clone(), shard.clone(), bar.clone())));
         }
         let Some(joined) = tasks.join_next().await else { return Ok(bytes) };
         bytes += joined.map_err(|error| CliError::Failed(error.to_string())).flatten()?;
@@ -336,7 +337,7 @@ async fn restore_shard(
                 pending_write.await.map_err(|error| CliError::Failed(error.to_string()))??;
             }
             bytes += size as u64;
-            pending_write = Some(tokio::spawn(target.clone().write(std::mem::take(&mut buffered))));
+            pending_write = Some(tokio::spawn(boxed(target.clone().write(std::mem::take(&mut buffered)))));
             size = 0;
         }
     }
@@ -372,13 +373,13 @@ impl TargetKeyspace {
             // Never send an empty batch: a single row may exceed the byte limit.
             if !batch.is_empty() && (batch.len() >= BATCH_ROWS || *bytes + row_bytes > BATCH_BYTES) {
                 *bytes = 0;
-                writing.spawn(write_batch(self.clone(), shard, std::mem::take(batch)));
+                writing.spawn(boxed(write_batch(self.clone(), shard, std::mem::take(batch))));
             }
             *bytes += row_bytes;
             batch.push(row);
         }
         for (shard, (batch, _)) in by_shard {
-            writing.spawn(write_batch(self.clone(), shard, batch));
+            writing.spawn(boxed(write_batch(self.clone(), shard, batch)));
         }
         while let Some(joined) = writing.join_next().await {
             joined.map_err(|error| Error::Unknown { text: error.to_string() })??;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use shkv_client::{Client, Error, Keyspace};
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_server::REDIS_DATABASES;
 use shkv_server::redis_collections::{CollectionType, FLAT_BYTES_MAX};
@@ -245,7 +246,7 @@ impl BatchWriter {
         let number = self.first_batch + self.sent.len() as u64;
         self.sent.push_back(SentBatch { keys, rows: lines, end, done: false });
         let (keyspace, timeout) = (self.keyspace.clone(), self.timeout);
-        self.in_flight.spawn(async move { (number, put_all(&keyspace, rows, &paged, timeout).await) });
+        self.in_flight.spawn(boxed(async move { (number, put_all(&keyspace, rows, &paged, timeout).await) }));
         Ok(())
     }
 
@@ -292,14 +293,14 @@ async fn put_all(
     for (key, row) in rows {
         if paged.contains(&key) {
             let keyspace = keyspace.clone();
-            parts.spawn(async move { put_collection(&keyspace, (key, row), timeout).await });
+            parts.spawn(boxed(async move { put_collection(&keyspace, (key, row), timeout).await }));
         } else {
             by_shard.entry(keyspace.shard_of(&key)).or_default().push((key, row));
         }
     }
     for rows in by_shard.into_values() {
         let keyspace = keyspace.clone();
-        parts.spawn(async move { put_rows(&keyspace, &rows, timeout).await });
+        parts.spawn(boxed(async move { put_rows(&keyspace, &rows, timeout).await }));
     }
     let mut result = Ok(());
     while let Some(joined) = parts.join_next().await {

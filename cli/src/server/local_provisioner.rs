@@ -12,6 +12,7 @@ use crate::server::data_dir_lock::io_error_text;
 use crate::server::security::Security;
 use crate::server::supervisor::{NodeSpec, RunningNode, StartedNode};
 use parking_lot::Mutex;
+use shkv_net::task::boxed;
 use shkv_node::DataDirInfo;
 use shkv_proto::ClusterId;
 use shkv_server::provision::{Instance, InstanceSpec, ProvisionError, ProvisionFuture, Provisioner};
@@ -117,7 +118,7 @@ impl LocalProvisioner {
     fn supervise(&self, member: NodeSpec, running: RunningNode) {
         let stop = CancellationToken::new();
         let instance = member.instance.clone();
-        let task = tokio::spawn(member.supervise(running, self.address_changes.clone(), stop.clone()));
+        let task = tokio::spawn(boxed(member.supervise(running, self.address_changes.clone(), stop.clone())));
         self.nodes.lock().insert(instance, SupervisedNode { stop, task });
     }
 

@@ -12,6 +12,7 @@ use crate::server::supervisor::started_node;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::announce;
 use serde_json::json;
+use shkv_net::task::boxed;
 use shkv_node::{Node, NodeConfig};
 use shkv_server::{Balancer, BalancerConfig, Listeners, OwnNode};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -118,7 +119,7 @@ impl HttpFront {
         let addr = listeners.http_addr().map(|addr| addr.to_string());
         let stop = CancellationToken::new();
         let stopping = stop.clone();
-        let running = tokio::spawn(async move {
+        let running = tokio::spawn(boxed(async move {
             match stopping.run_until_cancelled(Balancer::start_with(config, listeners)).await {
                 Some(Ok(balancer)) => {
                     stopping.cancelled().await;
@@ -127,7 +128,7 @@ impl HttpFront {
                 Some(Err(error)) => tracing::error!(%error, "the node has no HTTP listener"),
                 None => {}
             }
-        });
+        }));
         Ok((Self { running, stop }, addr))
     }
 

@@ -8,6 +8,7 @@ use crate::server::data_dir_lock::io_error_text;
 use crate::server::local_provisioner::{LocalProvisioner, NodeDir, node_dirs};
 use crate::server::security::Security;
 use crate::terminal::outcome::CliError;
+use shkv_net::task::boxed;
 use shkv_proto::ClusterId;
 #[cfg(feature = "docker")]
 use shkv_server::provision::docker::{DockerConfig, DockerProvisioner};
@@ -116,7 +117,7 @@ impl OwnNodes {
         let mut starting = JoinSet::new();
         for spec in specs {
             let provisioner = provisioner.clone();
-            starting.spawn(async move { (provisioner.start(&spec).await, spec) });
+            starting.spawn(boxed(async move { (provisioner.start(&spec).await, spec) }));
         }
         let failed = starting.join_all().await.into_iter().filter_map(|(started, spec)| Some((started.err()?, spec)));
         let failed: Vec<_> = failed.map(|(error, spec)| (spec, error.to_string())).collect();
@@ -139,7 +140,7 @@ pub fn retry_start(provisioner: Arc<dyn Provisioner>, spec: InstanceSpec, mut re
         reason,
         "the node does not start; the others continue without it, and it is replaced if it stays down"
     );
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let mut pause = PAUSE_MIN;
         loop {
             tokio::time::sleep(pause).await;
@@ -162,7 +163,7 @@ pub fn retry_start(provisioner: Arc<dyn Provisioner>, spec: InstanceSpec, mut re
                 }
             }
         }
-    });
+    }));
 }
 
 #[cfg(feature = "docker")]

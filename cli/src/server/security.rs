@@ -9,6 +9,7 @@ use crate::terminal::outcome::CliError;
 use shkv_net::access::{Keyring, Secrets};
 use shkv_net::addr;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -87,7 +88,7 @@ impl Security {
             web_tls: web_tls.clone(),
         };
         if keyring.is_some() || web_tls.is_some() {
-            tokio::spawn(reload.run());
+            tokio::spawn(boxed(reload.run()));
         }
         if args.also_open {
             tracing::warn!(

@@ -15,6 +15,7 @@ use crate::server::supervisor::StartedNode;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::announce;
 use serde_json::json;
+use shkv_net::task::boxed;
 use shkv_proto::ClusterId;
 use shkv_server::provision::InstanceSpec;
 use shkv_server::{Balancer, BalancerConfig, Listeners};
@@ -129,7 +130,9 @@ async fn start_all(local: &Arc<LocalProvisioner>, members: Vec<NodeDir>) -> Star
     let mut starting = JoinSet::new();
     for (at, member) in members.into_iter().enumerate() {
         let local = local.clone();
-        starting.spawn(async move { (at, local.start_supervised(&member.instance, &member.name, &[]).await, member) });
+        starting.spawn(boxed(async move {
+            (at, local.start_supervised(&member.instance, &member.name, &[]).await, member)
+        }));
     }
     let mut started = starting.join_all().await;
     started.sort_by_key(|(at, _, _)| *at);

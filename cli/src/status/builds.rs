@@ -3,6 +3,7 @@
 use shkv_client::{AccessToken, StatusDone};
 use shkv_net::access::Credentials;
 use shkv_net::session::{ConnectOptions, connect};
+use shkv_net::task::boxed;
 use shkv_proto::ids::NodeId;
 use shkv_proto::message::Role;
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ pub async fn request_builds(status: &StatusDone, token: Option<AccessToken>) -> 
         let Some(node) = map.node(*id) else { continue };
         let (id, hello) = (*id, ConnectOptions::new(Some(map.cluster), Role::Client, credentials.clone()));
         let addrs: Vec<String> = std::iter::once(&node.addr).chain(&node.addr_outside).cloned().collect();
-        requests.spawn(tokio::time::timeout(TIME_MAX, async move {
+        requests.spawn(boxed(tokio::time::timeout(TIME_MAX, async move {
             for addr in addrs {
                 if let Ok(session) = connect(&addr, &hello).await
                     && session.peer.role == Role::Node(id)
@@ -33,7 +34,7 @@ pub async fn request_builds(status: &StatusDone, token: Option<AccessToken>) -> 
                 }
             }
             None
-        }));
+        })));
     }
     requests.join_all().await.into_iter().flatten().flatten().collect()
 }

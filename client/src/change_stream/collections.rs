@@ -4,6 +4,7 @@ use super::{Change, Source, Span};
 use crate::collections::hidden;
 use crate::collections::whole::Root;
 use bytes::Bytes;
+use shkv_net::task::boxed;
 use shkv_proto::ids::KeyspaceId;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::BTreeMap;
@@ -55,7 +56,7 @@ impl Collections {
         }
         if self.read.is_empty() {
             let (source, change) = (source.clone(), change.clone());
-            self.read.spawn(async move { source.whole(keyspace, change).await });
+            self.read.spawn(boxed(async move { source.whole(keyspace, change).await }));
         }
         let cancelled = || Failure::Busy { retry_after_ms: 0, text: "the read of a collection was cancelled".into() };
         match self.read.join_next().await.and_then(Result::ok).ok_or_else(cancelled)? {

@@ -8,6 +8,7 @@
 
 use super::{Change, Source, Span, WATCHED_SHARDS_MAX};
 use parking_lot::Mutex;
+use shkv_net::task::boxed;
 use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::message::{Changes, Consistency, Failure, RefusalCode};
 use std::collections::BTreeMap;
@@ -122,7 +123,7 @@ impl Hub {
         let feed = feeds.entry(key).or_insert_with(|| {
             let topics = Mutex::new(Topics { at, requested: None, all: vec![] });
             let feed = Arc::new(Feed { topics, changed: Notify::new() });
-            tokio::spawn(run(self.clone(), source.clone(), key, feed.clone()));
+            tokio::spawn(boxed(run(self.clone(), source.clone(), key, feed.clone())));
             feed
         });
         let mut topics = feed.topics.lock();

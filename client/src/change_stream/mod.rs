@@ -13,6 +13,7 @@ mod shard_watcher;
 use collections::Collections;
 pub use hub::Hub;
 use shard_watcher::{ShardWatcher, Start, Update};
+use shkv_net::task::boxed;
 pub use shkv_proto::changes_page::{Change, ChangesPage};
 use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::merge::Page;
@@ -326,7 +327,7 @@ impl<S: Source> Watch<S> {
                 skips_pages: self.collections.as_ref().is_some_and(|collections| collections.skips_pages),
                 out: self.updates.0.clone(),
             };
-            self.tasks.spawn(watcher.run(start));
+            self.tasks.spawn(boxed(watcher.run(start)));
         }
         self.has_missed &= self.watched.len() == watched_before; // stays set until the new shards are watched
         Ok(())

@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks and timers: to renew snapshots")]
 
 use super::{Connection, Request, RequestOptions, RequestTarget, Response};
+use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{
     Failure, KeepSnapshot, ListSnapshots, ListedSnapshot, RefusalCode, SetHistory, SnapshotPurpose, TakeSnapshot,
@@ -216,7 +217,7 @@ impl Connection {
         let connection = self.clone();
         let interval =
             (Duration::from_millis(keep_ms.into()) / RENEWALS_PER_TTL).clamp(RENEWAL_INTERVAL.0, RENEWAL_INTERVAL.1);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             loop {
                 let keep_ms = match tokio::time::timeout(interval, &mut stopped).await {
                     Ok(Ok(())) => return,
@@ -230,7 +231,7 @@ impl Connection {
                     return;
                 }
             }
-        });
+        }));
         SnapshotLease { stop: parking_lot::Mutex::new(Some(stop)) }
     }
 }

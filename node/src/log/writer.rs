@@ -92,7 +92,7 @@ impl LogWriter {
         let queue = Arc::new(Queue::default());
         #[cfg(debug_assertions)]
         if let Some(host) = platform::sim::here() {
-            tokio::spawn(run_simulated(log.clone(), queue.clone(), on_synced, on_fatal, host));
+            tokio::spawn(shkv_net::task::boxed(run_simulated(log.clone(), queue.clone(), on_synced, on_fatal, host)));
             return Ok(Self { log, queue, threads: Mutex::default() });
         }
         let thread = |name: &str| std::thread::Builder::new().name(name.into());

@@ -95,7 +95,7 @@ pub fn send_blocking(owner: &mpsc::Sender<Message>, message: Message) {
     if shkv_net::platform::is_simulated() {
         if let Err(mpsc::error::TrySendError::Full(message)) = owner.try_send(message) {
             let owner = owner.clone();
-            tokio::spawn(async move { owner.send(message).await });
+            tokio::spawn(shkv_net::task::boxed(async move { owner.send(message).await }));
         }
         return;
     }

@@ -12,6 +12,7 @@ use crate::rows::store::{FlushedRows, ReplicaMeta};
 use crate::rows::view::View;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_net::task::boxed;
 use shkv_proto::message::RaftMessage;
 use shkv_proto::{NodeId, ShardId};
 
@@ -35,14 +36,14 @@ impl Owner {
         faults::reached(faults::Point::SnapshotOffered);
         self.sending.insert((message.shard.0, to), head.index);
         let (shared, me) = (self.shared.clone(), self.me);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let shard = message.shard;
             let result = snapshot_stream::send(&shared, &addr, node, message, snapshot.0, snapshot.1).await;
             if let Err(error) = &result {
                 tracing::warn!(shard = shard.0, %node, "sending a snapshot failed: {error}");
             }
             shared.send(me, Message::SnapshotSent(shard, to, result.is_ok())).await;
-        });
+        }));
     }
 
     /// Passes a fully received snapshot to raft-rs, which decides whether it is needed.

@@ -18,6 +18,7 @@ use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use shkv_net::platform::is_simulated;
+use shkv_net::task::boxed;
 use shkv_proto::etcd::rows::{self, Event};
 use shkv_proto::etcd::{
     Detail, EtcdError, EtcdQuery, EtcdRead, EtcdReadDone, KeyHead, KeyState, Keys, LeaseHead, Position,
@@ -78,14 +79,14 @@ pub fn serve(shared: &Arc<Shared>, frame: Frame, reply: Reply) {
         Err(failure) => return reply.failed(&failure),
     };
     if frame.header.kind != Kind::EtcdRead || replica_view.term().is_none() {
-        tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply));
+        tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)));
     } else if is_quick(&replica_view, query) {
         serve_under_lease(shared, replica_view, frame, reply);
     } else if is_of_one_key(query) && shared.read_mode.allows_leases() && !is_simulated() {
         let shared = shared.clone();
         readers::submit(move || serve_under_lease(&shared, replica_view, frame, reply));
     } else {
-        tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply));
+        tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)));
     }
 }
 
@@ -97,7 +98,7 @@ fn serve_under_lease(shared: &Arc<Shared>, replica_view: Arc<ReplicaView>, frame
         Ok(found) if is_consistent(shared, &replica_view, Consistency::Linearizable, term, 0) => {
             respond(&replica_view, &frame, found, reply);
         }
-        Ok(_) => drop(tokio::spawn(serve_slowly(shared.clone(), replica_view, frame, reply))),
+        Ok(_) => drop(tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)))),
     }
 }
 

@@ -35,6 +35,7 @@ use crate::testing::faults;
 use crate::txn::call::propose;
 use bytes::Bytes;
 use serde::Serialize;
+use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetWithExpiryDone, NEVER};
 use shkv_proto::{Epoch, Frame, Kind};
@@ -88,7 +89,7 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         Err(error) => return reply.failed(&Failure::malformed(&error)),
     };
     if let Consistency::Snapshot { id } = head.consistency {
-        return drop(tokio::spawn(past::get(shared.clone(), frame.clone(), id, reply)));
+        return drop(tokio::spawn(boxed(past::get(shared.clone(), frame.clone(), id, reply))));
     }
     let epoch = shared.epoch();
     let Some(replica_view) = shared.replica_view(frame.header.shard) else {
@@ -135,7 +136,7 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         }
         Ok(_) => {
             let key = frame.head.slice_ref(head.key);
-            tokio::spawn(get_slow(shared.clone(), replica_view, key, options, deadline_of(frame), reply));
+            tokio::spawn(boxed(get_slow(shared.clone(), replica_view, key, options, deadline_of(frame), reply)));
         }
     }
 }

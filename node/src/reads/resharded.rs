@@ -5,6 +5,7 @@ use crate::rows::page::{Page, PageLimits};
 use crate::shared::Shared;
 use crate::txn::call;
 use bytes::Bytes;
+use shkv_net::task::boxed;
 use shkv_proto::map::Part;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Failure, Scan, ScanDone};
@@ -47,9 +48,9 @@ pub fn page(
         let mut requests = JoinSet::new();
         for shard in shards {
             let (shared, head) = (shared.clone(), head.clone());
-            requests.spawn(async move {
+            requests.spawn(boxed(async move {
                 call::leader_raw::<ScanDone>(&shared, shard, Kind::Scan, head, Bytes::new(), deadline).await
-            });
+            }));
         }
         let (mut rows, mut nexts) = (Vec::new(), Vec::new());
         while let Some(response) = requests.join_next().await {

@@ -19,6 +19,7 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_net::task::boxed;
 use shkv_proto::limits::{MERGED_SHARDS_MAX, RANGE_ROWS_MAX, VALIDATED_READS_MAX};
 use shkv_proto::message::{Consistency, EarlierRead, Failure, RefusalCode, ShardReads, Validate, ValidateDone};
 use shkv_proto::{Frame, KeyspaceId, codec};
@@ -45,7 +46,7 @@ pub fn validate(shared: &Arc<Shared>, frame: &Frame, reply: Reply) {
         return reply.done(&done);
     }
     let (shared, frame, deadline) = (shared.clone(), frame.clone(), deadline_of(frame));
-    tokio::spawn(async move { reply.result(complete(shared, frame, done, deadline).await) });
+    tokio::spawn(boxed(async move { reply.result(complete(shared, frame, done, deadline).await) }));
 }
 
 fn decode(frame: &Frame) -> Result<Validate<'_>, Failure> {
@@ -105,7 +106,7 @@ async fn complete(
     let mut tasks = JoinSet::new();
     for (at, _) in done.changed.iter().enumerate().filter(|(_, changed)| changed.is_none()) {
         let (shared, frame) = (shared.clone(), frame.clone());
-        tasks.spawn(async move { (at, validate_waiting(&shared, &frame, at, deadline).await) });
+        tasks.spawn(boxed(async move { (at, validate_waiting(&shared, &frame, at, deadline).await) }));
     }
     while let Some(result) = tasks.join_next().await {
         match result.map_err(|error| Failure::unknown(error.to_string()))? {

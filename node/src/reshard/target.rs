@@ -19,6 +19,7 @@ use crate::testing::faults;
 use crate::txn::call;
 use bytes::Bytes;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::limits::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use shkv_proto::map::ShardInfo;
@@ -93,13 +94,13 @@ pub fn start(shared: &Arc<Shared>, shard: ShardId) {
     debug_assert!(replaced.is_none_or(|replaced| replaced.term < term), "shard {shard} has a newer copier");
     drop(tasks);
     let copier = Arc::new(Copier { shared: shared.clone(), replica_view, progress });
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         copier.run().await;
         let mut tasks = copier.shared.reshard_targets.active.lock();
         if tasks.get(&shard).is_some_and(|progress| Arc::ptr_eq(progress, &copier.progress)) {
             tasks.remove(&shard);
         }
-    });
+    }));
 }
 
 /// Copies rows to one reshard target, on its leader and during one term.
@@ -133,7 +134,7 @@ impl Copier {
         let mut sources = JoinSet::new();
         for source in target.from.into_keys() {
             let copier = self.clone();
-            sources.spawn(async move { copier.copy_source(source).await });
+            sources.spawn(boxed(async move { copier.copy_source(source).await }));
         }
         while let Some(has_all) = sources.join_next().await {
             if !has_all.unwrap_or(false) {
@@ -285,7 +286,9 @@ impl Copier {
         let (mut requests, until) = (JoinSet::new(), Instant::now() + REPLICAS_TIME_MAX);
         for replica_node in info.into_iter().flat_map(ShardInfo::voters) {
             let (shared, head, node) = (shared.clone(), head.clone(), replica_node.node);
-            requests.spawn(async move { call::replica(&shared, node, (source, Kind::FetchRows), head, until).await });
+            requests.spawn(boxed(
+                async move { call::replica(&shared, node, (source, Kind::FetchRows), head, until).await },
+            ));
         }
         while let Some(response) = requests.join_next().await {
             if let Ok(Ok(page)) = response {

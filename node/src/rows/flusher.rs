@@ -137,7 +137,7 @@ impl Flusher {
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {
             let notify = Arc::new(tokio::sync::Notify::new());
-            tokio::spawn(worker.run_simulated(receiver, notify.clone(), host));
+            tokio::spawn(shkv_net::task::boxed(worker.run_simulated(receiver, notify.clone(), host)));
             return Ok(Self { history, jobs: Mutex::new(Some(sender)), thread: Mutex::new(None), notify });
         }
         let run = move || {

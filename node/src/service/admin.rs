@@ -18,6 +18,7 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{
@@ -83,7 +84,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             Err(error) => tracing::warn!("a balancer sent an invalid map: {error}"),
         }
     }
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let (status, load) = shared.status().await;
         let mut tail = HeartbeatDoneTail::default();
         let times = NodeTimes {
@@ -108,7 +109,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             tail.capacity = shared.capacity.measure(times);
         }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
-    });
+    }));
 }
 
 /// Returns the etcd keyspaces of the node's replicas, and the sizes that count towards quotas.
@@ -133,7 +134,7 @@ pub fn create(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let Some((create, reply)) = head_of::<CreateReplica>(frame, reply) else { return };
     match first_revision(&frame.tail) {
         Ok(revision) => {
-            drop(tokio::spawn(async move { reply.result(create_replica(&shared, create, revision).await) }));
+            drop(tokio::spawn(boxed(async move { reply.result(create_replica(&shared, create, revision).await) })));
         }
         Err(failure) => reply.failed(&failure),
     }
@@ -216,7 +217,7 @@ async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, revision: u
 pub fn remove(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let shard = frame.header.shard;
     let Some((remove, reply)) = head_of::<RemoveReplica>(frame, reply) else { return };
-    tokio::spawn(async move { reply.result(remove_replica(&shared, shard, remove.replica).await) });
+    tokio::spawn(boxed(async move { reply.result(remove_replica(&shared, shard, remove.replica).await) }));
 }
 
 /// Deletes the replica from redb first, then its entries and its vote from the log. A crash in between leaves a log
@@ -256,11 +257,11 @@ fn stopping() -> Failure {
 pub fn change(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let shard = frame.header.shard;
     let Some((step, reply)) = head_of::<ChangeReplicas>(frame, reply) else { return };
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let (done, answered) = oneshot::channel();
         shared.send(shared.owner_of(shard), Message::Change(shard, step, done)).await;
         reply.result(answered.await.unwrap_or_else(|_| Err(stopping())));
-    });
+    }));
 }
 
 /// Opens a shard's replica from its rows in redb and its part of the log.
@@ -298,9 +299,9 @@ pub fn open_shard(
 pub fn transfer(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let shard = frame.header.shard;
     let Some((transfer, reply)) = head_of::<TransferLeader>(frame, reply) else { return };
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let (done, answered) = oneshot::channel();
         shared.send(shared.owner_of(shard), Message::Transfer(shard, transfer.to, done)).await;
         reply.result(answered.await.unwrap_or_else(|_| Err(stopping())));
-    });
+    }));
 }

@@ -12,6 +12,7 @@ use crate::shared::Shared;
 use bytes::BytesMut;
 use shkv_net::link::done_or_failure;
 use shkv_net::session::{self, Session, SessionError};
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::message::{Failure, Join, JoinDone, JoinProcess, NodeOptions, RefusalCode, Role, Welcome};
@@ -58,7 +59,7 @@ enum RegisterError {
 pub async fn keep_registered(shared: Arc<Shared>, registration: Registration) {
     let mut checks = JoinSet::new(); // dropped with this future, which ends the tasks
     for addr in &registration.balancers {
-        checks.spawn(register_with_other_clusters(shared.clone(), registration.clone(), addr.clone()));
+        checks.spawn(boxed(register_with_other_clusters(shared.clone(), registration.clone(), addr.clone())));
     }
     tokio::select! { // both arms are cancel-safe: an interrupted registration is repeated after a restart
         biased;

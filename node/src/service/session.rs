@@ -22,6 +22,7 @@ use crate::yielding;
 use bytes::Bytes;
 use shkv_net::outbox::SharedStream;
 use shkv_net::session::{Session, SessionError};
+use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
@@ -61,10 +62,10 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
     }
     let stream = SharedStream::new(writer);
     let conn = Arc::new(Conn::new(stream.clone(), shared.clock, shared.request_stats.clone()));
-    let mut writing = tokio::spawn({
+    let mut writing = tokio::spawn(boxed({
         let (conn, mut stream) = (conn.clone(), stream.clone());
         async move { conn.outbox.write_to(&mut stream).await }
-    });
+    }));
     let mut connection = Connection {
         shared: shared.clone(),
         conn: conn.clone(),
@@ -266,7 +267,7 @@ impl Connection {
         match scope {
             Ok(WriteScope::OneShard) => {}
             Ok(WriteScope::SeveralShards | WriteScope::WithRanges(_)) => {
-                tokio::spawn(txn::run(self.shared.clone(), replica_view, frame, reply));
+                tokio::spawn(boxed(txn::run(self.shared.clone(), replica_view, frame, reply)));
                 return Ok(());
             }
             Err(failure) => return Err((reply, failure)),
@@ -343,26 +344,26 @@ impl Connection {
             Kind::GetMany => reads::get_many::get_many(shared, &frame, reply, &mut self.value),
             Kind::EtcdRead | Kind::EtcdWatch => reads::etcd::serve(shared, frame, reply),
             Kind::Validate => reads::validate::validate(shared, &frame, reply),
-            Kind::GetManyAt => drop(tokio::spawn(reads::past::get_many(shared.clone(), frame, reply))),
+            Kind::GetManyAt => drop(tokio::spawn(boxed(reads::past::get_many(shared.clone(), frame, reply)))),
             Kind::TakeSnapshot | Kind::KeepSnapshot | Kind::ListSnapshots | Kind::SetHistory | Kind::MarkShard => {
-                tokio::spawn(snapshots::serve(shared.clone(), frame, reply));
+                tokio::spawn(boxed(snapshots::serve(shared.clone(), frame, reply)));
             }
             Kind::Scan => {
                 let context = scan::ScanContext::of(&frame);
                 let Some((scan, reply)) = head_of::<Scan>(&frame, reply) else { return };
                 if scan.other_shards.is_empty() {
-                    tokio::spawn(scan::scan(shared.clone(), context, scan, reply));
+                    tokio::spawn(boxed(scan::scan(shared.clone(), context, scan, reply)));
                 } else {
                     scan::merged_scan(shared, context.shard, &scan, reply);
                     tokio::task::yield_now().await; // lets the thread's other connections run between the merged scans of a batch
                 }
             }
-            Kind::Count => drop(tokio::spawn(scan::count(shared.clone(), frame, reply))),
-            Kind::ScanClosed => drop(tokio::spawn(scan::scan_closed(shared.clone(), frame, reply))),
+            Kind::Count => drop(tokio::spawn(boxed(scan::count(shared.clone(), frame, reply)))),
+            Kind::ScanClosed => drop(tokio::spawn(boxed(scan::scan_closed(shared.clone(), frame, reply)))),
             Kind::Changes => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shard, timeout) = (frame.header.shard, timeout_of(&frame) / 2);
-                tokio::spawn(changes::changes(shared.clone(), shard, request, timeout, reply));
+                tokio::spawn(boxed(changes::changes(shared.clone(), shard, request, timeout, reply)));
             }
             Kind::Map => reply.result(
                 shared
@@ -375,12 +376,12 @@ impl Connection {
             ),
             Kind::Status => {
                 let shared = shared.clone();
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     let (status, _) = shared.status().await;
                     let map = shared.routes().map(|routes| routes.map().clone());
                     let process = (status.process, status.cpu_us);
                     reply.done(&StatusDone { map, process, nodes: vec![(status.id, Ok(status))], control: None });
-                });
+                }));
             }
             Kind::Heartbeat => admin::heartbeat(shared.clone(), &self.peer, &frame, reply),
             Kind::UseReadMode => {
@@ -408,36 +409,36 @@ impl Connection {
             Kind::CopyRows => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     match backup::copy(&shared, context.shard, request, context.deadline).await {
                         Ok((done, tail)) => reply.rows(&done, tail),
                         Err(failure) => reply.failed(&failure),
                     }
-                });
+                }));
             }
             Kind::PauseWrites => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     reply.result(backup::pause_writes(&shared, context.shard, request, context.deadline).await);
-                });
+                }));
             }
             Kind::CopyShards => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shared, shard) = (shared.clone(), frame.header.shard);
-                tokio::spawn(async move { reply.result(target::take_over(&shared, shard, request).await) });
+                tokio::spawn(boxed(async move { reply.result(target::take_over(&shared, shard, request).await) }));
             }
             Kind::FetchRows => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
-                tokio::spawn(async move {
+                tokio::spawn(boxed(async move {
                     match source::fetch(&shared, context.shard, request, source::CopyPurpose::Reshard, context.deadline)
                         .await
                     {
                         Ok((done, tail)) => reply.rows(&done, tail),
                         Err(failure) => reply.failed(&failure),
                     }
-                });
+                }));
             }
             Kind::FindOutcome => {
                 let Some((FindOutcome { id }, reply)) = head_of(&frame, reply) else { return };

@@ -7,6 +7,7 @@ use crate::shared::Shared;
 use crate::snapshot_queues::Wanted;
 use rand::RngExt;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::message::{
     Failure, HistorySetting, HoldDone, MarkChange, MarkShard, NewMarks, ProbeDone, TakeSnapshotDone, TxnId, WriteDone,
 };
@@ -78,13 +79,13 @@ impl<'a> Attempt<'a> {
         let marked = self.hold_and_mark(&shards, attempt, history).await;
         if marked.is_err() {
             let (shared, ids) = (self.shared.clone(), self.ids.clone());
-            tokio::spawn(async move {
+            tokio::spawn(boxed(async move {
                 // If these requests fail, holds and marks expire.
                 let deadline = Instant::now() + STEP_TIME_MAX;
                 let resumes = shards.iter().map(|shard| (*shard, MarkShard::Resume { attempt }));
                 let _ = call_all::<()>(&shared, resumes, deadline).await;
                 let _ = change_all(&shared, &shards, &MarkChange::Remove(ids), deadline).await;
-            });
+            }));
         }
         marked
     }

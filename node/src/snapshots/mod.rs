@@ -25,6 +25,7 @@ use crate::txn::{call, marking};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{
     Failure, KeepSnapshot, ListSnapshots, ListedSnapshot, MarkChange, MarkShard, RefusalCode, SnapshotPurpose,
@@ -171,7 +172,7 @@ async fn request(
     loop {
         let (reply, result) = oneshot::channel();
         if shared.snapshot_queues.push(&keyspaces, SnapshotRequest { wanted, reply })? {
-            tokio::spawn(run_attempts(shared.clone(), keyspaces.clone()));
+            tokio::spawn(boxed(run_attempts(shared.clone(), keyspaces.clone())));
         }
         match timeout_at(deadline, result).await {
             Ok(Ok(Err(Failure::Busy { text, .. }))) => reason = text,
@@ -218,10 +219,10 @@ async fn call_all<T: DeserializeOwned + Send + 'static>(
     let mut calls = JoinSet::new();
     for (shard, request) in requests {
         let shared = shared.clone();
-        calls.spawn(async move {
+        calls.spawn(boxed(async move {
             let response = call::leader::<T>(&shared, shard, Kind::MarkShard, &request, Bytes::new(), deadline);
             (shard, timeout_at(deadline + REPLY_MARGIN / 2, response).await)
-        });
+        }));
     }
     let busy = |text| Failure::Busy { retry_after_ms: 20, text };
     let mut responses = BTreeMap::new();

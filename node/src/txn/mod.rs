@@ -31,6 +31,7 @@ use crate::shared::Shared;
 use crate::testing::txn_points::Step;
 use bytes::Bytes;
 use partition::{GatheredReads, ShardBatch};
+use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::message::RefusalCode;
 use shkv_proto::message::RetryId;
@@ -65,11 +66,11 @@ type BatchOutcome = Result<(Box<BatchDone>, Bytes), Failure>;
 pub async fn run(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, frame: Frame, mut reply: Reply) {
     let (deadline, started) = (deadline_of(&frame), Instant::now());
     let (sender, outcome) = oneshot::channel();
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let mut sender = Some(sender);
         let outcome = coordinate(&shared, &replica_view, &frame, deadline, &mut sender).await;
         send_once(&mut sender, outcome);
-    });
+    }));
     let outcome = tokio::time::timeout_at(deadline, outcome).await;
     reply.longest.add(WaitReason::Shards, started.elapsed().as_nanos() as u64);
     match outcome {
@@ -287,10 +288,10 @@ impl Coordinator {
             let head = codec::encode(&Prepare { txn: self.txn, keyspace: batch.keyspace, ops: part.ops.clone() });
             let head = Bytes::from(head.map_err(|error| Failure::malformed(&error))?);
             let (shared, shard, values) = (self.shared.clone(), *shard, part.values.clone().freeze());
-            requests.spawn(async move {
+            requests.spawn(boxed(async move {
                 let response = call::leader_raw::<PrepareDone>(&shared, shard, kind, head, values, deadline);
                 (shard, response.await)
-            });
+            }));
         }
         let mut prepared = Prepared::new();
         let mut failed: Option<Failure> = None;
@@ -368,14 +369,14 @@ impl Coordinator {
         debug_assert!(!self.shared.txns.lock().contains(&self.txn), "{:?} may still be decided", self.txn);
         for shard in self.participants.iter().copied() {
             let (shared, finish) = (self.shared.clone(), Finish { txn: self.txn, commit: false });
-            tokio::spawn(async move {
+            tokio::spawn(boxed(async move {
                 let deadline = Instant::now() + FINISH_ATTEMPT_TIME_MAX;
                 let response =
                     call::leader::<FinishDone>(&shared, shard, Kind::Finish, &finish, Bytes::new(), deadline);
                 if let Err(failure) = response.await {
                     tracing::debug!(%shard, "an aborted transaction keeps its locks for now: {failure}");
                 }
-            });
+            }));
         }
     }
 
@@ -386,7 +387,7 @@ impl Coordinator {
         let mut tasks = JoinSet::new();
         for shard in self.participants.iter().copied() {
             let coordinator = self.clone();
-            tasks.spawn(async move { coordinator.finish(shard).await });
+            tasks.spawn(boxed(async move { coordinator.finish(shard).await }));
         }
         tasks
     }
@@ -476,8 +477,12 @@ pub fn recovery(
 ) -> impl Fn(RecoveryTask) + Send + 'static {
     let shared = shared.clone();
     move |unfinished| match unfinished {
-        RecoveryTask::ResolveLocks(shard, txn) => drop(tokio::spawn(resolve::resolve(shared.clone(), shard, txn))),
-        RecoveryTask::SendDecision(txn, participants) => drop(tokio::spawn(recover(shared.clone(), txn, participants))),
+        RecoveryTask::ResolveLocks(shard, txn) => {
+            drop(tokio::spawn(boxed(resolve::resolve(shared.clone(), shard, txn))));
+        }
+        RecoveryTask::SendDecision(txn, participants) => {
+            drop(tokio::spawn(boxed(recover(shared.clone(), txn, participants))));
+        }
         RecoveryTask::ResumeReshard(shard) => target::start(&shared, shard),
         RecoveryTask::RecordHistory(shard) => record_history(shared.clone(), shard),
     }

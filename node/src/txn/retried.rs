@@ -6,6 +6,7 @@ use super::{BatchOutcome, call};
 use crate::machine::{self, Done};
 use crate::shared::Shared;
 use bytes::Bytes;
+use shkv_net::task::boxed;
 use shkv_proto::message::{BatchDone, Failure, FindOutcome, FindOutcomeDone, RetryId};
 use shkv_proto::{Kind, ShardId};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub async fn outcome(
     let mut requests = JoinSet::new();
     for shard in shards {
         let shared = shared.clone();
-        requests.spawn(async move {
+        requests.spawn(boxed(async move {
             call::leader::<FindOutcomeDone>(
                 &shared,
                 shard,
@@ -34,7 +35,7 @@ pub async fn outcome(
                 deadline,
             )
             .await
-        });
+        }));
     }
     while let Some(response) = requests.join_next().await {
         match response {

@@ -20,5 +20,6 @@ pub mod response_budget;
 pub mod session;
 mod slow_node;
 pub mod staggered;
+pub mod task;
 pub mod tls;
 pub mod write_ids;

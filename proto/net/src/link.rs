@@ -16,6 +16,7 @@ use crate::outbox::{Outbox, SharedStream, WRITE_BYTES_MIN};
 use crate::platform::{self, notify::Notifier};
 use crate::session::{self, ConnectOptions, Session, SessionError, failure_of};
 use crate::slow_node::SlowNode;
+use crate::task::boxed;
 use crate::tls::WriteHalf;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -203,7 +204,7 @@ impl Link {
                 shared.disconnect("the link was closed", false);
             }
         };
-        tokio::spawn(task);
+        tokio::spawn(boxed(task));
         Self { shared, _close: Arc::new(stop.drop_guard()) }
     }
 
@@ -532,7 +533,7 @@ impl LinkShared {
         let mut writing = {
             let (outbox, mut stream) = (outbox.clone(), stream.clone());
             // Aborted with the connection: a peer that does not read must not keep the task and its buffers alive.
-            AbortOnDropHandle::new(tokio::spawn(async move { outbox.write_to(&mut stream).await }))
+            AbortOnDropHandle::new(tokio::spawn(boxed(async move { outbox.write_to(&mut stream).await })))
         };
         self.enter(Phase::Up {
             outbox: outbox.clone(),

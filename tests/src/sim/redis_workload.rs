@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_net::platform::net::{TcpStream, connect};
+use shkv_net::task::boxed;
 use shkv_server::redis_collections::Items;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -166,7 +167,7 @@ impl RedisWorkload {
             self.workers.fetch_add(1, Ordering::Relaxed);
             self.writers.fetch_add(1, Ordering::Relaxed);
             let (workload, addrs) = (self.clone(), addrs.clone());
-            tokio::spawn(async move {
+            tokio::spawn(boxed(async move {
                 let mut server = None;
                 while !workload.stop.load(Ordering::Relaxed) {
                     let home = &addrs[platform::rng().random_range(0..addrs.len())];
@@ -184,7 +185,7 @@ impl RedisWorkload {
                     workload.read_queues(&addrs).await;
                 }
                 workload.workers.fetch_sub(1, Ordering::Relaxed);
-            });
+            }));
         }
         std::future::pending::<()>().await;
     }

@@ -8,6 +8,7 @@ use rand::RngExt;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error};
 use shkv_net::platform::sim::ConnectionLoss;
+use shkv_net::task::boxed;
 use shkv_node::inspect::Bug;
 use shkv_proto::ShardId;
 use shkv_proto::message::RestoreStep;
@@ -221,7 +222,7 @@ impl Run {
         self.sim.spawn_on(self.cluster.clients[0], async move {
             let client = connect(&addrs).await;
             if has_program {
-                tokio::spawn(write_when_open(client.clone(), state.clone()));
+                tokio::spawn(boxed(write_when_open(client.clone(), state.clone())));
             }
             let _ = restore(&client, true).await; // the rows show the outcome
             state.has_ended.store(true, Ordering::Relaxed);

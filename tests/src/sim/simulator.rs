@@ -6,6 +6,7 @@ use super::expiry_workload::CLOCK_SKEW_MS_MAX;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use shkv_net::platform::sim::{ConnectionLoss, Host, Link, Net, Trace};
+use shkv_net::task::boxed;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -115,7 +116,7 @@ impl Simulator {
         self.net.up(machine.ip);
         self.trace.note(&[20, host as u64, machine.incarnation], || format!("{} starts", machine.name));
         let entered = context.enter();
-        runtime.spawn(main);
+        runtime.spawn(boxed(main));
         let base = runtime.block_on(async { Instant::now() });
         drop(entered);
         machine.process = Some(Process { context, runtime, base, started_ms: self.now_ms, ran_ms: 0 });
@@ -125,7 +126,7 @@ impl Simulator {
     pub fn spawn_on(&mut self, host: usize, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(process) = &self.hosts[host].process {
             let _entered = process.context.enter();
-            process.runtime.spawn(task);
+            process.runtime.spawn(boxed(task));
         }
     }
 

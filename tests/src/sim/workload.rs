@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_client::{Client, ClientConfig, Error};
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -114,18 +115,18 @@ impl Workload {
         let client = connect(&addrs).await;
         for _ in 0..workers {
             let (workload, client) = (self.clone(), client.clone());
-            tokio::spawn(async move {
+            tokio::spawn(boxed(async move {
                 while !workload.stop.load(Ordering::Relaxed) {
                     workload.run_one(&client).await;
                     let pause = platform::rng().random_range(0..PAUSE_MS_MAX);
                     tokio::time::sleep(Duration::from_millis(pause)).await;
                 }
                 workload.workers.fetch_sub(1, Ordering::Relaxed);
-            });
+            }));
         }
         for _ in 0..READERS {
-            tokio::spawn(self.clone().run_reader(connect(&addrs).await));
-            tokio::spawn(self.clone().run_any_replica(RawClient::new(addrs.clone())));
+            tokio::spawn(boxed(self.clone().run_reader(connect(&addrs).await)));
+            tokio::spawn(boxed(self.clone().run_any_replica(RawClient::new(addrs.clone()))));
         }
         std::future::pending::<()>().await;
     }
@@ -159,7 +160,7 @@ impl Workload {
     pub(super) async fn add_any_replica_clients(self: Arc<Self>, addrs: Vec<String>, count: u64) {
         self.workers.fetch_add(count, Ordering::Relaxed);
         for _ in 0..count {
-            tokio::spawn(self.clone().run_any_replica(RawClient::new(addrs.clone())));
+            tokio::spawn(boxed(self.clone().run_any_replica(RawClient::new(addrs.clone()))));
         }
     }
 

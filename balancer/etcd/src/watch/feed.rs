@@ -6,6 +6,7 @@ use crate::call::EtcdShard;
 use crate::messages::{Event, KeyValue};
 use crate::status::Status;
 use parking_lot::Mutex;
+use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::etcd::{EtcdError, EtcdQuery, Keys, Position};
 use std::collections::BTreeMap;
@@ -90,11 +91,11 @@ pub(super) fn subscribe(shard: &EtcdShard) -> broadcast::Receiver<Update> {
     feeds.insert(shard.keyspace, sender.clone());
     let process = shard.server.store.process();
     let (shard, stop) = (shard.clone(), process.stop.child_token());
-    process.tasks.spawn(async move {
+    process.tasks.spawn(boxed(async move {
         if stop.run_until_cancelled(Box::pin(run(&shard, &sender))).await != Some(Ok(())) {
             shard.server.feeds.0.lock().remove(&shard.keyspace);
         }
-    });
+    }));
     receiver
 }
 

@@ -21,6 +21,7 @@ use serde_json::{Map, Value, json};
 use shkv_client::connection::{ATOMIC_RANGE_BYTES_MAX, FirstRows, RequestOptions, RowRead, StoredRow};
 use shkv_client::store::Store;
 use shkv_client::{KeyRange, RangeCheck, WrittenRow};
+use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::keys::prefix_end;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, RANGE_ROWS_MAX};
@@ -321,10 +322,10 @@ async fn list_range(front: &Front, state: ListState, mut options: RequestOptions
     }
     let (chunks, body) = stream::body();
     let (tasks, front) = (front.store.process().tasks.clone(), front.clone());
-    tasks.spawn(async move {
+    tasks.spawn(boxed(async move {
         write_list(&front, state, first, &options, &chunks).await;
         drop(snapshot);
-    });
+    }));
     Ok(json_bytes(StatusCode::OK, body))
 }
 

@@ -23,6 +23,7 @@ use serde_json::{Map, Value, json};
 use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
 use shkv_client::connection::{Connection, RequestOptions};
 use shkv_net::access::AccessCheck;
+use shkv_net::task::boxed;
 use shkv_proto::ShardId;
 use shkv_proto::keys::bound_after;
 use shkv_proto::message::{Failure, RefusalCode};
@@ -247,7 +248,7 @@ async fn open(
     };
     let (chunks, body) = stream::body();
     let tasks = front.store.process().tasks.clone();
-    tasks.spawn(Box::pin(async move { write(&front, watch, first, format, &chunks, is_allowed).await }));
+    tasks.spawn(boxed(async move { write(&front, watch, first, format, &chunks, is_allowed).await }));
     Ok(format.response(body))
 }
 

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
+use shkv_net::task::boxed;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, REPLICAS_MAX};
 use shkv_proto::merge::Page;
 use shkv_proto::message::{Condition, Failure, Scan};
@@ -170,10 +171,10 @@ async fn set(
             && let Some((key, value)) = rows.next()
         {
             let (store, options) = (front.store.clone(), options.clone());
-            writing.spawn(async move {
+            writing.spawn(boxed(async move {
                 let done = store.put(keyspace, &key, value, Condition::Always, &options).await;
                 (key, done)
-            });
+            }));
         }
         match writing.join_next().await {
             None => break,

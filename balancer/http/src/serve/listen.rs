@@ -17,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use shkv_net::admission;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
+use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebTls};
 use std::convert::Infallible;
 use std::io;
@@ -111,10 +112,10 @@ pub(crate) async fn serve(
         // Each connection has its own child tokens: every poll of a connection locks its tokens, so shared ones would be contended.
         let (endpoint, close, kill) = (endpoint.clone(), close.child_token(), kill.child_token());
         let _ = stream.set_nodelay(true); // reduces latency; the connection also works without it
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let _permit = permit;
             kill.run_until_cancelled(Box::pin(serve_connection(stream, endpoint, close))).await;
-        });
+        }));
     }
 }
 

@@ -6,6 +6,7 @@ use crate::Front;
 use crate::serve::listen::{Endpoint, serve};
 use parking_lot::Mutex;
 use shkv_net::platform::net;
+use shkv_net::task::boxed;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -98,7 +99,7 @@ async fn open(front: &Front, name: &str, base: &str, kill: &CancellationToken) -
     front.node_listeners.by_node.lock().insert(name.to_owned(), node_listener);
     let endpoint = Endpoint::new(front.limits, front.response_budget.clone(), front.tls.clone());
     endpoint.open(front.at(name), Some(addr));
-    process.tasks.spawn(serve(endpoint, process.tasks.clone(), listener, close, kill.clone()));
+    process.tasks.spawn(boxed(serve(endpoint, process.tasks.clone(), listener, close, kill.clone())));
     tracing::info!(node = name, %addr, "HTTP listener of a node");
     Ok(())
 }

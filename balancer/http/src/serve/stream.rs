@@ -9,6 +9,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::Frame;
 use shkv_client::connection::RequestOptions;
+use shkv_net::task::boxed;
 use shkv_proto::message::Failure;
 use std::fmt::Debug;
 use std::io;
@@ -52,7 +53,7 @@ pub(crate) async fn paged<P: Pages>(
     };
     let (sender, body) = body();
     let (budget, options) = (front.response_budget.clone(), options.clone());
-    front.store.process().tasks.spawn(async move { send(&budget, text, rest, &options, &sender).await });
+    front.store.process().tasks.spawn(boxed(async move { send(&budget, text, rest, &options, &sender).await }));
     Ok(json_bytes(status, body))
 }
 

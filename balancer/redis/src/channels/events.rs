@@ -13,6 +13,7 @@ use bytes::Bytes;
 use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
 use shkv_client::connection::{Connection, RequestOptions, RowRead};
 use shkv_client::store::Store;
+use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::{Failure, Scan};
@@ -53,7 +54,7 @@ impl DatabaseWatch {
     pub(super) fn start(store: &Store, database: usize, updates: mpsc::Sender<DatabaseUpdate>) -> Self {
         let (started, stop) = (CancellationToken::new(), store.process().stop.child_token());
         let task = Task { store: store.clone(), database, updates, started: started.clone() };
-        store.process().tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(task.run())));
+        store.process().tasks.spawn(boxed(stop.clone().run_until_cancelled_owned(Box::pin(task.run()))));
         Self { started, _stop: stop.drop_guard() }
     }
 }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::memory::Pool;
+use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ impl Channels {
     /// Starts the hub. It sends no request until a client uses channels.
     pub(crate) fn start(store: &Store) -> Self {
         let ((requests, receiver), directory) = (mpsc::unbounded_channel(), Arc::<Mutex<Directory>>::default());
-        store.process().tasks.spawn(Hub::new(store.clone(), receiver, directory.clone()).run());
+        store.process().tasks.spawn(boxed(Hub::new(store.clone(), receiver, directory.clone()).run()));
         Self {
             requests,
             directory,

@@ -19,6 +19,7 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::storage::names::Resolved;
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{Change, Condition, Failure, Write};
@@ -254,7 +255,7 @@ impl Slot {
         }
         let (messages, indexes): (Vec<_>, Vec<Option<usize>>) = messages.into_iter().unzip();
         let published = self.connection.server.channels.publish(messages, &self.options);
-        self.connection.process().tasks.clone().spawn(async move {
+        self.connection.process().tasks.clone().spawn(boxed(async move {
             let receivers = published.await;
             if let Err(failure) = &receivers
                 && indexes.contains(&None)
@@ -267,7 +268,7 @@ impl Slot {
                     receivers.as_ref().map_or_else(Reply::from_failure, |receivers| Reply::Int(receivers[at]));
             }
             self.reply(replies);
-        });
+        }));
     }
 
     fn reply(&self, mut replies: Vec<Reply>) {

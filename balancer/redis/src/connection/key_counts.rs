@@ -9,6 +9,7 @@ use crate::executor::Executor;
 use crate::resp::reply::Reply;
 use crate::storage::listing::KeyListing;
 use shkv_client::connection::RequestOptions;
+use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +69,7 @@ impl KeyCounts {
         if running_since.is_none() {
             let counting = Box::pin(count(self.0.clone(), executor.clone(), now));
             let process = executor.store.process();
-            process.tasks.spawn(process.stop.clone().run_until_cancelled_owned(counting));
+            process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(counting)));
         }
         running_since.unwrap_or(now)
     }

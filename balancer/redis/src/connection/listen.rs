@@ -5,6 +5,7 @@ use super::reader::AUTHENTICATION_TIMEOUT;
 use super::server::Server;
 use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
+use shkv_net::task::boxed;
 use shkv_net::tls::Stream;
 use shkv_proto::message::Role;
 use std::io;
@@ -16,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: CancellationToken) {
     let process = server.store.process();
     let executor = server.executor.clone();
-    process.tasks.spawn(process.stop.clone().run_until_cancelled_owned(async move {
+    process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(async move {
         tokio::join!(Box::pin(crate::executor::sweep::run(&executor)), Box::pin(executor.keep_fair()))
-    }));
+    })));
     let mut id = 0;
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a Redis client");
@@ -26,14 +27,14 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: Cancellatio
         let Some((stream, permit)) = process.stop.run_until_cancelled(accepted).await else { return };
         id += 1;
         let (server, kill) = (server.clone(), kill.child_token());
-        process.tasks.spawn(async move {
+        process.tasks.spawn(boxed(async move {
             server.store.balancer().add_connections(1);
             let connection = Box::pin(serve_connection(server.clone(), stream, permit, id, kill.clone()));
             if let Some(Err(error)) = kill.run_until_cancelled(connection).await {
                 tracing::debug!(%error, "a Redis client's connection ended");
             }
             server.store.balancer().add_connections(-1);
-        });
+        }));
     }
 }
 
@@ -70,11 +71,11 @@ async fn serve_connection(
     let _registration = server.clients.register(id, peer_addr, kill.clone());
     let connection = Connection::new(server.clone(), write, id, peer_addr);
     let writing = connection.clone();
-    let mut writing = process.tasks.spawn(kill.run_until_cancelled_owned(async move {
+    let mut writing = process.tasks.spawn(boxed(kill.run_until_cancelled_owned(async move {
         if let Err(error) = writing.write().await {
             tracing::debug!(%error, "cannot write replies to a Redis client");
         }
-    }));
+    })));
     tokio::select! { // commands that the first arm has started still run to completion; only their replies are dropped
         biased;
         ended = connection.read(read) => ended,

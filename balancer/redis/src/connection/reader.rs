@@ -23,6 +23,7 @@ use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT, DATABASES};
 use bytes::{Bytes, BytesMut};
 use shkv_net::intake::{self, FREE_BYTES, Intake};
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_net::tls::ReadHalf;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{OUTBOX_BYTES_SOFT, VALUE_BYTES_MAX};
@@ -410,11 +411,11 @@ impl Reader {
                 let first = connection.begin(1, Some(path), self.session.reply_protocol()).await;
                 let (options, database) =
                     (connection.request_options(&self.caller(), command.timeout()), self.session.database);
-                server.store.process().tasks.clone().spawn(async move {
+                server.store.process().tasks.clone().spawn(boxed(async move {
                     let result = Box::pin(command.run(&server.executor, database, &options)).await;
                     let reply = result.unwrap_or_else(|failure| Reply::from_failure(&failure));
                     connection.complete(first, [connection.within_budget(reply, 1)]);
-                });
+                }));
             }
             Action::Reply(_) | Action::Rows(_) | Action::Block(_) | Action::Close => {} // handled by `process_buffer`
         }

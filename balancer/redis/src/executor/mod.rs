@@ -60,6 +60,7 @@ use queues::{Batch, Queues};
 use shared_commits::SharedCommits;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_net::task::boxed;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -198,6 +199,6 @@ impl Executor {
     }
 
     fn start(self: &Arc<Self>, batch: Batch) {
-        self.store.process().tasks.spawn(Box::pin(Group::new(self.clone(), batch).run()));
+        self.store.process().tasks.spawn(boxed(Group::new(self.clone(), batch).run()));
     }
 }

@@ -16,6 +16,7 @@ use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::REPLICAS_DEFAULT;
 use shkv_proto::message::{Condition, Expiry, Failure, Scan};
@@ -113,11 +114,11 @@ impl Turns {
         let value: Vec<u8> = keys.iter().flat_map(|key| key.to_be_bytes()).collect();
         let ((ends, ended), (written, is_written)) = (oneshot::channel(), oneshot::channel());
         let row = ClaimRow { store: store.clone(), key: key.into(), value: value.into() };
-        store.process().tasks.spawn(async move {
+        store.process().tasks.spawn(boxed(async move {
             if let Err(failure) = Box::pin(row.keep(written, ended)).await {
                 tracing::debug!(%failure, "cannot claim contended keys");
             }
-        });
+        }));
         if let Ok(Ok(())) = timeout(RENEWAL_INTERVAL, is_written).await {
             sleep(NOTICE_TIME).await;
         }

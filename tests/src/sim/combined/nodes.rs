@@ -5,6 +5,7 @@ use crate::sim::workload::connect;
 use rand::RngExt;
 use shkv_client::{Admin, Client};
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::map::{DEFAULT_KEYSPACE, NodeState, ReplicaRole};
 use shkv_proto::{Map, NodeId};
 use std::collections::BTreeSet;
@@ -28,7 +29,7 @@ pub(super) async fn change(shared: Arc<Shared>) {
         };
         let _ = client.admin(&command).await; // refused if too few nodes would remain, and if no balancer can start nodes
     }
-    tokio::spawn(end_drains(client));
+    tokio::spawn(boxed(end_drains(client)));
 }
 
 /// Ends all drains, because a shard that is created during drains may lack copies until they end. Never returns: a command whose

@@ -11,6 +11,7 @@ use rand::RngExt;
 use serde::Serialize;
 use shkv_net::link::{Link, done_or_failure};
 use shkv_net::platform::sim::ConnectionLoss;
+use shkv_net::task::boxed;
 use shkv_node::inspect::Bug;
 use shkv_proto::feature::LEVEL;
 use shkv_proto::map::Part;
@@ -106,8 +107,8 @@ impl Group {
         }
         let heartbeat = Heartbeat { addrs: nodes.iter().copied().zip(addrs).collect(), map: None, retired: None };
         for link in links {
-            tokio::spawn(send_heartbeats(link.clone(), heartbeat.clone()));
-            tokio::spawn(self.clone().write(link.clone()));
+            tokio::spawn(boxed(send_heartbeats(link.clone(), heartbeat.clone())));
+            tokio::spawn(boxed(self.clone().write(link.clone())));
         }
         let replica_nodes: Vec<_> = (1..).map(ReplicaId).zip(nodes).collect();
         for (at, &(replica, node)) in replica_nodes.iter().enumerate() {

@@ -15,6 +15,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shkv_client::connection::RequestOptions;
+use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::idempotency::{self, RETENTION_MS};
 use shkv_proto::message::{ChangeOp, Condition, Failure};
@@ -53,13 +54,13 @@ enum Progress {
 pub(super) async fn run_once(records: KeyRecords, handler: ResponseFuture) -> Response {
     // In a task, so that the response is stored even if the client disconnects.
     let tasks = records.store.process().tasks.clone();
-    let running = tasks.spawn(async move {
+    let running = tasks.spawn(boxed(async move {
         match start_or_wait(&records).await {
             Ok(Some(earlier)) => earlier,
             Ok(None) => store(records, handler.await).await,
             Err(failure) => failure_response(&failure),
         }
-    });
+    }));
     running.await.unwrap_or_else(|_| empty_answer(StatusCode::INTERNAL_SERVER_ERROR))
 }
 

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_net::task::boxed;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +112,7 @@ impl<T: Clone + Send + 'static> SharedRuns<T> {
         };
         if !was_running {
             let runs = self.clone();
-            tasks.spawn(async move { runs.run_until_idle(run).await });
+            tasks.spawn(boxed(async move { runs.run_until_idle(run).await }));
         }
         receiver
     }

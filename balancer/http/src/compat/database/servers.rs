@@ -20,6 +20,7 @@ use shkv_client::store::Store;
 use shkv_client::table::rows::{RangeShard, Shards, key_of};
 use shkv_net::local::MapEditor;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::ShardId;
 use shkv_proto::map::{NodeState, Part};
 use shkv_proto::message::{Admin, AdminOptions, Failure, NewShard, NodeHealth, RefusalCode, Scan};
@@ -205,7 +206,7 @@ pub(crate) async fn init(State(front): State<Front>, raw: RawBody) -> Response {
 
 /// Runs a change in its own task, so that it completes even if the client disconnects.
 async fn run_to_completion(work: impl Future<Output = HandlerResult> + Send + 'static) -> Response {
-    match tokio::spawn(work).await {
+    match tokio::spawn(boxed(work)).await {
         Ok(done) => done.unwrap_or_else(DatabaseError::response),
         Err(error) => DatabaseError::Response(StatusCode::INTERNAL_SERVER_ERROR, format!("<Error> {error}")).response(),
     }
