@@ -12,6 +12,8 @@ mod imports;
 mod owners;
 #[path = "house/pages.rs"]
 mod pages;
+#[path = "house/stray_files.rs"]
+mod stray_files;
 
 use shkv_tests::phrases;
 use std::fs;

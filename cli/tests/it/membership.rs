@@ -6,6 +6,7 @@
     reason = "a test starts, waits and kills, and panics on errors"
 )]
 
+use crate::external_tools::chosen_binary;
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, NodeHealth, NodeStatus, StatusDone};
 use shkv_proto::map::{NodeState, ShardInfo};
@@ -543,7 +544,7 @@ impl Drop for Machines {
 
 /// Returns a `PATH` that starts with the directory of the tested binary.
 fn path() -> String {
-    format!("{}:{}", binary().parent().unwrap().display(), std::env::var("PATH").unwrap())
+    format!("{}:{}", chosen_binary().parent().unwrap().display(), std::env::var("PATH").unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
-use crate::external_tools::{ToolProcess, tool};
+use crate::external_tools::{ToolProcess, chosen_binary, tool};
 use crate::membership::Machines;
 use shkv_tests::http::Http;
 use shkv_tests::{Frozen, Server, free_addr, free_port, wait_for, wait_until};
@@ -160,7 +160,7 @@ fn documented_commands_work() {
     let folders = ["open", "closed", "other"].map(|name| folder.path().join(name));
     folders.iter().for_each(|folder| std::fs::create_dir(folder).unwrap());
     std::fs::create_dir_all(folders[0].join("target/debug")).unwrap();
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_shkv"), folders[0].join("target/debug/shkv")).unwrap();
+    std::os::unix::fs::symlink(chosen_binary(), folders[0].join("target/debug/shkv")).unwrap();
     let terminal = |machine: usize| {
         let (exports, servers) = Default::default();
         Terminal { machines: &machines, machine, folder: &folders[machine], exports, servers }

@@ -1,0 +1,43 @@
+# shellcheck shell=bash disable=SC2034 # the steps use the variables
+# What the steps share. Sourcing it changes to the root of the repository.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# shellcheck source=/dev/null
+source tests/processes.sh
+scratch="${scratch:?}"
+
+target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
+binaries="$target/debug"
+shkv="$binaries/shkv"
+tools="$(realpath -m "${SHKV_TOOLS:-$target/tools}")"
+# Filters for the ignored tests that load the machine.
+heavy=(fleet:: faults:: transactions:: ten_thousand_connections redis_loads::)
+
+fail() {
+    printf '%s: %s\n' "$0" "$*" >&2
+    exit 1
+}
+
+# skip CHECK REASON
+skip() {
+    [[ "${CI:-}" != true ]] || grep -qx -- "$1" .ci/skips || fail "cannot check $1: $2"
+    printf ' skipped  %s, because %s\n' "$1" "$2" | tee -a "${SHKV_CI_REPORT:-/dev/null}"
+}
+
+# Installs the programs of tests/tools, unless that version of the script has done so.
+use_tools() {
+    mkdir -p "$tools"
+    (
+        flock 9
+        cmp -s tests/tools "$tools/installed-by" && exit
+        timeout 1800 tests/tools "$tools"
+        cp tests/tools "$tools/installed-by"
+    ) 9>"$tools/lock"
+    export SHKV_TOOLS="$tools"
+}
+
+# run_tests ARGUMENT...: runs end-to-end tests. Fails if the arguments select none.
+run_tests() {
+    cargo test --workspace --locked --test it -- "$@" | tee "$scratch/tests"
+    grep -q '^test result: ok\. [1-9]' "$scratch/tests" || fail "no test matches: $*"
+}
