@@ -1,5 +1,5 @@
-//! End-to-end tests of `shkv` with real processes. They are one binary, so that it is linked once, and so that tests
-//! that mostly wait run next to those that compute.
+//! End-to-end tests of `shkv` with real processes, and simulated clusters. They are one binary,
+//! so that it is linked once, and so that tests that mostly wait run next to those that compute.
 
 mod backup;
 mod buckets;
@@ -64,3 +64,26 @@ mod snapshots;
 mod transactions;
 mod upgrade;
 mod watch;
+
+// Tests start in the order of their names. These names spread the simulations among the tests that mostly wait.
+#[path = "simulations/backup.rs"]
+mod backup_simulations;
+#[path = "simulations/bug.rs"]
+mod bug_simulations;
+#[path = "simulations/drop.rs"]
+mod drop_simulations;
+#[path = "simulations/failover.rs"]
+mod failover_simulations;
+#[path = "simulations/fault.rs"]
+mod fault_simulations;
+#[path = "simulations/keyspace.rs"]
+mod keyspace_simulations;
+#[path = "simulations/redis.rs"]
+mod redis_simulations;
+#[path = "simulations/reshard.rs"]
+mod reshard_simulations;
+#[path = "simulations/checks.rs"]
+mod simulation_checks;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

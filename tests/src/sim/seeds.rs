@@ -70,7 +70,7 @@ pub fn repeat_command(seed: u64, bug: Option<Bug>) -> String {
 /// The file with the seeds that have found a bug.
 const SEEDS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/seeds.txt");
 
-/// Returns the seeds that have found a bug. The long test in `tests/simulation.rs` repeats them.
+/// Returns the seeds that have found a bug. The long test in `cli/tests/it/simulations/fault.rs` repeats them.
 #[must_use]
 pub fn saved_seeds() -> Vec<u64> {
     let text = std::fs::read_to_string(SEEDS_FILE).unwrap_or_default();

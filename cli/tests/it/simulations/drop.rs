@@ -1,0 +1,29 @@
+//! Simulated clusters with drops, quotas and late attempts.
+
+use crate::simulation_checks::assert_directed_valid;
+use shkv_tests::sim::directed;
+
+#[test]
+fn drop_takes_effect_at_all_balancers_before_its_reply() {
+    assert_directed_valid(directed::DROPS, 2);
+}
+
+#[test]
+fn drop_beside_a_partition_is_final_or_fails() {
+    assert_directed_valid(directed::DROP_IN_PARTITION, 4);
+}
+
+#[test]
+fn late_attempt_of_an_evicted_write_is_not_applied() {
+    assert_directed_valid(directed::LATE_ATTEMPTS, 1);
+}
+
+#[test]
+fn consumers_empty_a_keyspace_above_its_quota() {
+    assert_directed_valid(directed::QUOTAS, 1);
+}
+
+#[test]
+fn repeated_http_write_applies_once_under_faults() {
+    assert_directed_valid(directed::IDEMPOTENCY_KEYS, 2);
+}

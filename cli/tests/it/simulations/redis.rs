@@ -1,0 +1,35 @@
+//! Simulated clusters with Redis clients.
+
+use crate::simulation_checks::{THREADS, assert_directed_valid, failures};
+use shkv_tests::sim::directed;
+use shkv_tests::sim::redis_workload::REDIS_FROM;
+use shkv_tests::sim::run::{REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS};
+use shkv_tests::sim::seeds::run_many;
+use shkv_tests::sim::swap_workload::SWAPS_FROM;
+
+/// Number of seeds with Redis clients.
+const REDIS_SEEDS: u64 = 6;
+/// Number of seeds with swaps of Redis databases.
+const SWAP_SEEDS: u64 = 4;
+
+#[test]
+fn redis_transactions_are_strictly_serializable() {
+    let summary = run_many(REDIS_FROM..REDIS_FROM + REDIS_SEEDS, THREADS, None, |_| true, |_| ());
+    assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
+    assert!(summary.reached.get(REDIS_TXNS).is_some_and(|count| *count > 10 * REDIS_SEEDS), "{:#?}", summary.reached);
+    assert!(summary.reached[REDIS_DELIVERIES] > 2 * REDIS_SEEDS, "{:#?}", summary.reached);
+}
+
+#[test]
+fn redis_commands_on_a_busy_key_end_in_time() {
+    assert_directed_valid(directed::BUSY_KEY, 2);
+    assert_directed_valid(directed::BUSY_KEY_AT_TWO_BALANCERS, 2);
+    assert_directed_valid(directed::BUSY_LOCKS, 2);
+}
+
+#[test]
+fn swap_of_databases_is_linearizable() {
+    let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
+    assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
+    assert!(summary.reached.get(REDIS_SWAPS).is_some_and(|count| *count > 30 * SWAP_SEEDS), "{:#?}", summary.reached);
+}
