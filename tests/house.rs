@@ -195,7 +195,7 @@ const BOUNDARY_CRATES: [(&str, &[&str]); 8] = [
     ("bincode", &["proto/src/codec.rs"]),
     ("redb", &["node/src/rows/store/"]),
     ("raft", &["node/src/replica.rs", "node/src/replica/"]),
-    ("rcgen", &["proto/net/src/tls/", "cli/tests/it/security.rs"]),
+    ("rcgen", &["proto/net/src/tls/", "cli/tests/it/"]),
     ("rustls", &["proto/net/src/tls/"]),
     ("bollard", &["balancer/src/provision/docker.rs", "balancer/src/provisioner/docker.rs", "balancer/src/docker.rs"]),
 ];

@@ -60,8 +60,13 @@ pub fn main() -> ExitCode {
     }
     let result = runtime.block_on(Box::pin(run(cli)));
     runtime.shutdown_timeout(RUNTIME_END_MAX);
+    let is_interrupted = matches!(result, Ok(Outcome::Interrupted));
     let code = outcome::report(result, format);
     log::flush();
+    if is_interrupted {
+        // A shell ends its script at Ctrl-C only if the command was ended by the signal.
+        let _ = signal_hook::low_level::emulate_default_handler(signal_hook::consts::SIGINT);
+    }
     code
 }
 

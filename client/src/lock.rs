@@ -2,6 +2,9 @@
 //!
 //! A lock is the row `lock/NAME`. Its holder creates it with a unique value and a time to live, and renews and deletes it on condition of
 //! that value.
+//!
+//! A holder measures the time to live by [`platform::boot_time`]: the cluster also counts the time in which its machine is
+//! suspended, but timers do not.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, and starts a task: for renewals")]
 
@@ -13,13 +16,13 @@ use crate::range::KeyRange;
 use crate::watch::WatchEvent;
 use bytes::Bytes;
 use rand::RngExt;
-use shkv_net::platform;
+use shkv_net::platform::{self, boot_time};
 use shkv_net::task::boxed;
 use std::future::IntoFuture;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Time to live of a lock, unless the caller sets one.
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
@@ -29,6 +32,8 @@ const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 const RENEWALS_PER_TTL: u32 = 3;
 /// Pause before a renewal or a watch is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum time after the end of a suspension until a holder notices how long it was.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request for a lock; see [`crate::Client::lock`]. When awaited, it waits until the lock is free, and returns a [`LockGuard`].
 #[derive(Debug)]
@@ -47,8 +52,8 @@ pub struct LockGuard {
     fencing_token: u64,
     key: Bytes,
     holder: Bytes,
-    /// The time until which the lock is certainly held. The sender is dropped when the lock is lost.
-    held_until: watch::Receiver<Instant>,
+    /// The boot time until which the lock is certainly held. The sender is dropped when the lock is lost.
+    held_until: watch::Receiver<Duration>,
     /// Dropping it ends the renewals.
     release: oneshot::Sender<()>,
     renewals: JoinHandle<Result<bool, Error>>,
@@ -90,12 +95,12 @@ impl Lock {
     }
 
     /// Returns the fencing token, and the time until which the lock is held.
-    async fn try_acquire(&self, holder: &Bytes) -> Result<(u64, Instant), Error> {
-        let mut sent_at = Instant::now();
+    async fn try_acquire(&self, holder: &Bytes) -> Result<(u64, Duration), Error> {
+        let mut sent_at = boot_time();
         let written = self.keyspace.put(&self.key, holder.clone()).if_absent().ttl(self.ttl).await?;
         // After a slow response, too little of the time to live may be left.
-        if sent_at.elapsed() > self.ttl / RENEWALS_PER_TTL {
-            sent_at = Instant::now();
+        if boot_time().saturating_sub(sent_at) > self.ttl / RENEWALS_PER_TTL {
+            sent_at = boot_time();
             self.extend(holder).await?;
         }
         Ok((written.version, sent_at + self.ttl))
@@ -123,12 +128,12 @@ impl Lock {
     async fn hold(
         self,
         holder: Bytes,
-        held_until: watch::Sender<Instant>,
+        held_until: watch::Sender<Duration>,
         released: oneshot::Receiver<()>,
     ) -> Result<bool, Error> {
         let is_held = tokio::select! { // a renewal that is cancelled may still be applied, but cannot create the row again
             biased;
-            _ = released => Instant::now() < *held_until.borrow(),
+            _ = released => boot_time() < *held_until.borrow(),
             () = self.renew_until_lost(&holder, &held_until) => false,
         };
         drop(held_until);
@@ -139,18 +144,30 @@ impl Lock {
         }
     }
 
-    async fn renew_until_lost(&self, holder: &Bytes, held_until: &watch::Sender<Instant>) {
+    async fn renew_until_lost(&self, holder: &Bytes, held_until: &watch::Sender<Duration>) {
         loop {
             let until = *held_until.borrow();
-            sleep_until(until - (self.ttl - self.ttl / RENEWALS_PER_TTL)).await;
-            let sent_at = Instant::now();
-            match timeout_at(until, self.extend(holder)).await {
-                _ if Instant::now() >= until => return, // a lock that was reported as lost stays lost
-                Ok(Ok(())) => drop(held_until.send_replace(sent_at + self.ttl)),
-                Ok(Err(Error::Unavailable { .. } | Error::Unknown { .. })) => sleep(RETRY_PAUSE).await,
-                Ok(Err(Error::Condition { .. } | Error::Refused { .. })) | Err(_) => return,
+            sleep_until_by(boot_time, until - (self.ttl - self.ttl / RENEWALS_PER_TTL)).await;
+            let sent_at = boot_time();
+            let renewed = tokio::select! { // see `hold` for the cancellation of a renewal
+                biased;
+                () = sleep_until_by(boot_time, until) => return, // a lock that was reported as lost stays lost
+                renewed = self.extend(holder) => renewed,
+            };
+            match renewed {
+                _ if boot_time() >= until => return,
+                Ok(()) => drop(held_until.send_replace(sent_at + self.ttl)),
+                Err(Error::Unavailable { .. } | Error::Unknown { .. }) => sleep(RETRY_PAUSE).await,
+                Err(Error::Condition { .. } | Error::Refused { .. }) => return,
             }
         }
+    }
+}
+
+/// Waits until a clock that may jump ahead of the timers has reached `time`.
+async fn sleep_until_by(clock: impl Fn() -> Duration, time: Duration) {
+    while let Some(left) = time.checked_sub(clock()).filter(|left| !left.is_zero()) {
+        sleep(left.min(CLOCK_CHECK_INTERVAL)).await;
     }
 }
 
@@ -179,7 +196,7 @@ impl LockGuard {
     /// Returns whether the lock is no longer certainly held.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.held_until.has_changed().is_err() || Instant::now() >= *self.held_until.borrow()
+        self.held_until.has_changed().is_err() || boot_time() >= *self.held_until.borrow()
     }
 
     /// Waits until the lock is lost. Cancel safe.
@@ -195,5 +212,20 @@ impl LockGuard {
     pub async fn release(self) -> Result<bool, Error> {
         drop(self.release);
         self.renewals.await.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test]
+    async fn wait_of_a_holder_counts_suspended_time() {
+        let day = Duration::from_secs(24 * 3_600);
+        // The machine is suspended for a day after the clock was first read.
+        let now = Cell::new(Duration::ZERO);
+        let waited = tokio::time::timeout(Duration::from_secs(600), sleep_until_by(|| now.replace(day), day)).await;
+        assert!(waited.is_ok());
     }
 }

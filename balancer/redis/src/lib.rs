@@ -8,6 +8,7 @@ mod channels;
 mod commands;
 mod connection;
 mod executor;
+pub mod library_rows;
 mod resp;
 mod script;
 mod storage;

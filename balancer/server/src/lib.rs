@@ -20,7 +20,10 @@ use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
 use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
-pub use shkv_redis::{DATABASES as REDIS_DATABASES, encoding as redis_collections, import as redis_import};
+pub use shkv_redis::{
+    DATABASES as REDIS_DATABASES, encoding as redis_collections, import as redis_import,
+    library_rows as redis_libraries,
+};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;

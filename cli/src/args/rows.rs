@@ -75,7 +75,11 @@ pub struct Lock {
     /// How long to wait for another holder, before the exit code is 5 [default: without limit]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub wait: Option<Duration>,
-    /// The command, which finds its fencing token in `SHKV_FENCING_TOKEN`. If the lock is lost, it is stopped, and the exit code is 4
+    /// Only run the command, for the process with this id, which holds the lock
+    #[arg(long, hide = true)]
+    pub supervise_for: Option<i32>,
+    /// The command, which finds its fencing token in `SHKV_FENCING_TOKEN`. The lock is held until all its processes have
+    /// ended. If the lock is lost, they are stopped, and the exit code is 4
     #[arg(last = true, required = true)]
     pub command: Vec<OsString>,
 }
@@ -241,6 +245,9 @@ pub struct Load {
     /// File that stores the progress of the load [default: FILE.shkv-progress]
     #[arg(long, value_name = "FILE")]
     pub progress: Option<PathBuf>,
+    /// Write only rows whose keys have none, and keep the existing rows
+    #[arg(long)]
+    pub if_absent: bool,
     /// Convert Redis hashes, lists and sets to JSON, for programs that are not Redis clients
     #[arg(long)]
     pub json: bool,
@@ -265,14 +272,14 @@ pub struct EtcdTls {
     pub etcd_key: Option<PathBuf>,
 }
 
-/// Options for CSV files.
+/// Options for CSV files and JSON records.
 #[derive(Clone, Debug, Default, Args)]
-#[command(next_help_heading = "CSV")]
+#[command(next_help_heading = "CSV and JSON records")]
 pub struct Table {
-    /// Read CSV, with the keys in this column: its title in the first line, or its number
+    /// Read CSV or JSON records, with the keys in this column or field; a column by its title or number
     #[arg(long, value_name = "COLUMN", conflicts_with = "format")]
     pub key: Option<String>,
-    /// Column of the values [default: all but the key, as an object in JSON]
+    /// Column or field of the values [default: all but the key, as an object in JSON]
     #[arg(long, value_name = "COLUMN", requires = "key")]
     pub value: Option<String>,
     /// Separator of columns [default: comma, semicolon, tab or bar, the most frequent in the first line]

@@ -6,6 +6,7 @@ mod bandwidth;
 mod bucket;
 mod create;
 pub mod etcd_import;
+mod etcd_source;
 mod format;
 pub mod recover;
 pub mod restore;

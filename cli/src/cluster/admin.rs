@@ -10,7 +10,9 @@ use crate::server::serve::default_addrs;
 use crate::status::health::{self, nodes_named};
 use crate::terminal::log;
 use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::hint;
 use crate::terminal::output::{Out, after_write, print_result};
+use crate::terminal::words::shell_word;
 use serde_json::json;
 use shkv_client::{Client, Error, StatusDone};
 use shkv_proto::ids::{Epoch, NodeId, ShardId};
@@ -25,6 +27,12 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 /// Runs the command `add [--n N] [NAME…]`.
 pub async fn add(global: &Global, args: Add) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
+    if let Some(name) = args.names.first().map(|name| shell_word(name.as_bytes())) {
+        hint(
+            global,
+            &format!("`add` starts nodes, which `shkv rm` removes again; to add to a counter: shkv incr {name}"),
+        );
+    }
     let count = args.n.unwrap_or((args.names.len() as u32).max(1));
     let done = client.admin(&Admin::AddNodes { count, names: args.names }).await?;
     let not_running = |status: &StatusDone| -> Vec<String> {

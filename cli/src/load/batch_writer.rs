@@ -1,4 +1,4 @@
-//! Writes rows in concurrent batches, and keeps the order of the rows of each key. Batches only set values, which is idempotent,
+//! Writes rows in concurrent batches, and keeps the order of the rows of each key. Batches only set values or create rows, which is idempotent,
 //! so they are retried even after an unknown outcome.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
@@ -8,12 +8,12 @@ use crate::load::Input;
 use crate::load::line_reader::LinePosition;
 use crate::load::paged_export::PagedExport;
 use crate::load::repeated_keys::RepeatedKeys;
-use crate::load::row_writes::{put_collection, put_rows};
+use crate::load::row_writes::{Destination, put_collection};
 use crate::rows::row_format::Row;
 use crate::terminal::outcome::CliError;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
-use shkv_client::{Client, Error, Keyspace};
+use shkv_client::{Client, Error};
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
@@ -48,8 +48,7 @@ type BatchRows = BTreeMap<Bytes, (Bytes, Option<Instant>)>;
 /// * All rows before `acked_position` are acknowledged, and that position is at the end of a line.
 pub struct BatchWriter {
     client: Client,
-    keyspace: Keyspace,
-    timeout: Duration,
+    destination: Destination,
     /// Whether Redis clients can use the keyspace.
     is_database: bool,
     /// The cluster's feature level, once a large collection has needed it.
@@ -59,13 +58,15 @@ pub struct BatchWriter {
     /// Position before the first line that belongs to `export`.
     resumable_until: Option<LinePosition>,
     next_batch: NextBatch,
-    in_flight: JoinSet<(u64, Result<(), Error>)>,
+    in_flight: JoinSet<(u64, Result<u64, Error>)>,
     in_flight_keys: BTreeSet<Bytes>,
     /// Sent batches in input order, starting with the oldest unacknowledged one. Its number is `first_batch`.
     sent: VecDeque<SentBatch>,
     first_batch: u64,
     acked_position: LinePosition,
     rows: u64,
+    /// Number of rows that batches have written.
+    pub(super) written: u64,
     bar: ProgressBar,
     began: Instant,
     progress_written: Instant,
@@ -92,12 +93,11 @@ struct SentBatch {
 
 impl BatchWriter {
     /// Creates a load that starts at the position of `input`.
-    pub fn new(client: Client, keyspace: Keyspace, global: &Global, input: &Input) -> Self {
+    pub fn new(client: Client, destination: Destination, global: &Global, input: &Input) -> Self {
         let now = Instant::now();
         Self {
             client,
-            keyspace,
-            timeout: global.timeout,
+            destination,
             is_database: REDIS_DATABASES.contains(&&global.keyspace[..]),
             level: None,
             export: PagedExport::default(),
@@ -110,6 +110,7 @@ impl BatchWriter {
             first_batch: 0,
             acked_position: input.start,
             rows: 0,
+            written: 0,
             bar: bar(global.output, input),
             began: now,
             progress_written: now,
@@ -204,12 +205,15 @@ impl BatchWriter {
         let fields_ms = last_field_expiry(&value).map(|at| at.saturating_sub(platform::unix_time().as_millis() as u64));
         let expires_in_ms = expires_in_ms.into_iter().chain(fields_ms).min();
         let expires = expires_in_ms.map(|ms| Instant::now() + Duration::from_millis(ms.min(EXPIRY_MS_MAX)));
-        if self.needs_pages(&value).await? {
-            self.next_batch.paged.insert(key.clone());
-        } else {
-            self.next_batch.paged.remove(&key);
+        // The last row of a key in a batch replaces earlier ones, unless existing rows are kept.
+        if !(self.destination.if_absent && self.next_batch.rows.contains_key(&key)) {
+            if self.needs_pages(&value).await? {
+                self.next_batch.paged.insert(key.clone());
+            } else {
+                self.next_batch.paged.remove(&key);
+            }
+            self.next_batch.rows.insert(key, (value, expires));
         }
-        self.next_batch.rows.insert(key, (value, expires)); // the last row of a key in a batch replaces earlier ones
         self.next_batch.bytes += bytes;
         self.next_batch.lines += 1;
         self.next_batch.end = end;
@@ -245,8 +249,8 @@ impl BatchWriter {
         self.in_flight_keys.extend(keys.iter().cloned());
         let number = self.first_batch + self.sent.len() as u64;
         self.sent.push_back(SentBatch { keys, rows: lines, end, done: false });
-        let (keyspace, timeout) = (self.keyspace.clone(), self.timeout);
-        self.in_flight.spawn(boxed(async move { (number, put_all(&keyspace, rows, &paged, timeout).await) }));
+        let destination = self.destination.clone();
+        self.in_flight.spawn(boxed(async move { (number, put_all(&destination, rows, &paged).await) }));
         Ok(())
     }
 
@@ -254,7 +258,7 @@ impl BatchWriter {
     async fn wait_for_batch(&mut self) -> Result<(), CliError> {
         let Some(joined) = self.in_flight.join_next().await else { return Ok(()) };
         let (number, outcome) = joined.map_err(|error| CliError::Failed(format!("a batch was stopped: {error}")))?;
-        outcome?;
+        self.written += outcome?;
         let sent = &mut self.sent[(number - self.first_batch) as usize];
         sent.done = true;
         for key in &sent.keys {
@@ -282,31 +286,28 @@ pub async fn feature_level(client: &Client) -> Result<u32, Error> {
 }
 
 /// Writes rows with one concurrent batch for each shard, which is cheaper than a batch across shards. Each key in `paged` has its own.
-async fn put_all(
-    keyspace: &Keyspace,
-    rows: BatchRows,
-    paged: &BTreeSet<Bytes>,
-    timeout: Duration,
-) -> Result<(), Error> {
+/// Returns the number of written rows.
+async fn put_all(destination: &Destination, rows: BatchRows, paged: &BTreeSet<Bytes>) -> Result<u64, Error> {
     let mut by_shard: BTreeMap<Option<u32>, Vec<_>> = BTreeMap::new();
     let mut parts = JoinSet::new();
     for (key, row) in rows {
         if paged.contains(&key) {
-            let keyspace = keyspace.clone();
-            parts.spawn(boxed(async move { put_collection(&keyspace, (key, row), timeout).await }));
+            let destination = destination.clone();
+            parts.spawn(boxed(async move { put_collection(&destination, (key, row)).await }));
         } else {
-            by_shard.entry(keyspace.shard_of(&key)).or_default().push((key, row));
+            by_shard.entry(destination.keyspace.shard_of(&key)).or_default().push((key, row));
         }
     }
     for rows in by_shard.into_values() {
-        let keyspace = keyspace.clone();
-        parts.spawn(boxed(async move { put_rows(&keyspace, &rows, timeout).await }));
+        let destination = destination.clone();
+        parts.spawn(boxed(async move { destination.put_rows(&rows).await }));
     }
-    let mut result = Ok(());
+    let mut result = Ok(0);
     while let Some(joined) = parts.join_next().await {
-        let done = joined.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() }));
-        if result.is_ok() || matches!(done, Err(Error::Refused { .. })) {
-            result = done;
+        match joined.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() })) {
+            Ok(written) => result = result.map(|earlier| earlier + written),
+            Err(error) if result.is_ok() || matches!(error, Error::Refused { .. }) => result = Err(error),
+            Err(_) => {}
         }
     }
     result

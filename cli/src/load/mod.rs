@@ -3,6 +3,8 @@
 #![expect(clippy::disallowed_methods, reason = "opens the file and reads the clock")]
 
 pub mod batch_writer;
+mod input_format;
+mod libraries;
 pub mod line_reader;
 pub mod load_progress;
 mod paged_export;
@@ -14,27 +16,28 @@ pub mod text_input;
 use crate::args::{Format, Global, Load, Output};
 use crate::connection::{connect, with_cause};
 use crate::load::batch_writer::{BatchWriter, feature_level};
+use crate::load::input_format::InputFormat;
 use crate::load::line_reader::{LinePosition, RowReader};
 use crate::load::load_progress::{Identity, Progress, with_suffix};
-use crate::load::sources::{ConvertedLines, Warnings, csv, etcd, json_array, redis, resp};
-use crate::rows::csv_format;
+use crate::load::row_writes::Destination;
+use crate::load::sources::{ConvertedLines, Warnings, redis, resp};
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use crate::terminal::{sizes, waiting};
 use serde_json::json;
 use shkv_client::Client;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, BufRead, Cursor, Read};
 use std::path::PathBuf;
 use std::time::Instant;
 use text_input::TextEncoding;
 
-/// Maximum number of bytes that are read to detect the format of the input.
-const HEAD_BYTES_MAX: usize = 64 << 10;
-
 /// Runs the command `load FILE`.
 pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     let address = args.file.to_str().filter(|text| resp::is_address(text));
+    if address.is_some() && args.table.key.is_some() {
+        return Err(CliError::Usage("--key is for CSV and JSON records; an import from Redis keeps its keys".into()));
+    }
     let mut file = address.is_none().then(|| open_input(&args, 0)).transpose()?;
     if let Some(file) = file.as_mut().filter(|_| args.file.as_os_str() == "-") {
         file.source = waiting::standard_input("the rows").await?;
@@ -46,10 +49,12 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     };
     let began = Instant::now();
     let mut input = Input::new(file, &args, &client, global)?;
-    let mut writer = BatchWriter::new(client.clone(), keyspace, global, &input);
+    let destination = Destination { keyspace, timeout: global.timeout, if_absent: args.if_absent };
+    let mut writer = BatchWriter::new(client.clone(), destination, global, &input);
     let result = writer.write_all(&mut input).await;
     let resume_position = writer.resume_position();
     let repeated_keys = std::mem::take(&mut writer.repeated_keys);
+    let written = writer.written;
     let (rows, position) = writer.finish();
     match &result {
         Ok(()) => input.remove_progress(),
@@ -57,7 +62,7 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     }
     let (warnings, omitted) = input.warnings.take();
     let of_lines = input.lines.warning().map(str::to_owned).into_iter().chain(input.lines.ignored_fields.warning());
-    for warning in of_lines.chain(repeated_keys.warnings()).chain(warnings) {
+    for warning in of_lines.chain(repeated_keys.warnings(args.if_absent)).chain(warnings) {
         outcome::warn(global.output, &warning);
     }
     match result {
@@ -68,14 +73,26 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         Err(CliError::Client(error)) => return with_cause(&client, global, None, Err(error)).await,
         Err(failure) => return Err(failure),
     }
-    let rows = rows.saturating_sub(repeated_keys.count);
+    let keys = rows.saturating_sub(repeated_keys.count);
+    let rows = if args.if_absent { written } else { keys };
+    let kept = keys.saturating_sub(rows);
     let seconds = began.elapsed().as_secs_f64();
     let bytes = position.offset - input.start.offset;
     let rate = rows as f64 / seconds.max(1e-6);
-    let text = format!("loaded {rows} rows, {} in {seconds:.2} s ({rate:.0} rows/s)", sizes::show(bytes));
+    let mut text = format!("loaded {rows} rows, {} in {seconds:.2} s ({rate:.0} rows/s)", sizes::show(bytes));
+    if args.if_absent {
+        text += &format!("; kept {kept} existing rows");
+    }
+    let libraries = match address.filter(|_| !args.json) {
+        Some(address) => libraries::copy(&client, address, &args, global.output).await?,
+        None => 0,
+    };
+    if libraries > 0 {
+        text += &format!("; copied {libraries} libraries of functions");
+    }
     let json = json!({
         "rows": rows, "bytes": bytes, "seconds": seconds, "rows_per_sec": rate, "resumed_at": input.start.offset,
-        "left_out": omitted, "repeated": repeated_keys.count,
+        "left_out": omitted, "repeated": repeated_keys.count, "kept": kept, "libraries": libraries,
     });
     let json = after_write(&text, print_result(global.output, &text, &json));
     match omitted {
@@ -166,34 +183,11 @@ impl Input {
             None => None,
         };
         let (mut reader, encoding) = text_input::decoded(source).map_err(error)?;
-        // Read whole lines until one shows the format: blank lines and a lone `{` or `[` do not. A single read may return too little.
-        let mut head = Vec::new();
-        while head.len() < HEAD_BYTES_MAX
-            && matches!(head.trim_ascii(), b"" | b"{" | b"[")
-            && (&mut reader).take(HEAD_BYTES_MAX as u64).read_until(b'\n', &mut head).map_err(error)? > 0
-        {}
-        let is_dump = args.format.is_none() && etcd::is_dump(&head);
-        let is_array = args.format.is_none() && json_array::is_array(&head);
-        let export_delimiter = csv_format::export_delimiter(&head).filter(|_| args.format.is_none());
+        let head = input_format::read_head(&mut reader).map_err(error)?;
+        let format = InputFormat::of(&head, args);
         let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
-        let lines = |converted: io::Result<ConvertedLines>| -> io::Result<Box<dyn BufRead + Send>> {
-            Ok(Box::new(BufReader::new(converted?)))
-        };
-        let is_converted = is_dump || is_array || export_delimiter.is_some() || args.table.key.is_some();
-        let reader = if let Some(delimiter) = export_delimiter {
-            lines(ConvertedLines::new(move |out| csv::write_export(reader, delimiter, out))).map_err(error)?
-        } else if args.table.key.is_some() {
-            let table_options = args.table.clone();
-            lines(ConvertedLines::new(move |out| csv::write(reader, &table_options, out))).map_err(error)?
-        } else if is_dump {
-            let warnings = warnings.clone();
-            lines(ConvertedLines::new(move |out| etcd::write(reader, out, &warnings))).map_err(error)?
-        } else if is_array {
-            let warnings = warnings.clone();
-            lines(ConvertedLines::new(move |out| json_array::write(reader, out, &warnings))).map_err(error)?
-        } else {
-            reader
-        };
+        let is_converted = format != InputFormat::Lines;
+        let reader = format.lines(reader, args.table.clone(), warnings.clone()).map_err(error)?;
         let lines = match is_converted {
             true => RowReader::new(reader, Some(Format::Jsonl), None),
             false => RowReader::new(reader, args.format, args.line_ends),

@@ -34,10 +34,11 @@ impl RepeatedKeys {
     }
 
     /// Returns what the user must know about repeated keys.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
+    pub fn warnings(&self, keeps_first: bool) -> impl Iterator<Item = String> {
         let repeated = self.first.as_ref().map(|(key, line)| {
             let count = self.count;
-            format!("{count} rows repeat a key and have replaced the earlier row, first {key:?} in line {line}")
+            let effect = if keeps_first { "were skipped" } else { "have replaced the earlier row" };
+            format!("{count} rows repeat a key and {effect}, first {key:?} in line {line}")
         });
         let unchecked = (self.is_unsorted && self.hashes.len() >= KEYS_MAX)
             .then(|| format!("only the first {KEYS_MAX} keys were checked for repetitions"));

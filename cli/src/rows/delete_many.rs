@@ -3,6 +3,7 @@
 use crate::args::{Bounds, Global, Many, Output};
 use crate::connection::{connect, with_cause};
 use crate::rows::range::range_of;
+use crate::rows::undo::Undo;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -20,7 +21,8 @@ pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, 
             return Err(CliError::Usage(text));
         }
     }
-    let range = range_of(&Bounds { start, end, prefix });
+    let bounds = Bounds { start, end, prefix };
+    let range = range_of(&bounds);
     let (client, keyspace) = connect(global).await?;
     if dry_run {
         let rows = with_cause(&client, global, None, keyspace.count(range).await).await?;
@@ -30,6 +32,7 @@ pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, 
             &json!({"removed": 0, "would_remove": rows}),
         );
     }
+    let undo = Box::pin(Undo::prepare(&client, &keyspace, &global.keyspace)).await;
     let bar = bar(global.output);
     let mut steps = keyspace.delete_range(range).steps();
     let result = loop {
@@ -41,13 +44,26 @@ pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, 
     };
     bar.finish_and_clear();
     let removed = steps.removed();
+    let undo = match undo {
+        Some(undo) if removed == 0 && result.is_ok() => {
+            undo.discard().await;
+            None
+        }
+        undo => undo.map(|undo| undo.into_command(global, &bounds)),
+    };
+    if let Some((introduction, command)) = undo.as_ref().filter(|_| global.output == Output::Text || result.is_err()) {
+        outcome::warn(global.output, &format!("{introduction}: {command}"));
+    }
     if let Err(error) = result {
         if removed > 0 || !matches!(error, Error::Refused { .. }) {
             outcome::warn(global.output, &format!("{removed} rows were removed; run the same command to continue"));
         }
         return with_cause(&client, global, None, Err(error)).await;
     }
-    let json = json!({"removed": removed, "token": client.token().to_string()});
+    let mut json = json!({"removed": removed, "token": client.token().to_string()});
+    if let Some((_, command)) = undo {
+        json["undo"] = command.into();
+    }
     let text = format!("removed {removed}");
     after_write(&text, print_result(global.output, &text, &json))
 }

@@ -10,4 +10,5 @@ pub mod row_format;
 pub mod single_row;
 pub mod snapshot;
 pub mod txn;
+mod undo;
 pub mod watch;

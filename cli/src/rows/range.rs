@@ -7,8 +7,9 @@ use crate::rows::csv_format;
 use crate::rows::listed_range::ListedRange;
 use crate::rows::row_format::row_json;
 use crate::rows::snapshot::{RowSource, SnapshotUse};
-use crate::terminal::outcome::{CliError, Outcome};
-use crate::terminal::output::{Out, hint_not_found, is_terminal, print_result};
+use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::output::{Out, hint, is_terminal, print_result};
+use crate::terminal::words::shell_word;
 use serde_json::json;
 use shkv_client::collections::whole::Root;
 use shkv_client::{Error, KeyRange, Keyspace, RefusalCode, Row, Rows};
@@ -47,7 +48,28 @@ pub async fn count(global: &Global, args: Count) -> Result<Outcome, CliError> {
     };
     let result =
         rows.and_then(|rows| print_result(global.output, &rows.to_string(), &source.annotated(json!({"rows": rows}))));
+    if result.is_ok() {
+        hint_lone_start(global, "count", &args.bounds);
+    }
     source.close(global, result).await
+}
+
+/// Returns the start of a range that has no other bound, if it ends with a separator, as prefixes do.
+fn lone_start(bounds: &Bounds) -> Option<&[u8]> {
+    let start = bounds.start.as_ref().filter(|_| bounds.end.is_none() && bounds.prefix.is_none())?.as_bytes();
+    start.last().is_some_and(u8::is_ascii_punctuation).then_some(start)
+}
+
+/// Tells a user who may have meant a prefix that the range has no end.
+fn hint_lone_start(global: &Global, command: &str, bounds: &Bounds) {
+    if let Some(start) = lone_start(bounds).map(shell_word) {
+        hint(
+            global,
+            &format!(
+                "these are all keys from {start} on; for those that start with it: shkv {command} --prefix {start}"
+            ),
+        );
+    }
 }
 
 /// Runs the command `range [START] [END]`.
@@ -86,6 +108,7 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
     };
     let mut rows = start_scan(&source.keyspace, None, 0);
     let mut last_key: Option<bytes::Bytes> = None;
+    let mut spreadsheet = csv_format::SpreadsheetLimits::default();
     let mut out = Out::new();
     let flushes_each_page = is_terminal(); // a terminal shows rows as they arrive
     let (mut scanned, mut count) = (0_u64, 0_u64);
@@ -134,6 +157,7 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
                 out.bytes(b",")?;
             }
             if is_csv {
+                spreadsheet.add(&row.key, &row.value);
                 out.line(&csv_format::line(&row.key, (!args.keys_only).then_some(&row.value[..]), expires_in_ms))?;
             } else {
                 print(&mut out, global.output, &row, args.keys_only, expires_in_ms)?;
@@ -161,7 +185,13 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
     }
     out.flush()?;
     if count == 0 && global.output == Output::Text {
-        hint_not_found(global, "no rows found");
+        hint(global, "no rows found");
+    }
+    if let Some(warning) = spreadsheet.warning() {
+        outcome::warn(global.output, &warning);
+    }
+    if last_key.zip(lone_start(&args.bounds)).is_some_and(|(last, start)| args.reverse || !last.starts_with(start)) {
+        hint_lone_start(global, "range", &args.bounds);
     }
     Ok(Outcome::Done)
 }

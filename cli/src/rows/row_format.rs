@@ -136,7 +136,9 @@ impl<'de> Visitor<'de> for UnknownFields<'_> {
 fn field_refusal(name: &str, is_flag: bool) -> Option<String> {
     let letters = name.replace(|letter: char| !letter.is_ascii_alphabetic(), "").to_ascii_lowercase();
     if ["ifabsent", "ifpresent", "ifversion", "ifvalue"].iter().any(|condition| letters.starts_with(condition)) {
-        return Some(format!("unknown field {name:?}: load writes without conditions; use `shkv txn`, or remove it"));
+        return Some(format!(
+            "unknown field {name:?}: a row has no condition of its own; use --if-absent or `shkv txn`, or remove it"
+        ));
     }
     // In the middle of a name, "ttl" is usually part of another word, such as "settled".
     let is_expiry = ["shkv", "ttl", "pttl", "timetolive"].iter().any(|start| letters.starts_with(start))
@@ -219,6 +221,11 @@ fn parse_json(line: &[u8], ignored: &mut Vec<String>) -> Result<Row, String> {
     }
     let invalid = |error: serde_json::Error| error.to_string().replace(" at line 1 column ", " at column ");
     let input: RowInput<'_> = serde_json::from_slice(line).map_err(invalid)?;
+    if input.key.is_none() && input.key_b64.is_none() {
+        return Err(
+            "neither key nor key_b64; if these are records, name the field that has the keys: --key FIELD".into()
+        );
+    }
     let key = decode_field("key", input.key, input.key_b64)?;
     // A second pass, because serde cannot collect the unknown fields of a struct that borrows raw values.
     if let Some(refusal) =
@@ -253,7 +260,7 @@ fn fits_a_line(key: &[u8], value: &[u8]) -> bool {
         || (key.iter().take(2).any(|byte| *byte == 0) && is_unmarked_utf16(&line()));
     let is_json =
         || matches!(key.trim_ascii_start().first(), None | Some(b'{')) && parse_json(&line(), &mut Vec::new()).is_ok();
-    let may_be_titles = key.starts_with(b"shkv_key") || key.contains(&b'"');
+    let may_be_titles = [key, value].into_iter().any(crate::rows::csv_format::may_have_title);
     let is_other_input = may_be_titles && crate::rows::csv_format::export_delimiter(&line()).is_some();
     !(has_separator || is_blank || looks_encoded || is_other_input || is_json())
 }

@@ -8,7 +8,7 @@ use crate::rows::range::print;
 use crate::rows::row_format::{lookup_json, row_json};
 use crate::rows::snapshot::{RowSource, SnapshotUse};
 use crate::terminal::outcome::{CliError, Outcome};
-use crate::terminal::output::{Out, after_write, hint_not_found, is_terminal, print_result, report_missing};
+use crate::terminal::output::{Out, after_write, hint, is_terminal, print_result, report_missing};
 use crate::terminal::waiting;
 use serde_json::{Value, json};
 use shkv_client::Check;
@@ -130,7 +130,7 @@ async fn get_many(global: &Global, source: &RowSource, keys: &[OsString]) -> Res
         return Ok(Outcome::Done);
     }
     if global.output == Output::Text {
-        hint_not_found(global, &format!("no row has the key {}", missing.join(", or ")));
+        hint(global, &format!("no row has the key {}", missing.join(", or ")));
     }
     Ok(Outcome::NotFound)
 }

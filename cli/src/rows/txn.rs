@@ -83,16 +83,31 @@ pub async fn run(global: &Global) -> Result<Outcome, CliError> {
     let (client, keyspace) = connect(global).await?;
     let reads: Vec<Vec<u8>> = ops.iter().filter(|op| op.kind == OpKind::Read).map(|op| op.key.clone()).collect();
     let is_range: Vec<bool> = ops.iter().map(|op| op.range.is_some()).collect();
+    let kinds: Vec<OpKind> = ops.iter().map(|op| op.kind).collect();
     let (done, written) = match build_txn(&keyspace, ops).commit_with_writes().await {
         Err(Error::Condition { operation, .. }) if is_range.get(operation as usize) == Some(&true) => {
             return Err(CliError::RangeChanged(operation));
         }
         result => with_cause(&client, global, None, result).await?,
     };
-    let found = done.rows.iter().flatten().count();
-    let text = format!("{} removed, {found} of {} found", done.removed, reads.len());
+    let text = summary(&kinds, done.removed.into(), done.rows.iter().flatten().count());
     let printed = print(global.output, &text, &done, &reads, &written, &client.token());
     if written.is_empty() { printed } else { after_write(&text, printed) }
+}
+
+/// Returns what the operations have done. It omits the kinds that the transaction does not have.
+fn summary(kinds: &[OpKind], removed: u64, found: usize) -> String {
+    let count = |wanted: &[OpKind]| kinds.iter().filter(|kind| wanted.contains(kind)).count();
+    let checks = count(&[OpKind::Check]);
+    let writes = count(&[OpKind::Put, OpKind::Add, OpKind::Append]);
+    let reads = count(&[OpKind::Read]);
+    let parts = [
+        (checks, format!("{checks} checked")),
+        (writes, format!("{writes} written")),
+        (count(&[OpKind::Delete]), format!("{removed} removed")),
+        (reads, format!("{found} of {reads} found")),
+    ];
+    parts.into_iter().filter(|(ops, _)| *ops > 0).map(|(_, text)| text).collect::<Vec<_>>().join(", ")
 }
 
 fn print(

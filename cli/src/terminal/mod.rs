@@ -9,4 +9,4 @@ pub mod prompt;
 pub mod sizes;
 pub mod terminal_table;
 pub mod waiting;
-mod words;
+pub mod words;

@@ -16,6 +16,8 @@ pub const EXIT_UNAVAILABLE: u8 = 3;
 pub const EXIT_UNKNOWN: u8 = 4;
 /// Not executed, because a condition does not hold.
 pub const EXIT_CONDITION: u8 = 5;
+/// What shells report for a process that SIGINT has ended.
+const EXIT_INTERRUPTED: u8 = 130;
 
 /// Text of the help about exit codes.
 pub const EXIT_CODES: &str = "Exit codes:
@@ -35,6 +37,8 @@ pub enum Outcome {
     NotFound,
     /// Another program was run, and has ended with this code.
     Exit(u8),
+    /// Another program was run, and SIGINT has ended it.
+    Interrupted,
 }
 
 /// Why a command failed.
@@ -42,6 +46,8 @@ pub enum Outcome {
 pub enum CliError {
     /// An error of the client library.
     Client(Error),
+    /// An error of the client library, with a text that fits the command better.
+    Explained(Error, String),
     /// The range that the operation with this index checks has changed.
     RangeChanged(u32),
     /// No server accepts connections at any of the addresses.
@@ -100,6 +106,7 @@ impl CliError {
     fn exit_code(&self) -> u8 {
         match self {
             Self::AtLine(_, error) => error.exit_code(),
+            Self::Explained(error, _) => Self::Client(error.clone()).exit_code(),
             Self::Client(Error::Refused { .. }) | Self::Usage(_) | Self::Failed(_) | Self::Output(_) => EXIT_REFUSED,
             Self::Client(Error::Condition { .. }) | Self::RangeChanged(_) => EXIT_CONDITION,
             Self::Client(Error::Unavailable { .. }) | Self::NoServer(_) | Self::Unavailable(_) | Self::Stopped(_) => {
@@ -113,6 +120,7 @@ impl CliError {
     fn kind(&self) -> &'static str {
         match self {
             Self::AtLine(_, error) => error.kind(),
+            Self::Explained(error, _) => Self::Client(error.clone()).kind(),
             Self::Client(Error::Refused { .. }) => "refused",
             Self::Client(Error::Condition { .. }) | Self::RangeChanged(_) => "condition",
             Self::Client(Error::Unavailable { .. }) | Self::NoServer(_) | Self::Unavailable(_) => "unavailable",
@@ -133,7 +141,7 @@ impl CliError {
             Self::RangeChanged(operation) => {
                 format!("operation {operation}: {}", shkv_server::range_token::RANGE_CHANGED)
             }
-            Self::NoServer(text) => text.clone(),
+            Self::NoServer(text) | Self::Explained(_, text) => text.clone(),
             Self::Usage(text)
             | Self::Failed(text)
             | Self::Unavailable(text)
@@ -152,7 +160,7 @@ impl CliError {
                 json_at_line["error"]["line"] = json!(number);
                 return json_at_line;
             }
-            Self::Client(error) => error.code().map(code_name),
+            Self::Client(error) | Self::Explained(error, _) => error.code().map(code_name),
             Self::NoServer(_)
             | Self::RangeChanged(_)
             | Self::Usage(_)
@@ -165,7 +173,9 @@ impl CliError {
             | Self::ClosedPipe => None,
         };
         let mut json = json!({"error": {"kind": self.kind(), "code": code, "text": self.text()}});
-        if let Self::Client(Error::Condition { operation, version }) = self {
+        if let Self::Client(Error::Condition { operation, version })
+        | Self::Explained(Error::Condition { operation, version }, _) = self
+        {
             json["error"]["operation"] = json!(operation);
             json["error"]["version"] = json!(version);
         }
@@ -215,6 +225,7 @@ pub fn report(result: Result<Outcome, CliError>, format: Output) -> ExitCode {
         Ok(Outcome::Done) => return ExitCode::SUCCESS,
         Ok(Outcome::NotFound) => return ExitCode::from(EXIT_NOT_FOUND),
         Ok(Outcome::Exit(code)) => return ExitCode::from(code),
+        Ok(Outcome::Interrupted) => return ExitCode::from(EXIT_INTERRUPTED),
         Err(error) => error,
     };
     match (&error, format) {

@@ -74,8 +74,8 @@ pub fn is_terminal() -> bool {
     io::stdout().is_terminal()
 }
 
-/// Prints a "not found" message if the command runs in a terminal or at the prompt. Scripts get only the exit code.
-pub fn hint_not_found(global: &Global, text: &str) {
+/// Prints a hint if the command runs in a terminal or at the prompt. Scripts do not get it.
+pub fn hint(global: &Global, text: &str) {
     if global.in_prompt || is_terminal() && io::stderr().is_terminal() {
         outcome::warn(Output::Text, text);
     }
@@ -89,7 +89,7 @@ pub fn report_missing(global: &Global, key: &OsStr) -> Result<(), CliError> {
         out.line("")?;
         out.flush()?;
     }
-    hint_not_found(global, &format!("no row has the key {}", key.display()));
+    hint(global, &format!("no row has the key {}", key.display()));
     Ok(())
 }
 

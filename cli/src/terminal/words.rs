@@ -106,6 +106,15 @@ fn lacks_operand(words: &[String]) -> bool {
         || matches!(words, [command] if ["get", "del", "incr"].contains(&&command[..]))
 }
 
+/// Returns bytes as one word of a shell. Control characters and bytes that are not UTF-8 are escaped as in bash.
+pub fn shell_word(bytes: &[u8]) -> String {
+    let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control));
+    match text.and_then(|text| shlex::try_quote(text).ok()) {
+        Some(quoted) => quoted.into_owned(),
+        None => format!("$'{}'", bytes.escape_ascii()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

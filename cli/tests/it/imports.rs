@@ -187,7 +187,7 @@ fn serve_redis_mock(mut stream: TcpStream) -> std::io::Result<()> {
             ["GET", "big"] => bulk(&"x".repeat(17 << 20)),
             ["GET", _] => bulk("a\r\nb"),
             ["HGETALL", _] => list(&["name", "Ana", "city", "Graz"]),
-            ["HPTTL", ..] => "-ERR unknown command 'HPTTL'\r\n".into(),
+            ["HPTTL" | "FUNCTION", ..] => "-ERR unknown command\r\n".into(),
             ["SMEMBERS", _] => list(&["b", "a"]),
             ["ZRANGE", ..] => list(&["low", "1.5", "high", "2"]),
             ["LRANGE", "long", ..] => list(&vec![&long_item()[..]; LONG_ITEMS]),
@@ -277,4 +277,25 @@ async fn redis_import_keeps_expiries_of_fields() {
     );
     let ttl = run_json(&target, &["get", "--ttl", "small"])["expires_in_ms"].as_u64().unwrap();
     assert!((900_000..=1_000_000).contains(&ttl), "{ttl}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_import_copies_libraries_of_functions() {
+    let [(_from, source), (_to, target)] = [(); 2].map(|()| start(&["--nodes", "1", "--redis", "127.0.0.1:0"]));
+    let load = |library: &str, function: &str, result: u32| {
+        let code =
+            format!("#!lua name={library}\\nredis.register_function('{function}', function() return {result} end)");
+        format!("FUNCTION LOAD REPLACE \"{code}\" => \"{library}\"\n")
+    };
+    let (mut from, mut to) = (Redis::connect(&source), Redis::connect(&target));
+    let address = format!("redis://{}", source.ready()["redis"].as_str().unwrap());
+    from.check_replies(&load("first", "one", 1));
+    assert_eq!(run_json(&target, &["import", &address])["libraries"], 1);
+    to.check_replies(&format!("FCALL one 0 => 1\n{}", load("own", "taken", 5)));
+
+    from.check_replies(&(load("first", "one", 2) + &load("second", "taken", 3)));
+    assert_eq!(run_json(&target, &["import", "--if-absent", &address])["libraries"], 0);
+    let warnings = String::from_utf8(crate::backup::run(&target, &["import", &address]).stderr).unwrap();
+    assert!(warnings.contains("\"second\" is not copied") && warnings.contains("already exists"), "{warnings}");
+    to.check_replies("FCALL one 0 => 2\nFCALL taken 0 => 5");
 }

@@ -37,6 +37,10 @@ async fn load_reports_what_it_has_done() {
         (r#"{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#, 2, "incomplete", "a\t1\n"),
         (r#"{"rows":[{"key":"a","value":"1"}],"cursor":"Yg"}"#, 2, "incomplete", "a\t1\n"),
         (r#"{"rows":[{"key":"a","value":"1"}],"more":false}"#, 0, "loaded 1 rows", "a\t1\n"),
+        (r#"{"count":1,"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}]}"#, 0, "loaded 1 rows", "a\t1\n"),
+        (r#"{"count":1,"more":true,"rows":[{"key":"a","value":"1"}]}"#, 2, "incomplete", "a\t1\n"),
+        (r#"[{"id":1,"name":"Ana"}]"#, 2, "--key FIELD", ""),
+        (",shkv_value,shkv_key\n0,'1,a\n", 0, "no row expires", "a\t1\n"),
         (r#"[{"key":"a","value":"1"},"#, 2, "incomplete", "a\t1\n"),
     ] {
         let (exit_code, messages, loaded) = load(&cluster, data.path(), text);

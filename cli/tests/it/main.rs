@@ -25,6 +25,7 @@ mod http_routes;
 mod http_rules;
 mod imports;
 mod input_output;
+mod lock_jobs;
 mod machine_failures;
 mod members;
 mod membership;
@@ -62,6 +63,7 @@ mod rows;
 mod security;
 mod snapshots;
 mod transactions;
+mod undo;
 mod upgrade;
 mod watch;
 

@@ -1,21 +1,17 @@
 //! Executes FUNCTION, and keeps the balancer's copy of the libraries up to date.
-//!
-//! The keyspace [`KEYSPACE`] has a row `library/NAME` with the code of each library, and a row [`STAMP`] with random bytes. Each change
-//! replaces these, on the condition that they are still the ones that it has read. So one read tells whether a copy is current.
 
 use crate::commands::table::unknown_subcommand;
 use crate::executor::Executor;
+use crate::library_rows::{LIBRARY_PREFIX, STAMP, library_key, new_stamp};
 use crate::resp::arguments::wrong_argument_count;
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::script::{Libraries, Library};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rand::RngExt;
 use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
-use shkv_net::platform;
 use shkv_proto::limits::REPLICAS_DEFAULT;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
 use shkv_proto::{KeyspaceId, keys};
@@ -23,10 +19,6 @@ use std::sync::Arc;
 
 /// The keyspace of the libraries. The first FUNCTION LOAD creates it.
 const KEYSPACE: &str = shkv_proto::reserved::REDIS_FUNCTIONS;
-/// Key of the row that changes with each change of a library.
-const STAMP: &[u8] = b"stamp";
-/// Start of the keys of the libraries.
-const LIBRARY_PREFIX: &[u8] = b"library/";
 /// Maximum number of attempts of a command while other clients change the libraries.
 const ATTEMPTS_MAX: usize = 100;
 
@@ -57,10 +49,6 @@ fn failed(failure: &Failure) -> Reply {
 
 fn changed_concurrently() -> Reply {
     failed(&Failure::Busy { retry_after_ms: 0, text: "other clients keep changing the libraries".into() })
-}
-
-fn library_key(name: &[u8]) -> Bytes {
-    [LIBRARY_PREFIX, name].concat().into()
 }
 
 /// Returns the keyspace and the stamp. Every client may call functions, so the read needs no right.
@@ -208,7 +196,7 @@ impl Functions {
             if ops.is_empty() {
                 return Ok(());
             }
-            let value = Bytes::copy_from_slice(&platform::rng().random::<[u8; 16]>());
+            let value = new_stamp();
             ops.push(Op::Put {
                 key: Bytes::from_static(STAMP),
                 value,

@@ -51,6 +51,14 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
+    /// Returns the text of an error, for a caller that is not a Redis client.
+    pub(crate) fn into_error_text(self) -> String {
+        match self {
+            Self::Error(text) => text,
+            other => format!("{other:?}"),
+        }
+    }
+
     /// The reply to a successful command without a result.
     pub(crate) const OK: Self = Self::Simple("OK");
 

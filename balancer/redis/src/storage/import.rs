@@ -39,7 +39,7 @@ pub fn rows_of(key: &Bytes, value: Imported) -> Result<ImportedRows, String> {
         Imported::Flat(root) if root.len() <= FLAT_BYTES_MAX => return Ok(ImportedRows { hidden: vec![], root }),
         Imported::Flat(value) => {
             let kind = CollectionType::of(&value).ok_or("the value is not a collection")?;
-            Contents::of(key, Some(&value), kind, &pages, 0).map_err(error_text)?
+            Contents::of(key, Some(&value), kind, &pages, 0).map_err(Reply::into_error_text)?
         }
         Imported::Stream(stream) => Contents::Stream(stream.into_tree(&pages)?),
     };
@@ -52,17 +52,10 @@ pub fn rows_of(key: &Bytes, value: Imported) -> Result<ImportedRows, String> {
 /// The hash exceeds a limit.
 pub fn rows_of_hash(key: &Bytes, fields: Vec<(Bytes, Field)>, expires: u64) -> Result<(ImportedRows, u64), String> {
     let pages = Pages::default();
-    let hash = HashFields::new(fields, &pages, 0).map_err(error_text)?;
+    let hash = HashFields::new(fields, &pages, 0).map_err(Reply::into_error_text)?;
     let ImportedRows { hidden, root } = store(key, Contents::Hash(hash), &pages)?;
     let Row { value: root, expires } = stored_row(Row { value: root, expires });
     Ok((ImportedRows { hidden, root }, expires))
-}
-
-fn error_text(reply: Reply) -> String {
-    match reply {
-        Reply::Error(text) => text,
-        other => format!("{other:?}"),
-    }
 }
 
 fn store(key: &Bytes, contents: Contents, pages: &Pages) -> Result<ImportedRows, String> {

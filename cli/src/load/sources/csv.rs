@@ -3,7 +3,6 @@
 use super::csv_quotes::QuoteChecker;
 use super::{Out, object, write_row};
 use crate::args::Table;
-use crate::rows::csv_format::bytes_of;
 use csv::{ByteRecord, ErrorKind, ReaderBuilder};
 use std::io::{self, BufRead, Write};
 
@@ -73,37 +72,15 @@ pub fn write(mut text: impl BufRead, table: &Table, out: &mut Out) -> Result<(),
     }
 }
 
-/// Converts the output of `range --output csv` to lines of JSON.
-///
-/// # Errors
-/// The file is malformed.
-pub fn write_export(text: impl BufRead, delimiter: u8, out: &mut Out) -> Result<(), String> {
-    out.write_all(b"\n").map_err(|error| error.to_string())?; // in place of the titles
-    let text = QuoteChecker::new(text, delimiter, 1, false);
-    for row in ReaderBuilder::new().delimiter(delimiter).from_reader(text).byte_records() {
-        let row = row.map_err(|error| error.to_string())?;
-        check_no_mark(&row)?;
-        let [key, value, ttl_ms] = row.iter().collect::<Vec<_>>()[..] else {
-            return Err(format!("it has {} columns; an export of shkv has 3", row.len()));
-        };
-        let ttl_ms = String::from_utf8_lossy(ttl_ms);
-        let parsed = (!ttl_ms.is_empty()).then(|| ttl_ms.parse()).transpose();
-        let parsed =
-            parsed.map_err(|_| format!("invalid shkv_ttl_ms {ttl_ms:?}; expected milliseconds, or an empty cell"))?;
-        write_row(out, &bytes_of(key)?, &bytes_of(value)?, parsed)?;
-    }
-    Ok(())
-}
-
 /// Refuses a row that starts with a byte-order mark, such as the titles of a second file that was appended.
-fn check_no_mark(row: &ByteRecord) -> Result<(), String> {
+pub(super) fn check_no_mark(row: &ByteRecord) -> Result<(), String> {
     if row.get(0).is_some_and(|cell| cell.starts_with("\u{feff}".as_bytes())) {
         return Err("a byte-order mark within the file; if several files were joined, load each of them".into());
     }
     Ok(())
 }
 
-fn is_blank(cell: &[u8]) -> bool {
+pub(super) fn is_blank(cell: &[u8]) -> bool {
     cell.trim_ascii().is_empty()
 }
 

@@ -9,12 +9,6 @@ use serde_json::Value;
 use std::fmt;
 use std::io::Read;
 
-/// Returns whether the input starts with `{"header"`, ignoring whitespace. This distinguishes a dump from a file of JSON rows.
-pub fn is_dump(head: &[u8]) -> bool {
-    let strip_prefix = |text: &[u8], prefix: &[u8]| text.trim_ascii_start().strip_prefix(prefix).map(<[u8]>::to_vec);
-    strip_prefix(head, b"{").is_some_and(|rest| strip_prefix(&rest, b"\"header\"").is_some())
-}
-
 #[derive(Deserialize)]
 struct Pair {
     key: String,

@@ -11,12 +11,6 @@ use serde_json::value::RawValue;
 use std::fmt;
 use std::io::{Read, Write};
 
-/// Returns whether the input starts with an array of objects, or with `{"rows":[`.
-pub fn is_array(head: &[u8]) -> bool {
-    let start: Vec<u8> = head.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).take(16).collect();
-    start == b"[]" || start.starts_with(b"[{") || start.starts_with(b"{\"rows\":[")
-}
-
 /// A row of `consul kv export`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

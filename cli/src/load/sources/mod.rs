@@ -1,12 +1,14 @@
-//! Sources of `load` other than lines of rows: CSV files, JSON arrays, dumps of etcd, and Redis. A thread converts them to lines of JSON, which are
+//! Sources of `load` other than lines of rows: CSV files, JSON arrays and records, dumps of etcd, and Redis. A thread converts them to lines of JSON, which are
 //! then checked, sent and resumed like any other input.
 
 #![expect(clippy::disallowed_methods, reason = "starts a thread")]
 
 pub mod csv;
+pub mod csv_export;
 mod csv_quotes;
 pub mod etcd;
 pub mod json_array;
+pub mod json_records;
 pub mod redis;
 mod redis_stream;
 pub mod resp;
@@ -105,4 +107,17 @@ fn write_row(out: &mut impl Write, key: &[u8], value: &[u8], expires_in_ms: Opti
 fn object<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<u8> {
     let fields: Map<String, Value> = fields.map(|(name, text)| (name.to_owned(), text.into())).collect();
     Value::Object(fields).to_string().into_bytes()
+}
+
+/// Returns the rows that a conversion writes, each as `key=value`, followed by `@` and its time to live if it has one.
+#[cfg(test)]
+fn converted_rows(write: impl FnOnce(&mut Out) -> Result<(), String> + Send + 'static) -> Result<Vec<String>, String> {
+    let lines = ConvertedLines::new(write).and_then(io::read_to_string).map_err(|error| error.to_string())?;
+    let row = |line: &str| {
+        let row: Value = serde_json::from_str(line).expect("a line is JSON");
+        let text = |name: &str| row[name].as_str().expect("the row is text").to_owned();
+        let ttl = row["shkv_ttl_ms"].as_u64().map(|ms| format!("@{ms}")).unwrap_or_default();
+        format!("{}={}{ttl}", text("key"), text("value"))
+    };
+    Ok(lines.lines().filter(|line| !line.is_empty()).map(row).collect())
 }

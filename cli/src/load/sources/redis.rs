@@ -48,6 +48,22 @@ pub fn write(address: &str, target: Target, out: &mut Out, warnings: &Warnings) 
     }
 }
 
+/// Returns the name and the code of each library of functions; none for a server before Redis 7.
+///
+/// # Errors
+/// The connection fails, or the server refuses the command.
+pub fn libraries(address: &str) -> Result<Vec<(Bytes, Bytes)>, String> {
+    let mut redis = RespConnection::open(address)?;
+    redis.add(&[b"FUNCTION", b"LIST", b"WITHCODE"]);
+    let list = match redis.element()? {
+        Element::Array(count) => Value::read_array(&mut redis, count)?,
+        Element::Error(text) if text.starts_with("ERR unknown command") => return Ok(vec![]),
+        other => return Err(unexpected(&other)),
+    };
+    let library = |it: &Value| Some((it.field("library_name")?.text()?, it.field("library_code")?.text()?));
+    list.each(library).ok_or_else(|| "Redis: the list of libraries is malformed".into())
+}
+
 /// Converts the rows of these keys.
 fn convert_rows(
     redis: &mut RespConnection,

@@ -37,7 +37,7 @@ impl Value {
         if let Self::Array(elements) = self { Some(elements) } else { None }
     }
 
-    fn text(&self) -> Option<Bytes> {
+    pub(super) fn text(&self) -> Option<Bytes> {
         if let Self::Text(text) = self { Some(text.clone()) } else { None }
     }
 
@@ -51,11 +51,11 @@ impl Value {
     }
 
     /// Returns a field of an array of names and values.
-    fn field(&self, name: &str) -> Option<&Self> {
+    pub(super) fn field(&self, name: &str) -> Option<&Self> {
         Some(&self.array()?.chunks_exact(2).find(|pair| pair[0].text().is_some_and(|text| text == name))?[1])
     }
 
-    fn each<T>(&self, convert: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {
+    pub(super) fn each<T>(&self, convert: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {
         self.array()?.iter().map(convert).collect()
     }
 }

@@ -5,6 +5,7 @@
 mod calls;
 mod closed;
 mod differential;
+mod import_sources;
 mod keyspaces;
 mod programs;
 

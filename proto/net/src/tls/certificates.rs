@@ -49,7 +49,8 @@ const FINGERPRINT_BYTES: usize = 8;
 
 /// Cryptography for TLS. It is passed explicitly wherever it is needed, because another library may set the process default.
 #[expect(deprecated, reason = "it has no post-quantum key exchange; the provider that has one takes minutes to build")]
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 
 /// Makes this crate's cryptography the process default, for libraries that use TLS themselves.
 pub fn install_default_provider() {

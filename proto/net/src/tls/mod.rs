@@ -6,6 +6,7 @@
 //! certificate of the operator instead.
 
 mod certificates;
+mod foreign_server;
 mod handshake_thread;
 mod stream;
 mod web;
@@ -13,6 +14,7 @@ mod web;
 pub use certificates::Authority;
 pub(crate) use certificates::{ClientSide, ServerSide, member};
 pub use certificates::{SetupError, install_default_provider};
+pub use foreign_server::{ForeignTlsError, client_config};
 pub use stream::{ReadHalf, Stream, WriteHalf};
 pub(crate) use stream::{accept, connect, is_tls};
 pub use web::{WebClient, WebTls, WebTlsError};
