@@ -282,18 +282,20 @@ async fn redis_import_keeps_expiries_of_fields() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_import_copies_libraries_of_functions() {
     let [(_from, source), (_to, target)] = [(); 2].map(|()| start(&["--nodes", "1", "--redis", "127.0.0.1:0"]));
-    let load = |library: &str, function: &str, result: u32| {
+    let load = |redis: &mut Redis, library: &str, function: &str, result: u32| {
         let code =
-            format!("#!lua name={library}\\nredis.register_function('{function}', function() return {result} end)");
-        format!("FUNCTION LOAD REPLACE \"{code}\" => \"{library}\"\n")
+            format!("#!lua name={library}\nredis.register_function('{function}', function() return {result} end)");
+        assert_eq!(redis.command(&["FUNCTION", "LOAD", "REPLACE", &code]), format!("{library:?}"));
     };
     let (mut from, mut to) = (Redis::connect(&source), Redis::connect(&target));
     let address = format!("redis://{}", source.ready()["redis"].as_str().unwrap());
-    from.check_replies(&load("first", "one", 1));
+    load(&mut from, "first", "one", 1);
     assert_eq!(run_json(&target, &["import", &address])["libraries"], 1);
-    to.check_replies(&format!("FCALL one 0 => 1\n{}", load("own", "taken", 5)));
+    to.check_replies("FCALL one 0 => 1");
+    load(&mut to, "own", "taken", 5);
 
-    from.check_replies(&(load("first", "one", 2) + &load("second", "taken", 3)));
+    load(&mut from, "first", "one", 2);
+    load(&mut from, "second", "taken", 3);
     assert_eq!(run_json(&target, &["import", "--if-absent", &address])["libraries"], 0);
     let warnings = String::from_utf8(crate::backup::run(&target, &["import", &address]).stderr).unwrap();
     assert!(warnings.contains("\"second\" is not copied") && warnings.contains("already exists"), "{warnings}");

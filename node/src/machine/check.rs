@@ -359,7 +359,10 @@ fn duplicate_key(ops: &[BatchOp<'_>], counts: impl Fn(&BatchOp<'_>) -> bool) -> 
 
 fn check_id(id: Option<&RetryId>, level: u32) -> Result<(), Failure> {
     match id {
-        Some(RetryId::Key(_)) => Feature::IdempotencyKeys.check(level),
+        // Earlier releases know no keys, and refuse their encoding with this code.
+        Some(RetryId::Key(_)) if !Feature::IdempotencyKeys.is_in(level) => {
+            Err(Failure::refusal(RefusalCode::Malformed, Feature::IdempotencyKeys.requirement()))
+        }
         Some(RetryId::Write(id)) if id.sequence <= id.answered => Err(Failure::refusal(
             RefusalCode::Malformed,
             format!(

@@ -220,6 +220,7 @@ fn message_heads_are_documented() {
         .iter()
         .flat_map(|source| definitions(source))
         .filter(|text| !NOT_ON_THE_WIRE.iter().any(|name| text.starts_with(&format!("{name} "))))
+        .map(|text| text.replace(", reason: option Reason", "")) // it is in the tail
         .filter(|text| !described.contains(text))
         .collect();
     assert!(missing.is_empty(), "proto.md lacks:\n{}\n", missing.join("\n"));
