@@ -205,6 +205,13 @@ impl LockGuard {
         while held_until.changed().await.is_ok() {}
     }
 
+    /// Returns the boot time until which the lock is certainly held. Its sender is dropped when the lock is lost.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn held_until(&self) -> watch::Receiver<Duration> {
+        self.held_until.clone()
+    }
+
     /// Releases the lock. Returns `false` if it was lost before.
     ///
     /// # Errors

@@ -75,9 +75,12 @@ pub struct Lock {
     /// How long to wait for another holder, before the exit code is 5 [default: without limit]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub wait: Option<Duration>,
-    /// Only run the command, for the process with this id, which holds the lock
+    /// Only run the command, for a holder of the lock whose orders arrive in this pipe
     #[arg(long, hide = true)]
-    pub supervise_for: Option<i32>,
+    pub supervise: Option<PathBuf>,
+    /// Only report the signals that reach the process group
+    #[arg(long, hide = true)]
+    pub witness: bool,
     /// The command, which finds its fencing token in `SHKV_FENCING_TOKEN`. The lock is held until all its processes have
     /// ended. If the lock is lost, they are stopped, and the exit code is 4
     #[arg(last = true, required = true)]

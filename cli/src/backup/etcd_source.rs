@@ -119,7 +119,7 @@ impl Connection {
         let request = self.client.post(format!("{}{path}", self.origin)).body(body);
         let request = request.header("content-type", "application/grpc").header("te", "trailers");
         let request = token.iter().fold(request, |request, token| request.header("token", token));
-        let response = request.send().await.map_err(|error| match error.is_connect() {
+        let response = request.send().await.map_err(|error| match error.is_connect() || error.is_timeout() {
             true => cause(&error),
             false => format!("{}; this etcd may need etcds://, --etcd-cacert or --etcd-cert", cause(&error)),
         })?;

@@ -62,7 +62,9 @@ impl Undo {
             }
         };
         let shkv = program(global);
-        (introduction, format!("{shkv} range {moment} --output jsonl{} | {shkv} load --if-absent -", selection(bounds)))
+        // A pipeline has the exit code of its last command, so `load` gets an invalid line if `range` fails.
+        let range = format!("{shkv} range {moment} --output jsonl{} || echo failed", selection(bounds));
+        (introduction, format!("({range}) | {shkv} load --if-absent --format jsonl -"))
     }
 }
 

@@ -107,7 +107,7 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
                 },
                 Ok(PromptLine::Command(args)) => tokio::select! { // an interrupted command may have been executed
                     result = IS_IN_PROMPT.scope((), command(global, &keyspace, args, run)) => result,
-                    _ = tokio::signal::ctrl_c() => {
+                    () = interruption() => {
                         let interrupted = CliError::Failed("interrupted; the command may have been executed".into());
                         if !is_interactive {
                             return Err(interrupted.at_line(number));
@@ -119,6 +119,7 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
                 Err(text) => Err(CliError::Usage(text)),
             };
             last = match result {
+                Ok(Outcome::Interrupted) if !is_interactive => return result,
                 Ok(outcome) => outcome,
                 Err(error) if is_interactive || matches!(error, CliError::ClosedPipe | CliError::NotPrinted(_)) => {
                     outcome::report(Err(error), global.output);
@@ -132,6 +133,11 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
         let _ = editor.save_history(file); // failure loses only the history
     }
     Ok(last)
+}
+
+/// Waits for a Ctrl-C that is not meant for the job of a lock.
+async fn interruption() {
+    while tokio::signal::ctrl_c().await.is_ok() && crate::rows::lock::has_job() {}
 }
 
 /// Splits text into its lines, except within quotes. A terminal returns several pasted lines at once.

@@ -106,13 +106,18 @@ fn lacks_operand(words: &[String]) -> bool {
         || matches!(words, [command] if ["get", "del", "incr"].contains(&&command[..]))
 }
 
-/// Returns bytes as one word of a shell. Control characters and bytes that are not UTF-8 are escaped as in bash.
+/// Returns bytes as one word of a POSIX shell. `printf` writes control characters and bytes that are not UTF-8.
 pub fn shell_word(bytes: &[u8]) -> String {
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control));
-    match text.and_then(|text| shlex::try_quote(text).ok()) {
-        Some(quoted) => quoted.into_owned(),
-        None => format!("$'{}'", bytes.escape_ascii()),
+    if let Some(quoted) = text.and_then(|text| shlex::try_quote(text).ok()) {
+        return quoted.into_owned();
     }
+    // A shell removes line breaks from the end of a command's output.
+    let breaks = bytes.iter().rev().take_while(|byte| **byte == b'\n').count();
+    let escape =
+        |byte: &u8| if byte.is_ascii_alphanumeric() { char::from(*byte).into() } else { format!("\\{byte:03o}") };
+    let escaped: String = bytes[..bytes.len() - breaks].iter().map(escape).collect();
+    format!("\"$(printf '{escaped}'){}\"", "\n".repeat(breaks))
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
 use shkv_tests::{Cluster, wait_for_blocking, wait_until_blocking};
 use std::io::Write;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -61,6 +61,47 @@ fn no_process_of_a_job_outlasts_its_lock() {
 }
 
 #[test]
+fn job_ends_before_the_lock_of_a_failed_holder_expires() {
+    let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let folder = data.path();
+    // `timeout` moves the work into another process group.
+    let script =
+        "timeout 600 sh -c 'trap \"echo $$ >terminated\" TERM; echo $$ >work; while :; do sleep 0.1; done'; true";
+    for signal in [Signal::STOP, Signal::KILL] {
+        let mut command = cluster.command(&["lock", "job", "--ttl", "6s", "--", "sh", "-c", script]);
+        let mut holder = command.current_dir(folder).process_group(0).spawn().unwrap();
+        let work = process_in(folder, "work");
+        kill_process_group(Pid::from_child(&holder), signal).unwrap();
+        // The work ignores SIGTERM, and writes no file after it was killed.
+        process_in(folder, "terminated");
+        wait_until_blocking("the job ends", || !is_running(work));
+        let _ = std::fs::remove_file(folder.join("terminated")); // `timeout` repeats the signal
+        kill_process(Pid::from_child(&holder), Signal::CONT).unwrap();
+        assert_eq!(holder.wait().unwrap().code(), (signal == Signal::STOP).then_some(4));
+    }
+}
+
+#[test]
+fn notice_reaches_only_the_command_and_a_signal_arrives_once() {
+    let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let folder = data.path();
+    let script = "trap 'echo $$ >terminated; echo TERM >>seen' TERM; trap 'echo $$ >noticed' USR1; trap 'exit 3' USR2
+        sh -c 'trap \"\" TERM; echo $$ >work; exec sleep 600' & while :; do sleep 0.05; done";
+    let mut command = cluster.command(&["lock", "job", "--", "sh", "-c", script]);
+    let mut holder = command.current_dir(folder).process_group(0).spawn().unwrap();
+    let (id, work) = (Pid::from_child(&holder), process_in(folder, "work"));
+    kill_process_group(id, Signal::TERM).unwrap();
+    process_in(folder, "terminated");
+    kill_process(id, Signal::USR1).unwrap();
+    process_in(folder, "noticed");
+    assert!(is_running(work));
+    kill_process(work, Signal::KILL).unwrap();
+    kill_process(id, Signal::USR2).unwrap();
+    assert_eq!(holder.wait().unwrap().code(), Some(3));
+    assert_eq!(std::fs::read_to_string(folder.join("seen")).unwrap(), "TERM\n");
+}
+
+#[test]
 fn lock_waits_for_background_work_but_not_for_daemons() {
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let folder = data.path();
@@ -98,6 +139,27 @@ fn lock_has_the_exit_codes_and_signals_of_timeout() {
 
     let mut holder = start_with("--ignore-signal=HUP", "kill -HUP $$ $PPID; exit 9");
     assert_eq!(holder.wait().unwrap().code(), Some(9), "nohup applies to the job");
+    assert_eq!(start_with("--ignore-signal=CHLD", "exit 8").wait().unwrap().code(), Some(8));
+
+    let mut holder = start_with("--default-signal", "sh -c 'echo $$ >work; exec sleep 600' &");
+    let work = process_in(folder, "work");
+    kill_process(Pid::from_child(&holder), Signal::INT).unwrap();
+    holder.wait().unwrap();
+    assert!(!is_running(work), "a background process ignores SIGINT");
+
+    // A file of commands at the prompt.
+    let job = "trap 'echo $$ >interrupted' INT; echo $$ >work; while [ ! -e done ]; do sleep 0.05; done; exit 6";
+    std::fs::write(folder.join("job"), job).unwrap();
+    let mut command = Command::new("env");
+    command.args(["--default-signal", SHKV, "prompt", "--addr", &cluster.addr()]).current_dir(folder);
+    let mut prompt = command.stdin(Stdio::piped()).spawn().unwrap();
+    prompt.stdin.take().unwrap().write_all(b"lock job -- sh job\n").unwrap();
+    process_in(folder, "work");
+    kill_process(Pid::from_child(&prompt), Signal::INT).unwrap();
+    process_in(folder, "interrupted");
+    assert!(is_locked(&cluster));
+    std::fs::write(folder.join("done"), "").unwrap();
+    assert_eq!(prompt.wait().unwrap().code(), Some(6));
 }
 
 /// `script` provides the terminal.

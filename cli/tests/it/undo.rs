@@ -65,12 +65,15 @@ async fn printed_undo_restores_exactly_the_deleted_rows() {
         let undo = run_json(&cluster, &args)["undo"].as_str().unwrap().to_owned();
         notes.put(key("1"), "new").await.unwrap();
         notes.delete("other").await.unwrap();
-        assert!(shell(&["bash", "-o", "pipefail", "-c"], &undo).contains("kept 1 existing rows"));
+        assert!(shell(&["sh", "-c"], &undo).contains("kept 1 existing rows"));
         let mut values = Vec::new();
         for name in [key("1"), key("2"), "other".into()] {
             values.push(notes.get(name).await.unwrap().map(|row| row.value));
         }
         assert_eq!(values, [Some("new".into()), Some("old".into()), None], "{undo}");
+        let snapshot = undo.split(' ').skip_while(|word| *word != "--snapshot-id").nth(1).unwrap();
+        run_json(&cluster, &["snapshot", "--release", snapshot]);
+        assert!(shell(&["sh", "-c"], &format!("{undo} || echo code $?")).contains("code 2"), "its snapshot has ended");
     }
     let message = run(&cluster, &["del", "--keyspace", "notes", "--all"]).stderr;
     assert!(String::from_utf8_lossy(&message).contains("to undo this within 10m: shkv "));

@@ -1,31 +1,36 @@
 //! `lock NAME -- COMMAND`: runs a command while it holds a lock.
 //!
 //! This process holds the lock. A second one, the [`supervisor`], runs the command and ends with the last process of
-//! its [`job`]. So the job is also stopped if this process is killed.
-
-#![expect(clippy::disallowed_methods, reason = "starts a thread that waits for signals")]
+//! its [`job`]. It knows when the lock expires, so the job is also stopped if this process is killed or frozen.
 
 mod job;
+mod orders;
 mod signals;
 mod supervisor;
 
 use crate::args::{Global, Lock, Output};
 use crate::connection::{connect, with_cause};
 use crate::terminal::outcome::{self, CliError, Outcome};
-use rustix::process::{Pid, Signal, kill_process};
+use orders::Order;
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::Signal;
 use shkv_client::{Error, Keyspace, LockGuard};
-use std::io;
+use shkv_net::platform::boot_time;
+use signals::SignalListener;
+use std::io::{self, PipeWriter};
+use std::os::fd::AsRawFd;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitStatus;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::process::Command;
-use tokio::sync::mpsc;
+use tokio::process::{Child, Command};
 
 /// What shells add to the number of a signal that has ended a process, for its exit code.
 const SIGNAL_EXIT_BASE: i32 = 128;
-/// Maximum number of signals that wait to be passed on.
-const SIGNALS_QUEUED_MAX: usize = 16;
+
+/// Whether this process runs a job.
+static HAS_JOB: AtomicBool = AtomicBool::new(false);
 
 /// How a job has ended.
 struct JobEnd {
@@ -33,20 +38,32 @@ struct JobEnd {
     status: ExitStatus,
     /// Whether this process has received SIGINT.
     was_interrupted: bool,
+    /// Whether the job was stopped, because the lock was lost or about to expire.
+    was_stopped: bool,
+}
+
+/// Returns whether a job is running. Ctrl-C is then for the job, and must not cancel [`run`].
+pub fn has_job() -> bool {
+    HAS_JOB.load(Ordering::Relaxed)
 }
 
 /// Runs the command `lock`, and returns the exit code of its command.
 pub async fn run(global: &Global, args: Lock) -> Result<Outcome, CliError> {
     let cannot_run = |error| CliError::Failed(format!("cannot run {}: {error}", args.command[0].display()));
-    if let Some(holder) = args.supervise_for {
-        return supervisor::run(holder, &args.command, global.output).map(Outcome::Exit).map_err(cannot_run);
+    if args.witness {
+        return signals::witness().map(|()| Outcome::Done).map_err(cannot_run);
+    }
+    if let Some(orders) = &args.supervise {
+        return supervisor::run(orders, &args, global.output).map(Outcome::Exit).map_err(cannot_run);
     }
     let (client, keyspace) = connect(global).await?;
     let guard = match acquire(global, &keyspace, &args).await {
         Err(error @ Error::Condition { .. }) => return Err(CliError::Explained(error, still_held(&args))),
         guard => with_cause(&client, global, None, guard).await?,
     };
+    HAS_JOB.store(true, Ordering::Relaxed);
     let end = run_job(global, &args, &guard).await;
+    HAS_JOB.store(false, Ordering::Relaxed);
     if end.as_ref().is_ok_and(|end| end.status.signal() == Some(Signal::KILL.as_raw())) {
         std::mem::forget(guard); // dropping it would release the lock
         let text =
@@ -54,15 +71,14 @@ pub async fn run(global: &Global, args: Lock) -> Result<Outcome, CliError> {
         return Err(Error::Unknown { text }.into());
     }
     let released = guard.release().await;
-    let JobEnd { status, was_interrupted } = end.map_err(cannot_run)?;
+    let JobEnd { status, was_interrupted, was_stopped } = end.map_err(cannot_run)?;
     let code = exit_code(status);
-    match released {
-        Ok(true) => {}
-        Ok(false) => {
-            let text = format!("the lock {:?} was lost while the command ran (exit code {code})", args.name);
-            return Err(Error::Unknown { text }.into());
-        }
-        Err(error) => outcome::warn(global.output, &format!("the lock is not released, but it expires: {error}")),
+    if was_stopped || matches!(released, Ok(false)) {
+        let text = format!("the lock {:?} was lost while the command ran (exit code {code})", args.name);
+        return Err(Error::Unknown { text }.into());
+    }
+    if let Err(error) = released {
+        outcome::warn(global.output, &format!("the lock is not released, but it expires: {error}"));
     }
     let has_ended_by_interrupt = was_interrupted && i32::from(code) == SIGNAL_EXIT_BASE + Signal::INT.as_raw();
     Ok(if has_ended_by_interrupt { Outcome::Interrupted } else { Outcome::Exit(code) })
@@ -89,44 +105,50 @@ fn still_held(args: &Lock) -> String {
     format!("another client holds the lock {:?}{after}; the command was not run", args.name)
 }
 
-/// Returns the path of this program, which is valid on Linux even after an upgrade has replaced the file.
-fn this_program() -> io::Result<PathBuf> {
+/// Returns `shkv lock` as a command. On Linux that works even after an upgrade has replaced the file.
+fn this_command() -> io::Result<Command> {
     let running = Path::new("/proc/self/exe");
-    if running.exists() { Ok(running.into()) } else { std::env::current_exe() }
+    let mut command = Command::new(if running.exists() { running.into() } else { std::env::current_exe()? });
+    command.arg0("shkv").arg("lock");
+    Ok(command)
 }
 
-/// Runs the supervisor to its end. Passes signals on to it, and tells it if the lock is lost.
-async fn run_job(global: &Global, args: &Lock, guard: &LockGuard) -> io::Result<JobEnd> {
-    let mut listener = signals::listen(&[])?;
-    let _listening = signals::CloseOnDrop(listener.handle());
-    let (sender, mut received) = mpsc::channel(SIGNALS_QUEUED_MAX);
-    std::thread::Builder::new()
-        .name("signals".into())
-        .spawn(move || listener.forever().try_for_each(|origin| sender.blocking_send(origin).ok()))?;
-
-    let mut command = Command::new(this_program()?);
-    command.arg0("shkv").args(["lock", "--supervise-for", &std::process::id().to_string()]);
-    command.args(["--output", if global.output == Output::Text { "text" } else { "json" }]);
+fn start_supervisor(global: &Global, args: &Lock, guard: &LockGuard) -> io::Result<(Child, PipeWriter)> {
+    let (reader, orders) = io::pipe()?;
+    fcntl_setfd(&reader, FdFlags::empty())?; // so that the supervisor inherits it
+    let mut command = this_command()?;
+    command.arg(format!("--supervise=/dev/fd/{}", reader.as_raw_fd()));
+    command.arg(format!("--ttl={}", humantime::format_duration(args.ttl)));
+    command.arg(if global.output == Output::Text { "--output=text" } else { "--output=json" });
     command.args(["job", "--"]).args(&args.command).env("SHKV_FENCING_TOKEN", guard.fencing_token().to_string());
-    let mut child = command.spawn()?;
-    let supervisor = child.id().and_then(|id| Pid::from_raw(id as i32)).expect("the process was not waited for");
-    let send = |signal| {
-        let _ = kill_process(supervisor, signal); // it may have ended just now
-    };
-    let mut is_lost = false;
+    Ok((command.spawn()?, orders))
+}
+
+/// Runs the supervisor to its end. Tells it of signals, of renewals, and of the loss of the lock.
+async fn run_job(global: &Global, args: &Lock, guard: &LockGuard) -> io::Result<JobEnd> {
+    let mut signals = SignalListener::start().await?;
+    let (mut supervisor, orders) = start_supervisor(global, args, guard)?;
+    let mut held_until = guard.held_until();
+    let mut until = *held_until.borrow_and_update();
+    Order::RunUntil(until).send(&orders);
+    // Checked before each later renewal is passed on, because the supervisor may have begun to stop the job by then.
+    let is_late = |until: Duration| boot_time() + supervisor::stop_time(args.ttl) >= until;
+    let mut was_stopped = false;
     let mut was_interrupted = false;
     loop {
         tokio::select! { // all arms are cancel-safe
             biased;
-            Some(origin) = received.recv() => {
-                was_interrupted |= origin.signal == Signal::INT.as_raw();
-                signals::to_pass_on(&origin).into_iter().for_each(send);
+            signal = signals.next() => {
+                was_interrupted |= signal == Signal::INT;
+                signals.order_for(signal).await.send(&orders);
             }
-            status = child.wait() => return Ok(JobEnd { status: status?, was_interrupted }),
-            () = guard.lost(), if !is_lost => {
-                is_lost = true;
-                send(supervisor::STOP);
-                send(Signal::CONT);
+            status = supervisor.wait() => {
+                return Ok(JobEnd { status: status?, was_interrupted, was_stopped: was_stopped || is_late(until) });
+            }
+            renewed = held_until.changed(), if !was_stopped => {
+                was_stopped = renewed.is_err() || is_late(until);
+                until = *held_until.borrow_and_update();
+                if was_stopped { Order::Stop } else { Order::RunUntil(until) }.send(&orders);
             }
         }
     }

@@ -41,7 +41,7 @@ fn import_reads_what_etcdctl_reads_behind_tls() {
             stdout_of(command.current_dir(folder).args(["--endpoints", &addr, "--cacert", trusted]).args(args))
         };
         let import = |user: &str, authority: &str| {
-            cluster.command(&["keyspace", "drop", "copy"]).output().unwrap();
+            cluster.command(&["keyspace", "drop", "copy", "--yes"]).output().unwrap();
             let address = format!("etcds://{user}{addr}");
             let mut command = cluster.command(&["import", &address, "--keyspace", "copy", "--etcd-cacert", authority]);
             command.current_dir(folder);
@@ -49,7 +49,7 @@ fn import_reads_what_etcdctl_reads_behind_tls() {
         };
         etcdctl(&["put", "colour", "blue"]);
         assert!(stdout_of(&mut import("root:unused@", trusted)).starts_with("copied 1 keys"));
-        assert!(stderr_of(&mut import("", "other.crt")).contains("invalid peer certificate"));
+        assert!(stderr_of(&mut import("", "other.crt")).contains("invalid peer certificate: "));
         for args in [&["user", "add", "root:tea"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
             etcdctl(args);
         }
