@@ -75,8 +75,8 @@ async fn printed_undo_restores_exactly_the_deleted_rows() {
         run_json(&cluster, &["snapshot", "--release", snapshot]);
         assert!(shell(&["sh", "-c"], &format!("{undo} || echo code $?")).contains("code 2"), "its snapshot has ended");
     }
-    let message = run(&cluster, &["del", "--keyspace", "notes", "--all"]).stderr;
-    assert!(String::from_utf8_lossy(&message).contains("to undo this within 10m: shkv "));
+    let message = String::from_utf8(run(&cluster, &["del", "--keyspace", "notes", "--all"]).stderr).unwrap();
+    assert!(message.contains("to undo this within 10m: (shkv "), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
