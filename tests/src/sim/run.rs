@@ -26,7 +26,7 @@ use shkv_proto::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Nice value of the threads that run simulations.
+/// Minimum nice value of the threads that run simulations.
 const SIMULATION_NICENESS: i32 = 8;
 /// Nodes that form the cluster.
 pub(super) const INITIAL_NODES: u8 = 3;
@@ -127,7 +127,8 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(setup: Setup) -> Self {
         // Tests of real processes run beside it, and have timeouts. On Linux this affects only the current thread.
-        let _ = rustix::process::setpriority_process(None, SIMULATION_NICENESS); // fails if the priority is lower already
+        let niceness = rustix::process::getpriority_process(None).unwrap_or(0).max(SIMULATION_NICENESS);
+        let _ = rustix::process::setpriority_process(None, niceness); // a simulation is correct at any priority
         panics::install_hook();
         let _ = panics::take(); // left by an earlier simulation on this thread
         let mut sim = Simulator::new(setup.seed, setup.bug.map_or(0, |bug| bug as u64), setup.lines);
