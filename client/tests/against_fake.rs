@@ -72,7 +72,10 @@ async fn delete_range_continues_after_a_failure() {
     assert_eq!(steps.removed(), 2_000);
     fake.abort_next.store(0, Ordering::SeqCst);
     while steps.next().await.unwrap().is_some() {}
-    assert_eq!((steps.removed(), client.count(..).await.unwrap()), (5_000, 2));
+    assert_eq!(client.count(..).await.unwrap(), 2);
+    // An attempt that was in flight at the deadline may be applied after the aborts have ended, and is not counted.
+    let removed_min = if matches!(error, Error::Unknown { .. }) { 3_000 } else { 5_000 };
+    assert!((removed_min..=5_000).contains(&steps.removed()), "{} after {error}", steps.removed());
 
     let error = client.delete_range(..).prefix("").await.unwrap_err();
     assert_eq!(error.code(), Some(RefusalCode::Malformed), "{error}");
