@@ -15,6 +15,7 @@ use crate::system_rows::SystemState;
 use parking_lot::{Mutex, RwLock};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
+use shkv_net::directory::SharedDirectory;
 use shkv_net::local::{BalancerReadiness, ClusterReadiness};
 use shkv_net::platform;
 use shkv_net::platform::notify::{Notifier, Subscription};
@@ -52,6 +53,8 @@ pub struct Cluster {
     pub metrics: Metrics,
     /// Samples of the last hour.
     pub history: LoadHistory,
+    /// The listeners of all balancers.
+    pub(crate) directory: SharedDirectory,
     /// Wakes the task that reads the map from the system shard.
     pub map_read_requested: Notify,
     /// Wakes the task that sends heartbeats.
@@ -152,6 +155,7 @@ impl Cluster {
             level,
             metrics: Metrics::new(),
             history: LoadHistory::default(),
+            directory: SharedDirectory::default(),
             map_read_requested: Notify::new(),
             heartbeat_requested: Notify::new(),
             long_poll_permits: Arc::new(Semaphore::new(LONG_POLLS_MAX)),
@@ -355,6 +359,16 @@ impl Cluster {
     /// Calls `read` with the health of the nodes and the current time, under the lock.
     pub fn health<T>(&self, read: impl FnOnce(&Health, Instant) -> T) -> T {
         read(&self.health.lock(), Instant::now())
+    }
+
+    /// Returns the live node that leads more than half of a keyspace's shards.
+    pub(crate) fn leader_of(&self, keyspace: KeyspaceId) -> Option<NodeId> {
+        let routes = self.routes();
+        let shards = routes.map().shards_of(keyspace);
+        let mut leaders: Vec<_> = self.health(|health, now| shards.map(|shard| health.leader(shard.id, now)).collect());
+        leaders.sort_unstable();
+        let median = *leaders.get(leaders.len() / 2)?;
+        median.filter(|_| leaders.iter().filter(|leader| **leader == median).count() > leaders.len() / 2)
     }
 
     /// Returns what prevents the cluster from serving every shard.

@@ -11,6 +11,7 @@ mod bootstrap;
 mod clock_skew;
 pub mod cluster;
 mod control;
+mod directory;
 mod dispatch;
 mod duplicate_cluster;
 mod foreign_members;
@@ -42,6 +43,7 @@ mod system;
 mod system_rows;
 mod versions;
 
+pub use directory::Published;
 pub use local::Local;
 
 use crate::cluster::{Cluster, Setup};
@@ -76,6 +78,7 @@ pub struct CoreConfig {
     pub is_default_auto: bool,
     pub never_controls: bool,
     pub keyring: Option<Arc<Keyring>>,
+    pub published: Published,
 }
 
 /// The node that runs in the same process as a balancer.
@@ -227,6 +230,7 @@ pub async fn start(
     if cluster.setup.provisioner.can_start() {
         tasks.spawn(boxed(restarts::run(cluster.clone())));
     }
+    directory::start(&cluster, config.published);
     tasks.spawn(boxed(proxy::listen(cluster.clone(), listener, kill)));
     Ok(cluster)
 }

@@ -8,6 +8,7 @@ use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
 use crate::{dispatch, problems, status, system};
+use shkv_net::directory::SharedDirectory;
 use shkv_net::link::done_or_failure;
 use shkv_net::local::{
     BalancerReadiness, ClusterStatus, History, LocalBalancer, LocalCall, LocalRequest, MapEdit, MapEditor, OnResponse,
@@ -118,6 +119,14 @@ impl LocalBalancer for Local {
 
     fn readiness(&self) -> BalancerReadiness {
         self.cluster.own_readiness()
+    }
+
+    fn directory(&self) -> &SharedDirectory {
+        &self.cluster.directory
+    }
+
+    fn leader_of(&self, keyspace: KeyspaceId) -> Option<NodeId> {
+        self.cluster.leader_of(keyspace)
     }
 
     fn refuses_puts(&self, keyspace: KeyspaceId) -> bool {

@@ -369,6 +369,7 @@ impl ProxyConnection {
             | Kind::Failed
             | Kind::Heartbeat
             | Kind::UseReadMode
+            | Kind::Announce
             | Kind::CreateReplica
             | Kind::CopyShards
             | Kind::FetchRows

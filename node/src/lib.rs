@@ -9,6 +9,7 @@
 //! ```
 
 mod admission;
+mod announcements;
 mod by_shard;
 mod capacity;
 mod clock;

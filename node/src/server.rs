@@ -474,7 +474,7 @@ async fn serve(shared: Arc<Shared>, stream: TcpStream, handshake: ConnectionPerm
     let accepted = accept_with_keyring(stream, shared.peers.keyring(), welcome).await;
     drop(handshake);
     match accepted {
-        Ok(session) => session::serve(shared, session).await,
+        Ok(session) => session::serve(shared, session, from.map(|addr| addr.ip())).await,
         Err(error) => match shared.peers.keyring().and_then(|keyring| keyring.should_log(&error)) {
             Some(not_logged) => {
                 tracing::warn!(target: "shkv::audit", ?from, %error, untold = not_logged, "refused a connection");

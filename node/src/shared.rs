@@ -2,6 +2,7 @@
 
 use crate::Tuning;
 use crate::admission::Quotas;
+use crate::announcements::Announcements;
 use crate::by_shard::ByShard;
 use crate::capacity::CapacityMeter;
 use crate::clock::Clock;
@@ -76,6 +77,8 @@ pub struct Shared {
     pub peers: Peers,
     /// Which of them are reachable.
     pub contacts: Contacts,
+    /// The listeners of the balancers.
+    pub announcements: Announcements,
     /// The cluster's feature level.
     pub levels: Arc<Levels>,
     /// Whether reads may rely on leases.
@@ -156,6 +159,7 @@ impl Shared {
             quotas: Quotas::default(),
             peers,
             contacts: Contacts::default(),
+            announcements: Announcements::default(),
             read_mode: KnownReadMode::new(levels.clone(), run),
             levels,
             raft_only,

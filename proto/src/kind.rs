@@ -179,6 +179,8 @@ kinds! {
     Leaders = 44: GatheredLeaders, Anyone(AdminToSet), Command, Slow;
     /// Sets the quota of a keyspace.
     SetQuota = 45: Quotas, Anyone(Admin), Command, Slow;
+    /// Publishes a balancer's listeners, and reads those of the others.
+    Announce = 46: Discovery, Members, Command, Slow;
     /// Raft messages of many shards, without a response.
     Raft = 48: Rows, Nodes, OneWay, Slow;
     /// Start of a snapshot stream.

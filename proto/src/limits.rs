@@ -140,3 +140,8 @@ impl Limits {
         credit_requests: CREDIT_REQUESTS,
     };
 }
+
+/// Maximum size of an [`Announcement`](crate::message::Announcement).
+pub const ANNOUNCEMENT_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of announcements that a node relays.
+pub const ANNOUNCEMENTS_MAX: usize = 64;

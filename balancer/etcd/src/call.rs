@@ -15,14 +15,13 @@ use shkv_proto::etcd::{self, EtcdCommand, EtcdError, EtcdQuery, EtcdReadDone, Et
 use shkv_proto::limits::REPLICAS_DEFAULT;
 use shkv_proto::reserved;
 use shkv_proto::{Epoch, KeyspaceId};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Timeout of each request to the shard; the same as etcd's.
 const TIMEOUT: Duration = Duration::from_secs(7);
-/// The id of the only member that clients see.
-pub(crate) const MEMBER_ID: u64 = 1;
 /// The term that clients see. It is constant, because Patroni distrusts a term that falls, as it would after a restore.
 pub(crate) const TERM: u64 = 2;
 
@@ -32,6 +31,10 @@ pub(crate) struct Peer {
     /// The keyspace of the listener.
     pub(crate) keyspace: Option<String>,
     pub(crate) client: WebClient,
+    /// Whether the client is on another machine.
+    pub(crate) is_remote: bool,
+    /// The address at which it has reached this machine.
+    pub(crate) reached: Option<SocketAddr>,
     /// Whether the connection lacks TLS, although the listener requires it.
     pub(crate) is_exposed: bool,
     /// Whether the client has shown valid credentials, or needs none.
@@ -85,7 +88,7 @@ impl Call {
     pub(crate) async fn start(peer: &Peer, headers: &HeaderMap) -> Result<Self, Status> {
         let access = peer.authenticate(headers)?;
         let rights = rights_of(access.as_ref());
-        let name = peer.keyspace.as_deref().or_else(|| only_keyspace(rights)).unwrap_or(KEYSPACE_DEFAULT);
+        let name = peer.keyspace.as_deref().unwrap_or_else(|| default_keyspace(rights));
         if matches!(rights, Rights::Rows(rights) if !rights.iter().any(|right| right.keyspace == name)) {
             return Err(Status::PERMISSION_DENIED);
         }
@@ -107,6 +110,16 @@ impl Call {
         let call = Self { shard, name: name.to_owned(), access, cluster_id };
         call.check_valid()?; // only now, because the revoked tokens are read together with the map
         Ok(call)
+    }
+
+    /// Returns the name of the keyspace.
+    pub(crate) fn keyspace(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the keyspace that the client would use at a listener without one.
+    pub(crate) fn default_keyspace(&self) -> &str {
+        default_keyspace(rights_of(self.access.as_ref()))
     }
 
     /// Checks that the credentials have neither expired nor been revoked.
@@ -136,7 +149,12 @@ impl Call {
 
     /// Returns the header of a response.
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        Some(ResponseHeader { cluster_id: self.cluster_id, member_id: MEMBER_ID, revision, raft_term: TERM })
+        Some(ResponseHeader {
+            cluster_id: self.cluster_id,
+            member_id: self.shard.server.member_id,
+            revision,
+            raft_term: TERM,
+        })
     }
 }
 
@@ -149,6 +167,10 @@ fn rights_of(access: Option<&AccessCheck>) -> &Rights {
 
 fn check_valid(access: Option<&AccessCheck>) -> Result<(), Status> {
     if access.is_none_or(AccessCheck::is_valid) { Ok(()) } else { Err(Status::INVALID_TOKEN) }
+}
+
+fn default_keyspace(rights: &Rights) -> &str {
+    only_keyspace(rights).unwrap_or(KEYSPACE_DEFAULT)
 }
 
 /// Returns the keyspace of rights that all name the same one.

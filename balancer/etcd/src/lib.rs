@@ -10,6 +10,7 @@ mod json;
 mod leases;
 mod listen;
 mod maintenance;
+mod members;
 mod messages;
 mod range;
 mod routes;

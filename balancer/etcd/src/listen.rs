@@ -9,7 +9,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use shkv_net::admission;
-use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
+use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, local_addr};
 use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebClient};
 use shkv_proto::message::Role;
@@ -64,6 +64,8 @@ async fn serve_connection(
     let stop = process.stop.child_token(); // a separate token is not contended
     let _ = stream.set_nodelay(true); // without it small responses are delayed, but still correct
     let is_remote = is_remote(&stream);
+    let reached = local_addr(&stream);
+    let dismissed = server.store.balancer().directory().get().dismissed.child_token();
     let (stream, client) = match &server.tls {
         None => (Stream::from(stream), WebClient::default()),
         Some(tls) => {
@@ -76,7 +78,7 @@ async fn serve_connection(
     let is_exposed = is_remote && !client.is_tls && server.tls.as_ref().is_some_and(|tls| !tls.is_also_plain());
     let is_open = process.keyring.as_ref().is_none_or(|keyring| keyring.is_also_open());
     let is_authenticated = AtomicBool::new(is_open || client.certificate.is_some());
-    let peer = Arc::new(Peer { server, keyspace, client, is_exposed, is_authenticated });
+    let peer = Arc::new(Peer { server, keyspace, client, is_remote, reached, is_exposed, is_authenticated });
 
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().header_read_timeout(None).auto_date_header(false);
@@ -104,6 +106,7 @@ async fn serve_connection(
             connection.as_mut().graceful_shutdown();
             connection.await
         }
+        () = dismissed.cancelled() => Err("the balancer is cut off".into()), // watches and leases move to another member
         () = unauthenticated => Err("the client has not authenticated in time".into()),
     }
 }

@@ -1,15 +1,14 @@
-//! Compaction, authentication, and the calls that describe the cluster. Clients see one member, which always leads.
+//! Compaction, authentication, and the calls that describe the cluster.
 
-use crate::call::{Call, MEMBER_ID, Peer, TERM};
+use crate::call::{Call, Peer, TERM};
+use crate::members;
 use crate::messages::{
     AlarmMember, AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, CompactionRequest, HeaderOnly,
-    Member, MemberListResponse, ResponseHeader, StatusResponse,
+    ResponseHeader, StatusResponse,
 };
 use crate::server::KEYSPACE_DEFAULT;
 use crate::status::{Code, Status};
 use crate::transport::{Reply, json_response};
-use hyper::header::HOST;
-use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Uri};
 use serde_json::json;
 use shkv_proto::etcd::{EtcdCommand, EtcdQuery, Keys};
@@ -51,7 +50,7 @@ pub(crate) fn probe(peer: &Peer, uri: &Uri) -> Option<Response<Reply>> {
 pub(crate) fn authenticate(peer: &Peer, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
     let keyring = peer.server.store.process().keyring.as_ref().ok_or(Status::AUTH_NOT_ENABLED)?;
     peer.verify(keyring, &request.password).ok_or(Status::AUTH_FAILED)?;
-    let header = ResponseHeader { member_id: MEMBER_ID, raft_term: TERM, ..ResponseHeader::default() };
+    let header = ResponseHeader { member_id: peer.server.member_id, raft_term: TERM, ..ResponseHeader::default() };
     let mut token = request.password;
     token.retain(|letter| !letter.is_whitespace());
     Ok(AuthenticateResponse { header: Some(header), token })
@@ -63,27 +62,17 @@ pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<H
     Ok(HeaderOnly { header: call.header(done.revision) })
 }
 
-/// Lists one member, at the address that the client has used. Any other address might be out of its reach.
-pub(crate) async fn members(call: &Call, peer: &Peer, head: &Parts) -> Result<MemberListResponse, Status> {
-    let host = head.uri.authority().map(|authority| authority.as_str());
-    let host = host.or_else(|| head.headers.get(HOST)?.to_str().ok());
-    let scheme = if peer.client.is_tls { "https" } else { "http" };
-    let client_urls: Vec<_> = host.iter().map(|host| format!("{scheme}://{host}")).collect();
-    let members = vec![Member { id: MEMBER_ID, name: "shkv".into(), peer_urls: client_urls.clone(), client_urls }];
-    Ok(MemberListResponse { header: call.header(0), members })
-}
-
-pub(crate) async fn status(call: &Call) -> Result<StatusResponse, Status> {
+pub(crate) async fn status(call: &Call, peer: &Peer) -> Result<StatusResponse, Status> {
     let (done, _) = call.shard.read(EtcdQuery::Status).await?;
     Ok(StatusResponse {
         header: call.header(done.revision),
         version: VERSION.into(),
         db_size: done.count as i64,
-        leader: MEMBER_ID,
+        leader: members::leader(call, peer),
         raft_index: done.revision as u64,
         raft_term: TERM,
         raft_applied_index: done.revision as u64,
-        errors: Vec::from_iter(is_full(call).then(|| format!("memberID:{MEMBER_ID} alarm:NOSPACE "))),
+        errors: Vec::from_iter(is_full(call).then(|| format!("memberID:{} alarm:NOSPACE ", peer.server.member_id))),
         db_size_in_use: done.count as i64,
     })
 }
@@ -95,7 +84,8 @@ pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
     }
     let HeaderOnly { header } = header_only(call).await?;
     let is_listed = request.action == GET && request.alarm <= NOSPACE && is_full(call);
-    let alarms = Vec::from_iter(is_listed.then_some(AlarmMember { member_id: MEMBER_ID, alarm: NOSPACE }));
+    let alarms =
+        Vec::from_iter(is_listed.then_some(AlarmMember { member_id: call.shard.server.member_id, alarm: NOSPACE }));
     Ok(AlarmResponse { header, alarms })
 }
 

@@ -4,7 +4,7 @@ use crate::call::{Call, Peer};
 use crate::messages::{Empty, Message};
 use crate::status::{Code, Status};
 use crate::transport::{Encoding, Inbox, Outbox, Reply};
-use crate::{leases, maintenance, range, txn, watch};
+use crate::{leases, maintenance, members, range, txn, watch};
 use hyper::body::Incoming;
 use hyper::header::ORIGIN;
 use hyper::http::request::Parts;
@@ -95,6 +95,10 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
         return Err(Status::own(Code::Unimplemented, text));
     };
     let call = Call::start(peer, &head.headers).await?;
+    // Clients of the gateway change the member after a timeout, but not after an error.
+    if encoding == Encoding::Grpc && *method != Method::MemberList {
+        members::check_not_cut_off(&peer.server, &call, &head.headers)?;
+    }
 
     macro_rules! respond {
         ($result:expr) => {{
@@ -113,17 +117,15 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
         Method::LeaseRevoke => respond!(Box::pin(leases::revoke(&call, inbox.only().await?))),
         Method::LeaseTimeToLive => respond!(Box::pin(leases::time_to_live(&call, inbox.only().await?, &mut memory))),
         Method::LeaseLeases => respond!(Box::pin(after_empty(&mut inbox, leases::list(&call)))),
-        Method::MemberList => respond!(Box::pin(after_empty(&mut inbox, maintenance::members(&call, peer, head)))),
-        Method::Status => respond!(Box::pin(after_empty(&mut inbox, maintenance::status(&call)))),
+        Method::MemberList => respond!(Box::pin(after_empty(&mut inbox, members::list(&call, peer, head)))),
+        Method::Status => respond!(Box::pin(after_empty(&mut inbox, maintenance::status(&call, peer)))),
         Method::Alarm => respond!(Box::pin(maintenance::alarm(&call, inbox.only().await?))),
         Method::Defragment => respond!(Box::pin(after_empty(&mut inbox, maintenance::header_only(&call)))),
         Method::LeaseKeepAlive => stream(peer, encoding, |outbox| async move {
             (Box::pin(leases::keep_alive(&call, inbox, &outbox)).await, outbox)
         }),
         Method::Watch => {
-            let mut flags =
-                ["hasleader", "grpc-metadata-hasleader"].into_iter().filter_map(|name| head.headers.get(name));
-            let needs_leader = flags.any(|value| value == "true");
+            let needs_leader = members::needs_leader(&head.headers);
             stream(peer, encoding, |outbox| async move {
                 (Box::pin(watch::serve(&call, needs_leader, inbox, &outbox)).await, outbox)
             })

@@ -39,6 +39,8 @@ impl FromStr for Endpoint {
 #[derive(Debug)]
 pub struct Server {
     pub(crate) store: Store,
+    /// The id of this balancer in responses.
+    pub(crate) member_id: u64,
     pub(crate) tls: Option<Arc<WebTls>>,
     pub(crate) budget: Budget,
     pub(crate) counts: Counts,
@@ -49,6 +51,14 @@ impl Server {
     /// Creates the front end. With `tls`, clients on other machines must use TLS.
     #[must_use]
     pub fn new(store: Store, tls: Option<Arc<WebTls>>) -> Arc<Self> {
-        Arc::new(Self { store, tls, budget: Budget::default(), counts: Counts::default(), feeds: Feeds::default() })
+        let member_id = crate::members::member_id(&store.balancer().directory().get().own);
+        Arc::new(Self {
+            store,
+            member_id,
+            tls,
+            budget: Budget::default(),
+            counts: Counts::default(),
+            feeds: Feeds::default(),
+        })
     }
 }

@@ -3,6 +3,7 @@
 //! `connection` accepts clients, reads their commands (`resp`), starts them, and writes the replies in order. `executor`
 //! runs the commands: it reads their rows (`storage`), computes the results (`commands`, `script`), and writes the rows
 //! back if they have not changed. Plain GETs and SETs bypass it. `channels` delivers published messages.
+//! `sentinel` is a second listener, which tells clients which balancer to use.
 
 mod channels;
 mod commands;
@@ -11,10 +12,12 @@ mod executor;
 pub mod library_rows;
 mod resp;
 mod script;
+mod sentinel;
 mod storage;
 
 pub use connection::listen::serve;
 pub use connection::server::Server;
+pub use sentinel::{SentinelEndpoint, serve_sentinel};
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::reserved::PREFIX as HIDDEN_PREFIX;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
+mod discovery;
+
+pub use discovery::{Advertised, Discovery};
 use shkv_balancer::cluster::Cluster;
 use shkv_balancer::health::DOWN_AFTER;
 use shkv_balancer::provision::{NoProvisioner, Provisioner};
@@ -21,7 +24,7 @@ use shkv_net::tls::WebTls;
 use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
 pub use shkv_redis::{
-    DATABASES as REDIS_DATABASES, encoding as redis_collections, import as redis_import,
+    DATABASES as REDIS_DATABASES, SentinelEndpoint, encoding as redis_collections, import as redis_import,
     library_rows as redis_libraries,
 };
 use std::io;
@@ -59,6 +62,8 @@ pub struct BalancerConfig {
     pub redis: Option<String>,
     /// The listeners for etcd clients.
     pub etcd: Vec<EtcdEndpoint>,
+    /// How clients of Redis and etcd find the balancers.
+    pub discovery: Discovery,
     /// Addresses of nodes, or of other balancers of their cluster. Further nodes may register with this balancer.
     pub nodes: Vec<String>,
     /// Address at which nodes and other balancers reach this one; `None` is the address of the native listener.
@@ -113,6 +118,7 @@ impl BalancerConfig {
             http: None,
             redis: None,
             etcd: vec![],
+            discovery: Discovery::default(),
             nodes: vec![],
             advertise: None,
             own: None,
@@ -144,6 +150,7 @@ pub struct Listeners {
     addr: SocketAddr,
     http: Option<(TcpListener, SocketAddr)>,
     redis: Option<(TcpListener, SocketAddr)>,
+    sentinel: Option<(TcpListener, SocketAddr)>,
     etcd: Vec<(TcpListener, SocketAddr)>,
 }
 
@@ -165,11 +172,15 @@ impl Listeners {
             Some(addr) => Some(bind(addr).await?),
             None => None,
         };
+        let sentinel = match &config.discovery.sentinel {
+            Some(endpoint) => Some(bind(&endpoint.addr).await?),
+            None => None,
+        };
         let mut etcd = Vec::new();
         for endpoint in &config.etcd {
             etcd.push(bind(&endpoint.addr).await?);
         }
-        Ok(Self { listener, addr, http, redis, etcd })
+        Ok(Self { listener, addr, http, redis, sentinel, etcd })
     }
 
     /// Returns the address of the native listener.
@@ -192,6 +203,7 @@ pub struct Balancer {
     addr: SocketAddr,
     http_addr: Option<SocketAddr>,
     redis_addr: Option<SocketAddr>,
+    sentinel_addr: Option<SocketAddr>,
     etcd_addrs: Vec<SocketAddr>,
     front: Front,
     kill: CancellationToken,
@@ -227,7 +239,9 @@ impl Balancer {
     }
 
     async fn run(config: BalancerConfig, listeners: Listeners) -> Result<Self, StartError> {
-        let Listeners { listener, addr, http, redis, etcd } = listeners;
+        let published = discovery::published(&config, &listeners);
+        let Listeners { listener, addr, http, redis, sentinel, etcd } = listeners;
+        let sentinel_addr = sentinel.as_ref().map(|(_, addr)| *addr);
         let http_addr = http.as_ref().map(|(_, addr)| *addr);
         let redis_addr = redis.as_ref().map(|(_, addr)| *addr);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
@@ -260,6 +274,7 @@ impl Balancer {
             is_default_auto: config.is_default_auto,
             never_controls: config.never_controls,
             keyring: config.keyring,
+            published,
         };
         let cluster = Box::pin(shkv_balancer::start(core_config, listener, tasks, tokens)).await?;
         let store = Store::new(Arc::new(Local::new(cluster.clone())));
@@ -275,12 +290,16 @@ impl Balancer {
         }
         if let Some((listener, addr)) = redis {
             let server = shkv_redis::Server::new(store.clone(), addr, config.web_tls);
+            if let Some(((listener, _), endpoint)) = sentinel.zip(config.discovery.sentinel) {
+                let serving = shkv_redis::serve_sentinel(server.clone(), listener, endpoint.name, kill.clone());
+                cluster.tasks.spawn(boxed(serving));
+            }
             cluster.tasks.spawn(boxed(shkv_redis::serve(server, listener, kill.clone())));
         }
         let front = http.open(store);
-        tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?etcd_addrs, "the balancer is running");
+        tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?sentinel_addr, ?etcd_addrs, "the balancer is running");
         kill_guard.disarm();
-        Ok(Self { cluster, addr, http_addr, redis_addr, etcd_addrs, front, kill, _stop: stop_guard })
+        Ok(Self { cluster, addr, http_addr, redis_addr, sentinel_addr, etcd_addrs, front, kill, _stop: stop_guard })
     }
 
     /// Returns the address of the native listener.
@@ -299,6 +318,12 @@ impl Balancer {
     #[must_use]
     pub fn redis_addr(&self) -> Option<SocketAddr> {
         self.redis_addr
+    }
+
+    /// Returns the address of the listener for clients of Sentinel, if any.
+    #[must_use]
+    pub fn sentinel_addr(&self) -> Option<SocketAddr> {
+        self.sentinel_addr
     }
 
     /// Returns the addresses of the listeners for etcd clients, in the order of [`BalancerConfig::etcd`].

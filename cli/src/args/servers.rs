@@ -4,7 +4,7 @@ use super::*;
 use crate::terminal::sizes;
 use shkv_net::memory::{BUDGET_BYTES_MAX, BUDGET_BYTES_MIN};
 use shkv_proto::limits::{CAPACITY_DEFAULT, CAPACITY_MAX};
-use shkv_server::{EtcdEndpoint, REPLACE_AFTER};
+use shkv_server::{Advertised, EtcdEndpoint, REPLACE_AFTER, SentinelEndpoint};
 
 /// Headings of the help.
 const NETWORK: &str = "Network";
@@ -44,6 +44,8 @@ pub struct Up {
     /// Address of a listener for etcd clients, such as 127.0.0.1:2379, and the keyspace that it serves; can be repeated
     #[arg(long, value_name = "HOST:PORT[=KEYSPACE]", help_heading = NETWORK)]
     pub etcd: Vec<EtcdEndpoint>,
+    #[command(flatten)]
+    pub discovery: Discovery,
     /// Give each node an HTTP listener: the first at this address, the others at the following ports, or at any free port with port 0
     #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub node_http: Option<String>,
@@ -60,6 +62,38 @@ pub struct Up {
     pub security: Security,
     #[command(flatten)]
     pub tuning: Tuning,
+}
+
+/// How clients of Redis and etcd find the members.
+#[derive(Debug, Clone, Args)]
+pub struct Discovery {
+    /// Address of a listener that answers as Redis Sentinel does, such as 127.0.0.1:26379, and the name of its master
+    /// [default name: mymaster]
+    #[arg(long, requires = "redis", value_name = "HOST:PORT[=NAME]", help_heading = NETWORK)]
+    pub sentinel: Option<SentinelEndpoint>,
+    /// Address of the Redis listener that Sentinel gives to clients [default: where it listens; for 0.0.0.0 the host of --advertise]
+    #[arg(long, requires = "sentinel", value_name = "HOST[:PORT]", help_heading = NETWORK)]
+    pub advertise_redis: Option<Advertised>,
+    /// Address of the Sentinel listener that other members give to clients [default: derived like that of the Redis listener]
+    #[arg(long, requires = "sentinel", value_name = "HOST[:PORT]", help_heading = NETWORK)]
+    pub advertise_sentinel: Option<Advertised>,
+    /// Address of an etcd listener in MemberList; one for each --etcd, or one host for all [default: where it listens; for
+    /// 0.0.0.0 the host of --advertise]
+    #[arg(long, requires = "etcd", value_name = "HOST[:PORT]", help_heading = NETWORK)]
+    pub advertise_etcd: Vec<Advertised>,
+}
+
+impl Discovery {
+    /// Returns the address of the Sentinel listener.
+    pub fn listen_addr(&self) -> Option<&str> {
+        self.sentinel.as_ref().map(|endpoint| &endpoint.addr[..])
+    }
+
+    /// Returns the advertised hosts, as addresses, for which the certificate must be valid.
+    pub fn hosts(&self) -> Vec<String> {
+        let all = self.advertise_redis.iter().chain(&self.advertise_sentinel).chain(&self.advertise_etcd);
+        all.map(|advertised| format!("{}:0", advertised.host)).collect()
+    }
 }
 
 /// Initial layout of a new cluster.
@@ -281,6 +315,8 @@ pub struct Balancer {
     /// Address of a listener for etcd clients, such as 127.0.0.1:2379, and the keyspace that it serves; can be repeated
     #[arg(long, value_name = "HOST:PORT[=KEYSPACE]", help_heading = NETWORK)]
     pub etcd: Vec<EtcdEndpoint>,
+    #[command(flatten)]
+    pub discovery: Discovery,
     /// How the balancer starts nodes
     #[arg(long, default_value = "none", value_name = "HOW")]
     pub spawn: Provision,
@@ -383,6 +419,8 @@ pub struct Serve {
     /// Address of a listener for etcd clients, such as 127.0.0.1:2379, and the keyspace that it serves; can be repeated
     #[arg(long, value_name = "HOST:PORT[=KEYSPACE]", help_heading = NETWORK)]
     pub etcd: Vec<EtcdEndpoint>,
+    #[command(flatten)]
+    pub discovery: Discovery,
     #[command(flatten)]
     pub healing: Healing,
     #[command(flatten)]

@@ -3,7 +3,7 @@
 use crate::args;
 use crate::args::{Global, Output, Provision};
 use crate::server::NOT_READY_LOG_EVERY;
-use crate::server::config::{bootstrap, http_limits, is_default_auto};
+use crate::server::config::{bootstrap, discovery, http_limits, is_default_auto};
 use crate::server::own_nodes::OwnNodes;
 use crate::server::process::Signals;
 use crate::server::security::Security;
@@ -20,10 +20,12 @@ const NODES: u32 = 3;
 /// Runs a balancer until it is stopped.
 pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliError> {
     let mut signals = Signals::new()?;
+    let advertised = args.discovery.hosts();
     let listen_addrs = [Some(&args.listen[..]), args.http.as_deref(), args.redis.as_deref()].into_iter().flatten();
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
+    let listen_addrs = listen_addrs.chain(args.discovery.listen_addr());
     let hosts = listen_addrs.clone().chain(args.advertise.as_deref());
-    let hosts = hosts.chain(args.dialects.http_host.iter().map(String::as_str));
+    let hosts = hosts.chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
     security.warn_if_open(listen_addrs);
     let own_nodes = OwnNodes::of(&args, &security).await?;
@@ -39,6 +41,7 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
         http: args.http.clone(),
         redis: args.redis.clone(),
         etcd: args.etcd.clone(),
+        discovery: discovery(&args.discovery, &args.etcd)?,
         http_limits: http_limits(1),
         dialects: args.dialects.response_formats(),
         web_access: args.dialects.access(),
@@ -94,12 +97,13 @@ pub async fn serve(global: &Global, balancer: &Balancer, signals: &mut Signals) 
         Output::Text => {
             let http = http.map_or(String::new(), |http| format!(", HTTP at http://{http}"));
             let redis = redis.map_or(String::new(), |redis| format!(", Redis at redis://{redis}"));
+            let sentinel = balancer.sentinel_addr().map_or(String::new(), |sentinel| format!(", Sentinel at {sentinel}"));
             let etcd: String = balancer.etcd_addrs().iter().map(|etcd| format!(", etcd at http://{etcd}")).collect();
-            format!("balancer of cluster {cluster} at {addr}{http}{redis}{etcd}; Ctrl-C stops it")
+            format!("balancer of cluster {cluster} at {addr}{http}{redis}{sentinel}{etcd}; Ctrl-C stops it")
         }
         Output::Json | Output::Jsonl => json!({
             "addr": addr.to_string(), "http": http.map(|http| http.to_string()), "redis": redis.map(|redis| redis.to_string()),
-            "cluster": cluster.to_string(), "pid": std::process::id(), "etcd": balancer.etcd_addrs(),
+            "cluster": cluster.to_string(), "pid": std::process::id(), "etcd": balancer.etcd_addrs(), "sentinel": balancer.sentinel_addr(),
         })
         .to_string(),
     });

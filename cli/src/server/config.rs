@@ -2,10 +2,11 @@
 
 use crate::args;
 use crate::server::security::Security;
+use crate::terminal::outcome::CliError;
 use shkv_net::platform::open_files_max;
 use shkv_node::{NodeConfig, Tuning};
 use shkv_proto::limits::SHARDS_DEFAULT;
-use shkv_server::{Bootstrap, HttpLimits};
+use shkv_server::{Bootstrap, Discovery, EtcdEndpoint, HttpLimits};
 
 /// Default replication factor.
 const REPLICAS: u32 = 3;
@@ -45,6 +46,20 @@ pub fn is_default_auto(layout: &args::Layout, redis: Option<&str>) -> bool {
 pub fn bootstrap(layout: &args::Layout, redis: Option<&str>) -> Bootstrap {
     let shards = if is_default_auto(layout, redis) { 1 } else { layout.shards.unwrap_or(SHARDS_DEFAULT) };
     Bootstrap { shards, replicas: layout.replicas.unwrap_or(REPLICAS) }
+}
+
+/// Returns how clients find a balancer with these etcd listeners.
+pub fn discovery(args: &args::Discovery, etcd: &[EtcdEndpoint]) -> Result<Discovery, CliError> {
+    let args::Discovery { sentinel, advertise_redis, advertise_sentinel, advertise_etcd } = args.clone();
+    let is_one_host = matches!(&advertise_etcd[..], [only] if only.port.is_none());
+    if !advertise_etcd.is_empty() && advertise_etcd.len() != etcd.len() && !is_one_host {
+        return Err(CliError::Usage(format!(
+            "--advertise-etcd is given {} times, and --etcd {} times; give one address for each listener, or one host without a port",
+            advertise_etcd.len(),
+            etcd.len()
+        )));
+    }
+    Ok(Discovery { sentinel, advertise_redis, advertise_sentinel, advertise_etcd })
 }
 
 /// Returns the configuration of a node.

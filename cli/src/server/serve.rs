@@ -3,7 +3,7 @@
 use crate::args;
 use crate::args::Global;
 use crate::server::balancer;
-use crate::server::config::{bootstrap, http_limits, is_default_auto, node_config};
+use crate::server::config::{bootstrap, discovery, http_limits, is_default_auto, node_config};
 use crate::server::node::{local_addr, own_node, start_unless_stopped};
 use crate::server::process::Signals;
 use crate::server::security::Security;
@@ -28,11 +28,13 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
     }
     let advertise = args.member.advertise.as_deref().and_then(|addr| addr.rsplit_once(':'));
     let advertise = advertise.and_then(|(host, _)| Some(format!("{host}:{}", settings.listen.rsplit_once(':')?.1)));
+    let advertised = args.discovery.hosts();
     let listen_addrs =
         [&settings.listen[..], &settings.node_listen, &settings.http].into_iter().chain(args.redis.as_deref());
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
+    let listen_addrs = listen_addrs.chain(args.discovery.listen_addr());
     let hosts = listen_addrs.clone().chain(args.member.advertise.as_deref());
-    let hosts = hosts.chain(args.dialects.http_host.iter().map(String::as_str));
+    let hosts = hosts.chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
     security.warn_if_open(listen_addrs);
     let config = BalancerConfig {
@@ -41,6 +43,7 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         http: Some(settings.http.clone()),
         redis: args.redis.clone(),
         etcd: args.etcd.clone(),
+        discovery: discovery(&args.discovery, &args.etcd)?,
         causal: settings.causal.clone(),
         http_node: Some(settings.name.clone()),
         http_limits: http_limits(1),

@@ -5,7 +5,7 @@
 use crate::args::{Global, Output, Up};
 use crate::server::NOT_READY_LOG_EVERY;
 use crate::server::balancer::wait_until_ready;
-use crate::server::config::{bootstrap, http_limits, is_default_auto};
+use crate::server::config::{bootstrap, discovery, http_limits, is_default_auto};
 use crate::server::data_dir_lock::DataDirLock;
 use crate::server::local_provisioner::{LocalProvisioner, NodeDir, node_dirs};
 use crate::server::own_nodes::retry_start;
@@ -64,10 +64,12 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
     let count = nodes_to_start(&args)?.len(); // invalid arguments must not create a directory
     let data = std::path::absolute(&args.data) // the printed path must be valid in any working directory
         .map_err(|error| CliError::Failed(format!("cannot resolve the path {}: {error}", args.data.display())))?;
+    let advertised = args.discovery.hosts();
     let listen_addrs =
         [&args.listen[..], &args.http].into_iter().chain(args.node_http.as_deref()).chain(args.redis.as_deref());
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
-    let hosts = listen_addrs.clone().chain(args.dialects.http_host.iter().map(String::as_str));
+    let listen_addrs = listen_addrs.chain(args.discovery.listen_addr());
+    let hosts = listen_addrs.clone().chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
     security.warn_if_open(listen_addrs);
     let config = BalancerConfig {
@@ -76,6 +78,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         http: Some(args.http.clone()),
         redis: args.redis.clone(),
         etcd: args.etcd.clone(),
+        discovery: discovery(&args.discovery, &args.etcd)?,
         node_http: args.node_http.clone(),
         dialects: args.dialects.response_formats(),
         web_access: args.dialects.access(),
@@ -326,7 +329,7 @@ fn ready_text(
         Output::Json | Output::Jsonl => json!({
             "addr": addr.to_string(), "http": http.map(|http| http.to_string()), "redis": redis.map(|redis| redis.to_string()),
             "cluster": cluster.to_string(), "pid": std::process::id(), "nodes": nodes,
-            "created": !summary.is_existing, "rows": summary.rows, "etcd": balancer.etcd_addrs(),
+            "created": !summary.is_existing, "rows": summary.rows, "etcd": balancer.etcd_addrs(), "sentinel": balancer.sentinel_addr(),
         })
         .to_string(),
         Output::Text => {
@@ -334,6 +337,7 @@ fn ready_text(
             lines.push(format!("  shkv protocol  {addr}"));
             lines.extend(http.map(|http| format!("  HTTP           http://{http}")));
             lines.extend(redis.map(|redis| format!("  Redis          redis://{redis}")));
+            lines.extend(balancer.sentinel_addr().map(|sentinel| format!("  Sentinel       {sentinel}")));
             lines.extend(balancer.etcd_addrs().iter().map(|etcd| format!("  etcd           http://{etcd}")));
             for node in nodes {
                 let http = node.http.as_ref().map_or(String::new(), |http| format!(", HTTP at http://{http}"));

@@ -10,6 +10,7 @@ mod commands;
 mod console;
 mod database;
 mod database_changes;
+mod discovery;
 mod docker;
 mod etcd;
 mod expiry;

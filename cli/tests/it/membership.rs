@@ -518,6 +518,14 @@ impl Machines {
         if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
+    /// Returns a shell command that runs on the bridge between the machines, at the address 10.77.0.9.
+    pub(crate) fn outside(&self, line: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.child.id().to_string(), "--net", "--mount"]).args(self.flags);
+        command.args(["sh", "-c", line]);
+        command
+    }
+
     /// Waits until the cluster has three members and three replicas of each shard.
     fn wait_until_replicated(&self, machine: usize) {
         let read = || {

@@ -89,6 +89,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/operate/machines.md", "", By("same_command_starts_every_member")),
     ("docs/operate/containers.md", "docker", By("compose_cluster_is_reachable_from_host")),
     ("docs/operate/containers.md", "kubectl", Manually),
+    ("docs/operate/discovery.md", "", By("clients_continue_while_their_member_is_frozen")),
     ("docs/operate/haproxy.md", "", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
     ("docs/operate/security.md", "curl", By("http_port_accepts_tls_and_tokens")),
     ("docs/operate/security.md", "shkv access certificate", By("redis_cli_connects_by_tls_with_a_token")),

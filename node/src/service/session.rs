@@ -7,6 +7,7 @@
 
 use super::write_level::check_level;
 use super::{admin, backup, changes};
+use crate::announcements::Announcer;
 use crate::machine::{self, WriteKind, WriteScope};
 use crate::owner::snapshot_stream::IncomingSnapshot;
 use crate::owner::{Message, Waiter, WriteJob};
@@ -33,6 +34,7 @@ use shkv_proto::reserved;
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId, codec};
 use smallvec::SmallVec;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -48,8 +50,8 @@ const CLOSING_TIME_MAX: Duration = Duration::from_secs(3);
 /// other snapshot of the shard can start while this one is incomplete.
 const SNAPSHOT_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Serves a connection until either side ends it.
-pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
+/// Serves a connection from the address `source` until either side ends it.
+pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<IpAddr>) {
     let Session { mut reader, writer, peer, build_info, caller, validity } = session;
     let _connected = (peer.role == Role::Balancer).then(|| shared.levels.balancer_connected(build_info.level));
     let received = match peer.role {
@@ -69,6 +71,7 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
     let mut connection = Connection {
         shared: shared.clone(),
         conn: conn.clone(),
+        announcer: (peer.role == Role::Balancer).then(|| Arc::new(Announcer { source })),
         peer,
         caller,
         incoming: None,
@@ -112,6 +115,7 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>) {
             }
         }
     }
+    connection.announcer = None;
     // After a timeout, the outcome of the remaining requests is unknown to the client.
     let _ = tokio::time::timeout(CLOSING_TIME_MAX, conn.in_flight_at_most(0)).await;
     conn.outbox.close();
@@ -128,6 +132,8 @@ struct Connection {
     shared: Arc<Shared>,
     conn: Arc<Conn>,
     peer: Hello,
+    /// Set while the peer is a balancer whose connection is open.
+    announcer: Option<Arc<Announcer>>,
     /// The peer's permissions.
     caller: Caller,
     /// The snapshot that is being received on this connection.
@@ -388,6 +394,10 @@ impl Connection {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 reply.done(&shared.read_mode.handle(&request));
             }
+            Kind::Announce => match &self.announcer {
+                Some(from) => reply.result(shared.announcements.exchange(&frame.head, from, shared.clock.now())),
+                None => reply.failed(&self.not_allowed(frame.header.kind)),
+            },
             Kind::CreateReplica => admin::create(shared.clone(), &frame, reply),
             Kind::TransferLeader => admin::transfer(shared.clone(), &frame, reply),
             Kind::ChangeReplicas => admin::change(shared.clone(), &frame, reply),

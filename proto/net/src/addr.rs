@@ -28,6 +28,12 @@ pub fn is_loopback(addr: &str) -> bool {
     host == "localhost" || ip(host).is_some_and(|ip| ip.is_loopback())
 }
 
+/// Returns the host and the port of an address. The host of IPv6 keeps its brackets.
+#[must_use]
+pub fn split(addr: &str) -> (&str, &str) {
+    addr.rsplit_once(':').unwrap_or((addr, ""))
+}
+
 /// Returns whether two addresses are equal. One host name may be a prefix of the other: `shkv-0.shkv:7400` equals
 /// `shkv-0.shkv.default.svc.cluster.local:7400`.
 #[must_use]

@@ -2,6 +2,7 @@
 //! requests through it instead of a socket.
 
 use crate::access::Keyring;
+use crate::directory::SharedDirectory;
 use crate::platform::notify::Subscription;
 use serde::Serialize;
 use shkv_proto::frame::{Frame, Kind};
@@ -73,6 +74,12 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
 
     /// Returns whether this balancer should receive requests.
     fn readiness(&self) -> BalancerReadiness;
+
+    /// Returns the listeners of all balancers.
+    fn directory(&self) -> &SharedDirectory;
+
+    /// Returns the node that leads more than half of a keyspace's shards, if this balancer reaches it.
+    fn leader_of(&self, keyspace: KeyspaceId) -> Option<NodeId>;
 
     /// Returns why the cluster is not well, the most severe problem first. Takes time in proportion to the number of shards.
     fn problems(&self) -> Vec<Problem>;

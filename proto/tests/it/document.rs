@@ -13,7 +13,8 @@ use shkv_proto::{Epoch, Kind, codec};
 
 const DOCUMENT: &str = include_str!("../../../proto.md");
 const LIMITS: &str = include_str!("../../src/limits.rs");
-const SOURCES: [&str; 21] = [
+const SOURCES: [&str; 22] = [
+    include_str!("../../src/message/directory.rs"),
     include_str!("../../src/message/retry_id.rs"),
     include_str!("../../src/message/failure.rs"),
     include_str!("../../src/etcd/mod.rs"),
@@ -150,6 +151,8 @@ fn limits_are_documented() {
         ("HOLD_MS_MAX", u64::from(HOLD_MS_MAX)),
         ("HISTORY_MS_MIN", HISTORY_MS_MIN),
         ("HISTORY_MS_MAX", HISTORY_MS_MAX),
+        ("ANNOUNCEMENT_BYTES_MAX", ANNOUNCEMENT_BYTES_MAX as u64),
+        ("ANNOUNCEMENTS_MAX", ANNOUNCEMENTS_MAX as u64),
     ];
     let defined = LIMITS.lines().filter_map(|line| line.strip_prefix("pub const ")?.split_once(':'));
     for (name, _) in defined {

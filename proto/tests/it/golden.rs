@@ -384,6 +384,23 @@ fn read_mode_messages_encode_as_documented() {
 }
 
 #[test]
+fn announcements_encode_as_documented() {
+    use shkv_proto::message::{AnnounceDone, Announcement, Listener, ListenerKind, ListenerTls, Relayed};
+    let announcement = Announcement {
+        process: 9,
+        sequence: 8,
+        member: 7,
+        node: Some(NodeId(6)),
+        is_ready: true,
+        term: 5,
+        tls: ListenerTls::Required,
+        listeners: vec![Listener { kind: ListenerKind::Etcd, addr: "a:1".into(), keyspace: Some("k".into()) }],
+    };
+    let done = AnnounceDone { balancers: vec![Relayed { announcement, is_same_host: false }] };
+    assert_eq!(codec::encode(&done).unwrap(), [1, 9, 8, 7, 1, 6, 1, 5, 2, 1, 2, 3, b'a', b':', b'1', 1, 1, b'k', 0]);
+}
+
+#[test]
 fn leader_messages_encode_as_documented() {
     use shkv_proto::message::{LeaderMode, LeaderPlacement, LeadersRequest};
     assert_eq!(codec::encode(&LeadersRequest { set: Some(LeaderMode::Spread) }).unwrap(), [1, 1]);

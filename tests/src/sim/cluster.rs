@@ -10,7 +10,7 @@ use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Inspector;
 use shkv_node::{Node, NodeConfig, Tuning};
 use shkv_server::provision::NoProvisioner;
-use shkv_server::{Balancer, BalancerConfig, Bootstrap, EtcdEndpoint};
+use shkv_server::{Balancer, BalancerConfig, Bootstrap, Discovery, EtcdEndpoint, SentinelEndpoint};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -91,6 +91,8 @@ pub struct SimCluster {
     pub http_port: Option<u16>,
     /// The port on which balancers serve etcd clients, if they do.
     pub etcd_port: Option<u16>,
+    /// The port on which balancers answer as Sentinel, if they do. They need a Redis listener.
+    pub sentinel_port: Option<u16>,
     initial_nodes: usize,
     /// Pending provisioning requests, with the simulated millisecond at which each is carried out.
     requests: Vec<(u64, ProvisionRequest)>,
@@ -130,6 +132,7 @@ impl SimCluster {
             shards,
             http_port: None,
             etcd_port: None,
+            sentinel_port: None,
             initial_nodes: nodes.into(),
             requests: vec![],
         };
@@ -330,6 +333,9 @@ impl SimCluster {
         let host = self.balancers[at];
         let nodes: Vec<String> = self.nodes.iter().map(|node| Self::addr(sim, node.host)).collect();
         let bootstrap = Bootstrap { shards: self.shards, replicas: 3.min(self.initial_nodes as u32) };
+        let sentinel = self
+            .sentinel_port
+            .map(|port| SentinelEndpoint { addr: format!("{}:{port}", sim.hosts[host].ip), name: "m".into() });
         let config = BalancerConfig {
             nodes: nodes[..self.initial_nodes].to_vec(),
             bootstrap: (at == 0).then_some(bootstrap),
@@ -345,6 +351,7 @@ impl SimCluster {
                 self.etcd_port
                     .map(|port| EtcdEndpoint { addr: format!("{}:{port}", sim.hosts[host].ip), keyspace: None }),
             ),
+            discovery: Discovery { sentinel, ..Discovery::default() },
             ..BalancerConfig::new(Self::addr(sim, host))
         };
         let running = self.running_balancers[at].clone();

@@ -20,5 +20,6 @@ mod subscriptions;
 pub(super) use command::ChannelCommand;
 pub(super) use flags::EventFlags;
 pub(super) use handle::Channels;
+pub(super) use rows::TopicKind;
 pub(super) use subscriber::{Identity, Output};
 pub(super) use subscriptions::Subscriptions;

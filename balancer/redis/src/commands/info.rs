@@ -9,7 +9,7 @@ use bytes::Bytes;
 use std::time::Duration;
 
 /// Redis version that is reported to clients. Some clients use only the commands of the reported version.
-const REDIS_VERSION: &str = "7.2.0";
+pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
 /// Settings that clients and tools read with CONFIG GET.
 const SETTINGS: [(&str, &str); 8] = [
@@ -93,19 +93,24 @@ impl Usage {
     }
 }
 
+/// Returns the reply to HELLO for the connection `id` of a listener in this `mode`.
+pub(crate) fn hello(protocol: Protocol, id: u64, mode: &'static str) -> Reply {
+    let version = if protocol == Protocol::Resp3 { 3 } else { 2 };
+    Reply::Map(vec![
+        (Reply::text("server"), Reply::text("redis")),
+        (Reply::text("version"), Reply::text(REDIS_VERSION)),
+        (Reply::text("proto"), Reply::Int(version)),
+        (Reply::text("id"), Reply::Int(id as i64)),
+        (Reply::text("mode"), Reply::text(mode)),
+        (Reply::text("role"), Reply::text("master")),
+        (Reply::text("modules"), Reply::Array(vec![])),
+    ])
+}
+
 impl ServerInfo {
     /// Returns the reply to HELLO.
     pub(crate) fn hello(&self) -> Reply {
-        let version = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
-        Reply::Map(vec![
-            (Reply::text("server"), Reply::text("redis")),
-            (Reply::text("version"), Reply::text(REDIS_VERSION)),
-            (Reply::text("proto"), Reply::Int(version)),
-            (Reply::text("id"), Reply::Int(self.id as i64)),
-            (Reply::text("mode"), Reply::text("standalone")),
-            (Reply::text("role"), Reply::text("master")),
-            (Reply::text("modules"), Reply::Array(vec![])),
-        ])
+        hello(self.protocol, self.id, "standalone")
     }
 
     /// Returns the reply to INFO. `keys` lists each database with its key count; it is empty if the keys were not counted.

@@ -176,6 +176,11 @@ impl Clients {
         self.0.lock().get(&id).into_iter().for_each(|client| client.kill.cancel());
     }
 
+    /// Closes all connections.
+    pub(crate) fn disconnect_all(&self) {
+        self.0.lock().values().for_each(|client| client.kill.cancel());
+    }
+
     /// Marks a connection as blocked until the receiver is dropped. `CLIENT UNBLOCK` sends an error, or `None` for a timeout.
     pub(crate) fn block(&self, id: u64) -> oneshot::Receiver<Option<Reply>> {
         let (sender, receiver) = oneshot::channel();

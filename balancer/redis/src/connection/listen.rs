@@ -38,44 +38,64 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: Cancellatio
     }
 }
 
+/// A connection that is within the limit on connections, after its TLS handshake.
+pub(crate) struct Admitted {
+    pub(crate) stream: Stream,
+    /// Counts the connection until it is dropped.
+    pub(crate) permit: ConnectionPermit,
+}
+
+/// Admits a client. Returns `None` if there are too many connections, or if the balancer stops.
+pub(crate) async fn admit(
+    server: &Server,
+    mut stream: TcpStream,
+    handshake: ConnectionPermit,
+) -> io::Result<Option<Admitted>> {
+    let admitted = admission::admit(Role::Client);
+    server.stats.count_connection(admitted.is_ok());
+    let permit = match admitted {
+        Ok(permit) => permit,
+        Err(failure) => {
+            tracing::debug!(%failure, "rejected a Redis connection");
+            stream.write_all(b"-ERR max number of clients reached\r\n").await?;
+            return stream.shutdown().await.map(|()| None);
+        }
+    };
+    drop(handshake);
+    let _ = stream.set_nodelay(true); // without it small replies are delayed, but still correct
+    let process = server.store.process();
+    let tls_handshake = async {
+        match &process.keyring {
+            None => negotiate_tls(server, stream).await,
+            // Without the timeout, a client that sends nothing would occupy a connection slot without ever authenticating.
+            Some(_) => tokio::time::timeout(AUTHENTICATION_TIMEOUT, negotiate_tls(server, stream)).await?,
+        }
+    };
+    let stream = process.stop.run_until_cancelled(tls_handshake).await.transpose()?;
+    Ok(stream.map(|stream| Admitted { stream, permit }))
+}
+
 async fn serve_connection(
     server: Arc<Server>,
-    mut stream: TcpStream,
+    stream: TcpStream,
     handshake: ConnectionPermit,
     id: u64,
     kill: CancellationToken,
 ) -> io::Result<()> {
     let peer_addr = stream.peer_addr().ok();
-    let admitted = admission::admit(Role::Client);
-    server.stats.count_connection(admitted.is_ok());
-    let _permit = match admitted {
-        Ok(permit) => permit,
-        Err(failure) => {
-            tracing::debug!(%failure, "rejected a Redis connection");
-            stream.write_all(b"-ERR max number of clients reached\r\n").await?;
-            return stream.shutdown().await;
-        }
-    };
-    drop(handshake);
-    let _ = stream.set_nodelay(true); // without it small replies are delayed, but still correct
+    let Some(Admitted { stream, permit: _permit }) = admit(&server, stream, handshake).await? else { return Ok(()) };
     let process = server.store.process().clone();
-    let tls_handshake = async {
-        match &process.keyring {
-            None => negotiate_tls(&server, stream).await,
-            // Without the timeout, a client that sends nothing would occupy a connection slot without ever authenticating.
-            Some(_) => tokio::time::timeout(AUTHENTICATION_TIMEOUT, negotiate_tls(&server, stream)).await?,
-        }
-    };
-    let Some(stream) = process.stop.run_until_cancelled(tls_handshake).await else { return Ok(()) };
-    let (read, write) = stream?.into_split();
+    let (read, write) = stream.into_split();
     let _registration = server.clients.register(id, peer_addr, kill.clone());
     let connection = Connection::new(server.clone(), write, id, peer_addr);
     let writing = connection.clone();
-    let mut writing = process.tasks.spawn(boxed(kill.run_until_cancelled_owned(async move {
-        if let Err(error) = writing.write().await {
-            tracing::debug!(%error, "cannot write replies to a Redis client");
+    let mut writing = process.tasks.spawn(boxed(async move {
+        match kill.run_until_cancelled(writing.write()).await {
+            Some(Ok(())) => {}
+            Some(Err(error)) => tracing::debug!(%error, "cannot write replies to a Redis client"),
+            None => writing.shut_down(),
         }
-    })));
+    }));
     tokio::select! { // commands that the first arm has started still run to completion; only their replies are dropped
         biased;
         ended = connection.read(read) => ended,

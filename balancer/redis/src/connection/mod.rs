@@ -27,6 +27,7 @@ use crate::connection::server::Server;
 use crate::resp::reply::{Protocol, Reply, bulk_header, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::{BufMut, Bytes};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
 use shkv_net::local::{LocalRequest, Process};
@@ -43,6 +44,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -131,6 +133,11 @@ impl Connection {
     /// Writes replies until the reader closes the outbox.
     pub(super) async fn write(&self) -> io::Result<()> {
         self.outbox.write_to(&mut self.stream.clone()).await
+    }
+
+    /// Ends the stream at once. Commands in flight keep the socket open, so the client would otherwise wait for their timeout.
+    pub(super) fn shut_down(&self) {
+        let _ = self.stream.clone().shutdown().now_or_never(); // if the client does not read, the socket is closed later
     }
 
     /// Reads and starts commands until the client disconnects or violates the protocol, or the balancer stops. Then waits for the replies.

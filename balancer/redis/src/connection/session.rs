@@ -484,7 +484,8 @@ impl Session {
         Ok(())
     }
 
-    fn set_name(&mut self, name: &Bytes) -> Result<(), Reply> {
+    /// Sets the name of the connection, unless it is invalid.
+    pub(crate) fn set_name(&mut self, name: &Bytes) -> Result<(), Reply> {
         if name.len() > NAME_BYTES_MAX || !name.iter().all(u8::is_ascii_graphic) {
             return Err(Reply::error("Client names cannot contain spaces, newlines or special characters."));
         }

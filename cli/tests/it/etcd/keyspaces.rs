@@ -83,7 +83,8 @@ fn quota_refuses_puts_until_rows_are_deleted() {
     let status = || String::from_utf8(cluster.command(&["status"]).output().unwrap().stdout).unwrap();
     wait_for_blocking("status shows it", status, |status| status.contains("keyspace etcd has reached its quota"));
     let alarms = || etcd.call("maintenance/alarm", &json!({}))["alarms"].clone();
-    assert_eq!(alarms(), json!([{ "memberID": "1", "alarm": "NOSPACE" }]));
+    let member = &etcd.call("maintenance/status", &json!({}))["header"]["member_id"];
+    assert_eq!(alarms(), json!([{ "memberID": member, "alarm": "NOSPACE" }]));
     assert!(etcd.call("maintenance/status", &json!({}))["errors"].to_string().contains("NOSPACE"));
     assert_eq!(etcd.error("lease/grant", &json!({ "TTL": 60 })), "etcdserver: mvcc: database space exceeded");
     etcd.put("compact_rev_key", "1"); // Kubernetes writes it before each compaction

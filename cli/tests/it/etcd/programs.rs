@@ -185,7 +185,7 @@ fn patroni_promotes_the_replica() {
         let config = json!({
             "scope": "test", "name": name, "watchdog": { "mode": "off" },
             "restapi": { "listen": api, "connect_address": api },
-            "etcd3": { "hosts": etcd.addr, "use_proxies": true },
+            "etcd3": { "hosts": etcd.addr },
             "bootstrap": { "dcs": { "loop_wait": 1, "postgresql": { "parameters": { "fsync": "off" } } }, "initdb": ["no-sync"] },
             "postgresql": {
                 "listen": sql, "connect_address": sql, "data_dir": data.path().join(name), "pgpass": data.path().join("pgpass"),

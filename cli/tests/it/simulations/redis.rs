@@ -33,3 +33,8 @@ fn swap_of_databases_is_linearizable() {
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
     assert!(summary.reached.get(REDIS_SWAPS).is_some_and(|count| *count > 30 * SWAP_SEEDS), "{:#?}", summary.reached);
 }
+
+#[test]
+fn client_of_sentinel_writes_again_in_time() {
+    assert_directed_valid(directed::SENTINEL, 2);
+}

@@ -105,6 +105,15 @@ pub fn is_remote(stream: &TcpStream) -> bool {
     ends.is_ok_and(|(peer, here)| !peer.is_loopback() && peer != here)
 }
 
+/// Returns the address at which the peer has reached this machine; `None` in a simulation.
+#[must_use]
+pub fn local_addr(stream: &TcpStream) -> Option<SocketAddr> {
+    #[cfg(debug_assertions)]
+    let TcpStream::Real(stream) = stream else { return None };
+    let addr = stream.local_addr().ok()?;
+    Some(SocketAddr::new(addr.ip().to_canonical(), addr.port())) // a listener at `[::]` also accepts IPv4
+}
+
 fn listen_at(addr: SocketAddr, backlog: u32) -> io::Result<StdListener> {
     let listener = listen_by_system(addr, backlog)?;
     #[cfg(debug_assertions)]

@@ -11,6 +11,7 @@ mod moments;
 mod names;
 mod quotas;
 mod reshards;
+mod sentinel;
 mod storage;
 
 use super::faults::replica_states;
@@ -34,6 +35,7 @@ pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
+pub use sentinel::SENTINEL;
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
 };
@@ -48,7 +50,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 37] = [
+pub const ALL: [Scenario; 38] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -86,6 +88,7 @@ pub const ALL: [Scenario; 37] = [
     QUOTAS,
     SWAP_BEFORE_RESTORE,
     ETCD,
+    SENTINEL,
 ];
 
 /// The result of the clients of a scenario.

@@ -1,0 +1,174 @@
+//! The members that clients see: the ready balancers with a listener for their keyspace.
+
+use crate::call::{Call, Peer};
+use crate::messages::{Member, MemberListResponse};
+use crate::server::Server;
+use crate::status::{Code, Status};
+use hyper::HeaderMap;
+use hyper::header::HOST;
+use hyper::http::request::Parts;
+use shkv_net::addr;
+use shkv_proto::message::{Announcement, ListenerKind, ListenerTls};
+use std::time::Duration;
+
+/// Time for which `MemberList` waits for the current announcements, before it uses the last ones.
+const REFRESH_TIME_MAX: Duration = Duration::from_millis(500);
+/// The only error after which Go's client repeats a write, at its next endpoint.
+const NOT_SENT: &str = "there is no connection available";
+
+/// Returns the id of a balancer. Some clients read it as a signed number, and 0 means none.
+pub(crate) fn member_id(balancer: &Announcement) -> u64 {
+    (balancer.member & (u64::MAX >> 1)).max(1)
+}
+
+/// What decides which listeners a client can use.
+struct Reach<'a> {
+    /// The keyspace of the call.
+    keyspace: &'a str,
+    /// Whether a listener without a keyspace gives the client the same one.
+    is_default: bool,
+    is_tls: bool,
+    is_remote: bool,
+}
+
+impl<'a> Reach<'a> {
+    fn of(call: &'a Call, peer: &Peer) -> Self {
+        let is_default = call.default_keyspace() == call.keyspace();
+        Self { keyspace: call.keyspace(), is_default, is_tls: peer.client.is_tls, is_remote: peer.is_remote }
+    }
+
+    /// Returns the addresses of a balancer at which the client's calls would succeed.
+    fn addrs<'b>(&self, balancer: &'b Announcement) -> Vec<&'b str> {
+        let serves = |keyspace: Option<&str>| keyspace.map_or(self.is_default, |keyspace| keyspace == self.keyspace);
+        let accepts = |addr: &str| match balancer.tls {
+            ListenerTls::Off => !self.is_tls,
+            ListenerTls::Optional => true,
+            ListenerTls::Required => self.is_tls || addr::is_loopback(addr),
+        };
+        let is_reachable = |addr: &str| addr::check(addr).is_ok() && !(self.is_remote && addr::is_loopback(addr));
+        let listeners = balancer.listeners.iter().filter(|listener| listener.kind == ListenerKind::Etcd);
+        let serving = listeners.filter(|listener| serves(listener.keyspace.as_deref()));
+        serving.map(|listener| &listener.addr[..]).filter(|addr| is_reachable(addr) && accepts(addr)).collect()
+    }
+
+    /// Returns the balancers with their addresses, by id. `used` is the address that the client has used, which may be a
+    /// proxy, and the only one in its reach.
+    fn members<'b>(
+        &self,
+        own: &'b Announcement,
+        others: &'b [Announcement],
+        used: Option<&'b str>,
+    ) -> Vec<(&'b Announcement, Vec<&'b str>)> {
+        let all = std::iter::once(own).chain(others);
+        let mut members: Vec<_> = all.map(|balancer| (balancer, self.addrs(balancer))).collect();
+        // Go's client names its first endpoint in all calls, so `used` may belong to another member.
+        if let Some(used) = used.filter(|used| members.iter().all(|(_, addrs)| !addrs.contains(used))) {
+            members[0].1.insert(0, used);
+        }
+        members.retain(|(balancer, addrs)| !addrs.is_empty() || balancer.process == own.process);
+        members.sort_by_key(|(balancer, _)| member_id(balancer));
+        members
+    }
+}
+
+pub(crate) async fn list(call: &Call, peer: &Peer, head: &Parts) -> Result<MemberListResponse, Status> {
+    let store = &peer.server.store;
+    let shared = store.balancer().directory();
+    let directory = tokio::time::timeout(REFRESH_TIME_MAX, shared.refreshed()).await.unwrap_or_else(|_| shared.get());
+    let reach = Reach::of(call, peer);
+    let named = head.uri.authority().map(|authority| authority.as_str());
+    let named = named.or_else(|| head.headers.get(HOST)?.to_str().ok());
+    let reached = peer.reached.map(|addr| addr.to_string()).filter(|_| reach.addrs(&directory.own).is_empty());
+    let scheme = if reach.is_tls { "https" } else { "http" };
+    let routes = store.routes();
+    let describe = |(balancer, addrs): (&Announcement, Vec<&str>)| {
+        let id = member_id(balancer);
+        let node = balancer.node.and_then(|node| routes.map().node(node));
+        let name = node.map_or_else(|| format!("shkv-{id:x}"), |node| node.name.clone());
+        let client_urls: Vec<_> = addrs.iter().map(|addr| format!("{scheme}://{addr}")).collect();
+        Member { id, name, peer_urls: client_urls.clone(), client_urls }
+    };
+    let members = reach.members(&directory.own, &directory.others, named.or(reached.as_deref()));
+    Ok(MemberListResponse { header: call.header(0), members: members.into_iter().map(describe).collect() })
+}
+
+/// Returns the id of the member whose node leads the keyspace, or else the lowest id.
+pub(crate) fn leader(call: &Call, peer: &Peer) -> u64 {
+    let balancer = peer.server.store.balancer();
+    let directory = balancer.directory().get();
+    let members = Reach::of(call, peer).members(&directory.own, &directory.others, None);
+    let node = balancer.leader_of(call.shard.keyspace);
+    let leader = members.iter().find(|(member, _)| node.is_some() && member.node == node);
+    member_id(leader.unwrap_or(&members[0]).0)
+}
+
+/// Refuses a call of gRPC at a balancer that is cut off from the keyspace, so that the client tries another member.
+pub(crate) fn check_not_cut_off(server: &Server, call: &Call, headers: &HeaderMap) -> Result<(), Status> {
+    let balancer = server.store.balancer();
+    if !balancer.directory().get().is_cut_off || balancer.leader_of(call.shard.keyspace).is_some() {
+        return Ok(());
+    }
+    Err(if needs_leader(headers) {
+        Status::NO_LEADER
+    } else {
+        Status { code: Code::Unavailable, text: NOT_SENT.into() }
+    })
+}
+
+/// Returns whether a call is to fail while the keyspace has no leader.
+pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
+    ["hasleader", "grpc-metadata-hasleader"]
+        .into_iter()
+        .filter_map(|name| headers.get(name))
+        .any(|value| value == "true")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shkv_proto::message::Listener;
+
+    const PLAIN: Reach<'static> = Reach { keyspace: "etcd", is_default: true, is_tls: false, is_remote: true };
+
+    fn balancer(id: u64, tls: ListenerTls, endpoints: &[&str]) -> Announcement {
+        let listener = |text: &&str| {
+            let crate::Endpoint { addr, keyspace } = text.parse().unwrap();
+            Listener { kind: ListenerKind::Etcd, addr, keyspace }
+        };
+        Announcement {
+            process: id,
+            member: id,
+            tls,
+            listeners: endpoints.iter().map(listener).collect(),
+            ..Announcement::default()
+        }
+    }
+
+    #[test]
+    fn client_gets_only_listeners_of_its_keyspace() {
+        let member = balancer(1, ListenerTls::Off, &["a:1", "a:2=etcd", "a:3=staging", "127.0.0.1:4", "0.0.0.0:5"]);
+        assert_eq!(PLAIN.addrs(&member), ["a:1", "a:2"]);
+        assert_eq!(Reach { is_remote: false, ..PLAIN }.addrs(&member), ["a:1", "a:2", "127.0.0.1:4"]);
+        assert_eq!(Reach { keyspace: "staging", is_default: false, ..PLAIN }.addrs(&member), ["a:3"]);
+        assert_eq!(Reach { keyspace: "staging", ..PLAIN }.addrs(&member), ["a:1", "a:3"]);
+    }
+
+    #[test]
+    fn client_gets_only_listeners_that_accept_it() {
+        let count = |reach: &Reach<'_>, tls| reach.addrs(&balancer(1, tls, &["a:1"])).len();
+        let all = [ListenerTls::Off, ListenerTls::Optional, ListenerTls::Required];
+        assert_eq!(all.map(|tls| count(&PLAIN, tls)), [1, 1, 0]);
+        assert_eq!(all.map(|tls| count(&Reach { is_tls: true, ..PLAIN }, tls)), [0, 1, 1]);
+    }
+
+    #[test]
+    fn client_keeps_the_address_that_it_has_used() {
+        let own = balancer(2, ListenerTls::Off, &["b:1"]);
+        let others = [balancer(1, ListenerTls::Off, &["a:1"]), balancer(3, ListenerTls::Off, &["c:1=other"])];
+        let listed = |used| Vec::from_iter(PLAIN.members(&own, &others, used).iter().map(|(_, addrs)| addrs.join(",")));
+        assert_eq!(listed(Some("proxy:1")), ["a:1", "proxy:1,b:1"]);
+        for used in [None, Some("a:1"), Some("b:1")] {
+            assert_eq!(listed(used), ["a:1", "b:1"]);
+        }
+    }
+}

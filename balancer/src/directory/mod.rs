@@ -1,0 +1,284 @@
+//! Publishes the listeners of this balancer, and reads those of the others.
+//!
+//! The voters of the system shard relay the announcements from memory. So a round needs neither a disk nor a leader,
+//! and shows at once that a balancer's process has ended. Any two majorities overlap, so balancers that both reach a
+//! majority see each other.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
+
+mod primary;
+
+use crate::cluster::Cluster;
+use primary::{Leadership, Selection};
+use shkv_net::addr;
+use shkv_net::directory::Directory;
+use shkv_net::task::boxed;
+use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_proto::message::{AnnounceDone, Announcement, Listener, ListenerKind, ListenerTls, Relayed};
+use shkv_proto::{Feature, Frame, Header, Kind, ShardId, codec, hashing};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Interval between rounds.
+const ROUND_EVERY: Duration = Duration::from_millis(250);
+/// Interval while the balancer is not ready or has no primary, so that clients wait less.
+const ROUND_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
+/// Minimum time between two rounds, however often one is requested.
+const ROUND_SPACING: Duration = Duration::from_millis(10);
+/// Timeout of a round.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
+/// Time for which a balancer that is no longer ready keeps its clients. It is not ready during each failover of a leader.
+const UNREADY_TIME_MAX: Duration = Duration::from_secs(1);
+/// Further time until it closes their connections. They must not be sent back by a balancer that has yet to notice.
+const DISMISSAL_DELAY: Duration = Duration::from_millis(500);
+/// Time without a successful round after which the last primary may have been replaced.
+const PRIMARY_VALID_FOR: Duration = Duration::from_millis(1_500);
+/// Time without a successful round after which a ready balancer names itself. One that is cut off is unready by then.
+const ALONE_AFTER: Duration = Duration::from_secs(5);
+
+/// The listeners that a balancer publishes.
+#[derive(Clone, Debug, Default)]
+pub struct Published {
+    /// The listeners. A wildcard in an address stands for the advertised host of the balancer.
+    pub listeners: Vec<Listener>,
+    pub tls: ListenerTls,
+}
+
+/// Stores the first directory of a balancer, and starts the rounds if it has listeners to publish.
+pub(crate) fn start(cluster: &Arc<Cluster>, published: Published) {
+    let setup = &cluster.setup;
+    let addrs: String = published.listeners.iter().map(|listener| &listener.addr[..]).collect();
+    let member = setup.own_node.map_or_else(|| hashing::key_hash((addrs + &setup.addr).as_bytes()), |node| node.0);
+    let own = Announcement {
+        process: setup.balancer_id,
+        member,
+        node: setup.own_node,
+        tls: published.tls,
+        ..Announcement::default()
+    };
+    let directory = Directory { own, ..Directory::default() };
+    cluster.directory.publish(directory.clone());
+    if !published.listeners.is_empty() {
+        let rounds = Rounds {
+            cluster: cluster.clone(),
+            listeners: published.listeners,
+            directory,
+            selection: Selection::default(),
+            ready_at: None,
+            succeeded_at: Instant::now(),
+        };
+        cluster.tasks.spawn(boxed(rounds.run()));
+    }
+}
+
+/// The state between two rounds.
+struct Rounds {
+    cluster: Arc<Cluster>,
+    listeners: Vec<Listener>,
+    directory: Directory,
+    selection: Selection,
+    /// When the balancer was last seen to be ready.
+    ready_at: Option<Instant>,
+    /// When the last round started that a majority has responded to.
+    succeeded_at: Instant,
+}
+
+impl Rounds {
+    async fn run(mut self) {
+        let cluster = self.cluster.clone();
+        let repeat = async {
+            loop {
+                let started = Instant::now();
+                cluster.directory.start_round();
+                let is_settled = self.round(started).await;
+                cluster.directory.publish(self.directory.clone());
+                let pause = if is_settled { ROUND_EVERY } else { ROUND_EVERY_UNSETTLED };
+                let _ = tokio::time::timeout_at(started + pause, cluster.directory.round_requested()).await;
+                tokio::time::sleep_until(started + ROUND_SPACING).await;
+            }
+        };
+        cluster.stop.run_until_cancelled(repeat).await;
+        // Clients can move while the requests in flight finish.
+        self.directory.own.sequence += 1;
+        self.directory.own.is_ready = false;
+        exchange(&cluster, &self.directory.own).await;
+    }
+
+    /// Updates the directory. Returns `false` if the next round should follow soon.
+    async fn round(&mut self, started: Instant) -> bool {
+        let unready_for = self.update_own(started);
+        self.update_cut_off(unready_for);
+        let others = exchange(&self.cluster, &self.directory.own).await;
+        let now = Instant::now();
+        let directory = &mut self.directory;
+        let own = &directory.own;
+        let has_sentinel = own.addr(ListenerKind::Sentinel).is_some();
+        let silent_for = now - self.succeeded_at;
+        let primary = match others {
+            Some(others) => {
+                self.succeeded_at = started;
+                directory.others = others;
+                let leadership = has_sentinel.then(|| leadership(&self.cluster));
+                leadership.and_then(|leadership| self.selection.update(own, &directory.others, leadership, now))
+            }
+            None if !Feature::Discovery.is_in(self.cluster.level()) || silent_for > ALONE_AFTER => {
+                own.is_ready.then_some(own)
+            }
+            None => directory.primary.as_ref().filter(|_| directory.is_primary_ready && silent_for < PRIMARY_VALID_FOR),
+        };
+        let primary = primary.cloned();
+        directory.is_primary_ready = primary.is_some();
+        let is_vacant = has_sentinel && primary.is_none();
+        if let Some(primary) = primary {
+            if has_sentinel && directory.primary.as_ref().is_none_or(|former| former.process != primary.process) {
+                tracing::info!(addr = primary.addr(ListenerKind::Redis), "Sentinel names a member");
+            }
+            directory.primary = Some(primary);
+        }
+        if is_vacant {
+            self.cluster.heartbeat_requested.notify_one(); // finds the next leader of database 0
+        }
+        let is_claim_new = self.selection.term() != self.directory.own.term;
+        self.directory.own.is_ready && !is_vacant && !is_claim_new
+    }
+
+    /// Prepares the next announcement. Returns for how long the balancer has not been ready; zero if it never was.
+    fn update_own(&mut self, now: Instant) -> Duration {
+        if self.cluster.own_readiness().ready {
+            self.ready_at = Some(now);
+        }
+        let unready_for = self.ready_at.map(|at| now - at);
+        let own = &mut self.directory.own;
+        own.is_ready = unready_for.is_some_and(|time| time <= UNREADY_TIME_MAX);
+        if !own.is_ready {
+            self.selection.resign();
+        }
+        own.sequence += 1;
+        own.term = self.selection.term();
+        own.listeners = with_advertised_host(&self.cluster, &self.listeners);
+        unready_for.unwrap_or_default()
+    }
+
+    fn update_cut_off(&mut self, unready_for: Duration) {
+        let Directory { own, others, is_cut_off, dismissed, .. } = &mut self.directory;
+        let is_offered = |other: &Listener| {
+            own.listeners.iter().any(|listener| listener.kind == other.kind && listener.keyspace == other.keyspace)
+        };
+        let has_alternative = others.iter().flat_map(|other| &other.listeners).any(is_offered);
+        let was_cut_off = *is_cut_off;
+        *is_cut_off = has_alternative && unready_for > UNREADY_TIME_MAX + DISMISSAL_DELAY;
+        if *is_cut_off && !was_cut_off {
+            tracing::warn!("this balancer is cut off; it closes the connections of clients that can find another one");
+            let token = std::mem::take(dismissed);
+            // Published first, so that a client that reconnects at once is refused.
+            self.cluster.directory.publish(self.directory.clone());
+            token.cancel();
+        }
+    }
+}
+
+/// Replaces wildcards by the host that the balancer or its node advertises, if there is one.
+fn with_advertised_host(cluster: &Cluster, listeners: &[Listener]) -> Vec<Listener> {
+    let routes = cluster.routes();
+    let node = cluster.setup.own_node.and_then(|node| routes.map().node(node));
+    let addrs = [Some(&cluster.setup.addr), node.map(|node| &node.addr)];
+    let usable = addrs.into_iter().flatten().filter(|addr| addr::check(addr).is_ok());
+    let host = usable.min_by_key(|addr| addr::is_loopback(addr)).map(|addr| addr::split(addr).0);
+    let replace = |listener: &Listener| match host {
+        Some(host) if addr::check(&listener.addr).is_err() => {
+            Listener { addr: format!("{host}:{}", addr::split(&listener.addr).1), ..listener.clone() }
+        }
+        Some(_) | None => listener.clone(),
+    };
+    listeners.iter().map(replace).collect()
+}
+
+fn leadership(cluster: &Cluster) -> Leadership {
+    cluster.note_links(); // a killed leader must not count
+    let routes = cluster.routes();
+    let Some(keyspace) = routes.map().keyspace(DEFAULT_KEYSPACE) else { return Leadership::Spread };
+    if let Some(node) = cluster.leader_of(keyspace.id) {
+        return Leadership::At(node);
+    }
+    let mut shards = routes.map().shards_of(keyspace.id);
+    let is_electing = cluster.health(|health, now| shards.any(|shard| health.leader(shard.id, now).is_none()));
+    if is_electing { Leadership::Electing } else { Leadership::Spread }
+}
+
+/// Sends an announcement. Returns the other ready balancers; `None` unless a majority of the relays responds.
+async fn exchange(cluster: &Cluster, own: &Announcement) -> Option<Vec<Announcement>> {
+    let routes = cluster.routes();
+    let system = routes.map().shard(ShardId::SYSTEM).filter(|_| Feature::Discovery.is_in(cluster.level()))?;
+    let frame = Frame::new(Header::new(Kind::Announce), codec::encode(own).ok()?, vec![]);
+    let deadline = Instant::now() + ROUND_TIME_MAX;
+    let mut calls = JoinSet::new();
+    for links in system.voters().filter_map(|replica| cluster.pool.get(replica.node)) {
+        let link = links.heartbeat_link().clone();
+        let frame = frame.clone();
+        calls.spawn(boxed(async move { link.ask::<AnnounceDone>(frame, deadline).await }));
+    }
+    let mut responses = Vec::new();
+    while responses.len() <= system.voters().count() / 2 {
+        if let Ok(Ok((response, _))) = calls.join_next().await? {
+            responses.push(response);
+        }
+    }
+    calls.detach_all(); // the other relays must receive the announcement, too
+    Some(join(own, responses))
+}
+
+/// Returns the newest announcement of each other balancer that is ready, with the listeners that this machine can reach.
+fn join(own: &Announcement, responses: Vec<AnnounceDone>) -> Vec<Announcement> {
+    let mut newest: BTreeMap<u64, Relayed> = BTreeMap::new();
+    for relayed in responses.into_iter().flat_map(|response| response.balancers) {
+        let known = newest.entry(relayed.announcement.process).or_insert_with(|| relayed.clone());
+        known.is_same_host |= relayed.is_same_host; // a node sees the balancer of its own process at loopback
+        if relayed.announcement.sequence > known.announcement.sequence {
+            known.announcement = relayed.announcement;
+        }
+    }
+    let mut others = Vec::new();
+    for Relayed { mut announcement, is_same_host } in newest.into_values() {
+        // The loopback address of another machine may be another keyspace or another cluster on this one.
+        let is_reachable = |addr: &str| addr::check(addr).is_ok() && (is_same_host || !addr::is_loopback(addr));
+        announcement.listeners.retain(|listener| is_reachable(&listener.addr));
+        // An earlier process of this member has the same id.
+        if announcement.is_ready && announcement.member != own.member && !announcement.listeners.is_empty() {
+            others.push(announcement);
+        }
+    }
+    others
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn relayed(process: u64, sequence: u64, addr: &str, is_same_host: bool) -> Relayed {
+        let listeners = vec![Listener { kind: ListenerKind::Etcd, addr: addr.into(), keyspace: None }];
+        let announcement =
+            Announcement { process, sequence, member: process, is_ready: true, listeners, ..Announcement::default() };
+        Relayed { announcement, is_same_host }
+    }
+
+    #[test]
+    fn only_reachable_listeners_of_ready_balancers_count() {
+        let own = relayed(1, 1, "a:1", true);
+        let mut stopping = relayed(2, 6, "b:1", false);
+        stopping.announcement.is_ready = false;
+        let first = vec![own.clone(), stopping, relayed(3, 1, "old:1", false), relayed(4, 1, "127.0.0.1:4", false)];
+        let second = vec![
+            relayed(2, 5, "b:1", false),
+            relayed(3, 2, "c:1", false),
+            relayed(4, 1, "127.0.0.1:4", true),
+            relayed(5, 1, "localhost:5", false),
+            relayed(6, 1, "0.0.0.0:6", true),
+        ];
+        let others = join(&own.announcement, [first, second].map(|balancers| AnnounceDone { balancers }).into());
+        let addrs: Vec<_> = others.iter().filter_map(|other| other.addr(ListenerKind::Etcd)).collect();
+        assert_eq!(addrs, ["c:1", "127.0.0.1:4"]);
+    }
+}
