@@ -171,6 +171,7 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
         3,
         &[
             "admission",
+            "announcements",
             "owner",
             "shared",
             "targets",

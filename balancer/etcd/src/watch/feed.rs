@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::broadcast;
 
 /// Number of batches by which a stream may lag before it reads the history itself.
-const BATCHES_MAX: usize = 32;
+pub(super) const BATCHES_MAX: usize = 32;
 /// Pause after a read has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 

@@ -6,6 +6,7 @@
 
 use crate::external_tools::installed;
 use crate::membership::Machines;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use shkv_tests::{Frozen, Server, signal, wait_for_blocking};
 use std::fs::{self, File};
@@ -34,9 +35,7 @@ struct Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Fails if all have exited.
-        let _ =
-            Command::new("kill").args(["-KILL", "--", &format!("-{}", self.child.id())]).stderr(Stdio::null()).status();
+        let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL); // fails if all have exited
         let _ = self.child.wait();
         if std::thread::panicking() {
             let log = fs::read_to_string(&self.log).unwrap_or_default();

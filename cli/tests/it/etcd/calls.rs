@@ -48,6 +48,48 @@ fn pages_of_a_list_have_one_revision_and_the_count() {
 }
 
 #[test]
+fn watchers_of_a_stream_catch_up_during_writes() {
+    const WATCHERS: i64 = 300;
+    let (_data, _cluster, etcd) = start(&[]);
+    let key = |id: i64| format!("tenant/{id}/");
+    let put_all = || {
+        let puts: Vec<_> = (1..=WATCHERS).map(|id| put_op(key(id), "v".repeat(1_000))).collect();
+        revision(&etcd.call("kv/txn", &json!({ "success": puts })))
+    };
+    let mut revisions: Vec<i64> = (0..8).map(|_| put_all()).collect();
+    etcd.call("kv/compaction", &json!({ "revision": revisions[1] }));
+    // The first revision is compacted, and the last start revisions are in the future.
+    let first = revisions[0];
+    let start = |id: i64| first + id % 12;
+    let create = |id: i64| {
+        let range_end = if id % 5 == 0 { format!("tenant/{id}0") } else { String::new() };
+        let request = json!({ "watch_id": id, "key": encode(key(id)), "range_end": encode(range_end), "start_revision": start(id) });
+        json!({ "create_request": request }).to_string()
+    };
+    let mut lines = etcd.send("watch", &(1..=WATCHERS).map(create).collect::<String>()).lines();
+    revisions.extend((0..8).map(|_| put_all()));
+
+    let mut received = vec![vec![]; WATCHERS as usize + 1];
+    let mut complete = 0;
+    while complete < WATCHERS {
+        let response = serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap()["result"].take();
+        let id = number(&response["watch_id"]);
+        let events = items(&response["events"]);
+        assert!(events.iter().all(|event| decode(&event["kv"]["key"]) == key(id)));
+        let received = &mut received[id as usize];
+        received.extend(events.iter().map(|event| number(&event["kv"]["mod_revision"])));
+        if response["canceled"] == true {
+            assert_eq!((start(id), number(&response["compact_revision"]), received.len()), (first, first + 1, 0));
+            complete += 1;
+        } else if received.last() == revisions.last() {
+            assert_eq!(received[..], revisions[(start(id) - first) as usize..], "watcher {id}");
+            assert_ne!(start(id), first);
+            complete += 1;
+        }
+    }
+}
+
+#[test]
 fn watcher_that_does_not_read_loses_no_event() {
     let (_data, _cluster, etcd) = start(&[]);
     let mut watch = etcd.watch(&all_keys(json!({})));
