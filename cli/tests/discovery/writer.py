@@ -15,7 +15,7 @@ from redis.sentinel import Sentinel
 SENTINELS = [(host, 26379) for host in os.environ["HOSTS"].split(",")]
 TIMEOUTS = {}
 if "WITH_TIMEOUTS" in os.environ:
-    TIMEOUTS = {"socket_timeout": 1, "socket_connect_timeout": 1}
+    TIMEOUTS = {"socket_timeout": 0.5, "socket_connect_timeout": 0.5}
     TIMEOUTS = {**TIMEOUTS, "socket_timeout": 3, "sentinel_kwargs": TIMEOUTS}
 
 app = Celery("jobs", broker=";".join(f"sentinel://{host}:{port}" for host, port in SENTINELS))

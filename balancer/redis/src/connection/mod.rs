@@ -28,7 +28,7 @@ use crate::resp::reply::{Protocol, Reply, bulk_header, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::{BufMut, Bytes};
 use futures_util::FutureExt;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use shkv_client::connection::RequestOptions;
 use shkv_net::local::{LocalRequest, Process};
 use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
@@ -38,7 +38,7 @@ use shkv_net::write_ids::WriteTicket;
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::CREDIT_REQUESTS;
-use shkv_proto::message::{ChangeDone, Failure, GetDone};
+use shkv_proto::message::{ChangeDone, Failure, GetDone, ListenerKind};
 use shkv_proto::{Epoch, Frame, KeyspaceId, Kind};
 use std::io;
 use std::net::SocketAddr;
@@ -220,8 +220,13 @@ impl Connection {
     /// Completes commands, each identified by its sequence number. Writes the replies that no longer wait for an earlier reply.
     pub(super) fn complete_all(&self, replies: impl IntoIterator<Item = (u64, Reply)>) {
         let mut pending = self.pending.lock();
+        let mut is_unavailable = false;
         for (number, reply) in replies {
+            is_unavailable |= reply.is_unavailable();
             pending.answer(number, reply);
+        }
+        if is_unavailable && MutexGuard::unlocked(&mut pending, || self.dismiss_if_cut_off()) {
+            pending.is_muted = true;
         }
         let has_next = pending.has_next();
         if has_next {
@@ -239,6 +244,18 @@ impl Connection {
         if has_waiter {
             self.completed.notify_one();
         }
+    }
+
+    /// Closes the connection if the client should ask Sentinel for another member, and returns whether it has. Clients of
+    /// Sentinel recover from a lost connection, but an error ends a worker of Celery.
+    fn dismiss_if_cut_off(&self) -> bool {
+        let balancer = self.server.store.balancer();
+        let dismisses =
+            balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some() && !balancer.readiness().ready;
+        if dismisses {
+            self.disconnect();
+        }
+        dismisses
     }
 
     /// Moves replies to the outbox, in the order of the commands, up to the first command that is not complete.

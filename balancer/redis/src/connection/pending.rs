@@ -43,6 +43,8 @@ pub(crate) struct Pending {
     pub(crate) is_reading: bool,
     /// Whether the reader waits for a command to complete.
     pub(crate) has_waiter: bool,
+    /// Whether no further reply is sent, because the connection is being closed.
+    pub(crate) is_muted: bool,
 }
 
 impl Pending {
@@ -78,7 +80,7 @@ impl Pending {
         let reply = reply?;
         self.bytes -= reply.bytes();
         self.share.update(self.bytes);
-        Some((reply, protocol))
+        Some((reply, protocol.filter(|_| !self.is_muted)))
     }
 
     /// Returns the number of commands whose replies are not sent yet.

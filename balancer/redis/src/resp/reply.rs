@@ -100,6 +100,11 @@ impl Reply {
         Self::Error(format!("{code} {failure}"))
     }
 
+    /// Returns whether this is the error of a request that has not reached its shard, or has got no response.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Error(text) if matches!(text.split_once(' '), Some(("UNKNOWN" | "TRYAGAIN", _))))
+    }
+
     /// Returns the heap memory of the reply in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {

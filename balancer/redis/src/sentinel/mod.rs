@@ -19,6 +19,7 @@ use shkv_net::task::boxed;
 use std::io;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,8 @@ const NAME_DEFAULT: &str = "mymaster";
 const NAME_BYTES_MAX: usize = 255;
 /// Maximum size of an incomplete command, with the positions of its arguments.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
+/// Interval at which a balancer that is cut off closes the connections of Redis clients again.
+const DISMISS_EVERY: Duration = Duration::from_secs(3);
 
 /// The configuration of the listener, written as `ADDRESS` or `ADDRESS=NAME`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,9 +86,13 @@ pub async fn serve_sentinel(server: Arc<Server>, listener: TcpListener, name: St
 
 /// Closes the connections of the Redis listener whenever the balancer is cut off. Most clients ask Sentinel only when they connect.
 async fn dismiss_clients(server: Arc<Server>) {
+    let directory = server.store.balancer().directory();
     loop {
-        server.store.balancer().directory().get().dismissed.cancelled().await;
-        server.clients.disconnect_all();
+        let dismissed = directory.get().dismissed.clone();
+        // Subscribers and blocked clients that connect later would wait for as long as the balancer is cut off.
+        if tokio::time::timeout(DISMISS_EVERY, dismissed.cancelled()).await.is_ok() || directory.get().is_cut_off {
+            server.clients.disconnect_all();
+        }
     }
 }
 

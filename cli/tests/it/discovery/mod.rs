@@ -138,6 +138,16 @@ fn member_without_a_majority_dismisses_its_clients() {
         connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         assert_eq!(connection.read(&mut [0]).unwrap(), 0);
     }
+    // A client that still comes is disconnected, too, without an error that it would not expect of Redis.
+    let late = ["GET key", "INCR key", "BRPOP list 0", "MULTI\r\nSET key 1\r\nEXEC"].map(|line| {
+        let mut late = TcpStream::connect(members.listener(alone, "/redis")).unwrap();
+        late.set_read_timeout(Some(TIMEOUT)).unwrap();
+        late.write_all(format!("{line}\r\n").as_bytes()).unwrap();
+        late
+    });
+    for replies in late.map(|connection| std::io::read_to_string(connection).unwrap()) {
+        assert!(!replies.contains('-'), "{replies}");
+    }
     let mut sentinel = members.sentinel(alone);
     assert_eq!(sentinel.command_line(QUERY), "none");
     assert!(sentinel.command_line("SENTINEL MASTERS").contains(r#""flags" "s_down,master,disconnected""#));
