@@ -1,6 +1,6 @@
 //! How clients of Redis and etcd find the members: Sentinel and `MemberList`.
 
-#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 mod lost_member;
 
