@@ -4,6 +4,7 @@ use crate::peer::{self, Peer};
 use crate::plan::Plan;
 use crate::store::Target;
 use crate::suite::Systems;
+use crate::values::{ValueKind, Values};
 use crate::workload::{KeyDistribution, Mix, Workload};
 use clap::{Parser, ValueEnum};
 use std::path::PathBuf;
@@ -47,6 +48,9 @@ pub struct Args {
     /// Size of each value in bytes
     #[arg(long, default_value_t = 100)]
     pub value_bytes: usize,
+    /// What values consist of; they differ from row to row
+    #[arg(long, default_value = "text")]
+    pub values: ValueKind,
     /// Time to live of the rows that are written, in seconds
     #[arg(long, value_parser = seconds)]
     pub ttl_secs: Option<f64>,
@@ -151,6 +155,8 @@ pub enum Mode {
     /// How evenly hash functions distribute requests over servers, and how many move when one is removed; with --http also for a running
     /// cluster
     Analysis,
+    /// Measures nothing, and prints the rows of --keys for `shkv load -`
+    Rows,
 }
 
 /// The consistency of reads.
@@ -223,7 +229,7 @@ impl Args {
         let none = Mix::default();
         let ycsb = |letter| Workload::ycsb(letter, self.keys).unwrap_or_else(|| plain(none));
         let workload = match self.mode {
-            Mode::Put | Mode::Watch | Mode::Failover | Mode::Txn | Mode::Suite | Mode::Analysis => {
+            Mode::Put | Mode::Watch | Mode::Failover | Mode::Txn | Mode::Suite | Mode::Rows | Mode::Analysis => {
                 plain(Mix { put: 1.0, ..none })
             }
             #[cfg(feature = "etcd")]
@@ -253,7 +259,7 @@ impl Args {
             depth: self.depth,
             workload: self.workload(),
             rate: self.rate,
-            value_bytes: self.value_bytes,
+            values: Values::new(self.values, self.value_bytes, self.keys),
             load: true,
             warmup: Duration::from_secs_f64(self.warmup_secs),
             duration: Duration::from_secs_f64(self.secs),

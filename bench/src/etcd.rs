@@ -7,12 +7,11 @@ use crate::local;
 use crate::measure::{Outcome, Tally, Usage, Window, measure, unmeasured};
 use crate::pace::Pace;
 use crate::plan::{LOAD_TRIES_MAX, Plan, rng_of};
+use crate::values::Values;
 use crate::workload::{Op, OpGenerator, key};
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use prost::Message;
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::task::JoinSet;
@@ -82,10 +81,15 @@ pub async fn run(addrs: &[String], plan: &Plan) -> anyhow::Result<Outcome> {
     let (inserted, all) = (Arc::new(AtomicU64::new(0)), u64::from(plan.conns) * u64::from(plan.depth));
     let mut workers = JoinSet::new();
     for (seed, server) in (0..).zip(servers.iter().flat_map(|one| (0..plan.depth).map(move |_| one))) {
-        let mut rng = rng_of(seed);
-        let value = Bytes::from(plan.value(&mut rng));
+        let rng = rng_of(seed);
         let generator = plan.workload.generator(rng, inserted.clone())?;
-        workers.spawn(work(server.clone(), value, generator, Pace::new(plan.rate, seed, all), window.clone()));
+        workers.spawn(work(
+            server.clone(),
+            plan.values.clone(),
+            generator,
+            Pace::new(plan.rate, seed, all),
+            window.clone(),
+        ));
     }
     measure(plan, &window, workers, async || Ok(usage())).await
 }
@@ -162,7 +166,7 @@ impl EtcdChannel {
 
 async fn work(
     server: EtcdChannel,
-    value: Bytes,
+    values: Values,
     mut generator: OpGenerator,
     mut pace: Pace,
     window: Arc<Window>,
@@ -171,7 +175,7 @@ async fn work(
     while !window.is_over() {
         let began = pace.begin().await;
         let rows_found = match generator.next_op() {
-            Op::Put(key) => server.put(&key, &value).await.map(|()| 1),
+            Op::Put(key) => server.put(&key, values.take()).await.map(|()| 1),
             Op::Get(key) => server.range(&key, None).await.map(|rows| rows.len()),
             Op::Scan(key, rows) => server.range(&key, Some(rows)).await.map(|rows| {
                 tally.scanned(&window, rows.len() as u64);
@@ -181,7 +185,7 @@ async fn work(
                 bail!("batches, reads of several keys and increments are not measured for etcd")
             }
             Op::ReadModifyWrite(key) => match server.range(&key, None).await {
-                Ok(rows) => server.put(&key, &value).await.map(|()| rows.len()),
+                Ok(rows) => server.put(&key, values.take()).await.map(|()| rows.len()),
                 Err(error) => Err(error),
             },
         };
@@ -198,10 +202,10 @@ async fn work(
 async fn load(servers: &[EtcdChannel], plan: &Plan) -> anyhow::Result<()> {
     eprintln!("shkv-bench: loading {} keys into etcd", plan.workload.keys);
     let (next, window) = (Arc::new(AtomicU64::new(0)), Arc::new(unmeasured()));
-    let value = Bytes::from(plan.value(&mut SmallRng::seed_from_u64(0)));
     let mut loaders = JoinSet::new();
     for server in servers.iter().flat_map(|one| (0..plan.depth).map(move |_| one)) {
-        let (server, next, value, keys) = (server.clone(), next.clone(), value.clone(), plan.workload.keys);
+        let (server, next, keys) = (server.clone(), next.clone(), plan.workload.keys);
+        let values = plan.values.clone();
         let window = window.clone();
         loaders.spawn(async move {
             let mut failures = Tally::default();
@@ -211,7 +215,7 @@ async fn load(servers: &[EtcdChannel], plan: &Plan) -> anyhow::Result<()> {
                     return Ok(());
                 }
                 let mut tries = 0;
-                while let Err(error) = server.put(&key(number), &value).await {
+                while let Err(error) = server.put(&key(number), values.of(number)).await {
                     tries += 1;
                     if tries == LOAD_TRIES_MAX {
                         bail!("loading key {number}: {error}");

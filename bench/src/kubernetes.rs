@@ -8,6 +8,7 @@ use crate::etcd::{EtcdChannel, KeyValue, PutRequest, RangeRequest, RangeResponse
 use crate::pace::Pace;
 use crate::peer::Peer;
 use crate::plan::rng_of;
+use crate::values::Values;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
@@ -83,7 +84,7 @@ struct WatchResponse {
 struct Server {
     channels: Vec<EtcdChannel>,
     tasks: u64,
-    value: Bytes,
+    values: Values,
     /// The revision of each key's last change.
     revisions: Vec<AtomicI64>,
     /// The origin of the times in the values.
@@ -138,7 +139,7 @@ impl Server {
         let server = Arc::new(Self {
             channels: EtcdChannel::connect(addrs, args.conns).await?,
             tasks,
-            value: rng_of(0).random_iter::<u8>().take(args.value_bytes).collect(),
+            values: args.plan().values,
             revisions: (0..args.keys).map(|_| AtomicI64::new(0)).collect(),
             started: Instant::now(),
         });
@@ -147,7 +148,7 @@ impl Server {
             let (server, keys) = (server.clone(), args.keys);
             loaders.spawn(async move {
                 for first in (0..keys).step_by(LOADED_AT_ONCE as usize).skip(channel).step_by(server.channels.len()) {
-                    server.put(channel, first..keys.min(first + LOADED_AT_ONCE), vec![], server.value.clone()).await?;
+                    server.put(channel, first..keys.min(first + LOADED_AT_ONCE), vec![], &[]).await?;
                 }
                 anyhow::Ok(())
             });
@@ -156,14 +157,16 @@ impl Server {
         Ok(server)
     }
 
+    /// Writes keys. `start` replaces the first bytes of their values.
     async fn put(
         &self,
         channel: usize,
         numbers: std::ops::Range<u64>,
         compare: Vec<Compare>,
-        value: Bytes,
+        start: &[u8],
     ) -> anyhow::Result<()> {
-        let put = |number| RequestOp { put: Some(PutRequest { key: key(number), value: value.clone() }) };
+        let value = |number| [start, &self.values.of(number)[start.len()..]].concat().into();
+        let put = |number| RequestOp { put: Some(PutRequest { key: key(number), value: value(number) }) };
         let request = TxnRequest { compare, success: numbers.clone().map(put).collect() };
         let response: TxnResponse = self.channels[channel].call("/etcdserverpb.KV/Txn", request).await?;
         ensure!(response.succeeded, "the key {} has another revision than its last put", numbers.start);
@@ -175,12 +178,11 @@ impl Server {
     async fn update(self: Arc<Self>, channel: usize, number: u64, due: Instant) -> anyhow::Result<()> {
         let mod_revision = Some(self.revisions[number as usize].load(Ordering::Relaxed));
         let due_us = (due - self.started).as_micros() as u64;
-        let value = [&due_us.to_le_bytes(), &self.value[size_of::<u64>()..]].concat();
         self.put(
             channel,
             number..number + 1,
             vec![Compare { target: MOD, key: key(number), mod_revision }],
-            value.into(),
+            &due_us.to_le_bytes(),
         )
         .await
     }

@@ -30,6 +30,7 @@ mod rest;
 mod store;
 mod suite;
 mod txn;
+mod values;
 mod watch;
 mod web;
 mod workload;
@@ -41,9 +42,11 @@ use measure::Outcome;
 use report::{Report, WorkloadResult};
 use serde_json::{Value, json};
 use std::fs;
+use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
+use values::{JSON_BYTES_MIN, ValueKind};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -73,7 +76,11 @@ fn main() -> ExitCode {
 }
 
 async fn run(args: &Args) -> anyhow::Result<()> {
+    if args.values == ValueKind::Json && args.value_bytes < JSON_BYTES_MIN {
+        bail!("--value-bytes is {}; --values json needs at least {JSON_BYTES_MIN}", args.value_bytes);
+    }
     match args.mode {
+        Mode::Rows => print_rows(args).context("writing the rows"),
         Mode::Failover => {
             let outcome = failover::run(&args.addr, &args.keyspace, args.kills).await?;
             match args.output {
@@ -162,6 +169,17 @@ fn write_file(file: &Path, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn print_rows(args: &Args) -> std::io::Result<()> {
+    let values = args.plan().values;
+    let mut out = BufWriter::new(std::io::stdout().lock());
+    for number in 0..args.keys {
+        for part in [&workload::key(number)[..], b"\t", values.of(number), b"\n"] {
+            out.write_all(part)?;
+        }
+    }
+    out.flush()
+}
+
 impl Args {
     fn write_report(&self, title: &str, write: impl FnOnce(&mut Report)) -> anyhow::Result<()> {
         let Some(file) = &self.report else { return Ok(()) };
@@ -215,6 +233,7 @@ fn results_json(args: &Args, shkv: &Outcome, others: &[(String, Outcome)]) -> Va
     results_json["depth"] = json!(args.depth);
     results_json["keys"] = json!(args.keys);
     results_json["value_bytes"] = json!(args.value_bytes);
+    results_json["values"] = json!(args.values.to_possible_value().map(|kind| kind.get_name().to_owned()));
     results_json["rate"] = json!(args.rate);
     results_json["through_balancer"] = json!(args.through_balancer);
     let other = |(name, outcome): &(String, Outcome)| {

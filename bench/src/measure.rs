@@ -404,6 +404,7 @@ fn thousandths(number: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::{ValueKind, Values};
     use crate::workload::Workload;
 
     #[test]
@@ -420,7 +421,7 @@ mod tests {
             depth: 1,
             workload: Workload::ycsb('c', 1).unwrap(),
             rate: None,
-            value_bytes: 0,
+            values: Values::new(ValueKind::Text, 0, 1),
             load: true,
             warmup: Duration::from_millis(30),
             duration: Duration::from_millis(60),

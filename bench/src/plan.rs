@@ -1,8 +1,9 @@
 //! The parameters of a benchmark run: clients, operations and durations.
 
+use crate::values::Values;
 use crate::workload::Workload;
+use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use rand::{RngExt, SeedableRng};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -36,19 +37,12 @@ pub struct Plan {
     pub workload: Workload,
     /// Operations per second of all groups together. Without it, each task starts an operation when its last one has ended.
     pub rate: Option<f64>,
-    /// Size of each value.
-    pub value_bytes: usize,
+    /// The values that are written.
+    pub values: Values,
     /// Whether the keys that reads need are written first.
     pub load: bool,
     /// Duration of the warm-up.
     pub warmup: Duration,
     /// Duration of the measurement.
     pub duration: Duration,
-}
-
-impl Plan {
-    /// Returns a value of random letters.
-    pub fn value(&self, rng: &mut SmallRng) -> Vec<u8> {
-        (0..self.value_bytes).map(|_| rng.random_range(b'a'..=b'z')).collect()
-    }
 }

@@ -13,11 +13,10 @@ use crate::measure::{Outcome, Tally, Usage, Window, measure};
 use crate::pace::Pace;
 use crate::peer::Redis;
 use crate::plan::{KEY_BYTES, Plan, rng_of};
+use crate::values::Values;
 use crate::workload::{Op, OpGenerator, key};
 use anyhow::{Context as _, bail};
 use bytes::BytesMut;
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
 use shkv_proto::resp::{Element, take_element, write_command};
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -67,10 +66,10 @@ pub async fn run(redis: &Redis, plan: &Plan) -> anyhow::Result<Outcome> {
     let all = plan.conns * plan.depth;
     let clients = redis.conns.map_or(plan.peer_clients, NonZeroU32::get).min(all);
     for seed in 0..clients {
-        let mut rng = rng_of(seed.into());
+        let rng = rng_of(seed.into());
         let worker = RedisWorker {
             pipelines: Pipeline::open_all(addrs).await?,
-            value: plan.value(&mut rng),
+            values: plan.values.clone(),
             generator: plan.workload.generator(rng, inserted.clone())?,
             pace: Pace::new(plan.rate, seed.into(), clients.into()),
             depth: (all / clients + u32::from(seed < all % clients)) as usize,
@@ -88,7 +87,7 @@ pub async fn run(redis: &Redis, plan: &Plan) -> anyhow::Result<Outcome> {
 /// A client with a connection to each server, and a pipeline of requests on each connection.
 struct RedisWorker {
     pipelines: Vec<Pipeline>,
-    value: Vec<u8>,
+    values: Values,
     generator: OpGenerator,
     pace: Pace,
     /// Maximum number of operations in flight.
@@ -191,7 +190,7 @@ impl RedisWorker {
 
     /// Appends the next operation to the pipeline of the server that has its key.
     fn start_op(&mut self, began: Instant) -> anyhow::Result<()> {
-        let (value, servers) = (&self.value[..], self.pipelines.len());
+        let servers = self.pipelines.len();
         let mut send = |key: &[u8], words: &[&[u8]], command: SentCommand| {
             let pipeline = &mut self.pipelines[server_of(key, servers)];
             pipeline.connection.add(words);
@@ -201,10 +200,10 @@ impl RedisWorker {
         match self.generator.next_op() {
             Op::Get(key) => send(&key, &[b"GET", &key], SentCommand::Get),
             Op::ReadModifyWrite(key) => send(&key, &[b"GET", &key], SentCommand::GetFirst(key)),
-            Op::Put(key) => send(&key, &[b"SET", &key, value], SentCommand::Set),
+            Op::Put(key) => send(&key, &[b"SET", &key, self.values.take()], SentCommand::Set),
             Op::Batch(first, rows) => {
                 let keys: Vec<_> = (first..).take(rows as usize).map(key).collect();
-                let rows = keys.iter().flat_map(|key| [&key[..], value]);
+                let rows = keys.iter().flat_map(|key| [&key[..], self.values.take()]);
                 let words: Vec<&[u8]> = [&b"MSET"[..]].into_iter().chain(rows).collect();
                 send(&key(first), &words, SentCommand::Set);
             }
@@ -237,7 +236,7 @@ impl RedisWorker {
         };
         match (failure, command) {
             (None, SentCommand::GetFirst(key)) => {
-                pipeline.connection.add(&[b"SET", &key, &self.value]);
+                pipeline.connection.add(&[b"SET", &key, self.values.take()]);
                 pipeline.sent.push_back((began, SentCommand::Set));
                 pipeline.has_new_writes = true;
             }
@@ -285,11 +284,10 @@ async fn next_reply(pipelines: &mut [Pipeline]) -> anyhow::Result<(usize, Elemen
 async fn load(addrs: &[String], plan: &Plan) -> anyhow::Result<()> {
     let mut pipelines = Pipeline::open_all(addrs).await?;
     eprintln!("shkv-bench: loading {} keys into redis", plan.workload.keys);
-    let value = plan.value(&mut SmallRng::seed_from_u64(0));
     for start in (0..plan.workload.keys).step_by(LOAD_DEPTH as usize) {
         let end = (start + LOAD_DEPTH).min(plan.workload.keys);
         for key in (start..end).map(key) {
-            pipelines[server_of(&key, addrs.len())].connection.add(&[b"SET", &key, &value]);
+            pipelines[server_of(&key, addrs.len())].connection.add(&[b"SET", &key, plan.values.take()]);
         }
         for pipeline in &mut pipelines {
             pipeline.connection.flush().await?;
@@ -400,6 +398,7 @@ impl PipelinedConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::ValueKind;
     use crate::workload::{Mix, Workload};
     use bytes::Bytes;
     use tokio::io::AsyncReadExt;
@@ -477,7 +476,7 @@ mod tests {
             depth: 8,
             workload,
             rate,
-            value_bytes: 10,
+            values: Values::new(ValueKind::Text, 10, 1),
             load: true,
             warmup,
             duration,

@@ -7,6 +7,7 @@ use crate::pace::Pace;
 use crate::plan::{KEY_BYTES, Plan, rng_of};
 use crate::store;
 use crate::store::{Target, UsageReader};
+use crate::values::Values;
 use crate::workload::{Op, OpGenerator};
 use anyhow::bail;
 use shkv_client::Consistency;
@@ -46,11 +47,11 @@ async fn work(
     let mut workers = JoinSet::new();
     let (inserted, task_count) = (Arc::new(AtomicU64::new(0)), u64::from(plan.conns) * u64::from(plan.depth));
     for task in 0..task_count {
-        let mut rng = rng_of(task);
+        let rng = rng_of(task);
         let worker = RestWorker {
             server: HttpConnection::new(addr),
             keyspace: keyspace.to_owned(),
-            value: plan.value(&mut rng),
+            values: plan.values.clone(),
             generator: plan.workload.generator(rng, inserted.clone())?,
             pace: Pace::new(plan.rate, task, task_count),
             window: window.clone(),
@@ -65,7 +66,7 @@ async fn work(
 struct RestWorker {
     server: HttpConnection,
     keyspace: String,
-    value: Vec<u8>,
+    values: Values,
     generator: OpGenerator,
     pace: Pace,
     window: Arc<Window>,
@@ -113,7 +114,7 @@ impl RestWorker {
 
     async fn put(&mut self, key: &[u8; KEY_BYTES]) -> anyhow::Result<()> {
         let path = self.path(key);
-        let response = self.server.request("PUT", &path, CONTENT_TYPE, &self.value).await?;
+        let response = self.server.request("PUT", &path, CONTENT_TYPE, self.values.take()).await?;
         if !response.is_success() {
             bail!("status {}: {}", response.status, String::from_utf8_lossy(&response.body));
         }
@@ -125,6 +126,7 @@ impl RestWorker {
 mod tests {
     use super::*;
     use crate::http::fake;
+    use crate::values::ValueKind;
     use crate::workload::Workload;
     use std::collections::BTreeMap;
     use std::sync::Mutex;
@@ -154,7 +156,7 @@ mod tests {
             depth: 3,
             workload: Workload::ycsb('a', 50).unwrap(),
             rate: None,
-            value_bytes: 10,
+            values: Values::new(ValueKind::Text, 10, 1),
             load: true,
             warmup: Duration::from_millis(50),
             duration: Duration::from_millis(200),

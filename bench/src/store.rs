@@ -4,9 +4,9 @@ use crate::local;
 use crate::measure::{Outcome, Tally, Usage, Window, measure, unmeasured};
 use crate::pace::Pace;
 use crate::plan::{KEY_BYTES, LOAD_TRIES_MAX, Plan, rng_of};
+use crate::values::Values;
 use crate::workload::{Op, OpGenerator, key};
 use anyhow::{Context, bail};
-use bytes::Bytes;
 use shkv_client::{AccessToken, Batch, Client, ClientConfig, Consistency, Keyspace};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,13 +45,13 @@ pub async fn run(target: &Target, plan: &Plan) -> anyhow::Result<Outcome> {
     let mut workers = JoinSet::new();
     let (inserted, all) = (Arc::new(AtomicU64::new(0)), u64::from(plan.conns) * u64::from(plan.depth));
     for (seed, keyspace) in (0..).zip(keyspaces.iter().flat_map(|one| (0..plan.depth).map(move |_| one))) {
-        let mut rng = rng_of(seed);
+        let rng = rng_of(seed);
         let worker = StoreWorker {
             keyspace: keyspace.clone(),
             consistency: target.consistency,
             ttl: target.ttl,
             if_present: target.if_present,
-            value: Bytes::from(plan.value(&mut rng)),
+            values: plan.values.clone(),
             generator: plan.workload.generator(rng, inserted.clone())?,
             pace: Pace::new(plan.rate, seed, all),
             window: window.clone(),
@@ -110,7 +110,7 @@ struct StoreWorker {
     consistency: Consistency,
     ttl: Option<Duration>,
     if_present: bool,
-    value: Bytes,
+    values: Values,
     generator: OpGenerator,
     pace: Pace,
     window: Arc<Window>,
@@ -145,7 +145,7 @@ impl StoreWorker {
             Op::Batch(first, rows) => {
                 let numbers = (first..).take(rows as usize);
                 let put = |batch: Batch, number| {
-                    let batch = batch.put(key(number), self.value.clone());
+                    let batch = batch.put(key(number), self.values.take().clone());
                     if let Some(ttl) = self.ttl { batch.ttl(ttl) } else { batch }
                 };
                 numbers.fold(self.keyspace.batch(), put).await.map(|_| true)
@@ -167,7 +167,7 @@ impl StoreWorker {
     }
 
     fn put(&self, key: [u8; KEY_BYTES]) -> shkv_client::Put {
-        let put = self.keyspace.put(key, self.value.clone());
+        let put = self.keyspace.put(key, self.values.take().clone());
         let put = if self.if_present { put.if_present() } else { put };
         if let Some(ttl) = self.ttl { put.ttl(ttl) } else { put }
     }
@@ -190,10 +190,9 @@ pub async fn load(keyspaces: &[Keyspace], plan: &Plan) -> anyhow::Result<()> {
     let next = Arc::new(AtomicU64::new(0));
     let window = Arc::new(unmeasured());
     let mut loaders = JoinSet::new();
-    for (seed, keyspace) in (0..).zip(keyspaces.iter().flat_map(|one| (0..plan.depth).map(move |_| one))) {
+    for keyspace in keyspaces.iter().flat_map(|one| (0..plan.depth).map(move |_| one)) {
         let (keyspace, plan, next, window) = (keyspace.clone(), plan.clone(), next.clone(), window.clone());
         loaders.spawn(async move {
-            let value = Bytes::from(plan.value(&mut rng_of(seed)));
             let mut failures = Tally::default();
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
@@ -202,7 +201,7 @@ pub async fn load(keyspaces: &[Keyspace], plan: &Plan) -> anyhow::Result<()> {
                 }
                 // Repeating the put is harmless, so it is also retried if its outcome is unknown.
                 let mut tries = 0;
-                while let Err(error) = keyspace.put(key(number), value.clone()).await {
+                while let Err(error) = keyspace.put(key(number), plan.values.of(number).clone()).await {
                     tries += 1;
                     if tries == LOAD_TRIES_MAX {
                         bail!("loading key {number}: {error}");

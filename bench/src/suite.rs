@@ -203,6 +203,7 @@ fn tail(plan: &Plan, highest: f64) -> Item {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::{ValueKind, Values};
     use std::time::Duration;
 
     fn plan() -> Plan {
@@ -213,7 +214,7 @@ mod tests {
             depth: 16,
             workload: Workload::ycsb('a', 1_000).unwrap(),
             rate: Some(5.0),
-            value_bytes: 100,
+            values: Values::new(ValueKind::Text, 100, 1),
             load: true,
             warmup: Duration::ZERO,
             duration: Duration::from_secs(1),

@@ -7,7 +7,6 @@ use crate::plan::{KEY_BYTES, Plan, rng_of};
 use crate::store::Target;
 use crate::workload::key;
 use anyhow::{Context, ensure};
-use bytes::Bytes;
 use hdrhistogram::Histogram;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -92,17 +91,17 @@ pub async fn run(target: &Target, plan: &Plan) -> anyhow::Result<TxnLatencies> {
 }
 
 async fn work(keyspace: Keyspace, plan: Plan, mut rng: SmallRng) -> anyhow::Result<TxnLatencies> {
-    let value = Bytes::from(plan.value(&mut rng));
+    let value = || plan.values.take().clone();
     let mut outcome = TxnLatencies::new()?;
     let measured_from = Instant::now() + plan.warmup;
     let end = measured_from + plan.duration;
     while Instant::now() < end {
         let (first, second) = two_keys(&keyspace, &plan, &mut rng)?;
         let began = Instant::now();
-        let put = keyspace.put(first, value.clone()).await.map(drop);
+        let put = keyspace.put(first, value()).await.map(drop);
         let put_time = began.elapsed();
         let began = Instant::now();
-        let txn = keyspace.txn().put(first, value.clone()).put(second, value.clone()).commit().await.map(drop);
+        let txn = keyspace.txn().put(first, value()).put(second, value()).commit().await.map(drop);
         let txn_time = began.elapsed();
         if Instant::now() < measured_from {
             continue;

@@ -244,6 +244,7 @@ impl WebResults {
 mod tests {
     use super::*;
     use crate::http::fake;
+    use crate::values::{ValueKind, Values};
     use crate::workload::Workload;
     use std::collections::BTreeSet;
     use std::time::Duration;
@@ -256,7 +257,7 @@ mod tests {
             depth: 1,
             workload: Workload::ycsb('c', 50).unwrap(),
             rate: None,
-            value_bytes: 10,
+            values: Values::new(ValueKind::Text, 10, 1),
             load: true,
             warmup: Duration::ZERO,
             duration: Duration::from_millis(100),

@@ -111,3 +111,13 @@ fn invalid_numbers_are_refused() {
         assert_eq!(bench("127.0.0.1:1", &[&["mixed"][..], &bad].concat()).status.code(), Some(2), "{bad:?}");
     }
 }
+
+#[test]
+fn rows_are_printed_for_a_load() {
+    let output = bench("127.0.0.1:0", &["rows", "--keys", "3", "--values", "json", "--value-bytes", "1000"]);
+    let text = String::from_utf8(output.stdout).expect("UTF-8");
+    let rows: Vec<_> = text.lines().map(|line| line.split_once('\t').expect("a key and a value")).collect();
+    assert_eq!((rows.len(), rows[2].0, rows[2].1.len()), (3, "key000000000000000000002", 1_000));
+    let refused = bench("127.0.0.1:0", &["rows", "--values", "json", "--value-bytes", "10"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("needs at least 64"));
+}
