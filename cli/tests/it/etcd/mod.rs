@@ -8,6 +8,7 @@ mod differential;
 mod import_sources;
 mod keyspaces;
 mod programs;
+mod services;
 
 use crate::external_tools::{ToolProcess, installed};
 use base64::Engine;

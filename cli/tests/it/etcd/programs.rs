@@ -8,13 +8,13 @@ use std::fs::File;
 use std::process::{Child, Stdio};
 
 /// A program that runs until it is dropped. A failed test prints the end of its output.
-struct Program {
+pub(super) struct Program {
     child: Child,
     log: std::path::PathBuf,
 }
 
 impl Program {
-    fn start(command: &mut Command, log: std::path::PathBuf) -> Self {
+    pub(super) fn start(command: &mut Command, log: std::path::PathBuf) -> Self {
         let file = File::create(&log).unwrap();
         Self {
             child: command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(),
@@ -26,7 +26,7 @@ impl Program {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    fn wait_for_output(&self, text: &str) {
+    pub(super) fn wait_for_output(&self, text: &str) {
         wait_until_blocking(&format!("{} has {text:?}", self.log.display()), || self.output().contains(text));
     }
 }
@@ -41,7 +41,7 @@ impl Drop for Program {
 }
 
 /// Returns a command that reaches loopback directly, and finds these folders of the tools in its path.
-fn command(program: impl AsRef<std::ffi::OsStr>, folders: &[&str]) -> Command {
+pub(super) fn command(program: impl AsRef<std::ffi::OsStr>, folders: &[&str]) -> Command {
     let mut command = Command::new(program);
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     let path = folders.iter().map(|folder| installed(folder)).chain(std::env::split_paths(&inherited));
