@@ -3,6 +3,7 @@
 //! Members and clients of shkv use an Ed25519 authority. HTTP and Redis listeners also have certificates of a P-256 authority, for clients
 //! that cannot verify Ed25519 signatures, such as Java 11 and .NET on Windows.
 
+use super::any_client::AnyClient;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use p256::SecretKey;
@@ -259,20 +260,25 @@ impl ServerSide {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Returns the configuration of a listener with the same certificate that also offers HTTP/2, and accepts client
-    /// certificates of these authorities.
-    pub(crate) fn with_client_certificates(&self, authorities: &[Authority]) -> Result<Self, SetupError> {
+    /// Returns the configuration of a listener with the same certificate that also offers HTTP/2, and accepts any client
+    /// certificate. After the handshake, the verifier knows whether it is of one of these authorities.
+    pub(super) fn with_client_certificates(
+        &self,
+        authorities: &[Authority],
+    ) -> Result<(Self, Arc<AnyClient>), SetupError> {
         let config = ServerConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(&[&TLS13, &TLS12])?;
         let mut roots = RootCertStore::empty();
         authorities.iter().try_for_each(|authority| roots.add(authority.web.der().clone()))?;
         let clients =
             if roots.is_empty() { WebPkiClientVerifier::no_client_auth() } else { optional_clients(roots.into())? };
-        let mut config = config.with_client_cert_verifier(clients).with_cert_resolver(self.0.cert_resolver.clone());
+        let clients = Arc::new(AnyClient::new(clients));
+        let mut config =
+            config.with_client_cert_verifier(clients.clone()).with_cert_resolver(self.0.cert_resolver.clone());
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         // The configuration serves one connection, so no session could be resumed.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        Ok(Self(Arc::new(config)))
+        Ok((Self(Arc::new(config)), clients))
     }
 }
 

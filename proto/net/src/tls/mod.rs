@@ -5,6 +5,7 @@
 //! manage. A client identifies the cluster by its public key, which the access token contains. Only HTTP and Redis listeners can use a
 //! certificate of the operator instead.
 
+mod any_client;
 mod certificates;
 mod foreign_server;
 mod handshake_thread;

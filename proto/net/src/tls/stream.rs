@@ -166,7 +166,7 @@ impl Stream {
         Self::Tls(reader, Writer { half: write, records, out: Vec::new(), sent: 0, taken: 0, is_shut: false })
     }
 
-    /// Returns the grant in the peer's certificate, which the handshake has verified.
+    /// Returns the grant in the peer's certificate, without verifying the certificate.
     pub(super) fn peer_grant(&self) -> Option<Grant> {
         let Self::Tls(reader, _) = self else { return None };
         grant_of(reader.records.lock().peer_certificates()?.first()?)

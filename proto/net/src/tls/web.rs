@@ -99,7 +99,8 @@ impl WebTls {
         Ok((stream::accept(stream, received, &side).await?.0, true))
     }
 
-    /// Like [`WebTls::accept`], but also offers HTTP/2, and accepts the client certificates of a closed cluster.
+    /// Like [`WebTls::accept`], but also offers HTTP/2, and accepts the client certificates of a closed cluster. Any
+    /// other certificate counts as none.
     ///
     /// # Errors
     /// An I/O error; [`io::ErrorKind::InvalidData`] if the handshake fails.
@@ -116,8 +117,10 @@ impl WebTls {
         let check = keyring.map(|keyring| keyring.access_check(Caller::Trusted));
         let configure = |authorities: &[Authority]| self.side.read().with_client_certificates(authorities);
         let side = keyring.map_or_else(|| configure(&[]), |keyring| keyring.with_authorities(configure));
-        let (stream, _) = stream::accept(stream, received, &side.map_err(io::Error::other)?).await?;
-        let certificate = check.zip(stream.peer_grant()).map(|(check, grant)| check.of(Caller::Token(grant.into())));
+        let (side, verifier) = side.map_err(io::Error::other)?;
+        let (stream, _) = stream::accept(stream, received, &side).await?;
+        let grant = if verifier.is_proven() { stream.peer_grant() } else { None };
+        let certificate = check.zip(grant).map(|(check, grant)| check.of(Caller::Token(grant.into())));
         Ok((stream, WebClient { is_tls, certificate }))
     }
 }
