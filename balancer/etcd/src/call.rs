@@ -1,5 +1,6 @@
 //! The context of a call: who sends it, which keyspace it uses, and its requests to that keyspace's shard.
 
+use crate::http2::Backlogs;
 use crate::messages::ResponseHeader;
 use crate::server::{KEYSPACE_DEFAULT, Server};
 use crate::status::{Code, Status};
@@ -39,6 +40,7 @@ pub(crate) struct Peer {
     pub(crate) is_exposed: bool,
     /// Whether the client has shown valid credentials, or needs none.
     pub(crate) is_authenticated: AtomicBool,
+    pub(crate) backlogs: Backlogs,
 }
 
 impl Peer {

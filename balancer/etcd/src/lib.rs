@@ -5,6 +5,7 @@
 
 mod budget;
 mod call;
+mod http2;
 pub mod import;
 mod json;
 mod leases;

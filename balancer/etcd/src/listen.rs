@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "waits for a client to authenticate")]
 
 use crate::call::Peer;
+use crate::http2::{Backlogs, TolerantStream};
 use crate::routes;
 use crate::server::Server;
 use hyper::service::service_fn;
@@ -78,7 +79,9 @@ async fn serve_connection(
     let is_exposed = is_remote && !client.is_tls && server.tls.as_ref().is_some_and(|tls| !tls.is_also_plain());
     let is_open = process.keyring.as_ref().is_none_or(|keyring| keyring.is_also_open());
     let is_authenticated = AtomicBool::new(is_open || client.certificate.is_some());
-    let peer = Arc::new(Peer { server, keyspace, client, is_remote, reached, is_exposed, is_authenticated });
+    let backlogs = Backlogs::default();
+    let stream = TolerantStream::new(stream, backlogs.clone());
+    let peer = Arc::new(Peer { server, keyspace, client, is_remote, reached, is_exposed, is_authenticated, backlogs });
 
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().header_read_timeout(None).auto_date_header(false);
@@ -86,6 +89,7 @@ async fn serve_connection(
     let mut http2 = builder.http2();
     http2.timer(TokioTimer::new()).keep_alive_interval(PING_EVERY).auto_date_header(false);
     http2.max_concurrent_streams(CALLS_MAX).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    http2.max_frame_size(TolerantStream::FRAME_BYTES_MAX);
     // A client that times out resets all its calls at once, and must not lose its connection for that.
     http2.max_pending_accept_reset_streams(CALLS_MAX as usize);
     let service = service_fn(|request| {

@@ -4,11 +4,13 @@ use crate::call::{Call, Peer};
 use crate::messages::{Member, MemberListResponse};
 use crate::server::Server;
 use crate::status::{Code, Status};
+use crate::transport::Encoding;
 use hyper::HeaderMap;
 use hyper::header::HOST;
 use hyper::http::request::Parts;
 use shkv_net::addr;
 use shkv_proto::message::{Announcement, ListenerKind, ListenerTls};
+use std::net::Ipv6Addr;
 use std::time::Duration;
 
 /// Time for which `MemberList` waits for the current announcements, before it uses the last ones.
@@ -76,8 +78,10 @@ pub(crate) async fn list(call: &Call, peer: &Peer, head: &Parts) -> Result<Membe
     let shared = store.balancer().directory();
     let directory = tokio::time::timeout(REFRESH_TIME_MAX, shared.refreshed()).await.unwrap_or_else(|_| shared.get());
     let reach = Reach::of(call, peer);
+    // In HTTP/2 the last `host` is the authority.
     let named = head.uri.authority().map(|authority| authority.as_str());
-    let named = named.or_else(|| head.headers.get(HOST)?.to_str().ok());
+    let named = named.or_else(|| head.headers.get_all(HOST).iter().next_back()?.to_str().ok());
+    let named = named.filter(|named| is_usable(named, Encoding::of(&head.headers)));
     let reached = peer.reached.map(|addr| addr.to_string()).filter(|_| reach.addrs(&directory.own).is_empty());
     let scheme = if reach.is_tls { "https" } else { "http" };
     let routes = store.routes();
@@ -90,6 +94,20 @@ pub(crate) async fn list(call: &Call, peer: &Peer, head: &Parts) -> Result<Membe
     };
     let members = reach.members(&directory.own, &directory.others, named.or(reached.as_deref()));
     Ok(MemberListResponse { header: call.header(0), members: members.into_iter().map(describe).collect() })
+}
+
+/// Returns whether a client can connect to the authority that it has sent. In gRPC, one without a port only stands for a
+/// socket file, or for the name in a certificate.
+fn is_usable(authority: &str, encoding: Encoding) -> bool {
+    let has_port = authority.contains(':') && !authority.ends_with(']');
+    let with_port = if has_port { authority.to_owned() } else { format!("{authority}:80") };
+    let (host, port) = addr::split(&with_port);
+    let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    let is_ipv6 = host.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')?.parse::<Ipv6Addr>().ok()).is_some();
+    (is_name || is_ipv6)
+        && port.bytes().all(|byte| byte.is_ascii_digit())
+        && addr::check(&with_port).is_ok()
+        && (has_port || encoding == Encoding::Gateway)
 }
 
 /// Returns the id of the member whose node leads the keyspace, or else the lowest id.
@@ -159,6 +177,23 @@ mod tests {
         let all = [ListenerTls::Off, ListenerTls::Optional, ListenerTls::Required];
         assert_eq!(all.map(|tls| count(&PLAIN, tls)), [1, 1, 0]);
         assert_eq!(all.map(|tls| count(&Reach { is_tls: true, ..PLAIN }, tls)), [0, 1, 1]);
+    }
+
+    #[test]
+    fn only_an_address_is_a_usable_authority() {
+        let usable = |authority| [Encoding::Grpc, Encoding::Gateway].map(|encoding| is_usable(authority, encoding));
+        for authority in ["proxy:2379", "etcd_1.example-a.org:1", "10.0.0.1:2379", "[::1]:2379"] {
+            assert_eq!(usable(authority), [true, true], "{authority}");
+        }
+        for authority in ["localhost", "[::1]"] {
+            assert_eq!(usable(authority), [false, true], "{authority}");
+        }
+        let lists = ["#initially=[a:1]", "a:1,b:2", "a,b:2", "a:1;b:2"];
+        let others =
+            ["", "a%3A1", "/run/etcd.sock", "etcd.sock:0", "a:1/b", "u@a:1", "0.0.0.0:1", "::1:1", "a:+1", "a:"];
+        for authority in lists.into_iter().chain(others) {
+            assert_eq!(usable(authority), [false, false], "{authority}");
+        }
     }
 
     #[test]

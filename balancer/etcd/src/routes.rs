@@ -61,7 +61,7 @@ pub(crate) async fn answer(peer: &Peer, request: Request<Incoming>) -> Response<
         return response;
     }
     let encoding = Encoding::of(&head.headers);
-    let inbox = Inbox::new(encoding, body, peer.server.budget.reservation());
+    let inbox = Inbox::new(encoding, body, peer.backlogs.progress_of(&head.headers), peer.server.budget.reservation());
     dispatch(peer, &head, encoding, inbox).await.unwrap_or_else(|status| encoding.refuse(status))
 }
 

@@ -1,6 +1,7 @@
 //! Messages in the bodies of HTTP requests and responses: framed protocol buffers for gRPC, JSON for the gateway.
 
 use crate::budget::Reservation;
+use crate::http2::BodyProgress;
 use crate::messages::Message;
 use crate::status::{Code, Status};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -193,13 +194,19 @@ impl Outbox {
 pub(crate) struct Inbox {
     encoding: Encoding,
     body: Incoming,
+    progress: Option<BodyProgress>,
     buffer: BytesMut,
     reservation: Reservation,
 }
 
 impl Inbox {
-    pub(crate) fn new(encoding: Encoding, body: Incoming, reservation: Reservation) -> Self {
-        Self { encoding, body, buffer: BytesMut::new(), reservation }
+    pub(crate) fn new(
+        encoding: Encoding,
+        body: Incoming,
+        progress: Option<BodyProgress>,
+        reservation: Reservation,
+    ) -> Self {
+        Self { encoding, body, progress, buffer: BytesMut::new(), reservation }
     }
 
     /// Reads the only message of a call.
@@ -268,7 +275,14 @@ impl Inbox {
 
     /// Appends the next bytes of the body to the buffer. Returns `false` at its end.
     async fn fill(&mut self) -> Result<bool, Status> {
-        let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else { return Ok(false) };
+        let next_frame = poll_fn(|cx| {
+            let polled = Pin::new(&mut self.body).poll_frame(cx);
+            if let (Poll::Pending, Some(progress)) = (&polled, &self.progress) {
+                progress.report_drained();
+            }
+            polled
+        });
+        let Some(frame) = next_frame.await else { return Ok(false) };
         if let Some(data) = frame.map_err(|error| Status::own(Code::Unavailable, error))?.data_ref() {
             self.reservation.resize(self.buffer.len() + data.len())?;
             self.buffer.extend_from_slice(data);

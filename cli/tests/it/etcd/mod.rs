@@ -5,6 +5,7 @@
 mod calls;
 mod closed;
 mod differential;
+mod http2;
 mod import_sources;
 mod keyspaces;
 mod programs;
