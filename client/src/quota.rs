@@ -1,9 +1,10 @@
 //! Quotas of keyspaces.
 
 use crate::client::Client;
+use crate::connection::RequestOptions;
 use crate::error::Error;
-use shkv_proto::Kind;
 use shkv_proto::message::{SetQuota, StatusKeyspaces};
+use shkv_proto::{Feature, Kind};
 
 impl Client {
     /// Limits the bytes of a keyspace's rows, or removes the limit with `None`. Above it, puts are refused with
@@ -27,5 +28,17 @@ impl Client {
     #[doc(hidden)]
     pub async fn keyspace_status(&self) -> Result<StatusKeyspaces, Error> {
         Ok(self.status_and_tail().await?.1.keyspaces)
+    }
+
+    /// Returns whether a keyspace is an etcd keyspace, which the status reports only after a heartbeat. For the tools of
+    /// the same release.
+    #[doc(hidden)]
+    pub async fn is_etcd(&self, keyspace: &str) -> Result<bool, Error> {
+        let options = RequestOptions::within(self.inner().config.deadline);
+        let keyspace = self.inner().find_keyspace(keyspace, options.deadline).await?;
+        let has_one_shard = self.newest_map().await?.shards_of(keyspace).nth(1).is_none();
+        Ok(has_one_shard
+            && self.has_feature(Feature::Etcd).await
+            && self.connection().is_etcd(keyspace, &options).await?)
     }
 }

@@ -52,6 +52,9 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
         KeyspaceCommand::History(HistoryLength { name, length }) => {
             client.set_history(&name, length).await?;
             let text = match length.is_zero() {
+                true if client.is_etcd(&name).await.unwrap_or(false) => {
+                    format!("etcd keyspace {name} keeps its revisions for an hour, or until a client compacts them")
+                }
                 true => format!("keyspace {name} keeps no history"),
                 false => format!("keyspace {name} keeps a history of {}", sizes::show_time(length)),
             };

@@ -20,6 +20,11 @@ impl Connection {
         self.call_with(&request, options, |frame: Frame| codec::decode(&frame.tail)).await
     }
 
+    /// Returns whether a keyspace is an etcd keyspace. Needs the right `admin`, and the feature level of such keyspaces.
+    pub async fn is_etcd(&self, keyspace: KeyspaceId, options: &RequestOptions) -> Result<bool, Failure> {
+        Ok(self.etcd_read(keyspace, EtcdQuery::Status, false, options).await?.0.error.is_none())
+    }
+
     /// Reads an etcd keyspace. Returns the response with its values. With `waits`, a query for events waits for one.
     pub async fn etcd_read(
         &self,

@@ -13,6 +13,8 @@ use crate::storage::rows::Row;
 use crate::{COMMAND_TIMEOUT, DATABASES};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
+use shkv_proto::Feature;
+use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,6 +159,12 @@ async fn move_row(
     let watched = watch::read(store, database, vec![key.clone()], options).await?;
     if watched.iter().all(|watched| watched.version.is_none()) {
         return Ok(Reply::Int(0));
+    }
+    // Otherwise only the removal would be refused, after the copy. The check shows the client no rows.
+    let trusted = RequestOptions { caller: Caller::Trusted, ..options.clone() };
+    let has_one_shard = resolved.routes.map().shards_of(keyspace).nth(1).is_none();
+    if has_one_shard && store.has(Feature::Etcd) && store.is_etcd(keyspace, &trusted).await? {
+        return Ok(Reply::error("this is an etcd keyspace: only etcd clients can remove its keys; use COPY"));
     }
     let if_unchanged = |command| Transaction { database, commands: vec![command], watched: watched.clone() };
     let Some(exported) = execute(executor, if_unchanged(Command::Export { key: key.clone() }), options).await? else {

@@ -161,17 +161,17 @@ fn etcd_keyspace_is_not_swapped() {
 }
 
 #[test]
-fn move_and_flushall_say_how_far_they_got() {
+fn commands_for_other_keyspaces_say_what_they_did() {
     let (_data, cluster, _) = start(&["--etcd", "127.0.0.1:0=db2", "--redis", "127.0.0.1:0"]);
     Gateway::of(&cluster, 1).put("name", "etcd");
     let mut redis = Redis::connect(&cluster);
     redis.check_replies("SELECT 2 => OK");
     let reply = execute(&mut redis, "MOVE name 3");
-    assert!(reply.starts_with("ERR the key was copied, but not removed: this is an etcd keyspace"), "{reply}");
-    for database in [2, 3] {
-        assert_eq!(execute(&mut redis, &format!("SELECT {database}")), "OK");
-        assert_eq!(execute(&mut redis, "GET name"), r#""etcd""#);
-    }
+    assert!(reply.starts_with("ERR this is an etcd keyspace"), "{reply}");
+    assert_eq!(execute(&mut redis, "GET name"), r#""etcd""#);
+    redis.check_replies("SELECT 3 => OK\nEXISTS name => 0\nSET name redis => OK\nSELECT 0 => OK\nSET name redis => OK");
+    assert!(shkv(&cluster, &["keyspace", "history", "db2", "off"]).contains("keeps its revisions for an hour"));
+    assert!(shkv(&cluster, &["keyspace", "history", "db3", "off"]).contains("keeps no history"));
     let reply = execute(&mut redis, "FLUSHALL");
     assert!(reply.starts_with("UNKNOWN ") && reply.contains("only the databases before db2 were emptied"), "{reply}");
 }
