@@ -31,6 +31,7 @@ pub(crate) struct Peer {
     pub(crate) server: Arc<Server>,
     /// The keyspace of the listener.
     pub(crate) keyspace: Option<String>,
+    pub(crate) is_listener_loopback: bool,
     pub(crate) client: WebClient,
     /// Whether the client is on another machine.
     pub(crate) is_remote: bool,
@@ -61,17 +62,27 @@ impl Peer {
         }
     }
 
-    /// Returns the credentials of a call; `None` if it needs none. As in etcd, a token overrides a certificate.
+    /// Returns whether the client has a valid token or certificate with any rights, or needs none.
+    pub(crate) fn has_valid_credentials(&self, token: Option<&str>) -> bool {
+        self.credentials(token).is_ok_and(|access| check_valid(access.as_ref()).is_ok())
+    }
+
     fn authenticate(&self, headers: &HeaderMap) -> Result<Option<AccessCheck>, Status> {
+        let token = headers.get("token").or(headers.get(AUTHORIZATION)).filter(|token| !token.is_empty());
+        let token = token.map(|token| token.to_str().unwrap_or_default());
+        self.credentials(token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token)))
+    }
+
+    /// Returns the credentials of a call; `None` if it needs none. As in etcd, a token overrides a certificate.
+    fn credentials(&self, token: Option<&str>) -> Result<Option<AccessCheck>, Status> {
         let Some(keyring) = &self.server.store.process().keyring else { return Ok(None) };
-        let Some(token) = headers.get("token").or(headers.get(AUTHORIZATION)).filter(|token| !token.is_empty()) else {
+        let Some(token) = token else {
             return match &self.client.certificate {
                 None if !keyring.is_also_open() => Err(Status::USER_EMPTY),
                 certificate => Ok(certificate.clone()),
             };
         };
-        let token = token.to_str().unwrap_or_default();
-        let caller = self.verify(keyring, token.strip_prefix("Bearer ").unwrap_or(token));
+        let caller = self.verify(keyring, token);
         Ok(Some(keyring.access_check(caller.ok_or(Status::INVALID_TOKEN)?)))
     }
 }

@@ -5,11 +5,13 @@
 
 mod budget;
 mod call;
+mod health;
 mod http2;
 pub mod import;
 mod json;
 mod leases;
 mod listen;
+mod locks;
 mod maintenance;
 mod members;
 mod messages;
@@ -22,4 +24,4 @@ mod txn;
 mod watch;
 
 pub use listen::serve;
-pub use server::{Endpoint, KEYSPACE_DEFAULT, Server};
+pub use server::{Endpoint, HostCheck, KEYSPACE_DEFAULT, Server};

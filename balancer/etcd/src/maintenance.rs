@@ -3,8 +3,8 @@
 use crate::call::{Call, Peer, TERM};
 use crate::members;
 use crate::messages::{
-    AlarmMember, AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, CompactionRequest, HeaderOnly,
-    ResponseHeader, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
+    CompactionRequest, HeaderOnly, ResponseHeader, StatusResponse,
 };
 use crate::server::KEYSPACE_DEFAULT;
 use crate::status::{Code, Status};
@@ -50,10 +50,19 @@ pub(crate) fn probe(peer: &Peer, uri: &Uri) -> Option<Response<Reply>> {
 pub(crate) fn authenticate(peer: &Peer, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
     let keyring = peer.server.store.process().keyring.as_ref().ok_or(Status::AUTH_NOT_ENABLED)?;
     peer.verify(keyring, &request.password).ok_or(Status::AUTH_FAILED)?;
-    let header = ResponseHeader { member_id: peer.server.member_id, raft_term: TERM, ..ResponseHeader::default() };
     let mut token = request.password;
     token.retain(|letter| !letter.is_whitespace());
-    Ok(AuthenticateResponse { header: Some(header), token })
+    Ok(AuthenticateResponse { header: header_without_keyspace(peer), token })
+}
+
+/// Reports whether the cluster is closed. There are no users or roles whose changes its revision could count.
+pub(crate) fn auth_status(peer: &Peer) -> AuthStatusResponse {
+    let enabled = peer.server.store.process().keyring.is_some();
+    AuthStatusResponse { header: header_without_keyspace(peer), enabled, auth_revision: 1 }
+}
+
+fn header_without_keyspace(peer: &Peer) -> Option<ResponseHeader> {
+    Some(ResponseHeader { member_id: peer.server.member_id, raft_term: TERM, ..ResponseHeader::default() })
 }
 
 pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<HeaderOnly, Status> {

@@ -96,8 +96,8 @@ pub(crate) async fn list(call: &Call, peer: &Peer, head: &Parts) -> Result<Membe
     Ok(MemberListResponse { header: call.header(0), members: members.into_iter().map(describe).collect() })
 }
 
-/// Returns whether a client can connect to the authority that it has sent. In gRPC, one without a port only stands for a
-/// socket file, or for the name in a certificate.
+/// Returns whether a client can connect to the authority that it has sent. In gRPC, one without a port is only a
+/// socket file, or the name in a certificate.
 fn is_usable(authority: &str, encoding: Encoding) -> bool {
     let has_port = authority.contains(':') && !authority.ends_with(']');
     let with_port = if has_port { authority.to_owned() } else { format!("{authority}:80") };

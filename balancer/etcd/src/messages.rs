@@ -60,7 +60,7 @@ macro_rules! messages {
 messages! {
     /// A request whose fields make no difference.
     Empty {}
-    /// The response of `Compact`, `LeaseRevoke` and `Defragment`.
+    /// The response of calls that return nothing else, such as `Compact` and `Unlock`.
     HeaderOnly {
         1 header: Option<ResponseHeader> = [message, optional],
     }
@@ -289,6 +289,70 @@ messages! {
     AuthenticateResponse {
         1 header: Option<ResponseHeader> = [message, optional],
         2 token: String = [string],
+    }
+    /// Whether clients can log in.
+    AuthStatusResponse {
+        1 header: Option<ResponseHeader> = [message, optional],
+        2 enabled: bool = [bool],
+        3 auth_revision as "authRevision": u64 = [uint64],
+    }
+    /// Waits for a lock, which then lasts as long as the lease.
+    LockRequest {
+        1 name: Bytes = [bytes = "bytes"],
+        2 lease: i64 = [int64],
+    }
+    /// The key that exists while the lock is held.
+    LockResponse {
+        1 header: Option<ResponseHeader> = [message, optional],
+        2 key: Bytes = [bytes = "bytes"],
+    }
+    /// Releases a lock.
+    UnlockRequest {
+        1 key: Bytes = [bytes = "bytes"],
+    }
+    /// Waits to lead an election.
+    CampaignRequest {
+        1 name: Bytes = [bytes = "bytes"],
+        2 lease: i64 = [int64],
+        3 value: Bytes = [bytes = "bytes"],
+    }
+    /// A leadership. `rev` is the create revision of its key.
+    LeaderKey {
+        1 name: Bytes = [bytes = "bytes"],
+        2 key: Bytes = [bytes = "bytes"],
+        3 rev: i64 = [int64],
+        4 lease: i64 = [int64],
+    }
+    /// The result of a campaign.
+    CampaignResponse {
+        1 header: Option<ResponseHeader> = [message, optional],
+        2 leader: Option<LeaderKey> = [message, optional],
+    }
+    /// Changes the value of a leader.
+    ProclaimRequest {
+        1 leader: Option<LeaderKey> = [message, optional],
+        2 value: Bytes = [bytes = "bytes"],
+    }
+    /// Ends a leadership.
+    ResignRequest {
+        1 leader: Option<LeaderKey> = [message, optional],
+    }
+    /// The request of `Leader` and `Observe`.
+    LeaderRequest {
+        1 name: Bytes = [bytes = "bytes"],
+    }
+    /// The key of a leader, with its value.
+    LeaderResponse {
+        1 header: Option<ResponseHeader> = [message, optional],
+        2 kv: Option<KeyValue> = [message, optional],
+    }
+    /// The request of gRPC's health service.
+    HealthCheckRequest {
+        1 service: String = [string],
+    }
+    /// The health of a service.
+    HealthCheckResponse {
+        1 status: i32 = [int32],
     }
 }
 

@@ -1,17 +1,18 @@
 //! The methods of the API with their paths, and their dispatch.
 
 use crate::call::{Call, Peer};
-use crate::messages::{Empty, Message};
+use crate::messages::{Empty, LeaderRequest, Message, ResignRequest};
 use crate::status::{Code, Status};
 use crate::transport::{Encoding, Inbox, Outbox, Reply};
-use crate::{leases, maintenance, members, range, txn, watch};
+use crate::{health, leases, locks, maintenance, members, range, txn, watch};
+use futures_util::TryFutureExt;
 use hyper::body::Incoming;
 use hyper::header::ORIGIN;
 use hyper::http::request::Parts;
 use hyper::{Request, Response};
 use shkv_net::task::boxed;
 
-/// A method that is implemented.
+/// A method of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
     Range,
@@ -29,28 +30,67 @@ enum Method {
     Status,
     Alarm,
     Defragment,
+    Lock,
+    Unlock,
+    Campaign,
+    Proclaim,
+    Leader,
+    Observe,
+    Resign,
 }
 
-/// Each method with its name in gRPC, and its paths in the gateway.
-const METHODS: [(Method, &str, &[&str]); 15] = [
-    (Method::Range, "KV/Range", &["kv/range"]),
-    (Method::Txn, "KV/Txn", &["kv/txn"]),
-    (Method::Put, "KV/Put", &["kv/put"]),
-    (Method::DeleteRange, "KV/DeleteRange", &["kv/deleterange"]),
-    (Method::Compact, "KV/Compact", &["kv/compaction"]),
-    (Method::Watch, "Watch/Watch", &["watch"]),
-    (Method::LeaseGrant, "Lease/LeaseGrant", &["lease/grant"]),
-    (Method::LeaseRevoke, "Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"]),
-    (Method::LeaseKeepAlive, "Lease/LeaseKeepAlive", &["lease/keepalive"]),
-    (Method::LeaseTimeToLive, "Lease/LeaseTimeToLive", &["lease/timetolive", "kv/lease/timetolive"]),
-    (Method::LeaseLeases, "Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"]),
-    (Method::MemberList, "Cluster/MemberList", &["cluster/member/list"]),
-    (Method::Status, "Maintenance/Status", &["maintenance/status"]),
-    (Method::Alarm, "Maintenance/Alarm", &["maintenance/alarm"]),
-    (Method::Defragment, "Maintenance/Defragment", &["maintenance/defragment"]),
+/// Each method with its path in gRPC, and its paths in the gateway.
+const METHODS: [(Method, &str, &[&str]); 22] = [
+    (Method::Range, "/etcdserverpb.KV/Range", &["kv/range"]),
+    (Method::Txn, "/etcdserverpb.KV/Txn", &["kv/txn"]),
+    (Method::Put, "/etcdserverpb.KV/Put", &["kv/put"]),
+    (Method::DeleteRange, "/etcdserverpb.KV/DeleteRange", &["kv/deleterange"]),
+    (Method::Compact, "/etcdserverpb.KV/Compact", &["kv/compaction"]),
+    (Method::Watch, "/etcdserverpb.Watch/Watch", &["watch"]),
+    (Method::LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", &["lease/grant"]),
+    (Method::LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"]),
+    (Method::LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"]),
+    (Method::LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", &["lease/timetolive", "kv/lease/timetolive"]),
+    (Method::LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"]),
+    (Method::MemberList, "/etcdserverpb.Cluster/MemberList", &["cluster/member/list"]),
+    (Method::Status, "/etcdserverpb.Maintenance/Status", &["maintenance/status"]),
+    (Method::Alarm, "/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"]),
+    (Method::Defragment, "/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"]),
+    (Method::Lock, "/v3lockpb.Lock/Lock", &["lock/lock"]),
+    (Method::Unlock, "/v3lockpb.Lock/Unlock", &["lock/unlock"]),
+    (Method::Campaign, "/v3electionpb.Election/Campaign", &["election/campaign"]),
+    (Method::Proclaim, "/v3electionpb.Election/Proclaim", &["election/proclaim"]),
+    (Method::Leader, "/v3electionpb.Election/Leader", &["election/leader"]),
+    (Method::Observe, "/v3electionpb.Election/Observe", &["election/observe"]),
+    (Method::Resign, "/v3electionpb.Election/Resign", &["election/resign"]),
 ];
-/// The only method that needs neither credentials nor a keyspace.
-const AUTHENTICATE: [&str; 2] = ["Auth/Authenticate", "auth/authenticate"];
+
+/// A method that needs neither credentials nor a keyspace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenMethod {
+    Authenticate,
+    AuthStatus,
+    Snapshot,
+    HealthCheck,
+    HealthWatch,
+}
+
+/// Like [`METHODS`].
+const OPEN_METHODS: [(OpenMethod, &str, &[&str]); 5] = [
+    (OpenMethod::Authenticate, "/etcdserverpb.Auth/Authenticate", &["auth/authenticate"]),
+    (OpenMethod::AuthStatus, "/etcdserverpb.Auth/AuthStatus", &["auth/status"]),
+    (OpenMethod::Snapshot, "/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"]),
+    (OpenMethod::HealthCheck, "/grpc.health.v1.Health/Check", &[]),
+    (OpenMethod::HealthWatch, "/grpc.health.v1.Health/Watch", &[]),
+];
+
+/// Returns the method of a request, if it is in this table.
+fn find<M: Copy>(methods: &[(M, &str, &[&str])], head: &Parts) -> Option<M> {
+    let path = head.uri.path();
+    let in_gateway = ["/v3/", "/v3beta/"].iter().find_map(|prefix| path.strip_prefix(prefix)).unwrap_or_default();
+    let found = methods.iter().find(|(_, grpc, gateway)| *grpc == path || gateway.contains(&in_gateway));
+    found.filter(|_| head.method == hyper::Method::POST).map(|(method, ..)| *method)
+}
 
 /// Answers an HTTP request.
 pub(crate) async fn answer(peer: &Peer, request: Request<Incoming>) -> Response<Reply> {
@@ -61,7 +101,8 @@ pub(crate) async fn answer(peer: &Peer, request: Request<Incoming>) -> Response<
         return response;
     }
     let encoding = Encoding::of(&head.headers);
-    let inbox = Inbox::new(encoding, body, peer.backlogs.progress_of(&head.headers), peer.server.budget.reservation());
+    let inbox =
+        Inbox::new(&head.headers, body, peer.backlogs.progress_of(&head.headers), peer.server.budget.reservation());
     dispatch(peer, &head, encoding, inbox).await.unwrap_or_else(|status| encoding.refuse(status))
 }
 
@@ -80,23 +121,14 @@ fn check_connection(peer: &Peer, head: &Parts) -> Result<(), Status> {
 }
 
 async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbox) -> Result<Response<Reply>, Status> {
-    check_connection(peer, head)?;
-    let path = head.uri.path();
-    let prefixes = ["/etcdserverpb.", "/v3/", "/v3beta/"];
-    let name =
-        prefixes.iter().find_map(|prefix| path.strip_prefix(prefix)).filter(|_| head.method == hyper::Method::POST);
-    let name = name.unwrap_or_default();
-    let mut memory = peer.server.budget.reservation();
-    if AUTHENTICATE.contains(&name) {
-        return Ok(encoding.respond(&maintenance::authenticate(peer, inbox.only().await?)?, memory));
-    }
-    let Some((method, ..)) = METHODS.iter().find(|(_, grpc, gateway)| *grpc == name || gateway.contains(&name)) else {
-        let text = format!("{} {path:.200} is not implemented; docs/use/etcd.md lists the calls that are", head.method);
-        return Err(Status::own(Code::Unimplemented, text));
+    let Some(method) = find(&METHODS, head) else {
+        return Box::pin(dispatch_without_keyspace(peer, head, encoding, inbox)).await;
     };
+    check_connection(peer, head)?;
+    let mut memory = peer.server.budget.reservation();
     let call = Call::start(peer, &head.headers).await?;
     // Clients of the gateway change the member after a timeout, but not after an error.
-    if encoding == Encoding::Grpc && *method != Method::MemberList {
+    if encoding == Encoding::Grpc && method != Method::MemberList {
         members::check_not_cut_off(&peer.server, &call, &head.headers)?;
     }
 
@@ -106,6 +138,12 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
             encoding.respond(&response, memory)
         }};
     }
+    macro_rules! respond_for_lock {
+        ($result:expr) => {
+            respond!(Box::pin($result.map_err(locks::reported)))
+        };
+    }
+    let needs_leader = || members::needs_leader(&head.headers);
     // The frequent methods are not boxed. The others are, so that they do not enlarge the future of each call.
     Ok(match method {
         Method::Range => respond!(range::range(&call, &inbox.only().await?, &mut memory)),
@@ -124,13 +162,78 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
         Method::LeaseKeepAlive => stream(peer, encoding, |outbox| async move {
             (Box::pin(leases::keep_alive(&call, inbox, &outbox)).await, outbox)
         }),
+        Method::Lock => respond_for_lock!(locks::lock(&call, inbox.only().await?, needs_leader())),
+        Method::Unlock => respond_for_lock!(locks::unlock(&call, inbox.only().await?, &mut memory)),
+        Method::Campaign => respond_for_lock!(locks::campaign(&call, inbox.only().await?, needs_leader())),
+        Method::Proclaim => respond_for_lock!(locks::proclaim(&call, inbox.only().await?, &mut memory)),
+        Method::Leader => respond_for_lock!(locks::leader(&call, inbox.only().await?, &mut memory)),
+        Method::Resign => {
+            respond_for_lock!(locks::resign(&call, inbox.only::<ResignRequest>().await?.leader, &mut memory))
+        }
+        Method::Observe => {
+            let request: LeaderRequest = inbox.only().await?;
+            let needs_leader = needs_leader();
+            stream(peer, encoding, |outbox| async move {
+                let _reservation = inbox;
+                let result = tokio::select! { // the call only reads
+                    biased;
+                    () = outbox.closed() => Ok(()),
+                    result = Box::pin(locks::observe(&call, &request.name, needs_leader, &outbox)) => result,
+                };
+                (result.map_err(locks::reported), outbox)
+            })
+        }
         Method::Watch => {
-            let needs_leader = members::needs_leader(&head.headers);
+            let needs_leader = needs_leader();
             stream(peer, encoding, |outbox| async move {
                 (Box::pin(watch::serve(&call, needs_leader, inbox, &outbox)).await, outbox)
             })
         }
     })
+}
+
+async fn dispatch_without_keyspace(
+    peer: &Peer,
+    head: &Parts,
+    encoding: Encoding,
+    mut inbox: Inbox,
+) -> Result<Response<Reply>, Status> {
+    let method = find(&OPEN_METHODS, head);
+    // Like `/health`, the health service needs no TLS, which the probes of Kubernetes lack.
+    let is_probe =
+        encoding == Encoding::Grpc && matches!(method, Some(OpenMethod::HealthCheck | OpenMethod::HealthWatch));
+    if !is_probe {
+        check_connection(peer, head)?;
+    }
+    let path = head.uri.path();
+    let memory = peer.server.budget.reservation();
+    match method {
+        Some(OpenMethod::Authenticate) => {
+            Ok(encoding.respond(&maintenance::authenticate(peer, inbox.only_small().await?)?, memory))
+        }
+        Some(OpenMethod::AuthStatus) => {
+            inbox.only_small::<Empty>().await?;
+            Ok(encoding.respond(&maintenance::auth_status(peer), memory))
+        }
+        Some(OpenMethod::Snapshot) => Err(Status::NO_SNAPSHOTS),
+        Some(OpenMethod::HealthCheck) if is_probe => {
+            Ok(encoding.respond(&health::check(&peer.server, &inbox.only_small().await?)?, memory))
+        }
+        Some(OpenMethod::HealthWatch) if is_probe => {
+            let request = inbox.only_small().await?;
+            let server = peer.server.clone();
+            Ok(stream(peer, encoding, |outbox| async move {
+                let _reservation = inbox;
+                (health::watch(&server, &request, &outbox).await, outbox)
+            }))
+        }
+        None if head.method == hyper::Method::GET && path == "/metrics" => health::metrics(peer, &head.headers),
+        Some(OpenMethod::HealthCheck | OpenMethod::HealthWatch) | None => {
+            let text =
+                format!("{} {path:.200} is not implemented; docs/use/etcd.md lists the calls that are", head.method);
+            Err(Status::own(Code::Unimplemented, text))
+        }
+    }
 }
 
 /// Runs a call once its request, which has no fields, is complete.

@@ -7,9 +7,15 @@ use shkv_client::store::Store;
 use shkv_net::tls::WebTls;
 use std::str::FromStr;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// The keyspace of clients for which neither the listener nor their rights name one.
 pub const KEYSPACE_DEFAULT: &str = "etcd";
+/// Maximum number of calls that wait for a lock or an election.
+const CANDIDATES_MAX: usize = 100_000;
+
+/// Returns whether a listener on a loopback address may show its metrics to a request with this `Host`.
+pub type HostCheck = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// The configuration of a listener, written as `ADDRESS` or `ADDRESS=KEYSPACE`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +42,6 @@ impl FromStr for Endpoint {
 }
 
 /// The etcd front end of a balancer.
-#[derive(Debug)]
 pub struct Server {
     pub(crate) store: Store,
     /// The id of this balancer in responses.
@@ -45,12 +50,15 @@ pub struct Server {
     pub(crate) budget: Budget,
     pub(crate) counts: Counts,
     pub(crate) feeds: Feeds,
+    /// Has a permit for each call that may wait for a lock or an election.
+    pub(crate) candidates: Arc<Semaphore>,
+    pub(crate) is_own_host: HostCheck,
 }
 
 impl Server {
     /// Creates the front end. With `tls`, clients on other machines must use TLS.
     #[must_use]
-    pub fn new(store: Store, tls: Option<Arc<WebTls>>) -> Arc<Self> {
+    pub fn new(store: Store, tls: Option<Arc<WebTls>>, is_own_host: HostCheck) -> Arc<Self> {
         let member_id = crate::members::member_id(&store.balancer().directory().get().own);
         Arc::new(Self {
             store,
@@ -59,6 +67,8 @@ impl Server {
             budget: Budget::default(),
             counts: Counts::default(),
             feeds: Feeds::default(),
+            candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
+            is_own_host,
         })
     }
 }

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 /// A status code of gRPC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Code {
+    Unknown = 2,
     InvalidArgument = 3,
     NotFound = 5,
     PermissionDenied = 7,
@@ -24,6 +25,7 @@ impl Code {
     pub(crate) fn http(self) -> StatusCode {
         match self {
             Self::InvalidArgument | Self::OutOfRange => StatusCode::BAD_REQUEST,
+            Self::Unknown => StatusCode::INTERNAL_SERVER_ERROR,
             Self::NotFound => StatusCode::NOT_FOUND,
             Self::PermissionDenied => StatusCode::FORBIDDEN,
             Self::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
@@ -75,6 +77,12 @@ statuses! {
     LEADER_CHANGED = Unavailable "etcdserver: leader changed";
     STOPPED = Unavailable "etcdserver: server stopped";
     TIMED_OUT = Unavailable "etcdserver: request timed out";
+    UNKNOWN_SERVICE = NotFound "unknown service";
+    NO_SNAPSHOTS = Unimplemented "shkv: etcd's snapshots are not implemented; use `shkv backup`";
+    SESSION_EXPIRED = Unknown "mutex: session is expired";
+    NOT_ELECTED = Unknown "election: not leader";
+    NOBODY_ELECTED = Unknown "election: no leader";
+    LEADER_KEY_MISSING = Unknown "\"leader\" field must be provided";
 }
 
 impl Status {

@@ -5,6 +5,7 @@ use crate::http2::BodyProgress;
 use crate::messages::Message;
 use crate::status::{Code, Status};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flate2::bufread::MultiGzDecoder;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use shkv_proto::etcd;
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::io::Read;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -19,7 +21,7 @@ use tokio::sync::mpsc;
 
 /// Maximum length of a request, as protocol buffers.
 const REQUEST_BYTES_MAX: usize = etcd::VALUE_BYTES_MAX;
-/// Maximum length of a request of a watch or of renewals.
+/// Maximum length of a request of a watch or of renewals, or of a call that needs no credentials.
 const STREAM_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Time in which a client must send the request of a call that has only one.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
@@ -195,18 +197,36 @@ pub(crate) struct Inbox {
     encoding: Encoding,
     body: Incoming,
     progress: Option<BodyProgress>,
+    /// Whether the client has announced gzip for its compressed messages.
+    is_gzip: bool,
+    /// Maximum length of a message after decompression.
+    inflated_bytes_max: usize,
     buffer: BytesMut,
     reservation: Reservation,
 }
 
 impl Inbox {
     pub(crate) fn new(
-        encoding: Encoding,
+        headers: &HeaderMap,
         body: Incoming,
         progress: Option<BodyProgress>,
         reservation: Reservation,
     ) -> Self {
-        Self { encoding, body, progress, buffer: BytesMut::new(), reservation }
+        Self {
+            encoding: Encoding::of(headers),
+            body,
+            progress,
+            is_gzip: headers.get("grpc-encoding").is_some_and(|name| name == "gzip"),
+            inflated_bytes_max: REQUEST_BYTES_MAX,
+            buffer: BytesMut::new(),
+            reservation,
+        }
+    }
+
+    /// Reads the only message of a call that needs no credentials, and so must be cheap.
+    pub(crate) async fn only_small<M: Message>(&mut self) -> Result<M, Status> {
+        self.inflated_bytes_max = STREAM_REQUEST_BYTES_MAX;
+        self.only().await
     }
 
     /// Reads the only message of a call.
@@ -255,6 +275,7 @@ impl Inbox {
 
     /// Reads the next message of a stream; `None` at its end. Cancel-safe.
     pub(crate) async fn next<M: Message>(&mut self) -> Result<Option<M>, Status> {
+        self.inflated_bytes_max = STREAM_REQUEST_BYTES_MAX;
         loop {
             let message = match self.encoding {
                 Encoding::Grpc => self.take_frame()?.map(|frame| M::decode(frame).map_err(Status::invalid)),
@@ -294,15 +315,22 @@ impl Inbox {
         let Some(([is_compressed, length @ ..], rest)) = self.buffer.split_first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
-        if *is_compressed != 0 {
-            return Err(Status::own(Code::Unimplemented, "compressed requests are not supported"));
+        let is_compressed = *is_compressed != 0;
+        if is_compressed && !self.is_gzip {
+            return Err(Status::own(Code::Unimplemented, "requests can be compressed only with gzip"));
         }
         let length = u32::from_be_bytes(*length) as usize;
         if rest.len() < length {
             return Ok(None);
         }
         self.buffer.advance(PREFIX_BYTES);
-        Ok(Some(self.buffer.split_to(length).freeze()))
+        let message = self.buffer.split_to(length).freeze();
+        if !is_compressed {
+            return Ok(Some(message));
+        }
+        let inflated = inflate(&message, self.inflated_bytes_max)?;
+        self.reservation.resize(self.buffer.len() + length + inflated.len())?;
+        Ok(Some(inflated.into()))
     }
 
     fn take_json(&mut self) -> Option<serde_json::Result<Value>> {
@@ -312,6 +340,15 @@ impl Inbox {
         self.buffer.advance(used);
         Some(value)
     }
+}
+
+/// Decompresses a message, and stops as soon as it is too long.
+fn inflate(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
+    let mut inflated = Vec::new();
+    let read = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1).read_to_end(&mut inflated);
+    read.map_err(|error| Status::invalid(format!("the request is not valid gzip: {error}")))?;
+    inflated.shrink_to_fit();
+    if inflated.len() > bytes_max { Err(Status::REQUEST_TOO_LARGE) } else { Ok(inflated) }
 }
 
 fn from_json<M: Message>(parsed: serde_json::Result<Value>) -> Result<M, Status> {

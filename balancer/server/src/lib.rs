@@ -253,7 +253,7 @@ impl Balancer {
         let http_config = HttpConfig {
             limits: config.http_limits,
             dialects: config.dialects,
-            web_access: config.web_access,
+            web_access: config.web_access.clone(),
             http_node: config.http_node,
             node_http: config.node_http,
             causal: config.causal,
@@ -278,7 +278,8 @@ impl Balancer {
         };
         let cluster = Box::pin(shkv_balancer::start(core_config, listener, tasks, tokens)).await?;
         let store = Store::new(Arc::new(Local::new(cluster.clone())));
-        let etcd_server = shkv_etcd::Server::new(store.clone(), config.web_tls.clone());
+        let is_own_host = Box::new(move |host: &str| config.web_access.is_own_host(host));
+        let etcd_server = shkv_etcd::Server::new(store.clone(), config.web_tls.clone(), is_own_host);
         let etcd_addrs = etcd.iter().map(|(_, addr)| *addr).collect();
         for ((listener, _), endpoint) in etcd.into_iter().zip(config.etcd) {
             cluster.tasks.spawn(boxed(shkv_etcd::serve(

@@ -23,6 +23,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+/// The content type of [`LocalBalancer::metrics`] that Prometheus expects.
+pub const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
 /// The future of a call to a [`LocalBalancer`].
 pub type LocalCall<'a, T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send + 'a>>;
 /// Receives the result of a [`LocalRequest`].

@@ -25,7 +25,7 @@ pub(crate) struct Backlogs(Arc<Mutex<BacklogState>>);
 
 /// # Invariants
 /// * A stream in `held` is also in `due`, or h2 has received a frame of it after which its call has not yet reported that
-///   it waits. So held bytes are never forgotten while the call runs.
+///   it waits. So held bytes are always released while the call runs.
 #[derive(Default)]
 struct BacklogState {
     /// For each stream of which a small frame may wait in h2, the bytes that follow; fewer than [`LARGE_BYTES_MIN`].

@@ -18,7 +18,7 @@ const BLOCK_BYTES_MAX: usize = 64 << 10;
 const TABLE_BYTES_MAX: usize = 4_096;
 /// What an entry of the table counts besides its name and value.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
-/// Indexes of the static table. Those of the dynamic table follow it, starting with the newest entry.
+/// Indexes of the static table. The dynamic table follows it, starting with the newest entry.
 const AUTHORITY_INDEX: usize = 1;
 const HOST_INDEX: usize = 38;
 const FIRST_DYNAMIC_INDEX: usize = 62;

@@ -1,5 +1,5 @@
 //! Rewrites the frames that a client sends, before the library h2 reads them. h2 refuses two things that etcd accepts, and
-//! hyper has no setting for either: [an authority that is no host and port](headers), and [many small frames](backlog).
+//! hyper has no setting for either: [an authority that is not host and port](headers), and [many small frames](backlog).
 //!
 //! Everything else of HTTP/2 stays with h2, including the validation of frames. Responses and HTTP/1 pass unchanged.
 

@@ -21,13 +21,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The events of the revisions above `after`, up to and including `through`.
 #[derive(Debug)]
-pub(super) struct Batch {
-    pub(super) after: i64,
-    pub(super) through: i64,
+pub(crate) struct Batch {
+    pub(crate) after: i64,
+    pub(crate) through: i64,
     /// The revision of the last compaction.
     pub(super) compacted: i64,
     /// Each event has the previous state of its key, if it had one.
-    pub(super) events: Vec<Event>,
+    pub(crate) events: Vec<Event>,
 }
 
 /// The result of reading events.
@@ -71,7 +71,7 @@ impl Event {
 
 /// A message from a feed to its streams.
 #[derive(Clone, Debug)]
-pub(super) enum Update {
+pub(crate) enum Update {
     Events(Arc<Batch>),
     /// The shard has not answered within the timeout. The feed tries again.
     NoLeader,
@@ -82,7 +82,7 @@ pub(super) enum Update {
 pub(crate) struct Feeds(Mutex<BTreeMap<KeyspaceId, broadcast::Sender<Update>>>);
 
 /// Subscribes to the updates of a keyspace. The channel closes when the keyspace loses its name, or the balancer stops.
-pub(super) fn subscribe(shard: &EtcdShard) -> broadcast::Receiver<Update> {
+pub(crate) fn subscribe(shard: &EtcdShard) -> broadcast::Receiver<Update> {
     let mut feeds = shard.server.feeds.0.lock();
     if let Some(sender) = feeds.get(&shard.keyspace) {
         return sender.subscribe();

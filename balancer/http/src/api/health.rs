@@ -10,10 +10,7 @@ use crate::serve::route::{Route, TEXT, route};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use shkv_net::local::{BalancerReadiness, ClusterReadiness};
-
-/// The content type that Prometheus expects.
-const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+use shkv_net::local::{BalancerReadiness, ClusterReadiness, METRICS_TYPE};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/livez", Nothing, live)

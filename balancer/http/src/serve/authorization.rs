@@ -6,14 +6,9 @@
 use crate::serve::route::{Access, Route};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use shkv_net::access::{Keyring, Proof};
+use shkv_net::access::{AUTHORIZATION_SCHEMES, Keyring, Proof, token_in_authorization};
 use shkv_proto::access::Caller;
 use std::sync::Arc;
-
-/// The authentication schemes that a 401 response offers.
-const SCHEMES: HeaderValue = HeaderValue::from_static("Basic realm=\"shkv\", charset=\"UTF-8\"");
 
 /// Authenticates the sender of a request and checks that it may use the route.
 ///
@@ -42,7 +37,7 @@ pub(crate) fn authenticate(
             tracing::warn!(target: "shkv::audit", %method, path, reason, untold = not_logged, "a request was refused");
         }
         let mut answer = route.error_format.error(StatusCode::UNAUTHORIZED, &reason);
-        answer.headers_mut().insert(header::WWW_AUTHENTICATE, SCHEMES);
+        answer.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(AUTHORIZATION_SCHEMES));
         Box::new(answer)
     })?;
     if required == Access::Admin {
@@ -54,19 +49,15 @@ pub(crate) fn authenticate(
 
 /// Returns the access token of a request.
 fn token_in(headers: &HeaderMap) -> Option<String> {
-    let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim().split_once(' ')?;
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(value.trim().to_owned());
-    }
-    let basic = scheme.eq_ignore_ascii_case("basic").then(|| STANDARD.decode(value.trim()).ok())??;
-    let (_, password) = std::str::from_utf8(&basic).ok()?.split_once(':')?;
-    Some(password.to_owned())
+    token_in_authorization(headers.get(header::AUTHORIZATION)?.to_str().ok()?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::serve::table::TABLE;
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
     use shkv_net::access::Secret;
     use shkv_proto::access::{AccessId, Grant, Right, Rights};
 

@@ -32,6 +32,34 @@ pub struct WebAccess {
     pub cors: Cors,
 }
 
+impl WebAccess {
+    /// Returns whether a listener on a loopback address accepts a `Host`, which may be empty or have a port.
+    #[must_use]
+    pub fn is_own_host(&self, host: &str) -> bool {
+        self.is_private_name(name_of(host))
+    }
+
+    /// Returns whether a host name cannot belong to a third party on the internet.
+    fn is_private_name(&self, name: &str) -> bool {
+        let bare = name.strip_suffix('.').unwrap_or(name);
+        let is_v6 = || bare.strip_prefix('[').and_then(|v6| v6.strip_suffix(']')?.parse::<Ipv6Addr>().ok()).is_some();
+        let is_private = || {
+            let lower = bare.to_ascii_lowercase();
+            PRIVATE_SUFFIXES.iter().any(|end| lower.ends_with(end))
+        };
+        !bare.contains(['.', ':'])
+            || bare.parse::<Ipv4Addr>().is_ok()
+            || is_v6()
+            || is_private()
+            || self.is_configured_host(bare)
+    }
+
+    fn is_configured_host(&self, name: &str) -> bool {
+        let bare = |name: &str| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+        self.hosts.iter().any(|host| bare(host) == bare(name))
+    }
+}
+
 /// The other origins whose pages may use a server.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Cors {
@@ -61,7 +89,7 @@ impl OriginGuard {
     pub(crate) fn refusal(&self, route: &Route, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<String> {
         // The authority in the request target takes precedence over `Host` (RFC 9112, section 3.2.2).
         let host = uri.authority().map_or_else(|| text_of(headers.get(header::HOST)), |authority| authority.as_str());
-        if self.is_loopback && !host.is_empty() && !self.is_private_name(name_of(host)) {
+        if self.is_loopback && !self.web_access.is_own_host(host) {
             return Some(format!(
                 "this listener is on a loopback address and does not know the Host {host:?}: use localhost or an IP address, or start shkv with --http-host {}",
                 name_of(host)
@@ -104,7 +132,7 @@ impl OriginGuard {
         let bare = |authority: &str| authority.strip_suffix(port).unwrap_or(authority).to_ascii_lowercase();
         let is_ours = !authority.is_empty()
             && ([host, forwarded].into_iter().any(|own| bare(own) == bare(authority))
-                || self.is_configured_host(name_of(authority)));
+                || self.web_access.is_configured_host(name_of(authority)));
         (!is_ours).then(|| {
             let name = if authority.is_empty() { "NAME" } else { name_of(authority) };
             format!(
@@ -175,26 +203,6 @@ impl OriginGuard {
                 is_named && (is_open(route) || path.starts_with(NATIVE_PATHS))
             }
         })
-    }
-
-    /// Returns whether a host name cannot belong to a third party on the internet.
-    fn is_private_name(&self, name: &str) -> bool {
-        let bare = name.strip_suffix('.').unwrap_or(name);
-        let is_v6 = || bare.strip_prefix('[').and_then(|v6| v6.strip_suffix(']')?.parse::<Ipv6Addr>().ok()).is_some();
-        let is_private = || {
-            let lower = bare.to_ascii_lowercase();
-            PRIVATE_SUFFIXES.iter().any(|end| lower.ends_with(end))
-        };
-        !bare.contains(['.', ':'])
-            || bare.parse::<Ipv4Addr>().is_ok()
-            || is_v6()
-            || is_private()
-            || self.is_configured_host(bare)
-    }
-
-    fn is_configured_host(&self, name: &str) -> bool {
-        let bare = |name: &str| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-        self.web_access.hosts.iter().any(|host| bare(host) == bare(name))
     }
 }
 

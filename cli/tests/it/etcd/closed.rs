@@ -39,7 +39,7 @@ impl ClosedCluster {
     }
 
     /// Returns a client that has logged in with a new token.
-    fn client(&self, name: &str, rights: &[&str]) -> Gateway {
+    pub(super) fn client(&self, name: &str, rights: &[&str]) -> Gateway {
         let password = stdout_of(self.command(&["access", "create", name]).args(rights));
         let response = self.etcd.call("auth/authenticate", &json!({ "name": "any", "password": password }));
         self.etcd.with_header("authorization", response["token"].as_str().unwrap())
@@ -110,8 +110,33 @@ fn certificate_has_the_rights_of_its_grant() {
 
     assert!(stderr_of(&mut import("other", &issue(&closed, "part", "blue/k"))).contains(DENIED));
     let foreign = ClosedCluster::start(&[]);
-    stderr_of(&mut import("other", &issue(&foreign, "foreign", "blue")));
+    let foreign = issue(&foreign, "foreign", "blue");
+    assert!(stderr_of(&mut import("other", &foreign)).contains("user name is empty"));
+    // It does not prevent a login by token.
+    let token = stdout_of(&mut closed.command(&["access", "create", "moved", "--read", "blue"]));
+    let url = format!("etcds://app:{}@{}", token.trim(), closed.etcd.addr);
+    let mut login = closed.command(&["import", &url, "--keyspace", "by-token"]);
+    stdout_of(
+        login.arg("--etcd-cert").arg(&foreign).arg("--etcd-cacert").arg(closed.folder.path().join("cluster.pem")),
+    );
+
     stdout_of(&mut closed.command(&["access", "revoke", "reader"]));
     let refusal = || stderr_of(&mut import("copy", &reader));
     wait_for_blocking("the certificate is revoked", refusal, |error| error.contains("invalid auth token"));
+}
+
+#[test]
+fn metrics_need_any_valid_token() {
+    let closed = ClosedCluster::start(&[]);
+    assert_eq!(closed.etcd.call("auth/status", &json!({}))["enabled"], true);
+    let token = stdout_of(&mut closed.command(&["access", "create", "monitor"]));
+    let with = |credentials: &str| closed.etcd.with_header("authorization", credentials).metrics();
+    for response in [closed.etcd.metrics(), with("Bearer wrong")] {
+        assert!(response.starts_with("HTTP/1.0 401") && !response.contains("# TYPE"), "{response}");
+    }
+    for credentials in [format!("Bearer {token}"), format!("Basic {}", encode(format!("any:{}", token.trim())))] {
+        assert!(with(&credentials).contains("# TYPE shkv_"), "{credentials}");
+    }
+    stdout_of(&mut closed.command(&["access", "revoke", "monitor"]));
+    wait_for_blocking("the token is revoked", || with(&format!("Bearer {token}")), |it| it.starts_with("HTTP/1.0 401"));
 }

@@ -5,9 +5,11 @@
 mod calls;
 mod closed;
 mod differential;
+mod grpc;
 mod http2;
 mod import_sources;
 mod keyspaces;
+mod locks;
 mod programs;
 mod services;
 
@@ -90,6 +92,13 @@ fn put_op(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Value {
     json!({ "request_put": { "key": encode(key), "value": encode(value) } })
 }
 
+/// Waits for the head of a response, and returns its body.
+fn body_of(stream: TcpStream) -> BufReader<TcpStream> {
+    let mut reader = BufReader::new(stream);
+    reader.by_ref().lines().find(|line| line.as_ref().unwrap().is_empty());
+    reader
+}
+
 /// A client of the JSON gateway.
 #[derive(Clone)]
 struct Gateway {
@@ -109,13 +118,21 @@ impl Gateway {
 
     /// Sends a request, and returns the body of the response. In HTTP/1.0 it has no chunks.
     fn send(&self, path: &str, body: &str) -> BufReader<TcpStream> {
+        body_of(self.request(&format!("POST /v3/{path}"), body))
+    }
+
+    /// Sends a request without waiting for the response. Dropping the connection cancels it.
+    fn request(&self, method_and_path: &str, body: &str) -> TcpStream {
         let mut stream = TcpStream::connect(&self.addr).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let head = format!("POST /v3/{path} HTTP/1.0\r\n{}content-length: {}\r\n\r\n", self.headers, body.len());
+        let head = format!("{method_and_path} HTTP/1.0\r\n{}content-length: {}\r\n\r\n", self.headers, body.len());
         stream.write_all((head + body).as_bytes()).unwrap();
-        let mut reader = BufReader::new(stream);
-        reader.by_ref().lines().find(|line| line.as_ref().unwrap().is_empty());
-        reader
+        stream
+    }
+
+    /// Returns the response to `GET /metrics`, with its head.
+    fn metrics(&self) -> String {
+        std::io::read_to_string(self.request("GET /metrics", "")).unwrap()
     }
 
     /// Returns the response or the error of a call.

@@ -84,6 +84,23 @@ fn etcdctl_works() {
         drop(holder);
         waiter.wait_for_output(&format!("{name}/"));
     }
+    // The services for locks and elections share their keys with the client's library.
+    etcd.call("lease/grant", &json!({ "ID": 255, "TTL": 600 }));
+    for (name, line, path) in [("mixed", "lock mixed", "lock/lock"), ("boss", "elect boss own", "election/campaign")] {
+        let holder = background(line, "holder");
+        holder.wait_for_output(&format!("{name}/"));
+        let waiting = locks::enqueue(&etcd, path, name, 255);
+        drop(holder);
+        assert!(locks::response_of(waiting).get("error").is_none());
+        let waiter = background(line, "waiter");
+        locks::wait_for_candidates(&etcd, name, 2);
+        assert_eq!(waiter.output(), "");
+        etcd.call("lock/unlock", &json!({ "key": encode(format!("{name}/ff")) }));
+        waiter.wait_for_output(&format!("{name}/"));
+    }
+    assert!(run("auth status").contains("Authentication Status: false"));
+    let snapshot = format!("snapshot save {}", data.path().join("snapshot").display());
+    assert!(stderr_of(&mut etcdctl(&snapshot)).contains("shkv backup"));
     run("endpoint health");
     assert!(run("member list").contains(&etcd.addr) && run("endpoint status").contains("3.5.16"));
     assert!(stderr_of(&mut etcdctl("user list")).contains("Unimplemented"));

@@ -2,11 +2,13 @@
 //!
 //! A cluster without a secret is open: it accepts every request.
 
+mod authorization;
 mod keyring;
 mod refusals;
 mod secret;
 mod token;
 
+pub use authorization::{AUTHORIZATION_SCHEMES, token_in_authorization};
 pub use keyring::{AccessCheck, Credentials, Keyring, Proof, TokenCredentials, Validity};
 pub(crate) use keyring::{CREDENTIALS_REQUIRED, TokenInUse};
 pub use secret::{Secret, SecretError, Secrets};
