@@ -6,6 +6,7 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
@@ -113,21 +114,28 @@ fn any_authority_is_served_but_only_an_address_is_listed() {
 #[test]
 fn burst_of_small_requests_is_answered() {
     const COUNT: usize = 100_000;
+    const WATCHERS: usize = 40;
     let (_data, _cluster, etcd) = start(&[]);
     etcd.put("key", "");
     let mut connection = Connection::open(&etcd.addr);
-    // Cancellations of a missing watcher have no response, so the test is quick. They fit into the stream's window.
+    // Without a window for its responses, the call stops reading after a few requests.
+    connection.send(SETTINGS, 0, 0, b"\0\x04\0\0\0\0");
     let stream = connection.start(b"", "Watch/Watch");
+    let create = framed(b"\x0a\x03\x0a\x01k");
+    (0..WATCHERS / 2).for_each(|_| connection.send(DATA, 0, stream, &create));
+    // Cancellations of a missing watcher have no response, so the test is quick. They fit into the stream's window.
     let cancel = framed(b"\x12\x02\x08\x07");
     let frame = [&[0, 0, cancel.len() as u8, DATA, 0][..], &stream.to_be_bytes(), &cancel].concat();
     connection.socket.write_all(&frame.repeat(COUNT)).unwrap();
     // The last requests are too few to fill a frame.
-    for _ in 0..3 {
-        connection.send(DATA, 0, stream, &framed(b"\x0a\x03\x0a\x01k"));
-    }
+    (0..WATCHERS / 2).for_each(|_| connection.send(DATA, 0, stream, &create));
+    connection.send(PING, 0, 0, &[0; 8]);
+    while connection.receive().0 != PING {}
+
+    connection.send(WINDOW_UPDATE, 0, stream, b"\x40\0\0\0");
     let mut responses = Vec::new();
     let mut count = 0;
-    while count < 3 {
+    while count < WATCHERS {
         let (kind, payload) = connection.receive();
         responses.extend(payload.into_iter().filter(|_| kind == DATA));
         while let Some(end) =
