@@ -181,7 +181,7 @@ impl WatchEvents {
         Ok(match Box::pin(running.next()).await? {
             stream::Event::Ready => WatchEvent::Ready,
             stream::Event::Reset => WatchEvent::Reset,
-            stream::Event::Change(stream::Change { key, version, value, txn }) => {
+            stream::Event::Change(stream::Change { key, version, value, txn, .. }) => {
                 WatchEvent::Change(RowChange { key, version, value, txn: txn.map(|txn| txn.to_string()) })
             }
         })

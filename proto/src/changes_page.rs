@@ -15,6 +15,8 @@ pub struct Change {
     pub value: Option<Bytes>,
     /// The batch or transaction that the change belongs to.
     pub txn: Option<TxnId>,
+    /// Whether it is the removal of an expired row. Set only if [marks](crate::message::WITH_EXPIRY_MARKS) were requested.
+    pub is_expired: bool,
 }
 
 /// A page of a shard's change buffer.
@@ -33,7 +35,7 @@ pub struct ChangesPage {
 }
 
 impl ChangesPage {
-    /// Decodes a response, and splits its tail into the values.
+    /// Decodes a response, and splits its tail into the values and the marks.
     ///
     /// # Errors
     /// [`CodecError`]; also if the lengths of the values do not add up to the tail.
@@ -46,7 +48,12 @@ impl ChangesPage {
                 return Err(CodecError::Malformed("the values of the changes are truncated".into()));
             }
             let value = tail.split_to(length);
-            changes.push(Change { key, version, value: value_bytes.map(|_| value), txn });
+            changes.push(Change { key, version, value: value_bytes.map(|_| value), txn, is_expired: false });
+        }
+        if tail.len() == changes.len() {
+            for (change, mark) in changes.iter_mut().zip(std::mem::take(&mut tail)) {
+                change.is_expired = mark == 1;
+            }
         }
         if tail.is_empty() {
             Ok(Self { changes, upto, first, opened, is_over })
@@ -68,7 +75,11 @@ mod tests {
                 .expect("the head is small")
         };
         assert!(ChangesPage::decode(&head(Some(2)), Bytes::from_static(b"v")).is_err());
-        assert!(ChangesPage::decode(&head(None), Bytes::from_static(b"v")).is_err());
+        assert!(ChangesPage::decode(&head(None), Bytes::from_static(b"vv")).is_err());
+        for (tail, is_expired) in [(&[][..], false), (&[0], false), (&[1], true)] {
+            let page = ChangesPage::decode(&head(None), Bytes::from_static(tail)).expect("marks are optional");
+            assert_eq!(page.changes[0].is_expired, is_expired);
+        }
         let page = ChangesPage::decode(&head(Some(0)), Bytes::new()).expect("an empty value");
         assert_eq!((page.changes[0].value.as_deref(), page.upto, page.first), (Some(&b""[..]), 9, 3));
         assert_eq!(ChangesPage::decode(&head(None), Bytes::new()).expect("a removal").changes[0].value, None);

@@ -100,6 +100,7 @@ features! {
     DeclaredEffects = 5, Users, "remedies above a quota for large Redis collections" need;
     SnapshotLists = 5, Users, "listing snapshots" needs;
     Discovery = 5, Users, "failover of clients by Sentinel and MemberList" needs;
+    ExpiryMarks = 5, Members, "marks of expired rows in changes" need;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

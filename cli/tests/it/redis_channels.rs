@@ -87,6 +87,28 @@ async fn swap_disconnects_subscribers_of_its_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn late_balancer_tells_expired_from_deleted_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    let flags = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"];
+    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
+    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let late = Server::start(Path::new(SHKV), &args);
+    let (mut writer, mut subscriber) = (Redis::connect(cluster.ready()), Redis::connect(late.ready()));
+    subscriber.check(
+        "CONFIG SET notify-keyspace-events Egx => OK
+         PSUBSCRIBE __keyevent@0__:* => [psubscribe __keyevent@0__:* 1]",
+    );
+    signal(late.pid(), "STOP");
+    writer.check("SET cancelled 1 EX 1000 => OK\n DEL cancelled => 1\n SET timer 1 PX 50 => OK");
+    wait_until("the key has expired", async || writer.command("EXISTS timer") == "0").await;
+    signal(late.pid(), "CONT");
+    subscriber.check(
+        "=> [pmessage __keyevent@0__:* __keyevent@0__:del cancelled]
+         => [pmessage __keyevent@0__:* __keyevent@0__:expired timer]",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn messages_cross_balancers_and_survive_a_failover() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--shards", "1", "--spawn", "process", "--redis", "127.0.0.1:0"];
@@ -177,13 +199,8 @@ async fn notifications_and_messages_follow_access_rights() {
          => [pmessage * __keyevent@0__:del web/a]
          => [pmessage * __keyevent@0__:set web/b]",
     );
-    // A key that expires before the balancer has read its expiry is reported as deleted.
-    let expired = [200, 2_000, 20_000].into_iter().any(|ms| {
-        owner.check(&format!("SET web/c 1 PX {ms} => OK"));
-        web.check("=> [pmessage * __keyevent@0__:set web/c]");
-        web.read() == "[pmessage * __keyevent@0__:expired web/c]"
-    });
-    assert!(expired);
+    owner.check("SET web/c 1 PX 1 => OK");
+    web.check("=> [pmessage * __keyevent@0__:set web/c]\n => [pmessage * __keyevent@0__:expired web/c]");
     access(&["revoke", "web"]);
     web.check("=> closed");
 }

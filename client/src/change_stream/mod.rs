@@ -437,7 +437,7 @@ mod tests {
 
     impl Source for Moving {
         async fn changes(&self, shard: ShardId, request: Changes, _: Duration) -> Result<ChangesPage, Failure> {
-            let change = |version| Change { key: "k".into(), version, value: None, txn: None };
+            let change = |version| Change { key: "k".into(), version, value: None, txn: None, is_expired: false };
             let page = |changes, upto, opened, is_over| Ok(ChangesPage { changes, upto, first: 0, opened, is_over });
             let count = |left: u32| left.checked_sub(1);
             let (after, order) = (request.after.unwrap_or(0), std::sync::atomic::Ordering::Relaxed);

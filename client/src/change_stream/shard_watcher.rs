@@ -187,6 +187,7 @@ impl<S: Source> ShardWatcher<S> {
                 version: row.version,
                 value: Some(row.value),
                 txn: None,
+                is_expired: false,
             };
             if !page.rows.is_empty() {
                 self.deliver(page.rows.into_iter().map(row).collect(), None).await?;

@@ -402,6 +402,7 @@ impl Connection {
             version,
             value: Some(value),
             txn: change.txn.filter(|_| version == change.version),
+            is_expired: false,
         }))
     }
 }

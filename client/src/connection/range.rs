@@ -7,13 +7,14 @@ use crate::change_stream::{Change, ChangesPage, Origin, Source, Span, Watch};
 use crate::collections::hidden;
 use crate::collections::whole::Root;
 use crate::token::Consistency;
+use bytes::Bytes;
 use shkv_proto::codec;
 use shkv_proto::limits::REMOVED_ROWS_MAX;
 use shkv_proto::map::Part;
 use shkv_proto::merge::Page;
-use shkv_proto::message::{Changes, CountDone, Failure, RefusalCode, Scan};
+use shkv_proto::message::{Changes, CountDone, Failure, RefusalCode, Scan, WITH_EXPIRY_MARKS};
 use shkv_proto::partition::{KeySample, Separator};
-use shkv_proto::{Frame, KeyspaceId, Kind, ShardId};
+use shkv_proto::{Feature, Frame, KeyspaceId, Kind, ShardId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -187,7 +188,10 @@ impl Source for Connection {
         // anyway; a balancer does not.
         let timeout = if matches!(self.0, Transport::InProcess(_)) { timeout / 2 } else { timeout };
         let head = |_, _| codec::encode(&changes);
-        let request = Request::new(Kind::Changes, changes.keyspace, RequestTarget::Shard(shard), &head);
+        let mut request = Request::new(Kind::Changes, changes.keyspace, RequestTarget::Shard(shard), &head);
+        if matches!(&self.0, Transport::InProcess(local) if Feature::ExpiryMarks.is_in(local.balancer.level())) {
+            request.tail = Bytes::from_static(WITH_EXPIRY_MARKS);
+        }
         let decode = |frame: Frame| ChangesPage::decode(&frame.head, frame.tail);
         Box::pin(self.call_with(&request, &RequestOptions::within(timeout), decode)).await
     }

@@ -196,7 +196,11 @@ pub fn put_until(
 
 /// Removes an expired row.
 pub fn expire(view: &mut View, key: &[u8]) -> Result<(), BadEntry> {
-    delete(view, key, false).map(drop)
+    check_key(key)?;
+    view.revision += 1;
+    view.active.delete(key, view.revision);
+    view.record_change(key, None, view.state.clock_ms);
+    Ok(())
 }
 
 /// Checks the length of a key. The leader has checked it before proposing; it is checked again because a memtable cannot store longer keys.
@@ -210,7 +214,12 @@ fn check_key(key: &[u8]) -> Result<(), BadEntry> {
 /// Deletes a row. Returns 1 if it existed. With `count_deleted` unset, the row is not looked up, and the result is 0.
 pub fn delete(view: &mut View, key: &[u8], count_deleted: bool) -> Result<u32, BadEntry> {
     check_key(key)?;
-    let existed = count_deleted && view.get(key).map_err(|error| BadEntry::new(error.to_string()))?.is_some();
+    let stored = if count_deleted { view.get_with_expired(key) } else { Ok(None) };
+    let stored = stored.map_err(|error| BadEntry::new(error.to_string()))?;
+    if stored.as_ref().is_some_and(|row| row.expires <= view.state.clock_ms) {
+        return expire(view, key).map(|()| 0); // no later entry would report its removal
+    }
+    let existed = stored.is_some();
     view.revision += 1;
     view.active.delete(key, view.revision);
     match count_deleted && !existed {

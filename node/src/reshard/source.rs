@@ -170,7 +170,7 @@ impl PageBuilder {
         self.heads.push(CopiedRow {
             key: Bytes::copy_from_slice(key),
             version,
-            expires: (expires != NEVER).then_some(expires),
+            expires: (value.is_some() && expires != NEVER).then_some(expires),
             value_bytes: value.map(|value| value.len() as u32),
         });
     }

@@ -20,7 +20,7 @@ pub struct LoggedChange<'a> {
     pub version: u64,
     /// The transaction that it belongs to.
     pub txn: Option<TxnId>,
-    /// Expiry time of the row in milliseconds since 1970.
+    /// Expiry time of the row in milliseconds since 1970. A removal has a time only if the row had expired by then.
     pub expires: Option<u64>,
     /// The key.
     #[serde(serialize_with = "codec::as_bytes")]

@@ -82,7 +82,8 @@ struct HistoryEntryHead {
 pub struct ChangePage {
     /// The changes, in log order.
     pub changes: Vec<ChangeHead>,
-    /// Expiry time of each changed row in milliseconds since 1970, or [`NEVER`].
+    /// Expiry time of each changed row in milliseconds since 1970, or [`NEVER`]. A removal has a time only if the
+    /// row had expired by then.
     pub expires: Vec<u64>,
     /// Concatenated values of the changes.
     pub values: Vec<u8>,

@@ -104,7 +104,8 @@ impl View {
         self.active.put_until(key, version, expires, value);
     }
 
-    /// Records the change of a row at the current revision, for watches. `value` is `None` if the row was deleted.
+    /// Records the change of a row at the current revision, for watches. `value` is `None` if the row was deleted; `expires`
+    /// is then [`NEVER`], unless the row had expired.
     pub fn record_change(&mut self, key: &[u8], value: Option<&[u8]>, expires: u64) {
         self.history.add_until(self.revision, key, value, expires);
         if self.state.marks.changes_after().is_some() && !is_hidden(key) {

@@ -15,7 +15,7 @@ use crate::rows::past::read_changes;
 use crate::shared::Shared;
 use shkv_proto::ShardId;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX};
-use shkv_proto::message::{Changes, ChangesDone, Consistency, Failure, RefusalCode};
+use shkv_proto::message::{ChangeHead, Changes, ChangesDone, Consistency, Failure, NEVER, RefusalCode};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,10 +27,17 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two scans of the history by one request: a change wakes all requests, even if they watch other keys.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// Handles a [`Changes`] request, and replies within `timeout`.
-pub async fn changes(shared: Arc<Shared>, shard: ShardId, request: Changes, timeout: Duration, reply: Reply) {
+/// Handles a [`Changes`] request, and replies within `timeout`. With `has_marks`, the reply marks the removals of expired rows.
+pub async fn changes(
+    shared: Arc<Shared>,
+    shard: ShardId,
+    request: Changes,
+    has_marks: bool,
+    timeout: Duration,
+    reply: Reply,
+) {
     shared.watchers.fetch_add(1, Ordering::Relaxed);
-    let result = wait(&shared, shard, &request, Instant::now() + timeout).await;
+    let result = wait(&shared, shard, &request, has_marks, Instant::now() + timeout).await;
     shared.watchers.fetch_sub(1, Ordering::Relaxed);
     match result {
         Ok((done, values)) => reply.rows(&done, values.into()),
@@ -85,6 +92,7 @@ async fn wait(
     shared: &Shared,
     shard: ShardId,
     request: &Changes,
+    has_marks: bool,
     until: Instant,
 ) -> Result<(ChangesDone, Vec<u8>), Failure> {
     if request.start.len().max(request.end.as_ref().map_or(0, Vec::len)) > KEY_BYTES_MAX + 1 {
@@ -120,10 +128,14 @@ async fn wait(
             }
             Some(_) | None => (read, revision, first),
         };
-        let Some(ChangePage { changes, values, upto, has_more, .. }) = read else {
+        let Some(ChangePage { changes, expires, mut values, upto, has_more }) = read else {
             let upto = at.unwrap_or(revision);
             return Ok((ChangesDone { changes: vec![], upto, first, opened, is_over: false }, vec![]));
         };
+        if has_marks {
+            let is_expired = |(change, expires): (&ChangeHead, u64)| change.value_bytes.is_none() && expires != NEVER;
+            values.extend(changes.iter().zip(expires).map(is_expired).map(u8::from));
+        }
         if is_closed && !has_more && upto >= revision {
             return Ok((ChangesDone { changes, upto, first, opened, is_over: true }, values));
         }

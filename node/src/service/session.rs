@@ -29,6 +29,7 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone,
+    WITH_EXPIRY_MARKS,
 };
 use shkv_proto::reserved;
 use shkv_proto::route::Routes;
@@ -369,7 +370,8 @@ impl Connection {
             Kind::Changes => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shard, timeout) = (frame.header.shard, timeout_of(&frame) / 2);
-                tokio::spawn(boxed(changes::changes(shared.clone(), shard, request, timeout, reply)));
+                let has_marks = frame.tail == WITH_EXPIRY_MARKS;
+                tokio::spawn(boxed(changes::changes(shared.clone(), shard, request, has_marks, timeout, reply)));
             }
             Kind::Map => reply.result(
                 shared

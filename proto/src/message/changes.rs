@@ -5,6 +5,10 @@ use crate::ids::KeyspaceId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+/// Tail of a [`Changes`] that requests a mark for each change: a byte after the values of the response, which is 1 for
+/// the removal of an expired row, and otherwise 0.
+pub const WITH_EXPIRY_MARKS: &[u8] = &[1];
+
 /// Head of [`crate::Kind::Changes`]: reads the changes of a key range in the shard that the header names.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Changes {
@@ -25,7 +29,7 @@ pub struct Changes {
     pub consistency: Consistency,
 }
 
-/// Response head of a [`Changes`]; the tail is the values, concatenated.
+/// Response head of a [`Changes`]; the tail is the values, concatenated, and [marks](WITH_EXPIRY_MARKS) on request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChangesDone {
     /// The changes, in log order.

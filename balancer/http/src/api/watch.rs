@@ -308,7 +308,13 @@ mod tests {
     use super::*;
 
     fn change(key: &'static [u8], value: Option<&'static [u8]>) -> Event {
-        Event::Change(Change { key: key.into(), value: value.map(Bytes::from_static), version: 7, txn: None })
+        Event::Change(Change {
+            key: key.into(),
+            value: value.map(Bytes::from_static),
+            version: 7,
+            txn: None,
+            is_expired: false,
+        })
     }
 
     #[test]

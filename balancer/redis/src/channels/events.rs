@@ -1,8 +1,8 @@
 //! Keyspace notifications: a task per database turns the store's watch into events.
 //!
-//! The change buffer has writes and removals of rows, not commands, and does not mark the removal of an expired row. So the task reads the
-//! expiry of every key: of existing keys in the background, and of a written key when its change arrives. A removal after that time is
-//! reported as `expired`.
+//! The change buffer has writes and removals of rows, not commands. It marks the removal of an expired row. Below
+//! [`Feature::ExpiryMarks`], the task reads the expiry of every key instead: of existing keys in the background, and of a
+//! written key when its change arrives. A removal after that time is reported as `expired`.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per watched database; reads the clock")]
 
@@ -14,9 +14,9 @@ use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
 use shkv_client::connection::{Connection, RequestOptions, RowRead};
 use shkv_client::store::Store;
 use shkv_net::task::boxed;
-use shkv_proto::KeyspaceId;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::{Failure, Scan};
+use shkv_proto::{Feature, KeyspaceId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -80,10 +80,11 @@ impl Task {
 
     async fn watch(&self) -> Result<std::convert::Infallible, Failure> {
         let is_restart = self.started.is_cancelled();
+        let has_marks = self.store.has(Feature::ExpiryMarks);
         let (keyspace, mut watch) = self.open(is_restart).await?;
         let mut expiries = Expiries::default();
-        let mut unread =
-            Some(Scan { keys_only: true, rows_max: KEYS_PER_READ_MAX as u32, ..Scan::range(keyspace, vec![], None) });
+        let all = Scan { keys_only: true, rows_max: KEYS_PER_READ_MAX as u32, ..Scan::range(keyspace, vec![], None) };
+        let mut unread = (!has_marks).then_some(all);
         let mut scanned = 0;
         loop {
             let changes = tokio::select! { // an error ends the watch, so changes that are dropped do not matter
@@ -92,7 +93,10 @@ impl Task {
                 changes = next_changes(&mut watch, unread.is_none()) => changes?,
             };
             if let Some(last) = changes.last() {
-                let events = self.events_of(keyspace, &changes, &mut expiries).await;
+                let events = match has_marks {
+                    true => changes.iter().map(|change| event_of(change, change.is_expired)).collect(),
+                    false => self.unmarked_events(keyspace, &changes, &mut expiries).await,
+                };
                 self.confirm(keyspace, &last.key).await?;
                 self.send(DatabaseUpdate::Events(self.database, events)).await;
             } else if let Some(scan) = unread.take() {
@@ -159,21 +163,24 @@ impl Task {
         }
     }
 
-    async fn events_of(&self, keyspace: KeyspaceId, changes: &[Change], expiries: &mut Expiries) -> Vec<KeyEvent> {
+    /// Returns the events of changes that may lack their marks.
+    async fn unmarked_events(
+        &self,
+        keyspace: KeyspaceId,
+        changes: &[Change],
+        expiries: &mut Expiries,
+    ) -> Vec<KeyEvent> {
         let now = Instant::now();
         let written = changes.iter().filter(|change| change.value.is_some());
         let written: Vec<_> = written.map(|change| (change.key.clone(), change.version)).collect();
         let mut read = self.read_expiries(keyspace, &written).await.into_iter();
         let event = |change: &Change| {
-            let (class, name) = match &change.value {
-                Some(value) => {
-                    expiries.record(&change.key, read.next().unwrap_or(KeyExpiry::Unknown));
-                    write_event(value)
-                }
-                None if expiries.remove(&change.key, now) && change.txn.is_none() => (b'x', "expired"),
-                None => (b'g', "del"),
-            };
-            KeyEvent { key: change.key.clone(), class, name }
+            if change.value.is_some() {
+                expiries.record(&change.key, read.next().unwrap_or(KeyExpiry::Unknown));
+                return event_of(change, false);
+            }
+            let was_due = expiries.remove(&change.key, now) && change.txn.is_none();
+            event_of(change, was_due || change.is_expired)
         };
         changes.iter().map(event).collect()
     }
@@ -221,6 +228,15 @@ async fn next_changes(watch: &mut Watch<Connection>, waits: bool) -> Result<Vec<
         }
     }
     Ok(changes)
+}
+
+fn event_of(change: &Change, is_expired: bool) -> KeyEvent {
+    let (class, name) = match &change.value {
+        Some(value) => write_event(value),
+        None if is_expired => (b'x', "expired"),
+        None => (b'g', "del"),
+    };
+    KeyEvent { key: change.key.clone(), class, name }
 }
 
 /// Returns the class and the name of the event for a written row.

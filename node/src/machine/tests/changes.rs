@@ -132,6 +132,25 @@ fn expired_row_is_never_visible_again() {
 }
 
 #[test]
+fn only_removals_of_expired_rows_are_marked() {
+    let mut view = view();
+    view.history.begin(crate::rows::history::HistoryBudget { written: 0, bytes_max: 1 << 20 });
+    clock(&mut view, 1_000);
+    for (key, ms) in [(b"a", 10), (b"b", 10), (b"c", 11)] {
+        let ops = [ChangeOp::Set { value_bytes: 1 }, after(ms)];
+        done(apply_one(&mut view, WriteKind::Change, change(key, &ops, None), b"x"));
+    }
+    clock(&mut view, 1_010);
+    let expire = Expire { seen_revision: 3, rows: vec![(b"a", 1)] };
+    assert_eq!(apply_one(&mut view, WriteKind::Expire, encoded(&expire), b""), Ok(Done::Internal));
+    let existed = [b"a", b"b", b"c"].map(|key| ops::delete(&mut view, key, true).ok());
+    assert_eq!(existed, [Some(0), Some(0), Some(1)]);
+    let page = view.history.read(3, b"", None, 1 << 20).expect("the changes are kept");
+    let removals: Vec<_> = page.changes.iter().map(|change| &change.key[..]).zip(page.expires).collect();
+    assert_eq!(removals, [(&b"a"[..], 1_010), (b"b", 1_010), (b"c", NEVER)]);
+}
+
+#[test]
 fn expiry_spares_rewritten_rows() {
     let mut view = view();
     let put = |view: &mut View, key| {
