@@ -2,8 +2,9 @@
 //!
 //! `connection` accepts clients, reads their commands (`resp`), starts them, and writes the replies in order. `executor`
 //! runs the commands: it reads their rows (`storage`), computes the results (`commands`, `script`), and writes the rows
-//! back if they have not changed. Plain GETs and SETs bypass it. `channels` delivers published messages.
-//! `sentinel` is a second listener, which tells clients which balancer to use.
+//! back if they have not changed. Plain GETs and SETs bypass it. `channels` delivers published messages,
+//! and `tracking` invalidates the caches of clients. `sentinel` is a second listener, which tells clients which
+//! balancer to use.
 
 mod channels;
 mod commands;
@@ -14,6 +15,7 @@ mod resp;
 mod script;
 mod sentinel;
 mod storage;
+mod tracking;
 
 pub use connection::listen::serve;
 pub use connection::server::Server;

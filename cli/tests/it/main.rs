@@ -57,6 +57,7 @@ mod redis_programs;
 mod redis_scripts;
 mod redis_streams;
 mod redis_swap;
+mod redis_tracking;
 mod replaced_rows;
 mod reshard;
 mod revocations;

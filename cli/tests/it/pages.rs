@@ -81,6 +81,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/use/older-systems.md", "", By("documented_http_examples_work")),
     ("docs/use/watches.md", "curl", By("event_source_resumes_after_last_event")),
     ("docs/use/redis.md", "shkv import", By("redis_import_keeps_expiries")),
+    ("docs/use/redis-caching.md", "", By("read_keys_are_invalidated_once")),
     ("docs/use/redis-channels.md", "$ redis-cli -h", By("messages_cross_balancers_and_survive_a_failover")),
     ("docs/use/redis-channels.md", "$ redis-cli CONFIG", By("notifications_and_messages_follow_access_rights")),
     ("docs/use/redis-databases.md", "$ redis-cli", By("swap_reaches_waiting_clients_and_survives_a_restart")),

@@ -13,20 +13,20 @@ use std::process::Command;
 const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
 /// A client that returns replies as text. An array is in brackets; a push starts with `>`.
-struct Redis(BufReader<TcpStream>);
+pub(crate) struct Redis(BufReader<TcpStream>);
 
 impl Redis {
-    fn connect(ready: &serde_json::Value) -> Self {
+    pub(crate) fn connect(ready: &serde_json::Value) -> Self {
         let stream = TcpStream::connect(ready["redis"].as_str().unwrap()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
-    fn send(&mut self, line: &str) {
+    pub(crate) fn send(&mut self, line: &str) {
         self.0.get_mut().write_all(format!("{line}\r\n").as_bytes()).unwrap();
     }
 
-    fn read(&mut self) -> String {
+    pub(crate) fn read(&mut self) -> String {
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
         let Some((kind, rest)) = line.trim_end().split_at_checked(1) else { return "closed".into() };
@@ -45,7 +45,7 @@ impl Redis {
     }
 
     /// Sends a command, again while it is not executed.
-    fn command(&mut self, line: &str) -> String {
+    pub(crate) fn command(&mut self, line: &str) -> String {
         let attempt = || {
             self.send(line);
             self.read()
@@ -55,7 +55,7 @@ impl Redis {
 
     /// Checks lines of the form `command => reply`. Without a command, only reads.
     #[track_caller]
-    fn check(&mut self, lines: &str) {
+    pub(crate) fn check(&mut self, lines: &str) {
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (command, expected) = line.split_once("=> ").unwrap();
             let reply = if command.is_empty() { self.read() } else { self.command(command) };

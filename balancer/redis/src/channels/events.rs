@@ -1,4 +1,4 @@
-//! Keyspace notifications: a task per database turns the store's watch into events.
+//! Keyspace notifications: a task per database turns its [`Feed`] into events.
 //!
 //! The change buffer has writes and removals of rows, not commands. It marks the removal of an expired row. Below
 //! [`Feature::ExpiryMarks`], the task reads the expiry of every key instead: of existing keys in the background, and of a
@@ -7,11 +7,11 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per watched database; reads the clock")]
 
 use super::flags::KeyEvent;
-use crate::storage::names;
-use crate::{DATABASES, HIDDEN_PREFIX};
+use crate::HIDDEN_PREFIX;
+use crate::storage::feed::Feed;
 use bytes::Bytes;
-use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
-use shkv_client::connection::{Connection, RequestOptions, RowRead};
+use shkv_client::change_stream::Change;
+use shkv_client::connection::{RequestOptions, RowRead};
 use shkv_client::store::Store;
 use shkv_net::task::boxed;
 use shkv_proto::hashing::key_hash;
@@ -23,11 +23,11 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Timeout of the start of a watch, and of a read of expiries.
+/// Timeout of a read of expiries.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before a failed watch starts again, and between checks whether a database was created.
+/// Pause before a failed watch starts again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of changes or keys whose expiries are read together.
+/// Maximum number of existing keys whose expiries are read together.
 const KEYS_PER_READ_MAX: usize = 500;
 /// Maximum number of expiries that are remembered per database, and of existing keys that are read.
 const EXPIRIES_MAX: usize = 1 << 20;
@@ -81,23 +81,28 @@ impl Task {
     async fn watch(&self) -> Result<std::convert::Infallible, Failure> {
         let is_restart = self.started.is_cancelled();
         let has_marks = self.store.has(Feature::ExpiryMarks);
-        let (keyspace, mut watch) = self.open(is_restart).await?;
+        let mut feed = Feed::open(&self.store, self.database).await?;
+        if is_restart {
+            self.send(DatabaseUpdate::Gap(self.database)).await; // for clients that have subscribed since the failure
+        }
+        self.started.cancel();
+        let keyspace = loop {
+            match feed.keyspace() {
+                Some(keyspace) => break keyspace,
+                None => drop(feed.next(true).await?),
+            }
+        };
         let mut expiries = Expiries::default();
         let all = Scan { keys_only: true, rows_max: KEYS_PER_READ_MAX as u32, ..Scan::range(keyspace, vec![], None) };
         let mut unread = (!has_marks).then_some(all);
         let mut scanned = 0;
         loop {
-            let changes = tokio::select! { // an error ends the watch, so changes that are dropped do not matter
-                biased;
-                () = self.wait_for_swap(keyspace) => return Err(swapped()),
-                changes = next_changes(&mut watch, unread.is_none()) => changes?,
-            };
-            if let Some(last) = changes.last() {
+            let changes = feed.next(unread.is_none()).await?;
+            if !changes.is_empty() {
                 let events = match has_marks {
                     true => changes.iter().map(|change| event_of(change, change.is_expired)).collect(),
                     false => self.unmarked_events(keyspace, &changes, &mut expiries).await,
                 };
-                self.confirm(keyspace, &last.key).await?;
                 self.send(DatabaseUpdate::Events(self.database, events)).await;
             } else if let Some(scan) = unread.take() {
                 let Ok(page) = self.store.scan(&scan, None, &RequestOptions::within(READ_TIMEOUT)).await else {
@@ -114,52 +119,6 @@ impl Task {
                 }
                 unread = page.next.filter(|_| scanned < EXPIRIES_MAX).map(|next| scan.resumed(next));
             }
-        }
-    }
-
-    /// Checks that the database still has this keyspace, so that the changes so far were made before any swap. Waits while the shard of
-    /// `key` is unavailable.
-    async fn confirm(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<(), Failure> {
-        loop {
-            match names::confirm(&self.store, (self.database, key), &RequestOptions::within(READ_TIMEOUT)).await {
-                Ok(found) => return if found == Some(keyspace) { Ok(()) } else { Err(swapped()) },
-                Err(failure @ Failure::Refusal { .. }) => return Err(failure),
-                Err(_) => tokio::time::sleep(PAUSE).await,
-            }
-        }
-    }
-
-    /// Waits until the cached map has another keyspace for the database.
-    async fn wait_for_swap(&self, keyspace: KeyspaceId) {
-        let mut map = self.store.balancer().subscribe();
-        while self.store.routes().map().keyspace(DATABASES[self.database]).is_some_and(|info| info.id == keyspace) {
-            map.changed().await;
-        }
-    }
-
-    /// Starts the watch. A database that does not exist yet is watched from its first change.
-    async fn open(&self, is_restart: bool) -> Result<(KeyspaceId, Watch<Connection>), Failure> {
-        let (name, options) = (DATABASES[self.database], RequestOptions::within(READ_TIMEOUT));
-        let mut existing = None;
-        if let Some(keyspace) = names::confirm(&self.store, (self.database, b""), &options).await? {
-            let mut watch = self.store.watch(keyspace, Span::default(), Origin { positions: None, initial: false });
-            // Shards that are ready may deliver changes before the others. These precede the subscription.
-            while watch.next().await? != Event::Ready {}
-            existing = Some((keyspace, watch));
-        }
-        if is_restart {
-            self.send(DatabaseUpdate::Gap(self.database)).await; // for clients that have subscribed since the failure
-        }
-        self.started.cancel();
-        if let Some(existing) = existing {
-            return Ok(existing);
-        }
-        loop {
-            if let Some(keyspace) = self.store.routes().map().keyspace(name).map(|keyspace| keyspace.id) {
-                let origin = Origin { positions: Some(BTreeMap::new()), initial: false };
-                return Ok((keyspace, self.store.watch(keyspace, Span::default(), origin)));
-            }
-            tokio::time::sleep(PAUSE).await;
         }
     }
 
@@ -206,28 +165,6 @@ impl Task {
     async fn send(&self, update: DatabaseUpdate) {
         let _ = self.updates.send(update).await; // without a receiver, the task is about to be ended
     }
-}
-
-fn swapped() -> Failure {
-    Failure::aborted("the keyspace was swapped or dropped")
-}
-
-/// Returns the changes of visible keys that have arrived. With `waits`, waits for the first.
-async fn next_changes(watch: &mut Watch<Connection>, waits: bool) -> Result<Vec<Change>, Failure> {
-    let mut changes = vec![];
-    while changes.len() < KEYS_PER_READ_MAX {
-        let event = tokio::select! { // cancel-safe: the watch loses no event
-            biased;
-            event = watch.next() => event,
-            () = std::future::ready(()), if !waits || !changes.is_empty() => break,
-        };
-        match event {
-            Ok(Event::Change(change)) if !change.key.starts_with(HIDDEN_PREFIX) => changes.push(change),
-            Err(failure @ Failure::Refusal { .. }) => return Err(failure),
-            Ok(_) | Err(_) => {} // the watch continues after other failures
-        }
-    }
-    Ok(changes)
 }
 
 fn event_of(change: &Change, is_expired: bool) -> KeyEvent {

@@ -30,7 +30,7 @@ pub(crate) struct Channels {
     directory: Arc<Mutex<Directory>>,
     queued_bytes: Arc<Semaphore>,
     /// A permit for each byte of the pool that is not used.
-    pub(super) subscription_bytes: Arc<Semaphore>,
+    pub(crate) subscription_bytes: Arc<Semaphore>,
 }
 
 impl Channels {

@@ -21,5 +21,5 @@ pub(super) use command::ChannelCommand;
 pub(super) use flags::EventFlags;
 pub(super) use handle::Channels;
 pub(super) use rows::TopicKind;
-pub(super) use subscriber::{Identity, Output};
+pub(super) use subscriber::{Identity, Output, UNREAD_BYTES_MAX, is_allowed};
 pub(super) use subscriptions::Subscriptions;

@@ -12,7 +12,7 @@ use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum bytes that a subscriber has not read yet. Above it, the subscriber is disconnected.
-const UNREAD_BYTES_MAX: usize = 32 << 20;
+pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of bytes that an error quotes of a channel name.
 const SHOWN_BYTES_MAX: usize = 128;
 
@@ -36,8 +36,15 @@ pub(crate) struct Identity {
     pub(crate) token_check: Option<AccessCheck>,
 }
 
+impl Identity {
+    /// Returns whether the client's access token, if it has one, is neither revoked nor expired.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.token_check.as_ref().is_none_or(AccessCheck::is_valid)
+    }
+}
+
 /// Returns whether the caller may read or write a key. The rights to a channel are those to the key of that name in database 0.
-pub(super) fn is_allowed(caller: &Caller, database: usize, key: &[u8], writes: bool) -> bool {
+pub(crate) fn is_allowed(caller: &Caller, database: usize, key: &[u8], writes: bool) -> bool {
     match caller {
         Caller::Trusted => true,
         Caller::Token(grant) => grant.rights.cover_key(DATABASES[database], key, writes),
@@ -140,8 +147,8 @@ impl Subscriber {
 
     /// Disconnects the client if its access token was revoked or has expired.
     pub(super) fn check_token(&self) {
-        let is_invalid = self.identity.lock().token_check.as_ref().is_some_and(|check| !check.is_valid());
-        if is_invalid {
+        let is_valid = self.identity.lock().is_valid();
+        if !is_valid {
             self.disconnect();
         }
     }

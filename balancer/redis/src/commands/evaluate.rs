@@ -5,6 +5,7 @@ use crate::resp::arguments::not_an_integer;
 use crate::resp::numbers::{self, SumError, integer};
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
+use crate::storage::footprint::{Footprint, Validity};
 use crate::storage::rows::{Row, RowSet};
 use bytes::{Bytes, BytesMut};
 use shkv_proto::limits::VALUE_BYTES_MAX;
@@ -41,6 +42,13 @@ impl RowSet {
         command.each_key(|key| {
             row_bytes += self.states.get(key).and_then(|state| state.row.as_ref()).map_or(0, |row| row.value.len());
         });
+        if let Some(Footprint { read, written }) = &mut self.footprint {
+            match command {
+                Command::Script(_) => {} // only the commands that it calls count
+                _ if command.writes() => command.each_key(|key| written.extend([key.clone()])),
+                _ => command.each_key(|key| read.extend([(key.clone(), Validity::default())])),
+            }
+        }
         self.effect = self.effect.max(command.effect());
         let mut reply = self.evaluate(command).unwrap_or_else(|refused| refused);
         let reply_bytes = reply.bytes();

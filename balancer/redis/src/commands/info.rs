@@ -149,10 +149,10 @@ pub(crate) fn client(arguments: &[Bytes], id: u64, name: &Bytes) -> Reply {
         (b"ID", []) => Reply::Int(id as i64),
         (b"GETNAME", []) if name.is_empty() => Reply::Null,
         (b"GETNAME", []) => Reply::Bulk(name.clone()),
-        (b"GETREDIR", []) => Reply::Int(-1),
         (b"SETINFO", [_, _]) | (b"NO-EVICT" | b"NO-TOUCH", [_]) | (b"UNPAUSE", []) => Reply::OK,
-        (b"TRACKING", [state]) if state.eq_ignore_ascii_case(b"OFF") => Reply::OK,
-        (b"TRACKING", [_, ..]) => Reply::error("shkv has no client-side caching: use keyspace notifications"),
+        (b"CACHING" | b"GETREDIR" | b"TRACKINGINFO", _) => {
+            wrong_argument_count(&format!("CLIENT|{}", first.escape_ascii()))
+        }
         _ => unknown_subcommand("CLIENT", first),
     }
 }

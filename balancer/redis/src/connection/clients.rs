@@ -5,12 +5,14 @@
 use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::{Protocol, Reply};
+use crate::tracking::{Inbox, Mode};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Weak;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +30,10 @@ pub(crate) struct ClientState {
     pub(crate) caller: Option<Caller>,
     /// Numbers of channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
+    /// The mode of `CLIENT TRACKING`, and the id that it redirects to, or 0.
+    pub(crate) tracking: Option<(Mode, i64)>,
+    /// Receives invalidations.
+    pub(crate) inbox: Weak<Inbox>,
 }
 
 #[derive(Debug)]
@@ -89,14 +95,22 @@ impl Client {
     }
 
     fn line(&self, id: u64) -> String {
-        let ClientState { name, database, protocol, caller, subscriptions: [sub, psub, ssub] } = &self.state;
+        let ClientState { name, database, protocol, caller, subscriptions: [sub, psub, ssub], tracking, .. } =
+            &self.state;
         let (addr, name, age) = (&self.addr, name.escape_ascii(), self.connected.elapsed().as_secs());
         let is_blocked = self.unblock.as_ref().is_some_and(|unblock| !unblock.is_closed());
-        let flags = match (is_blocked, self.is_subscriber()) {
-            (true, _) => 'b',
-            (false, true) => 'P',
-            (false, false) => 'N',
+        let activity = match (is_blocked, self.is_subscriber()) {
+            (true, _) => "b",
+            (false, true) => "P",
+            (false, false) => "",
         };
+        let flags = match (activity, tracking) {
+            ("", None) => "N".into(),
+            (_, None) => activity.into(),
+            (_, Some((Mode::Broadcast, _))) => format!("{activity}tB"),
+            (_, Some(_)) => format!("{activity}t"),
+        };
+        let redirect = tracking.map_or(-1, |(_, id)| id);
         let user = user_name(caller.as_ref());
         let version = if *protocol == Protocol::Resp3 { 3 } else { 2 };
         // The last command is not recorded. Tools find subscribers by it.
@@ -105,7 +119,7 @@ impl Client {
         let unknown = "qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0";
         format!(
             "id={id} addr={addr} laddr= fd=0 name={name} age={age} idle=0 flags={flags} db={database} sub={sub} psub={psub} \
-             ssub={ssub} multi=-1 {unknown} events=r cmd={cmd} user={user} redir=-1 resp={version} lib-name= lib-ver=\n"
+             ssub={ssub} multi=-1 {unknown} events=r cmd={cmd} user={user} redir={redirect} resp={version} lib-name= lib-ver=\n"
         )
     }
 }
@@ -169,6 +183,11 @@ impl Clients {
         if let Some(client) = self.0.lock().get_mut(&id) {
             client.state = state;
         }
+    }
+
+    /// Returns the inbox of a connection that `viewer` may see.
+    pub(crate) fn inbox(&self, id: u64, viewer: &Caller) -> Option<Weak<Inbox>> {
+        self.0.lock().get(&id).filter(|client| client.is_visible_to(viewer)).map(|client| client.state.inbox.clone())
     }
 
     /// Closes a connection at once.

@@ -17,6 +17,7 @@ use crate::commands::evaluate::needs_row;
 use crate::executor::{Committed, Outcome, Request, Transaction, key_id};
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::names::Resolved;
+use crate::tracking::{Observation, Tracker};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_net::task::boxed;
@@ -60,13 +61,17 @@ impl Entry {
     }
 }
 
-/// Adjacent commands that were read but not started. They have the same caller, database and protocol version.
+/// Adjacent commands that were read but not started. They have the same caller, database, protocol version and tracking.
 #[derive(Debug, Default)]
 pub(crate) struct Segment {
     pub(crate) caller: Caller,
     pub(crate) database: usize,
     /// `None` if the replies are not sent.
     pub(crate) protocol: Option<Protocol>,
+    /// `None` while tracking is off. Otherwise no command bypasses the executor.
+    pub(crate) tracker: Option<Arc<Tracker>>,
+    /// Whether the client may cache what the commands read.
+    pub(crate) is_caching: bool,
     pub(crate) entries: Vec<Entry>,
 }
 
@@ -89,14 +94,18 @@ impl Segment {
                     .filter_map(|entry| if let Entry::Reply(reply) = entry { Some(reply) } else { None }),
             );
         }
+        if let Some(tracker) = self.tracker.as_ref().filter(|_| self.is_caching) {
+            Box::pin(tracker.prepare(self.database)).await;
+        }
+        let may_bypass = self.tracker.is_none();
         // Behind queued commands it is faster to join the queue than to wait for them.
         let is_behind_queued = !connection.allows(Path::Read) && connection.allows(Path::Queued);
         let only_reads = !self.entries.iter().any(Entry::writes);
-        let is_put = last.plain_set().is_some_and(|last| {
+        let is_put = last.plain_set().filter(|_| may_bypass).is_some_and(|last| {
             self.entries.iter().all(|entry| entry.plain_set().is_some_and(|set| set.key == last.key))
                 && server.executor.allows_direct_write(key_id(self.database, &last.key))
         });
-        let changes = if only_reads || is_put { None } else { self.direct_changes(server) };
+        let changes = if only_reads || is_put || !may_bypass { None } else { self.direct_changes(server) };
         let path = match (only_reads, is_put || changes.is_some()) {
             _ if is_behind_queued => Path::Queued,
             (true, _) => Path::Read,
@@ -113,7 +122,7 @@ impl Segment {
                 .map(|entry| if let Entry::Reply(reply) = entry { reply } else { loading.clone() });
             return connection.complete(first, replies);
         }
-        match resolved.and_then(|resolved| Some((self.target(&resolved)?, resolved.routes))) {
+        match resolved.filter(|_| may_bypass).and_then(|resolved| Some((self.target(&resolved)?, resolved.routes))) {
             Some((target, routes)) if path == Path::Alone => {
                 let sent = match changes {
                     Some(changes) => self.send_change(connection, &routes, target, first, changes),
@@ -218,9 +227,14 @@ impl Segment {
                 Entry::Command(command) => (Transaction::of(self.database, command), false),
                 Entry::Exec(transaction) => (transaction, true),
             };
-            let slot =
-                Slot { connection: connection.clone(), number, is_exec, is_lookup, writes, options: options.clone() };
-            let request = Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome));
+            let observation = self.tracker.as_ref().map(|tracker| tracker.observe(&transaction, self.is_caching));
+            let instrument = observation.as_ref().map(|observation| observation.instrument());
+            let connection = connection.clone();
+            let slot = Slot { connection, number, is_exec, is_lookup, writes, options: options.clone(), observation };
+            let mut request = Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome));
+            if let Some(instrument) = instrument {
+                request = instrument(request);
+            }
             requests.push(request.allowing_parts(!is_exec));
         }
         // A read of a contended key waits for its turn, so that it sees what blocked clients have taken from an earlier push.
@@ -241,11 +255,15 @@ struct Slot {
     is_lookup: bool,
     writes: bool,
     options: RequestOptions,
+    observation: Option<Box<Observation>>,
 }
 
 impl Slot {
     fn complete(self, outcome: Outcome) {
-        let Committed { mut replies, messages } = match outcome {
+        if let (Some(observation), Ok(Some(committed))) = (&self.observation, &outcome) {
+            observation.finish(committed);
+        }
+        let Committed { mut replies, messages, .. } = match outcome {
             Ok(Some(committed)) => committed,
             Ok(None) => return self.connection.complete(self.number, [Reply::NullArray]),
             Err(failure) => return self.connection.complete(self.number, [Reply::from_failure(&failure)]),

@@ -3,7 +3,9 @@
 use super::Connection;
 use super::reader::AUTHENTICATION_TIMEOUT;
 use super::server::Server;
+use rand::RngExt;
 use shkv_net::admission::{self, ConnectionPermit};
+use shkv_net::platform;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
 use shkv_net::task::boxed;
 use shkv_net::tls::Stream;
@@ -13,6 +15,12 @@ use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
+/// Range of the random part of a listener's first id. `REDIRECT` and `CLIENT KILL` must not reach another connection if they
+/// have an id of another balancer, or from before a restart. Ids stay below 2^53, so they survive in JavaScript and Lua.
+const FIRST_IDS: std::ops::Range<u64> = 1..1 << 40;
+/// Number of bits below that part.
+const FIRST_ID_SHIFT: u32 = 12;
+
 /// Accepts clients until the balancer stops. Cancelling `kill` closes the connections that are still open.
 pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: CancellationToken) {
     let process = server.store.process();
@@ -20,7 +28,7 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: Cancellatio
     process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(async move {
         tokio::join!(Box::pin(crate::executor::sweep::run(&executor)), Box::pin(executor.keep_fair()))
     })));
-    let mut id = 0;
+    let mut id = platform::rng().random_range(FIRST_IDS) << FIRST_ID_SHIFT;
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a Redis client");
         let accepted = admission::accept(&listener, admission::handshake_permit(), report);

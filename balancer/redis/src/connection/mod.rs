@@ -1,5 +1,6 @@
 //! One client connection: collects the replies of concurrent commands and writes them in the order of the commands.
 
+mod caching;
 pub(crate) mod clients;
 pub(crate) mod dispatch;
 mod functions;
@@ -234,7 +235,9 @@ impl Connection {
         }
         let (all_answered, is_reading) = (pending.unanswered() == 0, pending.is_reading);
         let has_waiter = std::mem::take(&mut pending.has_waiter);
+        let invalidations = pending.release_invalidations();
         drop(pending);
+        invalidations.into_iter().for_each(|(route, invalidation)| route.send(invalidation));
         match (has_next, is_reading) {
             (false, _) => {}
             (true, true) => {} // `end_reading` writes the replies together with later ones

@@ -1,8 +1,10 @@
 //! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
 
 use crate::resp::reply::{Protocol, Reply};
+use crate::tracking::{HeldInvalidations, Invalidation, Route};
 use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// How a command is executed. All pending commands of a connection are on the same path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -39,6 +41,7 @@ pub(crate) struct Pending {
     bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
     share: Share,
+    invalidations: HeldInvalidations,
     /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
     pub(crate) is_reading: bool,
     /// Whether the reader waits for a command to complete.
@@ -81,6 +84,20 @@ impl Pending {
         self.bytes -= reply.bytes();
         self.share.update(self.bytes);
         Some((reply, protocol.filter(|_| !self.is_muted)))
+    }
+
+    /// Holds an invalidation until the replies to all commands so far are sent. Returns it if they are sent already.
+    pub(crate) fn hold(&mut self, route: &Arc<Route>, invalidation: Invalidation) -> Option<Invalidation> {
+        if self.slots.is_empty() {
+            return Some(invalidation);
+        }
+        self.invalidations.push(self.first + self.slots.len() as u64, route, invalidation);
+        None
+    }
+
+    /// Removes and returns the invalidations that no longer wait for a reply.
+    pub(crate) fn release_invalidations(&mut self) -> Vec<(Arc<Route>, Invalidation)> {
+        self.invalidations.release(self.first)
     }
 
     /// Returns the number of commands whose replies are not sent yet.

@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for timeouts")]
 
 use super::Connection;
+use super::caching::Caching;
 use super::clients::ClientState;
 use super::dispatch::{Entry, Segment};
 use super::functions::FunctionContext;
@@ -13,12 +14,13 @@ use super::{key_counts, waiting, watch};
 use crate::channels::{ChannelCommand, Identity, Subscriptions};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
-use crate::commands::databases::LONG_COMMAND_TIMEOUT;
+use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
 use crate::commands::info::{self, Config, ServerInfo};
 use crate::executor::Transaction;
 use crate::resp::parse::{Parser, Request};
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Protocol, Reply};
 use crate::script::{self, Preparation};
+use crate::tracking::Settings;
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT, DATABASES};
 use bytes::{Bytes, BytesMut};
 use shkv_net::intake::{self, FREE_BYTES, Intake};
@@ -70,6 +72,7 @@ pub(crate) struct Reader {
     intake: Intake,
     /// `None` until the first command for subscriptions.
     subscriptions: Option<Subscriptions>,
+    caching: Caching,
 }
 
 impl Reader {
@@ -79,6 +82,7 @@ impl Reader {
         session.scripts.cache = connection.server.scripts.clone();
         let segment = Segment::default();
         let reader = Self {
+            caching: Caching::new(&connection),
             connection,
             session,
             segment,
@@ -253,6 +257,9 @@ impl Reader {
                 }
             };
             has_libraries &= !matches!(action, Action::Function(_));
+            if matches!(action, Action::Hello | Action::Reset) {
+                self.caching.inbox.pause();
+            }
             if std::mem::take(&mut self.session.has_changed) {
                 self.share_state();
             }
@@ -305,11 +312,14 @@ impl Reader {
             (Some(Caller::Token(a)), Caller::Token(b)) => a.id == b.id,
             (Some(_), _) => false,
         };
+        let is_caching = session.tracking.as_ref().is_some_and(Settings::is_caching);
         if segment.is_full()
+            || is_caching != segment.is_caching
             || !has_same_caller
             || (session.database, session.reply_protocol()) != (segment.database, segment.protocol)
         {
             segment.start(connection).await;
+            segment.is_caching = is_caching;
             (self.segment.caller, self.segment.database, self.segment.protocol) =
                 (self.caller(), self.session.database, self.session.reply_protocol());
         }
@@ -340,6 +350,12 @@ impl Reader {
             Action::Hello => {
                 let reply = self.server_info().hello();
                 self.reply(reply).await;
+                self.finish_earlier().await;
+                self.caching.inbox.resume();
+            }
+            Action::Track(settings) => {
+                let reply = self.track(settings.map(|settings| *settings)).await.err().unwrap_or(Reply::OK);
+                self.reply(reply).await;
             }
             Action::Client(words) => {
                 let reply = self.client(&words).unwrap_or_else(|error| error);
@@ -358,16 +374,22 @@ impl Reader {
             }
             Action::Channels(command) => {
                 self.finish_earlier().await;
-                if let Some(reply) = self.channels(command).await {
+                if matches!(command, ChannelCommand::Unsubscribe(..)) && self.session.protocol == Protocol::Resp2 {
+                    self.caching.inbox.pause();
+                }
+                let reply = self.channels(command).await;
+                self.caching.inbox.resume();
+                if let Some(reply) = reply {
                     self.reply(reply).await;
                 }
             }
             Action::Reset => {
+                let _ = self.track(None).await; // turning it off cannot fail
                 if let Some(subscriptions) = self.subscriptions.take() {
-                    self.finish_earlier().await;
                     subscriptions.reset().await;
                 }
                 self.reply(Reply::Simple("RESET")).await;
+                self.caching.inbox.resume();
             }
             Action::Info(sections) => {
                 let reply = self.info(&sections).await;
@@ -412,13 +434,31 @@ impl Reader {
                 let (options, database) =
                     (connection.request_options(&self.caller(), command.timeout()), self.session.database);
                 server.store.process().tasks.clone().spawn(boxed(async move {
+                    let replaces_keys = matches!(command, DatabaseCommand::Flush { .. } | DatabaseCommand::Swap(_));
                     let result = Box::pin(command.run(&server.executor, database, &options)).await;
+                    if replaces_keys && result.is_ok() {
+                        server.tracking.flush(); // the feeds report it later
+                    }
                     let reply = result.unwrap_or_else(|failure| Reply::from_failure(&failure));
                     connection.complete(first, [connection.within_budget(reply, 1)]);
                 }));
             }
             Action::Reply(_) | Action::Rows(_) | Action::Block(_) | Action::Close => {} // handled by `process_buffer`
         }
+    }
+
+    /// Executes `CLIENT TRACKING`.
+    async fn track(&mut self, settings: Option<Settings>) -> Result<(), Reply> {
+        self.finish_earlier().await;
+        let caller = self.caller();
+        match &settings {
+            Some(settings) => self.caching.start(&self.connection, &caller, settings).await?,
+            None => self.caching.stop(),
+        }
+        self.segment.tracker = self.caching.tracker().cloned();
+        self.session.tracking = settings;
+        self.share_state();
+        Ok(())
     }
 
     /// Executes a command for channels. Returns `None` if confirmations were sent in place of a reply.
@@ -482,8 +522,13 @@ impl Reader {
     /// Executes a subcommand of CLIENT that does not change the session.
     fn client(&mut self, words: &[Bytes]) -> Result<Reply, Reply> {
         let (clients, id) = (&self.connection.server.clients, self.connection.id);
+        let tracking = self.session.tracking.as_ref();
         match words {
             [name] if name.eq_ignore_ascii_case(b"INFO") => Ok(clients.info(id)),
+            [name] if name.eq_ignore_ascii_case(b"GETREDIR") => Ok(Reply::Int(Settings::redirect_id(tracking))),
+            [name] if name.eq_ignore_ascii_case(b"TRACKINGINFO") => {
+                Ok(Settings::info(tracking, self.caching.is_redirect_broken()))
+            }
             [name, rest @ ..] if name.eq_ignore_ascii_case(b"LIST") => clients.list(&self.caller(), rest),
             [name, rest @ ..] if name.eq_ignore_ascii_case(b"UNBLOCK") => clients.unblock(&self.caller(), rest),
             [name, rest @ ..] if name.eq_ignore_ascii_case(b"KILL") => {
@@ -507,7 +552,11 @@ impl Reader {
             subscribed.set_identity(self.identity());
         }
         let (name, database, protocol, subscriptions) = (name.clone(), *database, *protocol, *subscriptions);
-        let state = ClientState { name, database, protocol, caller, subscriptions };
+        self.caching.inbox.update(caller.is_some().then(|| self.identity()), subscriptions != [0; 3]);
+        let tracking =
+            self.session.tracking.as_ref().map(|settings| (settings.mode, Settings::redirect_id(Some(settings))));
+        let inbox = Arc::downgrade(&self.caching.inbox);
+        let state = ClientState { name, database, protocol, caller, subscriptions, tracking, inbox };
         self.connection.server.clients.update(self.connection.id, state);
     }
 

@@ -10,6 +10,7 @@ use super::stats::Stats;
 use crate::channels::Channels;
 use crate::executor::Executor;
 use crate::script::ScriptCache;
+use crate::tracking::Tracking;
 use rand::RngExt;
 use shkv_client::store::Store;
 use shkv_net::platform;
@@ -28,6 +29,8 @@ pub struct Server {
     pub(crate) executor: Arc<Executor>,
     /// Subscriptions to channels.
     pub(crate) channels: Channels,
+    /// The keys that clients have cached.
+    pub(crate) tracking: Arc<Tracking>,
     /// The open connections.
     pub(crate) clients: Clients,
     /// Memory for commands that wait until their clients read earlier replies.
@@ -59,6 +62,7 @@ impl Server {
         let executor = Executor::new(store.clone(), channels.clone());
         let (build, started) = (BuildInfo::current().build, Instant::now());
         Arc::new(Self {
+            tracking: Tracking::new(executor.clone(), channels.subscription_bytes.clone()),
             store,
             executor,
             channels,

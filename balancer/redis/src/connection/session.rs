@@ -13,6 +13,7 @@ use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count}
 use crate::resp::numbers::integer;
 use crate::resp::reply::{Protocol, Reply};
 use crate::script::{Preparation, ScriptCommand, Scripts};
+use crate::tracking::Settings;
 use crate::{COMMAND_BYTES_MAX, DATABASES};
 use bytes::Bytes;
 use shkv_net::access::{AccessCheck, Keyring, Proof};
@@ -42,6 +43,8 @@ pub(crate) struct Session {
     pub(crate) scripts: Scripts,
     /// Numbers of subscribed channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
+    /// `None` while `CLIENT TRACKING` is off.
+    pub(crate) tracking: Option<Settings>,
     /// Whether the database, protocol version, name or identity may have changed since the reader last reset this.
     pub(crate) has_changed: bool,
     /// Whether the connection has closed itself with CLIENT KILL.
@@ -88,6 +91,8 @@ pub(crate) enum Action {
     Info(Vec<Bytes>),
     /// Reply to CLIENT.
     Client(Vec<Bytes>),
+    /// Apply these settings of CLIENT TRACKING, or turn it off.
+    Track(Option<Box<Settings>>),
     /// Execute FUNCTION.
     Function(Vec<Bytes>),
     /// Execute CONFIG.
@@ -128,6 +133,7 @@ impl Session {
             watched: vec![],
             scripts: Scripts::default(),
             subscriptions: [0; 3],
+            tracking: None,
             has_changed: false,
             is_killed: false,
             reply_mode: ReplyMode::On,
@@ -187,6 +193,9 @@ impl Session {
             ReplyMode::SkipOne | ReplyMode::On => ReplyMode::On,
             ReplyMode::Off => ReplyMode::Off,
         };
+        if let Some(tracking) = &mut self.tracking {
+            tracking.begin_command(name, self.txn.is_some());
+        }
         if self.is_unauthenticated() && !["AUTH", "HELLO", "QUIT", "RESET"].contains(&name) {
             return Action::Reply(not_authenticated());
         }
@@ -369,6 +378,13 @@ impl Session {
                     _ => return Action::Reply(syntax_error()),
                 };
                 Action::Reply(Reply::OK)
+            }
+            ("CLIENT", [subcommand, rest @ ..]) if subcommand.eq_ignore_ascii_case(b"TRACKING") => {
+                Settings::parse(rest, self.tracking.as_ref())
+                    .map_or_else(Action::Reply, |new| Action::Track(new.map(Box::new)))
+            }
+            ("CLIENT", [subcommand, answer]) if subcommand.eq_ignore_ascii_case(b"CACHING") => {
+                Action::Reply(Settings::caching(self.tracking.as_mut(), answer, false))
             }
             ("CLIENT", _) => Action::Client(words),
             ("RESET", []) => {

@@ -156,7 +156,9 @@ impl<'a> Access<'a> {
         }
         let commands = || transactions().flat_map(|transaction| &transaction.commands);
         let Some(first) = commands().next().filter(|_| commands().any(Command::writes)) else { return Ok(None) };
+        let needs_footprint = requests.iter().any(|request| request.needs_footprint);
         let replies = match first {
+            Command::Set(_) if needs_footprint => return Ok(None),
             Command::Set(_) if let Some(ops) = puts_of_several_keys(commands()) => {
                 let keyspace = self.create().await?;
                 for op in &ops {
@@ -182,7 +184,7 @@ impl<'a> Access<'a> {
                 vec![Reply::OK]
             }
             _ => {
-                let Some(key) = first.key() else { return Ok(None) };
+                let Some(key) = first.key().filter(|_| !needs_footprint) else { return Ok(None) };
                 if !commands().all(|command| !matches!(command, Command::Collection(_)) && command.key() == Some(key)) {
                     return Ok(None);
                 }
@@ -193,7 +195,7 @@ impl<'a> Access<'a> {
             }
         };
         let mut replies = replies.into_iter();
-        let committed = |count| Committed { replies: replies.by_ref().take(count).collect(), messages: vec![] };
+        let committed = |count| Committed { replies: replies.by_ref().take(count).collect(), ..Committed::default() };
         Ok(Some(transactions().map(|transaction| transaction.commands.len()).map(committed).collect()))
     }
 
@@ -287,7 +289,7 @@ impl<'a> Access<'a> {
 
     /// Executes a single MGET, which needs neither a set of rows nor a commit. Returns `None` for other requests.
     pub(super) async fn read_strings(&mut self, requests: &[Request]) -> Result<Option<Committed>, Failure> {
-        let [Request { transaction, .. }] = requests else { return Ok(None) };
+        let [Request { transaction, needs_footprint: false, .. }] = requests else { return Ok(None) };
         let ([Command::GetMany { keys }], []) = (&transaction.commands[..], &transaction.watched[..]) else {
             return Ok(None);
         };
@@ -297,7 +299,7 @@ impl<'a> Access<'a> {
             .await?
             .into_iter()
             .map(|read| string(read).map_or(Reply::Null, Reply::Bulk));
-        Ok(Some(Committed { replies: vec![Reply::Array(values.collect())], messages: vec![] }))
+        Ok(Some(Committed { replies: vec![Reply::Array(values.collect())], ..Committed::default() }))
     }
 
     /// Loads rows. The first read replaces the time of this balancer by that of the shards, by which rows expire.
@@ -308,7 +310,11 @@ impl<'a> Access<'a> {
             if let Some(RowRead { now: now @ 1.., .. }) = read {
                 rows.now = if std::mem::replace(&mut self.has_time, true) { rows.now.max(now) } else { now };
             }
+            let revision = read.as_ref().map(|read| read.revision).filter(|_| rows.footprint.is_some());
             rows.load(key.clone(), read.and_then(stored_row));
+            if let Some(revision) = revision {
+                rows.states.entry(key.clone()).and_modify(|state| state.revision = revision);
+            }
         }
         rows.loaded_bytes = self.read_bytes;
         Ok(())

@@ -162,7 +162,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
             continue;
         }
         rows.begin_transaction(seed, time_us);
-        let mut committed = Committed { replies: Vec::with_capacity(commands.len()), messages: vec![] };
+        let mut committed = Committed { replies: Vec::with_capacity(commands.len()), ..Committed::default() };
         let bytes_before = pass.bytes;
         let scripts = commands.iter().filter(|command| matches!(command, Command::Script(_))).count();
         let time_for_commands = COMMAND_TIMEOUT + time_for_size(commands.len() + scripts * SCRIPT_COMMANDS, 0);
@@ -190,6 +190,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
             committed.messages.extend(rows.messages.drain(..).map(|message| (message, index)));
             committed.replies.push(reply);
         }
+        committed.footprint = rows.footprint.as_mut().map(|footprint| Box::new(std::mem::take(footprint)));
         pass.outcomes.push(Some(committed));
         pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX || worked() + rows.simulated_time() > ROUND_TIME_MAX;
         if pass.is_full {

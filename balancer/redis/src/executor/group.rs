@@ -9,13 +9,14 @@ use super::deadline::Deadline;
 use super::evaluation::{Evaluated, evaluate};
 use super::heavy::Heavy;
 use super::queues::Batch;
-use super::transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
+use super::transaction::{Committed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::commands::evaluate::needs_row;
 use crate::script::Digest;
 use crate::storage::encoding::CollectionType;
+use crate::storage::footprint::Footprint;
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Pages;
 use bytes::Bytes;
@@ -298,6 +299,7 @@ impl Group {
         rows.is_flat_only = !executor.store.has(Feature::Trees);
         rows.dumps_released_format = !executor.store.has(Feature::CollectionDumps);
         rows.caller = requests[0].options.caller.clone();
+        rows.footprint = requests.iter().any(|request| request.needs_footprint).then(Footprint::default);
         let mut keys = rows_to_read(requests);
         // The clock of the shard comes with a read, so the last row is reused only by commands that need no clock.
         let reused = last_written.filter(|last| {
@@ -316,7 +318,7 @@ impl Group {
         let forget = |_: &Failure| script.into_iter().for_each(|it| executor.used_keys.record(database, it, [].iter()));
         access.read_with_likely(&keys, likely, &mut rows).await.inspect_err(forget)?;
 
-        let outcomes = match evaluate(requests, access, &mut rows).await? {
+        let mut outcomes = match evaluate(requests, access, &mut rows).await? {
             Evaluated::Complete(outcomes) => outcomes,
             Evaluated::Aborted(index, failure) => return Err(RoundError::Aborted(index, failure)),
             Evaluated::Outdated => {
@@ -337,12 +339,20 @@ impl Group {
         // Rows that a command has not named, as with the patterns of SORT, were read later than the others.
         let needs_snapshot = requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot())
             || rows.states.iter().any(|(key, state)| state.is_read && keys.binary_search(key).is_err());
+        let observer = only_writer(&requests[..outcomes.len()]);
         let mut version = None;
         if is_written || (needs_snapshot && rows.states.values().filter(|state| state.is_read).count() > 1) {
             if self.hold(&rows)? && is_written && executor.turns.must_wait(&self.keys, self.due()) {
                 return Err(RoundError::Repeat(0));
             }
-            version = access.commit(&rows).await.inspect_err(|_| self.contention.record(&rows))?;
+            observer.iter().for_each(|observer| observer.before_commit(database, &rows));
+            version = access.commit(&rows).await.inspect_err(|_| {
+                self.contention.record(&rows);
+                observer.iter().for_each(|observer| observer.after_failure(database, &rows));
+            })?;
+        }
+        for footprint in outcomes.iter_mut().flatten().filter_map(|committed| committed.footprint.as_mut()) {
+            rows.complete_footprint(footprint, observer.is_some());
         }
         let written = rows.states.iter().filter(|(_, state)| state.is_written).map(|(key, state)| {
             let kind = state.row.as_ref().and_then(|row| CollectionType::of(&row.value));
@@ -415,6 +425,12 @@ fn rows_to_read(requests: &[Request]) -> Vec<Bytes> {
     keys.sort_unstable();
     keys.dedup();
     keys
+}
+
+/// Returns the observer of a round's writes, if all its requests are of that observer's connection.
+fn only_writer(requests: &[Request]) -> Option<Arc<dyn WriteObserver>> {
+    let writer = requests.iter().find(|request| request.write_observer.is_some())?;
+    writer.write_observer.clone().filter(|_| requests.iter().all(|request| request.connection == writer.connection))
 }
 
 /// Returns the script to which the undeclared keys of a round are attributed.

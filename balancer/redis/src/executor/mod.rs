@@ -67,7 +67,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
-pub(crate) use transaction::{Committed, Outcome, Request, Transaction, Watched, key_id};
+pub(crate) use transaction::{Committed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use turns::Turns;
 use used_keys::UsedKeys;
 pub(crate) use waiters::Waiter;

@@ -58,7 +58,7 @@ impl Request {
         };
         parts.removed += removed;
         if removed < parts.count_max as i64 || !parts.rest.skip_part(removed) {
-            return Some(Ok(Some(Committed { replies: vec![Reply::Int(parts.removed)], messages: vec![] })));
+            return Some(Ok(Some(Committed { replies: vec![Reply::Int(parts.removed)], ..Committed::default() })));
         }
         self.select_part();
         None

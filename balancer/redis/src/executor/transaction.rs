@@ -4,7 +4,8 @@ use super::deadline::Deadline;
 use super::parts::Parts;
 use crate::commands::command::Command;
 use crate::resp::reply::Reply;
-use crate::storage::rows::Message;
+use crate::storage::footprint::Footprint;
+use crate::storage::rows::{Message, RowSet};
 use bytes::Bytes;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
@@ -12,6 +13,7 @@ use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, KeyspaceId, ShardId};
+use std::sync::Arc;
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,6 +81,17 @@ pub(crate) struct Committed {
     /// Messages that the caller must publish. A command that has published has the reply 0; the index of that reply follows the message,
     /// unless a script has published it.
     pub(crate) messages: Vec<(Message, Option<usize>)>,
+    /// Present if the request has needed it, except after a DEL or a large MSET that was not evaluated.
+    pub(crate) footprint: Option<Box<Footprint>>,
+}
+
+/// Receives the commits that have only the writes of one connection.
+pub(crate) trait WriteObserver: Send + Sync {
+    /// Is called before the written `rows` are sent to their shards.
+    fn before_commit(&self, database: usize, rows: &RowSet);
+
+    /// Is called if that commit has failed, or its outcome is unknown.
+    fn after_failure(&self, database: usize, rows: &RowSet);
 }
 
 /// The results of a transaction, or `None` if a watched row has changed and nothing was executed.
@@ -111,6 +124,9 @@ pub(crate) struct Request {
     pub(super) keys: Vec<u64>,
     /// Whether it is the attempt of a blocked client.
     pub(super) is_attempt: bool,
+    /// Whether the outcome must have a [`Footprint`], so that the commands have to be evaluated in the balancer.
+    pub(super) needs_footprint: bool,
+    pub(super) write_observer: Option<Arc<dyn WriteObserver>>,
     /// Receives the outcome. It must not block.
     pub(super) on_done: Box<dyn FnOnce(Outcome) + Send + Sync>,
 }
@@ -139,6 +155,8 @@ impl Request {
             parts: None,
             keys,
             is_attempt: false,
+            needs_footprint: false,
+            write_observer: None,
             on_done: Box::new(on_done),
         }
     }
@@ -146,6 +164,11 @@ impl Request {
     /// Sets whether a removal that exceeds the limits of a transaction proceeds in parts.
     pub(crate) fn allowing_parts(self, allows_parts: bool) -> Self {
         Self { allows_parts, ..self }
+    }
+
+    /// Sets what is reported for a client that caches replies.
+    pub(crate) fn observed(self, needs_footprint: bool, write_observer: Option<Arc<dyn WriteObserver>>) -> Self {
+        Self { needs_footprint, write_observer, ..self }
     }
 
     /// Returns the failure of a request whose deadline has passed before its turn.

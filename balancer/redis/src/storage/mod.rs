@@ -2,6 +2,8 @@
 
 pub(crate) mod capacity;
 pub(crate) mod collections;
+pub(crate) mod feed;
+pub(crate) mod footprint;
 pub mod import;
 pub(crate) mod listing;
 pub(crate) mod loader;

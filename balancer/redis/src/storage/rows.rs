@@ -2,6 +2,7 @@
 
 use super::capacity::{Capacity, time_for_size};
 use super::encoding::{CollectionType, FLAT_BYTES_MAX, tree_in};
+use super::footprint::{Footprint, Validity};
 use super::loader::{Loader, Needed};
 use super::tree::{Pages, Tree};
 use crate::resp::reply::{Reply, wrong_type};
@@ -60,6 +61,8 @@ pub(crate) struct RowState {
     pub(crate) is_loaded: bool,
     /// Version of the row when it was read; `None` if it was absent.
     pub(crate) version: Option<u64>,
+    /// A revision of its shard at which the row was as it was read.
+    pub(crate) revision: u64,
     /// The row when it was read.
     pub(crate) before: Option<Row>,
     /// The current row. It has the expiry of its key until [`RowSet::write_back_all`] converts it to its stored form.
@@ -116,6 +119,8 @@ pub(crate) struct RowSet {
     pub(crate) caller: shkv_proto::access::Caller,
     /// Messages to publish.
     pub(crate) messages: Vec<Message>,
+    /// The keys of the current transaction, if a client needs them.
+    pub(crate) footprint: Option<Footprint>,
     /// Bytes of rows that commands have processed.
     pub(crate) processed_bytes: usize,
     /// Bytes by which writes have enlarged values. A short command such as SETRANGE or COPY can add 16 MiB.
@@ -147,6 +152,7 @@ impl RowSet {
     /// Sets the seed and the time of the next commands.
     pub(crate) fn begin_transaction(&mut self, seed: u64, time_us: u64) {
         self.transactions += 1;
+        self.footprint.iter_mut().for_each(|footprint| *footprint = Footprint::default());
         self.seed = seed;
         self.seeds_drawn = 0;
         self.time_us = time_us;
@@ -172,7 +178,24 @@ impl RowSet {
     pub(crate) fn load(&mut self, key: Bytes, stored: Option<(u64, Row)>) {
         let (version, before) = stored.unzip();
         let row = before.clone().map(visible_row);
-        self.states.insert(key, RowState { is_loaded: true, version, before, row, ..RowState::default() });
+        let revision = version.unwrap_or(0);
+        self.states.insert(key, RowState { is_loaded: true, version, revision, before, row, ..RowState::default() });
+    }
+
+    /// Completes the footprint of a transaction after the commit. A row that was written may have changed after a command
+    /// has read it, which matters unless the reader is the `only_writer`.
+    pub(crate) fn complete_footprint(&self, footprint: &mut Footprint, only_writer: bool) {
+        footprint.written.retain(|key| self.states.get(key).is_some_and(|state| state.is_written));
+        let time_until =
+            |expires: u64| (expires != NEVER).then(|| Duration::from_millis(expires.saturating_sub(self.now)));
+        for (key, validity) in &mut footprint.read {
+            let Some(RowState { revision, row, is_written, .. }) = self.states.get(key) else { continue };
+            *validity = Validity {
+                revision: (only_writer || !is_written).then_some(*revision),
+                ttl: row.as_ref().and_then(|row| time_until(row.expires)),
+                field_ttl: row.as_ref().and_then(|row| time_until(first_field_expiry(&row.value)?)),
+            };
+        }
     }
 
     /// Discards the results of an evaluation, and keeps what was loaded.

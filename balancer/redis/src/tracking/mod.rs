@@ -1,0 +1,23 @@
+//! `CLIENT TRACKING`: invalidates the keys that clients have cached.
+//!
+//! The `table` of a balancer has the keys that its clients have read, and the prefixes that they have named. A task per
+//! database (`feeds`) applies the changes of all writers to it. A `tracker` is a connection's part of the table, and its
+//! `route` delivers the messages.
+//!
+//! An unnecessary invalidation costs a read, and a missing one leaves a cache stale. So every doubt causes one:
+//! * A key is added after its read, with the revision of that read. If the feed has passed a later change meanwhile, or
+//!   was not complete during the whole read, the key is invalidated at once.
+//! * An invalidation waits for the replies to all commands that were started before it.
+//! * If the feed fails or cannot prove that it is current, everything is invalidated.
+//! * Expiry has timers, because a shard may remove a row late, and an expiring field changes no row.
+
+mod feeds;
+mod route;
+mod settings;
+mod table;
+mod tracker;
+
+pub(crate) use feeds::Tracking;
+pub(crate) use route::{HeldInvalidations, Inbox, Invalidation, ReplyOrder, Route};
+pub(crate) use settings::{Mode, Settings};
+pub(crate) use tracker::{Observation, Tracker};
