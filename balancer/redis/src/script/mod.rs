@@ -11,6 +11,7 @@ mod library;
 mod meter;
 mod native;
 mod pattern;
+mod random;
 mod sandbox;
 #[cfg(test)]
 mod sandbox_tests;

@@ -228,15 +228,17 @@ end
 
 -- Random numbers. Those of Lua come from the C library, whose state all threads share.
 
+local truncate = math.modf
+
 function math.random(low, high)
   if low == nil then return random() end
   if high == nil then low, high = 1, low end
-  low, high = floor(low), floor(high)
+  low, high = truncate(low), (truncate(high))
   if low > high then error("bad argument to 'random' (interval is empty)", 2) end
   return floor(random() * (high - low + 1)) + low
 end
 
-function math.randomseed(seed) seed_random(floor(seed)) end
+function math.randomseed(seed) seed_random((truncate(seed))) end
 
 -- The libraries of Redis
 

@@ -3,6 +3,7 @@
 use super::convert::{Converter, command_words};
 use super::meter::{Budget, Meter, Stop};
 use super::native::{Call, Native};
+use super::random::Random;
 use super::source::{Digest, Script, check_jumps, compile_steps};
 use super::{binary, json, library, pattern};
 use crate::resp::reply::Reply;
@@ -121,8 +122,7 @@ struct Sandbox {
     /// The function that `sandbox.lua` returns.
     evaluate: Function,
     meter: Rc<Meter>,
-    /// State of `math.random`.
-    random: Rc<Cell<u64>>,
+    random: Rc<Random>,
     lua: Lua,
 }
 
@@ -133,7 +133,7 @@ impl Sandbox {
             return Ok(sandbox);
         }
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let (meter, random) = (Rc::new(Meter::new()), Rc::new(Cell::new(0)));
+        let (meter, random) = (Rc::new(Meter::new()), Rc::new(Random::default()));
         // mlua keeps Rust's references on a Lua stack, and ends the process if that cannot grow. So it grows now, without a memory limit.
         drop((0..2 * COMPILED_MAX).map(|_| lua.globals()).collect::<Vec<_>>());
         let natives = natives(&lua, &meter, &random)?;
@@ -176,7 +176,7 @@ impl Sandbox {
         if host.is_speculative() {
             meter.speculate();
         }
-        self.random.set(input.seed);
+        self.random.reset(input.seed);
         let converter = Converter::new(lua, meter, false);
         let (keys, arguments) = (converter.strings(input.keys)?, converter.strings(input.arguments)?);
         let (entry, name) = match input.entry {
@@ -235,7 +235,7 @@ fn error_text(lua: &Lua, error: Value) -> Result<String> {
 }
 
 /// Returns the functions and constants that `sandbox.lua` builds on.
-fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Cell<u64>>) -> Result<Table> {
+fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Random>) -> Result<Table> {
     let natives = lua.create_table()?;
     let libraries: [(&str, &[(&'static str, Native)]); 7] = [
         ("redis", &library::REDIS),
@@ -272,10 +272,10 @@ fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Cell<u64>>) -> Result<Table
     natives.set("script_line", lua.create_function(|lua, ()| Ok(script_line(lua)))?)?;
 
     let state = Rc::clone(random);
-    natives.set("random", lua.create_function(move |_, ()| Ok(next_random(&state)))?)?;
+    natives.set("random", lua.create_function(move |_, ()| Ok(state.next()))?)?;
     let state = Rc::clone(random);
     let seed_random = move |_: &Lua, seed: f64| {
-        state.set(seed.to_bits());
+        state.seed(seed);
         Ok(())
     };
     natives.set("seed_random", lua.create_function(seed_random)?)?;
@@ -287,12 +287,4 @@ fn script_line(lua: &Lua) -> Option<usize> {
     let line =
         |frame: &mlua::Debug<'_>| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME));
     (0..FRAMES_MAX).find_map(|level| lua.inspect_stack(level, line)?)
-}
-
-/// Returns a number from 0 to below 1, with the generator SplitMix64.
-fn next_random(state: &Cell<u64>) -> f64 {
-    state.set(state.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
-    let bits = (state.get() ^ state.get() >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    ((bits ^ bits >> 31) >> 11) as f64 / (1_u64 << 53) as f64
 }

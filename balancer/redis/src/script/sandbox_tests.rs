@@ -122,6 +122,22 @@ fn script_cannot_affect_later_scripts() {
     assert_eq!(run(random), run(random));
 }
 
+/// The numbers are those of Valkey.
+#[test]
+fn seed_gives_the_numbers_of_redis() {
+    let draw = "return string.format('%.9f %d %d', math.random(), math.random(1e9), math.random(-9.5, 99.5))";
+    for (seed, numbers) in [
+        ("7", "0.266444197 682035231 19"),
+        ("'42'", "0.744525000 342701479 3"),
+        ("-1", "0.300025727 45311517 30"),
+        ("-2.9", "0.429223419 340721052 58"),
+        ("2^32 + 7", "0.266444197 682035231 19"),
+        ("1e30", "0.170828036 749901981 1"),
+    ] {
+        check(&format!("math.randomseed({seed}) {draw} => {numbers}"));
+    }
+}
+
 #[test]
 fn system_and_bytecode_are_unreachable() {
     for name in "os io debug package require dofile loadfile print newproxy getfenv setfenv module".split(' ') {
