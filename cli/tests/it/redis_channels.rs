@@ -229,3 +229,33 @@ async fn connections_are_read_ahead_unblocked_and_killed() {
     redis.check(&format!("CLIENT UNBLOCK {id} => 0\n CLIENT KILL ID {id} => 1"));
     other.check("=> closed");
 }
+
+#[test]
+fn transaction_accepts_harmless_commands() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);
+    let mut redis = Redis::connect(cluster.ready());
+    redis.check(
+        "SELECT 3 => OK
+         SET a 1 => OK
+         MULTI => OK
+         CLIENT SETNAME cart => QUEUED
+         INCR a => QUEUED
+         SELECT 3 => QUEUED
+         WAIT 0 0 => QUEUED
+         ROLE => QUEUED
+         INFO nothing => QUEUED
+         CLIENT GETNAME => QUEUED
+         EXEC => [OK 2 OK 0 [master 0 []]  cart]
+         MULTI => OK
+         CLIENT SETNAME other => QUEUED
+         DISCARD => OK
+         CLIENT GETNAME => cart",
+    );
+    let script = |database: u32| format!("EVAL \"redis.call('SELECT', {database}) return redis.call('INCR', 'a')\" 0");
+    assert_eq!(redis.command(&script(3)), "3");
+    assert!(redis.command(&script(0)).contains("in database 3 cannot use database 0"));
+    redis.check("MULTI => OK");
+    (0..100).for_each(|_| redis.check("COMMAND => QUEUED"));
+    assert!(redis.command("COMMAND").contains("more than 100 commands"));
+}

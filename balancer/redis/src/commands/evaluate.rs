@@ -25,7 +25,7 @@ pub(crate) fn needs_row(command: &Command) -> bool {
 
 /// Parses and executes a command of a script.
 fn run_nested(rows: &mut RowSet, words: &[Bytes], may_write: bool) -> Reply {
-    match super::nested::parse_words(words) {
+    match super::nested::parse_words(words, rows.database) {
         Ok(Command::Script(_)) => Reply::error("This Redis command is not allowed from script"),
         Ok(command) if command.writes() && !may_write => {
             Reply::error("Write commands are not allowed from read-only scripts.")

@@ -3,7 +3,7 @@
 use super::blocking::BlockingCommand;
 use super::command::Command;
 use super::table;
-use crate::resp::arguments::wrong_argument_count;
+use crate::resp::arguments::{not_an_integer, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
 use crate::storage::listing::{KeyListing, Listing};
@@ -27,12 +27,26 @@ pub(crate) fn parse(name: &str, words: &[Bytes]) -> Result<Option<Command>, Repl
     })
 }
 
-/// Parses a command of a script, including its name.
-pub(crate) fn parse_words(words: &[Bytes]) -> Result<Command, Reply> {
+/// Parses the arguments of SELECT in a transaction on `database`. Libraries add it unasked.
+pub(crate) fn select(words: &[Bytes], database: usize) -> Result<Command, Reply> {
+    let [number] = words else { return Err(wrong_argument_count("SELECT")) };
+    match integer(number).ok_or_else(not_an_integer)? {
+        number if number == database as i64 => Ok(Command::Reply(Reply::OK)),
+        number => Err(Reply::error(format_args!(
+            "a transaction or script in database {database} cannot use database {number}: select that one before it"
+        ))),
+    }
+}
+
+/// Parses a command of a script on `database`, including its name.
+pub(crate) fn parse_words(words: &[Bytes], database: usize) -> Result<Command, Reply> {
     let (first, words) = words
         .split_first()
         .ok_or_else(|| Reply::error("Please specify at least one argument for this redis lib call"))?;
     let name = String::from_utf8_lossy(first).to_ascii_uppercase();
+    if name == "SELECT" {
+        return select(words, database);
+    }
     parse(&name, words)?.ok_or_else(|| match table::is_known(&name) {
         true => Reply::error("This Redis command is not allowed from script"),
         false => Reply::error("Unknown Redis command called from script"),

@@ -357,8 +357,8 @@ impl Reader {
                 let reply = self.track(settings.map(|settings| *settings)).await.err().unwrap_or(Reply::OK);
                 self.reply(reply).await;
             }
-            Action::Client(words) => {
-                let reply = self.client(&words).unwrap_or_else(|error| error);
+            Action::Client(_) | Action::Info(_) | Action::Wait { .. } => {
+                let reply = self.report(action).await;
                 self.reply(reply).await;
             }
             Action::Function(words) => {
@@ -391,15 +391,6 @@ impl Reader {
                 self.reply(Reply::Simple("RESET")).await;
                 self.caching.inbox.resume();
             }
-            Action::Info(sections) => {
-                let reply = self.info(&sections).await;
-                self.reply(reply).await;
-            }
-            Action::Wait { is_for_disk } => {
-                let replicas = server.acknowledging_replicas(DATABASES[self.session.database]);
-                let on_disk = || Reply::Array(vec![Reply::Int(1), Reply::Int(replicas)]);
-                self.reply(if is_for_disk { on_disk() } else { Reply::Int(replicas) }).await;
-            }
             Action::Watch(keys) => {
                 self.finish_earlier().await;
                 let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT);
@@ -412,7 +403,10 @@ impl Reader {
                 };
                 self.reply(reply).await;
             }
-            Action::Exec(commands) => {
+            Action::Exec(mut commands, harmless) => {
+                for (index, action) in harmless {
+                    commands[index] = Command::Reply(self.report(action).await);
+                }
                 let watched = std::mem::take(&mut self.session.watched);
                 if watched.iter().any(|watched| watched.database != self.session.database) {
                     let text =
@@ -444,6 +438,21 @@ impl Reader {
                 }));
             }
             Action::Reply(_) | Action::Rows(_) | Action::Block(_) | Action::Close => {} // handled by `process_buffer`
+        }
+    }
+
+    /// Returns the reply to a command that may also be between MULTI and EXEC.
+    async fn report(&mut self, action: Action) -> Reply {
+        match action {
+            Action::Reply(reply) => reply,
+            Action::Client(words) => self.client(&words).unwrap_or_else(|error| error),
+            Action::Info(sections) => self.info(&sections).await,
+            Action::Wait { is_for_disk } => {
+                let replicas =
+                    Reply::Int(self.connection.server.acknowledging_replicas(DATABASES[self.session.database]));
+                if is_for_disk { Reply::Array(vec![Reply::Int(1), replicas]) } else { replicas }
+            }
+            action => unreachable!("{action:?} is not harmless"),
         }
     }
 

@@ -25,6 +25,8 @@ use std::sync::Arc;
 const NAME_BYTES_MAX: usize = 128;
 /// Maximum number of commands between MULTI and EXEC.
 const TRANSACTION_COMMANDS_MAX: usize = 200_000;
+/// Maximum number of [harmless](is_harmless) commands between MULTI and EXEC. Their replies can be large.
+const HARMLESS_COMMANDS_MAX: usize = 100;
 /// Maximum length of a command name.
 const COMMAND_NAME_BYTES_MAX: usize = 20;
 
@@ -76,6 +78,8 @@ struct OpenTransaction {
     bytes: usize,
     /// The index, the name and the arguments of each FCALL. It calls the code that is current at EXEC.
     function_calls: Vec<(usize, String, Vec<Bytes>)>,
+    /// The same for each [harmless](is_harmless) command.
+    harmless: Vec<(usize, String, Vec<Bytes>)>,
     /// Whether a command was refused, so that EXEC fails.
     is_aborted: bool,
 }
@@ -111,8 +115,8 @@ pub(crate) enum Action {
     Database(DatabaseCommand),
     /// Read the versions of these keys for WATCH.
     Watch(Vec<Bytes>),
-    /// Execute a transaction.
-    Exec(Vec<Command>),
+    /// Execute a transaction. First, the command at each index is replaced by the reply to its action.
+    Exec(Vec<Command>, Vec<(usize, Action)>),
     /// Reply `OK` and close the connection.
     Close,
 }
@@ -236,7 +240,7 @@ impl Session {
                 Ok(Some(command)) => Action::Channels(command),
                 Ok(None) => {
                     let action = self.connection_command(name, &first, words);
-                    self.has_changed = ["AUTH", "CLIENT", "HELLO", "RESET", "SELECT"].contains(&name);
+                    self.has_changed |= ["AUTH", "CLIENT", "HELLO", "RESET", "SELECT"].contains(&name);
                     action
                 }
                 Err(reply) => Action::Reply(reply),
@@ -272,10 +276,19 @@ impl Session {
     }
 
     fn queue(&mut self, name: &str, first: &Bytes, words: &[Bytes]) -> Reply {
+        let is_harmless = is_harmless(name, words);
         let command = nested::parse(name, words).and_then(|command| match (command, name) {
             (Some(command), _) => Ok(command),
             (None, _) if let Some(command) = ScriptCommand::parse(name, words, &self.scripts)? => Ok(queued(command)),
             (None, "UNWATCH") if words.is_empty() => Ok(Command::Reply(Reply::OK)), // EXEC unwatches all keys anyway
+            (None, "SELECT") => nested::select(words, self.database),
+            (None, "CLIENT")
+                if let [subcommand, answer] = words
+                    && subcommand.eq_ignore_ascii_case(b"CACHING") =>
+            {
+                Ok(Command::Reply(Settings::caching(self.tracking.as_mut(), answer, true)))
+            }
+            (None, _) if is_harmless => Ok(Command::Reply(Reply::Null)),
             (None, _) if DatabaseCommand::parse(name, words)?.is_some() || is_connection_command(name) => {
                 Err(Reply::error(format_args!("{name} is not possible between MULTI and EXEC")))
             }
@@ -287,6 +300,9 @@ impl Session {
             _ if txn.bytes > COMMAND_BYTES_MAX => {
                 Err(Reply::error(format_args!("the transaction is more than {COMMAND_BYTES_MAX} bytes")))
             }
+            _ if is_harmless && txn.harmless.len() == HARMLESS_COMMANDS_MAX => Err(Reply::error(format_args!(
+                "the transaction has more than {HARMLESS_COMMANDS_MAX} commands on the connection or the server"
+            ))),
             true => Ok(command),
             false => {
                 Err(Reply::error(format_args!("the transaction has more than {TRANSACTION_COMMANDS_MAX} commands")))
@@ -296,6 +312,8 @@ impl Session {
             Ok(command) => {
                 if name.starts_with("FCALL") {
                     txn.function_calls.push((txn.commands.len(), name.to_owned(), words.to_vec()));
+                } else if is_harmless {
+                    txn.harmless.push((txn.commands.len(), name.to_owned(), words.to_vec()));
                 }
                 txn.commands.push(command);
                 Reply::Simple("QUEUED")
@@ -325,13 +343,17 @@ impl Session {
                     self.watched.clear();
                     Action::Reply(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()))
                 }
-                Some(OpenTransaction { mut commands, function_calls, .. }) => {
+                Some(OpenTransaction { mut commands, function_calls, harmless, .. }) => {
                     for (index, name, words) in function_calls {
                         if let Ok(Some(call)) = ScriptCommand::parse(&name, &words, &self.scripts) {
                             commands[index] = queued(call);
                         }
                     }
-                    Action::Exec(commands)
+                    self.has_changed |= !harmless.is_empty();
+                    let action = |(index, name, words): (usize, String, _)| {
+                        (index, self.connection_command(&name, first, words))
+                    };
+                    Action::Exec(commands, harmless.into_iter().map(action).collect())
                 }
             },
             ("DISCARD", []) if self.txn.is_none() => error("DISCARD without MULTI"),
@@ -521,6 +543,18 @@ fn queued(command: ScriptCommand) -> Command {
     }
 }
 
+/// Returns whether a command on the connection or the server may be between MULTI and EXEC, because it affects neither rows
+/// nor other commands. It is executed just before the transaction.
+fn is_harmless(name: &str, words: &[Bytes]) -> bool {
+    let subcommands = "GETNAME GETREDIR ID INFO NO-EVICT NO-TOUCH SETINFO SETNAME TRACKINGINFO";
+    match (name, words) {
+        ("CLIENT", [first, ..]) => subcommands.split(' ').any(|known| first.eq_ignore_ascii_case(known.as_bytes())),
+        ("ACL" | "COMMAND" | "INFO" | "LASTSAVE" | "LATENCY" | "ROLE" | "SLOWLOG", _) => true,
+        ("READONLY" | "READWRITE" | "WAIT" | "WAITAOF", _) => true,
+        _ => false,
+    }
+}
+
 fn is_connection_command(name: &str) -> bool {
     let names = "ACL AUTH CLIENT CLUSTER COMMAND CONFIG DISCARD EXEC FUNCTION HELLO INFO LASTSAVE LATENCY MULTI PSUBSCRIBE PUNSUBSCRIBE \
                  READONLY READWRITE RESET ROLE SELECT SLOWLOG SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH";
@@ -572,10 +606,10 @@ mod tests {
         ] {
             assert_eq!(reply_to(&mut session, line), answer, "{line}");
         }
-        let Action::Exec(commands) = action_of(&mut session, "EXEC") else { panic!("expected Action::Exec") };
+        let Action::Exec(commands, _) = action_of(&mut session, "EXEC") else { panic!("expected Action::Exec") };
         assert_eq!(commands.len(), 2);
         assert_eq!(commands[1], Command::Reply(Reply::Simple("PONG")));
-        for wrong in ["get", "flushdb", "select 1", "nosuch a b", "set a 1 nx xx"] {
+        for wrong in ["get", "flushdb", "select 1", "select", "client reply off", "nosuch a b", "set a 1 nx xx"] {
             assert_eq!(reply_to(&mut session, "MULTI"), "OK");
             assert!(reply_to(&mut session, wrong).starts_with("ERR "), "{wrong}");
             assert_eq!(reply_to(&mut session, "SET a 1"), "QUEUED");

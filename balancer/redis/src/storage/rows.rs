@@ -93,6 +93,8 @@ pub(crate) struct Message {
 /// * If [`RowSet::is_incomplete`], all results are speculative and are discarded.
 #[derive(Debug, Default)]
 pub(crate) struct RowSet {
+    /// Number of the database.
+    pub(crate) database: usize,
     /// Time of the evaluation, in milliseconds since 1970.
     pub(crate) now: u64,
     /// Whether the cluster's feature level is too low for trees.

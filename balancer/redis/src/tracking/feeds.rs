@@ -70,7 +70,13 @@ impl Tracking {
     /// Creates the state, which takes up to half of the memory for subscriptions. It has no tasks until a client needs them.
     pub(crate) fn new(executor: Arc<Executor>, subscription_bytes: Arc<Semaphore>) -> Arc<Self> {
         let table = Mutex::new(Table::new(subscription_bytes, Pool::RedisSubscriptions.bytes() / 2));
-        Arc::new(Self { table, next_id: AtomicU64::new(0), executor, started: Notify::new(), has_timers: AtomicBool::new(false) })
+        Arc::new(Self {
+            table,
+            next_id: AtomicU64::new(0),
+            executor,
+            started: Notify::new(),
+            has_timers: AtomicBool::new(false),
+        })
     }
 
     /// Invalidates all keys of all clients.
