@@ -18,7 +18,7 @@ use tempfile::TempDir;
 /// below it.
 const EXPECTED_FAILURES: &str = include_str!("../clients.exceptions");
 /// Test files of Redis, each with the number of its tests that run. The slowest come first.
-const UNITS: [(&str, usize); 15] = [
+const UNITS: [(&str, usize); 16] = [
     ("unit/type/zset", 268),
     ("unit/type/list", 210),
     ("unit/type/set", 93),
@@ -33,10 +33,11 @@ const UNITS: [(&str, usize); 15] = [
     ("unit/multi", 31),
     ("unit/pubsub", 26),
     ("unit/keyspace", 52),
+    ("unit/tracking", 42),
     ("unit/type/incr", 23),
 ];
 /// Changes to test files of Redis: the file, a text, and its replacement.
-const EDITS: [(&str, &str, &str); 5] = [
+const EDITS: [(&str, &str, &str); 6] = [
     // Ten rounds of a thousand writes print nothing for longer than the timeout of the suite.
     ("unit/type/zset", "$times < 10", "$times < 1"),
     // With FCALL, one test would load a library ten thousand times.
@@ -45,6 +46,8 @@ const EDITS: [(&str, &str, &str); 5] = [
     ("unit/type/list-2", "$i < 1000", "$i < 50"),
     ("unit/type/list-2", "tags {\"slow\"}", "tags {}"),
     ("unit/type/list-2", "LTRIM stress testing", "LTRIM of random ranges"),
+    // The size of the table is not a setting.
+    ("unit/tracking", "r config set tracking-table-max-keys 1000000", ""),
 ];
 /// Number of test files that run concurrently. They mostly wait for the disk.
 const CONCURRENT_UNITS: usize = 4;
@@ -58,6 +61,10 @@ const SLOW_TESTS: &str = "/(fuzz|[Ss]tress|10000 numeric|random access|expired v
 /// the order of commands that two clients send without waiting for replies, or on times of about 0.1 s.
 const HANGING_TESTS: &str = "/(BRPOPLPUSH with multiple blocked clients|WATCH while still blocked|with non-integer timeout|\
                              Linked LMOVEs|Circular BRPOP|Blocking XREAD: key|new key test|expired events|Timedout|script timeout)";
+/// Tests of `CLIENT TRACKING` that leave unread messages to later tests. They need settings or counters of Redis, FLUSHDB in
+/// a transaction, the declared keys of scripts as in Redis 7.0, or a message before the reply to another client's write.
+const UNORDERED_TRACKING_TESTS: &str = "/(of eviction keys|table key eviction|evacuate|Tracking info is|ASYNC flushall|\
+                                        flushdb tracking|only occurs for scripts|pre-BCAST|redir-broken push)";
 /// Test files of redis-py.
 const PYTHON_FILES: [&str; 4] = ["test_commands.py", "test_pipeline.py", "test_encoding.py", "test_scripting.py"];
 /// Parts of the names of redis-py's tests of unsupported features.
@@ -161,7 +168,7 @@ fn run_unit(unit: &str, count: usize) -> Result<(), String> {
     tests.args(["--host", "127.0.0.1", "--port", redis_port(&cluster), "--clients", "1", "--single", unit]);
     tests.args(["--baseport", &(free_port() + OWN_PORT_OFFSET).to_string()]);
     tests.args(["--durable", "--ignore-encoding", "--ignore-digest", "--timeout", "400", "--tags", TAGS]);
-    tests.args(["--skiptest", HANGING_TESTS, "--skiptest", SLOW_TESTS]);
+    tests.args(["--skiptest", HANGING_TESTS, "--skiptest", SLOW_TESTS, "--skiptest", UNORDERED_TRACKING_TESTS]);
     check_output(unit, count, &output_of(&mut tests), Results::of_redis)
 }
 
@@ -209,13 +216,27 @@ fn check_redis_py(release: &str, count: usize) {
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_5_pass() {
-    check_redis_py("redis-5.2.1", 274);
+    check_redis_py("redis-5.2.1", 276);
 }
 
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_8_pass() {
-    check_redis_py("redis-8.2.1", 299);
+    check_redis_py("redis-8.2.1", 301);
+}
+
+#[test]
+#[ignore = "needs tools; .ci/run runs it"]
+fn cache_tests_of_redis_py_pass() {
+    let at = installed("clients/redis-8.2.1");
+    let (data, cluster) = cluster();
+    let address = format!("redis://127.0.0.1:{}/0", redis_port(&cluster));
+    let mut tests = Command::new(at.join("env/bin/python"));
+    tests.current_dir(&at).args(["-m", "pytest", "tests/test_cache.py::TestCache", "--protocol", "3"]);
+    tests.args(["--redis-url", &address, "-o", &format!("cache_dir={}", data.path().join("pytest").display())]);
+    // INFO does not count the tracked keys, and an invalidation may follow the effects of another client's later write.
+    tests.args(["-k", "not (enters_the_invalidation_table or burst_during_a_blocking_command)"]);
+    pytest("redis-py cache", 56, &mut tests);
 }
 
 #[test]

@@ -8,8 +8,9 @@ use crate::resp::reply::{Protocol, Reply};
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Redis version that is reported to clients. Some clients use only the commands of the reported version.
-pub(crate) const REDIS_VERSION: &str = "7.2.0";
+/// Redis version that is reported to clients. Some clients use only the commands of the reported version, and
+/// redis-py caches nothing below 7.4.
+pub(crate) const REDIS_VERSION: &str = "7.4.0";
 
 /// Settings that clients and tools read with CONFIG GET.
 const SETTINGS: [(&str, &str); 8] = [
@@ -268,7 +269,7 @@ mod tests {
             }
         };
         let all = info(&[]);
-        for line in ["redis_version:7.2.0", "redis_mode:standalone", "loading:0", "role:master", "cluster_enabled:0"] {
+        for line in ["redis_version:7.4.0", "redis_mode:standalone", "loading:0", "role:master", "cluster_enabled:0"] {
             assert!(all.lines().any(|here| here == line), "{line} is not in\n{all}");
         }
         assert_eq!(info(&["keyspace"]), "# Keyspace\r\ndb1:keys=3,expires=0,avg_ttl=0\r\n");

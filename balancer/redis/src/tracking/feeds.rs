@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per tracked database; reads the clock")]
 
 use super::table::{FeedState, Key, Table};
+use crate::DATABASES;
 use crate::commands::collections::field_expiry::FieldExpiryOp;
 use crate::commands::command::Command;
 use crate::executor::{Executor, Transaction};
@@ -39,7 +40,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time without clients after which a feed stops.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Interval at which timers are checked, and at which a check looks at a feed that is behind.
+/// Pause after which a check looks again at a feed that is behind.
+const BEHIND_PAUSE: Duration = Duration::from_millis(20);
+/// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
 /// Maximum number of hashes whose expired fields are removed concurrently.
 const RECLAIMED_HASHES_MAX: usize = 256;
@@ -53,6 +56,8 @@ pub(crate) struct Tracking {
     pub(super) table: Mutex<Table>,
     /// The id of the next tracker.
     pub(super) next_id: AtomicU64,
+    /// By database.
+    progress: [Mutex<Progress>; DATABASES.len()],
     executor: Arc<Executor>,
     /// Notified when a feed leaves [`FeedState::Starting`].
     started: Notify,
@@ -63,7 +68,10 @@ pub(crate) struct Tracking {
 #[derive(Debug, Default)]
 struct Progress {
     keyspace: Option<KeyspaceId>,
+    /// The position of the feed in each shard. It does not follow revisions without a visible change.
     positions: BTreeMap<ShardId, u64>,
+    /// The revisions that the last check has reached.
+    checked: BTreeMap<ShardId, u64>,
 }
 
 impl Tracking {
@@ -73,6 +81,7 @@ impl Tracking {
         Arc::new(Self {
             table,
             next_id: AtomicU64::new(0),
+            progress: Default::default(),
             executor,
             started: Notify::new(),
             has_timers: AtomicBool::new(false),
@@ -147,18 +156,23 @@ impl Tracking {
     async fn follow(&self, database: usize) -> Result<Infallible, Failure> {
         let opened = timeout(OPEN_TIMEOUT, Feed::open(&self.executor.store, database)).await;
         let mut feed = opened.map_err(|_| late())??;
-        let progress = Mutex::new(Progress::default());
+        let progress = &self.progress[database];
+        *progress.lock() =
+            Progress { keyspace: feed.keyspace(), positions: feed.positions(), checked: BTreeMap::new() };
         self.set_feed(database, FeedState::Complete);
         let apply = async {
             loop {
-                *progress.lock() = Progress { keyspace: feed.keyspace(), positions: feed.positions() };
                 self.apply(database, &feed.next(true).await?);
+                let mut progress = progress.lock();
+                progress.keyspace = feed.keyspace();
+                progress.positions = feed.positions();
             }
         };
         let check = async {
-            let mut checked = BTreeMap::new();
             loop {
-                timeout(CHECK_TIMEOUT, self.check(database, &progress, &mut checked)).await.map_err(|_| late())??;
+                let checked =
+                    timeout(CHECK_TIMEOUT, self.check(database, CHECK_INTERVAL)).await.map_err(|_| late())??;
+                progress.lock().checked = checked;
             }
         };
         tokio::select! { // both arms end only with a failure, which invalidates everything
@@ -175,31 +189,37 @@ impl Tracking {
         // A client that tracks a prefix may read through other connections.
         for Change { key, value, .. } in changes {
             if let Some(at_ms) = value.as_ref().and_then(first_field_expiry).filter(|_| table.has_prefix_of(key)) {
-                table.set_field_timer(
-                    &(database, key.clone()),
-                    Duration::from_millis(at_ms.saturating_sub(now_ms)),
-                    now,
-                );
+                let ttl = Duration::from_millis(at_ms.saturating_sub(now_ms));
+                table.set_field_timer(&(database, key.clone()), ttl, now);
             }
         }
     }
 
-    /// Waits until all changes before this call were applied. `checked` has the revisions that the last call has reached.
-    async fn check(
-        &self,
-        database: usize,
-        progress: &Mutex<Progress>,
-        checked: &mut BTreeMap<ShardId, u64>,
-    ) -> Result<(), Failure> {
-        let (store, next) = (&self.executor.store, Instant::now() + CHECK_INTERVAL);
+    /// Waits a moment for the changes before this call, so that a new prefix causes no messages about them.
+    pub(super) async fn skip_earlier_changes(&self) {
+        let is_followed = |database: &usize| {
+            self.table.lock().feed(*database) == FeedState::Complete
+                && self.progress[*database].lock().keyspace.is_some()
+        };
+        let checks = (0..DATABASES.len()).filter(is_followed).map(|database| self.check(database, Duration::ZERO));
+        let _ = timeout(CHECK_INTERVAL, join_all(checks)).await; // the messages are unnecessary, but not wrong
+    }
+
+    /// Waits until all changes before this call were applied, and at least for `time_min`. Returns the revisions of the shards
+    /// up to which they were.
+    async fn check(&self, database: usize, time_min: Duration) -> Result<BTreeMap<ShardId, u64>, Failure> {
+        let store = &self.executor.store;
+        let next = Instant::now() + time_min;
+        let progress = &self.progress[database];
         let known = progress.lock().keyspace;
+        let checked = progress.lock().checked.clone();
         let keyspace = names::confirm(store, (database, b""), &RequestOptions::within(CHECK_TIMEOUT)).await?;
         if known.is_some() && known != keyspace {
             return Err(swapped());
         }
         let Some(keyspace) = keyspace else {
             sleep_until(next).await;
-            return Ok(());
+            return Ok(checked);
         };
         let shards = store.shards(keyspace, &Span::default())?;
         if checked.keys().any(|shard| !shards.contains(shard)) {
@@ -217,19 +237,17 @@ impl Tracking {
                 if reached >= revision {
                     return Ok::<_, Failure>((shard, revision));
                 }
-                // The position of the feed does not follow revisions without a visible change.
                 let page = self.changes(keyspace, shard, Some(reached)).await?;
                 let is_missing = |change: &Change| is_visible(change) && change.version <= revision;
                 if page.first > reached || page.upto <= reached || page.changes.iter().any(is_missing) {
-                    sleep(TICK).await;
+                    sleep(BEHIND_PAUSE).await;
                 } else {
                     reached = page.upto;
                 }
             }
         };
         let reached = try_join_all(shards.iter().zip(current).map(|(shard, page)| wait(*shard, page.upto))).await?;
-        *checked = reached.into_iter().collect();
-        Ok(())
+        Ok(reached.into_iter().collect())
     }
 
     async fn changes(&self, keyspace: KeyspaceId, shard: ShardId, after: Option<u64>) -> Result<ChangesPage, Failure> {

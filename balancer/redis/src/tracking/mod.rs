@@ -5,7 +5,7 @@
 //! `route` delivers the messages.
 //!
 //! An unnecessary invalidation costs a read, and a missing one leaves a cache stale. So every doubt causes one:
-//! * A key is added after its read, with the revision of that read. If the feed has passed a later change meanwhile, or
+//! * A key is added after its read, with the revision of that read. If the feed has passed a later change by then, or
 //!   was not complete during the whole read, the key is invalidated at once.
 //! * An invalidation waits for the replies to all commands that were started before it.
 //! * If the feed fails or cannot prove that it is current, everything is invalidated.

@@ -16,9 +16,9 @@ pub(crate) enum Mode {
     /// All keys that are read.
     #[default]
     Reads,
-    /// Those that are read after `CLIENT CACHING YES`.
+    /// Keys that are read after `CLIENT CACHING YES`.
     OptIn,
-    /// Those that are not read after `CLIENT CACHING NO`.
+    /// Keys that are not read after `CLIENT CACHING NO`.
     OptOut,
     /// All keys with certain prefixes, in all databases.
     Broadcast,
@@ -83,7 +83,7 @@ impl Settings {
         if new.mode == Mode::Broadcast && prefixes.is_empty() {
             new.prefixes = [Bytes::new()].into();
         }
-        prefixes.into_iter().try_for_each(|prefix| new.add_prefix(prefix))?;
+        prefixes.into_iter().rev().try_for_each(|prefix| new.add_prefix(prefix))?; // an error names the first
         Ok(Some(new))
     }
 

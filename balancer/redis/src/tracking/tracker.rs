@@ -42,13 +42,16 @@ impl Tracker {
     /// Applies `CLIENT TRACKING ON`. The prefixes are tracked when it returns.
     ///
     /// # Errors
-    /// There is no memory for the prefixes. Nothing has changed.
+    /// The prefixes exceed the memory limit. Nothing has changed.
     pub(crate) async fn configure(
         &self,
         settings: &Settings,
         replies: Weak<dyn ReplyOrder>,
         route: Arc<Route>,
     ) -> Result<(), Reply> {
+        if settings.mode == Mode::Broadcast {
+            self.tracking.skip_earlier_changes().await;
+        }
         if !self.tracking.table.lock().set_client(self.id, replies, route, &settings.prefixes) {
             return Err(Reply::error("this balancer has no memory for further prefixes"));
         }

@@ -292,7 +292,7 @@ impl Table {
         }
     }
 
-    /// Invalidates a key for those of its readers that `is_affected` selects by their id and the revision of their read.
+    /// Invalidates a key for the readers that `is_affected` selects by their id and the revision of their read.
     pub(super) fn invalidate_readers(&mut self, key: &Key, is_affected: impl Fn(u64, u64) -> bool) {
         let readers = self.entries.range((key.clone(), 0)..=(key.clone(), u64::MAX));
         let affected = readers.filter(|((_, id), entry)| is_affected(*id, entry.revision));

@@ -39,10 +39,10 @@ fn add_client(table: &mut Table, id: u64, prefixes: &[&'static str]) -> Arc<Reco
     recorder
 }
 
-/// Reads a key at a revision. `meanwhile` runs while the read is in flight.
-fn read_during(table: &mut Table, id: u64, key: &str, revision: u64, meanwhile: impl FnOnce(&mut Table)) {
+/// Reads a key at a revision. `concurrent` runs while the read is in flight.
+fn read_during(table: &mut Table, id: u64, key: &str, revision: u64, concurrent: impl FnOnce(&mut Table)) {
     let ticket = table.begin_read(0);
-    meanwhile(table);
+    concurrent(table);
     table.track(
         id,
         ticket,
