@@ -4,6 +4,7 @@
 
 use crate::redis_channels::Redis;
 use shkv_tests::{Cluster, Server, signal};
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
@@ -52,7 +53,14 @@ impl Balancers {
 
 /// Runs a scenario that expects exact messages. Repeats it if a busy machine has caused the invalidation of all keys.
 fn exactly(scenario: impl Fn() -> Option<()>) {
-    assert!((0..3).any(|_| scenario().is_some()), "all keys were invalidated in each attempt");
+    for attempt in 1..=3 {
+        if scenario().is_some() {
+            return;
+        }
+        // Not captured, so that a passing run shows it too.
+        writeln!(std::io::stderr(), "all keys were invalidated in attempt {attempt}").unwrap();
+    }
+    panic!("all keys were invalidated in each attempt");
 }
 
 /// Like [`Redis::check`], but returns `None` if all keys were invalidated unexpectedly.
@@ -212,6 +220,19 @@ fn expiry_and_replaced_rows_invalidate_a_cache() {
         check("EXISTS k", "0", &mut || balancers.run(&["keyspace", "drop", "db1", "--yes"]));
         check("EXISTS k", "1", &mut || writer.check("SET k 5 => OK"));
     }
+}
+
+#[test]
+fn prefix_covers_fields_that_were_expiring_before() {
+    let balancers = Balancers::start();
+    exactly(|| {
+        balancers.writer().check("DEL user:1 => 0\n HSET user:1 a 1 b 1 => 2\n HPEXPIRE user:1 1500 FIELDS 1 a => [1]");
+        let mut client = balancers.tracking("BCAST PREFIX user:");
+        // The hash is never read, and too small for the sweep.
+        let result = expect(&mut client, "=> >[invalidate [user:1]]");
+        balancers.writer().check("DEL user:1 => 1");
+        result
+    });
 }
 
 #[test]

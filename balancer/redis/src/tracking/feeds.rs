@@ -6,7 +6,6 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per tracked database; reads the clock")]
 
 use super::table::{FeedState, Key, Table};
-use crate::DATABASES;
 use crate::commands::collections::field_expiry::FieldExpiryOp;
 use crate::commands::command::Command;
 use crate::executor::{Executor, Transaction};
@@ -14,6 +13,8 @@ use crate::resp::reply::Reply;
 use crate::storage::collections::expiring::first_field_expiry;
 use crate::storage::feed::{Feed, is_visible, swapped};
 use crate::storage::names;
+use crate::{DATABASES, HIDDEN_PREFIX};
+use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use shkv_client::change_stream::{Change, ChangesPage, Source, Span};
@@ -21,7 +22,8 @@ use shkv_client::connection::RequestOptions;
 use shkv_net::memory::Pool;
 use shkv_net::platform;
 use shkv_net::task::boxed;
-use shkv_proto::message::{Changes, Consistency, Failure};
+use shkv_proto::keys::prefix_end;
+use shkv_proto::message::{Changes, Consistency, Failure, Scan};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -44,6 +46,12 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 const BEHIND_PAUSE: Duration = Duration::from_millis(20);
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
+/// Interval at which a feed looks for new prefixes.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of rows in a page of the search for expiring fields.
+const SEARCHED_ROWS_MAX: u32 = 1_000;
+/// After a page, the search pauses for this many times the page's duration.
+const SEARCH_REST_FACTOR: u32 = 9;
 /// Maximum number of hashes whose expired fields are removed concurrently.
 const RECLAIMED_HASHES_MAX: usize = 256;
 /// Maximum number of expired fields that one transaction removes.
@@ -175,23 +183,47 @@ impl Tracking {
                 progress.lock().checked = checked;
             }
         };
-        tokio::select! { // both arms end only with a failure, which invalidates everything
+        let search = async {
+            loop {
+                let keyspace = progress.lock().keyspace;
+                match keyspace.and_then(|keyspace| Some((keyspace, self.table.lock().begin_search(database)?))) {
+                    Some((keyspace, prefix)) => self.search_expiring_fields(database, keyspace, &prefix).await,
+                    None => sleep(SEARCH_INTERVAL).await,
+                }
+            }
+        };
+        tokio::select! { // the arms end only with a failure, which invalidates everything
             biased;
             failed = check => failed,
             failed = apply => failed,
+            failed = search => failed,
         }
     }
 
     fn apply(&self, database: usize, changes: &[Change]) {
-        let (now, now_ms) = (Instant::now(), platform::unix_time().as_millis() as u64);
         let mut table = self.table.lock();
         table.apply(database, changes);
-        // A client that tracks a prefix may read through other connections.
         for Change { key, value, .. } in changes {
-            if let Some(at_ms) = value.as_ref().and_then(first_field_expiry).filter(|_| table.has_prefix_of(key)) {
-                let ttl = Duration::from_millis(at_ms.saturating_sub(now_ms));
-                table.set_field_timer(&(database, key.clone()), ttl, now);
+            value.iter().for_each(|value| time_fields(&mut table, database, key, value));
+        }
+    }
+
+    /// Sets the timers of the hashes that were written before their prefix was tracked, or while the feed was interrupted.
+    async fn search_expiring_fields(&self, database: usize, keyspace: KeyspaceId, prefix: &Bytes) {
+        let mut scan =
+            Scan { rows_max: SEARCHED_ROWS_MAX, ..Scan::range(keyspace, prefix.to_vec(), prefix_end(prefix)) };
+        while self.table.lock().is_search_needed(database, prefix) {
+            let began = Instant::now();
+            let Ok(page) = self.executor.store.scan(&scan, None, &RequestOptions::within(CHECK_TIMEOUT)).await else {
+                sleep(CHECK_INTERVAL).await; // if the failure lasts, the check ends the feed
+                continue;
+            };
+            for row in page.rows.iter().filter(|row| !row.key.starts_with(HIDDEN_PREFIX)) {
+                time_fields(&mut self.table.lock(), database, &row.key, &row.value);
             }
+            let Some(next) = page.next else { return };
+            scan = scan.resumed(next);
+            sleep(began.elapsed() * SEARCH_REST_FACTOR).await;
         }
     }
 
@@ -284,6 +316,15 @@ impl Tracking {
             Ok(Some(committed)) if matches!(committed.replies[..], [Reply::Int(1..)]) => {}
             Ok(_) | Err(_) => self.table.lock().invalidate(&key),
         }
+    }
+}
+
+/// Sets the timer of a hash with expiring fields and a tracked prefix. Its clients may read through other connections.
+fn time_fields(table: &mut Table, database: usize, key: &[u8], value: &Bytes) {
+    if let Some(at_ms) = first_field_expiry(value).filter(|_| table.has_prefix_of(key)) {
+        let ttl = Duration::from_millis(at_ms.saturating_sub(platform::unix_time().as_millis() as u64));
+        let key = (database, Bytes::copy_from_slice(key)); // it is a slice of a page
+        table.set_field_timer(&key, ttl, Instant::now());
     }
 }
 

@@ -51,6 +51,8 @@ struct Database {
     /// Writes with `NOLOOP` whose changes have not arrived, in order for each key, by the hashes of the keys.
     own_writes: BTreeMap<u64, VecDeque<OwnWrite>>,
     own_write_count: usize,
+    /// The tracked prefixes whose existing hashes have been searched for expiring fields, or are being searched.
+    searched: BTreeSet<Bytes>,
 }
 
 /// A write with `NOLOOP`. Changes do not name their writer, so it is recognised by its value. If another client has written
@@ -176,6 +178,9 @@ impl Table {
             ids.remove(&id);
             if ids.is_empty() {
                 self.prefixes.remove(&prefix);
+                for database in &mut self.databases {
+                    database.searched.remove(&prefix);
+                }
             }
         }
     }
@@ -368,6 +373,22 @@ impl Table {
     /// Returns whether a client tracks a prefix of a key.
     pub(super) fn has_prefix_of(&self, key: &[u8]) -> bool {
         self.prefixes.keys().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Returns a prefix whose existing hashes may lack their timers, and records that the caller searches them.
+    pub(super) fn begin_search(&mut self, database: usize) -> Option<Bytes> {
+        let searched = &mut self.databases[database].searched;
+        if searched.len() == self.prefixes.len() {
+            return None;
+        }
+        let prefix = self.prefixes.keys().find(|prefix| !searched.contains(*prefix))?;
+        searched.insert(prefix.clone());
+        Some(prefix.clone())
+    }
+
+    /// Returns whether a prefix has been tracked without a pause since [`Table::begin_search`].
+    pub(super) fn is_search_needed(&self, database: usize, prefix: &Bytes) -> bool {
+        self.databases[database].searched.contains(prefix)
     }
 
     /// Sets the timer of a hash, unless it has an earlier one. Returns false if memory is short.
