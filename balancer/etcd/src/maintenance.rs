@@ -32,7 +32,10 @@ pub(crate) fn probe(peer: &Peer, uri: &Uri) -> Option<Response<Reply>> {
         let keyspace = routes.map().keyspace(peer.keyspace.as_deref().unwrap_or(KEYSPACE_DEFAULT));
         !is_excluded && keyspace.is_some_and(|keyspace| server.store.balancer().refuses_puts(keyspace.id))
     };
-    let (status, body) = match uri.path() {
+    // etcd also has a path for each of its checks, such as `/readyz/linearizable_read`.
+    let parent = uri.path().rsplit_once('/').map(|(parent, _)| parent);
+    let path = parent.filter(|parent| ["/readyz", "/livez"].contains(parent)).unwrap_or(uri.path());
+    let (status, body) = match path {
         "/version" => (StatusCode::OK, json!({ "etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION })),
         "/health" | "/readyz" if !server.store.balancer().readiness().ready => {
             (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": "RAFT NO LEADER" }))

@@ -92,10 +92,15 @@ fn find<M: Copy>(methods: &[(M, &str, &[&str])], head: &Parts) -> Option<M> {
     found.filter(|_| head.method == hyper::Method::POST).map(|(method, ..)| *method)
 }
 
+fn is_read(head: &Parts) -> bool {
+    matches!(head.method, hyper::Method::GET | hyper::Method::HEAD)
+}
+
 /// Answers an HTTP request.
 pub(crate) async fn answer(peer: &Peer, request: Request<Incoming>) -> Response<Reply> {
     let (head, body) = request.into_parts();
-    if head.method == hyper::Method::GET
+    // The health check of HAProxy uses OPTIONS by default.
+    if (is_read(&head) || head.method == hyper::Method::OPTIONS)
         && let Some(response) = maintenance::probe(peer, &head.uri)
     {
         return response;
@@ -227,7 +232,7 @@ async fn dispatch_without_keyspace(
                 (health::watch(&server, &request, &outbox).await, outbox)
             }))
         }
-        None if head.method == hyper::Method::GET && path == "/metrics" => health::metrics(peer, &head.headers),
+        None if is_read(head) && path == "/metrics" => health::metrics(peer, &head.headers),
         Some(OpenMethod::HealthCheck | OpenMethod::HealthWatch) | None => {
             let text =
                 format!("{} {path:.200} is not implemented; docs/use/etcd.md lists the calls that are", head.method);

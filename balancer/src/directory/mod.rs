@@ -34,6 +34,10 @@ const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
 const UNREADY_TIME_MAX: Duration = Duration::from_secs(1);
 /// Further time until it closes their connections. They must not be sent back by a balancer that has yet to notice.
 const DISMISSAL_DELAY: Duration = Duration::from_millis(500);
+/// Maximum time between two rounds that counts towards a dismissal. A process that was paused finds its leaders first.
+const ROUND_GAP_MAX: Duration = Duration::from_millis(600);
+/// Time after a period without readiness in which other balancers are listed although they have yet to recover, too.
+const RECOVERY_TIME: Duration = Duration::from_secs(2);
 /// Time without a successful round after which the last primary may have been replaced.
 const PRIMARY_VALID_FOR: Duration = Duration::from_millis(1_500);
 /// Time without a successful round after which a ready balancer names itself. One that is cut off is unready by then.
@@ -68,6 +72,9 @@ pub(crate) fn start(cluster: &Arc<Cluster>, published: Published) {
             directory,
             selection: Selection::default(),
             ready_at: None,
+            unready_for: Duration::ZERO,
+            checked_at: Instant::now(),
+            recovering_until: Instant::now(),
             succeeded_at: Instant::now(),
         };
         cluster.tasks.spawn(boxed(rounds.run()));
@@ -82,6 +89,12 @@ struct Rounds {
     selection: Selection,
     /// When the balancer was last seen to be ready.
     ready_at: Option<Instant>,
+    /// The time since then in which its process has run; zero if it never was ready.
+    unready_for: Duration,
+    /// When the last round started.
+    checked_at: Instant,
+    /// The end of [`RECOVERY_TIME`].
+    recovering_until: Instant,
     /// When the last round started that a majority has responded to.
     succeeded_at: Instant,
 }
@@ -109,9 +122,11 @@ impl Rounds {
 
     /// Updates the directory. Returns `false` if the next round should follow soon.
     async fn round(&mut self, started: Instant) -> bool {
-        let unready_for = self.update_own(started);
-        self.update_cut_off(unready_for);
-        let others = exchange(&self.cluster, &self.directory.own).await;
+        self.update_own(started);
+        self.update_cut_off();
+        let responses = exchange(&self.cluster, &self.directory.own).await;
+        // A client that syncs its endpoints once would keep a short list.
+        let others = responses.map(|responses| join(&self.directory.own, responses, started < self.recovering_until));
         let now = Instant::now();
         let directory = &mut self.directory;
         let own = &directory.own;
@@ -145,31 +160,34 @@ impl Rounds {
         self.directory.own.is_ready && !is_vacant && !is_claim_new
     }
 
-    /// Prepares the next announcement. Returns for how long the balancer has not been ready; zero if it never was.
-    fn update_own(&mut self, now: Instant) -> Duration {
+    /// Prepares the next announcement.
+    fn update_own(&mut self, now: Instant) {
+        let gap = now - std::mem::replace(&mut self.checked_at, now);
         if self.cluster.own_readiness().ready {
             self.ready_at = Some(now);
+            self.unready_for = Duration::ZERO;
+        } else if self.ready_at.is_some() {
+            self.unready_for += gap.min(ROUND_GAP_MAX);
         }
-        let unready_for = self.ready_at.map(|at| now - at);
         let own = &mut self.directory.own;
-        own.is_ready = unready_for.is_some_and(|time| time <= UNREADY_TIME_MAX);
+        own.is_ready = self.ready_at.is_some_and(|at| now - at <= UNREADY_TIME_MAX);
         if !own.is_ready {
             self.selection.resign();
+            self.recovering_until = now + RECOVERY_TIME;
         }
         own.sequence += 1;
         own.term = self.selection.term();
         own.listeners = with_advertised_host(&self.cluster, &self.listeners);
-        unready_for.unwrap_or_default()
     }
 
-    fn update_cut_off(&mut self, unready_for: Duration) {
+    fn update_cut_off(&mut self) {
         let Directory { own, others, is_cut_off, dismissed, .. } = &mut self.directory;
         let is_offered = |other: &Listener| {
             own.listeners.iter().any(|listener| listener.kind == other.kind && listener.keyspace == other.keyspace)
         };
         let has_alternative = others.iter().flat_map(|other| &other.listeners).any(is_offered);
         let was_cut_off = *is_cut_off;
-        *is_cut_off = has_alternative && unready_for > UNREADY_TIME_MAX + DISMISSAL_DELAY;
+        *is_cut_off = has_alternative && self.unready_for > UNREADY_TIME_MAX + DISMISSAL_DELAY;
         if *is_cut_off && !was_cut_off {
             tracing::warn!("this balancer is cut off; it closes the connections of clients that can find another one");
             let token = std::mem::take(dismissed);
@@ -208,8 +226,8 @@ fn leadership(cluster: &Cluster) -> Leadership {
     if is_electing { Leadership::Electing } else { Leadership::Spread }
 }
 
-/// Sends an announcement. Returns the other ready balancers; `None` unless a majority of the relays responds.
-async fn exchange(cluster: &Cluster, own: &Announcement) -> Option<Vec<Announcement>> {
+/// Sends an announcement. Returns the responses of a majority of the relays; `None` if there are fewer.
+async fn exchange(cluster: &Cluster, own: &Announcement) -> Option<Vec<AnnounceDone>> {
     let routes = cluster.routes();
     let system = routes.map().shard(ShardId::SYSTEM).filter(|_| Feature::Discovery.is_in(cluster.level()))?;
     let frame = Frame::new(Header::new(Kind::Announce), codec::encode(own).ok()?, vec![]);
@@ -227,11 +245,12 @@ async fn exchange(cluster: &Cluster, own: &Announcement) -> Option<Vec<Announcem
         }
     }
     calls.detach_all(); // the other relays must receive the announcement, too
-    Some(join(own, responses))
+    Some(responses)
 }
 
-/// Returns the newest announcement of each other balancer that is ready, with the listeners that this machine can reach.
-fn join(own: &Announcement, responses: Vec<AnnounceDone>) -> Vec<Announcement> {
+/// Returns the newest announcement of each other balancer, with the listeners that this machine can reach. Omits
+/// balancers that are not ready, unless `is_recovering`.
+fn join(own: &Announcement, responses: Vec<AnnounceDone>, is_recovering: bool) -> Vec<Announcement> {
     let mut newest: BTreeMap<u64, Relayed> = BTreeMap::new();
     for relayed in responses.into_iter().flat_map(|response| response.balancers) {
         let known = newest.entry(relayed.announcement.process).or_insert_with(|| relayed.clone());
@@ -245,8 +264,9 @@ fn join(own: &Announcement, responses: Vec<AnnounceDone>) -> Vec<Announcement> {
         // The loopback address of another machine may be another keyspace or another cluster on this one.
         let is_reachable = |addr: &str| addr::check(addr).is_ok() && (is_same_host || !addr::is_loopback(addr));
         announcement.listeners.retain(|listener| is_reachable(&listener.addr));
+        let is_listed = announcement.is_ready || is_recovering;
         // An earlier process of this member has the same id.
-        if announcement.is_ready && announcement.member != own.member && !announcement.listeners.is_empty() {
+        if is_listed && announcement.member != own.member && !announcement.listeners.is_empty() {
             others.push(announcement);
         }
     }
@@ -277,8 +297,12 @@ mod tests {
             relayed(5, 1, "localhost:5", false),
             relayed(6, 1, "0.0.0.0:6", true),
         ];
-        let others = join(&own.announcement, [first, second].map(|balancers| AnnounceDone { balancers }).into());
-        let addrs: Vec<_> = others.iter().filter_map(|other| other.addr(ListenerKind::Etcd)).collect();
-        assert_eq!(addrs, ["c:1", "127.0.0.1:4"]);
+        let responses = Vec::from([first, second].map(|balancers| AnnounceDone { balancers }));
+        let addrs = |is_recovering| {
+            let others = join(&own.announcement, responses.clone(), is_recovering);
+            Vec::from_iter(others.iter().filter_map(|other| other.addr(ListenerKind::Etcd).map(str::to_owned)))
+        };
+        assert_eq!(addrs(false), ["c:1", "127.0.0.1:4"]);
+        assert_eq!(addrs(true), ["b:1", "c:1", "127.0.0.1:4"]);
     }
 }

@@ -157,6 +157,22 @@ fn member_without_a_majority_dismisses_its_clients() {
 }
 
 #[test]
+fn member_keeps_its_clients_after_a_pause() {
+    let members = Members::start();
+    let paused = members.primary(&[0, 1, 2]);
+    let mut redis = Redis::connect_to(&members.listener(paused, "/redis"));
+    assert_eq!(redis.command_line("PING"), "PONG");
+    let frozen = Frozen::new(&[members.running[paused].pid()]);
+    let others = [1, 2].map(|offset| (paused + offset) % 3);
+    members.primary(&others);
+    let nodes = || String::from_utf8(shkv(&members.addrs[others[0]], "nodes").stdout).unwrap();
+    wait_for_blocking("the member counts as down", nodes, |text| text.contains("down"));
+    drop(frozen);
+    members.primary(&[0, 1, 2]);
+    assert_eq!(redis.command_line("PING"), "PONG");
+}
+
+#[test]
 fn member_list_has_the_ready_listeners_of_the_keyspace() {
     let members = Members::start();
     let all = [0, 1, 2].map(|at| members.listener(at, "/etcd/0"));

@@ -155,3 +155,17 @@ fn requests_beyond_the_limits_are_refused() {
         etcd.with_header("origin", "http://localhost").error("kv/put", &json!({ "key": "YQ==" })).contains("web pages")
     );
 }
+
+#[test]
+fn probes_answer_the_methods_of_load_balancers() {
+    let (_data, _cluster, etcd) = start(&[]);
+    etcd.wait_until_available();
+    for line in ["OPTIONS /health", "HEAD /health", "GET /readyz/linearizable_read", "GET /livez/", "HEAD /metrics"] {
+        let request = || {
+            let mut stream = TcpStream::connect(&etcd.addr).unwrap();
+            stream.write_all(format!("{line} HTTP/1.0\r\nhost: localhost\r\n\r\n").as_bytes()).unwrap();
+            std::io::read_to_string(stream).unwrap()
+        };
+        wait_for_blocking(line, request, |response| response.starts_with("HTTP/1.0 200"));
+    }
+}
