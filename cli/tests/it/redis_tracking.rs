@@ -293,6 +293,9 @@ fn token_learns_only_its_own_keys() {
     assert_eq!(cache(&mut web, "CLIENT TRACKING ON BCAST"), "OK");
     admin.check("MSET private 2 web/a 2 => OK");
     assert!([">[invalidate [web/a]]", ALL[0]].contains(&&web.read()[..]));
+    let mut listener = Redis::connect(cluster.ready());
+    listener.check(&format!("AUTH {} => OK", access(&["create", "old", "--read", "db2"])));
+    listener.check("SUBSCRIBE __redis__:invalidate => [subscribe __redis__:invalidate 1]");
     access(&["revoke", "web"]);
     let is_closed = |_| {
         admin.check("SET web/a 3 => OK");

@@ -6,6 +6,7 @@ use super::local::SubscriptionChange;
 use super::rows::{Topic, TopicKind};
 use super::subscriber::{Identity, Output, Subscriber, check_channel, put_confirmation};
 use crate::resp::reply::Reply;
+use crate::tracking;
 use bytes::{Bytes, BytesMut};
 use shkv_net::memory::Pool;
 use shkv_proto::message::Failure;
@@ -54,7 +55,9 @@ impl Subscriptions {
     pub(crate) async fn subscribe(&mut self, kind: TopicKind, names: &[Bytes]) -> Result<(), Reply> {
         // Patterns and keyspace notifications are checked for each message.
         let caller = self.subscriber.identity.lock().caller.clone();
-        let is_notification = |name: &[u8]| super::flags::databases_of(kind, name) != 0;
+        // The rights to these channels are checked for each message.
+        let is_notification =
+            |name: &[u8]| super::flags::databases_of(kind, name) != 0 || name == tracking::CHANNEL.as_bytes();
         for name in names.iter().filter(|name| kind != TopicKind::Pattern && !is_notification(name)) {
             check_channel(&caller, name, false).map_err(|failure| Reply::from_failure(&failure))?;
         }

@@ -238,7 +238,10 @@ function math.random(low, high)
   return floor(random() * (high - low + 1)) + low
 end
 
-function math.randomseed(seed) seed_random((truncate(seed))) end
+function math.randomseed(seed)
+  if tonumber(seed or false) == nil then error("bad argument #1 to 'randomseed' (number expected)", 2) end
+  seed_random((truncate(seed)))
+end
 
 -- The libraries of Redis
 
@@ -264,7 +267,7 @@ local redis = library(native.redis)
 globals.redis, globals.server = redis, redis
 redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 2, 3
 redis.REPL_NONE, redis.REPL_AOF, redis.REPL_SLAVE, redis.REPL_REPLICA, redis.REPL_ALL = 0, 1, 2, 2, 3
-redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = '7.0.15', 0x07000f
+redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = native.version, native.version_number
 
 function redis.pcall(...)
   return (checked(run_command({...}, select('#', ...), is_resp3)))

@@ -6,6 +6,7 @@ use super::native::{Call, Native};
 use super::random::Random;
 use super::source::{Digest, Script, check_jumps, compile_steps};
 use super::{binary, json, library, pattern};
+use crate::commands::info::REDIS_VERSION;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use mlua::{ChunkMode, Error, Function, HookTriggers, Lua, LuaOptions, Result, StdLib, Table, Value, VmState};
@@ -237,6 +238,9 @@ fn error_text(lua: &Lua, error: Value) -> Result<String> {
 /// Returns the functions and constants that `sandbox.lua` builds on.
 fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Random>) -> Result<Table> {
     let natives = lua.create_table()?;
+    let version_parts = REDIS_VERSION.split('.').map(|part| part.parse::<u32>().expect("a version has numbers"));
+    natives.set("version", REDIS_VERSION)?;
+    natives.set("version_number", version_parts.fold(0, |number, part| number << 8 | part))?;
     let libraries: [(&str, &[(&'static str, Native)]); 7] = [
         ("redis", &library::REDIS),
         ("bit", &library::BIT),

@@ -296,3 +296,9 @@ fn binary_libraries_round_trip() {
         return redis.sha1hex('') => da39a3ee5e6b4b0d3255bfef95601890afd80709",
     );
 }
+
+#[test]
+fn scripts_see_the_version_of_the_server() {
+    let code = "return string.format('%s %x', redis.REDIS_VERSION, redis.REDIS_VERSION_NUM)";
+    assert_eq!(run(code), Ok(Reply::text("7.4.0 70400")));
+}

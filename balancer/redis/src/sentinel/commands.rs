@@ -46,6 +46,11 @@ impl<'a> SentinelSession<'a> {
         self.session.is_unauthenticated()
     }
 
+    /// Makes the client unauthenticated if its access token was revoked or has expired.
+    pub(super) fn check_token(&mut self) {
+        self.session.check_token();
+    }
+
     pub(super) fn protocol(&self) -> Protocol {
         self.session.protocol
     }
@@ -202,6 +207,8 @@ impl<'a> SentinelSession<'a> {
             (b"GETNAME", []) if self.session.name.is_empty() => Reply::Null,
             (b"GETNAME", []) => Reply::Bulk(self.session.name.clone()),
             (b"SETINFO", [_, _]) | (b"NO-EVICT" | b"NO-TOUCH", [_]) | (b"CAPA", [_, ..]) => Reply::OK,
+            // rueidis turns tracking on for all its connections. There are no keys to track here.
+            (b"TRACKING", [_, ..]) => Reply::OK,
             _ => unknown_subcommand("CLIENT", subcommand),
         }
     }

@@ -31,6 +31,11 @@ const NAME_DEFAULT: &str = "mymaster";
 const NAME_BYTES_MAX: usize = 255;
 /// Maximum size of an incomplete command, with the positions of its arguments.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
+/// Delay of `+switch-master`. A client that has lost its connection finds the next primary first: an event during that
+/// search makes ioredis give up.
+const SWITCH_DELAY: Duration = Duration::from_millis(300);
+/// Interval at which the access token of an idle client is checked.
+const TOKEN_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Interval at which a balancer that is cut off closes the connections of Redis clients again.
 const DISMISS_EVERY: Duration = Duration::from_secs(3);
 
@@ -114,6 +119,8 @@ async fn serve_connection(
     let mut switches = directory.subscribe_to_switches();
     let mut session = SentinelSession::new(server, name, place, id);
     let authentication_deadline = Instant::now() + AUTHENTICATION_TIMEOUT;
+    let is_closed_cluster = server.store.process().keyring.is_some();
+    let mut report_at = None;
     let mut parser = Parser::default();
     let mut input = BytesMut::new();
     let mut output = BytesMut::new();
@@ -134,7 +141,18 @@ async fn serve_connection(
                 () = stop.cancelled() => return Ok(()),
                 () = dismissed.cancelled() => return Ok(()), // a subscriber would miss the next switch
                 () = tokio::time::sleep_until(authentication_deadline), if session.is_unauthenticated() => return Ok(()),
-                () = switches.changed() => session.report_switch(),
+                () = tokio::time::sleep(TOKEN_CHECK_EVERY), if is_closed_cluster => {
+                    session.check_token();
+                    continue;
+                }
+                () = switches.changed() => {
+                    report_at.get_or_insert(Instant::now() + SWITCH_DELAY);
+                    continue;
+                }
+                () = tokio::time::sleep_until(report_at.unwrap_or(authentication_deadline)), if report_at.is_some() => {
+                    report_at = None;
+                    session.report_switch()
+                }
                 read = reader.read_buf(&mut input) => if read? == 0 { return Ok(()) } else { continue },
             },
         };

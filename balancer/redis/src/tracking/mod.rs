@@ -18,6 +18,6 @@ mod table;
 mod tracker;
 
 pub(crate) use feeds::Tracking;
-pub(crate) use route::{HeldInvalidations, Inbox, Invalidation, ReplyOrder, Route};
+pub(crate) use route::{CHANNEL, HeldInvalidations, Inbox, Invalidation, ReplyOrder, Route};
 pub(crate) use settings::{Mode, Settings};
 pub(crate) use tracker::{Observation, Tracker};

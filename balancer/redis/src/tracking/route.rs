@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 /// The channel on which a RESP2 client receives invalidations.
-const CHANNEL: &str = "__redis__:invalidate";
+pub(crate) const CHANNEL: &str = "__redis__:invalidate";
 /// Maximum memory of the invalidations that wait for the replies of a connection. Above it, all keys are invalidated.
 const HELD_BYTES_MAX: usize = 256 << 10;
 

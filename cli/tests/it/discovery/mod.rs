@@ -211,6 +211,7 @@ fn sentinel_answers_what_clients_ask() {
            CLIENT SETNAME me => OK
            CLIENT GETNAME => "me"
            CLIENT SETINFO lib-name jedis => OK
+           CLIENT TRACKING ON OPTIN => OK
            ECHO x => "x"
            UNSUBSCRIBE => ["unsubscribe" nil 0]
            SET a 1 => ERR unknown command 'SET': this is the port of Sentinel, not of Redis
@@ -250,6 +251,18 @@ fn sentinel_of_a_closed_cluster_needs_a_token() {
     assert_eq!(sentinel.command(&["AUTH", token.trim()]), "OK");
     let redis = as_reply(cluster.ready()["redis"].as_str().unwrap());
     wait_for_blocking("a member is named", || sentinel.command_line(QUERY), |reply| *reply == redis);
+
+    let mut subscriber = TcpStream::connect(cluster.ready()["sentinel"].as_str().unwrap()).unwrap();
+    subscriber.set_read_timeout(Some(TIMEOUT)).unwrap();
+    subscriber.write_all(format!("AUTH {}\r\nSUBSCRIBE +switch-master\r\n", token.trim()).as_bytes()).unwrap();
+    let mut first = [0; 3];
+    subscriber.read_exact(&mut first).unwrap();
+    assert_eq!(&first, b"+OK");
+    assert!(access("revoke web").status.success());
+    assert!(
+        std::io::read_to_string(subscriber).unwrap().contains("+switch-master"),
+        "it is subscribed until it is closed"
+    );
 }
 
 #[test]
