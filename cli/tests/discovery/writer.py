@@ -99,7 +99,7 @@ def main(name):
         number += 1
         try:
             write(number)
-        except Exception:
+        except Exception:  # noqa: BLE001 - each client has its own errors
             traceback.print_exc(limit=0, chain=False)
         else:
             accepted.add(number)

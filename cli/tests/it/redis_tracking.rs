@@ -58,7 +58,7 @@ fn exactly(scenario: impl Fn() -> Option<()>) {
             return;
         }
         // Not captured, so that a passing run shows it too.
-        writeln!(std::io::stderr(), "all keys were invalidated in attempt {attempt}").unwrap();
+        std::io::stderr().write_all(format!("all keys were invalidated in attempt {attempt}\n").as_bytes()).unwrap();
     }
     panic!("all keys were invalidated in each attempt");
 }

@@ -14,7 +14,7 @@ pub struct Directory {
     /// The announcement of this balancer. Its addresses may be wildcards.
     pub own: Announcement,
     /// The other ready balancers, with the listeners that this machine can reach. If no majority of the nodes responds,
-    /// the last known ones.
+    /// the last known ones. Shortly after this balancer has become ready, also the ones that are not ready yet.
     pub others: Vec<Announcement>,
     /// The balancer that Sentinel names, or has named last.
     pub primary: Option<Announcement>,
