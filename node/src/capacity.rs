@@ -196,6 +196,7 @@ mod tests {
         let find = |groups| Quota::find(mount.path(), groups).map(|it| (it.percent, it.periods, it.throttled_periods));
         assert_eq!(find("0::/pod/node\n"), Some((150, 10, 4)));
         assert_eq!(find("5:memory:/pod\n3:cpu,cpuacct:/docker/not-mounted\n"), Some((40, 0, 0)));
+        assert_eq!(find("3:cpuacct,cpu:/\n"), Some((40, 0, 0)));
         assert_eq!([find("3:cpu:/\n0::/\n"), find("")], [None, None]);
     }
 

@@ -93,7 +93,11 @@ pub fn control_groups(mount: &Path, groups: &str, controller: &str) -> impl Iter
     let directories = groups.lines().filter_map(move |line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         let has_controller = controllers.is_empty() || controllers.split(',').any(|name| name == controller);
-        has_controller.then(|| mount.join(controllers).join(path.trim_start_matches('/')))
+        // Some kernels list `cpuacct,cpu` for the directory `cpu,cpuacct`.
+        let mut sorted: Vec<&str> = controllers.split(',').collect();
+        sorted.sort_unstable();
+        let name = if mount.join(controllers).exists() { controllers } else { &sorted.join(",") };
+        has_controller.then(|| mount.join(name).join(path.trim_start_matches('/')))
     });
     directories.flat_map(move |directory| {
         directory.ancestors().take_while(|ancestor| ancestor.starts_with(mount)).map(Path::to_owned).collect::<Vec<_>>()
