@@ -119,6 +119,8 @@ pub(super) struct Table {
     /// The first expiry of a field of each hash that may be cached.
     field_timers: BTreeMap<Key, Instant>,
     field_expiries: BTreeSet<(Instant, Key)>,
+    /// The earliest time of the timers for which memory was short.
+    lost_timer: Option<Instant>,
     memory: Arc<Semaphore>,
     bytes: usize,
     bytes_max: usize,
@@ -136,6 +138,7 @@ impl Table {
             prefixes: BTreeMap::new(),
             field_timers: BTreeMap::new(),
             field_expiries: BTreeSet::new(),
+            lost_timer: None,
             memory,
             bytes: 0,
             bytes_max,
@@ -398,15 +401,27 @@ impl Table {
             Some(earlier) if earlier <= at => return true,
             Some(later) => drop(self.field_expiries.remove(&(later, key.clone()))),
             None if self.reserve(cost(&key.1)) => {}
-            None => return false,
+            None => {
+                self.lose_timer(at);
+                return false;
+            }
         }
         self.field_timers.insert(key.clone(), at);
         self.field_expiries.insert((at, key.clone()));
         true
     }
 
+    fn lose_timer(&mut self, at: Instant) {
+        self.lost_timer = Some(self.lost_timer.map_or(at, |earlier| earlier.min(at)));
+    }
+
     /// Invalidates the keys that have expired.
     pub(super) fn expire_keys(&mut self, now: Instant) {
+        // Reads through other connections set no timer again, so the search must find the other lost timers.
+        if self.lost_timer.take_if(|at| *at <= now).is_some() {
+            self.databases.iter_mut().for_each(|database| database.searched.clear());
+            self.invalidate_all(|client| !client.prefixes.is_empty());
+        }
         while let Some(&(_, id, number)) = self.expiries.first().filter(|(at, ..)| *at <= now) {
             let key = self.clients[&id].keys[&number].clone();
             self.invalidate_entry(&key, id);
@@ -439,7 +454,10 @@ impl Table {
                 for key in client.keys.values().take(count).cloned().collect::<Vec<_>>() {
                     self.invalidate_entry(&key, id);
                 }
-            } else if let Some(key) = self.pop_field_timer(None) {
+            } else if let Some(&(at, _)) = self.field_expiries.first()
+                && let Some(key) = self.pop_field_timer(None)
+            {
+                self.lose_timer(at);
                 self.invalidate(&key); // a timer outlasts the entries of its key
             } else {
                 return false;

@@ -157,3 +157,19 @@ fn full_table_evicts_old_keys_of_the_largest_client() {
     }
     assert_eq!((table.bytes, table.entries.len(), table.memory.available_permits()), (0, 0, 1 << 20));
 }
+
+#[test]
+fn lost_timer_invalidates_all_prefixes_when_it_is_due() {
+    let mut table = table();
+    let client = add_client(&mut table, 1, &[""]);
+    assert_eq!(table.begin_search(0), Some(Bytes::new()));
+    let now = Instant::now();
+    for number in 10..40 {
+        table.set_field_timer(&(0, number.to_string().into()), Duration::from_secs(number), now);
+    }
+    assert!(client.take().starts_with("10 11"), "the first timers are evicted");
+    table.expire_keys(now + Duration::from_secs(9));
+    assert_eq!((client.take(), table.begin_search(0)), (String::new(), None));
+    table.expire_keys(now + Duration::from_secs(10));
+    assert_eq!((client.take(), table.begin_search(0)), ("all".into(), Some(Bytes::new())));
+}
