@@ -20,7 +20,7 @@ const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 const SERVICE_UNKNOWN: i32 = 3;
 
-/// Returns the status of a service. As in etcd, only the empty name is known, which means the whole server.
+/// Returns the status of a service. As in etcd, only the empty name is supported, which means the whole server.
 fn status_of(server: &Server, service: &str) -> i32 {
     if !service.is_empty() {
         return SERVICE_UNKNOWN;

@@ -16,7 +16,7 @@ pub struct Discovery {
     pub advertise_redis: Option<Advertised>,
     /// Where clients reach the Sentinel listener.
     pub advertise_sentinel: Option<Advertised>,
-    /// Where clients reach the etcd listeners, in their order. The last one also applies to further listeners.
+    /// Where clients reach the etcd listeners, in order. The last one also applies to further listeners.
     pub advertise_etcd: Vec<Advertised>,
 }
 

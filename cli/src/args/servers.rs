@@ -74,7 +74,7 @@ pub struct Discovery {
     /// Address of the Redis listener that Sentinel gives to clients [default: where it listens; for 0.0.0.0 the host of --advertise]
     #[arg(long, requires = "sentinel", value_name = "HOST[:PORT]", help_heading = NETWORK)]
     pub advertise_redis: Option<Advertised>,
-    /// Address of the Sentinel listener that other members give to clients [default: derived like that of the Redis listener]
+    /// Address of the Sentinel listener that other members give to clients [default: derived like the Redis listener's]
     #[arg(long, requires = "sentinel", value_name = "HOST[:PORT]", help_heading = NETWORK)]
     pub advertise_sentinel: Option<Advertised>,
     /// Address of an etcd listener in MemberList; one for each --etcd, or one host for all [default: where it listens; for

@@ -1,4 +1,4 @@
-//! `CLIENT TRACKING`: its modes, and that a cache does not stay stale whoever writes and whatever fails.
+//! `CLIENT TRACKING`: its modes, and that a cache does not stay stale after any write or fault.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 

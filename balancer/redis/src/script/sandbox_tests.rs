@@ -122,7 +122,7 @@ fn script_cannot_affect_later_scripts() {
     assert_eq!(run(random), run(random));
 }
 
-/// The numbers are those of Valkey.
+/// The expected numbers are Valkey's.
 #[test]
 fn seed_gives_the_numbers_of_redis() {
     let draw = "return string.format('%.9f %d %d', math.random(), math.random(1e9), math.random(-9.5, 99.5))";

@@ -1,4 +1,4 @@
-//! The commands of one connection to Sentinel. Those that Redis has too, such as `AUTH`, are left to its [`Session`].
+//! The commands of one connection to Sentinel. Shared commands, such as `AUTH`, are left to Redis's [`Session`].
 
 use super::subscriptions::Subscriptions;
 use super::topology::{Address, ClientPlace, Topology, id_of};
@@ -79,7 +79,7 @@ impl<'a> SentinelSession<'a> {
             }
         };
         if !self.directory().is_cut_off {
-            let _ = tokio::time::timeout(PRIMARY_WAIT_MAX, with_primary).await; // the reply says that the master is down
+            let _ = tokio::time::timeout(PRIMARY_WAIT_MAX, with_primary).await; // the reply reports the master as down
         }
         self.directory()
     }
@@ -92,7 +92,7 @@ impl<'a> SentinelSession<'a> {
         if self.is_unauthenticated() || old.as_ref() == Some(&new) {
             return vec![];
         }
-        // A balancer that has just started knows no earlier primary, but its client may use one.
+        // A balancer that has just started has no earlier primary, but its client may use one.
         let old = old.as_ref().unwrap_or(&new);
         let payload = format!("{} {} {} {} {}", self.name, old.host, old.port, new.host, new.port);
         self.subscriptions.messages("+switch-master", &payload.into())
@@ -123,7 +123,7 @@ impl<'a> SentinelSession<'a> {
             ("CLIENT", [subcommand, arguments @ ..]) => self.client(subcommand, arguments),
             ("INFO", sections) => self.info(sections),
             ("ROLE", []) => Reply::Array(vec![Reply::text("sentinel"), Reply::Array(vec![bulk(self.name)])]),
-            ("COMMAND", _) => Reply::Array(vec![]), // redis-cli asks for its hints
+            ("COMMAND", _) => Reply::Array(vec![]), // redis-cli requests its hints
             ("SENTINEL" | "CLIENT" | "ROLE", _) => wrong_argument_count(name),
             _ => {
                 let shown = words[0][..words[0].len().min(SHOWN_BYTES_MAX)].escape_ascii();

@@ -32,7 +32,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// Maximum size of an incomplete command, with the positions of its arguments.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
 /// Delay of `+switch-master`. A client that has lost its connection finds the next primary first: an event during that
-/// search makes ioredis give up.
+/// search makes ioredis stop reconnecting.
 const SWITCH_DELAY: Duration = Duration::from_millis(300);
 /// Interval at which the access token of an idle client is checked.
 const TOKEN_CHECK_EVERY: Duration = Duration::from_secs(1);

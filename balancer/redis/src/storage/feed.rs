@@ -46,7 +46,7 @@ impl Feed {
         self.watch.as_ref().map(|(keyspace, _)| *keyspace)
     }
 
-    /// Returns the revision of each shard up to which changes were returned, as far as it is known.
+    /// Returns the revision of each shard up to which changes were returned, if the watch has one.
     pub(crate) fn positions(&self) -> BTreeMap<ShardId, u64> {
         self.watch.as_ref().and_then(|(_, watch)| watch.positions().cloned()).unwrap_or_default()
     }

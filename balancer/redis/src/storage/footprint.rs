@@ -4,7 +4,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The keys of a transaction's commands, including those that its scripts have called.
+/// The keys of a transaction's commands, including the commands that its scripts have called.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Footprint {
     /// Keys of the commands that only read.

@@ -1,5 +1,5 @@
-//! Unchanged servers with other clients of etcd than Kubernetes has: CoreDNS with an old one of Go, and RabbitMQ with
-//! that of Erlang.
+//! Unchanged servers with other clients of etcd than Kubernetes has: CoreDNS with an old Go client, and RabbitMQ with
+//! an Erlang client.
 
 use super::programs::{Program, command};
 use super::*;
