@@ -36,7 +36,9 @@ pub async fn status_and_problems(client: &Client) -> Result<(StatusDone, Vec<Pro
 pub fn leaving_replicas(status: &StatusDone, node: NodeId) -> usize {
     let Some(map) = &status.map else { return 0 };
     let can_take = |shard: &ShardInfo, other: &NodeInfo| {
-        other.state == NodeState::Up && !is_unresponsive(status, other.id) && shard.replica_on(other.id).is_none()
+        // A move between two other nodes occupies both. When it is complete, its source can take the replica.
+        let is_free = shard.replica_on(other.id).is_none_or(|replica| replica.role != ReplicaRole::Voter);
+        other.state == NodeState::Up && !is_unresponsive(status, other.id) && is_free
     };
     let leaves = |shard: &&ShardInfo| {
         let replica = shard.replica_on(node);
@@ -98,6 +100,19 @@ mod tests {
     fn healthy_cluster_has_one_line_summary() {
         let summary = healthy_summary(&status(&[NodeHealth::Up; 3])).unwrap();
         assert_eq!(summary, "All is well: 3 nodes answer, and all 2 shards have 3 complete copies.");
+    }
+
+    #[test]
+    fn drain_waits_for_a_move_between_other_nodes() {
+        for role in [ReplicaRole::Learner, ReplicaRole::Leaving] {
+            let mut status = status(&[NodeHealth::Up; 3]);
+            let map = status.map.as_mut().unwrap();
+            let drained = map.shards[1].replicas[0].node;
+            map.nodes.iter_mut().find(|node| node.id == drained).unwrap().state = NodeState::Draining;
+            assert_eq!(leaving_replicas(&status, drained), 0, "no node can take a replica");
+            status.map.as_mut().unwrap().shards[1].replicas[2].role = role;
+            assert_eq!(leaving_replicas(&status, drained), 1);
+        }
     }
 
     #[test]
