@@ -302,6 +302,7 @@ impl Cluster {
             health.record_keyspaces(node, tail.keyspaces);
             health.record_short_histories(node, tail.short_histories);
             health.record_capacity(node, tail.capacity);
+            health.record_storage(node, tail.storage);
             health.record_status(node, status, Instant::now())
         };
         if !self.has_map() {

@@ -14,7 +14,7 @@ use shkv_net::local::{ClusterReadiness, ShardProgress};
 use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole};
 use shkv_proto::message::{
     MemberLevels, NodeCapacity, NodeDetails, NodeHealth, NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, NodeStatus,
-    ReplicaStatus,
+    NodeStorage, ReplicaStatus,
 };
 use shkv_proto::{Epoch, KeyspaceId, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +52,8 @@ pub struct Health {
     details: BTreeMap<NodeId, NodeDetails>,
     /// What each node last reported about snapshots and histories.
     histories: BTreeMap<NodeId, NodeHistory>,
+    /// What each node last reported about its rows and their disk space.
+    storage: BTreeMap<NodeId, NodeStorage>,
     /// What each node last reported about keyspaces.
     keyspaces: BTreeMap<NodeId, NodeKeyspaces>,
     /// The keyspaces whose history each node last reported as shortened.
@@ -95,6 +97,7 @@ impl Health {
             notices: BTreeMap::new(),
             details: BTreeMap::new(),
             histories: BTreeMap::new(),
+            storage: BTreeMap::new(),
             keyspaces: BTreeMap::new(),
             short_histories: BTreeMap::new(),
             capacities: BTreeMap::new(),
@@ -221,6 +224,18 @@ impl Health {
     pub(crate) fn histories(&self, now: Instant) -> Vec<(NodeId, NodeHistory)> {
         let live = self.histories.iter().filter(|(node, _)| self.is_live(**node, now));
         live.map(|(node, history)| (*node, history.clone())).collect()
+    }
+
+    /// Records what a node reported about its rows and their disk space. Earlier releases report nothing.
+    pub(crate) fn record_storage(&mut self, node: NodeId, storage: Option<NodeStorage>) {
+        self.storage.remove(&node);
+        self.storage.extend(storage.map(|storage| (node, storage)));
+    }
+
+    /// Returns what the live nodes last reported about their rows and their disk space.
+    pub(crate) fn storage(&self, now: Instant) -> Vec<(NodeId, NodeStorage)> {
+        let live = self.storage.iter().filter(|(node, _)| self.is_live(**node, now));
+        live.map(|(node, storage)| (*node, *storage)).collect()
     }
 
     /// Records what a node reported about its processors.

@@ -10,7 +10,7 @@ use crate::reshards::Reshard;
 use shkv_proto::codec::CodecError;
 use shkv_proto::message::{
     Problem, StatusClocks, StatusDone, StatusHistories, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
-    StatusSeparators,
+    StatusSeparators, StatusStorage,
 };
 use shkv_proto::tail::StatusTail;
 use shkv_proto::{Epoch, NodeId};
@@ -55,6 +55,7 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
         histories,
         keyspaces,
         warnings,
+        storage: StatusStorage { nodes: cluster.health(Health::storage) },
     }
     .encode()
 }

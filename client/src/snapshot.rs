@@ -10,7 +10,7 @@ use crate::point::{Call, Get};
 use crate::range::KeyRange;
 use crate::scan::Scan;
 use shkv_proto::access::Caller;
-use shkv_proto::message::{NodeHistory, SnapshotPurpose, check_history, check_snapshot_ttl};
+use shkv_proto::message::{NodeHistory, NodeStorage, SnapshotPurpose, check_history, check_snapshot_ttl};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -276,5 +276,11 @@ impl Client {
     #[doc(hidden)]
     pub async fn histories(&self) -> Result<Vec<(NodeId, NodeHistory)>, Error> {
         Ok(self.status_and_tail().await?.1.histories.nodes)
+    }
+
+    /// Returns what the nodes have last reported about their rows and their disk space. Only balancers report it.
+    #[doc(hidden)]
+    pub async fn storage(&self) -> Result<Vec<(NodeId, NodeStorage)>, Error> {
+        Ok(self.status_and_tail().await?.1.storage.nodes)
     }
 }

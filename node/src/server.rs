@@ -329,9 +329,12 @@ fn open(
     if was_used && !Store::is_in(&*rows).map_err(at("cannot be read"))? {
         return Err(StartError::RowsMissing(data.clone()));
     }
-    let (store, replicas) = Store::open(&*rows, tuning.cache_bytes).map_err(store_error)?;
+    let (mut store, replicas) = Store::open(&*rows, tuning.cache_bytes).map_err(store_error)?;
     if Feature::Checksums.is_in(identity.level()) {
         store.checksums().begin(&*rows);
+    }
+    if Feature::Blocks.is_in(identity.level()) {
+        store.use_blocks();
     }
     let parts = (store.cache().clone(), store.sizes().clone(), store.checksums().clone());
     // The names of new files are made durable before any data in them is acknowledged.

@@ -17,7 +17,7 @@ use crate::peers::Peers;
 use crate::read_mode::KnownReadMode;
 use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
-use crate::rows::flusher::Flusher;
+use crate::rows::flusher::{Flusher, Job};
 use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::{PageChecksums, ShardSize, ShardSizes};
 use crate::snapshot_queues::SnapshotQueues;
@@ -28,7 +28,7 @@ use crate::testing::txn_points::Steps;
 use crate::write_pause::WritePause;
 use parking_lot::{Mutex, RwLock};
 use rand::RngExt;
-use shkv_proto::feature::{is_behind, level};
+use shkv_proto::feature::{Feature, is_behind, level};
 use shkv_proto::message::{Failure, NodeDetails, NodeLoad, NodeOptions, NodeStatus, ShardLoad, TxnId};
 use shkv_proto::route::Routes;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ReplicaId, ShardId};
@@ -346,6 +346,9 @@ impl Shared {
             self.identity.raise_level(to)?;
             self.levels.raise(to);
             self.checksums.begin(&*self.space.data_dir.rows());
+            if Feature::Blocks.is_in(to) {
+                self.flusher.submit(Job::UseBlocks);
+            }
             tracing::info!(level = to, "the cluster's feature level was raised");
         }
         Ok(())

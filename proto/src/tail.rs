@@ -9,8 +9,8 @@ use crate::codec::{self, CodecError};
 use crate::ids::KeyspaceId;
 use crate::message::{
     AdminOptions, HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeKeyspaces, NodeLoad,
-    NodeNotice, PartitionRule, Quota, StatusClocks, StatusHistories, StatusKeyspaces, StatusLoads, StatusNotices,
-    StatusProblems, StatusReshards, StatusSeparators,
+    NodeNotice, NodeStorage, PartitionRule, Quota, StatusClocks, StatusHistories, StatusKeyspaces, StatusLoads,
+    StatusNotices, StatusProblems, StatusReshards, StatusSeparators, StatusStorage,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -68,6 +68,8 @@ pub struct StatusTail {
     pub keyspaces: StatusKeyspaces,
     /// What an operator should know, although the cluster may be well; since level 5.
     pub warnings: StatusProblems,
+    /// Rows and their disk space; since level 5.
+    pub storage: StatusStorage,
 }
 
 impl StatusTail {
@@ -76,7 +78,8 @@ impl StatusTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { clocks, reshards, loads, notices, separators, problems, histories, keyspaces, warnings } = self;
+        let Self { clocks, reshards, loads, notices, separators, problems, histories, keyspaces, warnings, storage } =
+            self;
         let mut tail = Encoder::default();
         tail.push(Some(clocks))?;
         tail.push(Some(reshards))?;
@@ -87,6 +90,7 @@ impl StatusTail {
         tail.push(problems.as_ref().map(|_| histories))?;
         tail.push(problems.as_ref().map(|_| keyspaces))?;
         tail.push(problems.as_ref().map(|_| warnings))?;
+        tail.push(problems.as_ref().map(|_| storage))?;
         Ok(tail.bytes)
     }
 
@@ -104,6 +108,7 @@ impl StatusTail {
             histories: parts.next().unwrap_or_default(),
             keyspaces: parts.next().unwrap_or_default(),
             warnings: parts.next().unwrap_or_default(),
+            storage: parts.next().unwrap_or_default(),
         }
     }
 }
@@ -196,6 +201,8 @@ pub struct HeartbeatDoneTail {
     pub capacity: Option<NodeCapacity>,
     /// The keyspaces whose history it has shortened for lack of space; since level 5.
     pub short_histories: Vec<KeyspaceId>,
+    /// Its rows and their disk space; since level 5.
+    pub storage: Option<NodeStorage>,
 }
 
 impl HeartbeatDoneTail {
@@ -204,7 +211,7 @@ impl HeartbeatDoneTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { levels, load, notice, details, history, keyspaces, capacity, short_histories } = self;
+        let Self { levels, load, notice, details, history, keyspaces, capacity, short_histories, storage } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
         tail.push(load.as_ref())?;
@@ -215,6 +222,7 @@ impl HeartbeatDoneTail {
         if has_optional_capacity(*levels) && keyspaces.is_some() {
             tail.push(Some(capacity))?;
             tail.push(Some(short_histories))?;
+            tail.push(storage.as_ref())?;
         } else {
             tail.push(capacity.as_ref())?;
         }
@@ -235,6 +243,7 @@ impl HeartbeatDoneTail {
             keyspaces: parts.next(),
             capacity: if has_optional_capacity(levels) { parts.next().flatten() } else { parts.next() },
             short_histories: parts.next().unwrap_or_default(),
+            storage: parts.next(),
         }
     }
 }

@@ -24,7 +24,7 @@ use shkv_client::{
 use shkv_net::addr;
 use shkv_proto::ids::{NodeId, ShardId};
 use shkv_proto::map::{Map, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
-use shkv_proto::message::{Control, NodeHealth, NodeHistory};
+use shkv_proto::message::{Control, NodeHealth, NodeHistory, NodeStorage};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -56,6 +56,8 @@ struct StatusDetails {
     warnings: Vec<Problem>,
     /// What the nodes report about snapshots and histories.
     histories: Vec<(NodeId, NodeHistory)>,
+    /// What the nodes report about their rows and their disk space.
+    storage: BTreeMap<NodeId, NodeStorage>,
 }
 
 /// Runs the command `status`, `nodes` or `shards`.
@@ -82,8 +84,9 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
         };
         let histories = client.histories().await.unwrap_or_default();
         let warnings = client.warnings().await.unwrap_or_default();
+        let storage = client.storage().await.unwrap_or_default().into_iter().collect();
         let details =
-            StatusDetails { builds, clocks, level, leaders, reshards, notices, problems, warnings, histories };
+            StatusDetails { builds, clocks, level, leaders, reshards, notices, problems, warnings, histories, storage };
         // A problem may have appeared since the end of the wait.
         let is_healthy = first_unaccepted(&details.problems, args).is_none();
         if is_healthy || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -311,6 +314,10 @@ fn nodes_json(status: &StatusDone, details: &StatusDetails) -> Vec<Value> {
         node["build"] = json!(details.builds.get(id));
         node["clock_ahead_ms"] = json!(details.clocks.get(id));
         node["state"] = json!(state_of(status, *id));
+        let storage = details.storage.get(id);
+        node["rows"] = json!(storage.map(|storage| storage.rows));
+        node["rows_disk_bytes"] = json!(storage.map(|storage| storage.disk_bytes));
+        node["returnable_bytes"] = json!(storage.map(|storage| storage.returnable_bytes));
         let info: Option<&NodeInfo> = map.and_then(|map| map.node(*id));
         node["addr"] = json!(info.map(|info| &info.addr));
         node["addr_outside"] = json!(info.and_then(|info| info.addr_outside.as_ref()));

@@ -68,6 +68,7 @@ fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>
     if let Some(placement) = &details.leaders {
         wrap(lines, &crate::cluster::leaders::text(placement, status.map.as_ref()), " ", 2);
     }
+    storage_text(status, details).iter().for_each(|text| wrap(lines, text, " ", 2));
     history_text(status, details).iter().for_each(|text| wrap(lines, text, " ", 2));
     in_progress(status, details, lines);
     let events = status.control.iter().flat_map(|control| control.events.iter().rev());
@@ -84,6 +85,14 @@ fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>
         lines.extend([String::new(), "LAST".to_owned()]);
         lines.extend(recent_events.into_iter().rev().flatten());
     }
+}
+
+/// Returns the rows and their disk space on the node that uses the most.
+fn storage_text(status: &StatusDone, details: &StatusDetails) -> Option<String> {
+    let (node, most) = details.storage.iter().max_by_key(|(_, storage)| storage.disk_bytes)?;
+    let name = name_of(status.map.as_ref(), *node);
+    let [on_disk, returnable] = [most.disk_bytes, most.returnable_bytes].map(sizes::show);
+    Some(format!("largest node {name}: about {} rows, {on_disk} on disk, {returnable} to return", most.rows))
 }
 
 /// Returns the disk space of snapshots and histories on the node that has the most, if there are any.
@@ -126,14 +135,15 @@ fn controller_text(control: &Control) -> String {
 }
 
 /// Table of nodes with their replicas, table of their resources, and the errors of nodes that did not respond.
-type NodeRows = (Vec<[String; 7]>, Vec<[String; 5]>, Vec<String>);
+type NodeRows = (Vec<[String; 7]>, Vec<[String; 8]>, Vec<String>);
 
 fn nodes(status: &StatusDone, details: &StatusDetails) -> NodeRows {
     let map = status.map.as_ref();
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     nodes.sort_by_key(|(id, _)| name_of(map, *id));
     let mut rows = vec![["NODE", "STATE", "ID", "ADDRESS", "REPLICAS", "FILLING", "LEADS"].map(str::to_owned)];
-    let mut sizes = vec![["NODE", "VERSION", "UNFLUSHED", "LOG", "DISK FREE"].map(str::to_owned)];
+    let titles = ["NODE", "VERSION", "UNFLUSHED", "LOG", "DISK FREE", "ROWS", "ON DISK", "TO RETURN"];
+    let mut sizes = vec![titles.map(str::to_owned)];
     let mut unreachable = Vec::new();
     for (id, result) in nodes {
         let addr = map.and_then(|map| map.node(*id)).map_or("-", |info| info.addr.as_str());
@@ -149,7 +159,11 @@ fn nodes(status: &StatusDone, details: &StatusDetails) -> NodeRows {
                 let version =
                     details.builds.get(id).and_then(|build| build.split(' ').next()).unwrap_or("-").to_owned();
                 let [table, log, free] = [node.table_bytes, node.log_bytes, node.disk_free_bytes].map(show);
-                sizes.push([name.clone(), version, table, log, free]);
+                let [stored, on_disk, returnable] = match details.storage.get(id) {
+                    Some(it) => [it.rows.to_string(), show(it.disk_bytes), show(it.returnable_bytes)],
+                    None => ["-"; 3].map(str::to_owned),
+                };
+                sizes.push([name.clone(), version, table, log, free, stored, on_disk, returnable]);
                 let leads = node.replicas.iter().filter(|replica| replica.leads).count();
                 [filling(false), filling(true), leads].map(|count| count.to_string())
             }

@@ -1,4 +1,4 @@
-//! Free space inside redb's file. The file rarely shrinks, but redb reuses the space of deleted rows, so on a full disk this space counts
+//! Free space inside redb's file. redb reuses the space of deleted rows, so until the file is rewritten this space counts
 //! as free. The estimate is too high only if deleted rows shared pages with rows that remain. Pure.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,6 +10,9 @@ pub struct RedbSpace {
     /// Bytes of rows that flushes have written since the start.
     written: AtomicU64,
     file: AtomicU64,
+    /// Bytes that the file takes on its disk, and the part that a rewrite will return.
+    on_disk: AtomicU64,
+    returnable: AtomicU64,
     /// Whether the disk is nearly full.
     low: AtomicBool,
     /// Whether a write waits for space on the disk.
@@ -46,6 +49,29 @@ impl RedbSpace {
     /// Records that at least `bytes` were found to be unused.
     pub fn record_unused(&self, bytes: u64) {
         self.reusable.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that the unused space was returned to the file system.
+    pub fn forget_unused(&self) {
+        self.reusable.store(0, Ordering::Relaxed);
+    }
+
+    /// Records the bytes that the file takes on its disk, and the part that a rewrite will return.
+    pub fn record_usage(&self, disk_bytes: u64, returnable_bytes: u64) {
+        self.on_disk.store(disk_bytes, Ordering::Relaxed);
+        self.returnable.store(returnable_bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes that the file took on its disk when that was last checked.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.on_disk.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that a rewrite of the file will return.
+    #[must_use]
+    pub fn returnable_bytes(&self) -> u64 {
+        self.returnable.load(Ordering::Relaxed)
     }
 
     /// Records the length of the file. If the file shrank, the difference was returned to the file system, and redb can no longer reuse it.

@@ -107,6 +107,13 @@ impl DiskSpace {
         self.free_bytes() < bytes.min(self.emergency_bytes())
     }
 
+    /// Returns whether a second file of `bytes` would neither delay a flush nor cause history to be evicted.
+    pub fn has_room_for_copy(&self, bytes: u64) -> bool {
+        let left = self.free_bytes().saturating_sub(bytes);
+        left >= 2 * self.emergency_bytes()
+            && left.saturating_add(self.redb.bytes()) >= self.reserve_bytes.saturating_mul(2)
+    }
+
     /// Returns whether free space is so low that the log retains nothing for followers that have fallen behind.
     pub fn is_low(&self) -> bool {
         self.redb.is_low()

@@ -47,6 +47,13 @@ pub(super) struct MemoryState {
     is_memory_low: bool,
 }
 
+impl MemoryState {
+    /// Returns whether the owner has had almost no writes for a few seconds.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+}
+
 impl Owner {
     /// Lends unused memory to the row cache. While the owner is idle, its rows are flushed if they use more than half of the memory for
     /// rows, or if they use more than 1/`CACHE_SHARES` of it and the cache needs more memory. The cache also has a separate budget: with

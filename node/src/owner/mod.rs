@@ -10,6 +10,7 @@ mod change;
 mod election_timeout;
 mod expiry;
 mod flush;
+mod idle;
 pub mod message;
 mod peer_batches;
 mod pending_sync;
@@ -105,6 +106,7 @@ pub struct Owner {
     installs: BTreeMap<u32, Install>,
     /// The index of each snapshot that is being sent, by shard and receiver. The log must retain the entries after that index.
     sending: BTreeMap<(u32, ReplicaId), u64>,
+    idle: idle::IdleState,
     tokens: u64,
     ticks: TickState,
     /// Bytes of active memtables.
@@ -150,6 +152,7 @@ impl Owner {
             staged: BTreeMap::new(),
             installs: BTreeMap::new(),
             sending: BTreeMap::new(),
+            idle: idle::IdleState::default(),
             tokens: 0,
             ticks: TickState::default(),
             active_bytes: 0,

@@ -12,6 +12,7 @@ impl Owner {
         self.shared.sync_us[self.me].store(self.pending_syncs.sync_us(self.ticks.last), Ordering::Relaxed);
         let tick = self.ticks.next(self.shared.clock.now());
         self.share_memory(tick.now);
+        self.free_space_if_idle(tick.now);
         let level = self.shared.levels.cluster();
         let disconnected = self.shared.peers.disconnected();
         // Followers that have lost the connection to their leader soon start an election. To prevent it, leaders send a heartbeat as soon

@@ -52,14 +52,17 @@ fn read_step(
         if shard.0 != cursor.shard {
             cursor = ScrubCursor { shard: shard.0, key: vec![] };
         }
-        let mut rows = base.range((Bound::Excluded(&cursor.key), Bound::Unbounded), false)?;
-        while let Some(row) = rows.next()? {
+        let start = Bound::Excluded(&cursor.key[..]);
+        let mut rows = base.range((start, Bound::Unbounded), false)?;
+        while let Some(row) = rows.next_or_tombstone()? {
             let value = row.split()?.value;
             bytes_left = bytes_left.saturating_sub(row.key().len() + value.len());
             if bytes_left == 0 {
+                base.read_filters((start, Bound::Included(row.key())))?;
                 return Ok(ScrubCursor { key: row.key().to_vec(), ..cursor });
             }
         }
+        base.read_filters((start, Bound::Unbounded))?;
         cursor = ScrubCursor { shard: shard.0 + 1, key: vec![] };
     }
     Ok(ScrubCursor::default())

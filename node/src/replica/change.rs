@@ -243,6 +243,13 @@ impl Replica {
         self.raft.propose_conf_change(vec![], change).map_err(|_| busy("the shard's replicas do not keep up").into())
     }
 
+    /// Returns the index after which a follower lacks entries; `u64::MAX` if this replica does not lead.
+    #[must_use]
+    pub fn needed_by_followers(&self) -> u64 {
+        let matched = self.raft.raft.prs().iter().map(|(_, progress)| progress.matched);
+        matched.min().filter(|_| self.leads()).unwrap_or(u64::MAX)
+    }
+
     /// Returns the group's configuration; `None` if this replica does not lead, or if the last change is not complete.
     #[must_use]
     pub fn group(&mut self) -> Option<GroupStatus> {

@@ -232,7 +232,7 @@ pub fn read_source_page(
             clock_ms: view.state.clock_ms,
             log_time_ms: view.state.log_time_ms,
             rows_scanned: 0,
-            rows_total: view.base.len()? + view.active.len() as u64,
+            rows_total: view.base.len() + view.active.len() as u64,
         };
         (changed, view.state.is_closed, done)
     };

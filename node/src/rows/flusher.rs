@@ -7,12 +7,12 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: a thread of its own, because redb blocks")]
 
+mod upkeep;
+
 use crate::disk::space::DiskSpace;
 use crate::log::Log;
 use crate::rows::memtable::Memtable;
-use crate::rows::store::{
-    FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, SpaceSurvey, Store, StoreError,
-};
+use crate::rows::store::{FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use bytes::Bytes;
@@ -24,21 +24,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
+use upkeep::Upkeep;
 
 /// Interval at which a write retries while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Bytes of staged rows after which they are synced, because redb keeps unsynced pages in memory.
 const UNSYNCED_ROWS_BYTES_MAX: u64 = 64 << 20;
-
-/// After a sweep of dropped tables, the thread waits this many times the duration of the sweep, and at least [`REST_MIN`], so that other
-/// threads can use the disk. A new job ends the wait.
-const REST_FACTOR: u32 = 3;
-const REST_MIN: Duration = Duration::from_millis(20);
-/// Interval at which an idle flusher checks whether the disk is full, until it has measured the unused space.
-const SURVEY_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The channel on which the result of a job is sent.
 pub type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
@@ -79,10 +73,13 @@ pub enum Job {
     },
     /// Frees memtables and read snapshots that are no longer used. Freeing many rows is slow, so owners leave it to this thread.
     DropRows(Vec<(Option<Arc<Memtable>>, FlushedRows)>),
-    /// Removes a part of the dropped tables and of unneeded history from redb. The thread runs this automatically between other jobs.
-    Sweep,
-    /// Takes the next step of the measurement of unused space.
-    Survey,
+    /// Reports for some shards the index after which followers need the log. Once all shards are reported, removes the
+    /// flushed entries that no follower needs.
+    TrimLog(BTreeMap<u32, u64>),
+    /// Allows blocks, because the cluster's feature level has risen.
+    UseBlocks,
+    /// Takes the next steps of the [work between jobs](upkeep). The thread runs this automatically.
+    Upkeep,
 }
 
 /// Effects of a flush on the shards of one owner. Every owner is notified, even if none of its memtables were flushed.
@@ -131,9 +128,17 @@ impl Flusher {
     ) -> std::io::Result<Self> {
         let (sender, receiver) = mpsc::channel();
         let history = store.history().clone();
-        let (staging, rest) = (BTreeMap::new(), REST_MIN);
-        let survey = Some(SpaceSurvey::begin(store.redb_space()));
-        let mut worker = FlusherThread { store, space, log, owners, flushed, staging, unsynced_bytes: 0, rest, survey };
+        let mut worker = FlusherThread {
+            upkeep: Upkeep::new(&store),
+            store,
+            space,
+            log,
+            owners,
+            flushed,
+            staging: BTreeMap::new(),
+            unsynced_bytes: 0,
+            followers_need: BTreeMap::new(),
+        };
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {
             let notify = Arc::new(tokio::sync::Notify::new());
@@ -143,14 +148,9 @@ impl Flusher {
         let run = move || {
             let mut is_running = true;
             while is_running {
-                let job = match worker.store.is_swept() {
-                    true if worker.survey.is_some() => receiver.recv_timeout(worker.survey_pause()),
-                    true => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                    false => receiver.recv_timeout(worker.rest),
-                };
-                is_running = match job {
-                    Ok(job) => expect_ready(worker.run_job(job)) && expect_ready(worker.sweep()),
-                    Err(RecvTimeoutError::Timeout) => expect_ready(worker.sweep()),
+                is_running = match receiver.recv_timeout(worker.pause()) {
+                    Ok(job) => expect_ready(worker.run_job(job)) && expect_ready(worker.run_job(Job::Upkeep)),
+                    Err(RecvTimeoutError::Timeout) => expect_ready(worker.run_job(Job::Upkeep)),
                     Err(RecvTimeoutError::Disconnected) => false,
                 };
             }
@@ -216,10 +216,9 @@ struct FlusherThread {
     staging: BTreeMap<u32, u64>,
     /// Bytes of staged rows that are not synced.
     unsynced_bytes: u64,
-    /// Pause before the next sweep while the queue is empty.
-    rest: Duration,
-    /// The measurement of the space that was unused at the start; `None` once it is complete.
-    survey: Option<SpaceSurvey>,
+    /// What [`Job::TrimLog`] has reported since the log was last trimmed.
+    followers_need: BTreeMap<u32, u64>,
+    upkeep: Upkeep,
 }
 
 impl FlusherThread {
@@ -250,20 +249,6 @@ impl FlusherThread {
         false
     }
 
-    /// Removes a part of the dropped tables, if there are any and the disk has space for the transaction. Returns `false` on an error.
-    async fn sweep(&mut self) -> bool {
-        if self.survey.is_some() && !self.run_job(Job::Survey).await {
-            return false;
-        }
-        if self.store.is_swept() || self.space.is_short_of(self.store.small_write_bytes_max()) {
-            return true;
-        }
-        let started = Instant::now();
-        let is_running = self.run_job(Job::Sweep).await;
-        self.rest = (started.elapsed() * REST_FACTOR).max(REST_MIN);
-        is_running
-    }
-
     /// Replaces the thread in a simulation, where the disk has delays.
     #[cfg(debug_assertions)]
     async fn run_simulated(
@@ -281,17 +266,16 @@ impl FlusherThread {
                     if matches!(job, Job::Flush { .. }) && reached(Point::FlushBegins) {
                         return std::future::pending().await;
                     }
-                    if !self.run_job(job).await || !self.sweep().await {
+                    if !self.run_job(job).await || !self.run_job(Job::Upkeep).await {
                         return;
                     }
                     if after.is_some_and(reached) {
                         return std::future::pending().await;
                     }
                 }
-                Err(mpsc::TryRecvError::Empty) if self.store.is_swept() => notify.notified().await,
                 Err(mpsc::TryRecvError::Empty) => {
-                    tokio::time::sleep(host.disk_pause(8)).await;
-                    if !self.sweep().await {
+                    let is_idle = tokio::time::timeout(self.pause(), notify.notified()).await.is_err();
+                    if is_idle && !self.run_job(Job::Upkeep).await {
                         return;
                     }
                 }
@@ -336,8 +320,12 @@ impl FlusherThread {
                 drop(rows);
                 Ok(())
             }
-            Job::Sweep => self.sweep_step(),
-            Job::Survey => self.survey_step(),
+            Job::TrimLog(needed) => self.trim_log(needed),
+            Job::UseBlocks => {
+                self.store.use_blocks();
+                Ok(())
+            }
+            Job::Upkeep => self.keep_up(),
             Job::Install { shard, meta, shard_state, owner } => {
                 self.staging.remove(&shard.0);
                 self.store.install(shard, &meta, &shard_state)?;
@@ -347,31 +335,6 @@ impl FlusherThread {
                 Ok(())
             }
         }
-    }
-
-    fn sweep_step(&self) -> Result<(), StoreError> {
-        if self.store.sweep_history()? {
-            while self.store.history().is_behind() && self.store.sweep_history()? {}
-            self.limit_history();
-            self.renew_snapshots(&[], BTreeMap::new())?;
-        }
-        if self.store.has_no_dropped_tables() { Ok(()) } else { self.store.sweep() }
-    }
-
-    /// Continues the measurement while the disk is full. Otherwise its result is not needed, and it starts again.
-    fn survey_step(&mut self) -> Result<(), StoreError> {
-        let Some(survey) = &mut self.survey else { return Ok(()) };
-        if !self.space.is_full() {
-            *survey = SpaceSurvey::begin(self.store.redb_space());
-        } else if self.store.survey_step(survey)? {
-            self.survey = None;
-        }
-        Ok(())
-    }
-
-    /// Returns the pause before the next step of the measurement while the queue is empty.
-    fn survey_pause(&self) -> Duration {
-        if self.space.is_full() { Duration::ZERO } else { SURVEY_CHECK_EVERY }
     }
 
     /// Starts to evict the oldest history if there is too much.
@@ -423,11 +386,25 @@ impl FlusherThread {
             let before = before.filter(|_| !planted(Bug::FlushOverSnapshot));
             debug_assert!(before <= Some(flush.meta.state.index), "shard {} was flushed to {before:?}", flush.shard);
         }
+        let released = self.compact_log(keep, if self.space.is_low() { 0 } else { self.space.log_retain_bytes });
+        self.upkeep.note_flush();
+        // Simulates a late notification: until it arrives, the owner assumes that the log still has the released entries.
+        #[cfg(debug_assertions)]
+        if let Some(host) = shkv_net::platform::sim::here() {
+            tokio::time::sleep(host.disk_pause(3)).await;
+        }
+        self.notify(owner, FlusherEvent::Flushed(flushed));
+        self.limit_history();
+        self.renew_snapshots(tables, released)
+    }
+
+    /// Removes flushed entries beyond `retain_bytes` from the log, except those after the indexes in `keep`. Returns the
+    /// last removed index of each shard.
+    fn compact_log(&self, keep: &BTreeMap<u32, u64>, retain_bytes: u64) -> BTreeMap<u32, u64> {
         let mut needed = self.flushed.clone();
         for (shard, index) in keep {
             needed.entry(*shard).and_modify(|flushed| *flushed = (*flushed).min(*index));
         }
-        let retain_bytes = if self.space.is_low() { 0 } else { self.space.log_retain_bytes };
         let released = self.log.compact(&needed, retain_bytes).unwrap_or_else(|error| {
             (self.space.fail)(error.to_string());
             BTreeMap::new()
@@ -437,14 +414,16 @@ impl FlusherThread {
             let is_flushed = |(shard, index)| self.flushed.get(shard).is_none_or(|flushed| index <= flushed);
             debug_assert!(released.iter().all(is_flushed), "the log lacks entries that are not flushed: {released:?}");
         }
-        // Simulates a late notification: until it arrives, the owner assumes that the log still has the released entries.
-        #[cfg(debug_assertions)]
-        if let Some(host) = shkv_net::platform::sim::here() {
-            tokio::time::sleep(host.disk_pause(3)).await;
+        released
+    }
+
+    fn trim_log(&mut self, needed: BTreeMap<u32, u64>) -> Result<(), StoreError> {
+        self.followers_need.extend(needed);
+        if !self.flushed.keys().all(|shard| self.followers_need.contains_key(shard)) {
+            return Ok(());
         }
-        self.notify(owner, FlusherEvent::Flushed(flushed));
-        self.limit_history();
-        self.renew_snapshots(tables, released)
+        let keep = std::mem::take(&mut self.followers_need);
+        self.renew_snapshots(&[], self.compact_log(&keep, 0))
     }
 
     /// Sends new read snapshots of the same rows for all shards except those of `tables`. Their old snapshots would keep redb from reusing
@@ -524,7 +503,7 @@ fn point_after(job: &Job) -> Option<Point> {
         Job::StageBegin(..) => Some(Point::SnapshotBegun),
         Job::Stage(..) | Job::StageHistory(..) => Some(Point::SnapshotRows),
         Job::Install { .. } => Some(Point::SnapshotInstalled),
-        Job::DropRows(_) | Job::Sweep | Job::Survey => None,
+        Job::DropRows(_) | Job::TrimLog(_) | Job::UseBlocks | Job::Upkeep => None,
     }
 }
 

@@ -357,7 +357,7 @@ enum Advanced<'a> {
 impl<'a> ShardRows<'a> {
     fn new(mut memory: Memory<'a>, truncated: bool, source: RowSource<'a>, reverse: bool) -> Result<Self, StoreError> {
         let mut base = source.base.range(source.range, reverse)?;
-        let (in_memory, stored) = (memory.next(), base.next()?);
+        let (in_memory, stored) = (memory.next(), base.next_or_tombstone()?);
         let mut rows =
             Self { source, deleted: None, memory, truncated, base, in_memory, stored, order: Ordering::Equal, reverse };
         rows.compare();
@@ -375,7 +375,7 @@ impl<'a> ShardRows<'a> {
             match gap.remaining(self.source.range, self.reverse) {
                 Some(rest) => {
                     self.base = self.source.base.range(rest, self.reverse)?;
-                    self.stored = self.base.next()?;
+                    self.stored = self.base.next_or_tombstone()?;
                     if let Some(tables) = self.source.tables {
                         self.memory = Memory::Shared(MemoryRows::of(tables, rest, self.reverse, 0));
                         self.in_memory = self.memory.next();
@@ -441,7 +441,7 @@ impl<'a> ShardRows<'a> {
         let order = self.order;
         let stored = match order {
             Ordering::Greater if self.is_truncated() => return Ok(Advanced::Unknown),
-            Ordering::Equal | Ordering::Greater => std::mem::replace(&mut self.stored, self.base.next()?),
+            Ordering::Equal | Ordering::Greater => std::mem::replace(&mut self.stored, self.base.next_or_tombstone()?),
             Ordering::Less => None,
         };
         let in_memory = match order {

@@ -23,7 +23,7 @@ use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{
     ChangeReplicas, CreateReplica, Failure, FirstRevision, Heartbeat, Hello, NodeKeyspaces, NodeNotice, NodeStatus,
-    REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader,
+    NodeStorage, REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader,
 };
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Frame, ReplicaId, ShardId};
@@ -107,6 +107,12 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             tail.keyspaces = Some(report_keyspaces(&shared, &status));
             tail.short_histories = crate::snapshots::shortened(&shared, &status);
             tail.capacity = shared.capacity.measure(times);
+            let space = shared.space.redb_space();
+            tail.storage = Some(NodeStorage {
+                rows: tail.load.iter().flat_map(|load| &load.shards).map(|shard| shard.rows).sum(),
+                disk_bytes: space.disk_bytes(),
+                returnable_bytes: space.returnable_bytes(),
+            });
         }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     }));
@@ -126,6 +132,7 @@ fn report_keyspaces(shared: &Shared, status: &NodeStatus) -> NodeKeyspaces {
             report.stored.push((shard, size.bytes.unwrap_or(0)));
         }
     }
+    shared.sizes.require_exact(report.stored.iter().map(|(shard, _)| *shard).collect());
     report
 }
 

@@ -40,7 +40,8 @@ impl ShardRows {
     /// # Errors
     /// If the file cannot be created.
     pub fn new(folder: &Path, cache_bytes: usize) -> Result<Self, Box<dyn Error>> {
-        let (store, _) = Store::open(&LocalDisk(folder.to_owned()), cache_bytes)?;
+        let (mut store, _) = Store::open(&LocalDisk(folder.to_owned()), cache_bytes)?;
+        store.use_blocks();
         store.create_replica(SHARD, &meta(0))?;
         let base = store.base(SHARD)?;
         Ok(Self { store, view: View::new(base, ShardState::default(), EntryId::default(), 0) })

@@ -332,6 +332,14 @@ pub enum Bug {
     MarginUnbounded = 302,
     /// Nodes take a link for working if small probes pass.
     OnlySmallProbes = 303,
+    /// A step does not read the newest of its runs, but removes the moved keys from it.
+    StepSkipsRun = 304,
+    /// A merge of runs drops tombstones, although older runs or the base have their keys.
+    TombstoneDroppedEarly = 305,
+    /// The filter of a block lacks its first key.
+    FilterLacksKey = 306,
+    /// A flush into blocks leaves the entry of a replaced row in the expiry index.
+    ExpiryStale = 307,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -343,8 +351,15 @@ pub enum Bug {
 }
 
 impl Bug {
+    /// The bugs that change which rows the blocks of a shard have.
+    pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
+
     /// All bugs.
-    pub const ALL: [Self; 81] = [
+    pub const ALL: [Self; 85] = [
+        Self::StepSkipsRun,
+        Self::TombstoneDroppedEarly,
+        Self::FilterLacksKey,
+        Self::ExpiryStale,
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,

@@ -1,6 +1,7 @@
 //! Access to a node's internal state for simulations: the state of its replicas, and their rows. Not part of release builds.
 
 pub use super::faults::{APPLIED, Bug, Point, REACHED, REMOVED, ReplicaState, SENT, SERVED, planted};
+pub use crate::rows::store::check_any_block;
 
 use crate::rows::page::{PageLimits, PageReader};
 use crate::rows::view::View;

@@ -20,6 +20,7 @@ mod read_mode;
 mod reshard;
 mod retry_id;
 mod snapshots;
+mod storage;
 mod write;
 
 pub use about::*;
@@ -39,6 +40,7 @@ pub use read_mode::*;
 pub use reshard::*;
 pub use retry_id::*;
 pub use snapshots::*;
+pub use storage::*;
 pub use write::*;
 
 use crate::frame::{VERSION, VERSION_MIN};

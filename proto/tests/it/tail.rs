@@ -1,7 +1,7 @@
 //! Tests that the tails of status responses and heartbeats keep the bytes of the releases, and have room for more.
 
 use shkv_proto::access::AccessId;
-use shkv_proto::message::{HeartbeatLevel, MemberLevels, NodeLoad, NodeNotice, Problem, StatusProblems};
+use shkv_proto::message::{HeartbeatLevel, MemberLevels, NodeLoad, NodeNotice, NodeStorage, Problem, StatusProblems};
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail, StatusTail};
 use shkv_proto::{KeyspaceId, NodeId};
 
@@ -26,7 +26,8 @@ fn status_tail_of_each_release_is_decoded() {
     expected.problems = Some(StatusProblems { all: vec![Problem::new("k", "t")] });
     assert_eq!(StatusTail::decode(&bytes), expected, "level 4");
 
-    bytes.extend([1, 1, b'w', 1, b't']);
+    bytes.extend([1, 1, b'w', 1, b't', 1, 2, 30, 20, 10]);
+    expected.storage.nodes = vec![(NodeId(2), NodeStorage { rows: 30, disk_bytes: 20, returnable_bytes: 10 })];
     expected.warnings = StatusProblems { all: vec![Problem::new("w", "t")] };
     assert_eq!(expected.encode().unwrap(), bytes);
     assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
@@ -35,8 +36,8 @@ fn status_tail_of_each_release_is_decoded() {
 #[test]
 fn status_tail_keeps_the_place_of_empty_parts() {
     let tail = StatusTail { problems: Some(StatusProblems::default()), ..StatusTail::default() };
-    assert_eq!(tail.encode().unwrap(), [0; 12]);
-    assert_eq!(StatusTail::decode(&[0; 12]), tail);
+    assert_eq!(tail.encode().unwrap(), [0; 13]);
+    assert_eq!(StatusTail::decode(&[0; 13]), tail);
 }
 
 #[test]
@@ -77,12 +78,14 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
 }
 
 #[test]
-fn short_histories_reach_only_balancers_of_level_5() {
+fn new_parts_reach_only_balancers_of_level_5() {
     // Load, notice, details, history and keyspaces, but no capacity.
     let parts = [0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0, 7, 0, 0, 100, 0, 0, 9, 20, 0, 0, 0];
-    for (balancers, added) in [(4, &[][..]), (5, &[0, 1, 3])] {
+    for (balancers, added) in [(4, &[][..]), (5, &[0, 1, 3, 30, 20, 10])] {
         let released = [&[5, balancers, 9][..], &parts].concat();
-        let tail = HeartbeatDoneTail { short_histories: vec![KeyspaceId(3)], ..HeartbeatDoneTail::decode(&released) };
+        let storage = Some(NodeStorage { rows: 30, disk_bytes: 20, returnable_bytes: 10 });
+        let tail =
+            HeartbeatDoneTail { short_histories: vec![KeyspaceId(3)], storage, ..HeartbeatDoneTail::decode(&released) };
         let bytes = tail.encode().unwrap();
         assert_eq!(bytes, [&released[..], added].concat());
         assert_eq!(HeartbeatDoneTail::decode(&bytes) == tail, balancers == 5);

@@ -59,6 +59,8 @@ struct SimDiskState {
     last_file: u64,
     /// Removed files that a power failure may restore.
     removed: Vec<(String, u64)>,
+    /// Number of handles of each file of the rows. A file without a name exists until they are closed.
+    handles: BTreeMap<u64, usize>,
     capacity: u64,
     /// Whether overwriting needs free space until the old blocks are released, as on a copy-on-write file system.
     copy_on_write: bool,
@@ -105,6 +107,8 @@ pub struct DiskStats {
     pub segments: u64,
     /// Log segments released.
     pub released: u64,
+    /// How often a rewrite has replaced the file of the rows.
+    pub rewrites: u64,
 }
 
 impl SimDisk {
@@ -118,6 +122,7 @@ impl SimDisk {
             files: BTreeMap::new(),
             last_file: 0,
             removed: vec![],
+            handles: BTreeMap::new(),
             capacity,
             copy_on_write: seed.is_multiple_of(4),
             process: 0,
@@ -280,6 +285,7 @@ impl SimDiskState {
     /// Starts the next process, without the faults that were pending for the last one.
     fn start_process(&mut self) {
         self.process += 1;
+        self.handles.clear();
         (self.connection_loss, self.power_loss_after) = (None, None);
         (self.kill_at_sync, self.fail_sync) = (false, false);
     }
@@ -291,8 +297,8 @@ impl SimDiskState {
     /// Makes all removals durable.
     fn commit_removals(&mut self) {
         self.removed.clear();
-        let names = &self.names;
-        self.files.retain(|file, _| names.values().any(|named| named == file));
+        let (names, handles) = (&self.names, &self.handles);
+        self.files.retain(|file, _| handles.contains_key(file) || names.values().any(|named| named == file));
     }
 
     /// Checks that the process may run another operation, and counts it towards a pending power failure.
@@ -390,7 +396,10 @@ impl Folder {
         format!("{}{name}", self.prefix)
     }
 
-    fn handle(&self, file: u64) -> Arc<dyn DiskFile> {
+    fn handle(&self, state: &mut SimDiskState, file: u64) -> Arc<dyn DiskFile> {
+        if !self.is_log() {
+            *state.handles.entry(file).or_default() += 1;
+        }
         Arc::new(OpenFile { disk: self.disk.clone(), file, process: self.process, is_log: self.is_log() })
     }
 
@@ -419,15 +428,15 @@ impl Disk for Folder {
         state.files.insert(file, SimFile::zeroes(bytes as usize));
         state.names.insert(name, file);
         state.commit_removals();
-        Ok(self.handle(file))
+        Ok(self.handle(&mut state, file))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let name = self.name(name);
-        let state = self.disk.0.state.lock();
+        let mut state = self.disk.0.state.lock();
         state.check_process(self.process)?;
         let file = *state.names.get(&name).ok_or_else(|| missing(&name))?;
-        Ok(self.handle(file))
+        Ok(self.handle(&mut state, file))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -437,6 +446,7 @@ impl Disk for Folder {
             .begin_operation(self.process, self.operation("log: a segment is renamed", "rows: the file is renamed"))?;
         state.stats.segments += u64::from(to.ends_with(SEGMENT));
         state.stats.released += u64::from(from.ends_with(SEGMENT));
+        state.stats.rewrites += u64::from(to == ROWS && state.names.contains_key(ROWS));
         let file = state.names.remove(&from).ok_or_else(|| missing(&from))?;
         state.names.insert(to, file);
         state.commit_removals();
@@ -467,6 +477,21 @@ struct OpenFile {
     file: u64,
     process: u64,
     is_log: bool,
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        let state = &mut *self.disk.0.state.lock();
+        let Some(handles) = state.handles.get_mut(&self.file).filter(|_| state.process == self.process) else { return };
+        *handles -= 1;
+        if *handles == 0 {
+            state.handles.remove(&self.file);
+            let mut named = state.names.values().chain(state.removed.iter().map(|(_, file)| file));
+            if !named.any(|file| *file == self.file) {
+                state.files.remove(&self.file);
+            }
+        }
+    }
 }
 
 impl OpenFile {

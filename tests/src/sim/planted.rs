@@ -123,6 +123,12 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::SessionsLost => aimed(directed::RESTARTED_NODE, &[REPLICAS_DIFFER]).long(),
         Bug::FlushKeepsRemoved => random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER]).long(),
 
+        // Blocks of rows.
+        Bug::StepSkipsRun | Bug::TombstoneDroppedEarly | Bug::FilterLacksKey => {
+            random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER]).long()
+        }
+        Bug::ExpiryStale => random_faults(&["rows in its expiry index"]).long(),
+
         // Snapshots.
         Bug::FlushOverSnapshot => aimed(directed::RESTART_AFTER_SNAPSHOT, &[LOG_STARTS_LATE]).long(),
         Bug::SnapshotShort => aimed(directed::SNAPSHOTS, &[REPLICAS_DIFFER]).long(),

@@ -1,8 +1,11 @@
 //! Reads of a shard's flushed rows, from the row cache or from redb.
 
-use super::{ROW_FIXED_BYTES, SharedSnapshot, StoreError};
+use super::blocks::{BaseRow, MergedRows, RowTables};
+use super::rows_file::RowsFile;
+use super::{ROW_FIXED_BYTES, Rows, SharedSnapshot, StoreError, rows_named};
 use crate::optimisation::Optimisation;
 use crate::rows::change_log::ChangeReader;
+use crate::rows::memtable::common_prefix_len;
 use crate::rows::owned_row::{FastGetResult, OwnedRow};
 use crate::rows::store::expiries::{self, ExpiringRow};
 use crate::rows::store::history_table::{HistoryTable, OldRows};
@@ -10,13 +13,42 @@ use crate::rows::store::large_rows;
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::BaseCache;
 use bytes::{BufMut, Bytes, BytesMut};
-use redb::{AccessGuard, ReadableTableMetadata};
+use redb::{ReadTransaction, TableError};
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
+use shkv_proto::ShardId;
 use shkv_proto::message::{NEVER, Scan};
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// A read also caches the rows that follow the requested row, up to this many bytes in total: about one page of redb.
 const NEIGHBOUR_BYTES: usize = 4 << 10;
+
+/// The tables of a shard in one read transaction.
+pub struct ReadSnapshot {
+    /// The index of expiring rows; `None` if the shard never had any.
+    pub(super) expiries: Option<Rows>,
+    /// Old rows and changes; `None` if the shard has none.
+    history: Option<HistoryTable>,
+    pub(super) tables: RowTables,
+}
+
+impl ReadSnapshot {
+    pub(super) fn of(file: &Arc<RowsFile>, read: &ReadTransaction, shard: ShardId) -> Result<Self, StoreError> {
+        let expiries = match read.open_table(rows_named(&expiries::name(shard))) {
+            Ok(expiries) => Some(expiries),
+            Err(TableError::TableDoesNotExist(_)) => None,
+            Err(error) => return Err(StoreError::of(error)),
+        };
+        Ok(Self { expiries, history: HistoryTable::open(read, shard)?, tables: RowTables::open(file, read, shard)? })
+    }
+
+    /// Returns the common prefix of all keys.
+    pub(super) fn key_prefix(&self) -> Result<Vec<u8>, StoreError> {
+        let end = |reverse| MergedRows::of_all(&self.tables, (Bound::Unbounded, Bound::Unbounded), reverse)?.next();
+        let (Some(first), Some(last)) = (end(false)?, end(true)?) else { return Ok(vec![]) };
+        Ok(first.key()[..common_prefix_len(first.key(), last.key())].to_vec())
+    }
+}
 
 /// A read snapshot of a shard's flushed rows. While it exists, redb cannot reuse pages that are freed in any table of the file. So after
 /// each flush, the snapshots of shards without writes are renewed, too.
@@ -65,12 +97,18 @@ impl FlushedRows {
         }
     }
 
-    /// Returns the number of rows.
+    /// Returns the estimated number of rows.
+    #[must_use]
+    pub fn len(&self) -> u64 {
+        self.flushed.as_ref().map_or(0, |flushed| flushed.rows.tables.len())
+    }
+
+    /// Reads the filters of a key range, which neither gets nor scans may read for a long time.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn len(&self) -> Result<u64, StoreError> {
-        self.flushed.as_ref().map_or(Ok(0), |flushed| flushed.rows.len().map_err(StoreError::of))
+    pub fn read_filters(&self, range: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), StoreError> {
+        self.flushed.as_ref().map_or(Ok(()), |flushed| flushed.rows.tables.read_filters(range))
     }
 
     /// Returns whether reading a row that is not cached will probably wait for the disk.
@@ -158,8 +196,8 @@ impl FlushedRows {
     #[cfg(test)]
     pub fn get_uncached(&self, key: &[u8]) -> Result<crate::rows::owned_row::GetResult, StoreError> {
         let Some(flushed) = &self.flushed else { return Ok(None) };
-        let Some(stored) = flushed.rows.get(key).map_err(StoreError::of)? else { return Ok(None) };
-        decode_row(stored.value()).map(|row| Some((row.version, Bytes::copy_from_slice(row.value))))
+        let Some(stored) = flushed.rows.tables.get(key)? else { return Ok(None) };
+        decode_row(stored.as_ref()).map(|row| Some((row.version, Bytes::copy_from_slice(row.value))))
     }
 
     /// Returns an iterator over the rows of a key range, in descending order if `reverse`.
@@ -167,13 +205,8 @@ impl FlushedRows {
     /// # Errors
     /// [`StoreError`].
     pub fn range(&self, range: (Bound<&[u8]>, Bound<&[u8]>), reverse: bool) -> Result<FlushedRange, StoreError> {
-        let rows = match &self.flushed {
-            Some(RowSnapshot { rows, latency, .. }) => {
-                Some(latency.measure(|| rows.range::<&[u8]>(range)).map_err(StoreError::of)?)
-            }
-            None => None,
-        };
-        Ok(FlushedRange { rows, reverse })
+        let open = |it: &RowSnapshot| it.latency.measure(|| MergedRows::of_all(&it.rows.tables, range, reverse));
+        Ok(FlushedRange(self.flushed.as_ref().map(open).transpose()?))
     }
 }
 
@@ -228,17 +261,19 @@ impl FlushedRows {
     /// # Errors
     /// [`StoreError`].
     pub fn history_range(&self) -> Result<FlushedRange, StoreError> {
-        let rows = self.history().map(|table| table.rows.range::<&[u8]>(..)).transpose().map_err(StoreError::of)?;
-        Ok(FlushedRange { rows, reverse: false })
+        let Some((flushed, table)) = self.flushed.as_ref().zip(self.history()) else { return Ok(FlushedRange(None)) };
+        let rows = table.rows.range::<&[u8]>(..).map_err(StoreError::of)?;
+        Ok(FlushedRange(Some(MergedRows::of_plain(rows, &flushed.rows.tables))))
     }
 }
 
 impl RowSnapshot {
     /// Reads a row that is not cached, adds it to the cache, and returns the result of `copy`.
     fn read<T>(&self, key: &[u8], copy: impl FnOnce(StoredRow<'_>) -> Option<T>) -> Result<Option<T>, StoreError> {
-        let stored = self.latency.measure(|| self.rows.get(key)).map_err(StoreError::of)?;
-        let stored = stored.as_ref().map_or(&[][..], |stored| stored.value());
-        if Optimisation::RowCache.is_on() && self.cache.insert(key, stored) && !self.latency.is_slow() {
+        let stored = self.latency.measure(|| self.rows.tables.get(key))?;
+        let stored = stored.as_ref().map_or(&[][..], AsRef::as_ref);
+        let has_room = Optimisation::RowCache.is_on() && self.cache.insert(key, stored);
+        if has_room && !self.latency.is_slow() && !self.rows.tables.has_runs() {
             self.cache_neighbours(key, stored.len());
         }
         split_if_row(stored).map(|row| row.and_then(copy))
@@ -248,29 +283,29 @@ impl RowSnapshot {
     /// Read errors are ignored: a request for the row itself will return them.
     #[cold]
     fn cache_neighbours(&self, key: &[u8], stored_bytes: usize) {
+        if stored_bytes >= NEIGHBOUR_BYTES {
+            return;
+        }
         let after = (Bound::Excluded(key), Bound::Unbounded);
-        let Ok(mut rows) = self.rows.range::<&[u8]>(after) else { return };
+        let Ok(mut rows) = MergedRows::of_all(&self.rows.tables, after, false) else { return };
         let mut bytes = stored_bytes;
         while bytes < NEIGHBOUR_BYTES
-            && let Some(Ok((key, stored))) = rows.next()
-            && self.cache.insert_neighbour(key.value(), stored.value())
+            && let Ok(Some(row)) = rows.next()
+            && self.cache.insert_neighbour(row.key(), row.stored())
         {
-            bytes += key.value().len() + stored.value().len();
+            bytes += row.key().len() + row.stored().len();
         }
     }
 }
 
 /// Iterator over the flushed rows of a key range.
-pub struct FlushedRange {
-    rows: Option<redb::Range<'static, &'static [u8], &'static [u8]>>,
-    reverse: bool,
-}
+pub struct FlushedRange(Option<MergedRows>);
 
 impl FlushedRange {
     /// Returns whether the range is empty because its table does not exist.
     #[must_use]
     pub fn is_without_table(&self) -> bool {
-        self.rows.is_none()
+        self.0.is_none()
     }
 
     /// Returns the next row.
@@ -278,9 +313,21 @@ impl FlushedRange {
     /// # Errors
     /// [`StoreError`].
     pub fn next(&mut self) -> Result<Option<BaseRow>, StoreError> {
-        let Some(rows) = &mut self.rows else { return Ok(None) };
-        let item = if self.reverse { rows.next_back() } else { rows.next() };
-        item.map(|item| item.map(|(key, stored)| BaseRow { key, stored }).map_err(StoreError::of)).transpose()
+        loop {
+            match self.next_or_tombstone()? {
+                Some(row) if row.stored().is_empty() => {}
+                row => return Ok(row),
+            }
+        }
+    }
+
+    /// Returns the next row or tombstone. Unlike [`FlushedRange::next`], it takes no longer if many rows are deleted.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    #[inline]
+    pub fn next_or_tombstone(&mut self) -> Result<Option<BaseRow>, StoreError> {
+        self.0.as_mut().map_or(Ok(None), MergedRows::next)
     }
 
     /// Appends each key, followed by its stored row, to `out` until `out` has at least `bytes_max` bytes. Returns the length of each key
@@ -290,37 +337,17 @@ impl FlushedRange {
     /// [`StoreError`].
     pub fn chunk(&mut self, bytes_max: usize, out: &mut BytesMut) -> Result<Vec<(u32, u32)>, StoreError> {
         let mut lengths = Vec::new();
-        let Some(rows) = &mut self.rows else { return Ok(lengths) };
-        while out.len() < bytes_max {
-            let Some(item) = rows.next() else { break };
-            let (key, stored) = item.map_err(StoreError::of)?;
-            out.put_slice(key.value());
-            out.put_slice(stored.value());
-            lengths.push((key.value().len() as u32, stored.value().len() as u32));
+        let Some(rows) = &mut self.0 else { return Ok(lengths) };
+        while out.len() < bytes_max
+            && let Some(row) = rows.next()?
+        {
+            if !row.stored().is_empty() {
+                out.put_slice(row.key());
+                out.put_slice(row.stored());
+                lengths.push((row.key().len() as u32, row.stored().len() as u32));
+            }
         }
         Ok(lengths)
-    }
-}
-
-/// A flushed row.
-pub struct BaseRow {
-    key: AccessGuard<'static, &'static [u8]>,
-    stored: AccessGuard<'static, &'static [u8]>,
-}
-
-impl BaseRow {
-    /// Returns the key.
-    #[must_use]
-    pub fn key(&self) -> &[u8] {
-        self.key.value()
-    }
-
-    /// Decodes the row.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn split(&self) -> Result<StoredRow<'_>, StoreError> {
-        decode_row(self.stored.value())
     }
 }
 
@@ -355,13 +382,18 @@ impl StoredRow<'_> {
 /// Replaces the contents of `stored` with the stored form of a row.
 pub(super) fn encode_row(stored: &mut Vec<u8>, version: u64, expires: u64, value: &[u8]) {
     stored.clear();
+    append_row(stored, version, expires, value);
+    debug_assert!(is_row(stored), "the stored row cannot be read");
+}
+
+/// Appends the stored form of a row.
+pub(super) fn append_row(stored: &mut Vec<u8>, version: u64, expires: u64, value: &[u8]) {
     stored.push(u8::from(expires != NEVER));
     stored.extend_from_slice(&version.to_le_bytes());
     if expires != NEVER {
         stored.extend_from_slice(&expires.to_le_bytes());
     }
     stored.extend_from_slice(value);
-    debug_assert!(is_row(stored), "the stored row cannot be read");
 }
 
 /// Decodes the stored form of a row. Returns `None` for an empty slice, by which the cache records that a key has no row.
@@ -371,6 +403,11 @@ fn split_if_row(stored: &[u8]) -> Result<Option<StoredRow<'_>>, StoreError> {
 
 pub(super) fn decode_row(stored: &[u8]) -> Result<StoredRow<'_>, StoreError> {
     large_rows::record(stored.len());
+    split_row(stored)
+}
+
+/// Like [`decode_row`], for a row that was not read for a client.
+pub(super) fn split_row(stored: &[u8]) -> Result<StoredRow<'_>, StoreError> {
     if let Some((fixed, rest)) = stored.split_first_chunk::<ROW_FIXED_BYTES>() {
         match (fixed, rest.split_first_chunk()) {
             ([0, version @ ..], _) => {

@@ -2,9 +2,11 @@
 //! takes seconds for a few gigabytes. That would block flushes, and in turn writes. So a dropped table is first only renamed, and then
 //! removed in small steps.
 
-use super::{SMALL_WRITE_BYTES_MAX, STAGED, Store, StoreError, rows_named, yield_every_few_rows};
+use super::transaction::{Table, Transaction};
+use super::{SMALL_WRITE_BYTES_MAX, STAGED, Store, StoreError, yield_every_few_rows};
 use parking_lot::Mutex;
-use redb::{ReadableTable, TableError, TableHandle, WriteTransaction};
+use redb::{ReadableTable, TableHandle};
+use std::ops::Bound;
 
 /// Maximum bytes of rows and number of tables that one step removes.
 const SWEEP: (usize, usize) = (4 << 20, 64);
@@ -29,8 +31,8 @@ fn name(number: u64) -> String {
 
 impl DroppedTables {
     /// Finds the dropped tables that an earlier process has not removed, and drops the tables of incomplete snapshots.
-    pub(super) fn load(&self, txn: &WriteTransaction) -> Result<(), StoreError> {
-        let tables = txn.list_tables().map_err(StoreError::of)?;
+    pub(super) fn load(&self, txn: &Transaction) -> Result<(), StoreError> {
+        let tables = txn.redb.list_tables().map_err(StoreError::of)?;
         let staged: Vec<String> =
             tables.map(|table| table.name().to_owned()).filter(|name| name.starts_with(STAGED)).collect();
         let number = |table: &String| table.strip_prefix(&name(0)[..name(0).len() - 1])?.parse::<u64>().ok();
@@ -43,19 +45,15 @@ impl DroppedTables {
     }
 
     /// Drops a table, if it exists. If the transaction fails, the store must be opened again, which calls [`DroppedTables::load`].
-    pub(super) fn add(&self, txn: &WriteTransaction, table: &str) -> Result<(), StoreError> {
+    pub(super) fn add(&self, txn: &Transaction, table: &str) -> Result<(), StoreError> {
         let mut all = self.all.lock();
-        match txn.rename_table(rows_named(table), rows_named(&name(all.1))) {
-            Ok(()) => {
-                let number = all.1;
-                all.0.push(number);
-                all.1 += 1;
-                debug_assert!(all.0.iter().all(|number| *number < all.1), "{:?} are not all below {}", all.0, all.1);
-                Ok(())
-            }
-            Err(TableError::TableDoesNotExist(_)) => Ok(()),
-            Err(error) => Err(StoreError::of(error)),
+        if txn.rename(table, &name(all.1))? {
+            let number = all.1;
+            all.0.push(number);
+            all.1 += 1;
+            debug_assert!(all.0.iter().all(|number| *number < all.1), "{:?} are not all below {}", all.0, all.1);
         }
+        Ok(())
     }
 
     fn is_empty(&self) -> bool {
@@ -65,8 +63,8 @@ impl DroppedTables {
 
 /// Removes about `budget` bytes of rows from the front of a table, and subtracts their size from `budget`. Returns `true` if the whole
 /// table was removed.
-fn sweep(txn: &WriteTransaction, name: &str, budget: &mut usize) -> Result<bool, StoreError> {
-    let mut table = txn.open_table(rows_named(name)).map_err(StoreError::of)?;
+fn sweep(txn: &Transaction, name: &str, budget: &mut usize) -> Result<bool, StoreError> {
+    let mut table: Table<'_> = txn.table(name)?;
     let mut end = None;
     for (number, row) in table.range::<&[u8]>(..).map_err(StoreError::of)?.enumerate() {
         yield_every_few_rows(number);
@@ -78,11 +76,11 @@ fn sweep(txn: &WriteTransaction, name: &str, budget: &mut usize) -> Result<bool,
         *budget = budget.saturating_sub(key.value().len() + stored.value().len() + ROW_BYTES);
     }
     if let Some(end) = end {
-        table.retain_in(..&end[..], |_, _| false).map_err(StoreError::of)?;
+        table.remove_range((Bound::Unbounded, Bound::Excluded(&end)), |_, _| {})?;
         return Ok(false);
     }
     drop(table);
-    txn.delete_table(rows_named(name)).map_err(StoreError::of)
+    txn.delete(name).map(|()| true)
 }
 
 impl Store {
@@ -105,7 +103,7 @@ impl Store {
     pub fn sweep(&self) -> Result<(), StoreError> {
         let numbers: Vec<u64> = self.dropped_tables.all.lock().0.iter().copied().take(SWEEP.1).collect();
         let (mut budget, mut removed) = (SWEEP.0, vec![]);
-        let work = |txn: &WriteTransaction| {
+        let work = |txn: &Transaction| {
             for number in &numbers {
                 if !sweep(txn, &name(*number), &mut budget)? {
                     break;

@@ -4,16 +4,15 @@
 //! A key is the expiry time (u64, big-endian) followed by the key of the row; the value is the version of the row (u64, little-endian).
 //! The index covers only flushed rows, so readers must check whether a memtable has a newer version or a tombstone.
 
-use super::base::decode_row;
-use super::history_table::HistoryTable;
-use super::{Rows, STAGED, ShardFlush, StoreError, rows_name, rows_named};
+use super::base::{StoredRow, split_row};
+use super::transaction::{Table, Transaction};
+use super::{Rows, STAGED, ShardFlush, StoreError};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
-use redb::{ReadTransaction, Table, TableError, WriteTransaction};
 use shkv_proto::ShardId;
 use shkv_proto::message::NEVER;
-use std::ops::{Bound, Deref};
+use std::ops::Bound;
 
 /// Size of the expiry time at the start of an index key, in bytes.
 const EXPIRY_BYTES: usize = 8;
@@ -67,35 +66,6 @@ pub(super) fn read(rows: &Rows, after: &[u8], until: u64, count: usize) -> Resul
     read.collect()
 }
 
-/// A read snapshot of a shard's rows in redb.
-pub struct ReadSnapshot {
-    rows: Rows,
-    /// The index of expiring rows; `None` if the shard never had any.
-    pub(super) expiries: Option<Rows>,
-    /// Old rows and changes; `None` if the shard has none.
-    pub(super) history: Option<HistoryTable>,
-}
-
-impl ReadSnapshot {
-    pub(super) fn of(read: &ReadTransaction, shard: ShardId) -> Result<Self, StoreError> {
-        let rows = read.open_table(rows_named(&rows_name(shard))).map_err(StoreError::of)?;
-        let expiries = match read.open_table(rows_named(&name(shard))) {
-            Ok(expiries) => Some(expiries),
-            Err(TableError::TableDoesNotExist(_)) => None,
-            Err(error) => return Err(StoreError::of(error)),
-        };
-        Ok(Self { rows, expiries, history: HistoryTable::open(read, shard)? })
-    }
-}
-
-impl Deref for ReadSnapshot {
-    type Target = Rows;
-
-    fn deref(&self) -> &Rows {
-        &self.rows
-    }
-}
-
 impl ShardFlush {
     /// Returns whether the flush may change the index. Rows restored from a backup can have an expiry while the shard clock is still 0.
     pub(super) fn has_expiries(&self) -> bool {
@@ -103,31 +73,30 @@ impl ShardFlush {
     }
 }
 
-type IndexTable<'a> = Table<'a, &'static [u8], &'static [u8]>;
-
 /// The index of expiring rows in a write transaction. Its table is opened, and created if missing, when the first expiring row is written
 /// or removed.
 pub(super) struct ExpiryIndex<'a> {
-    txn: &'a WriteTransaction,
+    txn: &'a Transaction,
     name: String,
-    table: Option<IndexTable<'a>>,
+    table: Option<Table<'a>>,
 }
 
 impl<'a> ExpiryIndex<'a> {
-    pub(super) fn new(txn: &'a WriteTransaction, name: String) -> Self {
+    pub(super) fn new(txn: &'a Transaction, name: String) -> Self {
         Self { txn, name, table: None }
     }
 
-    fn table(&mut self) -> Result<&mut IndexTable<'a>, StoreError> {
+    fn table(&mut self) -> Result<&mut Table<'a>, StoreError> {
         let table = match self.table.take() {
             Some(table) => table,
-            None => self.txn.open_table(rows_named(&self.name)).map_err(StoreError::of)?,
+            None => self.txn.table(&self.name)?,
         };
         Ok(self.table.insert(table))
     }
 
-    /// Adds an entry for a row, unless the row never expires.
-    pub(super) fn add(&mut self, key: &[u8], version: u64, expires: u64) -> Result<(), StoreError> {
+    /// Adds an entry for a row, unless the row never expires. `stored` is the stored form of the row.
+    pub(super) fn add(&mut self, key: &[u8], stored: &[u8]) -> Result<(), StoreError> {
+        let StoredRow { version, expires, .. } = split_row(stored)?;
         if expires == NEVER {
             return Ok(());
         }
@@ -135,22 +104,9 @@ impl<'a> ExpiryIndex<'a> {
         self.table()?.insert(&position[..], &version.to_le_bytes()[..]).map(drop).map_err(StoreError::of)
     }
 
-    /// Updates the index for a row that was written. `before` is the stored form of the row that it replaced, if any.
-    pub(super) fn replace(
-        &mut self,
-        key: &[u8],
-        before: Option<&[u8]>,
-        (version, expires): (u64, u64),
-    ) -> Result<(), StoreError> {
-        if let Some(before) = before {
-            self.remove(key, before)?;
-        }
-        self.add(key, version, expires)
-    }
-
     /// Removes the entry of a row, if it has one. `stored` is the stored form of the row.
     pub(super) fn remove(&mut self, key: &[u8], stored: &[u8]) -> Result<(), StoreError> {
-        let expires = decode_row(stored)?.expires;
+        let expires = split_row(stored)?.expires;
         if expires == NEVER {
             return Ok(());
         }
@@ -159,22 +115,11 @@ impl<'a> ExpiryIndex<'a> {
 }
 
 /// Adds the expiring rows of a received snapshot to the staged index.
-pub(super) fn stage(txn: &WriteTransaction, shard: ShardId, rows: &[(Bytes, Bytes)]) -> Result<(), StoreError> {
+pub(super) fn stage(txn: &Transaction, shard: ShardId, rows: &[(Bytes, Bytes)]) -> Result<(), StoreError> {
     #[cfg(debug_assertions)]
     if planted(Bug::ExpiriesNotSent) {
         return Ok(());
     }
     let mut expiries = ExpiryIndex::new(txn, staged_name(shard));
-    rows.iter().try_for_each(|(key, stored)| {
-        let row = decode_row(stored)?;
-        expiries.add(key, row.version, row.expires)
-    })
-}
-
-/// Replaces the shard's index with the staged index, if that exists. The caller has already dropped the old index.
-pub(super) fn install(txn: &WriteTransaction, shard: ShardId) -> Result<(), StoreError> {
-    match txn.rename_table(rows_named(&staged_name(shard)), rows_named(&name(shard))) {
-        Ok(()) | Err(TableError::TableDoesNotExist(_)) => Ok(()),
-        Err(error) => Err(StoreError::of(error)),
-    }
+    rows.iter().try_for_each(|(key, stored)| expiries.add(key, stored))
 }

@@ -2,9 +2,9 @@
 
 use super::flushing::BATCH_BYTES;
 use super::history_table::{self, Header, changes_key};
+use super::transaction::Transaction;
 use super::{SMALL_WRITE_BYTES_MAX, ShardFlush, Store, StoreError};
 use crate::rows::marks::Retention;
-use redb::WriteTransaction;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
@@ -124,7 +124,7 @@ impl FlushedHistory {
     }
 
     /// Writes the headers and drops unneeded tables, in the last transaction of the flush.
-    pub(super) fn finish(&mut self, store: &Store, txn: &WriteTransaction) -> Result<(), StoreError> {
+    pub(super) fn finish(&mut self, store: &Store, txn: &Transaction) -> Result<(), StoreError> {
         for (id, shard) in &mut self.shards {
             if !shard.needs_table {
                 store.dropped_tables.add(txn, &history_table::name(*id))?;

@@ -1,16 +1,22 @@
 //! Writes sealed memtables to redb in batches. Each batch is a transaction; the last one makes all of them durable.
 
+use super::blocks::block::RowBuffer;
+use super::blocks::{CountedRows, STEP_BYTES_MAX, SortedLookup, Step, sample_weight};
+use super::expiries::{self, ExpiryIndex};
 use super::flushed_history::FlushedHistory;
 use super::history_table::OldRowWriter;
+use super::sizes::{self, HiddenSize};
+use super::transaction::{Table, Transaction};
 use super::{
-    PAGE_BYTES, ShardFlush, ShardSize, Store, StoreError, base, expiries, put_meta, put_shard_state, rows_name,
-    rows_named, rows_of, sizes, yield_every_few_rows,
+    PAGE_BYTES, ReadSnapshot, ShardFlush, ShardSize, Store, StoreError, base, put_meta, put_shard_state, rows_name,
+    yield_every_few_rows,
 };
 use crate::rows::arena::{Row, Slot};
 #[cfg(debug_assertions)]
-use crate::testing::faults;
-use redb::{AccessGuard, ReadableTable, WriteTransaction};
+use crate::testing::faults::{Bug, planted};
+use redb::{AccessGuard, ReadableTable, ReadableTableMetadata};
 use shkv_proto::ShardId;
+use shkv_proto::reserved::is_hidden;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -23,6 +29,8 @@ const BATCH_ROWS_SMALL: usize = 4;
 /// Maximum bytes of pages that redb writes for a batch; the last row may exceed the limit. These pages, and earlier pages that are still
 /// buffered, fit into the emergency reserve, which is a quarter of the disk reserve.
 pub(super) const BATCH_BYTES: usize = 8 << 20;
+/// Maximum number of [steps](Step) before a batch.
+const STEPS_PER_BATCH_MAX: u32 = 16;
 
 /// A flush in progress. It holds no lock between batches, so reads continue while the next batch waits for disk space.
 ///
@@ -34,6 +42,8 @@ pub struct FlushRun<'a> {
     rows_done: &'a AtomicUsize,
     /// The first row that is not written yet: index of the memtable, and position in its sorted rows.
     next: (usize, usize),
+    /// Number of steps since the last batch.
+    steps: u32,
     totals: FlushTotals,
     history: FlushedHistory,
     is_complete: bool,
@@ -42,7 +52,7 @@ pub struct FlushRun<'a> {
 impl<'a> FlushRun<'a> {
     pub(super) fn new(store: &'a Store, flushes: &'a [ShardFlush], rows_done: &'a AtomicUsize) -> Self {
         let (totals, history) = (FlushTotals::default(), FlushedHistory::new(store, flushes));
-        Self { store, flushes, rows_done, next: (0, 0), totals, history, is_complete: flushes.is_empty() }
+        Self { store, flushes, rows_done, next: (0, 0), steps: 0, totals, history, is_complete: flushes.is_empty() }
     }
 
     /// Evicts the history of the flushed shards if all history tables together would have more than `bytes_max` bytes.
@@ -64,8 +74,21 @@ impl<'a> FlushRun<'a> {
     /// Returns the maximum disk space that the next batch needs, in bytes, including earlier pages that are not in the file yet.
     #[must_use]
     pub fn bytes_needed(&self) -> u64 {
-        let bytes_max = self.history.with_history(self.next_batch().bytes_max);
+        let batch = self.next_batch();
+        // A row that goes into the base may also be removed from the runs.
+        let rows_bytes = batch.bytes_max as u64 * (1 + u64::from(self.store.may_use_blocks));
+        let bytes_max = match self.due_step(&batch) {
+            Some(_) => STEP_BYTES_MAX,
+            None => self.history.with_history(batch.bytes_max).max(rows_bytes),
+        };
         self.store.with_checksums(bytes_max) + self.store.small_write_bytes_max()
+    }
+
+    /// Returns a step that must precede a batch. So steps proceed with the flush, and its throttle is the only
+    /// backpressure.
+    fn due_step(&self, batch: &FlushBatch<'_>) -> Option<(ShardId, Step)> {
+        let due = |(flush, _): &(&ShardFlush, _)| Some((flush.shard, self.store.due_step(flush.shard)?));
+        batch.parts.iter().filter(|_| self.steps < STEPS_PER_BATCH_MAX).find_map(due)
     }
 
     /// Returns the next rows to write, as many as the limits of a batch allow.
@@ -73,8 +96,7 @@ impl<'a> FlushRun<'a> {
         // redb computes the checksums of pages when a transaction commits. Pages that overflow its cache before the commit are written
         // early, and must be read and written again at the commit. So a batch must fit into the cache. Only the last batch is durable:
         // after a crash, the whole flush is repeated.
-        let is_small = cfg!(test) || shkv_net::platform::is_simulated();
-        let mut rows_left = if is_small { BATCH_ROWS_SMALL } else { BATCH_ROWS };
+        let mut rows_left = if self.store.limits.is_arbitrary { BATCH_ROWS_SMALL } else { BATCH_ROWS };
         let (mut table, mut from) = self.next;
         let (mut parts, mut bytes_max) = (Vec::new(), 0);
         while rows_left > 0
@@ -82,9 +104,11 @@ impl<'a> FlushRun<'a> {
             && let Some(flush) = self.flushes.get(table)
         {
             let most = (flush.table.len() - from).min(rows_left);
+            // A row also changes two entries of the expiry index. Without runs it may also split a block and its filter.
+            let pages = 1 + 2 * usize::from(flush.has_expiries()) + 2 * usize::from(self.store.drains(flush.shard));
             let mut count = 0;
             for row in flush.table.sorted().part(from..from + most) {
-                bytes_max += pages_bytes_max(&row) * if flush.has_expiries() { 3 } else { 1 };
+                bytes_max += pages_bytes_max(&row) * pages;
                 count += 1;
                 if bytes_max >= BATCH_BYTES {
                     break;
@@ -99,18 +123,24 @@ impl<'a> FlushRun<'a> {
         FlushBatch { parts, bytes_max, next: (table, from) }
     }
 
-    /// Writes the next batch. Returns `true` if it was the last one, and the whole flush is durable.
+    /// Writes the next batch, or takes a step. Returns `true` if it was the last batch, and the whole flush is durable.
     ///
     /// # Errors
     /// See [`Store::flush`].
     pub fn write_batch(&mut self) -> Result<bool, StoreError> {
-        let FlushBatch { parts, bytes_max, next } = self.next_batch();
+        let batch = self.next_batch();
+        if let Some((shard, step)) = self.due_step(&batch) {
+            self.steps += 1;
+            return self.store.take_step(shard, &step).map(|()| false);
+        }
+        self.steps = 0;
+        let FlushBatch { parts, bytes_max, next } = batch;
         let Self { store, flushes, rows_done, totals, history, .. } = self;
         // Old rows can end a batch early, so with them no batch of rows is the last one.
         if next.0 < flushes.len() || (history.is_kept() && !parts.is_empty()) {
             let mut stopped = None;
             store.write_unsynced(history.with_history(bytes_max), |txn| {
-                stopped = put_batch(txn, &parts, rows_done, totals, history)?;
+                stopped = put_batch(store, txn, &parts, rows_done, totals, history)?;
                 Ok(())
             })?;
             let next = stopped.map_or(next, |(part, position)| (self.next.0 + part, position));
@@ -122,11 +152,18 @@ impl<'a> FlushRun<'a> {
             return Ok(false);
         }
         let grown = store.write(|txn| {
-            put_batch(txn, &parts, rows_done, totals, history)?;
+            put_batch(store, txn, &parts, rows_done, totals, history)?;
+            totals.before = None; // it would keep redb from reusing pages
             history.finish(store, txn)?;
             let grown = flushes.iter().map(|flush| {
                 let by = totals.grown.get(&flush.shard).copied().unwrap_or_default();
-                let size = store.sizes.grown(flush.shard, rows_of(txn, flush.shard)?, by);
+                let size = match store.close_newest_run(flush.shard) {
+                    Some(size) => size,
+                    None => {
+                        let rows = txn.table::<true>(&rows_name(flush.shard))?.len().map_err(StoreError::of)?;
+                        store.sizes.grown(flush.shard, rows, by)
+                    }
+                };
                 sizes::put(txn, flush.shard, flush.meta.state.index, size)?;
                 store.sizes.grow_hidden(
                     txn,
@@ -154,20 +191,23 @@ impl Drop for FlushRun<'_> {
     /// the next start would apply their log entries a second time.
     fn drop(&mut self) {
         if !self.is_complete {
-            self.store.file.set_read_only();
+            self.store.current.file.set_read_only();
         }
     }
 }
 
-/// Totals of a flush, in bytes.
+/// The state of a flush that outlasts its batches.
 #[derive(Default)]
 struct FlushTotals {
+    /// Bytes of rows that were written to plain tables, and removed from them.
     written: u64,
     removed: u64,
-    /// Growth of each shard.
+    /// Growth of each shard's plain table.
     grown: BTreeMap<ShardId, i64>,
     /// Growth of each shard's hidden rows.
-    hidden: BTreeMap<ShardId, sizes::HiddenSize>,
+    hidden: BTreeMap<ShardId, HiddenSize>,
+    /// The shard whose blocks were written last, with its rows before the flush.
+    before: Option<(ShardId, ReadSnapshot)>,
 }
 
 /// Returns the maximum bytes of pages that redb writes for a row: a leaf page, and a share of the branch pages. The size of a row counts
@@ -183,80 +223,152 @@ fn pages_bytes_max(row: &Row<'_>) -> usize {
 /// Writes parts of memtables in a transaction, and updates `rows_done` and `totals`. Stops after [`BATCH_BYTES`] of old
 /// rows, whose size is not known in advance, and then returns the part and the position of the next row.
 fn put_batch(
-    txn: &WriteTransaction,
+    store: &Store,
+    txn: &Transaction,
     parts: &[(&ShardFlush, Range<usize>)],
     rows_done: &AtomicUsize,
     totals: &mut FlushTotals,
     history: &mut FlushedHistory,
 ) -> Result<Option<(usize, usize)>, StoreError> {
-    let mut stored = Vec::new();
     let old_bytes = Cell::new(0);
     let old_bytes_max = if cfg!(test) { 64 } else { BATCH_BYTES as u64 };
     for (part, (flush, range)) in parts.iter().enumerate() {
         let (position, old_bytes_before) = (Cell::new(range.start), old_bytes.get());
-        let mut old_rows = OldRowWriter::new(txn, flush.shard, &flush.table, history.retention(flush.shard));
-        let mut save =
-            |key, before: Option<&[u8]>| old_rows.save(key, before).map(|bytes| old_bytes.update(|sum| sum + bytes));
-        let mut grown = 0;
-        let hidden = totals.hidden.entry(flush.shard).or_default();
-        let mut table = txn.open_table(rows_named(&rows_name(flush.shard))).map_err(StoreError::of)?;
-        let last = table.last().map_err(StoreError::of)?.map(|(key, _)| key.value().to_vec());
-        let mut expiries = expiries::ExpiryIndex::new(txn, expiries::name(flush.shard));
+        let retention = history.retention(flush.shard);
+        let mut dependents = Dependents {
+            old_rows: OldRowWriter::new(txn, flush.shard, &flush.table, retention),
+            old_bytes: &old_bytes,
+            expiries: ExpiryIndex::new(txn, expiries::name(flush.shard)),
+            hidden: totals.hidden.get(&flush.shard).copied().unwrap_or_default(),
+        };
         let sorted = flush.table.sorted();
-        let mut rows = sorted
+        let rows = sorted
             .part(range.clone())
             .take_while(|_| old_bytes.get() < old_bytes_max)
             .inspect(|_| position.update(|position| position + 1))
-            .inspect(|_| yield_every_few_rows(rows_done.fetch_add(1, Ordering::Relaxed)))
-            .peekable();
-        while let Some(Row { key, slot }) = rows.next_if(|row| last.as_ref().is_some_and(|last| row.key <= &last[..])) {
-            match slot {
-                Slot::Live { version, expires, value } => {
-                    totals.written += (key.len() + value.len()) as u64;
-                    base::encode_row(&mut stored, version, expires, &value);
-                    let before = table.insert(key, &stored[..]).map_err(StoreError::of)?;
-                    let before = before.as_ref().map(AccessGuard::value);
-                    grown += (key.len() + stored.len()) as i64;
-                    grown -= before.map_or(0, |before| key.len() + before.len()) as i64;
-                    save(key, before)?;
-                    hidden.count(key, before, Some(&stored));
-                    expiries.replace(key, before, (version, expires))?;
-                }
-                #[cfg(debug_assertions)]
-                Slot::Tombstone if faults::planted(faults::Bug::FlushKeepsRemoved) => {}
-                Slot::Tombstone => {
-                    let row = table.remove(key).map_err(StoreError::of)?;
-                    save(key, row.as_ref().map(AccessGuard::value))?;
-                    if let Some(row) = &row {
-                        hidden.count(key, Some(row.value()), None);
-                        expiries.remove(key, row.value())?;
-                    }
-                    let removed = row.map_or(0, |row| key.len() + row.value().len());
-                    totals.removed += removed as u64;
-                    grown -= removed as i64;
-                }
-            }
+            .inspect(|_| yield_every_few_rows(rows_done.fetch_add(1, Ordering::Relaxed)));
+        #[cfg(debug_assertions)]
+        let rows = rows.filter(|row| matches!(row.slot, Slot::Live { .. }) || !planted(Bug::FlushKeepsRemoved));
+        if store.writes_blocks(flush.shard) {
+            let before = totals.rows_before(store, flush.shard)?;
+            let has_expiries = before.expiries.as_ref().map_or(Ok(0), |index| index.len()).map_err(StoreError::of)? > 0;
+            #[cfg(debug_assertions)]
+            let has_expiries = has_expiries && !planted(Bug::ExpiryStale);
+            let reads_all = has_expiries || !retention.revisions.is_empty() || store.sizes.must_be_exact(flush.shard);
+            let (rows, counted) = pack_rows(rows, SortedLookup::new(&before.tables), reads_all, &mut dependents)?;
+            store.put_blocks(txn, flush.shard, rows.rows(), counted)?;
+        } else {
+            let grown = put_plain(&mut txn.table(&rows_name(flush.shard))?, rows, &mut dependents, totals)?;
+            *totals.grown.entry(flush.shard).or_default() += grown;
         }
-        // The remaining keys are higher than all keys in the table. Appending them is cheaper than a lookup for each.
-        let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(StoreError::of)?;
-        for Row { key, slot } in rows {
-            save(key, None)?;
-            if let Slot::Live { version, expires, value } = slot {
-                totals.written += (key.len() + value.len()) as u64;
-                expiries.add(key, version, expires)?;
-                base::encode_row(&mut stored, version, expires, &value);
-                grown += (key.len() + stored.len()) as i64;
-                hidden.count(key, None, Some(&stored));
-                end.insert_before(key, &stored[..]).map_err(|error| StoreError(error.to_string()))?;
-            }
-        }
-        end.close().map_err(StoreError::of)?;
-        *totals.grown.entry(flush.shard).or_default() += grown;
-        drop(old_rows);
+        totals.hidden.insert(flush.shard, dependents.hidden);
+        drop(dependents);
         history.add(flush.shard, old_bytes.get() - old_bytes_before);
         if position.get() < range.end {
             return Ok(Some((part, position.get())));
         }
     }
     Ok(None)
+}
+
+impl FlushTotals {
+    /// Returns the rows that a shard had before the flush. Each key is flushed once, so these are the replaced rows.
+    fn rows_before(&mut self, store: &Store, shard: ShardId) -> Result<&ReadSnapshot, StoreError> {
+        let before = match self.before.take().filter(|(last, _)| *last == shard) {
+            Some(before) => before,
+            None => (shard, ReadSnapshot::of(&store.current, &store.current.begin_read()?, shard)?),
+        };
+        Ok(&self.before.insert(before).1)
+    }
+}
+
+/// What depends on the rows that a flush replaces in one shard.
+struct Dependents<'a> {
+    old_rows: OldRowWriter<'a>,
+    /// Bytes of old rows that the batch has written.
+    old_bytes: &'a Cell<u64>,
+    expiries: ExpiryIndex<'a>,
+    hidden: HiddenSize,
+}
+
+impl Dependents<'_> {
+    /// Records that the stored row `before` was replaced by `after`. Returns by how many bytes the shard has grown.
+    #[inline]
+    fn replace(&mut self, key: &[u8], before: Option<&[u8]>, after: Option<&[u8]>) -> Result<i64, StoreError> {
+        let old_bytes = self.old_rows.save(key, before)?;
+        self.old_bytes.update(|sum| sum + old_bytes);
+        self.hidden.count(key, before, after);
+        before.map_or(Ok(()), |before| self.expiries.remove(key, before))?;
+        after.map_or(Ok(()), |after| self.expiries.add(key, after))?;
+        let bytes = |stored: Option<&[u8]>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
+        Ok(bytes(after) - bytes(before))
+    }
+}
+
+/// Returns rows in the form of blocks, and how they change the shard's size. Reading a replaced row costs several times
+/// as much as writing the new one. So unless `reads_all`, only hidden rows and a sample are read.
+fn pack_rows<'a>(
+    rows: impl Iterator<Item = Row<'a>>,
+    mut replaced: SortedLookup<'_>,
+    reads_all: bool,
+    dependents: &mut Dependents<'_>,
+) -> Result<(RowBuffer, CountedRows), StoreError> {
+    let mut buffer = RowBuffer::default();
+    let mut counted = CountedRows { is_exact: true, ..CountedRows::default() };
+    for Row { key, slot } in rows {
+        let after = buffer.push(key, |out| match &slot {
+            Slot::Live { version, expires, value } => base::append_row(out, *version, *expires, value),
+            Slot::Tombstone => {}
+        });
+        let after = Some(after).filter(|after| !after.is_empty());
+        let weight = if reads_all || is_hidden(key) { 1 } else { sample_weight(key) };
+        let before = if weight > 0 { replaced.get(key)? } else { None };
+        counted.bytes += weight * dependents.replace(key, before.as_ref().map(AsRef::as_ref), after)?;
+        counted.rows += weight * (i64::from(after.is_some()) - i64::from(before.is_some()));
+        counted.is_exact &= weight == 1;
+    }
+    Ok((buffer, counted))
+}
+
+/// Writes rows into a table with one entry per row. Returns by how many bytes it has grown.
+fn put_plain<'a>(
+    table: &mut Table<'_>,
+    rows: impl Iterator<Item = Row<'a>>,
+    dependents: &mut Dependents<'_>,
+    totals: &mut FlushTotals,
+) -> Result<i64, StoreError> {
+    let mut stored = Vec::new();
+    let mut grown = 0;
+    let mut rows = rows.peekable();
+    let last = table.last().map_err(StoreError::of)?.map(|(key, _)| key.value().to_vec());
+    while let Some(Row { key, slot }) = rows.next_if(|row| last.as_ref().is_some_and(|last| row.key <= &last[..])) {
+        match slot {
+            Slot::Live { version, expires, value } => {
+                totals.written += (key.len() + value.len()) as u64;
+                base::encode_row(&mut stored, version, expires, &value);
+                let before = table.insert(key, &stored).map_err(StoreError::of)?;
+                grown += dependents.replace(key, before.as_ref().map(AccessGuard::value), Some(&stored))?;
+            }
+            Slot::Tombstone => {
+                let before = table.remove(key).map_err(StoreError::of)?;
+                let shrunk = dependents.replace(key, before.as_ref().map(AccessGuard::value), None)?;
+                totals.removed += shrunk.unsigned_abs();
+                grown += shrunk;
+            }
+        }
+    }
+    // The remaining keys are higher than all keys in the table. Appending them is cheaper than a lookup for each.
+    let mut end = table.gap(Bound::Unbounded)?;
+    for Row { key, slot } in rows {
+        let Slot::Live { version, expires, value } = slot else {
+            dependents.replace(key, None, None)?;
+            continue;
+        };
+        totals.written += (key.len() + value.len()) as u64;
+        base::encode_row(&mut stored, version, expires, &value);
+        grown += dependents.replace(key, None, Some(&stored))?;
+        end.push(key, &stored)?;
+    }
+    end.close()?;
+    Ok(grown)
 }

@@ -5,15 +5,14 @@
 //! all rows of a mark or shows that it does not.
 
 use super::base::decode_row;
-use super::history_table::{
-    self, CHANGES, END_KEY, Header, HistoryTable, OLD_ROWS, WritableTable, changes_key, split_old_row_key,
-};
-use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, StoreError, rows_named, yield_every_few_rows};
+use super::history_table::{self, CHANGES, END_KEY, Header, HistoryTable, OLD_ROWS, changes_key, split_old_row_key};
+use super::transaction::{Table, Transaction};
+use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, StoreError, yield_every_few_rows};
 use crate::rows::marks::Retention;
 use crate::rows::shard_state::ShardState;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use redb::{ReadableDatabase, ReadableTable, TableError, WriteTransaction};
+use redb::ReadableTable;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
@@ -199,7 +198,7 @@ impl Store {
     /// Reads the state of a shard's history table, when the store is opened or a snapshot was installed.
     pub(super) fn load_history(&self, shard: ShardId, meta: &ReplicaMeta) -> Result<(), StoreError> {
         self.history.remove(shard);
-        let read = self.db.begin_read().map_err(StoreError::of)?;
+        let read = self.current.begin_read()?;
         let Some(HistoryTable { header, .. }) = HistoryTable::open(&read, shard)? else { return Ok(()) };
         let state =
             ShardState::decode(self.base(shard)?.shard_state()).map_err(|error| StoreError(error.to_string()))?;
@@ -214,8 +213,8 @@ impl Store {
     /// # Errors
     /// [`StoreError`].
     pub fn stage_history(&self, shard: ShardId, rows: &[(Bytes, Bytes)], durable: bool) -> Result<(), StoreError> {
-        let work = |txn: &WriteTransaction| {
-            let mut table = txn.open_table(rows_named(&history_table::staged_name(shard))).map_err(StoreError::of)?;
+        let work = |txn: &Transaction| {
+            let mut table: Table<'_> = txn.table(&history_table::staged_name(shard))?;
             for (number, (key, value)) in rows.iter().enumerate() {
                 yield_every_few_rows(number);
                 table.insert(&key[..], &value[..]).map_err(StoreError::of)?;
@@ -226,23 +225,8 @@ impl Store {
         if durable { self.write(work) } else { self.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * bytes as u64, work) }
     }
 
-    /// Replaces a shard's history table by the staged one, or by none.
-    pub(super) fn install_history(&self, txn: &WriteTransaction, shard: ShardId) -> Result<(), StoreError> {
-        let (staged, name) = (history_table::staged_name(shard), history_table::name(shard));
-        self.dropped_tables.add(txn, &name)?;
-        match txn.rename_table(rows_named(&staged), rows_named(&name)) {
-            Ok(()) | Err(TableError::TableDoesNotExist(_)) => Ok(()),
-            Err(error) => Err(StoreError::of(error)),
-        }
-    }
-
     /// Replaces a shard's history table by one without rows, which can be read from `floor` on.
-    pub(super) fn clear_history(
-        &self,
-        txn: &WriteTransaction,
-        shard: ShardId,
-        floor: u64,
-    ) -> Result<Header, StoreError> {
+    pub(super) fn clear_history(&self, txn: &Transaction, shard: ShardId, floor: u64) -> Result<Header, StoreError> {
         self.dropped_tables.add(txn, &history_table::name(shard))?;
         let header = Header { bytes: 0, floor };
         header.write(&mut history_table::open_for_writing(txn, shard)?)?;
@@ -275,7 +259,7 @@ impl Store {
 }
 
 /// Removes the unneeded rows among the next few megabytes of a table, and advances its sweep. Returns the bytes removed.
-fn step(table: &mut WritableTable<'_>, state: &mut TableState) -> Result<u64, StoreError> {
+fn step(table: &mut Table<'_>, state: &mut TableState) -> Result<u64, StoreError> {
     let Some(Sweep { position, debt_bytes, gives_up }) = state.sweep.take() else { return Ok(0) };
     // Unneeded changes are the first ones, so the others are not examined.
     let is_in_changes = position[0] == CHANGES;

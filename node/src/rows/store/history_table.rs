@@ -9,12 +9,13 @@
 //! Revisions are big-endian. In a row's key each byte 0 is followed by 255, so that old rows are sorted by key, and then by age.
 
 use super::base::{StoredRow, decode_row, encode_row, is_row};
+use super::transaction::{Table, Transaction};
 use super::{Rows, STAGED, StoreError, rows_named};
 use crate::rows::arena::Slot;
 use crate::rows::change_log::ChangeReader;
 use crate::rows::marks::Retention;
 use crate::rows::memtable::Memtable;
-use redb::{AccessGuard, ReadTransaction, ReadableTable, Table, TableError, WriteTransaction};
+use redb::{AccessGuard, ReadTransaction, ReadableTable, TableError};
 use shkv_proto::ShardId;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use shkv_proto::message::Scan;
@@ -32,7 +33,6 @@ const REVISION_BYTES: usize = 8;
 const PASSED_MAX: usize = if cfg!(test) { 2 } else { 8 };
 
 type Guard = AccessGuard<'static, &'static [u8]>;
-pub(super) type WritableTable<'a> = Table<'a, &'static [u8], &'static [u8]>;
 
 /// The first row of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -51,7 +51,7 @@ impl Header {
         }
     }
 
-    pub(super) fn write(self, table: &mut WritableTable<'_>) -> Result<(), StoreError> {
+    pub(super) fn write(self, table: &mut Table<'_>) -> Result<(), StoreError> {
         let bytes = [self.bytes.to_le_bytes(), self.floor.to_le_bytes()].concat();
         table.insert(HEADER_KEY, &bytes[..]).map(drop).map_err(StoreError::of)
     }
@@ -65,8 +65,8 @@ pub(super) fn staged_name(shard: ShardId) -> String {
     format!("{STAGED}history/{shard}")
 }
 
-pub(super) fn open_for_writing(txn: &WriteTransaction, shard: ShardId) -> Result<WritableTable<'_>, StoreError> {
-    txn.open_table(rows_named(&name(shard))).map_err(StoreError::of)
+pub(super) fn open_for_writing(txn: &Transaction, shard: ShardId) -> Result<Table<'_>, StoreError> {
+    txn.table(&name(shard))
 }
 
 pub(super) fn changes_key(revision: u64) -> Vec<u8> {
@@ -230,20 +230,15 @@ impl<'a> OldRows<'a> {
 
 /// Adds old rows to a shard's table during a flush. The table is opened, and created if missing, for the first row.
 pub(super) struct OldRowWriter<'a> {
-    txn: &'a WriteTransaction,
+    txn: &'a Transaction,
     shard: ShardId,
     memtable: &'a Memtable,
     retention: &'a Retention,
-    table: Option<WritableTable<'a>>,
+    table: Option<Table<'a>>,
 }
 
 impl<'a> OldRowWriter<'a> {
-    pub(super) fn new(
-        txn: &'a WriteTransaction,
-        shard: ShardId,
-        memtable: &'a Memtable,
-        retention: &'a Retention,
-    ) -> Self {
+    pub(super) fn new(txn: &'a Transaction, shard: ShardId, memtable: &'a Memtable, retention: &'a Retention) -> Self {
         Self { txn, shard, memtable, retention, table: None }
     }
 

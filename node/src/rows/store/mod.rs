@@ -1,10 +1,13 @@
-//! The store: flushed rows in redb, one file per node and one table per shard, with the metadata of each replica.
+//! The store: flushed rows in redb, one file per node and a few tables per shard, with the metadata of each replica.
 //!
 //! Only this module uses redb. A durable transaction writes rows together with the applied index, the revision, the configuration and the
-//! shard state that belong to them. Two kinds of transactions are not durable until the next durable one: staging the rows of a snapshot,
-//! which has to be received again after a crash anyway, and every batch of a flush except the last.
+//! shard state that belong to them. Other transactions are not durable until the next durable one: staging the rows of a
+//! snapshot, which has to be received again after a crash anyway; every batch of a flush except the last; and those
+//! that only move or remove what no read sees.
 
+mod backlog;
 mod base;
+mod blocks;
 mod dropped_tables;
 mod expiries;
 mod flushed_history;
@@ -15,11 +18,16 @@ mod large_rows;
 mod page_checksums;
 pub mod read_latency;
 pub mod readers;
+mod rewrite;
 pub mod row_cache;
+mod rows_file;
 mod sizes;
 mod space_survey;
+mod staging;
 #[cfg(test)]
 mod tests;
+mod transaction;
+mod unused_space;
 mod write_behind;
 
 use crate::disk::Disk;
@@ -28,15 +36,19 @@ use crate::disk::DiskFile;
 use crate::disk::redb_space::RedbSpace;
 use crate::log::{EntryId, is_no_space};
 use crate::optimisation::Optimisation;
-use crate::rows::memtable::{Memtable, common_prefix_len};
+use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::write_behind::WriteBehind;
-pub use base::{BaseRow, FlushedRange, FlushedRows, is_row};
+pub use base::{FlushedRange, FlushedRows, ReadSnapshot, is_row};
+use blocks::Layout;
+#[cfg(debug_assertions)]
+pub use blocks::block::check_any_block;
+pub use blocks::{Background, BaseRow, Limits, STEP_BYTES_MAX};
 use bytes::Bytes;
 use dropped_tables::DroppedTables;
-pub use expiries::{ExpiringRow, ReadSnapshot};
+pub use expiries::ExpiringRow;
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
@@ -44,10 +56,11 @@ pub use large_rows::predict_read_bytes;
 use page_checksums::CHECKSUM_MISMATCH;
 use page_checksums::PAGE_BYTES;
 pub use page_checksums::PageChecksums;
-use redb::{
-    Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata,
-    TableDefinition, TableHandle, WriteTransaction,
-};
+use parking_lot::Mutex;
+use redb::{Durability, ReadOnlyTable, ReadableTable, TableDefinition, TableHandle};
+pub use rewrite::RewriteProgress;
+use rewrite::{ReplacedFile, Rewrite};
+use rows_file::{RowsFile, pages_bytes};
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
 use shkv_proto::map::Part;
@@ -55,12 +68,14 @@ use shkv_proto::message::SnapshotHead;
 use shkv_proto::{KeyspaceId, NodeId, ReplicaId, ShardId};
 pub use sizes::{ShardSize, ShardSizes};
 pub use space_survey::SpaceSurvey;
+use staging::StagedRows;
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use transaction::Transaction;
+pub use unused_space::UnusedSpace;
 
 /// A read snapshot of a shard's rows. While it exists, redb reuses no page that was freed after the snapshot was taken, in any table.
 pub type SharedSnapshot = Arc<ReadSnapshot>;
@@ -79,10 +94,6 @@ const SUSPECT: &str = "rows.suspect";
 /// Maximum bytes of the cache that are used for redb's pages: inner pages, and the pages of one flush batch. The rest, at least a quarter,
 /// is the row cache, which holds many more of the requested rows than a cache of whole pages would.
 const PAGES_BYTES_MAX: usize = 32 << 20;
-/// The fraction (numerator, denominator) of the memory for pages that is passed to redb as its cache size. redb uses more memory than
-/// configured: with its header of 16 bytes, a page of 4 KiB takes 5 KiB from the allocator, and up to half of the pages are in memory twice
-/// while they are written.
-const REDB_SHARE_OF_CACHE: (usize, usize) = (8, 15);
 /// redb writes its allocator state with each durable transaction: two bits per page, which is one byte per this many bytes of the file.
 const FILE_BYTES_PER_ALLOCATOR_BYTE: u64 = 4 * PAGE_BYTES as u64;
 /// The page checksums take one byte per this many bytes of the file.
@@ -132,6 +143,10 @@ impl StoreError {
     /// Returns whether the file is damaged: its contents differ from what was written.
     fn is_damage(&self) -> bool {
         self.0.contains(CHECKSUM_MISMATCH) || self.0.starts_with(INCONSISTENT)
+    }
+
+    fn invalid(what: &str) -> Self {
+        Self(format!("{INCONSISTENT}: {what} is invalid"))
     }
 
     fn of(error: impl Into<redb::Error>) -> Self {
@@ -191,12 +206,23 @@ pub struct ShardFlush {
 /// The redb file of a node.
 ///
 /// # Invariants
-/// * Each replica in the file has a table of rows, its metadata, its state and its size, all as of the same log entry.
+/// * Each replica in the file has its rows, its metadata, its state and its size, all as of the same log entry.
 /// * `unsynced_bytes_max`, `lists_bytes_max` and `unwritten_pages_max` are upper limits of what the next durable transaction has to write
 ///   in addition to its own pages.
 pub struct Store {
-    db: Database,
-    file: Arc<WriteBehind>,
+    current: Arc<RowsFile>,
+    rewrite: Option<Rewrite>,
+    replaced: Option<ReplacedFile>,
+    /// Whether the cluster's feature level allows blocks.
+    may_use_blocks: bool,
+    limits: Limits,
+    /// The shards whose rows are in blocks, as of the last transaction.
+    layouts: Mutex<BTreeMap<ShardId, Layout>>,
+    /// The shards that receive a snapshot.
+    staged: Mutex<BTreeMap<ShardId, StagedRows>>,
+    /// Bytes of the cache of pages, and of the row cache.
+    page_cache_bytes: usize,
+    row_cache_bytes: usize,
     cache: Arc<RowCache>,
     sizes: Arc<ShardSizes>,
     latency: ReadLatency,
@@ -273,16 +299,17 @@ impl Store {
             if disk.list().map_err(io)?.iter().any(|name| name == UNFINISHED) {
                 disk.remove(UNFINISHED).map_err(io)?;
             }
-            let file = Arc::new(WriteBehind::new(disk.create(UNFINISHED, 0).map_err(io)?, checksums.clone()));
-            drop(database_in(&file, cache_bytes, false)?);
+            let file = WriteBehind::new(disk.create(UNFINISHED, 0).map_err(io)?, checksums.clone());
+            drop(RowsFile::open(file, cache_bytes, false)?);
             disk.rename(UNFINISHED, ROWS).map_err(io)?;
         }
+        rewrite::recover(disk).map_err(io)?;
         if check {
             disk.create(SUSPECT, 0).map_err(io)?; // the checksums are discarded, so a start after a crash must check the file again
         }
         checksums.open(disk, is_new || check).map_err(io)?;
         let file = WriteBehind::new(disk.open(ROWS).map_err(io)?, checksums);
-        let opened = Self::open_file(file, cache_bytes, RowCache::new(rows_bytes), check)?;
+        let opened = Self::open_file(file, cache_bytes, rows_bytes, check)?;
         if check {
             disk.remove(SUSPECT).map_err(io)?;
         }
@@ -299,23 +326,30 @@ impl Store {
         cache_bytes: usize,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
         let file = WriteBehind::new(file, Arc::default());
-        Self::open_file(file, cache_bytes, RowCache::new(rows_bytes(cache_bytes)), false)
+        Self::open_file(file, cache_bytes, rows_bytes(cache_bytes), false)
     }
 
     fn open_file(
         file: WriteBehind,
-        cache_bytes: usize,
-        cache: RowCache,
+        page_cache_bytes: usize,
+        row_cache_bytes: usize,
         check: bool,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
-        let file = Arc::new(file);
+        let is_small = cfg!(test) || shkv_net::platform::is_simulated();
         let mut store = Self {
-            db: database_in(&file, cache_bytes, check)?,
-            file,
-            cache: Arc::new(cache),
+            current: Arc::new(RowsFile::open(file, page_cache_bytes, check)?),
+            rewrite: None,
+            replaced: None,
+            may_use_blocks: cfg!(test),
+            limits: if is_small { Limits::SMALL } else { Limits::USUAL },
+            layouts: Mutex::default(),
+            staged: Mutex::default(),
+            page_cache_bytes,
+            row_cache_bytes,
+            cache: Arc::new(RowCache::new(row_cache_bytes)),
             sizes: Arc::default(),
             latency: ReadLatency::default(),
-            unwritten_pages_max: (pages_bytes(cache_bytes) / 2) as u64,
+            unwritten_pages_max: (pages_bytes(page_cache_bytes) / 2) as u64,
             unsynced_bytes_max: AtomicU64::new(0),
             lists_bytes_max: AtomicU64::new(0),
             dropped_tables: DroppedTables::default(),
@@ -323,7 +357,7 @@ impl Store {
         };
         let mut replicas: BTreeMap<u32, ReplicaMeta> = BTreeMap::new();
         let has_leftovers = {
-            let read = store.db.begin_read().map_err(StoreError::of)?;
+            let read = store.current.begin_read()?;
             match read.open_table(REPLICAS) {
                 Ok(table) => {
                     for item in table.range::<u32>(..).map_err(StoreError::of)? {
@@ -336,7 +370,11 @@ impl Store {
                 Err(redb::TableError::TableDoesNotExist(_)) => {}
                 Err(error) => return Err(StoreError::of(error)),
             }
-            store.sizes = Arc::new(ShardSizes::read(&read, &replicas)?);
+            let layouts = store.layouts.get_mut();
+            for shard in replicas.keys().copied().map(ShardId) {
+                layouts.extend(Layout::read(&read, shard)?.map(|layout| (shard, layout)));
+            }
+            store.sizes = Arc::new(ShardSizes::read(&read, &replicas, layouts)?);
             let mut tables = read.list_tables().map_err(StoreError::of)?;
             tables.any(|table| table.name().starts_with(STAGED))
         };
@@ -344,31 +382,42 @@ impl Store {
             store.write(|txn| store.dropped_tables.load(txn))?; // an interrupted snapshot starts again from the beginning
         }
         replicas.iter().try_for_each(|(shard, meta)| store.load_history(ShardId(*shard), meta))?;
-        store.file.wait_for_space();
+        store.current.file.wait_for_space();
         Ok((store, replicas))
+    }
+
+    /// Allows blocks from now on, and rewrites of the file. Releases below that feature level cannot open it then.
+    pub fn use_blocks(&mut self) {
+        self.may_use_blocks = true;
+    }
+
+    /// Returns the sizes that decide how rows are laid out.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        self.limits
     }
 
     /// Returns the free space inside the file.
     #[must_use]
     pub fn redb_space(&self) -> &Arc<RedbSpace> {
-        self.file.redb_space()
+        self.current.file.redb_space()
     }
 
     /// Takes a [step](SpaceSurvey::step) of a survey, with its result and errors.
     pub(crate) fn survey_step(&self, survey: &mut SpaceSurvey) -> Result<bool, StoreError> {
-        let Some(file_bytes) = self.file.allocated_bytes() else { return Ok(true) };
-        survey.step(&self.db, file_bytes, self.redb_space()).map_err(StoreError::of)
+        let Some(file_bytes) = self.current.file.allocated_bytes() else { return Ok(true) };
+        survey.step(&self.current.db, file_bytes, self.redb_space()).map_err(StoreError::of)
     }
 
     /// Returns the checksums of the file's pages.
     #[must_use]
     pub fn checksums(&self) -> &Arc<PageChecksums> {
-        self.file.checksums()
+        self.current.file.checksums()
     }
 
     /// Sets `fail` to be called when the file cannot be read. The store cannot be used then, and the next start checks the whole file.
     pub fn on_unreadable(&self, disk: Arc<dyn Disk>, fail: Box<dyn Fn(String) + Send + Sync>) {
-        self.file.on_unreadable(Box::new(move |error| {
+        self.current.file.on_unreadable(Arc::new(move |error| {
             let _ = disk.create(SUSPECT, 0); // if this fails, the next start notices the damage when it reads the same page
             fail(format!("{ROWS} cannot be read: {error}"));
         }));
@@ -376,7 +425,7 @@ impl Store {
 
     /// Treats a panic during a write like a failed read, so that the next start checks the file: redb panics on some damaged pages.
     pub fn report_panic(&self) {
-        self.file.report_unreadable(&io::Error::other("a write panicked, possibly on a damaged page"));
+        self.current.file.report_unreadable(&io::Error::other("a write panicked, possibly on a damaged page"));
     }
 
     /// Returns the sizes of all shards.
@@ -391,32 +440,56 @@ impl Store {
         &self.cache
     }
 
+    fn begin_write(&self) -> Result<Transaction, StoreError> {
+        let backlog = self.rewrite.as_ref().map(|rewrite| rewrite.backlog.clone());
+        Ok(Transaction { redb: self.current.db.begin_write().map_err(StoreError::of)?, backlog })
+    }
+
     /// Runs a durable transaction.
-    fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        let mut txn = self.db.begin_write().map_err(StoreError::of)?;
+    fn write<T>(&self, work: impl FnOnce(&Transaction) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        let mut txn = self.begin_write()?;
         // Saves the allocator state with each commit, so that opening the file after a crash does not scan all of it.
-        txn.set_quick_repair(true);
+        txn.redb.set_quick_repair(true);
         let done = work(&txn)?;
-        txn.commit().map_err(StoreError::of)?;
+        txn.redb.commit().map_err(StoreError::of)?;
+        self.forget_unsynced();
+        Ok(done)
+    }
+
+    fn forget_unsynced(&self) {
         self.unsynced_bytes_max.store(0, Ordering::Relaxed);
         self.lists_bytes_max.store(0, Ordering::Relaxed);
-        Ok(done)
+    }
+
+    /// Returns an upper bound on the bytes of pages that were written since the last durable transaction.
+    #[must_use]
+    pub fn unsynced_bytes_max(&self) -> u64 {
+        self.unsynced_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Makes all transactions durable, so that redb can reuse the pages that they have freed. Must not be called during
+    /// a flush.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn sync(&self) -> Result<(), StoreError> {
+        self.write(|_| Ok(()))
     }
 
     /// Runs a transaction that becomes durable with the next [`Store::write`]. It writes at most `bytes_max` bytes of pages.
     fn write_unsynced(
         &self,
         bytes_max: u64,
-        work: impl FnOnce(&WriteTransaction) -> Result<(), StoreError>,
+        work: impl FnOnce(&Transaction) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.unsynced_bytes_max.fetch_add(bytes_max, Ordering::Relaxed);
         let lists = 1 + bytes_max / (PAGE_BYTES * FREED_PAGES_PER_ROW) as u64;
         self.lists_bytes_max.fetch_add(lists * PAGE_BYTES as u64, Ordering::Relaxed);
-        let mut txn = self.db.begin_write().map_err(StoreError::of)?;
-        txn.set_durability(Durability::None).map_err(|error| StoreError(error.to_string()))?;
+        let mut txn = self.begin_write()?;
+        txn.redb.set_durability(Durability::None).map_err(|error| StoreError(error.to_string()))?;
         work(&txn)?;
-        txn.commit().map_err(StoreError::of)?;
-        self.file.make_room().map_err(|error| StoreError(error.to_string()))
+        txn.redb.commit().map_err(StoreError::of)?;
+        self.current.file.make_room().map_err(|error| StoreError(error.to_string()))
     }
 
     /// Creates a replica without rows. Returns `false` if this replica, or a later replica of the shard, was deleted from this node before.
@@ -428,13 +501,13 @@ impl Store {
         let empty = ShardSize { rows: 0, bytes: Some(0) };
         let is_created = self.write(|txn| {
             let deleted = {
-                let table = txn.open_table(DELETED).map_err(StoreError::of)?;
+                let table = txn.by_shard(DELETED)?;
                 table.get(shard.0).map_err(StoreError::of)?.map_or(0, |id| id.value())
             };
             if meta.replica.0 <= deleted {
                 return Ok(false);
             }
-            txn.open_table(rows_named(&rows_name(shard))).map_err(StoreError::of)?;
+            txn.table::<true>(&rows_name(shard))?;
             sizes::put(txn, shard, meta.state.index, empty)?;
             put_meta(txn, shard, meta)?;
             Ok(true)
@@ -451,24 +524,31 @@ impl Store {
     /// [`StoreError`].
     pub fn delete_replica(&self, shard: ShardId, replica: ReplicaId) -> Result<(), StoreError> {
         self.write(|txn| {
-            let expiries = [expiries::name(shard), expiries::staged_name(shard)];
-            let history = [history_table::name(shard), history_table::staged_name(shard)];
-            for name in [rows_name(shard), staged_name(shard)].into_iter().chain(expiries).chain(history) {
-                self.dropped_tables.add(txn, &name)?;
-            }
-            let mut deleted = txn.open_table(DELETED).map_err(StoreError::of)?;
+            self.drop_rows(txn, shard)?;
+            self.drop_staged(txn, shard)?;
+            let mut deleted = txn.by_shard(DELETED)?;
             let before = deleted.get(shard.0).map_err(StoreError::of)?.map_or(0, |id| id.value());
             deleted.insert(shard.0, replica.0.max(before)).map_err(StoreError::of)?;
-            let mut states = txn.open_table(SHARD_STATES).map_err(StoreError::of)?;
+            let mut states = txn.by_shard(SHARD_STATES)?;
             states.remove(shard.0).map(drop).map_err(StoreError::of)?;
             sizes::remove(txn, shard)?;
             self.sizes.set_hidden(txn, shard, sizes::HiddenSize::default())?;
-            let mut replicas = txn.open_table(REPLICAS).map_err(StoreError::of)?;
+            let mut replicas = txn.by_shard(REPLICAS)?;
             replicas.remove(shard.0).map(drop).map_err(StoreError::of)
         })?;
         self.sizes.remove(shard);
         self.history.remove(shard);
         Ok(())
+    }
+
+    /// Drops the tables with the rows of a shard, its expiry index and its history.
+    fn drop_rows(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
+        let mut names = vec![rows_name(shard), expiries::name(shard), history_table::name(shard)];
+        if let Some(layout) = self.layouts.lock().remove(&shard) {
+            names.extend(layout.table_names(shard));
+            txn.by_shard(blocks::LAYOUTS)?.remove(shard.0).map_err(StoreError::of)?;
+        }
+        names.iter().try_for_each(|name| self.dropped_tables.add(txn, name))
     }
 
     /// Writes sealed memtables with the metadata of their replicas. All become durable at once. `rows_done` counts the rows that are
@@ -493,7 +573,7 @@ impl Store {
         let unwritten = self.unsynced_bytes_max.load(Ordering::Relaxed).min(self.unwritten_pages_max);
         let bookkeeping_bytes = self.lists_bytes_max.load(Ordering::Relaxed)
             + self.redb_space().file_bytes() / FILE_BYTES_PER_ALLOCATOR_BYTE;
-        self.with_checksums(SMALL_WRITE_BYTES_MAX + bookkeeping_bytes + unwritten + self.file.pending_bytes())
+        self.with_checksums(SMALL_WRITE_BYTES_MAX + bookkeeping_bytes + unwritten + self.current.file.pending_bytes())
     }
 
     /// Adds the space for page checksums, in case the file system is copy-on-write and needs space to overwrite them.
@@ -506,8 +586,8 @@ impl Store {
     /// # Errors
     /// [`StoreError`].
     pub fn base(&self, shard: ShardId) -> Result<FlushedRows, StoreError> {
-        let read = self.db.begin_read().map_err(StoreError::of)?;
-        let rows = ReadSnapshot::of(&read, shard)?;
+        let read = self.current.begin_read()?;
+        let rows = ReadSnapshot::of(&self.current, &read, shard)?;
         let shard_state = match read.open_table(SHARD_STATES) {
             Ok(states) => {
                 states.get(shard.0).map_err(StoreError::of)?.map(|bytes| Bytes::copy_from_slice(bytes.value()))
@@ -515,7 +595,7 @@ impl Store {
             Err(redb::TableError::TableDoesNotExist(_)) => None,
             Err(error) => return Err(StoreError::of(error)),
         };
-        let cache = self.cache.for_base(&key_prefix(&rows)?);
+        let cache = self.cache.for_base(&rows.key_prefix()?);
         Ok(FlushedRows::new(Arc::new(rows), cache, self.latency.clone(), shard_state.unwrap_or_default()))
     }
 
@@ -527,71 +607,8 @@ impl Store {
         &self,
         shards: impl Iterator<Item = ShardId>,
     ) -> Result<Vec<(ShardId, SharedSnapshot)>, StoreError> {
-        let read = self.db.begin_read().map_err(StoreError::of)?;
-        shards.map(|shard| Ok((shard, Arc::new(ReadSnapshot::of(&read, shard)?)))).collect()
-    }
-
-    /// Starts to receive a snapshot of a shard, next to its current rows.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn stage_begin(&self, shard: ShardId) -> Result<(), StoreError> {
-        self.sizes.stage_begin(shard);
-        self.write_unsynced(SMALL_WRITE_BYTES_MAX, |txn| {
-            self.dropped_tables.add(txn, &expiries::staged_name(shard))?;
-            self.dropped_tables.add(txn, &history_table::staged_name(shard))?;
-            self.dropped_tables.add(txn, &staged_name(shard))?;
-            txn.open_table(rows_named(&staged_name(shard))).map(drop).map_err(StoreError::of)
-        })
-    }
-
-    /// Stages rows of a snapshot: keys and stored rows, in key order, after the rows of earlier calls. Unless `durable` is set, they become
-    /// durable with the next durable transaction.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn stage(&self, shard: ShardId, rows: &[(Bytes, Bytes)], durable: bool) -> Result<(), StoreError> {
-        let work = |txn: &WriteTransaction| {
-            let mut table = txn.open_table(rows_named(&staged_name(shard))).map_err(StoreError::of)?;
-            let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(StoreError::of)?;
-            for (number, (key, row)) in rows.iter().enumerate() {
-                yield_every_few_rows(number);
-                if row.len() < ROW_FIXED_BYTES {
-                    return Err(StoreError("a snapshot's row is shorter than its fixed part".into()));
-                }
-                end.insert_before(&key[..], &row[..]).map_err(|error| StoreError(error.to_string()))?;
-            }
-            end.close().map_err(StoreError::of)?;
-            expiries::stage(txn, shard, rows)
-        };
-        let bytes: usize = rows.iter().map(|(key, row)| key.len() + row.len()).sum();
-        let bytes_max = SMALL_WRITE_BYTES_MAX + 2 * bytes as u64;
-        self.file.bypassing_cache(|| if durable { self.write(work) } else { self.write_unsynced(bytes_max, work) })?;
-        self.sizes.add_staged(shard, bytes as u64);
-        Ok(())
-    }
-
-    /// Replaces the rows of a shard by the staged ones, with the metadata and state as of the snapshot, in one transaction. All of it is
-    /// durable when this returns.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn install(&self, shard: ShardId, meta: &ReplicaMeta, shard_state: &[u8]) -> Result<(), StoreError> {
-        let mut size = ShardSize { rows: 0, bytes: Some(self.sizes.staged_bytes(shard)) };
-        self.write(|txn| {
-            self.dropped_tables.add(txn, &rows_name(shard))?;
-            txn.rename_table(rows_named(&staged_name(shard)), rows_named(&rows_name(shard))).map_err(StoreError::of)?;
-            self.dropped_tables.add(txn, &expiries::name(shard))?;
-            expiries::install(txn, shard)?;
-            self.install_history(txn, shard)?;
-            size.rows = rows_of(txn, shard)?;
-            self.sizes.set_hidden(txn, shard, sizes::HiddenSize::measure(txn, shard)?)?;
-            sizes::put(txn, shard, meta.state.index, size)?;
-            put_shard_state(txn, shard, shard_state)?;
-            put_meta(txn, shard, meta)
-        })?;
-        self.sizes.set(shard, size);
-        self.load_history(shard, meta)
+        let read = self.current.begin_read()?;
+        shards.map(|shard| Ok((shard, Arc::new(ReadSnapshot::of(&self.current, &read, shard)?)))).collect()
     }
 }
 
@@ -600,53 +617,10 @@ fn rows_bytes(cache_bytes: usize) -> usize {
     if Optimisation::RowCache.is_on() { (cache_bytes / 4).max(cache_bytes.saturating_sub(PAGES_BYTES_MAX)) } else { 0 }
 }
 
-/// Returns the cache size that redb is configured with, in bytes. Pages that are not written yet take up to half of it.
-fn pages_bytes(cache_bytes: usize) -> usize {
-    cache_bytes / REDB_SHARE_OF_CACHE.1 * REDB_SHARE_OF_CACHE.0
-}
-
 /// Reports a panic of `open` as damage. redb panics on some damaged pages, and pages from a release without page checksums reach it
 /// unchecked.
 fn catch_panic<T>(open: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
-    catch_unwind(AssertUnwindSafe(open))
-        .unwrap_or_else(|_| Err(StoreError(format!("{INCONSISTENT}: a page is invalid"))))
-}
-
-fn database_in(file: &Arc<WriteBehind>, cache_bytes: usize, check: bool) -> Result<Database, StoreError> {
-    let mut builder = Builder::new();
-    builder.set_cache_size(pages_bytes(cache_bytes)).set_check_integrity_on_open(check);
-    builder.create_with_backend(FileBackend(file.clone())).map_err(StoreError::of)
-}
-
-/// The file as a storage backend of redb.
-struct FileBackend(Arc<WriteBehind>);
-
-impl std::fmt::Debug for FileBackend {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("FileBackend")
-    }
-}
-
-impl redb::StorageBackend for FileBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.bytes()
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(out, offset)
-    }
-
-    fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.0.resize(bytes)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
-    }
-
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_at(bytes, offset)
-    }
+    catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| Err(StoreError::invalid("a page")))
 }
 
 /// Lets other threads run, because writes to redb are not urgent. Otherwise the scheduler could let such a write run for milliseconds while
@@ -662,26 +636,14 @@ fn yield_every_few_rows(rows: usize) {
     }
 }
 
-/// Returns the common prefix of all keys.
-fn key_prefix(rows: &Rows) -> Result<Vec<u8>, StoreError> {
-    let ends = (rows.first().map_err(StoreError::of)?, rows.last().map_err(StoreError::of)?);
-    let (Some((first, _)), Some((last, _))) = &ends else { return Ok(vec![]) };
-    Ok(first.value()[..common_prefix_len(first.value(), last.value())].to_vec())
-}
-
-/// Returns the number of rows of a shard.
-fn rows_of(txn: &WriteTransaction, shard: ShardId) -> Result<u64, StoreError> {
-    txn.open_table(rows_named(&rows_name(shard))).map_err(StoreError::of)?.len().map_err(StoreError::of)
-}
-
-fn put_meta(txn: &WriteTransaction, shard: ShardId, meta: &ReplicaMeta) -> Result<(), StoreError> {
+fn put_meta(txn: &Transaction, shard: ShardId, meta: &ReplicaMeta) -> Result<(), StoreError> {
     let bytes = codec::encode(meta).map_err(|error| StoreError(error.to_string()))?;
-    let mut table = txn.open_table(REPLICAS).map_err(StoreError::of)?;
+    let mut table = txn.by_shard(REPLICAS)?;
     table.insert(shard.0, &bytes[..]).map(drop).map_err(StoreError::of)
 }
 
-fn put_shard_state(txn: &WriteTransaction, shard: ShardId, shard_state: &[u8]) -> Result<(), StoreError> {
-    let mut table = txn.open_table(SHARD_STATES).map_err(StoreError::of)?;
+fn put_shard_state(txn: &Transaction, shard: ShardId, shard_state: &[u8]) -> Result<(), StoreError> {
+    let mut table = txn.by_shard(SHARD_STATES)?;
     table.insert(shard.0, shard_state).map(drop).map_err(StoreError::of)
 }
 
@@ -689,10 +651,6 @@ const STAGED: &str = "staged/";
 
 fn rows_name(shard: ShardId) -> String {
     format!("rows/{shard}")
-}
-
-fn staged_name(shard: ShardId) -> String {
-    format!("{STAGED}{shard}")
 }
 
 fn rows_named(name: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {

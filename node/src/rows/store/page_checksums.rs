@@ -25,7 +25,7 @@ pub(super) const PAGE_BYTES: usize = 4 << 10;
 /// Part of the error message for a page that does not match its checksum.
 pub const CHECKSUM_MISMATCH: &str = "does not match its check";
 /// Name of the file with the checksums.
-const FILE: &str = "rows.checks";
+pub(super) const FILE: &str = "rows.checks";
 /// Size of a checksum, in bytes.
 const CHECKSUM_BYTES: usize = size_of::<u32>();
 /// The file grows in steps of this many bytes: the checksums of 4 MiB of pages.
@@ -72,6 +72,21 @@ impl PageChecksums {
             self.use_file(file)?;
         }
         Ok(())
+    }
+
+    /// Creates a file for the checksums of a new database.
+    ///
+    /// # Errors
+    /// If the file cannot be created.
+    pub fn create(disk: &dyn Disk, name: &str) -> io::Result<Self> {
+        let checksums = Self::default();
+        checksums.use_file(disk.create(name, 0)?)?;
+        Ok(checksums)
+    }
+
+    /// Returns whether the file exists.
+    pub fn has_file(&self) -> bool {
+        self.file.get().is_some()
     }
 
     /// Starts to record a checksum of each page that is written. After this, releases without page checksums must not open redb's file.

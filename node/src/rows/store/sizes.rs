@@ -1,20 +1,23 @@
 //! Sizes of the shards in redb: number of rows and their bytes.
 //!
 //! Each flush counts the bytes, and stores the count with the index of its last log entry. The first release does not count bytes. If that
-//! release has created or flushed a shard, the bytes are unknown until the replica is created again or receives a snapshot.
+//! release has created or flushed a shard, the bytes are unknown until its rows are in blocks, whose [`Layout`] has the size.
 
+use super::blocks::Layout;
+use super::transaction::Transaction;
 use super::{ReplicaMeta, Rows, StoreError};
 use parking_lot::Mutex;
-use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError};
+use serde::{Deserialize, Serialize};
 use shkv_proto::ShardId;
-use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START, is_hidden};
-use std::collections::BTreeMap;
+use shkv_proto::reserved::is_hidden;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// For each shard, the index of the last log entry that its rows include, and the bytes of its rows.
-const SIZES: TableDefinition<'static, u32, (u64, u64)> = TableDefinition::new("sizes");
+pub(super) const SIZES: TableDefinition<'static, u32, (u64, u64)> = TableDefinition::new("sizes");
 
 /// For each shard that has hidden rows, their number and their bytes. Since level 4.
-const HIDDEN_SIZES: TableDefinition<'static, u32, (i64, i64)> = TableDefinition::new("hidden sizes");
+pub(super) const HIDDEN_SIZES: TableDefinition<'static, u32, (i64, i64)> = TableDefinition::new("hidden sizes");
 
 /// Size of the [hidden rows](shkv_proto::idempotency) of a shard, or its change in a flush.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -32,21 +35,10 @@ impl HiddenSize {
             self.bytes += bytes(after) - bytes(before);
         }
     }
-
-    /// Reads all hidden rows of a shard, and returns their size.
-    pub(super) fn measure(txn: &WriteTransaction, shard: ShardId) -> Result<Self, StoreError> {
-        let rows = txn.open_table(super::rows_named(&super::rows_name(shard))).map_err(StoreError::of)?;
-        let mut size = Self::default();
-        for row in rows.range(HIDDEN_START..HIDDEN_END).map_err(StoreError::of)? {
-            let (key, stored) = row.map_err(StoreError::of)?;
-            size.count(key.value(), None, Some(stored.value()));
-        }
-        Ok(size)
-    }
 }
 
 /// Size of a shard in redb.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardSize {
     /// Number of rows.
     pub rows: u64,
@@ -63,12 +55,16 @@ pub struct ShardSizes {
     all: Mutex<BTreeMap<u32, ShardSize>>,
     /// The part of `all` that hidden rows have, for the shards that have any.
     hidden: Mutex<BTreeMap<u32, HiddenSize>>,
-    /// Bytes of the snapshots that are being received.
-    staged: Mutex<BTreeMap<u32, u64>>,
+    /// The shards whose size must not be an estimate.
+    exact: Mutex<BTreeSet<ShardId>>,
 }
 
 impl ShardSizes {
-    pub(super) fn read(read: &ReadTransaction, replicas: &BTreeMap<u32, ReplicaMeta>) -> Result<Self, StoreError> {
+    pub(super) fn read(
+        read: &ReadTransaction,
+        replicas: &BTreeMap<u32, ReplicaMeta>,
+        layouts: &BTreeMap<ShardId, Layout>,
+    ) -> Result<Self, StoreError> {
         let sizes = match read.open_table(SIZES) {
             Ok(sizes) => Some(sizes),
             Err(TableError::TableDoesNotExist(_)) => None,
@@ -76,6 +72,10 @@ impl ShardSizes {
         };
         let mut all = BTreeMap::new();
         for (shard, meta) in replicas {
+            if let Some(layout) = layouts.get(&ShardId(*shard)) {
+                all.insert(*shard, layout.size());
+                continue;
+            }
             let rows: Rows =
                 read.open_table(super::rows_named(&super::rows_name(ShardId(*shard)))).map_err(StoreError::of)?;
             let stored = sizes.as_ref().map_or(Ok(None), |sizes| sizes.get(shard)).map_err(StoreError::of)?;
@@ -83,7 +83,7 @@ impl ShardSizes {
             let size = ShardSize { rows: rows.len().map_err(StoreError::of)?, bytes: stored.map(|(_, bytes)| bytes) };
             all.insert(*shard, size);
         }
-        Ok(Self { all: Mutex::new(all), hidden: Mutex::new(read_hidden(read)?), staged: Mutex::default() })
+        Ok(Self { all: Mutex::new(all), hidden: Mutex::new(read_hidden(read)?), exact: Mutex::default() })
     }
 
     /// Returns the size of a shard without its hidden rows. Those must not cause a split, because each new shard would get a copy of them.
@@ -106,22 +106,17 @@ impl ShardSizes {
     }
 
     /// Adds the change of a flush to the size of a shard's hidden rows.
-    pub(super) fn grow_hidden(&self, txn: &WriteTransaction, shard: ShardId, by: HiddenSize) -> Result<(), StoreError> {
+    pub(super) fn grow_hidden(&self, txn: &Transaction, shard: ShardId, by: HiddenSize) -> Result<(), StoreError> {
         let before = self.hidden_of(shard);
         self.set_hidden(txn, shard, HiddenSize { rows: before.rows + by.rows, bytes: before.bytes + by.bytes })
     }
 
     /// Stores the size of a shard's hidden rows. It is visible before `txn` commits; if that fails, the node stops.
-    pub(super) fn set_hidden(
-        &self,
-        txn: &WriteTransaction,
-        shard: ShardId,
-        size: HiddenSize,
-    ) -> Result<(), StoreError> {
+    pub(super) fn set_hidden(&self, txn: &Transaction, shard: ShardId, size: HiddenSize) -> Result<(), StoreError> {
         if size == self.hidden_of(shard) {
             return Ok(()); // does not create the table below level 4
         }
-        let mut table = txn.open_table(HIDDEN_SIZES).map_err(StoreError::of)?;
+        let mut table = txn.by_shard(HIDDEN_SIZES)?;
         if size == HiddenSize::default() {
             self.hidden.lock().remove(&shard.0);
             return table.remove(shard.0).map(drop).map_err(StoreError::of);
@@ -152,34 +147,35 @@ impl ShardSizes {
 
     pub(super) fn remove(&self, shard: ShardId) {
         self.all.lock().remove(&shard.0);
-        self.staged.lock().remove(&shard.0);
+        self.exact.lock().remove(&shard);
     }
 
-    pub(super) fn stage_begin(&self, shard: ShardId) {
-        self.staged.lock().insert(shard.0, 0);
+    /// Returns the sizes of all shards.
+    pub(super) fn all(&self) -> Vec<(ShardId, ShardSize)> {
+        self.all.lock().iter().map(|(shard, size)| (ShardId(*shard), *size)).collect()
     }
 
-    pub(super) fn add_staged(&self, shard: ShardId, bytes: u64) {
-        *self.staged.lock().entry(shard.0).or_default() += bytes;
+    /// Sets the shards whose size must not be an estimate. Their flushes read each row that they replace.
+    pub fn require_exact(&self, shards: BTreeSet<ShardId>) {
+        *self.exact.lock() = shards;
     }
 
-    /// Returns the bytes of the staged rows of a shard.
-    pub(super) fn staged_bytes(&self, shard: ShardId) -> u64 {
-        self.staged.lock().get(&shard.0).copied().unwrap_or_default()
+    pub(super) fn must_be_exact(&self, shard: ShardId) -> bool {
+        self.exact.lock().contains(&shard)
     }
 }
 
 /// Stores the size of a shard as of a log entry.
-pub(super) fn put(txn: &WriteTransaction, shard: ShardId, index: u64, size: ShardSize) -> Result<(), StoreError> {
-    let mut sizes = txn.open_table(SIZES).map_err(StoreError::of)?;
+pub(super) fn put(txn: &Transaction, shard: ShardId, index: u64, size: ShardSize) -> Result<(), StoreError> {
+    let mut sizes = txn.by_shard(SIZES)?;
     match size.bytes {
         Some(bytes) => sizes.insert(shard.0, (index, bytes)).map(drop).map_err(StoreError::of),
         None => Ok(()), // any stored size has the index of an earlier entry, so it is ignored when read
     }
 }
 
-pub(super) fn remove(txn: &WriteTransaction, shard: ShardId) -> Result<(), StoreError> {
-    txn.open_table(SIZES).map_err(StoreError::of)?.remove(shard.0).map(drop).map_err(StoreError::of)
+pub(super) fn remove(txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
+    txn.by_shard(SIZES)?.remove(shard.0).map(drop).map_err(StoreError::of)
 }
 
 fn read_hidden(read: &ReadTransaction) -> Result<BTreeMap<u32, HiddenSize>, StoreError> {

@@ -7,13 +7,18 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::Bound;
 use std::path::Path;
+use std::sync::LazyLock;
 
-const SHARD: ShardId = ShardId(1);
+pub(super) const SHARD: ShardId = ShardId(1);
 const ROWS: u32 = 400;
 const VALUE_BYTES: usize = 20_000;
+/// A value that cannot be compressed.
+static VALUE: LazyLock<Bytes> =
+    LazyLock::new(|| SmallRng::seed_from_u64(1).random_iter::<u8>().take(VALUE_BYTES).collect());
 
-fn meta() -> ReplicaMeta {
+pub(super) fn meta() -> ReplicaMeta {
     let (voters, voters_outgoing, learners, learners_next) = (vec![], vec![], vec![], vec![]);
     let state = SnapshotHead { index: 1, term: 1, voters, voters_outgoing, learners, learners_next, auto_leave: false };
     ReplicaMeta {
@@ -28,7 +33,7 @@ fn meta() -> ReplicaMeta {
 
 fn flush(store: &Store, rows: impl Iterator<Item = (u32, bool)>) {
     let mut table = Memtable::default();
-    let value = Bytes::from(vec![7; VALUE_BYTES]);
+    let value = VALUE.clone();
     for (key, is_put) in rows {
         match is_put {
             true => table.put(&key.to_be_bytes(), 1, &value, || value.clone()),
@@ -42,7 +47,8 @@ fn flush(store: &Store, rows: impl Iterator<Item = (u32, bool)>) {
 #[test]
 fn space_of_deleted_rows_is_counted_and_reused() {
     let folder = tempfile::tempdir().unwrap();
-    let (store, _) = Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap();
+    let store =
+        Store { limits: Limits::USUAL, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
     let taken =
         || std::os::unix::fs::MetadataExt::blocks(&fs::metadata(folder.path().join("rows.redb")).unwrap()) * 512;
     store.create_replica(SHARD, &meta()).unwrap();
@@ -66,14 +72,15 @@ fn space_of_deleted_rows_is_counted_and_reused() {
 #[test]
 fn shard_bytes_survive_restart_unless_stale() {
     let folder = tempfile::tempdir().unwrap();
-    let open = || Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0;
+    let open =
+        || Store { may_use_blocks: false, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
     let store = open();
     store.create_replica(SHARD, &meta()).unwrap();
     let size = |store: &Store| store.sizes().of(SHARD);
     let expected = |store: &Store| {
-        let (_, held) = store.snapshots(std::iter::once(SHARD)).unwrap().remove(0);
-        let rows: Vec<_> = held.iter().unwrap().map(Result::unwrap).collect();
-        let bytes = rows.iter().map(|(key, row)| (key.value().len() + row.value().len()) as u64).sum();
+        let mut range = store.base(SHARD).unwrap().range((Bound::Unbounded, Bound::Unbounded), false).unwrap();
+        let rows: Vec<_> = std::iter::from_fn(|| range.next().unwrap()).collect();
+        let bytes = rows.iter().map(|row| (row.key().len() + row.stored().len()) as u64).sum();
         ShardSize { rows: rows.len() as u64, bytes: Some(bytes) }
     };
     assert_eq!(size(&store), ShardSize { rows: 0, bytes: Some(0) });
@@ -100,6 +107,9 @@ fn shard_bytes_survive_restart_unless_stale() {
     assert_eq!(size(&store), ShardSize { rows: 1, bytes: None });
     flush(&store, (0..2).map(|key| (key, true)));
     assert_eq!(size(&store), ShardSize { rows: 3, bytes: None }, "the previous bytes are unknown");
+    let store = Store { may_use_blocks: true, ..store };
+    while !store.sweep_runs(SHARD).unwrap() {}
+    assert_eq!(size(&store), expected(&store), "the conversion counts them");
     store.delete_replica(SHARD, ReplicaId(1)).unwrap();
     assert_eq!(size(&store), ShardSize::default());
 }
@@ -109,7 +119,7 @@ fn dropped_tables_are_removed_stepwise_across_restart() {
     let folder = tempfile::tempdir().unwrap();
     let open = || Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0;
     let tables = |store: &Store| -> Vec<String> {
-        let read = store.db.begin_read().unwrap();
+        let read = store.current.begin_read().unwrap();
         let names = read.list_tables().unwrap().map(|table| table.name().to_owned());
         names.filter(|name| name.starts_with(STAGED)).collect()
     };
@@ -130,7 +140,7 @@ fn dropped_tables_are_removed_stepwise_across_restart() {
     store.stage(ShardId(2), &[(Bytes::from_static(b"k"), Bytes::from(vec![0; 30]))], true).unwrap();
     drop(store);
     let store = open();
-    assert_eq!((store.is_swept(), tables(&store).len()), (false, 2));
+    assert_eq!((store.is_swept(), tables(&store).len()), (false, 3));
     store.create_replica(SHARD, &ReplicaMeta { replica: ReplicaId(2), ..meta() }).unwrap();
     flush(&store, (0..3).map(|key| (key, true)));
     let pieces = (0..10).take_while(|_| !store.is_swept()).map(|_| store.sweep().unwrap()).count();
@@ -174,8 +184,15 @@ impl DiskFile for Written {
 
 #[test]
 fn flush_batch_stays_within_its_estimate() {
+    check_estimates(false, false);
+    check_estimates(true, false);
+    check_estimates(true, true);
+}
+
+fn check_estimates(may_use_blocks: bool, is_low: bool) {
     let (file, mut rng) = (Arc::new(Written::default()), SmallRng::seed_from_u64(7));
-    let (store, _) = Store::open_in(file.clone(), 1 << 20).unwrap();
+    let store = Store { may_use_blocks, limits: Limits::USUAL, ..Store::open_in(file.clone(), 1 << 20).unwrap().0 };
+    store.redb_space().set_low(is_low);
     store.create_replica(SHARD, &meta()).unwrap();
     let mut tightest = 0.0_f64;
     for round in 0..40 {
@@ -184,7 +201,7 @@ fn flush_batch_stays_within_its_estimate() {
         let mut table = Memtable::default();
         for _ in 0..rows {
             let key = rng.random_range(0..100_000_u32).to_be_bytes();
-            let value = Bytes::from(vec![7; rng.random_range(0..bytes_max)]);
+            let value: Bytes = (0..rng.random_range(0..bytes_max)).map(|_| rng.random::<u8>()).collect();
             match rng.random_bool(0.8) {
                 true => table.put(&key, 1, &value, || value.clone()),
                 false => table.delete(&key, 1),
@@ -206,7 +223,7 @@ fn flush_batch_stays_within_its_estimate() {
             }
         }
     }
-    assert!(tightest > 0.2, "the estimate is far too high: {tightest}");
+    assert!(tightest > 0.1, "the estimate is far too high: {tightest}");
 }
 
 type Errors = Arc<Mutex<Vec<String>>>;
@@ -227,7 +244,7 @@ fn wrong(store: &Store) -> Result<Vec<u32>, StoreError> {
     let base = store.base(SHARD)?;
     let is_right = |key: u32| {
         let found = base.get(&key.to_be_bytes(), 0)?;
-        Ok(found.is_some_and(|(_, value)| value == vec![7; VALUE_BYTES]))
+        Ok(found.is_some_and(|(_, value)| value == *VALUE))
     };
     (0..ROWS).filter_map(|key| is_right(key).map(|right| (!right).then_some(key)).transpose()).collect()
 }
@@ -302,7 +319,7 @@ fn open_with_each_page_damaged(has_checksums: bool) -> usize {
     if has_checksums {
         store.checksums().begin(&disk);
     }
-    store.file.set_read_only(); // closing the store would write more pages
+    store.current.file.set_read_only(); // closing the store would write more pages
     drop(store);
     let (rows, checksums) = (folder.path().join(super::ROWS), folder.path().join("rows.checks"));
     let (intact_rows, intact_checksums) = (fs::read(&rows).unwrap(), fs::read(&checksums).unwrap_or_default());
@@ -346,7 +363,8 @@ fn damaged_page_without_checksum_names_the_file() {
 #[test]
 fn space_of_deleted_rows_is_found_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let open = || Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0;
+    let open =
+        || Store { limits: Limits::USUAL, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
     let surveyed = |store: &Store| {
         let mut survey = SpaceSurvey::begin(store.redb_space());
         while !store.survey_step(&mut survey).unwrap() {}

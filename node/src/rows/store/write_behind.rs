@@ -29,7 +29,7 @@ const PAGES_PER_SYNC: usize = UNSYNCED_BYTES_MAX as usize / PAGE_BYTES;
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Called with the error when the file cannot be read.
-pub type OnUnreadable = Box<dyn Fn(&io::Error) + Send + Sync>;
+pub type OnUnreadable = Arc<dyn Fn(&io::Error) + Send + Sync>;
 
 /// The buffered file. Only whole pages are buffered. Writes of partial pages are rare. They change the buffered page, or
 /// the file if the page is not buffered.
@@ -47,7 +47,7 @@ pub struct WriteBehind {
     pending: Mutex<BTreeMap<u64, Arc<[u8]>>>,
     count: AtomicUsize,
     bypassing_cache: AtomicBool,
-    /// Whether a write to a full disk waits for space.
+    /// Whether this is the file in use. Only then does a write to a full disk wait for space.
     waits_for_space: AtomicBool,
     is_read_only: AtomicBool,
     /// Held while pages are written to the file.
@@ -61,7 +61,6 @@ impl WriteBehind {
         let (count, bypassing_cache, waits_for_space) =
             (AtomicUsize::new(0), AtomicBool::new(false), AtomicBool::new(false));
         let redb_space = Arc::<RedbSpace>::default();
-        redb_space.record_file_size(file.bytes().unwrap_or(0)); // if this fails, so does the first read
         let (pending, write_lock, on_unreadable) = (Mutex::default(), Mutex::default(), OnceLock::new());
         Self {
             file,
@@ -75,6 +74,28 @@ impl WriteBehind {
             is_read_only: AtomicBool::new(false),
             write_lock,
         }
+    }
+
+    /// Creates an empty buffer for a file that may [replace](WriteBehind::succeed) this one.
+    #[must_use]
+    pub fn successor(&self, file: Arc<dyn DiskFile>, checksums: PageChecksums) -> Self {
+        Self { redb_space: self.redb_space.clone(), ..Self::new(file, Arc::new(checksums)) }
+    }
+
+    /// Makes this the file in use instead of `predecessor`.
+    pub fn succeed(&self, predecessor: &Self) {
+        predecessor.on_unreadable.get().into_iter().for_each(|notify| self.on_unreadable(notify.clone()));
+        self.wait_for_space();
+    }
+
+    /// Removes up to `bytes` from the end of a file that is no longer used. Returns its length.
+    ///
+    /// # Errors
+    /// If the file cannot be resized.
+    pub fn truncate_by(&self, bytes: u64) -> io::Result<u64> {
+        let length = self.file.bytes()?.saturating_sub(bytes);
+        self.file.resize(length)?;
+        self.checksums.truncate(length / PAGE_BYTES as u64).map(|()| length)
     }
 
     /// Sets the function to call when the file cannot be read or a page does not match its checksum. redb cannot be used after that.
@@ -97,6 +118,7 @@ impl WriteBehind {
     /// Makes writes to a full disk wait for space from now on. Until this is called, they return the error.
     pub fn wait_for_space(&self) {
         self.waits_for_space.store(true, Ordering::Relaxed);
+        self.redb_space.record_file_size(self.file.bytes().unwrap_or(0)); // if this fails, so does the next read
     }
 
     /// Makes all later writes fail. Without this, redb would commit its non-durable transactions durably when it is closed.
@@ -303,7 +325,9 @@ impl WriteBehind {
         drop(pending);
         self.retry_when_full(|| self.file.resize(bytes))?;
         self.checksums.truncate(bytes.div_ceil(PAGE_BYTES as u64))?;
-        self.redb_space.record_file_size(bytes);
+        if self.waits_for_space.load(Ordering::Relaxed) {
+            self.redb_space.record_file_size(bytes);
+        }
         Ok(())
     }
 

@@ -1,0 +1,55 @@
+//! Frees disk space while an owner is idle: flushes deletes, and removes the log that no follower needs.
+
+use super::Owner;
+use crate::rows::flusher::Job;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Interval between two checks while the owner is idle.
+const CHECK_EVERY: Duration = Duration::from_secs(15);
+/// A log of up to this many segments is not trimmed.
+const SEGMENTS_KEPT: u64 = 2;
+
+/// What the last check has seen. A flush empties the row cache of its shard, so each cause starts only one.
+#[derive(Default)]
+pub(super) struct IdleState {
+    /// Time of the last check, or of the last tick in which the owner was not idle.
+    since: u64,
+    log_bytes: u64,
+    /// Number of tombstones in the memtable of each shard that had any.
+    tombstones: BTreeMap<u32, usize>,
+}
+
+impl Owner {
+    /// Flushes the shards whose deletes have stopped. If the log is long, flushes all shards and trims it.
+    pub(super) fn free_space_if_idle(&mut self, now: u64) {
+        if !self.memory.is_idle() {
+            self.idle.since = now;
+        }
+        if now.saturating_sub(self.idle.since) < CHECK_EVERY.as_nanos() as u64 || self.flushing {
+            return;
+        }
+        let log_bytes = self.shared.log.log().bytes();
+        let is_log_long = log_bytes > SEGMENTS_KEPT * self.shared.tuning.log_segment_bytes;
+        let before = std::mem::replace(&mut self.idle, IdleState { since: now, log_bytes, ..IdleState::default() });
+        if self.shared.space.is_full() {
+            return; // it flushes what fits, and retains no log
+        }
+        for (number, shard) in self.shards.iter().filter(|(_, shard)| shard.unflushed_since.is_some()) {
+            let view = shard.replica_view.view.read();
+            let tombstones = view.active.len() - view.active.live();
+            if (is_log_long && log_bytes != before.log_bytes) || before.tombstones.get(&number) == Some(&tombstones) {
+                self.flush_wanted.insert(number);
+            } else if tombstones > 0 {
+                self.idle.tombstones.insert(number, tombstones);
+            }
+        }
+        if !self.flush_wanted.is_empty() {
+            self.flush(); // precedes the next job
+        }
+        if is_log_long {
+            let needed = self.shards.iter().map(|(number, shard)| (number, shard.replica.needed_by_followers()));
+            self.shared.flusher.submit(Job::TrimLog(needed.collect()));
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! The runs of a shard with their sizes, and the choice of the next step. Pure, except for its table.
+
+use super::block::{PackedRows, ROW_HEAD_BYTES};
+use super::packer::LEAF_HEAD_BYTES;
+use super::{BASE, Limits, filter, run_names};
+use crate::rows::store::{PAGE_BYTES, ShardSize, StoreError};
+use redb::{ReadTransaction, TableDefinition, TableError};
+use serde::{Deserialize, Serialize};
+use shkv_proto::{ShardId, codec};
+use std::ops::Range;
+
+/// For each shard whose rows are in blocks, its encoded [`Layout`].
+pub const LAYOUTS: TableDefinition<'static, u32, &'static [u8]> = TableDefinition::new("layouts");
+
+/// Number of runs of one tier that are merged into one of the next tier.
+const TIER_RUNS: usize = 4;
+/// With this many runs, merges are no longer paced.
+const RUNS_MAX: usize = 16;
+/// Bytes of an entry of a branch page, without its key.
+const BRANCH_ENTRY_BYTES: usize = 28;
+
+/// The size of a run, or of one block.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RunSize {
+    /// Number of rows, without tombstones.
+    pub rows: u64,
+    pub tombstones: u64,
+    /// Bytes of the keys and stored rows.
+    pub bytes: u64,
+    /// Bytes of the blocks.
+    pub block_bytes: u64,
+    /// Estimated bytes of the pages that the blocks and their filters take.
+    pub disk_bytes: u64,
+}
+
+impl RunSize {
+    pub(super) fn of_block(rows: PackedRows<'_>, last_key: &[u8], block_bytes: usize) -> Self {
+        let count = rows.count();
+        let tombstones = rows.filter(|row| row.stored.is_empty()).count();
+        // Small entries share pages, which are about two thirds full.
+        let leaf_bytes = match LEAF_HEAD_BYTES + last_key.len() + block_bytes {
+            bytes if bytes > PAGE_BYTES / 2 => bytes.next_power_of_two(),
+            bytes => bytes * 3 / 2,
+        };
+        let index_bytes = (2 * last_key.len() + BRANCH_ENTRY_BYTES + filter::bytes(count)) * 3 / 2;
+        Self {
+            rows: (count - tombstones) as u64,
+            tombstones: tombstones as u64,
+            bytes: (rows.0.len() - count * ROW_HEAD_BYTES) as u64,
+            block_bytes: block_bytes as u64,
+            disk_bytes: (leaf_bytes + index_bytes) as u64,
+        }
+    }
+
+    /// Combines each number with that of `other`.
+    pub(super) fn combine(&mut self, other: Self, combine: fn(u64, u64) -> u64) {
+        self.rows = combine(self.rows, other.rows);
+        self.tombstones = combine(self.tombstones, other.tombstones);
+        self.bytes = combine(self.bytes, other.bytes);
+        self.block_bytes = combine(self.block_bytes, other.block_bytes);
+        self.disk_bytes = combine(self.disk_bytes, other.disk_bytes);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows + self.tombstones == 0
+    }
+
+    /// Returns how many bytes of rows like these are compressed to a page, a little less.
+    pub(super) fn page_rows_bytes(&self) -> usize {
+        let packed_bytes = self.bytes + (self.rows + self.tombstones) * ROW_HEAD_BYTES as u64;
+        (packed_bytes * (PAGE_BYTES * 24 / 25) as u64).checked_div(self.block_bytes).unwrap_or(0) as usize
+    }
+}
+
+/// A run above the base.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Run {
+    /// The number in the names of its tables.
+    pub(super) number: u32,
+    /// Number of merges that have produced it.
+    pub(super) tier: u32,
+    /// Whether its rows are being moved into the closest older run without this mark.
+    pub(super) is_merging: bool,
+    pub(super) size: RunSize,
+}
+
+/// The tables that have the rows of a shard.
+///
+/// # Invariants
+/// * The base has no tombstones, and no key of the plain table.
+/// * Between transactions no run and no plain table is empty, and the oldest run is not merging.
+/// * Without runs, `size` is exact.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Layout {
+    pub(super) base: RunSize,
+    /// The size of the plain table, while it exists.
+    pub(super) plain: Option<ShardSize>,
+    /// From old to new.
+    pub(super) runs: Vec<Run>,
+    /// The key after which the sweep continues.
+    pub(super) swept_to: Option<Vec<u8>>,
+    /// The size of the rows that no newer row hides.
+    pub(super) size: ShardSize,
+    /// Whether each row in the runs was counted against the row that it hides. Otherwise `size` is an estimate.
+    pub(super) is_size_exact: bool,
+    /// Whether the current flush still appends to the newest run.
+    #[serde(skip)]
+    pub(super) is_newest_open: bool,
+    /// Bytes that steps may move before the next rows are flushed.
+    #[serde(skip)]
+    pub(super) credit_bytes: i64,
+}
+
+/// One transaction that moves rows into an older run.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Moves the next key range of all runs and of the plain table into the base.
+    Sweep,
+    /// Moves the first rows of these runs into the run before them.
+    Merge(Range<usize>),
+}
+
+impl Layout {
+    /// Creates the layout of a shard whose rows are all in its base.
+    pub fn of_base(base: RunSize) -> Self {
+        let mut layout = Self { base, ..Self::default() };
+        layout.update_size();
+        layout
+    }
+
+    /// Creates the layout of a shard whose rows are all in its plain table.
+    pub(super) fn of_plain(size: ShardSize) -> Self {
+        Self { plain: Some(size), size, is_size_exact: true, ..Self::default() }
+    }
+
+    /// Returns the stored layout of a shard; `None` if it has only a plain table.
+    pub fn read(read: &ReadTransaction, shard: ShardId) -> Result<Option<Self>, StoreError> {
+        let table = match read.open_table(LAYOUTS) {
+            Err(TableError::TableDoesNotExist(_)) => return Ok(None),
+            opened => opened.map_err(StoreError::of)?,
+        };
+        let stored = table.get(shard.0).map_err(StoreError::of)?;
+        stored.map(|stored| codec::decode(stored.value()).map_err(|_| StoreError::invalid("a layout"))).transpose()
+    }
+
+    /// Returns the number and the bytes of the rows.
+    pub fn size(&self) -> ShardSize {
+        self.size
+    }
+
+    /// Returns the names of the tables of all runs and of the base.
+    pub fn table_names(&self, shard: ShardId) -> impl Iterator<Item = String> {
+        self.runs.iter().map(|run| run.number).chain([BASE]).flat_map(move |run| run_names(shard, run))
+    }
+
+    /// Returns the estimated bytes of all pages. Of the plain table only the bytes of the rows count.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.base.disk_bytes + self.runs_size().disk_bytes + self.plain.and_then(|plain| plain.bytes).unwrap_or(0)
+    }
+
+    fn runs_size(&self) -> RunSize {
+        let mut sum = RunSize::default();
+        self.runs.iter().for_each(|run| sum.combine(run.size, u64::saturating_add));
+        sum
+    }
+
+    /// Returns the size of the base and the plain table.
+    fn settled_size(&self) -> ShardSize {
+        let plain = self.plain.unwrap_or(ShardSize { rows: 0, bytes: Some(0) });
+        ShardSize { rows: self.base.rows + plain.rows, bytes: plain.bytes.map(|bytes| self.base.bytes + bytes) }
+    }
+
+    /// Derives the size from the tables if there are no runs. Otherwise keeps an estimate within what is possible.
+    pub(super) fn update_size(&mut self) {
+        let (settled, runs) = (self.settled_size(), self.runs_size());
+        if self.runs.is_empty() {
+            self.size = settled;
+            self.is_size_exact = true;
+        } else if !self.is_size_exact {
+            let rows_max = settled.rows + runs.rows;
+            let rows = self.size.rows.clamp(settled.rows.saturating_sub(runs.tombstones), rows_max);
+            let share = |bytes: u64| (u128::from(bytes) * u128::from(rows) / u128::from(rows_max.max(1))) as u64;
+            self.size = ShardSize { rows, bytes: settled.bytes.map(|bytes| share(bytes + runs.bytes)) };
+        }
+    }
+
+    /// Returns the step that must precede the next rows of a flush. With `drains`, the runs are meant to disappear.
+    pub(super) fn due_step(&self, limits: Limits, drains: bool) -> Option<Step> {
+        let (settled, runs) = (self.settled_size(), self.runs_size());
+        if runs.is_empty() {
+            return None;
+        }
+        // A tombstone weighs as much as the row whose space it holds.
+        let is_heavy = settled.bytes.is_some_and(|bytes| {
+            let weight = runs.bytes + runs.tombstones * (bytes / settled.rows.max(1));
+            weight > (bytes * limits.runs_percent / 100).max(limits.step_bytes as u64)
+        });
+        if is_heavy || (drains && self.credit_bytes > 0) {
+            return Some(Step::Sweep);
+        }
+        self.next_merge().filter(|_| self.credit_bytes > 0 || self.runs.len() >= RUNS_MAX).map(Step::Merge)
+    }
+
+    /// Returns the runs to merge next. Newer runs come first, because merging them is quickest.
+    fn next_merge(&self) -> Option<Range<usize>> {
+        let runs = &self.runs[..self.runs.len() - usize::from(self.is_newest_open)];
+        let is_merging = |at: usize| runs.get(at).is_some_and(|run| run.is_merging);
+        let sources_of = |target: usize| {
+            let in_progress = (target + 1..).take_while(|at| is_merging(*at)).count();
+            if is_merging(target) || in_progress > 0 {
+                return (!is_merging(target)).then_some(target + 1..target + 1 + in_progress);
+            }
+            let end = target + TIER_RUNS;
+            let is_peer = |run: &Run| run.tier == runs[target].tier && !run.is_merging;
+            let is_full_tier = runs.get(target..end)?.iter().all(is_peer) && !is_merging(end);
+            let is_oldest_of_tier = target == 0 || !is_peer(&runs[target - 1]);
+            (is_full_tier && is_oldest_of_tier).then_some(target + 1..end)
+        };
+        (0..runs.len()).rev().find_map(sources_of)
+    }
+}

@@ -1,0 +1,184 @@
+//! Writes sorted rows into one run, or removes them from it. Only the blocks that change are read and replaced.
+
+use super::RunSize;
+use super::block::{self, PackedRows};
+use super::filter::{self, Fill, KeyHash};
+use super::packer::{NewBlock, Packer};
+use crate::rows::store::transaction::{Table, Transaction};
+use crate::rows::store::{StoreError, yield_thread};
+use redb::ReadableTable;
+use std::ops::Bound::{Excluded, Included};
+
+/// What to do with rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Change {
+    /// Writes rows and tombstones.
+    Put,
+    /// Writes rows, and removes the rows of tombstones.
+    PutIntoBase,
+    /// Removes the rows and tombstones of their keys.
+    Remove,
+}
+
+impl Change {
+    fn writes(self, stored: &[u8]) -> bool {
+        match self {
+            Self::Put => true,
+            Self::PutIntoBase => !stored.is_empty(),
+            Self::Remove => false,
+        }
+    }
+}
+
+/// The open tables of a run.
+///
+/// # Invariants
+/// * Both tables have the same keys, and `size` is the sum of the sizes of the blocks.
+pub(super) struct RunWriter<'a> {
+    blocks: Table<'a, false>,
+    filters: Table<'a, false>,
+    size: &'a mut RunSize,
+    packer: Packer,
+}
+
+/// Adjacent blocks that are replaced together, so that only the last of the new ones are partly filled.
+#[derive(Default)]
+struct Group {
+    /// The keys of the first and of the last replaced block.
+    replaced: Option<(Vec<u8>, Vec<u8>)>,
+    replaced_size: RunSize,
+    is_end_of_run: bool,
+}
+
+impl<'a> RunWriter<'a> {
+    /// Opens or creates the tables of a run.
+    pub(super) fn open(
+        txn: &'a Transaction,
+        [blocks, filters]: &[String; 2],
+        size: &'a mut RunSize,
+        packer: Packer,
+    ) -> Result<Self, StoreError> {
+        Ok(Self { blocks: txn.table(blocks)?, filters: txn.table(filters)?, size, packer })
+    }
+
+    /// Returns whether at most `count` blocks end within the range of these rows. Reads only filters.
+    pub(super) fn has_at_most(&self, count: usize, rows: PackedRows<'_>) -> Result<bool, StoreError> {
+        let Some((first, last)) = rows.ends() else { return Ok(true) };
+        let beyond = self.filters.range(first..last).map_err(StoreError::of)?.nth(count);
+        Ok(beyond.transpose().map_err(StoreError::of)?.is_none())
+    }
+
+    /// Applies a change for all these rows.
+    pub(super) fn apply_all(&mut self, mut rows: PackedRows<'_>, change: Change) -> Result<(), StoreError> {
+        self.apply(&mut rows, change, usize::MAX).map(drop)
+    }
+
+    /// Applies a change for the leading rows, until it has reached `blocks_max` blocks, and removes them from `rows`.
+    /// Returns the number of blocks.
+    pub(super) fn apply(
+        &mut self,
+        rows: &mut PackedRows<'_>,
+        change: Change,
+        blocks_max: usize,
+    ) -> Result<usize, StoreError> {
+        let mut blocks_left = blocks_max;
+        while let Some(first) = rows.peek().filter(|_| blocks_left > 0) {
+            let mut group = Group::default();
+            if change.writes(first.stored) {
+                self.repack_low_block_before(first.key, &mut group)?;
+            }
+            self.repack_blocks(rows, change, &mut blocks_left, &mut group)?;
+            let new = self.packer.finish(group.is_end_of_run);
+            self.size.combine(group.replaced_size, u64::saturating_sub);
+            new.iter().for_each(|block| self.size.combine(block.size, u64::saturating_add));
+            replace(&mut self.blocks, &group, &new, |block| &block.block)?;
+            replace(&mut self.filters, &group, &new, |block| &block.filter)?;
+        }
+        Ok(blocks_max - blocks_left)
+    }
+
+    /// Adds the last block before a key to the group if it has room. Otherwise each small append would be a block.
+    fn repack_low_block_before(&mut self, key: &[u8], group: &mut Group) -> Result<(), StoreError> {
+        let before = self.filters.upper_bound(Excluded(key)).and_then(|mut gap| gap.peek_prev());
+        if let Some((last_key, filter)) = before.map_err(StoreError::of)?
+            && filter::has_fill(filter.value(), Fill::Low)
+        {
+            PackedRows(&group.add(&self.blocks, last_key.value())?).for_each(|row| self.packer.push(row));
+        }
+        Ok(())
+    }
+
+    /// Passes the next rows to the packer, merged with the blocks that they belong to, until a block does not change.
+    fn repack_blocks(
+        &mut self,
+        rows: &mut PackedRows<'_>,
+        change: Change,
+        blocks_left: &mut usize,
+        group: &mut Group,
+    ) -> Result<(), StoreError> {
+        let Some(first) = rows.peek() else { return Ok(()) };
+        let mut filters = self.filters.lower_bound(Included(first.key)).map_err(StoreError::of)?;
+        let mut pack = |old: &[u8], new: PackedRows<'_>| {
+            block::merge(PackedRows(old), new, |row, is_new| {
+                if !is_new || change.writes(row.stored) {
+                    self.packer.push(row);
+                }
+            });
+        };
+        while let Some((last_key, filter)) = filters.next().map_err(StoreError::of)? {
+            let (last_key, filter) = (last_key.value(), filter.value());
+            if *blocks_left == 0 || rows.peek().is_none_or(|next| last_key < next.key) {
+                return Ok(());
+            }
+            *blocks_left -= 1;
+            let mut own = rows.split_while(|key| key <= last_key);
+            if filter::has_fill(filter, Fill::LargeRow) {
+                pack(&[], own.split_while(|key| key < last_key));
+            }
+            if !own.clone().any(|row| change.writes(row.stored) || filter::may_contain(filter, KeyHash::of(row.key))) {
+                return Ok(());
+            }
+            pack(&group.add(&self.blocks, last_key)?, own);
+            yield_thread();
+        }
+        pack(&[], std::mem::take(rows));
+        group.is_end_of_run = true;
+        Ok(())
+    }
+}
+
+impl Group {
+    /// Adds the next block, and returns its rows.
+    fn add(&mut self, blocks: &Table<'_, false>, last_key: &[u8]) -> Result<Vec<u8>, StoreError> {
+        let block = blocks.get(last_key).map_err(StoreError::of)?.ok_or_else(|| StoreError::invalid("a filter"))?;
+        let rows = block::decode(block.value()).map_err(|_| StoreError::invalid("a block"))?;
+        let size = RunSize::of_block(PackedRows(&rows), last_key, block.value().len());
+        self.replaced_size.combine(size, u64::saturating_add);
+        let (_, last) = self.replaced.get_or_insert_with(|| (last_key.to_vec(), vec![]));
+        last_key.clone_into(last);
+        Ok(rows)
+    }
+}
+
+/// Replaces the entries of a group in one of the tables of a run.
+fn replace(
+    table: &mut Table<'_, false>,
+    group: &Group,
+    new: &[NewBlock],
+    value: fn(&NewBlock) -> &[u8],
+) -> Result<(), StoreError> {
+    if let Some((first, last)) = &group.replaced {
+        // Removing and inserting an entry would also rewrite the page of a neighbour.
+        if let [only] = new
+            && only.last_key == *first
+            && first == last
+        {
+            return table.insert(first, value(only)).map(drop).map_err(StoreError::of);
+        }
+        table.remove_range((Included(first), Included(last)), |_, _| {})?;
+    }
+    let Some(first) = new.first() else { return Ok(()) };
+    let mut gap = table.gap(Excluded(&first.last_key))?;
+    new.iter().try_for_each(|block| gap.push(&block.last_key, value(block)))?;
+    gap.close()
+}

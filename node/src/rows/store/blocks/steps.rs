@@ -1,0 +1,126 @@
+//! Steps: transactions that move rows from newer tables of a shard into an older one.
+//!
+//! A step never changes the rows that reads see. So it need not be durable, a crash loses only its work, and cached
+//! rows stay valid.
+
+use super::block::{PackedRows, RowBuffer};
+use super::layout::Step;
+use super::run_writer::Change;
+use super::{MergedRows, RowTables};
+use crate::rows::store::{PAGE_BYTES, Store, StoreError};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
+use shkv_proto::ShardId;
+use std::ops::Bound::{Excluded, Unbounded};
+
+/// Bytes of pages that a step writes at most, unless it moves a row of several megabytes.
+pub const STEP_BYTES_MAX: u64 = 8 << 20;
+
+/// Steps that no flush depends on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Background {
+    /// A shard has a plain table, or runs that it should not have.
+    Urgent(ShardId),
+    /// A shard has runs, without which reads would be faster.
+    Optional(ShardId),
+}
+
+impl Store {
+    /// Returns the step that must precede the next rows of a shard's flush.
+    pub(in crate::rows::store) fn due_step(&self, shard: ShardId) -> Option<Step> {
+        let drains = self.drains(shard);
+        self.layouts.lock().get(&shard)?.due_step(self.limits, drains)
+    }
+
+    /// Returns a shard that has rows in a plain table.
+    pub(super) fn next_plain_shard(&self) -> Option<ShardId> {
+        let layouts = self.layouts.lock();
+        let has_plain = |shard: &ShardId, rows: u64| layouts.get(shard).map_or(rows > 0, |it| it.plain.is_some());
+        self.sizes.all().into_iter().find(|(shard, size)| has_plain(shard, size.rows)).map(|(shard, _)| shard)
+    }
+
+    /// Returns the shard to [sweep](Store::sweep_runs) next between flushes.
+    #[must_use]
+    pub fn background(&self) -> Option<Background> {
+        let has_runs = |(shard, layout): (&ShardId, &super::Layout)| (!layout.runs.is_empty()).then_some(*shard);
+        let with_runs: Vec<ShardId> = self.layouts.lock().iter().filter_map(has_runs).collect();
+        let draining = with_runs.iter().copied().find(|shard| self.drains(*shard));
+        let urgent = draining.or_else(|| self.may_use_blocks.then(|| self.next_plain_shard())?);
+        urgent.map(Background::Urgent).or(with_runs.first().copied().map(Background::Optional))
+    }
+
+    /// Takes a step of a shard's sweep, outside of a flush. Returns whether the sweep is complete.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn sweep_runs(&self, shard: ShardId) -> Result<bool, StoreError> {
+        self.take_step(shard, &Step::Sweep)?;
+        let layout = self.layout(shard);
+        self.sizes.set(shard, layout.size);
+        Ok(layout.runs.is_empty() && layout.plain.is_none())
+    }
+
+    /// Writes the newest version of some rows into the target of a step, and removes their keys from its sources.
+    pub(in crate::rows::store) fn take_step(&self, shard: ShardId, step: &Step) -> Result<(), StoreError> {
+        let (buffer, is_end) = self.read_step(shard, step)?;
+        self.write_unsynced(STEP_BYTES_MAX, |txn| {
+            self.change_blocks(txn, shard, |writer| {
+                let (target, sources, change) = match step {
+                    Step::Sweep => (None, 0..writer.layout.runs.len(), Change::PutIntoBase),
+                    Step::Merge(sources) => (Some(sources.start - 1), sources.clone(), Change::Put),
+                };
+                #[cfg(debug_assertions)]
+                let change = if planted(Bug::TombstoneDroppedEarly) { Change::PutIntoBase } else { change };
+
+                let mut unmoved = buffer.rows();
+                let blocks = writer.run(target)?.apply(&mut unmoved, change, self.limits.step_blocks)?;
+                let moved = PackedRows(&buffer.rows().0[..buffer.rows().0.len() - unmoved.0.len()]);
+                writer.remove_from_runs(moved, sources.clone())?;
+                writer.layout.credit_bytes -= moved.0.len().max(blocks * self.limits.block_cost_bytes()) as i64;
+
+                match target {
+                    Some(target) if !writer.layout.runs[sources.start].is_merging => {
+                        writer.layout.runs[target].tier += 1;
+                        writer.layout.runs[sources].iter_mut().for_each(|run| run.is_merging = true);
+                    }
+                    Some(_) => {}
+                    None => {
+                        writer.remove_range_from_plain(moved)?;
+                        let is_round_complete = is_end && unmoved.0.is_empty();
+                        writer.layout.swept_to = moved.last().filter(|_| !is_round_complete).map(|it| it.key.to_vec());
+                    }
+                }
+                Ok(())
+            })
+        })
+    }
+
+    /// Returns the next rows of the sources of a step, and whether these are the last ones.
+    fn read_step(&self, shard: ShardId, step: &Step) -> Result<(RowBuffer, bool), StoreError> {
+        let layout = self.layout(shard);
+        let tables = RowTables::open(&self.current, &self.current.begin_read()?, shard)?;
+        let (runs, start) = match step {
+            Step::Sweep => (0..layout.runs.len(), layout.swept_to.as_deref().map_or(Unbounded, Excluded)),
+            Step::Merge(sources) => (sources.clone(), Unbounded),
+        };
+        #[cfg(debug_assertions)]
+        let runs = runs.start..runs.end - usize::from(runs.len() > 1 && planted(Bug::StepSkipsRun));
+        let mut rows = MergedRows::of_runs(&tables, runs, (start, Unbounded), false)?;
+        if *step == Step::Sweep {
+            rows.add_plain(&tables, (start, Unbounded))?;
+        }
+        let mut buffer = RowBuffer::default();
+        while buffer.rows().0.len() < self.limits.step_bytes {
+            let Some(row) = rows.next()? else { return Ok((buffer, true)) };
+            buffer.push(row.key(), |out| out.extend_from_slice(row.stored()));
+        }
+        Ok((buffer, false))
+    }
+}
+
+impl super::Limits {
+    /// Returns the credit that rewriting a block takes.
+    fn block_cost_bytes(self) -> usize {
+        self.block_rows_bytes.min(PAGE_BYTES) / 2
+    }
+}

@@ -1,0 +1,460 @@
+//! Tests of blocks, runs, steps and rewrites: against a map with crashes, and with the limits of a node.
+
+use super::block::PackedRows;
+use super::{Background, Layout, Limits, RunSize, run_names};
+use crate::disk::{Disk, LocalDisk};
+use crate::rows::memtable::Memtable;
+use crate::rows::shard_state::ShardState;
+use crate::rows::store::tests::{SHARD, meta};
+use crate::rows::store::{FlushedRows, RewriteProgress, ShardFlush, ShardSize, Store, base, rows_named};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use redb::ReadableTable;
+use shkv_proto::message::NEVER;
+use std::collections::BTreeMap;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::ops::RangeBounds;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+/// For each key its version, expiry time and value.
+type Model = BTreeMap<Vec<u8>, (u64, u64, Vec<u8>)>;
+/// A key with its new expiry time and value, or `None` to delete it.
+type Write = (Vec<u8>, Option<(u64, Vec<u8>)>);
+
+const CACHE_BYTES: usize = 4 << 20;
+
+struct Fixture {
+    folder: tempfile::TempDir,
+    store: Store,
+    model: Model,
+    version: u64,
+}
+
+fn open(folder: &Path, cache_bytes: usize, limits: Limits, may_use_blocks: bool) -> Store {
+    let disk = LocalDisk(folder.to_owned());
+    let (mut store, _) = Store::open(&disk, cache_bytes).unwrap();
+    store.checksums().begin(&disk);
+    store.limits = limits;
+    store.may_use_blocks = may_use_blocks;
+    store
+}
+
+fn stored(version: u64, expires: u64, value: &[u8]) -> Vec<u8> {
+    let mut stored = Vec::new();
+    base::encode_row(&mut stored, version, expires, value);
+    stored
+}
+
+fn rows_in(base: &FlushedRows, range: (Bound<&[u8]>, Bound<&[u8]>), reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = base.range(range, reverse).unwrap();
+    std::iter::from_fn(|| rows.next().unwrap()).map(|row| (row.key().to_vec(), row.stored().to_vec())).collect()
+}
+
+fn expected(model: &Model) -> impl DoubleEndedIterator<Item = (Vec<u8>, Vec<u8>)> {
+    model.iter().map(|(key, (version, expires, value))| (key.clone(), stored(*version, *expires, value)))
+}
+
+impl Fixture {
+    fn new(limits: Limits, may_use_blocks: bool) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let store = open(folder.path(), CACHE_BYTES, limits, may_use_blocks);
+        store.create_replica(SHARD, &meta()).unwrap();
+        Self { folder, store, model: Model::new(), version: 0 }
+    }
+
+    fn disk(&self) -> Arc<dyn Disk> {
+        Arc::new(LocalDisk(self.folder.path().to_owned()))
+    }
+
+    /// Runs at most `transactions` transactions of a flush. Returns whether it is complete.
+    fn flush_for(&mut self, writes: impl IntoIterator<Item = Write>, transactions: usize) -> bool {
+        self.version += 1;
+        let mut table = Memtable::default();
+        let mut changes = Vec::new();
+        for (key, row) in writes {
+            match &row {
+                Some((NEVER, value)) => table.put(&key, self.version, value, || value.clone().into()),
+                Some((expires, value)) => table.put_until(&key, self.version, *expires, value),
+                None => table.delete(&key, self.version),
+            }
+            changes.push((key, row));
+        }
+        let flush =
+            [ShardFlush { shard: SHARD, meta: meta(), table: table.into(), shard_state: ShardState::default() }];
+        let rows_done = AtomicUsize::new(0);
+        let mut flushing = self.store.begin_flush(&flush, &rows_done);
+        if !(0..transactions).any(|_| flushing.write_batch().unwrap()) {
+            return false;
+        }
+        for (key, row) in changes {
+            match row {
+                Some((expires, value)) => self.model.insert(key, (self.version, expires, value)),
+                None => self.model.remove(&key),
+            };
+        }
+        true
+    }
+
+    fn flush(&mut self, writes: impl IntoIterator<Item = Write>) {
+        assert!(self.flush_for(writes, usize::MAX));
+    }
+
+    /// Loses all transactions that are not durable.
+    fn crash(self) -> Self {
+        self.reopen(CACHE_BYTES)
+    }
+
+    fn reopen(self, cache_bytes: usize) -> Self {
+        let Self { folder, store, model, version } = self;
+        let (limits, may_use_blocks) = (store.limits, store.may_use_blocks);
+        store.current.file.set_read_only();
+        drop(store);
+        Self { store: open(folder.path(), cache_bytes, limits, may_use_blocks), folder, model, version }
+    }
+
+    fn sweep_once(&self) -> bool {
+        let Some(Background::Urgent(shard) | Background::Optional(shard)) = self.store.background() else {
+            return false;
+        };
+        self.store.sweep_runs(shard).unwrap();
+        true
+    }
+
+    fn sweep_all(&self) {
+        assert!((0..10_000).any(|_| !self.sweep_once()), "the sweep does not end");
+        self.store.sync().unwrap();
+    }
+
+    fn rewrite_step(&mut self) -> RewriteProgress {
+        let progress = self.store.rewrite_step().unwrap();
+        assert_ne!(progress, RewriteProgress::Failed);
+        progress
+    }
+
+    fn layout(&self) -> Layout {
+        self.store.layout(SHARD)
+    }
+
+    fn exact_size(&self) -> ShardSize {
+        let bytes = expected(&self.model).map(|(key, stored)| (key.len() + stored.len()) as u64).sum();
+        ShardSize { rows: self.model.len() as u64, bytes: Some(bytes) }
+    }
+
+    fn assert_rows(&self) {
+        let base = self.store.base(SHARD).unwrap();
+        assert!(rows_in(&base, (Unbounded, Unbounded), false) == expected(&self.model).collect::<Vec<_>>());
+        let mut expiring: Vec<_> = self.model.iter().map(|(key, row)| (row.1, key.clone(), row.0)).collect();
+        expiring.retain(|(expires, ..)| *expires != NEVER);
+        expiring.sort();
+        let index = base.expired(&[], NEVER, usize::MAX).unwrap();
+        assert_eq!(index.iter().map(|it| (it.expires(), it.key().to_vec(), it.version)).collect::<Vec<_>>(), expiring);
+        if self.layout().is_size_exact {
+            assert_eq!(self.store.sizes().of(SHARD), self.exact_size());
+        }
+    }
+
+    /// Checks that the size of each run is that of its blocks, and that each block has a filter.
+    fn assert_tables(&self) {
+        let layout = self.layout();
+        let read = self.store.current.begin_read().unwrap();
+        let runs = layout.runs.iter().map(|run| (run.number, run.size)).chain([(super::BASE, layout.base)]);
+        for (number, size) in runs.filter(|(_, size)| !size.is_empty()) {
+            let [blocks, filters] = run_names(SHARD, number).map(|name| read.open_table(rows_named(&name)).unwrap());
+            let mut filters = filters.iter().unwrap().map(Result::unwrap);
+            let mut sum = RunSize::default();
+            for (last_key, block) in blocks.iter().unwrap().map(Result::unwrap) {
+                let rows = super::block::decode(block.value()).unwrap();
+                assert_eq!(PackedRows(&rows).last().unwrap().key, last_key.value());
+                assert_eq!(filters.next().unwrap().0.value(), last_key.value());
+                let block_size = RunSize::of_block(PackedRows(&rows), last_key.value(), block.value().len());
+                sum.combine(block_size, u64::saturating_add);
+            }
+            assert_eq!((sum, filters.count()), (size, 0), "run {number}");
+        }
+        assert_eq!(layout.base.tombstones, 0);
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Flush(Vec<Write>),
+    /// Crashes after this many transactions of a flush, or after the flush.
+    CrashInFlush(Vec<Write>, usize),
+    Crash,
+    Sweep(usize),
+    Rewrite(usize),
+    /// Receives the rows as a snapshot, in parts of this many rows.
+    Snapshot(usize),
+    RaiseLevel,
+    SetLowDisk(bool),
+    SetQuota(bool),
+    Scan(Bound<Vec<u8>>, Bound<Vec<u8>>),
+}
+
+const KEYS: u8 = 90;
+
+fn key_of(number: u8) -> Vec<u8> {
+    vec![number; 1 + usize::from(number % 3)]
+}
+
+fn actions(expiry_weight: u32) -> impl Strategy<Value = Vec<Action>> {
+    let value = prop_oneof![
+        4 => prop::collection::vec(any::<u8>(), 0..20),
+        10 => (any::<u8>(), 0_usize..60).prop_map(|(byte, length)| vec![byte; length]),
+        1 => prop::collection::vec(0_u8..2, 150..400),
+    ];
+    let expires = prop_oneof![5 => Just(NEVER), expiry_weight => 1_u64..20];
+    let write = ((0..KEYS).prop_map(key_of), prop::option::weighted(0.7, (expires, value)));
+    let writes = || prop::collection::vec(write.clone(), 0..24);
+    let bound = || {
+        let key = || (0..KEYS).prop_map(key_of);
+        prop_oneof![1 => Just(Unbounded), 2 => key().prop_map(Included), 2 => key().prop_map(Excluded)]
+    };
+    let action = prop_oneof![
+        30 => writes().prop_map(Action::Flush),
+        2 => (writes(), 0_usize..12).prop_map(|(writes, transactions)| Action::CrashInFlush(writes, transactions)),
+        2 => Just(Action::Crash),
+        4 => (1_usize..6).prop_map(Action::Sweep),
+        8 => (1_usize..8).prop_map(Action::Rewrite),
+        1 => (1_usize..20).prop_map(Action::Snapshot),
+        8 => Just(Action::RaiseLevel),
+        2 => prop::bool::weighted(0.2).prop_map(Action::SetLowDisk),
+        1 => any::<bool>().prop_map(Action::SetQuota),
+        10 => (bound(), bound()).prop_map(|(start, end)| Action::Scan(start, end)),
+    ];
+    prop::collection::vec(action, 1..120)
+}
+
+fn run(actions: Vec<Action>) {
+    let mut fixture = Fixture::new(Limits { copied_bytes: 400, ..Limits::SMALL }, false);
+    // A snapshot from before the last actions, which may belong to a replaced file.
+    let mut earlier: Option<(FlushedRows, Model)> = None;
+    for (number, action) in actions.into_iter().enumerate() {
+        match action {
+            Action::Flush(writes) => fixture.flush(writes),
+            Action::CrashInFlush(writes, transactions) => {
+                fixture.flush_for(writes, transactions);
+                earlier = None;
+                fixture = fixture.crash();
+            }
+            Action::Crash => {
+                earlier = None;
+                fixture = fixture.crash();
+            }
+            Action::Sweep(steps) => {
+                (0..steps).for_each(|_| _ = fixture.sweep_once());
+                fixture.store.sweep().unwrap();
+            }
+            Action::Rewrite(steps) => {
+                let disk = fixture.disk();
+                let store = &mut fixture.store;
+                if store.has_replaced_file() {
+                    store.free_replaced_file();
+                } else if store.is_rewriting() || (store.may_use_blocks && store.begin_rewrite(disk)) {
+                    let _ = (0..steps).any(|_| fixture.rewrite_step() == RewriteProgress::Complete);
+                }
+            }
+            Action::Snapshot(part) => {
+                let rows: Vec<_> = expected(&fixture.model).map(|(key, row)| (Bytes::from(key), row.into())).collect();
+                fixture.store.stage_begin(SHARD).unwrap();
+                rows.chunks(part).for_each(|rows| fixture.store.stage(SHARD, rows, false).unwrap());
+                fixture.store.install(SHARD, &meta(), &[]).unwrap();
+            }
+            Action::RaiseLevel => fixture.store.use_blocks(),
+            Action::SetLowDisk(is_low) => fixture.store.redb_space().set_low(is_low),
+            Action::SetQuota(has_quota) => {
+                fixture.store.sizes().require_exact(has_quota.then_some(SHARD).into_iter().collect())
+            }
+            Action::Scan(start, end) => {
+                let base = fixture.store.base(SHARD).unwrap();
+                let range = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+                let in_range =
+                    || expected(&fixture.model).filter(|(key, _)| RangeBounds::<[u8]>::contains(&range, &key[..]));
+                assert_eq!(rows_in(&base, range, false), in_range().collect::<Vec<_>>());
+                assert_eq!(rows_in(&base, range, true), in_range().rev().collect::<Vec<_>>());
+                for key in (0..KEYS).map(key_of) {
+                    let row = fixture.model.get(&key).map(|(version, _, value)| (*version, Bytes::from(value.clone())));
+                    assert_eq!(base.get_uncached(&key).unwrap(), row);
+                    assert_eq!(base.get(&key, 0).unwrap(), row, "through the row cache");
+                }
+            }
+        }
+        fixture.assert_rows();
+        fixture.assert_tables();
+        if number % 8 == 0
+            && let Some((base, model)) = earlier.replace((fixture.store.base(SHARD).unwrap(), fixture.model.clone()))
+        {
+            assert_eq!(rows_in(&base, (Unbounded, Unbounded), false), expected(&model).collect::<Vec<_>>());
+        }
+    }
+    fixture.store.use_blocks();
+    fixture.sweep_all();
+    fixture.assert_rows();
+    assert_eq!((fixture.layout().runs.len(), fixture.store.sizes().of(SHARD)), (0, fixture.exact_size()));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+
+    #[test]
+    fn blocks_match_a_map(actions in actions(0)) {
+        run(actions);
+    }
+
+    #[test]
+    fn blocks_with_expiring_rows_match_a_map(actions in actions(2)) {
+        run(actions);
+    }
+}
+
+/// Returns a put of about 124 bytes, of which half are random.
+fn put(number: u32, rng: &mut SmallRng) -> Write {
+    let mut value: Vec<u8> = (0..100).collect();
+    rng.fill(&mut value[..50]);
+    (format!("key:{number:020}").into_bytes(), Some((NEVER, value)))
+}
+
+const ROWS: u32 = 30_000;
+
+fn loaded(may_use_blocks: bool, rng: &mut SmallRng) -> Fixture {
+    let mut fixture = Fixture::new(Limits { step_bytes: 32 << 10, ..Limits::USUAL }, may_use_blocks);
+    fixture.flush((0..ROWS).map(|number| put(number, rng)));
+    fixture
+}
+
+fn disk_bytes(fixture: &Fixture) -> u64 {
+    fixture.store.usage().unwrap().disk_bytes
+}
+
+#[test]
+fn ascending_rows_fill_the_pages_of_the_base() {
+    let rng = &mut SmallRng::seed_from_u64(1);
+    let (plain, blocks) = (loaded(false, rng), loaded(true, rng));
+    let Layout { runs, base, .. } = blocks.layout();
+    assert_eq!(runs, []);
+    assert!(base.block_bytes * 100 > base.disk_bytes * 85, "{base:?}");
+    assert!(disk_bytes(&blocks) * 10 < disk_bytes(&plain) * 6, "{} of {}", disk_bytes(&blocks), disk_bytes(&plain));
+    assert!(disk_bytes(&blocks).abs_diff(base.disk_bytes) < base.disk_bytes / 10, "{}, {base:?}", disk_bytes(&blocks));
+}
+
+#[test]
+fn scattered_rows_keep_runs_few_and_small() {
+    let rng = &mut SmallRng::seed_from_u64(2);
+    let mut fixture = loaded(true, rng);
+    let (mut runs_max, mut tier_max) = (0, 0);
+    for _ in 0..120 {
+        // A third of the rows are new.
+        fixture.flush((0..150).map(|_| put(rng.random_range(0..ROWS * 3 / 2), rng)));
+        let layout = fixture.layout();
+        assert!(layout.runs.iter().map(|run| run.size.bytes).sum::<u64>() < layout.base.bytes * 3 / 10);
+        runs_max = runs_max.max(layout.runs.len());
+        tier_max = layout.runs.iter().map(|run| run.tier).fold(tier_max, u32::max);
+    }
+    assert!((6..=13).contains(&runs_max) && tier_max >= 2, "{runs_max} runs, tier {tier_max}");
+    let (estimate, exact) = (fixture.store.sizes().of(SHARD).rows, fixture.exact_size().rows);
+    assert!(estimate.abs_diff(exact) < exact / 30, "{estimate} for {exact} rows");
+    fixture.assert_rows();
+    let base = fixture.store.base(SHARD).unwrap();
+    for (key, (version, _, value)) in fixture.model.iter().step_by(37) {
+        assert_eq!(base.get_uncached(key).unwrap(), Some((*version, value.clone().into())));
+        let mut before = base.range((Unbounded, Excluded(key)), true).unwrap();
+        let expected = fixture.model.range::<[u8], _>((Unbounded, Excluded(&key[..]))).next_back();
+        assert_eq!(before.next().unwrap().map(|row| row.key().to_vec()).as_ref(), expected.map(|(key, _)| key));
+    }
+}
+
+#[test]
+fn quota_makes_the_size_exact_under_writes() {
+    let rng = &mut SmallRng::seed_from_u64(3);
+    let mut fixture = loaded(true, rng);
+    let mut flush = |fixture: &mut Fixture| fixture.flush((0..150).map(|_| put(rng.random_range(0..ROWS), rng)));
+    flush(&mut fixture);
+    assert!(!fixture.layout().is_size_exact);
+    fixture.store.sizes().require_exact([SHARD].into());
+    assert_eq!(fixture.store.background(), Some(Background::Urgent(SHARD)));
+    (0..10).for_each(|_| flush(&mut fixture));
+    assert!(fixture.layout().is_size_exact && !fixture.layout().runs.is_empty());
+    fixture.assert_rows();
+}
+
+#[test]
+fn conversion_needs_no_second_copy() {
+    let mut fixture = loaded(false, &mut SmallRng::seed_from_u64(4));
+    let before = disk_bytes(&fixture);
+    assert_eq!((fixture.store.background(), fixture.store.usage().unwrap().used_bytes), (None, None));
+    fixture.store.use_blocks();
+    while fixture.sweep_once() {
+        fixture.store.sync().unwrap();
+    }
+    assert!(disk_bytes(&fixture) < before + before / 5, "{} bytes after {before}", disk_bytes(&fixture));
+    fixture.assert_rows();
+}
+
+#[test]
+fn rewrite_returns_the_space_of_deleted_rows() {
+    let rng = &mut SmallRng::seed_from_u64(5);
+    let mut fixture = loaded(true, rng);
+    let before = disk_bytes(&fixture);
+    fixture.flush((0..ROWS).filter(|number| number % 100 > 0).map(|number| (put(number, rng).0, None)));
+    assert!(fixture.store.begin_rewrite(fixture.disk()));
+    while fixture.rewrite_step() != RewriteProgress::Complete {}
+    assert!(disk_bytes(&fixture) < before / 10, "{} bytes after {before}", disk_bytes(&fixture));
+    assert_eq!(fixture.disk().list().unwrap(), ["rows.checks", "rows.redb"]);
+    fixture.crash().assert_rows();
+}
+
+#[test]
+fn crash_between_the_renames_keeps_the_checksums() {
+    let fixture = loaded(true, &mut SmallRng::seed_from_u64(6));
+    let disk = fixture.disk();
+    disk.rename("rows.checks", "smaller.checks").unwrap();
+    std::fs::write(fixture.folder.path().join("rows.checks"), [7; 4096]).unwrap();
+    let checksums = std::fs::read(fixture.folder.path().join("smaller.checks")).unwrap();
+    let fixture = fixture.crash();
+    assert!(std::fs::read(fixture.folder.path().join("rows.checks")).unwrap() == checksums);
+    assert_eq!(disk.list().unwrap(), ["rows.checks", "rows.redb"]);
+}
+
+#[test]
+fn flipped_bit_in_a_block_or_filter_is_never_returned() {
+    let rng = &mut SmallRng::seed_from_u64(7);
+    let mut fixture = loaded(true, rng);
+    fixture.flush((0..150).map(|_| put(rng.random_range(0..ROWS), rng)));
+    // The rewritten file has no stale pages, and its checksums are those of the rewrite.
+    assert!(fixture.store.begin_rewrite(fixture.disk()));
+    while fixture.rewrite_step() != RewriteProgress::Complete {}
+    let path = fixture.folder.path().join("rows.redb");
+    for name in [super::BASE, fixture.layout().runs[0].number].into_iter().flat_map(|run| run_names(SHARD, run)) {
+        let entry = {
+            let table = fixture.store.current.begin_read().unwrap().open_table(rows_named(&name)).unwrap();
+            table.iter().unwrap().nth(2).unwrap().unwrap().1.value().to_vec()
+        };
+        fixture = fixture.reopen(0);
+        let errors = Arc::new(Mutex::new(Vec::new()));
+        let reported = errors.clone();
+        fixture.store.on_unreadable(fixture.disk(), Box::new(move |text| reported.lock().push(text)));
+        let intact = std::fs::read(&path).unwrap();
+        let mut damaged = intact.clone();
+        damaged[intact.windows(entry.len()).position(|bytes| bytes == entry).unwrap() + entry.len() / 2] ^= 1;
+        std::fs::write(&path, damaged).unwrap();
+
+        let read_all = || {
+            let base = fixture.store.base(SHARD)?;
+            let mut rows = base.range((Unbounded, Unbounded), false)?;
+            while let Some(row) = rows.next()? {
+                assert_eq!(row.split()?.value, fixture.model[row.key()].2);
+            }
+            base.read_filters((Unbounded, Unbounded))
+        };
+        assert!(read_all().is_err(), "{name}");
+        assert!(errors.lock()[0].contains("does not match its check"), "{name}: {:?}", errors.lock());
+        std::fs::write(&path, intact).unwrap();
+        fixture.disk().remove("rows.suspect").unwrap();
+        fixture = fixture.crash();
+    }
+}

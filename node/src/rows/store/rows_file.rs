@@ -1,0 +1,69 @@
+//! An open redb file.
+
+use super::StoreError;
+use super::write_behind::WriteBehind;
+use redb::{Builder, Database, ReadTransaction, ReadableDatabase};
+use std::io;
+use std::sync::Arc;
+
+/// The fraction (numerator, denominator) of the memory for pages that is passed to redb as its cache size. redb uses
+/// more memory than configured: with its header of 16 bytes, a page of 4 KiB takes 5 KiB from the allocator, and up to
+/// half of the pages are in memory twice while they are written.
+const REDB_SHARE_OF_CACHE: (usize, usize) = (8, 15);
+
+/// A database and its file. Each read snapshot keeps it open, also after a rewrite has replaced it.
+pub(super) struct RowsFile {
+    pub(super) db: Database,
+    pub(super) file: Arc<WriteBehind>,
+}
+
+impl RowsFile {
+    /// Opens the database, or creates it in an empty file. With `check`, redb first verifies all pages.
+    pub(super) fn open(file: WriteBehind, cache_bytes: usize, check: bool) -> Result<Self, StoreError> {
+        let file = Arc::new(file);
+        let mut builder = Builder::new();
+        builder.set_cache_size(pages_bytes(cache_bytes)).set_check_integrity_on_open(check);
+        let db = builder.create_with_backend(FileBackend(file.clone())).map_err(StoreError::of)?;
+        Ok(Self { db, file })
+    }
+
+    pub(super) fn begin_read(&self) -> Result<ReadTransaction, StoreError> {
+        self.db.begin_read().map_err(StoreError::of)
+    }
+}
+
+/// Returns the cache size that redb is configured with, in bytes. Pages that are not written yet take up to half of it.
+pub(super) fn pages_bytes(cache_bytes: usize) -> usize {
+    cache_bytes / REDB_SHARE_OF_CACHE.1 * REDB_SHARE_OF_CACHE.0
+}
+
+/// The file as a storage backend of redb.
+struct FileBackend(Arc<WriteBehind>);
+
+impl std::fmt::Debug for FileBackend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("FileBackend")
+    }
+}
+
+impl redb::StorageBackend for FileBackend {
+    fn len(&self) -> io::Result<u64> {
+        self.0.bytes()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(out, offset)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.0.resize(bytes)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_at(bytes, offset)
+    }
+}

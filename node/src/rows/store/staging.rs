@@ -1,0 +1,127 @@
+//! Receives the rows of a Raft snapshot in tables next to the shard's own, and installs them in one transaction.
+
+use super::blocks::{self, Layout, RunSize};
+use super::sizes::{self, HiddenSize};
+use super::transaction::{Table, Transaction};
+use super::unused_space::PLAIN_FACTOR;
+use super::{
+    ROW_FIXED_BYTES, ReplicaMeta, SMALL_WRITE_BYTES_MAX, STAGED, ShardSize, Store, StoreError, expiries, history_table,
+    put_meta, put_shard_state, rows_name, yield_every_few_rows,
+};
+use bytes::Bytes;
+use shkv_proto::ShardId;
+use std::ops::Bound;
+
+/// The rows of a snapshot that were received so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct StagedRows {
+    rows: u64,
+    bytes: u64,
+    hidden: HiddenSize,
+    /// The size of the staged base; `None` if the rows are staged in a plain table.
+    base: Option<RunSize>,
+}
+
+fn staged_name(shard: ShardId) -> String {
+    format!("{STAGED}{shard}")
+}
+
+impl Store {
+    /// Starts to receive a snapshot of a shard, next to its current rows.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn stage_begin(&self, shard: ShardId) -> Result<(), StoreError> {
+        let base = self.may_use_blocks.then(RunSize::default);
+        self.write_unsynced(SMALL_WRITE_BYTES_MAX, |txn| {
+            self.drop_staged(txn, shard)?;
+            match base {
+                Some(mut base) => blocks::stage(txn, shard, &mut base, &[], self.limits),
+                None => txn.table::<true>(&staged_name(shard)).map(drop),
+            }
+        })?;
+        self.staged.lock().insert(shard, StagedRows { base, ..StagedRows::default() });
+        Ok(())
+    }
+
+    /// Drops the tables of an incomplete snapshot.
+    pub(super) fn drop_staged(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
+        self.staged.lock().remove(&shard);
+        let names = [expiries::staged_name(shard), history_table::staged_name(shard), staged_name(shard)];
+        names.into_iter().chain(blocks::staged_names(shard)).try_for_each(|name| self.dropped_tables.add(txn, &name))
+    }
+
+    /// Stages rows of a snapshot: keys and stored rows, in key order, after the rows of earlier calls. Unless `durable`
+    /// is set, they become durable with the next durable transaction.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn stage(&self, shard: ShardId, rows: &[(Bytes, Bytes)], durable: bool) -> Result<(), StoreError> {
+        if rows.iter().any(|(_, row)| row.len() < ROW_FIXED_BYTES) {
+            return Err(StoreError("a snapshot's row is shorter than its fixed part".into()));
+        }
+        let mut staged = self.staged_rows(shard)?;
+        let bytes: usize = rows.iter().map(|(key, row)| key.len() + row.len()).sum();
+        staged.rows += rows.len() as u64;
+        staged.bytes += bytes as u64;
+        rows.iter().for_each(|(key, row)| staged.hidden.count(key, None, Some(row)));
+        let work = |txn: &Transaction| {
+            match &mut staged.base {
+                Some(base) => blocks::stage(txn, shard, base, rows, self.limits)?,
+                None => append(&mut txn.table(&staged_name(shard))?, rows)?,
+            }
+            expiries::stage(txn, shard, rows)
+        };
+        let bytes_max = SMALL_WRITE_BYTES_MAX + 2 * bytes as u64;
+        let write = || if durable { self.write(work) } else { self.write_unsynced(bytes_max, work) };
+        self.current.file.bypassing_cache(write)?;
+        self.staged.lock().insert(shard, staged);
+        Ok(())
+    }
+
+    fn staged_rows(&self, shard: ShardId) -> Result<StagedRows, StoreError> {
+        let staged = self.staged.lock().get(&shard).copied();
+        staged.ok_or_else(|| StoreError(format!("shard {shard} does not receive a snapshot")))
+    }
+
+    /// Returns the estimated disk space of all staged rows.
+    pub(super) fn staged_disk_bytes(&self) -> u64 {
+        let disk_bytes = |staged: &StagedRows| staged.base.map_or(PLAIN_FACTOR * staged.bytes, |base| base.disk_bytes);
+        self.staged.lock().values().map(disk_bytes).sum()
+    }
+
+    /// Replaces the rows of a shard by the staged ones, with the metadata and state as of the snapshot, in one
+    /// transaction. All of it is durable when this returns.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn install(&self, shard: ShardId, meta: &ReplicaMeta, shard_state: &[u8]) -> Result<(), StoreError> {
+        let staged = self.staged_rows(shard)?;
+        let size = ShardSize { rows: staged.rows, bytes: Some(staged.bytes) };
+        self.write(|txn| {
+            self.drop_rows(txn, shard)?;
+            match staged.base {
+                Some(base) => self.install_base(txn, shard, Layout::of_base(base))?,
+                None => drop(txn.rename(&staged_name(shard), &rows_name(shard))?),
+            }
+            txn.rename(&expiries::staged_name(shard), &expiries::name(shard))?;
+            txn.rename(&history_table::staged_name(shard), &history_table::name(shard))?;
+            self.sizes.set_hidden(txn, shard, staged.hidden)?;
+            sizes::put(txn, shard, meta.state.index, size)?;
+            put_shard_state(txn, shard, shard_state)?;
+            put_meta(txn, shard, meta)
+        })?;
+        self.staged.lock().remove(&shard);
+        self.sizes.set(shard, size);
+        self.load_history(shard, meta)
+    }
+}
+
+fn append(table: &mut Table<'_>, rows: &[(Bytes, Bytes)]) -> Result<(), StoreError> {
+    let mut end = table.gap(Bound::Unbounded)?;
+    for (number, (key, row)) in rows.iter().enumerate() {
+        yield_every_few_rows(number);
+        end.push(key, row)?;
+    }
+    end.close()
+}

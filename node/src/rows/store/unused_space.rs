@@ -1,0 +1,113 @@
+//! Estimates the unused space in redb's file, and decides whether it is worth a [rewrite](super::rewrite).
+
+use super::{Store, StoreError, expiries};
+use redb::{ReadableTableMetadata, TableError};
+
+/// Less unused space than this is never returned.
+const UNUSED_BYTES_MIN: u64 = 16 << 20;
+/// Growth of the file that flushes alone may cause, beyond [`GROWTH_FACTOR`] times its rows.
+const GROWTH_BYTES: u64 = 256 << 20;
+const GROWTH_FACTOR: u64 = 3;
+/// Estimated bytes of redb's own tables, of the small tables of a shard, and of an entry of an expiry index.
+const FILE_FIXED_BYTES: u64 = 1 << 20;
+const SHARD_FIXED_BYTES: u64 = 16 << 10;
+const EXPIRY_BYTES: u64 = 96;
+/// Pages of tables with one entry per row are assumed to be half full.
+pub(super) const PLAIN_FACTOR: u64 = 2;
+
+/// The disk space of redb's file, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileUsage {
+    /// What the file takes on its disk.
+    pub disk_bytes: u64,
+    /// Estimate of the part that has rows; `None` until all rows are in blocks.
+    pub used_bytes: Option<u64>,
+}
+
+/// Decides when unused space is returned. Flushes need unused pages, so a file that has them only for that reason would
+/// grow again after each rewrite.
+#[derive(Debug)]
+pub struct UnusedSpace {
+    /// The most bytes that were in use since the last rewrite.
+    used_bytes_peak: u64,
+    /// The size of the file at the start, or after the last rewrite.
+    first_disk_bytes: u64,
+}
+
+impl UnusedSpace {
+    /// Creates the state for a file that was just opened or rewritten. What an earlier process has used is unknown.
+    #[must_use]
+    pub fn new(usage: FileUsage, is_rewritten: bool) -> Self {
+        let used_bytes_peak = usage.used_bytes.filter(|_| is_rewritten).unwrap_or(usage.disk_bytes);
+        Self { used_bytes_peak, first_disk_bytes: usage.disk_bytes }
+    }
+
+    /// Returns the bytes that a rewrite would return, or 0 if it is not worth its cost.
+    pub fn returnable_bytes(&mut self, usage: FileUsage) -> u64 {
+        let Some(used) = usage.used_bytes else {
+            self.used_bytes_peak = self.used_bytes_peak.max(usage.disk_bytes);
+            return 0;
+        };
+        self.used_bytes_peak = self.used_bytes_peak.max(used);
+        let unused = usage.disk_bytes.saturating_sub(used);
+        // A sweep of all runs frees up to a quarter.
+        let has_shrunk = self.used_bytes_peak - used > used / 4 + UNUSED_BYTES_MIN / 2;
+        // While a read snapshot is old, no page is reused.
+        let has_grown = usage.disk_bytes > GROWTH_FACTOR * used.max(self.first_disk_bytes) + GROWTH_BYTES;
+        if unused > used / 2 + UNUSED_BYTES_MIN && (has_shrunk || has_grown) { unused } else { 0 }
+    }
+}
+
+impl Store {
+    /// Returns the disk space of the file, without reading its rows.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn usage(&self) -> Result<FileUsage, StoreError> {
+        let disk_bytes = self.current.file.allocated_bytes().unwrap_or(self.redb_space().file_bytes());
+        let Some(blocks_bytes) = self.blocks_disk_bytes() else {
+            return Ok(FileUsage { disk_bytes, used_bytes: None });
+        };
+        let mut used = FILE_FIXED_BYTES + blocks_bytes + self.staged_disk_bytes() + PLAIN_FACTOR * self.history.bytes();
+        let read = self.current.begin_read()?;
+        for (shard, _) in self.sizes.all() {
+            used += SHARD_FIXED_BYTES;
+            match read.open_table(super::rows_named(&expiries::name(shard))) {
+                Ok(index) => used += EXPIRY_BYTES * index.len().map_err(StoreError::of)?,
+                Err(TableError::TableDoesNotExist(_)) => {}
+                Err(error) => return Err(StoreError::of(error)),
+            }
+        }
+        Ok(FileUsage { disk_bytes, used_bytes: Some(used) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(disk_mib: u64, used_mib: u64) -> FileUsage {
+        FileUsage { disk_bytes: disk_mib << 20, used_bytes: Some(used_mib << 20) }
+    }
+
+    #[test]
+    fn space_is_returned_after_deletes_but_not_after_flushes() {
+        let mut space = UnusedSpace::new(usage(100, 100), true);
+        let mut returnable_mib = |disk, used| space.returnable_bytes(usage(disk, used)) >> 20;
+        assert_eq!(returnable_mib(250, 100), 0, "the next flush reuses the pages");
+        assert_eq!(returnable_mib(1_000, 900), 0);
+        assert_eq!(returnable_mib(1_000, 700), 0, "too little is unused");
+        assert_eq!(returnable_mib(1_000, 600), 400);
+    }
+
+    #[test]
+    fn wrong_estimate_causes_one_rewrite() {
+        assert_eq!(UnusedSpace::new(usage(1_000, 10), false).returnable_bytes(usage(1_000, 10)), 990 << 20);
+        assert_eq!(UnusedSpace::new(usage(1_000, 10), true).returnable_bytes(usage(1_000, 10)), 0);
+    }
+
+    #[test]
+    fn growth_under_an_old_read_snapshot_is_returned() {
+        assert_eq!(UnusedSpace::new(usage(100, 100), true).returnable_bytes(usage(600, 100)), 500 << 20);
+    }
+}
