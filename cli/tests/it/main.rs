@@ -64,6 +64,7 @@ mod revocations;
 mod rows;
 mod security;
 mod snapshots;
+mod space;
 mod transactions;
 mod undo;
 mod upgrade;

@@ -494,7 +494,7 @@ async fn corrupted_rows_are_never_returned() {
     let flags = ["--spawn", "process", "--table-bytes", "1MiB", "--cache-bytes", "1MiB", "--replace-after", "5s"];
     let cluster = Cluster::start(binary(), data.path(), &flags);
     let client = cluster.client().await;
-    let value = |n: u32| format!("{n:08}").repeat(512).into_bytes(); // contains no zero bytes
+    let value = |n: u32| crate::space::random_bytes(n.into(), 4_000);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..40 {
         let client = client.clone();

@@ -30,7 +30,7 @@ pub struct RowsSummary {
     pub state_hash: u32,
     /// Number of rows that have expired and are not deleted yet.
     pub expired: usize,
-    /// Number of expiring rows in redb that are missing from the expiry index.
+    /// Number of expiring rows in redb that are missing from the expiry index, and of entries of it without such a row.
     pub unindexed: usize,
     /// Whether rows of the shard can expire now. They cannot while it is the source or target of a reshard, or being restored.
     pub expires_rows: bool,
@@ -114,10 +114,10 @@ impl Inspector {
     }
 }
 
-/// Counts the expired rows that are not deleted yet, and the rows in redb whose expiry is missing from the expiry index.
+/// Counts the expired rows that are not deleted yet, and the rows in redb whose expiry differs from the expiry index.
 fn expiring(view: &View) -> Option<(usize, usize)> {
     let (now, mut expired, mut unindexed) = (view.state.clock_ms, view.active.expired(view.state.clock_ms).count(), 0);
-    let listed = view.base.expired(&[], NEVER, usize::MAX).ok()?;
+    let mut listed = view.base.expired(&[], NEVER, usize::MAX).ok()?;
     let mut rows = view.base.range((Bound::Unbounded, Bound::Unbounded), false).ok()?;
     while let Some(row) = rows.next().ok()? {
         let expires = row.split().ok()?.expires;
@@ -125,7 +125,8 @@ fn expiring(view: &View) -> Option<(usize, usize)> {
             continue;
         }
         expired += usize::from(expires <= now && !view.has_in_memory(row.key()));
-        unindexed += usize::from(!listed.iter().any(|it| it.key() == row.key() && it.expires() == expires));
+        let at = listed.iter().position(|it| it.key() == row.key() && it.expires() == expires);
+        unindexed += usize::from(at.map(|at| listed.swap_remove(at)).is_none());
     }
-    Some((expired, unindexed))
+    Some((expired, unindexed + listed.len()))
 }

@@ -107,8 +107,6 @@ pub struct DiskStats {
     pub segments: u64,
     /// Log segments released.
     pub released: u64,
-    /// How often a rewrite has replaced the file of the rows.
-    pub rewrites: u64,
 }
 
 impl SimDisk {
@@ -446,7 +444,6 @@ impl Disk for Folder {
             .begin_operation(self.process, self.operation("log: a segment is renamed", "rows: the file is renamed"))?;
         state.stats.segments += u64::from(to.ends_with(SEGMENT));
         state.stats.released += u64::from(from.ends_with(SEGMENT));
-        state.stats.rewrites += u64::from(to == ROWS && state.names.contains_key(ROWS));
         let file = state.names.remove(&from).ok_or_else(|| missing(&from))?;
         state.names.insert(to, file);
         state.commit_removals();

@@ -127,7 +127,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::StepSkipsRun | Bug::TombstoneDroppedEarly | Bug::FilterLacksKey => {
             random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER]).long()
         }
-        Bug::ExpiryStale => random_faults(&["rows in its expiry index"]).long(),
+        Bug::ExpiryStale => aimed(directed::EXPIRY_OVERWRITES, &["rows in its expiry index"]).long(),
 
         // Snapshots.
         Bug::FlushOverSnapshot => aimed(directed::RESTART_AFTER_SNAPSHOT, &[LOG_STARTS_LATE]).long(),

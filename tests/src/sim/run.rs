@@ -429,7 +429,7 @@ impl Run {
         for (shard, all) in self.rows() {
             for (who, summary) in all.iter().filter(|(_, summary)| summary.unindexed > 0) {
                 self.violations
-                    .push(format!("shard {shard}: {who} lacks {} rows in its expiry index", summary.unindexed));
+                    .push(format!("shard {shard}: {who} has {} wrong rows in its expiry index", summary.unindexed));
             }
             let newest = all.iter().map(|(_, summary)| summary.applied).max().unwrap_or(0);
             let level: Vec<_> = all

@@ -4,6 +4,8 @@
 use super::FlusherThread;
 use crate::clock::Clock;
 use crate::rows::store::{Background, RewriteProgress, STEP_BYTES_MAX, SpaceSurvey, Store, StoreError, UnusedSpace};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Point, reached};
 use shkv_proto::ShardId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -192,7 +194,12 @@ impl FlusherThread {
             if !self.space.has_room_for_copy(0) {
                 self.store.abort_rewrite("the disk has no room for a copy of the rows");
             }
-            match self.store.rewrite_step()? {
+            let progress = self.store.rewrite_step()?;
+            #[cfg(debug_assertions)]
+            if reached(if progress == RewriteProgress::Complete { Point::FileReplaced } else { Point::FileCopied }) {
+                return Err(StoreError::stopped());
+            }
+            match progress {
                 RewriteProgress::Behind => {}
                 RewriteProgress::Copying => return Ok(()),
                 RewriteProgress::Failed => {

@@ -84,7 +84,7 @@ impl Limits {
         step_bytes: 200,
         step_blocks: 3,
         runs_percent: 300,
-        copied_bytes: 16 << 10,
+        copied_bytes: 2 << 10,
         is_arbitrary: true,
     };
 }

@@ -9,7 +9,7 @@ use super::run_writer::Change;
 use super::{MergedRows, RowTables};
 use crate::rows::store::{PAGE_BYTES, Store, StoreError};
 #[cfg(debug_assertions)]
-use crate::testing::faults::{Bug, planted};
+use crate::testing::faults::{Bug, Point, planted, reached};
 use shkv_proto::ShardId;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -62,6 +62,23 @@ impl Store {
 
     /// Writes the newest version of some rows into the target of a step, and removes their keys from its sources.
     pub(in crate::rows::store) fn take_step(&self, shard: ShardId, step: &Step) -> Result<(), StoreError> {
+        let had_plain = self.layout(shard).plain.is_some();
+        self.move_rows(shard, step)?;
+        #[cfg(debug_assertions)]
+        if reached(match step {
+            Step::Merge(_) => Point::RunsMerged,
+            Step::Sweep if had_plain => Point::RowsConverted,
+            Step::Sweep => Point::RunsSwept,
+        }) {
+            return Err(StoreError::stopped());
+        }
+        if had_plain && self.layout(shard).plain.is_none() {
+            tracing::info!(%shard, "converted the rows of a replica to compressed blocks");
+        }
+        Ok(())
+    }
+
+    fn move_rows(&self, shard: ShardId, step: &Step) -> Result<(), StoreError> {
         let (buffer, is_end) = self.read_step(shard, step)?;
         self.write_unsynced(STEP_BYTES_MAX, |txn| {
             self.change_blocks(txn, shard, |writer| {
