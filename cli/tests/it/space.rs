@@ -5,7 +5,8 @@
 use crate::backup::{run_json, start};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use shkv_client::{Client, NodeStatus};
+use shkv_client::{Client, NodeStatus, ReplicaStatus};
+use shkv_proto::ShardId;
 use shkv_tests::{Frozen, node_statuses, wait_for_within, wait_until_converged};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -67,13 +68,17 @@ async fn idle_leader_keeps_the_log_that_a_follower_needs() {
     let frozen = Frozen::new(&[behind.process]);
     put_rows(&client, 200).await;
 
-    let is_trimmed = |node: &NodeStatus| node.log_bytes <= 2 * SEGMENT_BYTES;
-    let others = async || client.status().await.unwrap().nodes.into_iter().filter_map(|(_, node)| node.ok()).collect();
-    let has_trimmed = |nodes: &Vec<NodeStatus>| nodes.iter().any(|node| node.id != behind.id && is_trimmed(node) && node.log_syncs > 100);
-    wait_for_within(RETURNED_WITHIN, "the other follower trims its log", others, has_trimmed).await;
+    // The rows fit into the memtable. So the leader flushes them only when it is idle, and then trims its log.
+    let has_flushed = |replica: &ReplicaStatus| replica.leads && replica.shard == ShardId(1) && replica.flushed >= 200;
+    let is_flushed = async || {
+        let nodes = client.status().await.unwrap().nodes.into_iter().filter_map(|(_, node)| node.ok());
+        nodes.flat_map(|node| node.replicas).any(|replica| has_flushed(&replica))
+    };
+    wait_for_within(RETURNED_WITHIN, "the leader flushes", is_flushed, |is_flushed| *is_flushed).await;
     drop(frozen);
     let nodes = wait_until_converged(&client).await;
     assert!(nodes.iter().flat_map(|node| &node.replicas).all(|replica| replica.snapshots_installed == 0));
+    let is_trimmed = |node: &NodeStatus| node.log_bytes <= 2 * SEGMENT_BYTES;
     let all = async || node_statuses(&client).await;
     wait_for_within(RETURNED_WITHIN, "all logs are trimmed", all, |nodes| nodes.iter().all(is_trimmed)).await;
 }

@@ -1,8 +1,8 @@
 //! Frees disk space while an owner is idle: flushes deletes, and removes the log that no follower needs.
 
 use super::Owner;
+use super::tick_state::IdleState;
 use crate::rows::flusher::Job;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Interval between two checks while the owner is idle.
@@ -10,21 +10,11 @@ const CHECK_EVERY: Duration = Duration::from_secs(15);
 /// A log of up to this many segments is not trimmed.
 const SEGMENTS_KEPT: u64 = 2;
 
-/// What the last check has seen. A flush empties the row cache of its shard, so each cause starts only one.
-#[derive(Default)]
-pub(super) struct IdleState {
-    /// Time of the last check, or of the last tick in which the owner was not idle.
-    since: u64,
-    log_bytes: u64,
-    /// Number of tombstones in the memtable of each shard that had any.
-    tombstones: BTreeMap<u32, usize>,
-}
-
 impl Owner {
     /// Flushes the shards whose deletes have stopped. If the log is long, flushes all shards and trims it.
     pub(super) fn free_space_if_idle(&mut self, now: u64) {
         if !self.memory.is_idle() {
-            self.idle.since = now;
+            self.idle = IdleState { since: now, ..IdleState::default() };
         }
         if now.saturating_sub(self.idle.since) < CHECK_EVERY.as_nanos() as u64 || self.flushing {
             return;

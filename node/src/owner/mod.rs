@@ -106,7 +106,7 @@ pub struct Owner {
     installs: BTreeMap<u32, Install>,
     /// The index of each snapshot that is being sent, by shard and receiver. The log must retain the entries after that index.
     sending: BTreeMap<(u32, ReplicaId), u64>,
-    idle: idle::IdleState,
+    idle: tick_state::IdleState,
     tokens: u64,
     ticks: TickState,
     /// Bytes of active memtables.
@@ -152,7 +152,7 @@ impl Owner {
             staged: BTreeMap::new(),
             installs: BTreeMap::new(),
             sending: BTreeMap::new(),
-            idle: idle::IdleState::default(),
+            idle: tick_state::IdleState::default(),
             tokens: 0,
             ticks: TickState::default(),
             active_bytes: 0,

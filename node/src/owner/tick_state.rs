@@ -4,6 +4,7 @@ use super::election_timeout::ElectionTimeout;
 use crate::replica::{TICK, Tick};
 use shkv_proto::NodeId;
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
 
 /// Number of ticks for which other nodes must have stored entries that wait for the same sync here, before the disk counts as hanging.
 const OUTPACED_TICKS_MAX: usize = 8;
@@ -48,4 +49,15 @@ impl TickState {
         }
         self.outpaced_ticks >= OUTPACED_TICKS_MAX
     }
+}
+
+/// What the last check of an idle owner has seen.
+/// A flush empties the row cache of its shard, so each cause starts only one.
+#[derive(Default)]
+pub(super) struct IdleState {
+    /// Time of the last check, or of the last tick in which the owner was not idle.
+    pub(super) since: u64,
+    pub(super) log_bytes: u64,
+    /// Number of tombstones in the memtable of each shard that had any.
+    pub(super) tombstones: BTreeMap<u32, usize>,
 }

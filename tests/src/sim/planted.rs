@@ -90,6 +90,7 @@ fn health(first_fault: Fault, violations: Violations) -> Detection {
 const LOG_DAMAGED: &str = "reports damage, but nothing was corrupted";
 const LOGS_DIFFER: &str = "is Entry {";
 const REPLICAS_DIFFER: &str = ": row ";
+const INDEX_DIFFERS: &str = "rows in its expiry index";
 const TWO_LEASES: &str = "hold a lease on shard";
 const NOT_LINEARIZABLE: &str = "operations do not fit";
 const CHANGE_MISSING: &str = "is missing from";
@@ -125,14 +126,14 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
 
         // Blocks of rows.
         Bug::StepSkipsRun | Bug::TombstoneDroppedEarly | Bug::FilterLacksKey => {
-            random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER]).long()
+            random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, super::snapshot_workload::CHANGED, INDEX_DIFFERS]).long()
         }
-        Bug::ExpiryStale => aimed(directed::EXPIRY_OVERWRITES, &["rows in its expiry index"]).long(),
+        Bug::ExpiryStale => aimed(directed::EXPIRY_OVERWRITES, &[INDEX_DIFFERS]).long(),
 
         // Snapshots.
         Bug::FlushOverSnapshot => aimed(directed::RESTART_AFTER_SNAPSHOT, &[LOG_STARTS_LATE]).long(),
         Bug::SnapshotShort => aimed(directed::SNAPSHOTS, &[REPLICAS_DIFFER]).long(),
-        Bug::ExpiriesNotSent => aimed(directed::SNAPSHOTS, &["rows in its expiry index"]).long(),
+        Bug::ExpiriesNotSent => aimed(directed::SNAPSHOTS, &[INDEX_DIFFERS]).long(),
         Bug::HistoryOverSnapshot => aimed(directed::SNAPSHOTS, &[CHANGE_MISSING]).long(),
         Bug::ElectionInSnapshot => scenario(leader_loss_during_snapshot, &["error getting unapplied entries"]),
 

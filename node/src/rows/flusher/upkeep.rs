@@ -34,7 +34,7 @@ const UNSYNCED_BYTES_MAX: u64 = 8 * STEP_BYTES_MAX;
 const REWRITE_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 6;
 
-/// The state of the work between jobs. Times are those of `clock`.
+/// The state of the work between jobs. Times are read from `clock`.
 pub(super) struct Upkeep {
     clock: Clock,
     /// Pause before the next part of the dropped tables while the queue is empty.

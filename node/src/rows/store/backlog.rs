@@ -9,7 +9,7 @@ use std::ops::Bound;
 /// * After `moves` are applied to the copy, a table without an entry in `tables` is equal in both files, or in neither.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    /// Tables that were renamed, or deleted if there is no second name, in order.
+    /// Tables that were renamed, or deleted if the second name is `None`, in order.
     pub(super) moves: Vec<(String, Option<String>)>,
     /// The tables that differ, by their current name.
     pub(super) tables: BTreeMap<String, TableBacklog>,

@@ -1,15 +1,16 @@
 //! Reads of a shard's flushed rows, from the row cache or from redb.
 
 use super::blocks::{BaseRow, MergedRows, RowTables};
+use super::error::StoreError;
 use super::rows_file::RowsFile;
-use super::{ROW_FIXED_BYTES, Rows, SharedSnapshot, StoreError, rows_named};
+use super::stored_row::{StoredRow, decode_row};
+use super::tables::{Rows, rows_named};
 use crate::optimisation::Optimisation;
 use crate::rows::change_log::ChangeReader;
 use crate::rows::memtable::common_prefix_len;
 use crate::rows::owned_row::{FastGetResult, OwnedRow};
 use crate::rows::store::expiries::{self, ExpiringRow};
 use crate::rows::store::history_table::{HistoryTable, OldRows};
-use crate::rows::store::large_rows;
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::BaseCache;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -22,6 +23,9 @@ use std::sync::Arc;
 
 /// A read also caches the rows that follow the requested row, up to this many bytes in total: about one page of redb.
 const NEIGHBOUR_BYTES: usize = 4 << 10;
+
+/// A read snapshot of a shard's rows. While it exists, redb reuses no page that was freed after the snapshot was taken, in any table.
+pub type SharedSnapshot = Arc<ReadSnapshot>;
 
 /// The tables of a shard in one read transaction.
 pub struct ReadSnapshot {
@@ -355,70 +359,7 @@ fn owned(StoredRow { version, expires, value }: StoredRow<'_>) -> OwnedRow {
     OwnedRow { version, expires, value: Bytes::copy_from_slice(value) }
 }
 
-/// Returns whether these bytes are a stored row.
-#[must_use]
-pub fn is_row(stored: &[u8]) -> bool {
-    decode_row(stored).is_ok()
-}
-
-/// A decoded row. Its stored form is a byte of flags (1 if it expires), the version, the expiry time if it has one, and the value.
-#[derive(Clone, Copy, Debug)]
-pub struct StoredRow<'a> {
-    /// Revision of the write.
-    pub version: u64,
-    /// Expiry time in milliseconds since 1970, or [`NEVER`].
-    pub expires: u64,
-    /// The value.
-    pub value: &'a [u8],
-}
-
-impl StoredRow<'_> {
-    /// Returns the row, unless it has expired at the shard clock `now`.
-    fn visible_at(self, now: u64) -> Option<Self> {
-        (self.expires > now).then_some(self)
-    }
-}
-
-/// Replaces the contents of `stored` with the stored form of a row.
-pub(super) fn encode_row(stored: &mut Vec<u8>, version: u64, expires: u64, value: &[u8]) {
-    stored.clear();
-    append_row(stored, version, expires, value);
-    debug_assert!(is_row(stored), "the stored row cannot be read");
-}
-
-/// Appends the stored form of a row.
-pub(super) fn append_row(stored: &mut Vec<u8>, version: u64, expires: u64, value: &[u8]) {
-    stored.push(u8::from(expires != NEVER));
-    stored.extend_from_slice(&version.to_le_bytes());
-    if expires != NEVER {
-        stored.extend_from_slice(&expires.to_le_bytes());
-    }
-    stored.extend_from_slice(value);
-}
-
 /// Decodes the stored form of a row. Returns `None` for an empty slice, by which the cache records that a key has no row.
 fn split_if_row(stored: &[u8]) -> Result<Option<StoredRow<'_>>, StoreError> {
     if stored.is_empty() { Ok(None) } else { decode_row(stored).map(Some) }
-}
-
-pub(super) fn decode_row(stored: &[u8]) -> Result<StoredRow<'_>, StoreError> {
-    large_rows::record(stored.len());
-    split_row(stored)
-}
-
-/// Like [`decode_row`], for a row that was not read for a client.
-pub(super) fn split_row(stored: &[u8]) -> Result<StoredRow<'_>, StoreError> {
-    if let Some((fixed, rest)) = stored.split_first_chunk::<ROW_FIXED_BYTES>() {
-        match (fixed, rest.split_first_chunk()) {
-            ([0, version @ ..], _) => {
-                return Ok(StoredRow { version: u64::from_le_bytes(*version), expires: NEVER, value: rest });
-            }
-            ([1, version @ ..], Some((expires, value))) => {
-                let (version, expires) = (u64::from_le_bytes(*version), u64::from_le_bytes(*expires));
-                return Ok(StoredRow { version, expires, value });
-            }
-            _ => {}
-        }
-    }
-    Err(StoreError("a row on the disk has a format that this build does not support".into()))
 }

@@ -2,8 +2,10 @@
 //! takes seconds for a few gigabytes. That would block flushes, and in turn writes. So a dropped table is first only renamed, and then
 //! removed in small steps.
 
-use super::transaction::{Table, Transaction};
-use super::{SMALL_WRITE_BYTES_MAX, STAGED, Store, StoreError, yield_every_few_rows};
+use super::error::StoreError;
+use super::tables::STAGED;
+use super::transaction::{Table, Transaction, yield_every_few_rows};
+use super::{SMALL_WRITE_BYTES_MAX, Store};
 use parking_lot::Mutex;
 use redb::{ReadableTable, TableHandle};
 use std::ops::Bound;

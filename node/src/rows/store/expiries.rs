@@ -4,9 +4,10 @@
 //! A key is the expiry time (u64, big-endian) followed by the key of the row; the value is the version of the row (u64, little-endian).
 //! The index covers only flushed rows, so readers must check whether a memtable has a newer version or a tombstone.
 
-use super::base::{StoredRow, split_row};
+use super::error::StoreError;
+use super::stored_row::{StoredRow, split_row};
+use super::tables::{Rows, STAGED};
 use super::transaction::{Table, Transaction};
-use super::{Rows, STAGED, ShardFlush, StoreError};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
@@ -64,13 +65,6 @@ pub(super) fn read(rows: &Rows, after: &[u8], until: u64, count: usize) -> Resul
         Ok(ExpiringRow { position: position.value().to_vec(), version })
     });
     read.collect()
-}
-
-impl ShardFlush {
-    /// Returns whether the flush may change the index. Rows restored from a backup can have an expiry while the shard clock is still 0.
-    pub(super) fn has_expiries(&self) -> bool {
-        self.shard_state.clock_ms > 0 || self.table.next_expiry(0) != NEVER
-    }
 }
 
 /// The index of expiring rows in a write transaction. Its table is opened, and created if missing, when the first expiring row is written

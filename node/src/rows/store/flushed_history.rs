@@ -1,9 +1,10 @@
 //! The part of a flush that concerns the [history tables](super::history_table) of its shards.
 
+use super::error::StoreError;
 use super::flushing::BATCH_BYTES;
 use super::history_table::{self, Header, changes_key};
-use super::transaction::Transaction;
-use super::{SMALL_WRITE_BYTES_MAX, ShardFlush, Store, StoreError};
+use super::transaction::{Transaction, yield_thread};
+use super::{SMALL_WRITE_BYTES_MAX, ShardFlush, Store};
 use crate::rows::marks::Retention;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
@@ -113,7 +114,7 @@ impl FlushedHistory {
                     if bytes >= BATCH_BYTES {
                         break;
                     }
-                    super::yield_thread();
+                    yield_thread();
                 }
                 Ok(())
             })?;

@@ -1,21 +1,24 @@
 //! Writes sealed memtables to redb in batches. Each batch is a transaction; the last one makes all of them durable.
 
 use super::blocks::block::RowBuffer;
-use super::blocks::{CountedRows, STEP_BYTES_MAX, SortedLookup, Step, sample_weight};
+use super::blocks::steps::STEP_BYTES_MAX;
+use super::blocks::{CountedRows, SortedLookup, Step, sample_weight};
+use super::error::StoreError;
 use super::expiries::{self, ExpiryIndex};
 use super::flushed_history::FlushedHistory;
 use super::history_table::OldRowWriter;
-use super::sizes::{self, HiddenSize};
-use super::transaction::{Table, Transaction};
-use super::{
-    PAGE_BYTES, ReadSnapshot, ShardFlush, ShardSize, Store, StoreError, base, put_meta, put_shard_state, rows_name,
-    yield_every_few_rows,
-};
+use super::page_checksums::PAGE_BYTES;
+use super::sizes::{self, HiddenSize, ShardSize};
+use super::stored_row::{append_row, encode_row};
+use super::tables::rows_name;
+use super::transaction::{Table, Transaction, yield_every_few_rows};
+use super::{ReadSnapshot, ShardFlush, Store, put_meta, put_shard_state};
 use crate::rows::arena::{Row, Slot};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use redb::{AccessGuard, ReadableTable, ReadableTableMetadata};
 use shkv_proto::ShardId;
+use shkv_proto::message::NEVER;
 use shkv_proto::reserved::is_hidden;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -58,6 +61,13 @@ impl<'a> FlushRun<'a> {
     /// Evicts the history of the flushed shards if all history tables together would have more than `bytes_max` bytes.
     pub fn limit_history(&mut self, bytes_max: u64) {
         self.history.limit(self.store, bytes_max);
+    }
+}
+
+impl ShardFlush {
+    /// Returns whether the flush may change the expiry index. Rows restored from a backup can have an expiry while the shard clock is still 0.
+    fn has_expiries(&self) -> bool {
+        self.shard_state.clock_ms > 0 || self.table.next_expiry(0) != NEVER
     }
 }
 
@@ -317,7 +327,7 @@ fn pack_rows<'a>(
     let mut counted = CountedRows { is_exact: true, ..CountedRows::default() };
     for Row { key, slot } in rows {
         let after = buffer.push(key, |out| match &slot {
-            Slot::Live { version, expires, value } => base::append_row(out, *version, *expires, value),
+            Slot::Live { version, expires, value } => append_row(out, *version, *expires, value),
             Slot::Tombstone => {}
         });
         let after = Some(after).filter(|after| !after.is_empty());
@@ -345,7 +355,7 @@ fn put_plain<'a>(
         match slot {
             Slot::Live { version, expires, value } => {
                 totals.written += (key.len() + value.len()) as u64;
-                base::encode_row(&mut stored, version, expires, &value);
+                encode_row(&mut stored, version, expires, &value);
                 let before = table.insert(key, &stored).map_err(StoreError::of)?;
                 grown += dependents.replace(key, before.as_ref().map(AccessGuard::value), Some(&stored))?;
             }
@@ -365,7 +375,7 @@ fn put_plain<'a>(
             continue;
         };
         totals.written += (key.len() + value.len()) as u64;
-        base::encode_row(&mut stored, version, expires, &value);
+        encode_row(&mut stored, version, expires, &value);
         grown += dependents.replace(key, None, Some(&stored))?;
         end.push(key, &stored)?;
     }

@@ -4,10 +4,11 @@
 //! Each replica does this by itself. A transaction that removes needed rows also raises the table's floor, so every read snapshot either has
 //! all rows of a mark or shows that it does not.
 
-use super::base::decode_row;
+use super::error::StoreError;
 use super::history_table::{self, CHANGES, END_KEY, Header, HistoryTable, OLD_ROWS, changes_key, split_old_row_key};
-use super::transaction::{Table, Transaction};
-use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, StoreError, yield_every_few_rows};
+use super::stored_row::decode_row;
+use super::transaction::{Table, Transaction, yield_every_few_rows};
+use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store};
 use crate::rows::marks::Retention;
 use crate::rows::shard_state::ShardState;
 use bytes::Bytes;

@@ -8,9 +8,10 @@
 //!
 //! Revisions are big-endian. In a row's key each byte 0 is followed by 255, so that old rows are sorted by key, and then by age.
 
-use super::base::{StoredRow, decode_row, encode_row, is_row};
+use super::error::StoreError;
+use super::stored_row::{StoredRow, decode_row, encode_row, is_row};
+use super::tables::{Rows, STAGED, rows_named};
 use super::transaction::{Table, Transaction};
-use super::{Rows, STAGED, StoreError, rows_named};
 use crate::rows::arena::Slot;
 use crate::rows::change_log::ChangeReader;
 use crate::rows::marks::Retention;

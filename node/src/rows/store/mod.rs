@@ -9,6 +9,7 @@ mod backlog;
 mod base;
 mod blocks;
 mod dropped_tables;
+mod error;
 mod expiries;
 mod flushed_history;
 mod flushing;
@@ -24,6 +25,8 @@ mod rows_file;
 mod sizes;
 mod space_survey;
 mod staging;
+mod stored_row;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -34,30 +37,31 @@ use crate::disk::Disk;
 #[cfg(test)]
 use crate::disk::DiskFile;
 use crate::disk::redb_space::RedbSpace;
-use crate::log::{EntryId, is_no_space};
+use crate::log::EntryId;
 use crate::optimisation::Optimisation;
 use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::write_behind::WriteBehind;
-pub use base::{FlushedRange, FlushedRows, ReadSnapshot, is_row};
+pub use base::{FlushedRange, FlushedRows, ReadSnapshot, SharedSnapshot};
 use blocks::Layout;
 #[cfg(debug_assertions)]
 pub use blocks::block::check_any_block;
-pub use blocks::{Background, BaseRow, Limits, STEP_BYTES_MAX};
+pub use blocks::steps::{Background, STEP_BYTES_MAX};
+pub use blocks::{BaseRow, Limits};
 use bytes::Bytes;
 use dropped_tables::DroppedTables;
+pub use error::StoreError;
 pub use expiries::ExpiringRow;
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
 pub use large_rows::predict_read_bytes;
-use page_checksums::CHECKSUM_MISMATCH;
 use page_checksums::PAGE_BYTES;
 pub use page_checksums::PageChecksums;
 use parking_lot::Mutex;
-use redb::{Durability, ReadOnlyTable, ReadableTable, TableDefinition, TableHandle};
+use redb::{Durability, ReadableTable, TableDefinition, TableHandle};
 pub use rewrite::RewriteProgress;
 use rewrite::{ReplacedFile, Rewrite};
 use rows_file::{RowsFile, pages_bytes};
@@ -74,12 +78,11 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+pub use stored_row::is_row;
+use tables::{STAGED, rows_name};
 use transaction::Transaction;
 pub use unused_space::UnusedSpace;
 
-/// A read snapshot of a shard's rows. While it exists, redb reuses no page that was freed after the snapshot was taken, in any table.
-pub type SharedSnapshot = Arc<ReadSnapshot>;
-type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 const REPLICAS: TableDefinition<'static, u32, &'static [u8]> = TableDefinition::new("replicas");
 /// For each shard, the highest id of a replica that was deleted from this node. No replica up to that id may be created again.
 const DELETED: TableDefinition<'static, u32, u64> = TableDefinition::new("deleted");
@@ -102,69 +105,8 @@ const FILE_BYTES_PER_CHECKSUM_BYTE: u64 = 1 << 10;
 const FREED_PAGES_PER_ROW: usize = 400;
 /// Maximum bytes of pages that are written by a transaction that changes only a few rows of small tables.
 const SMALL_WRITE_BYTES_MAX: u64 = 32 * PAGE_BYTES as u64;
-/// Number of rows after which a write to redb yields the processor, which is about every ten microseconds.
-const YIELD_EVERY_ROWS: usize = 16;
-/// Bytes of a stored row before its value, if it never expires.
-const ROW_FIXED_BYTES: usize = 9;
-
-/// Message of [`StoreError::stopped`].
-const STOPPED: &str = "the node is stopping";
-/// Message of an error for which [`StoreError::is_no_space`] is true.
-const NO_SPACE: &str = "no space left on the disk";
-/// Start of the error message for a file that redb can read, but whose contents are inconsistent.
-const INCONSISTENT: &str = "its contents are inconsistent";
 /// Advice for a file that is damaged.
 const REMOVE: &str = "remove this node's data directory and let the node join as a new one";
-
-/// An error of the store.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("store: {0}")]
-pub struct StoreError(String);
-
-impl StoreError {
-    /// Creates the error of a store that accepts no more work because the node is stopping.
-    #[must_use]
-    pub fn stopped() -> Self {
-        Self(STOPPED.into())
-    }
-
-    /// Returns whether the operation failed only because the node is stopping.
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.0 == STOPPED
-    }
-
-    /// Returns whether the disk was full while the store was opened. Later writes wait for space instead.
-    #[must_use]
-    pub fn is_no_space(&self) -> bool {
-        self.0 == NO_SPACE
-    }
-
-    /// Returns whether the file is damaged: its contents differ from what was written.
-    fn is_damage(&self) -> bool {
-        self.0.contains(CHECKSUM_MISMATCH) || self.0.starts_with(INCONSISTENT)
-    }
-
-    fn invalid(what: &str) -> Self {
-        Self(format!("{INCONSISTENT}: {what} is invalid"))
-    }
-
-    fn of(error: impl Into<redb::Error>) -> Self {
-        let error: redb::Error = error.into();
-        Self(match &error {
-            redb::Error::Io(error) if is_no_space(error) => NO_SPACE.into(),
-            redb::Error::DatabaseAlreadyOpen => "the data directory is in use by another process".into(),
-            redb::Error::Corrupted(what) => format!("{INCONSISTENT}: {what}"),
-            other => other.to_string(),
-        })
-    }
-}
-
-impl From<codec::CodecError> for StoreError {
-    fn from(error: codec::CodecError) -> Self {
-        Self(error.to_string())
-    }
-}
 
 /// Metadata of a replica as of the last log entry that its rows include.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -374,7 +316,9 @@ impl Store {
             for shard in replicas.keys().copied().map(ShardId) {
                 layouts.extend(Layout::read(&read, shard)?.map(|layout| (shard, layout)));
             }
-            store.sizes = Arc::new(ShardSizes::read(&read, &replicas, layouts)?);
+            let size_in_blocks = |shard: u32| layouts.get(&ShardId(shard)).map(Layout::size);
+            let shards = replicas.iter().map(|(shard, meta)| (*shard, meta.state.index, size_in_blocks(*shard)));
+            store.sizes = Arc::new(ShardSizes::read(&read, shards)?);
             let mut tables = read.list_tables().map_err(StoreError::of)?;
             tables.any(|table| table.name().starts_with(STAGED))
         };
@@ -623,19 +567,6 @@ fn catch_panic<T>(open: impl FnOnce() -> Result<T, StoreError>) -> Result<T, Sto
     catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| Err(StoreError::invalid("a page")))
 }
 
-/// Lets other threads run, because writes to redb are not urgent. Otherwise the scheduler could let such a write run for milliseconds while
-/// the log's thread, whose sync has just completed, waits for a processor.
-fn yield_thread() {
-    std::thread::yield_now();
-}
-
-/// Calls [`yield_thread`] for every [`YIELD_EVERY_ROWS`]th row.
-fn yield_every_few_rows(rows: usize) {
-    if rows.is_multiple_of(YIELD_EVERY_ROWS) {
-        yield_thread();
-    }
-}
-
 fn put_meta(txn: &Transaction, shard: ShardId, meta: &ReplicaMeta) -> Result<(), StoreError> {
     let bytes = codec::encode(meta).map_err(|error| StoreError(error.to_string()))?;
     let mut table = txn.by_shard(REPLICAS)?;
@@ -645,14 +576,4 @@ fn put_meta(txn: &Transaction, shard: ShardId, meta: &ReplicaMeta) -> Result<(),
 fn put_shard_state(txn: &Transaction, shard: ShardId, shard_state: &[u8]) -> Result<(), StoreError> {
     let mut table = txn.by_shard(SHARD_STATES)?;
     table.insert(shard.0, shard_state).map(drop).map_err(StoreError::of)
-}
-
-const STAGED: &str = "staged/";
-
-fn rows_name(shard: ShardId) -> String {
-    format!("rows/{shard}")
-}
-
-fn rows_named(name: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
-    TableDefinition::new(name)
 }

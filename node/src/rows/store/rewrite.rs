@@ -5,11 +5,12 @@
 //! renamed, a crash or an error loses only the work. Read snapshots of the replaced file stay valid.
 
 use super::backlog::{Backlog, TableBacklog};
+use super::error::StoreError;
 use super::page_checksums::{self, PageChecksums};
 use super::rows_file::RowsFile;
-use super::transaction::bytes_table;
+use super::transaction::{bytes_table, yield_every_few_rows};
 use super::write_behind::WriteBehind;
-use super::{DELETED, REPLICAS, ROWS, SHARD_STATES, Store, StoreError, blocks, sizes, yield_every_few_rows};
+use super::{DELETED, REPLICAS, ROWS, SHARD_STATES, Store, blocks, sizes};
 use crate::disk::Disk;
 use parking_lot::Mutex;
 use redb::{
@@ -27,8 +28,8 @@ const COPY: &str = "smaller.redb";
 const COPY_CHECKSUMS: &str = "smaller.checks";
 /// One in this many steps is durable, so that redb reuses the pages that the steps have freed.
 const DURABLE_EVERY_STEPS: u32 = 16;
-/// What a changed key counts towards the bytes of a step, at least: it may be on a page of its own.
-const CHANGED_KEY_BYTES: usize = super::PAGE_BYTES;
+/// What a changed key counts towards the bytes of a step, at least: it may be on a separate page.
+const CHANGED_KEY_BYTES: usize = page_checksums::PAGE_BYTES;
 /// Bytes by which one step truncates a replaced file. Freeing a large file at once delays the syncs of the log.
 const TRUNCATED_BYTES: u64 = 128 << 20;
 
@@ -139,7 +140,7 @@ impl Store {
             disk.rename(COPY_CHECKSUMS, page_checksums::FILE).map_err(StoreError::of)?;
             let reusable = self.redb_space().bytes();
             copy.file.succeed(&self.current.file);
-            self.redb_space().record_unused(reusable); // stands for the replaced file until that is freed
+            self.redb_space().record_unused(reusable); // counts the replaced file until that is freed
             let replaced = std::mem::replace(&mut self.current, Arc::new(copy));
             self.replaced = Some(ReplacedFile { file: replaced.file.clone(), open: Some(replaced) });
             self.forget_unsynced();
@@ -153,7 +154,7 @@ impl Store {
         self.replaced.is_some()
     }
 
-    /// Frees a part of the replaced file. Returns `false` if there is none, or a read snapshot still uses it.
+    /// Frees a part of the replaced file. Returns `false` if none exists, or a read snapshot still uses it.
     pub fn free_replaced_file(&mut self) -> bool {
         let is_unused =
             |replaced: &&mut ReplacedFile| replaced.open.as_ref().is_none_or(|it| Arc::strong_count(it) == 1);

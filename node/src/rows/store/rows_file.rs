@@ -1,6 +1,6 @@
 //! An open redb file.
 
-use super::StoreError;
+use super::error::StoreError;
 use super::write_behind::WriteBehind;
 use redb::{Builder, Database, ReadTransaction, ReadableDatabase};
 use std::io;

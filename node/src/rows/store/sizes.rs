@@ -1,11 +1,11 @@
 //! Sizes of the shards in redb: number of rows and their bytes.
 //!
 //! Each flush counts the bytes, and stores the count with the index of its last log entry. The first release does not count bytes. If that
-//! release has created or flushed a shard, the bytes are unknown until its rows are in blocks, whose [`Layout`] has the size.
+//! release has created or flushed a shard, the bytes are unknown until its rows are in blocks, whose layout has the size.
 
-use super::blocks::Layout;
+use super::error::StoreError;
+use super::tables::{Rows, rows_name, rows_named};
 use super::transaction::Transaction;
-use super::{ReplicaMeta, Rows, StoreError};
 use parking_lot::Mutex;
 use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError};
 use serde::{Deserialize, Serialize};
@@ -60,10 +60,10 @@ pub struct ShardSizes {
 }
 
 impl ShardSizes {
+    /// Reads the sizes of shards. Each has the index of its last flushed entry, and its size if its rows are in blocks.
     pub(super) fn read(
         read: &ReadTransaction,
-        replicas: &BTreeMap<u32, ReplicaMeta>,
-        layouts: &BTreeMap<ShardId, Layout>,
+        shards: impl Iterator<Item = (u32, u64, Option<ShardSize>)>,
     ) -> Result<Self, StoreError> {
         let sizes = match read.open_table(SIZES) {
             Ok(sizes) => Some(sizes),
@@ -71,17 +71,16 @@ impl ShardSizes {
             Err(error) => return Err(StoreError::of(error)),
         };
         let mut all = BTreeMap::new();
-        for (shard, meta) in replicas {
-            if let Some(layout) = layouts.get(&ShardId(*shard)) {
-                all.insert(*shard, layout.size());
+        for (shard, flushed, in_blocks) in shards {
+            if let Some(size) = in_blocks {
+                all.insert(shard, size);
                 continue;
             }
-            let rows: Rows =
-                read.open_table(super::rows_named(&super::rows_name(ShardId(*shard)))).map_err(StoreError::of)?;
+            let rows: Rows = read.open_table(rows_named(&rows_name(ShardId(shard)))).map_err(StoreError::of)?;
             let stored = sizes.as_ref().map_or(Ok(None), |sizes| sizes.get(shard)).map_err(StoreError::of)?;
-            let stored = stored.map(|stored| stored.value()).filter(|(index, _)| *index == meta.state.index);
+            let stored = stored.map(|stored| stored.value()).filter(|(index, _)| *index == flushed);
             let size = ShardSize { rows: rows.len().map_err(StoreError::of)?, bytes: stored.map(|(_, bytes)| bytes) };
-            all.insert(*shard, size);
+            all.insert(shard, size);
         }
         Ok(Self { all: Mutex::new(all), hidden: Mutex::new(read_hidden(read)?), exact: Mutex::default() })
     }
@@ -148,6 +147,12 @@ impl ShardSizes {
     pub(super) fn remove(&self, shard: ShardId) {
         self.all.lock().remove(&shard.0);
         self.exact.lock().remove(&shard);
+    }
+
+    /// Returns the known bytes of the rows of all shards.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.all.lock().values().filter_map(|size| size.bytes).sum()
     }
 
     /// Returns the sizes of all shards.

@@ -1,13 +1,13 @@
 //! Receives the rows of a Raft snapshot in tables next to the shard's own, and installs them in one transaction.
 
 use super::blocks::{self, Layout, RunSize};
-use super::sizes::{self, HiddenSize};
-use super::transaction::{Table, Transaction};
+use super::error::StoreError;
+use super::sizes::{self, HiddenSize, ShardSize};
+use super::stored_row::ROW_FIXED_BYTES;
+use super::tables::{STAGED, rows_name};
+use super::transaction::{Table, Transaction, yield_every_few_rows};
 use super::unused_space::PLAIN_FACTOR;
-use super::{
-    ROW_FIXED_BYTES, ReplicaMeta, SMALL_WRITE_BYTES_MAX, STAGED, ShardSize, Store, StoreError, expiries, history_table,
-    put_meta, put_shard_state, rows_name, yield_every_few_rows,
-};
+use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, expiries, history_table, put_meta, put_shard_state};
 use bytes::Bytes;
 use shkv_proto::ShardId;
 use std::ops::Bound;

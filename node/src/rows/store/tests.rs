@@ -1,5 +1,6 @@
 //! Tests of the store: disk space, sizes, dropped tables, page checksums.
 
+use super::page_checksums::CHECKSUM_MISMATCH;
 use super::*;
 use crate::disk::LocalDisk;
 use parking_lot::Mutex;

@@ -1,8 +1,8 @@
 //! Write transactions and their tables. All changes of redb's file pass through these types, so that a
 //! [rewrite](super::rewrite) of the file learns of each one.
 
-use super::StoreError;
 use super::backlog::Backlog;
+use super::error::StoreError;
 use parking_lot::Mutex;
 use redb::{AccessGuard, CursorMut, StorageError, TableDefinition, TableError, TypeName, WriteTransaction};
 use std::borrow::Cow;
@@ -11,6 +11,9 @@ use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 pub(super) type ByteSlice = &'static [u8];
+
+/// Number of rows after which a write to redb yields the processor, which is about every ten microseconds.
+const YIELD_EVERY_ROWS: usize = 16;
 
 /// A key of bytes. It has the type name and the order of `&[u8]`, so a table can be opened with either type.
 ///
@@ -181,7 +184,7 @@ pub(super) struct Gap<'t, 'a, const SHORTENS: bool> {
 }
 
 impl<const SHORTENS: bool> Gap<'_, '_, SHORTENS> {
-    /// Inserts an entry after those that were inserted before. Fails if its key does not belong there.
+    /// Inserts an entry after the previously inserted one. Fails if its key does not belong there.
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         record(self.changes, key);
         self.cursor.insert_before(key, value).map_err(|error| StoreError(error.to_string()))
@@ -190,5 +193,18 @@ impl<const SHORTENS: bool> Gap<'_, '_, SHORTENS> {
     /// Writes the entries that are still buffered.
     pub(super) fn close(self) -> Result<(), StoreError> {
         self.cursor.close().map_err(StoreError::of)
+    }
+}
+
+/// Lets other threads run, because writes to redb are not urgent. Otherwise the scheduler could let such a write run for milliseconds while
+/// the log's thread, whose sync has just completed, waits for a processor.
+pub(super) fn yield_thread() {
+    std::thread::yield_now();
+}
+
+/// Calls [`yield_thread`] for every [`YIELD_EVERY_ROWS`]th row.
+pub(super) fn yield_every_few_rows(rows: usize) {
+    if rows.is_multiple_of(YIELD_EVERY_ROWS) {
+        yield_thread();
     }
 }

@@ -1,6 +1,8 @@
 //! Estimates the unused space in redb's file, and decides whether it is worth a [rewrite](super::rewrite).
 
-use super::{Store, StoreError, expiries};
+use super::error::StoreError;
+use super::tables::rows_named;
+use super::{Store, expiries};
 use redb::{ReadableTableMetadata, TableError};
 
 /// Less unused space than this is never returned.
@@ -72,7 +74,7 @@ impl Store {
         let read = self.current.begin_read()?;
         for (shard, _) in self.sizes.all() {
             used += SHARD_FIXED_BYTES;
-            match read.open_table(super::rows_named(&expiries::name(shard))) {
+            match read.open_table(rows_named(&expiries::name(shard))) {
                 Ok(index) => used += EXPIRY_BYTES * index.len().map_err(StoreError::of)?,
                 Err(TableError::TableDoesNotExist(_)) => {}
                 Err(error) => return Err(StoreError::of(error)),

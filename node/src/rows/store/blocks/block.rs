@@ -4,10 +4,10 @@
 //! stored row is a tombstone. Numbers are little-endian.
 //!
 //! A block is the byte [`RAW`] and its rows, or the byte [`LZ4`] and *chunks* of its rows. A get decompresses only one
-//! chunk. A chunk has the form of a row: its key is that of its last row, and empty in the last chunk; in place of the
+//! chunk. A chunk has the form of a row: its key is the key of its last row, and empty in the last chunk; in place of the
 //! stored row it has the length of its rows as u32, and these rows in LZ4's block format.
 
-use super::Limits;
+use super::limits::Limits;
 use bytes::{Buf, Bytes};
 use shkv_proto::limits::FRAME_BYTES_MAX;
 use std::ops::Range;
@@ -21,7 +21,7 @@ const CHUNK_KEY_FACTOR: usize = 16;
 const SAVED_DIVISOR: usize = 8;
 /// Maximum bytes of the rows of a compressed block. It limits the memory that a damaged block can demand.
 const LZ4_ROWS_BYTES_MAX: usize = FRAME_BYTES_MAX;
-/// One byte of LZ4 stands for at most this many bytes.
+/// One byte of LZ4 expands to at most this many bytes.
 const LZ4_RATIO_MAX: usize = 255;
 
 /// A row of a block.

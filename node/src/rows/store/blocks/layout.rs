@@ -1,9 +1,13 @@
 //! The runs of a shard with their sizes, and the choice of the next step. Pure, except for its table.
 
 use super::block::{PackedRows, ROW_HEAD_BYTES};
-use super::packer::LEAF_HEAD_BYTES;
-use super::{BASE, Limits, filter, run_names};
-use crate::rows::store::{PAGE_BYTES, ShardSize, StoreError};
+use super::filter;
+use super::filter::KeyHash;
+use super::limits::Limits;
+use crate::rows::store::error::StoreError;
+use crate::rows::store::page_checksums::PAGE_BYTES;
+use crate::rows::store::sizes::ShardSize;
+use crate::rows::store::tables::STAGED;
 use redb::{ReadTransaction, TableDefinition, TableError};
 use serde::{Deserialize, Serialize};
 use shkv_proto::{ShardId, codec};
@@ -12,10 +16,16 @@ use std::ops::Range;
 /// For each shard whose rows are in blocks, its encoded [`Layout`].
 pub const LAYOUTS: TableDefinition<'static, u32, &'static [u8]> = TableDefinition::new("layouts");
 
+/// The number of the base among the runs of a shard.
+pub(super) const BASE: u32 = 0;
 /// Number of runs of one tier that are merged into one of the next tier.
 const TIER_RUNS: usize = 4;
 /// With this many runs, merges are no longer paced.
 const RUNS_MAX: usize = 16;
+/// Bytes that redb needs in a leaf with one entry.
+pub(super) const LEAF_HEAD_BYTES: usize = 12;
+/// Unless a flush reads all replaced rows, it reads them for one in this many keys, to estimate the number of rows.
+const SAMPLE_DIVISOR: u64 = 64;
 /// Bytes of an entry of a branch page, without its key.
 const BRANCH_ENTRY_BYTES: usize = 28;
 
@@ -52,7 +62,7 @@ impl RunSize {
         }
     }
 
-    /// Combines each number with that of `other`.
+    /// Combines each number with the same one in `other`.
     pub(super) fn combine(&mut self, other: Self, combine: fn(u64, u64) -> u64) {
         self.rows = combine(self.rows, other.rows);
         self.tombstones = combine(self.tombstones, other.tombstones);
@@ -109,6 +119,21 @@ pub struct Layout {
     /// Bytes that steps may move before the next rows are flushed.
     #[serde(skip)]
     pub(super) credit_bytes: i64,
+}
+
+/// Returns the weight of a key in the sample; 0 if it is not sampled. The same keys are always chosen, so
+/// errors of the estimate do not add up.
+pub fn sample_weight(key: &[u8]) -> i64 {
+    if KeyHash::of(key).0.is_multiple_of(SAMPLE_DIVISOR) { SAMPLE_DIVISOR as i64 } else { 0 }
+}
+
+/// The change of a shard's size by some rows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CountedRows {
+    pub rows: i64,
+    pub bytes: i64,
+    /// Whether all replaced rows were read.
+    pub is_exact: bool,
 }
 
 /// One transaction that moves rows into an older run.
@@ -218,4 +243,14 @@ impl Layout {
         };
         (0..runs.len()).rev().find_map(sources_of)
     }
+}
+
+/// Returns the names of the tables of a run: its blocks, and their filters.
+pub(super) fn run_names(shard: ShardId, run: u32) -> [String; 2] {
+    ["blocks", "filters"].map(|kind| format!("{kind}/{shard}/{run}"))
+}
+
+/// Returns the names of the tables of the base that a snapshot is received into.
+pub fn staged_names(shard: ShardId) -> [String; 2] {
+    run_names(shard, BASE).map(|name| format!("{STAGED}{name}"))
 }

@@ -2,9 +2,9 @@
 
 use super::block::{PackedRows, ROW_HEAD_BYTES};
 use super::reading::{BlockRows, Guard, RowTables, RunTables};
-use crate::rows::store::StoreError;
-use crate::rows::store::base::{StoredRow, decode_row};
+use crate::rows::store::error::StoreError;
 use crate::rows::store::rows_file::RowsFile;
+use crate::rows::store::stored_row::{StoredRow, decode_row};
 use crate::rows::store::transaction::{ByteSlice, BytesKey};
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -113,7 +113,7 @@ impl MergedRows {
         Ok(())
     }
 
-    /// Adds the plain table, if there is one, as the oldest source.
+    /// Adds the plain table, if present, as the oldest source.
     pub(super) fn add_plain(&mut self, tables: &RowTables, range: KeyRange<'_>) -> Result<(), StoreError> {
         if let Some(plain) = &tables.plain {
             let rows = SourceRows::Plain(plain.range::<&[u8]>(range).map_err(StoreError::of)?);

@@ -17,87 +17,29 @@
 pub mod block;
 mod filter;
 mod layout;
+mod limits;
 mod merged_rows;
 mod packer;
 mod reading;
 mod run_writer;
-mod steps;
+pub(super) mod steps;
 #[cfg(test)]
 mod tests;
 mod writing;
 
+use super::error::StoreError;
+use super::tables::STAGED;
 use super::transaction::Transaction;
-use super::{PAGE_BYTES, STAGED, StoreError};
 use block::RowBuffer;
 use bytes::Bytes;
-pub(super) use layout::{LAYOUTS, Layout, RunSize, Step};
+pub(super) use layout::{CountedRows, LAYOUTS, Layout, RunSize, Step, sample_weight, staged_names};
+pub use limits::Limits;
 pub use merged_rows::BaseRow;
 pub(super) use merged_rows::MergedRows;
 use packer::Packer;
 pub(super) use reading::{RowTables, SortedLookup};
 use run_writer::{Change, RunWriter};
 use shkv_proto::ShardId;
-pub use steps::{Background, STEP_BYTES_MAX};
-pub(super) use writing::{CountedRows, sample_weight};
-
-/// The number of the base among the runs of a shard.
-const BASE: u32 = 0;
-
-/// The sizes that decide how rows are laid out. They are not part of the format.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Maximum bytes of the rows of a block before compression. A larger row is a block by itself.
-    block_rows_bytes: usize,
-    /// Minimum bytes and rows of a chunk of a block. For small rows, the usual chunks take an eighth more space than
-    /// one chunk per block, and a get costs a quarter less.
-    chunk_bytes: usize,
-    chunk_rows: usize,
-    /// Bytes of rows that a step moves, and number of blocks that it rewrites in the run that receives them.
-    step_bytes: usize,
-    step_blocks: usize,
-    /// The sweep keeps the runs below this percentage of the base.
-    runs_percent: u64,
-    /// Bytes that a step of a rewrite of the file copies.
-    pub(super) copied_bytes: usize,
-    /// Whether decisions are arbitrary instead of economical, so that a few rows take every path.
-    pub is_arbitrary: bool,
-}
-
-impl Limits {
-    /// The limits of a node.
-    pub const USUAL: Self = Self {
-        block_rows_bytes: 4 * PAGE_BYTES,
-        chunk_bytes: 2 << 10,
-        chunk_rows: 4,
-        step_bytes: 1 << 20,
-        step_blocks: 512,
-        runs_percent: 25,
-        copied_bytes: 4 << 20,
-        is_arbitrary: false,
-    };
-
-    /// The limits of simulations and unit tests, which have few rows.
-    pub const SMALL: Self = Self {
-        block_rows_bytes: 160,
-        chunk_bytes: 40,
-        chunk_rows: 1,
-        step_bytes: 200,
-        step_blocks: 3,
-        runs_percent: 300,
-        copied_bytes: 2 << 10,
-        is_arbitrary: true,
-    };
-}
-
-/// Returns the names of the tables of a run: its blocks, and their filters.
-fn run_names(shard: ShardId, run: u32) -> [String; 2] {
-    ["blocks", "filters"].map(|kind| format!("{kind}/{shard}/{run}"))
-}
-
-/// Returns the names of the tables of the base that a snapshot is received into.
-pub(super) fn staged_names(shard: ShardId) -> [String; 2] {
-    run_names(shard, BASE).map(|name| format!("{STAGED}{name}"))
-}
 
 /// Returns whether a table has the blocks or the filters of a run.
 pub(super) fn is_table_of_run(name: &str) -> bool {

@@ -5,11 +5,10 @@
 
 use super::block::{self, PackedRow, PackedRows};
 use super::filter::{self, Fill};
-use super::{Limits, RunSize};
-use crate::rows::store::PAGE_BYTES;
+use super::layout::{LEAF_HEAD_BYTES, RunSize};
+use super::limits::Limits;
+use crate::rows::store::page_checksums::PAGE_BYTES;
 
-/// Bytes that redb needs in a leaf with one entry.
-pub(super) const LEAF_HEAD_BYTES: usize = 12;
 /// The percentage of a page that a block is meant to fill. The rest is for errors of the prediction, and for rows that
 /// compress less well when they are overwritten.
 const FILL_PERCENT: usize = 97;
@@ -36,7 +35,7 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    /// Creates a packer for rows that are like those of a run of this size.
+    /// Creates a packer for rows that compress like a run of this size.
     pub(super) fn new(like: &RunSize, limits: Limits) -> Self {
         let goal = like.page_rows_bytes().max(PAGE_BYTES * FILL_PERCENT / 100);
         Self { limits, goal: goal.min(limits.block_rows_bytes), rows: vec![], ends: vec![], blocks: vec![] }

@@ -2,10 +2,11 @@
 
 use super::block::{Chunks, PackedRows};
 use super::filter::{self, KeyHash};
-use super::{BASE, Layout, run_names};
+use super::layout::{BASE, Layout, run_names};
+use crate::rows::store::error::StoreError;
 use crate::rows::store::rows_file::RowsFile;
+use crate::rows::store::tables::{Rows, rows_name, rows_named};
 use crate::rows::store::transaction::{ByteSlice, BytesKey, bytes_table};
-use crate::rows::store::{Rows, StoreError, rows_name, rows_named};
 use bytes::{Buf, Bytes};
 use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata};
 use shkv_proto::ShardId;
@@ -186,7 +187,7 @@ impl RunLookup {
 #[derive(Default)]
 pub(super) struct BlockRows {
     pub(super) chunks: Chunks,
-    /// Those of the current chunk.
+    /// The remaining rows of the current chunk.
     pub(super) rows: Bytes,
 }
 

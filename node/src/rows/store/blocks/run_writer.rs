@@ -1,11 +1,11 @@
 //! Writes sorted rows into one run, or removes them from it. Only the blocks that change are read and replaced.
 
-use super::RunSize;
 use super::block::{self, PackedRows};
 use super::filter::{self, Fill, KeyHash};
+use super::layout::RunSize;
 use super::packer::{NewBlock, Packer};
-use crate::rows::store::transaction::{Table, Transaction};
-use crate::rows::store::{StoreError, yield_thread};
+use crate::rows::store::error::StoreError;
+use crate::rows::store::transaction::{Table, Transaction, yield_thread};
 use redb::ReadableTable;
 use std::ops::Bound::{Excluded, Included};
 

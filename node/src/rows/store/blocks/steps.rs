@@ -4,10 +4,12 @@
 //! rows stay valid.
 
 use super::block::{PackedRows, RowBuffer};
-use super::layout::Step;
+use super::layout::{Layout, Step};
+use super::merged_rows::MergedRows;
+use super::reading::RowTables;
 use super::run_writer::Change;
-use super::{MergedRows, RowTables};
-use crate::rows::store::{PAGE_BYTES, Store, StoreError};
+use crate::rows::store::Store;
+use crate::rows::store::error::StoreError;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use shkv_proto::ShardId;
@@ -42,7 +44,7 @@ impl Store {
     /// Returns the shard to [sweep](Store::sweep_runs) next between flushes.
     #[must_use]
     pub fn background(&self) -> Option<Background> {
-        let has_runs = |(shard, layout): (&ShardId, &super::Layout)| (!layout.runs.is_empty()).then_some(*shard);
+        let has_runs = |(shard, layout): (&ShardId, &Layout)| (!layout.runs.is_empty()).then_some(*shard);
         let with_runs: Vec<ShardId> = self.layouts.lock().iter().filter_map(has_runs).collect();
         let draining = with_runs.iter().copied().find(|shard| self.drains(*shard));
         let urgent = draining.or_else(|| self.may_use_blocks.then(|| self.next_plain_shard())?);
@@ -132,12 +134,5 @@ impl Store {
             buffer.push(row.key(), |out| out.extend_from_slice(row.stored()));
         }
         Ok((buffer, false))
-    }
-}
-
-impl super::Limits {
-    /// Returns the credit that rewriting a block takes.
-    fn block_cost_bytes(self) -> usize {
-        self.block_rows_bytes.min(PAGE_BYTES) / 2
     }
 }

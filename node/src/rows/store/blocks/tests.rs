@@ -1,12 +1,17 @@
 //! Tests of blocks, runs, steps and rewrites: against a map with crashes, and with the limits of a node.
 
 use super::block::PackedRows;
-use super::{Background, Layout, Limits, RunSize, run_names};
+use super::layout::{BASE, Layout, RunSize, run_names};
+use super::limits::Limits;
+use super::steps::Background;
 use crate::disk::{Disk, LocalDisk};
 use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
+use crate::rows::store::sizes::ShardSize;
+use crate::rows::store::stored_row::encode_row;
+use crate::rows::store::tables::rows_named;
 use crate::rows::store::tests::{SHARD, meta};
-use crate::rows::store::{FlushedRows, RewriteProgress, ShardFlush, ShardSize, Store, base, rows_named};
+use crate::rows::store::{FlushedRows, RewriteProgress, ShardFlush, Store};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -46,7 +51,7 @@ fn open(folder: &Path, cache_bytes: usize, limits: Limits, may_use_blocks: bool)
 
 fn stored(version: u64, expires: u64, value: &[u8]) -> Vec<u8> {
     let mut stored = Vec::new();
-    base::encode_row(&mut stored, version, expires, value);
+    encode_row(&mut stored, version, expires, value);
     stored
 }
 
@@ -158,11 +163,11 @@ impl Fixture {
         }
     }
 
-    /// Checks that the size of each run is that of its blocks, and that each block has a filter.
+    /// Checks that the size of each run is the sum of its blocks, and that each block has a filter.
     fn assert_tables(&self) {
         let layout = self.layout();
         let read = self.store.current.begin_read().unwrap();
-        let runs = layout.runs.iter().map(|run| (run.number, run.size)).chain([(super::BASE, layout.base)]);
+        let runs = layout.runs.iter().map(|run| (run.number, run.size)).chain([(BASE, layout.base)]);
         for (number, size) in runs.filter(|(_, size)| !size.is_empty()) {
             let [blocks, filters] = run_names(SHARD, number).map(|name| read.open_table(rows_named(&name)).unwrap());
             let mut filters = filters.iter().unwrap().map(Result::unwrap);
@@ -425,11 +430,11 @@ fn flipped_bit_in_a_block_or_filter_is_never_returned() {
     let rng = &mut SmallRng::seed_from_u64(7);
     let mut fixture = loaded(true, rng);
     fixture.flush((0..150).map(|_| put(rng.random_range(0..ROWS), rng)));
-    // The rewritten file has no stale pages, and its checksums are those of the rewrite.
+    // The rewritten file has no stale pages, and the rewrite has made its checksums.
     assert!(fixture.store.begin_rewrite(fixture.disk()));
     while fixture.rewrite_step() != RewriteProgress::Complete {}
     let path = fixture.folder.path().join("rows.redb");
-    for name in [super::BASE, fixture.layout().runs[0].number].into_iter().flat_map(|run| run_names(SHARD, run)) {
+    for name in [BASE, fixture.layout().runs[0].number].into_iter().flat_map(|run| run_names(SHARD, run)) {
         let entry = {
             let table = fixture.store.current.begin_read().unwrap().open_table(rows_named(&name)).unwrap();
             table.iter().unwrap().nth(2).unwrap().unwrap().1.value().to_vec()

@@ -2,12 +2,16 @@
 
 use super::block::PackedRows;
 use super::filter::KeyHash;
-use super::layout::{Run, RunSize};
+use super::layout::{BASE, CountedRows, LAYOUTS, Layout, Run, RunSize, run_names, staged_names};
+use super::limits::Limits;
 use super::packer::Packer;
 use super::run_writer::{Change, RunWriter};
-use super::{BASE, LAYOUTS, Layout, Limits, run_names, staged_names};
-use crate::rows::store::transaction::{Table, Transaction};
-use crate::rows::store::{PAGE_BYTES, ShardSize, Store, StoreError, rows_name, yield_every_few_rows};
+use crate::rows::store::Store;
+use crate::rows::store::error::StoreError;
+use crate::rows::store::page_checksums::PAGE_BYTES;
+use crate::rows::store::sizes::ShardSize;
+use crate::rows::store::tables::rows_name;
+use crate::rows::store::transaction::{Table, Transaction, yield_every_few_rows};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::{ShardId, codec};
@@ -25,23 +29,6 @@ const DENSE_BLOCKS_MIN: usize = 16;
 const CREDIT_FACTOR: i64 = 4;
 /// Credit that is not used is kept for this many steps at most.
 const CREDIT_STEPS_MAX: i64 = 4;
-/// Unless a flush reads all replaced rows, it reads those of one in this many keys, to estimate the number of rows.
-const SAMPLE_DIVISOR: u64 = 64;
-
-/// Returns for how many keys this key stands in the sample; 0 if it is not in it. The same keys are always chosen, so
-/// errors of the estimate do not add up.
-pub fn sample_weight(key: &[u8]) -> i64 {
-    if KeyHash::of(key).0.is_multiple_of(SAMPLE_DIVISOR) { SAMPLE_DIVISOR as i64 } else { 0 }
-}
-
-/// The change of a shard's size by some rows.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct CountedRows {
-    pub rows: i64,
-    pub bytes: i64,
-    /// Whether all replaced rows were read.
-    pub is_exact: bool,
-}
 
 /// The tables of a shard in a write transaction.
 pub(super) struct ShardWriter<'a> {
@@ -224,7 +211,7 @@ impl ShardWriter<'_> {
             run_names(self.shard, run.number).iter().try_for_each(|name| self.txn.delete(name))?;
         }
         if let Some(oldest) = layout.runs.first_mut() {
-            oldest.is_merging = false; // its target is gone, so it takes that place
+            oldest.is_merging = false; // its target was removed, so it becomes the target
         }
         Ok(())
     }
