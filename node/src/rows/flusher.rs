@@ -387,7 +387,7 @@ impl FlusherThread {
             debug_assert!(before <= Some(flush.meta.state.index), "shard {} was flushed to {before:?}", flush.shard);
         }
         let released = self.compact_log(keep, if self.space.is_low() { 0 } else { self.space.log_retain_bytes });
-        self.upkeep.note_flush();
+        self.note_flush(bytes(tables));
         // Simulates a late notification: until it arrives, the owner assumes that the log still has the released entries.
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {

@@ -67,13 +67,16 @@ impl Upkeep {
     fn now(&self) -> Duration {
         Duration::from_nanos(self.clock.now())
     }
-
-    pub(super) fn note_flush(&mut self) {
-        self.flushed_at = self.now();
-    }
 }
 
 impl FlusherThread {
+    /// Records a flush. A small one does not postpone sweeps: an idle node may flush each write of the system shard.
+    pub(super) fn note_flush(&mut self, bytes: u64) {
+        if bytes >= self.store.limits().step_bytes as u64 {
+            self.upkeep.flushed_at = self.upkeep.now();
+        }
+    }
+
     /// Returns the time until [`FlusherThread::keep_up`] is due while the queue is empty.
     pub(super) fn pause(&self) -> Duration {
         // Simulated time passes only in pauses.
@@ -153,6 +156,9 @@ impl FlusherThread {
 
     fn sweep_runs(&self, shard: ShardId) -> Result<(), StoreError> {
         let is_complete = self.store.sweep_runs(shard)?;
+        if is_complete {
+            tracing::debug!(%shard, "swept all runs into the base");
+        }
         if is_complete || self.space.is_low() || self.store.unsynced_bytes_max() >= UNSYNCED_BYTES_MAX {
             self.store.sync()?;
             self.renew_snapshots(&[], BTreeMap::new())?;

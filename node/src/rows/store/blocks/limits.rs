@@ -12,7 +12,7 @@ pub struct Limits {
     pub(super) chunk_bytes: usize,
     pub(super) chunk_rows: usize,
     /// Bytes of rows that a step moves, and number of blocks that it rewrites in the run that receives them.
-    pub(super) step_bytes: usize,
+    pub step_bytes: usize,
     pub(super) step_blocks: usize,
     /// The sweep keeps the runs below this percentage of the base.
     pub(super) runs_percent: u64,
