@@ -59,6 +59,22 @@ async fn directory_shrinks_after_deletes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn directory_shrinks_after_small_overwrites() {
+    let (data, mut cluster) = start(&["--nodes", "1", "--replicas", "1", "--log-segment-bytes", "1MiB"]);
+    put_rows(&cluster.client().await, 300).await;
+    cluster.terminate(); // flushes
+    cluster.restart();
+    let client = cluster.client().await;
+    let is_trimmed = |nodes: &Vec<NodeStatus>| nodes[0].log_bytes <= 2 * SEGMENT_BYTES;
+    wait_for_within(RETURNED_WITHIN, "the log is trimmed", async || node_statuses(&client).await, is_trimmed).await;
+    for number in 0..300 {
+        client.put(format!("{number:03}"), "tiny").await.unwrap();
+    }
+    let directory = async || disk_bytes(data.path());
+    wait_for_within(RETURNED_WITHIN, "the space is returned", directory, |bytes| *bytes < 8 << 20).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn idle_leader_keeps_the_log_that_a_follower_needs() {
     let (_data, cluster) =
         start(&["--spawn", "process", "--shards", "1", "--log-segment-bytes", "1MiB", "--replace-after", "1h"]);

@@ -28,6 +28,15 @@ pub trait Disk: Send + Sync {
         self.create(name, bytes)
     }
 
+    /// Creates an empty file that will replace the file `replaced`, with its permissions.
+    ///
+    /// # Errors
+    /// The operating system's; also if `replaced` is a symbolic link, because its data would move to another disk.
+    fn create_replacement(&self, name: &str, replaced: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let _ = replaced;
+        self.create(name, 0)
+    }
+
     /// Opens a file for reading and writing.
     ///
     /// # Errors
@@ -108,6 +117,11 @@ pub trait DiskFile: Send + Sync {
     /// Returns the bytes that the file takes on its disk, if they are known. Parts that were never written take none.
     fn allocated_bytes(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns whether the file is known to have no name in any directory.
+    fn is_unlinked(&self) -> bool {
+        false
     }
 
     /// Sets the length of the file; added bytes are zero.
@@ -195,6 +209,17 @@ mod real {
             Ok(Arc::new(file))
         }
 
+        fn create_replacement(&self, name: &str, replaced: &str) -> io::Result<Arc<dyn DiskFile>> {
+            let metadata = std::fs::symlink_metadata(self.0.join(replaced))?;
+            if metadata.is_symlink() {
+                return Err(io::Error::other(format!("{replaced} is a symbolic link; link its directory instead")));
+            }
+            let file = self.create(name, 0)?;
+            // Some file systems have no permissions.
+            let _ = std::fs::set_permissions(self.0.join(name), metadata.permissions());
+            Ok(file)
+        }
+
         fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
             Ok(Arc::new(OpenOptions::new().read(true).write(true).open(self.0.join(name))?))
         }
@@ -270,6 +295,10 @@ mod real {
         fn allocated_bytes(&self) -> Option<u64> {
             let metadata = self.metadata().ok()?;
             Some(metadata.len().min(std::os::unix::fs::MetadataExt::blocks(&metadata) * 512))
+        }
+
+        fn is_unlinked(&self) -> bool {
+            self.metadata().is_ok_and(|metadata| std::os::unix::fs::MetadataExt::nlink(&metadata) == 0)
         }
 
         fn resize(&self, bytes: u64) -> io::Result<()> {

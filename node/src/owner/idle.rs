@@ -1,4 +1,4 @@
-//! Frees disk space while an owner is idle: flushes deletes, and removes the log that no follower needs.
+//! Frees disk space while an owner is idle: flushes its rows, and removes the log that no follower needs.
 
 use super::Owner;
 use super::tick_state::IdleState;
@@ -11,7 +11,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(15);
 const SEGMENTS_KEPT: u64 = 2;
 
 impl Owner {
-    /// Flushes the shards whose deletes have stopped. If the log is long, flushes all shards and trims it.
+    /// Flushes the shards whose writes or deletes have stopped. If the log is long, flushes all shards and trims it.
     pub(super) fn free_space_if_idle(&mut self, now: u64) {
         if !self.memory.is_idle() {
             self.idle = IdleState { since: now, ..IdleState::default() };
@@ -28,10 +28,15 @@ impl Owner {
         for (number, shard) in self.shards.iter().filter(|(_, shard)| shard.unflushed_since.is_some()) {
             let view = shard.replica_view.view.read();
             let tombstones = view.active.len() - view.active.live();
-            if (is_log_long && log_bytes != before.log_bytes) || before.tombstones.get(&number) == Some(&tombstones) {
+            // Deletes and overwrites free space only on disk.
+            let has_stopped = |(revision, earlier): &(u64, usize)| {
+                view.base.len() > 0 && (*revision == view.revision || (tombstones > 0 && *earlier == tombstones))
+            };
+            if (is_log_long && log_bytes != before.log_bytes) || before.unflushed.get(&number).is_some_and(has_stopped)
+            {
                 self.flush_wanted.insert(number);
-            } else if tombstones > 0 {
-                self.idle.tombstones.insert(number, tombstones);
+            } else if view.active.len() > 0 {
+                self.idle.unflushed.insert(number, (view.revision, tombstones));
             }
         }
         if !self.flush_wanted.is_empty() {

@@ -58,6 +58,6 @@ pub(super) struct IdleState {
     /// Time of the last check, or of the last tick in which the owner was not idle.
     pub(super) since: u64,
     pub(super) log_bytes: u64,
-    /// Number of tombstones in the memtable of each shard that had any.
-    pub(super) tombstones: BTreeMap<u32, usize>,
+    /// The revision and the number of tombstones of each shard that had rows in its memtable.
+    pub(super) unflushed: BTreeMap<u32, (u64, usize)>,
 }

@@ -30,6 +30,8 @@ const BUSY_REST_PERCENT: u32 = 100;
 const IDLE_REST_PERCENT: u32 = 25;
 /// Bytes of steps after which they are made durable, so that the pages that they have freed are reused.
 const UNSYNCED_BYTES_MAX: u64 = 8 * STEP_BYTES_MAX;
+/// Time since the last flush after which the space that flushes need is returned, too.
+const IDLE_AFTER: Duration = Duration::from_secs(45);
 /// Time between two rewrites of the file; after a failed one, [`RETRY_FACTOR`] times as long.
 const REWRITE_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 6;
@@ -172,7 +174,7 @@ impl FlusherThread {
         self.upkeep.estimate_at = now + ESTIMATE_EVERY;
         let usage = self.store.usage()?;
         let unused = self.upkeep.unused.get_or_insert_with(|| UnusedSpace::new(usage, false));
-        let returnable_bytes = unused.returnable_bytes(usage);
+        let returnable_bytes = unused.returnable_bytes(usage, now - self.upkeep.flushed_at >= IDLE_AFTER);
         self.space.redb_space().record_usage(usage.disk_bytes, returnable_bytes);
         if self.store.has_replaced_file() {
             return self.renew_snapshots(&[], BTreeMap::new()); // a replica that was being created has missed them

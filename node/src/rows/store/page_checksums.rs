@@ -80,8 +80,16 @@ impl PageChecksums {
     /// If the file cannot be created.
     pub fn create(disk: &dyn Disk, name: &str) -> io::Result<Self> {
         let checksums = Self::default();
-        checksums.use_file(disk.create(name, 0)?)?;
+        checksums.use_file(disk.create_replacement(name, FILE)?)?;
         Ok(checksums)
+    }
+
+    /// Frees the space of a file that was replaced, unless it has another name.
+    ///
+    /// # Errors
+    /// If the file cannot be resized.
+    pub fn free_if_unlinked(&self) -> io::Result<()> {
+        if self.file.get().is_some_and(|file| file.is_unlinked()) { self.truncate(0) } else { Ok(()) }
     }
 
     /// Returns whether the file exists.

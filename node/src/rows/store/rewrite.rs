@@ -99,7 +99,7 @@ impl Store {
             return Err(StoreError(format!("{} is missing", page_checksums::FILE)));
         }
         recover(disk).map_err(StoreError::of)?;
-        let file = disk.create(COPY, 0).map_err(StoreError::of)?;
+        let file = disk.create_replacement(COPY, ROWS).map_err(StoreError::of)?;
         let checksums = PageChecksums::create(disk, COPY_CHECKSUMS).map_err(StoreError::of)?;
         let copy = RowsFile::open(self.current.file.successor(file, checksums), self.page_cache_bytes, false)?;
         let read = self.current.begin_read()?;

@@ -44,8 +44,9 @@ impl UnusedSpace {
         Self { used_bytes_peak, first_disk_bytes: usage.disk_bytes }
     }
 
-    /// Returns the bytes that a rewrite would return, or 0 if it is not worth its cost.
-    pub fn returnable_bytes(&mut self, usage: FileUsage) -> u64 {
+    /// Returns the bytes that a rewrite would return, or 0 if it is not worth its cost. `is_idle` means that flushes have
+    /// stopped.
+    pub fn returnable_bytes(&mut self, usage: FileUsage, is_idle: bool) -> u64 {
         let Some(used) = usage.used_bytes else {
             self.used_bytes_peak = self.used_bytes_peak.max(usage.disk_bytes);
             return 0;
@@ -54,8 +55,12 @@ impl UnusedSpace {
         let unused = usage.disk_bytes.saturating_sub(used);
         // A sweep of all runs frees up to a quarter.
         let has_shrunk = self.used_bytes_peak - used > used / 4 + UNUSED_BYTES_MIN / 2;
-        // While a read snapshot is old, no page is reused.
-        let has_grown = usage.disk_bytes > GROWTH_FACTOR * used.max(self.first_disk_bytes) + GROWTH_BYTES;
+        let grown_bytes_min = match is_idle {
+            true => self.first_disk_bytes + UNUSED_BYTES_MIN / 2,
+            // While a read snapshot is old, no page is reused.
+            false => GROWTH_FACTOR * used.max(self.first_disk_bytes) + GROWTH_BYTES,
+        };
+        let has_grown = usage.disk_bytes > grown_bytes_min;
         if unused > used / 2 + UNUSED_BYTES_MIN && (has_shrunk || has_grown) { unused } else { 0 }
     }
 }
@@ -95,7 +100,7 @@ mod tests {
     #[test]
     fn space_is_returned_after_deletes_but_not_after_flushes() {
         let mut space = UnusedSpace::new(usage(100, 100), true);
-        let mut returnable_mib = |disk, used| space.returnable_bytes(usage(disk, used)) >> 20;
+        let mut returnable_mib = |disk, used| space.returnable_bytes(usage(disk, used), false) >> 20;
         assert_eq!(returnable_mib(250, 100), 0, "the next flush reuses the pages");
         assert_eq!(returnable_mib(1_000, 900), 0);
         assert_eq!(returnable_mib(1_000, 700), 0, "too little is unused");
@@ -103,13 +108,18 @@ mod tests {
     }
 
     #[test]
+    fn growth_by_overwrites_is_returned_when_they_stop() {
+        assert_eq!(UnusedSpace::new(usage(100, 100), true).returnable_bytes(usage(250, 100), true), 150 << 20);
+    }
+
+    #[test]
     fn wrong_estimate_causes_one_rewrite() {
-        assert_eq!(UnusedSpace::new(usage(1_000, 10), false).returnable_bytes(usage(1_000, 10)), 990 << 20);
-        assert_eq!(UnusedSpace::new(usage(1_000, 10), true).returnable_bytes(usage(1_000, 10)), 0);
+        assert_eq!(UnusedSpace::new(usage(1_000, 10), false).returnable_bytes(usage(1_000, 10), true), 990 << 20);
+        assert_eq!(UnusedSpace::new(usage(1_000, 10), true).returnable_bytes(usage(1_000, 10), true), 0);
     }
 
     #[test]
     fn growth_under_an_old_read_snapshot_is_returned() {
-        assert_eq!(UnusedSpace::new(usage(100, 100), true).returnable_bytes(usage(600, 100)), 500 << 20);
+        assert_eq!(UnusedSpace::new(usage(100, 100), true).returnable_bytes(usage(600, 100), false), 500 << 20);
     }
 }

@@ -88,14 +88,18 @@ impl WriteBehind {
         self.wait_for_space();
     }
 
-    /// Removes up to `bytes` from the end of a file that is no longer used. Returns its length.
+    /// Removes up to `bytes` from the end of a file that was replaced, unless it has another name. Returns the
+    /// bytes that are left to remove.
     ///
     /// # Errors
     /// If the file cannot be resized.
     pub fn truncate_by(&self, bytes: u64) -> io::Result<u64> {
+        self.checksums.free_if_unlinked()?;
+        if !self.file.is_unlinked() {
+            return Ok(0);
+        }
         let length = self.file.bytes()?.saturating_sub(bytes);
-        self.file.resize(length)?;
-        self.checksums.truncate(length / PAGE_BYTES as u64).map(|()| length)
+        self.file.resize(length).map(|()| length)
     }
 
     /// Sets the function to call when the file cannot be read or a page does not match its checksum. redb cannot be used after that.

@@ -238,9 +238,9 @@ impl Chunks {
         let mut rows = Vec::new();
         decompress(chunk, &mut rows)?;
         if reverse {
-            self.bytes.truncate(start)
+            self.bytes.truncate(start);
         } else {
-            self.bytes.advance(chunk.packed.len())
+            self.bytes.advance(chunk.packed.len());
         }
         Ok(rows.into())
     }

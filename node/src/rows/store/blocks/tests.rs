@@ -414,6 +414,25 @@ fn rewrite_returns_the_space_of_deleted_rows() {
 }
 
 #[test]
+fn rewrite_respects_links_and_permissions() {
+    use std::os::unix::fs::PermissionsExt;
+    let mut fixture = Fixture::new(Limits::USUAL, true);
+    let [rows, link] = ["rows.redb", "link"].map(|name| fixture.folder.path().join(name));
+    std::fs::set_permissions(&rows, std::fs::Permissions::from_mode(0o600)).unwrap();
+    std::fs::hard_link(&rows, &link).unwrap();
+    let before = std::fs::read(&link).unwrap();
+    assert!(fixture.store.begin_rewrite(fixture.disk()));
+    while fixture.rewrite_step() != RewriteProgress::Complete {}
+    while fixture.store.free_replaced_file() {}
+    assert!(std::fs::read(&link).unwrap() == before, "the other name keeps its data");
+    assert_eq!(rows.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+
+    std::fs::rename(&rows, &link).unwrap();
+    std::os::unix::fs::symlink(&link, &rows).unwrap();
+    assert!(!fixture.store.begin_rewrite(fixture.disk()) && rows.is_symlink());
+}
+
+#[test]
 fn crash_between_the_renames_keeps_the_checksums() {
     let fixture = loaded(true, &mut SmallRng::seed_from_u64(6));
     let disk = fixture.disk();
