@@ -331,9 +331,9 @@ mod tests {
             for reverse in [false, true] {
                 let mut chunks = Chunks::of(block.clone()).unwrap();
                 if reverse {
-                    chunks.skip_after(&[key])
+                    chunks.skip_after(&[key]);
                 } else {
-                    chunks.skip_before(&[key])
+                    chunks.skip_before(&[key]);
                 }
                 let keys: Vec<u8> = PackedRows(&chunks.pop(reverse).unwrap()).map(|row| row.key[0]).collect();
                 assert!(keys.len() == 20 && keys.contains(&key.next_multiple_of(2).clamp(2, 200)), "{key}: {keys:?}");

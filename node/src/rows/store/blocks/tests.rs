@@ -273,7 +273,7 @@ fn run(actions: Vec<Action>) {
             Action::RaiseLevel => fixture.store.use_blocks(),
             Action::SetLowDisk(is_low) => fixture.store.redb_space().set_low(is_low),
             Action::SetQuota(has_quota) => {
-                fixture.store.sizes().require_exact(has_quota.then_some(SHARD).into_iter().collect())
+                fixture.store.sizes().require_exact(has_quota.then_some(SHARD).into_iter().collect());
             }
             Action::Scan(start, end) => {
                 let base = fixture.store.base(SHARD).unwrap();
