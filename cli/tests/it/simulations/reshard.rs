@@ -40,7 +40,11 @@ fn batches_stay_atomic_during_repartition() {
 #[test]
 fn reshard_completes_after_loss_of_node_and_history() {
     let mut completed = 0;
-    for seed in 1..=8 {
+    // Only some seeds reach the situation, and any change of simulated code changes which ones.
+    for seed in 1..=40 {
+        if seed > 8 && completed >= 2 {
+            break;
+        }
         let outcome = reshard_after_node_and_history_loss(seed);
         assert_valid(&outcome);
         completed += outcome.faults.get(RESHARD_COMPLETED).copied().unwrap_or_default();
