@@ -224,7 +224,9 @@ fn check_estimates(may_use_blocks: bool, is_low: bool) {
             }
         }
     }
-    assert!(tightest > 0.1, "the estimate is far too high: {tightest}");
+    // The estimate for blocks is doubled, for the removal of rows from runs.
+    let tightest_min = if may_use_blocks { 0.1 } else { 0.2 };
+    assert!(tightest > tightest_min, "the estimate is far too high: {tightest}");
 }
 
 type Errors = Arc<Mutex<Vec<String>>>;
