@@ -11,7 +11,7 @@ binaries="$target/debug"
 shkv="$binaries/shkv"
 tools="$(realpath -m "${SHKV_TOOLS:-$target/tools}")"
 # Filters for the ignored tests that load the machine.
-heavy=(fleet:: faults:: transactions:: ten_thousand_connections redis_loads::)
+heavy=(fleet:: faults:: full_disk:: transactions:: ten_thousand_connections redis_loads::)
 
 fail() {
     printf '%s: %s\n' "$0" "$*" >&2

@@ -18,6 +18,7 @@ mod external_tools;
 mod faults;
 mod fleet;
 mod frameworks;
+mod full_disk;
 mod health;
 mod history;
 mod http_interface;

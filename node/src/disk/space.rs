@@ -64,6 +64,7 @@ impl DiskSpace {
     pub fn free_bytes(&self) -> u64 {
         let free = self.data_dir.free_bytes();
         self.free.store(free, Ordering::Relaxed);
+        self.redb.set_low(free < self.reserve_bytes.saturating_mul(2)); // also in the middle of a flush
         free
     }
 
@@ -80,7 +81,6 @@ impl DiskSpace {
     /// Reads the free space, and updates the flush threshold and whether puts are refused.
     pub fn refresh(&self) {
         let (free, reserve, reusable) = (self.free_bytes(), self.reserve_bytes, self.redb.bytes());
-        self.redb.set_low(free < reserve.saturating_mul(2));
         self.set_full(is_below_reserve(free, reusable, reserve));
         // A flush may use half of the available space; the other half is for writes that arrive during the flush.
         let free_bytes = free.saturating_add(reusable).saturating_sub(self.emergency_bytes()) / 2;
@@ -92,6 +92,15 @@ impl DiskSpace {
     /// rewrites the pages that they share with stored rows: at most the whole file.
     pub fn flush_threshold_bytes(&self) -> u64 {
         self.flush_threshold_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether writes should wait for a flush of `sealed_bytes`, because the next flush might not fit otherwise.
+    /// They never wait for a flush that may itself have to wait for space.
+    pub fn holds_back_writes(&self, active_bytes: u64, sealed_bytes: u64) -> bool {
+        self.is_low()
+            && active_bytes > self.flush_threshold_bytes()
+            && self.has_margin()
+            && self.last_free_bytes() >= sealed_bytes / 4 * FLUSHED_QUARTERS + self.emergency_bytes()
     }
 
     /// Returns whether there is probably too little space to flush `bytes` of rows.

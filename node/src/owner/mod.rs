@@ -550,7 +550,10 @@ impl Owner {
         let bytes_max = if self.flushing { self.throttle.bytes_max() } else { self.shared.table_bytes_per_owner() };
         // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
         let extra = if self.shared.space.is_full() { self.shared.table_bytes_per_owner() / 2 } else { 0 };
-        self.active_bytes <= bytes_max + extra
+        // Each row may rewrite a page of the expiry index, or of a table from before the blocks.
+        let node_bytes = (self.active_bytes * self.shared.owners()) as u64;
+        let is_held_back = self.flushing && self.shared.space.holds_back_writes(node_bytes, self.sealed_bytes as u64);
+        self.active_bytes <= bytes_max + extra && !is_held_back
     }
 
     fn memory_bytes(&self) -> usize {

@@ -368,6 +368,7 @@ impl FlusherThread {
         {
             self.sweep_step()?;
         }
+        self.release_pages()?;
         // If the memtables do not fit on the disk together, they may fit one by one: each flush frees pages that the next one reuses.
         let bytes = |tables: &[ShardFlush]| tables.iter().map(|flush| flush.table.bytes() as u64).sum();
         let batch_len = if self.space.is_short_for_flush(bytes(tables)) { 1 } else { tables.len() };
@@ -396,6 +397,17 @@ impl FlusherThread {
         self.notify(owner, FlusherEvent::Flushed(flushed));
         self.limit_history();
         self.renew_snapshots(tables, released)
+    }
+
+    /// Makes the pages reusable that earlier transactions have replaced, if the disk is low. redb does that only at the
+    /// end of a durable transaction, so the next one would take new pages.
+    fn release_pages(&self) -> Result<(), StoreError> {
+        let is_useful = self.space.is_low() && !self.space.is_short_for_flush(0);
+        if is_useful && !self.space.is_short_of(self.store.small_write_bytes_max()) {
+            self.store.sync()
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes flushed entries beyond `retain_bytes` from the log, except those after the indexes in `keep`. Returns the

@@ -157,6 +157,7 @@ impl FlusherThread {
     }
 
     fn sweep_runs(&self, shard: ShardId) -> Result<(), StoreError> {
+        self.release_pages()?;
         let is_complete = self.store.sweep_runs(shard)?;
         if is_complete {
             tracing::debug!(%shard, "swept all runs into the base");

@@ -2,7 +2,7 @@
 
 use super::blocks::block::RowBuffer;
 use super::blocks::steps::STEP_BYTES_MAX;
-use super::blocks::{CountedRows, SortedLookup, Step, sample_weight};
+use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, sample_weight};
 use super::error::StoreError;
 use super::expiries::{self, ExpiryIndex};
 use super::flushed_history::FlushedHistory;
@@ -115,7 +115,8 @@ impl<'a> FlushRun<'a> {
         {
             let most = (flush.table.len() - from).min(rows_left);
             // A row also changes two entries of the expiry index. Without runs it may also split a block and its filter.
-            let pages = 1 + 2 * usize::from(flush.has_expiries()) + 2 * usize::from(self.store.drains(flush.shard));
+            let avoids_runs = self.store.flush_goal(flush.shard) == FlushGoal::NoRuns;
+            let pages = 1 + 2 * usize::from(flush.has_expiries()) + 2 * usize::from(avoids_runs);
             let mut count = 0;
             for row in flush.table.sorted().part(from..from + most) {
                 bytes_max += pages_bytes_max(&row) * pages;

@@ -136,6 +136,18 @@ pub struct CountedRows {
     pub is_exact: bool,
 }
 
+/// What decides between the base and a run in the flush of a shard, and which steps the flush takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FlushGoal {
+    /// The least work.
+    Speed,
+    /// The runs disappear, because a quota needs an exact size.
+    NoRuns,
+    /// The flush needs about as much disk space as its rows, because the disk is nearly full. Pages that it replaces
+    /// are reused only after it, so the base is left to the sweep between flushes, whose steps are small.
+    FewPages,
+}
+
 /// One transaction that moves rows into an older run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
@@ -183,7 +195,7 @@ impl Layout {
         self.base.disk_bytes + self.runs_size().disk_bytes + self.plain.and_then(|plain| plain.bytes).unwrap_or(0)
     }
 
-    fn runs_size(&self) -> RunSize {
+    pub(super) fn runs_size(&self) -> RunSize {
         let mut sum = RunSize::default();
         self.runs.iter().for_each(|run| sum.combine(run.size, u64::saturating_add));
         sum
@@ -209,8 +221,8 @@ impl Layout {
         }
     }
 
-    /// Returns the step that must precede the next rows of a flush. With `drains`, the runs are meant to disappear.
-    pub(super) fn due_step(&self, limits: Limits, drains: bool) -> Option<Step> {
+    /// Returns the step that must precede the next rows of a flush.
+    pub(super) fn due_step(&self, limits: Limits, goal: FlushGoal) -> Option<Step> {
         let (settled, runs) = (self.settled_size(), self.runs_size());
         if runs.is_empty() {
             return None;
@@ -220,7 +232,12 @@ impl Layout {
             let weight = runs.bytes + runs.tombstones * (bytes / settled.rows.max(1));
             weight > (bytes * limits.runs_percent / 100).max(limits.step_bytes as u64)
         });
-        if is_heavy || (drains && self.credit_bytes > 0) {
+        let sweeps = match goal {
+            FlushGoal::Speed => is_heavy,
+            FlushGoal::NoRuns => is_heavy || self.credit_bytes > 0,
+            FlushGoal::FewPages => false,
+        };
+        if sweeps {
             return Some(Step::Sweep);
         }
         self.next_merge().filter(|_| self.credit_bytes > 0 || self.runs.len() >= RUNS_MAX).map(Step::Merge)

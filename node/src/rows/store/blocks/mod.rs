@@ -32,7 +32,7 @@ use super::tables::STAGED;
 use super::transaction::Transaction;
 use block::RowBuffer;
 use bytes::Bytes;
-pub(super) use layout::{CountedRows, LAYOUTS, Layout, RunSize, Step, sample_weight, staged_names};
+pub(super) use layout::{CountedRows, FlushGoal, LAYOUTS, Layout, RunSize, Step, sample_weight, staged_names};
 pub use limits::Limits;
 pub use merged_rows::BaseRow;
 pub(super) use merged_rows::MergedRows;

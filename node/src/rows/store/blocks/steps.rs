@@ -4,7 +4,7 @@
 //! rows stay valid.
 
 use super::block::{PackedRows, RowBuffer};
-use super::layout::{Layout, Step};
+use super::layout::{FlushGoal, Layout, RunSize, Step};
 use super::merged_rows::MergedRows;
 use super::reading::RowTables;
 use super::run_writer::Change;
@@ -30,8 +30,8 @@ pub enum Background {
 impl Store {
     /// Returns the step that must precede the next rows of a shard's flush.
     pub(in crate::rows::store) fn due_step(&self, shard: ShardId) -> Option<Step> {
-        let drains = self.drains(shard);
-        self.layouts.lock().get(&shard)?.due_step(self.limits, drains)
+        let goal = self.flush_goal(shard);
+        self.layouts.lock().get(&shard)?.due_step(self.limits, goal)
     }
 
     /// Returns a shard that has rows in a plain table.
@@ -44,11 +44,14 @@ impl Store {
     /// Returns the shard to [sweep](Store::sweep_runs) next between flushes.
     #[must_use]
     pub fn background(&self) -> Option<Background> {
-        let has_runs = |(shard, layout): (&ShardId, &Layout)| (!layout.runs.is_empty()).then_some(*shard);
-        let with_runs: Vec<ShardId> = self.layouts.lock().iter().filter_map(has_runs).collect();
-        let draining = with_runs.iter().copied().find(|shard| self.drains(*shard));
+        let in_runs = |(shard, layout): (&ShardId, &Layout)| (*shard, layout.runs_size());
+        let mut with_runs: Vec<(ShardId, RunSize)> = self.layouts.lock().iter().map(in_runs).collect();
+        with_runs.retain(|(_, runs)| !runs.is_empty());
+        // Flushes may add runs to a shard as fast as they are swept, which must not keep the others waiting.
+        let draining = with_runs.iter().filter(|(shard, _)| self.flush_goal(*shard) != FlushGoal::Speed);
+        let draining = draining.max_by_key(|(_, runs)| runs.rows + runs.tombstones).map(|(shard, _)| *shard);
         let urgent = draining.or_else(|| self.may_use_blocks.then(|| self.next_plain_shard())?);
-        urgent.map(Background::Urgent).or(with_runs.first().copied().map(Background::Optional))
+        urgent.map(Background::Urgent).or(with_runs.first().map(|(shard, _)| Background::Optional(*shard)))
     }
 
     /// Takes a step of a shard's sweep, outside of a flush. Returns whether the sweep is complete.

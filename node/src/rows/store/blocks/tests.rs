@@ -388,6 +388,27 @@ fn quota_makes_the_size_exact_under_writes() {
 }
 
 #[test]
+fn scattered_deletes_on_a_low_disk_need_little_space() {
+    for is_converted in [true, false] {
+        let rng = &mut SmallRng::seed_from_u64(8);
+        let mut fixture = loaded(is_converted, rng);
+        let before = disk_bytes(&fixture);
+        fixture.store.use_blocks();
+        fixture.store.limits.step_blocks = 16;
+        fixture.store.redb_space().set_low(true);
+        fixture.flush((0..ROWS).step_by(4).map(|number| (put(number, rng).0, None)));
+        assert_eq!(fixture.store.background(), Some(Background::Urgent(SHARD)));
+        let mut most = disk_bytes(&fixture);
+        while fixture.sweep_once() {
+            fixture.store.sync().unwrap();
+            most = most.max(disk_bytes(&fixture));
+        }
+        assert!(most < before + before / 2, "{most} bytes after {before}");
+        fixture.assert_rows();
+    }
+}
+
+#[test]
 fn conversion_needs_no_second_copy() {
     let mut fixture = loaded(false, &mut SmallRng::seed_from_u64(4));
     let before = disk_bytes(&fixture);

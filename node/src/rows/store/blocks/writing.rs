@@ -2,7 +2,7 @@
 
 use super::block::PackedRows;
 use super::filter::KeyHash;
-use super::layout::{BASE, CountedRows, LAYOUTS, Layout, Run, RunSize, run_names, staged_names};
+use super::layout::{BASE, CountedRows, FlushGoal, LAYOUTS, Layout, Run, RunSize, run_names, staged_names};
 use super::limits::Limits;
 use super::packer::Packer;
 use super::run_writer::{Change, RunWriter};
@@ -46,11 +46,16 @@ impl Store {
         self.layouts.lock().contains_key(&shard) || (self.may_use_blocks && !starts_plain)
     }
 
-    /// Returns whether a shard should have no runs: on a full disk deletes must free space at once, and a quota needs
-    /// an exact size.
-    pub(in crate::rows::store) fn drains(&self, shard: ShardId) -> bool {
+    /// Returns what a flush of a shard aims at.
+    pub(in crate::rows::store) fn flush_goal(&self, shard: ShardId) -> FlushGoal {
         let is_estimated = self.layouts.lock().get(&shard).is_some_and(|layout| !layout.is_size_exact);
-        self.redb_space().is_low() || (is_estimated && self.sizes.must_be_exact(shard))
+        if self.redb_space().is_low() {
+            FlushGoal::FewPages
+        } else if is_estimated && self.sizes.must_be_exact(shard) {
+            FlushGoal::NoRuns
+        } else {
+            FlushGoal::Speed
+        }
     }
 
     /// Returns the layout of a shard, or the one that it would get.
@@ -96,7 +101,7 @@ impl Store {
         rows: PackedRows<'_>,
         counted: CountedRows,
     ) -> Result<(), StoreError> {
-        let drains = self.drains(shard);
+        let goal = self.flush_goal(shard);
         self.change_blocks(txn, shard, |writer| {
             let layout = &mut writer.layout;
             layout.size.rows = layout.size.rows.saturating_add_signed(counted.rows);
@@ -104,7 +109,7 @@ impl Store {
             layout.is_size_exact &= counted.is_exact;
             let unused = layout.credit_bytes.min(CREDIT_STEPS_MAX * self.limits.step_bytes as i64);
             layout.credit_bytes = unused + CREDIT_FACTOR * rows.0.len() as i64;
-            if !drains && !writer.is_dense(rows)? {
+            if !writer.belongs_in_base(rows, goal)? {
                 return writer.append_to_newest_run(rows);
             }
             writer.run(None)?.apply_all(rows, Change::PutIntoBase)?;
@@ -153,16 +158,27 @@ impl ShardWriter<'_> {
         RunWriter::open(self.txn, &run_names(self.shard, number), size, packer)
     }
 
-    fn is_dense(&mut self, rows: PackedRows<'_>) -> Result<bool, StoreError> {
-        if self.limits.is_arbitrary {
-            return Ok(KeyHash::of(rows.0).0.is_multiple_of(4));
-        }
+    fn belongs_in_base(&mut self, rows: PackedRows<'_>, goal: FlushGoal) -> Result<bool, StoreError> {
+        let blocks_max = match goal {
+            FlushGoal::NoRuns => return Ok(true),
+            FlushGoal::Speed | FlushGoal::FewPages if self.limits.is_arbitrary => {
+                return Ok(KeyHash::of(rows.0).0.is_multiple_of(4));
+            }
+            FlushGoal::Speed => self.dense_blocks_max(rows),
+            // Removing a row from the plain table rewrites a page, too.
+            FlushGoal::FewPages if self.layout.plain.is_some_and(|plain| plain.rows > 0) => return Ok(false),
+            FlushGoal::FewPages => rows.0.len() / PAGE_BYTES + 1,
+        };
+        Ok(rows.count() <= blocks_max || self.run(None)?.has_at_most(blocks_max, rows)?)
+    }
+
+    /// Returns the number of blocks of the base up to which rewriting them is cheaper than a run with these rows.
+    fn dense_blocks_max(&self, rows: PackedRows<'_>) -> usize {
         let block_bytes = self.layout.base.page_rows_bytes().clamp(PAGE_BYTES, self.limits.block_rows_bytes);
         let tombstones = rows.filter(|row| row.stored.is_empty()).count();
         // A tombstone counts like the row whose space it frees.
         let bytes = rows.0.len() + tombstones * (self.layout.base.bytes / self.layout.base.rows.max(1)) as usize;
-        let blocks_max = DENSE_BLOCKS_MIN + (DENSE_FACTOR * bytes / block_bytes).max(tombstones / DENSE_TOMBSTONES);
-        Ok(rows.count() <= blocks_max || self.run(None)?.has_at_most(blocks_max, rows)?)
+        DENSE_BLOCKS_MIN + (DENSE_FACTOR * bytes / block_bytes).max(tombstones / DENSE_TOMBSTONES)
     }
 
     fn append_to_newest_run(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
