@@ -2,15 +2,17 @@
 
 use super::faults::FaultCounts;
 use super::run::{SeedReport, Setup, run};
+use super::thread_timer::ThreadTimer;
 use parking_lot::Mutex;
 use shkv_node::inspect::Bug;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Timeout of a seed. Most seeds take two seconds, so a seed that takes this long is in an endless loop.
+/// Timeout of a seed, without the time in which its thread waits for a processor. Most seeds take two seconds, so a seed
+/// that takes this long is in an endless loop or a deadlock.
 const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The summed results of many seeds.
@@ -115,7 +117,7 @@ pub fn run_each(
     let run_seeds = || {
         while may_continue.load(Ordering::Relaxed) == 1 {
             let Some(seed) = seeds.lock().next() else { return };
-            running.lock().insert(seed, Instant::now());
+            running.lock().insert(seed, ThreadTimer::start());
             let report = run_seed(seed);
             running.lock().remove(&seed);
             on_report(&report);
@@ -141,11 +143,13 @@ pub fn run_each(
 }
 
 /// Exits the process if a seed exceeds its timeout.
-fn exit_on_stuck_seed(running: &Mutex<BTreeMap<u64, Instant>>, bug: Option<Bug>, ended: &mpsc::Receiver<()>) {
+fn exit_on_stuck_seed(running: &Mutex<BTreeMap<u64, ThreadTimer>>, bug: Option<Bug>, ended: &mpsc::Receiver<()>) {
     while ended.recv_timeout(Duration::from_secs(1)) == Err(mpsc::RecvTimeoutError::Timeout) {
-        let stuck = running.lock().iter().find(|(_, began)| began.elapsed() > SEED_TIMEOUT).map(|(seed, _)| *seed);
+        let stuck = running.lock().iter().find(|(_, timer)| timer.elapsed() > SEED_TIMEOUT).map(|(seed, _)| *seed);
         if let Some(seed) = stuck {
-            eprintln!("seed {seed} does not finish; to repeat it: {}", repeat_command(seed, bug));
+            // The test harness would capture the output of `eprintln!`, and lose it at the exit.
+            let _ =
+                writeln!(std::io::stderr(), "seed {seed} does not finish; to repeat it: {}", repeat_command(seed, bug));
             std::process::exit(1);
         }
     }
