@@ -200,7 +200,11 @@ async fn full_disks_refuse_puts_only_as_a_majority() {
     b.kill();
     let _b = site.node("b", &FULL);
     wait_for_status(&client, |status| {
-        leads(status, "a") == Some(1) && leads(status, "b").zip(leads(status, "c")).is_some_and(|(b, c)| b + c == 7)
+        let nodes = status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok());
+        let mut replicas = nodes.filter(|node| node.name == "a").flat_map(|node| &node.replicas);
+        replicas.any(|replica| replica.leads && replica.shard.0 == 0)
+            && leads(status, "a") == Some(1)
+            && leads(status, "b").zip(leads(status, "c")).is_some_and(|(b, c)| b + c == 7)
     })
     .await;
     assert_eq!(client.put("k", "v").await.unwrap_err().code(), Some(RefusalCode::DiskFull));
