@@ -182,8 +182,10 @@ impl StoreWorker {
 /// # Errors
 /// When a key cannot be written.
 pub async fn load(keyspaces: &[Keyspace], plan: &Plan) -> anyhow::Result<()> {
-    let range = key(0).to_vec()..key(plan.workload.keys).to_vec();
-    if keyspaces[0].count(range).await? >= plan.workload.keys {
+    // Keys are loaded in ascending order. Counting all of them could take longer than the measurement.
+    let counted = plan.workload.keys.min(1_000_000);
+    let range = key(plan.workload.keys - counted).to_vec()..key(plan.workload.keys).to_vec();
+    if keyspaces[0].count(range).await? >= counted {
         return Ok(());
     }
     eprintln!("shkv-bench: loading {} keys", plan.workload.keys);
