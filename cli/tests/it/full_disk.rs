@@ -13,74 +13,131 @@ use shkv_tests::{Cluster, node_statuses, wait_for_within, wait_until};
 use std::path::Path;
 use std::time::Duration;
 
-/// The rows take more than three times the reserve, and their expiry index more than the reserve.
-const ROWS: u64 = 100_000;
 const KEY_BYTES: usize = 300;
-const VALUE_BYTES: usize = 900;
 const RESERVE_MIB: u64 = 32;
 /// A flush has at least the rows that are in flight, so these must suit the small reserve.
 const BATCH_ROWS: usize = 50;
 const BATCHES_IN_FLIGHT: usize = 4;
 const FREED_WITHIN: Duration = Duration::from_secs(120);
 
+/// Rows that take more than three times the reserve.
+#[derive(Clone, Copy)]
+struct Rows {
+    count: u64,
+    value_bytes: usize,
+    ttl: Option<Duration>,
+}
+
+/// With a time to live, their expiry index is larger than the reserve.
+const SMALL_ROWS: Rows = Rows { count: 100_000, value_bytes: 900, ttl: None };
+
+/// A node with a full disk. The fields are dropped in order.
+struct FullNode {
+    client: Client,
+    _cluster: Cluster,
+    _disk: SmallDisk,
+    _folder: tempfile::TempDir,
+}
+
 fn key(number: u64) -> String {
     format!("{number:0KEY_BYTES$}")
 }
 
-async fn load(client: &Client, numbers: &[u64], ttl: Option<Duration>) {
-    for numbers in numbers.chunks(BATCH_ROWS) {
+async fn load(client: &Client, rows: Rows) {
+    for numbers in Vec::from_iter(0..rows.count).chunks(BATCH_ROWS) {
         let mut batch = client.batch();
         for number in numbers {
-            batch = batch.put(key(*number), random_bytes(*number, VALUE_BYTES));
-            batch = ttl.into_iter().fold(batch, shkv_client::Batch::ttl);
+            batch = batch.put(key(*number), random_bytes(*number, rows.value_bytes));
+            batch = rows.ttl.into_iter().fold(batch, shkv_client::Batch::ttl);
         }
         batch.await.unwrap();
     }
 }
 
-async fn check_scattered_deletes(ttl: Option<Duration>) {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("disk");
-    let disk = SmallDisk::mount(&data);
-    let flags = format!(
-        "--nodes 1 --replicas 1 --shards 1 --table-bytes 16MiB --log-segment-bytes 1MiB --log-retain-bytes 4MiB \
-         --disk-reserve-bytes {RESERVE_MIB}MiB"
-    );
-    let flags: Vec<&str> = flags.split(' ').collect();
-    let mut cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &data.join("data"), &flags);
-    let mut numbers: Vec<u64> = (0..ROWS).collect();
-    load(&cluster.client().await, &numbers, ttl).await;
-    cluster.terminate(); // flushes
-    disk.fill((RESERVE_MIB - 8) << 20);
-    cluster.restart();
-    let client = cluster.client().await;
-    let put = async || client.put("new", "row").await.map_err(|error| error.code());
-    wait_until("the disk is full", async || put().await == Err(Some(RefusalCode::DiskFull))).await;
+impl FullNode {
+    async fn with(rows: Rows) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let data = folder.path().join("disk");
+        let disk = SmallDisk::mount(&data);
+        let flags = format!(
+            "--nodes 1 --replicas 1 --shards 1 --table-bytes 16MiB --log-segment-bytes 1MiB --log-retain-bytes 4MiB \
+             --disk-reserve-bytes {RESERVE_MIB}MiB"
+        );
+        let flags: Vec<&str> = flags.split(' ').collect();
+        let mut cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &data.join("data"), &flags);
+        load(&cluster.client().await, rows).await;
+        cluster.terminate(); // flushes
+        disk.fill((RESERVE_MIB - 8) << 20);
+        cluster.restart();
+        let node = Self { client: cluster.client().await, _cluster: cluster, _disk: disk, _folder: folder };
+        wait_until("the disk is full", async || node.refusal().await == Some(Some(RefusalCode::DiskFull))).await;
+        node
+    }
 
-    numbers.shuffle(&mut SmallRng::seed_from_u64(1));
-    let (deleted, kept) = numbers.split_at(numbers.len() / 2);
-    let delete = async |numbers: &[u64]| {
-        numbers.iter().fold(client.batch(), |batch, number| batch.delete(key(*number))).await.unwrap();
-    };
-    futures_util::stream::iter(deleted.chunks(BATCH_ROWS)).for_each_concurrent(BATCHES_IN_FLIGHT, delete).await;
+    /// Puts a small row. Returns the code of the error, if it fails.
+    async fn refusal(&self) -> Option<Option<RefusalCode>> {
+        self.client.put("new", "row").await.err().map(|error| error.code())
+    }
 
-    let state = async || (put().await.err(), node_statuses(&client).await[0].disk_free_bytes);
-    wait_for_within(FREED_WITHIN, "puts are accepted", state, |(refusal, _)| refusal.is_none()).await;
-    assert_eq!(client.count(..).await.unwrap(), kept.len() as u64 + 1);
-    for number in kept.iter().step_by(100) {
-        let row = client.get(key(*number)).await.unwrap();
-        assert!(row.is_some_and(|row| row.value == random_bytes(*number, VALUE_BYTES)), "row {number}");
+    async fn free_bytes(&self) -> u64 {
+        node_statuses(&self.client).await[0].disk_free_bytes
+    }
+
+    /// Deletes rows, and waits until puts are accepted.
+    async fn free_by_deleting(&self, numbers: &[u64]) {
+        let delete = async |numbers: &[u64]| {
+            numbers.iter().fold(self.client.batch(), |batch, number| batch.delete(key(*number))).await.unwrap();
+        };
+        futures_util::stream::iter(numbers.chunks(BATCH_ROWS)).for_each_concurrent(BATCHES_IN_FLIGHT, delete).await;
+        let state = async || (self.refusal().await, self.free_bytes().await);
+        wait_for_within(FREED_WITHIN, "puts are accepted", state, |(refusal, _)| refusal.is_none()).await;
+    }
+
+    /// Deletes a random half of the rows, checks the others, and returns their numbers.
+    async fn delete_half(&self, rows: Rows) -> Vec<u64> {
+        let mut kept = Vec::from_iter(0..rows.count);
+        kept.shuffle(&mut SmallRng::seed_from_u64(1));
+        self.free_by_deleting(&kept.split_off(kept.len() / 2)).await;
+        assert_eq!(self.client.count(..).await.unwrap(), kept.len() as u64 + 1);
+        for number in kept.iter().step_by(100) {
+            let row = self.client.get(key(*number)).await.unwrap();
+            assert!(row.is_some_and(|row| row.value == random_bytes(*number, rows.value_bytes)), "row {number}");
+        }
+        kept
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, for a small file system; .ci/run runs it"]
 async fn scattered_deletes_end_the_refusals() {
-    check_scattered_deletes(None).await;
+    FullNode::with(SMALL_ROWS).await.delete_half(SMALL_ROWS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, for a small file system; .ci/run runs it"]
 async fn scattered_deletes_of_expiring_rows_end_the_refusals() {
-    check_scattered_deletes(Some(Duration::from_secs(3_600))).await;
+    let rows = Rows { ttl: Some(Duration::from_secs(3_600)), ..SMALL_ROWS };
+    FullNode::with(rows).await.delete_half(rows).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, for a small file system; .ci/run runs it"]
+async fn rows_too_large_for_the_gaps_are_refused_in_time() {
+    let rows = Rows { count: 35_000, value_bytes: 3_000, ttl: None };
+    let node = FullNode::with(rows).await;
+    let kept = node.delete_half(rows).await;
+    // Refusals end if the node finds unused space, so the puts continue for a while.
+    let mut refusals = 0;
+    for number in rows.count.. {
+        if let Err(error) = node.client.put(key(number), random_bytes(number, 100_000)).await {
+            assert_eq!(error.code(), Some(RefusalCode::DiskFull));
+            refusals += 1;
+            if refusals == 50 {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+    assert!(node.free_bytes().await >= (RESERVE_MIB << 20) / 4, "flushes wait");
+    node.free_by_deleting(&kept).await;
 }

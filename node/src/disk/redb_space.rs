@@ -1,5 +1,6 @@
 //! Free space inside redb's file. redb reuses the space of deleted rows, so until the file is rewritten this space counts
-//! as free. The estimate is too high only if deleted rows shared pages with rows that remain. Pure.
+//! as free. The estimate is too high if deleted rows shared pages with rows that remain, or if new rows need more adjacent
+//! pages than are free. Pure.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -13,6 +14,8 @@ pub struct RedbSpace {
     /// Bytes that the file takes on its disk, and the part that a rewrite will return.
     on_disk: AtomicU64,
     returnable: AtomicU64,
+    /// Whether new rows could not use the reusable space, which has counted only later deletes since.
+    fragmented: AtomicBool,
     /// Whether the disk is nearly full.
     low: AtomicBool,
     /// Whether a write waits for space on the disk.
@@ -48,7 +51,20 @@ impl RedbSpace {
 
     /// Records that at least `bytes` were found to be unused.
     pub fn record_unused(&self, bytes: u64) {
+        self.fragmented.store(false, Ordering::Relaxed);
         self.reusable.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that new rows could not use the unused space.
+    pub fn record_fragmented(&self) {
+        self.fragmented.store(true, Ordering::Relaxed);
+        self.forget_unused();
+    }
+
+    /// Returns whether [`RedbSpace::record_fragmented`] was called after the last [`RedbSpace::record_unused`].
+    #[must_use]
+    pub fn is_fragmented(&self) -> bool {
+        self.fragmented.load(Ordering::Relaxed)
     }
 
     /// Records that the unused space was returned to the file system.

@@ -11,10 +11,17 @@ use tokio::sync::watch;
 const FLUSHED_QUARTERS: u64 = 5;
 /// Upper bound of the additional bytes that a flush writes per byte of rows: a small row can require rewriting a whole page.
 const SHARED_PAGES: u64 = 64;
+/// Number of flushes whose replaced pages must fit on a full disk together: read snapshots keep them for a while.
+const PINNED_FLUSHES: u64 = 4;
 /// The reserve divided by this is the emergency reserve, which only the log may use.
 const EMERGENCY_DIVISOR: u64 = 4;
 /// The reserve divided by this is the free space at which the margin for writes that maintain rows ends, before flushes must wait.
 const MARGIN_DIVISOR: u64 = 3;
+
+/// The reserve divided by this is the free space below which new rows must fit into the unused space of redb's file.
+const GROWTH_DIVISOR: u64 = 2;
+/// The file may always grow by this many bytes in a flush: some new pages are usual.
+const GROWTH_BYTES_MIN: u64 = 64 << 10;
 
 /// The state of the data directory's disk.
 pub struct DiskSpace {
@@ -85,7 +92,9 @@ impl DiskSpace {
         // A flush may use half of the available space; the other half is for writes that arrive during the flush.
         let free_bytes = free.saturating_add(reusable).saturating_sub(self.emergency_bytes()) / 2;
         let with_all_pages = free_bytes.saturating_sub(self.redb.file_bytes()) / FLUSHED_QUARTERS * 4;
-        self.flush_threshold_bytes.store(with_all_pages.max(free_bytes / (SHARED_PAGES + 2)), Ordering::Relaxed);
+        let flushes = if self.is_full() { PINNED_FLUSHES } else { 1 };
+        let threshold_bytes = with_all_pages.max(free_bytes / (SHARED_PAGES + 2)) / flushes;
+        self.flush_threshold_bytes.store(threshold_bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes of rows in memory at which a flush must start, so that the disk still has space for it. Besides the rows, a flush
@@ -114,6 +123,17 @@ impl DiskSpace {
     /// for more could last forever, because the space of deleted rows becomes reusable only after the flush.
     pub fn is_short_of(&self, bytes: u64) -> bool {
         self.free_bytes() < bytes.min(self.emergency_bytes())
+    }
+
+    /// Stops counting the unused space of redb's file as free if a flush of `rows_bytes` has shown that new rows cannot
+    /// use it. Otherwise puts would be accepted until flushes have no space, and no delete could free any.
+    pub fn check_growth(&self, grown_bytes: u64, rows_bytes: impl FnOnce() -> u64) {
+        let is_critical = grown_bytes >= GROWTH_BYTES_MIN && self.free_bytes() < self.reserve_bytes / GROWTH_DIVISOR;
+        if is_critical && self.redb.bytes() > 0 && is_caused_by_rows(grown_bytes, rows_bytes()) {
+            tracing::warn!(unused = self.redb.bytes(), "new rows do not fit into the gaps that deleted rows have left");
+            self.redb.record_fragmented();
+            self.refresh();
+        }
     }
 
     /// Returns whether a second file of `bytes` would neither delay a flush nor cause history to be evicted.
@@ -202,6 +222,11 @@ impl DiskSpace {
 /// Returns whether puts must be refused. Reusable space inside redb's file counts as free as long as the emergency reserve is left.
 fn is_below_reserve(free: u64, reusable: u64, reserve: u64) -> bool {
     free.saturating_add(reusable) < reserve || free < reserve / EMERGENCY_DIVISOR
+}
+
+/// Returns whether new rows explain the growth of the file. Deletes also take pages, but those are reused.
+fn is_caused_by_rows(grown_bytes: u64, rows_bytes: u64) -> bool {
+    (rows_bytes / 8..=rows_bytes.saturating_mul(4)).contains(&grown_bytes)
 }
 
 /// Returns a function that stops the node. Every reason is logged, but only the first is sent to `reason`.

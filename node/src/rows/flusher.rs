@@ -369,6 +369,7 @@ impl FlusherThread {
             self.sweep_step()?;
         }
         self.release_pages()?;
+        let disk_bytes_before = self.store.disk_bytes();
         // If the memtables do not fit on the disk together, they may fit one by one: each flush frees pages that the next one reuses.
         let bytes = |tables: &[ShardFlush]| tables.iter().map(|flush| flush.table.bytes() as u64).sum();
         let batch_len = if self.space.is_short_for_flush(bytes(tables)) { 1 } else { tables.len() };
@@ -379,6 +380,8 @@ impl FlusherThread {
         if tables.is_empty() {
             self.write(tables, rows_done).await?; // a commit lets redb shrink its file
         }
+        let grown_bytes = self.store.disk_bytes().saturating_sub(disk_bytes_before);
+        self.space.check_growth(grown_bytes, || tables.iter().map(ShardFlush::live_bytes).sum());
         let mut flushed = Vec::with_capacity(tables.len());
         for flush in tables {
             flushed.push((flush.meta.clone(), flush.shard, self.store.base(flush.shard)?));

@@ -83,7 +83,7 @@ impl FlusherThread {
     pub(super) fn pause(&self) -> Duration {
         // Simulated time passes only in pauses.
         let least = if self.store.limits().is_arbitrary { REST_MIN } else { Duration::ZERO };
-        if self.upkeep.survey.is_some() && self.space.is_full() {
+        if self.upkeep.survey.is_some() && self.needs_survey() {
             return least;
         }
         let until_step = self.upkeep.step_at.checked_sub(self.upkeep.now());
@@ -121,10 +121,15 @@ impl FlusherThread {
         if self.store.has_no_dropped_tables() { Ok(()) } else { self.store.sweep() }
     }
 
-    /// Continues the measurement while the disk is full. Otherwise its result is not needed, and it starts again.
+    fn needs_survey(&self) -> bool {
+        self.space.is_full() && !self.space.redb_space().is_fragmented()
+    }
+
+    /// Continues the measurement while its result is needed. Otherwise it starts again.
     fn survey_step(&mut self) -> Result<(), StoreError> {
+        let is_needed = self.needs_survey();
         let Some(survey) = &mut self.upkeep.survey else { return Ok(()) };
-        if !self.space.is_full() {
+        if !is_needed {
             *survey = SpaceSurvey::begin(self.store.redb_space());
         } else if self.store.survey_step(survey)? {
             self.upkeep.survey = None;
@@ -188,7 +193,11 @@ impl FlusherThread {
             && !self.store.is_rewriting()
             && self.store.has_no_dropped_tables()
         {
-            self.space.redb_space().record_unused(returnable_bytes / 2); // the estimate may be too high
+            // Gaps that were too small count again once half of the rows were deleted, or the disk has space.
+            let space = self.space.redb_space();
+            if !space.is_fragmented() || space.bytes() >= used_bytes || !space.is_low() {
+                space.record_unused(returnable_bytes / 2); // the estimate may be too high
+            }
             if self.space.has_room_for_copy(used_bytes + used_bytes / 4) {
                 tracing::debug!(usage.disk_bytes, used_bytes, "rewrites the file of the rows");
                 self.upkeep.rewrite_at = now + REWRITE_PAUSE * RETRY_FACTOR;

@@ -65,6 +65,16 @@ impl<'a> FlushRun<'a> {
 }
 
 impl ShardFlush {
+    /// Returns the bytes of the keys and values that the flush writes, without deletes.
+    #[must_use]
+    pub fn live_bytes(&self) -> u64 {
+        let bytes = |row: Row<'_>| match row.slot {
+            Slot::Live { value, .. } => (row.key.len() + value.len()) as u64,
+            Slot::Tombstone => 0,
+        };
+        self.table.sorted().part(0..self.table.len()).map(bytes).sum()
+    }
+
     /// Returns whether the flush may change the expiry index. Rows restored from a backup can have an expiry while the shard clock is still 0.
     fn has_expiries(&self) -> bool {
         self.shard_state.clock_ms > 0 || self.table.next_expiry(0) != NEVER

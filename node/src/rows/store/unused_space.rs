@@ -66,12 +66,18 @@ impl UnusedSpace {
 }
 
 impl Store {
+    /// Returns the bytes that the file takes on its disk.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.current.file.allocated_bytes().unwrap_or(self.redb_space().file_bytes())
+    }
+
     /// Returns the disk space of the file, without reading its rows.
     ///
     /// # Errors
     /// [`StoreError`].
     pub fn usage(&self) -> Result<FileUsage, StoreError> {
-        let disk_bytes = self.current.file.allocated_bytes().unwrap_or(self.redb_space().file_bytes());
+        let disk_bytes = self.disk_bytes();
         let Some(blocks_bytes) = self.blocks_disk_bytes() else {
             return Ok(FileUsage { disk_bytes, used_bytes: None });
         };

@@ -18,6 +18,9 @@ use std::ops::Bound::{Excluded, Unbounded};
 /// Bytes of pages that a step writes at most, unless it moves a row of several megabytes.
 pub const STEP_BYTES_MAX: u64 = 8 << 20;
 
+/// On a low disk a step rewrites this fraction of the usual blocks, because it takes new pages for them.
+const LOW_DISK_DIVISOR: usize = 4;
+
 /// Steps that no flush depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Background {
@@ -85,6 +88,8 @@ impl Store {
 
     fn move_rows(&self, shard: ShardId, step: &Step) -> Result<(), StoreError> {
         let (buffer, is_end) = self.read_step(shard, step)?;
+        let divisor = if self.redb_space().is_low() { LOW_DISK_DIVISOR } else { 1 };
+        let blocks_max = self.limits.step_blocks.div_ceil(divisor);
         self.write_unsynced(STEP_BYTES_MAX, |txn| {
             self.change_blocks(txn, shard, |writer| {
                 let (target, sources, change) = match step {
@@ -95,7 +100,7 @@ impl Store {
                 let change = if planted(Bug::TombstoneDroppedEarly) { Change::PutIntoBase } else { change };
 
                 let mut unmoved = buffer.rows();
-                let blocks = writer.run(target)?.apply(&mut unmoved, change, self.limits.step_blocks)?;
+                let blocks = writer.run(target)?.apply(&mut unmoved, change, blocks_max)?;
                 let moved = PackedRows(&buffer.rows().0[..buffer.rows().0.len() - unmoved.0.len()]);
                 writer.remove_from_runs(moved, sources.clone())?;
                 writer.layout.credit_bytes -= moved.0.len().max(blocks * self.limits.block_cost_bytes()) as i64;
