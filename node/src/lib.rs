@@ -39,6 +39,7 @@ mod snapshot_queues;
 mod snapshots;
 mod targets;
 mod testing;
+mod thread_timer;
 mod txn;
 mod write_pause;
 mod yielding;

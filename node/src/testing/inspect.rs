@@ -2,6 +2,7 @@
 
 pub use super::faults::{APPLIED, Bug, Point, REACHED, REMOVED, ReplicaState, SENT, SERVED, planted};
 pub use crate::rows::store::check_any_block;
+pub use crate::thread_timer::ThreadTimer;
 
 use crate::rows::page::{PageLimits, PageReader};
 use crate::rows::view::View;

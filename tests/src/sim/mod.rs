@@ -36,7 +36,6 @@ pub mod simulator;
 pub mod snapshot_workload;
 pub mod stale_map;
 pub mod swap_workload;
-mod thread_timer;
 pub mod upgrade;
 pub mod watch_workload;
 pub mod wellness;

@@ -2,9 +2,8 @@
 
 use super::faults::FaultCounts;
 use super::run::{SeedReport, Setup, run};
-use super::thread_timer::ThreadTimer;
 use parking_lot::Mutex;
-use shkv_node::inspect::Bug;
+use shkv_node::inspect::{Bug, ThreadTimer};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -6,6 +6,7 @@ use crate::clock::Clock;
 use crate::rows::store::{Background, RewriteProgress, STEP_BYTES_MAX, SpaceSurvey, Store, StoreError, UnusedSpace};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Point, reached};
+use crate::thread_timer::ThreadTimer;
 use shkv_proto::ShardId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +29,10 @@ const QUICK_SWEEP_AFTER: Duration = Duration::from_secs(10);
 const SLOW_REST_PERCENT: u32 = 900;
 const BUSY_REST_PERCENT: u32 = 100;
 const IDLE_REST_PERCENT: u32 = 25;
+/// An optional sweep also rests this multiple of the time that it has waited for a processor, up to a limit. So it takes
+/// a few percent of a busy machine, whose reads lose less by the run than they would by its sweep.
+const CONTENDED_REST_FACTOR: u32 = 8;
+const CONTENDED_REST_MAX: Duration = Duration::from_secs(2);
 /// Bytes of steps after which they are made durable, so that the pages that they have freed are reused.
 const UNSYNCED_BYTES_MAX: u64 = 8 * STEP_BYTES_MAX;
 /// Time since the last flush after which the space that flushes need is returned, too.
@@ -50,6 +55,13 @@ pub(super) struct Upkeep {
     rewrite_at: Duration,
     /// `None` until the first estimate.
     unused: Option<UnusedSpace>,
+}
+
+/// The pause after a step: a percentage of its duration, and a fixed part.
+#[derive(Clone, Copy)]
+struct Rest {
+    percent: u32,
+    extra: Duration,
 }
 
 impl Upkeep {
@@ -104,9 +116,10 @@ impl FlusherThread {
         }
         let started = self.upkeep.now();
         if started >= self.upkeep.step_at {
-            let rest_percent = self.next_step()?;
+            let rest = self.next_step()?;
             let now = self.upkeep.now();
-            self.upkeep.step_at = now + rest_percent.map_or(CHECK_EVERY, |percent| (now - started) * percent / 100);
+            self.upkeep.step_at =
+                now + rest.map_or(CHECK_EVERY, |rest| (now - started) * rest.percent / 100 + rest.extra);
         }
         Ok(())
     }
@@ -137,38 +150,51 @@ impl FlusherThread {
         Ok(())
     }
 
-    /// Takes a step of a rewrite or of a sweep of runs. Returns the rest that it earns, as a percentage of its
-    /// duration; `None` if no step is due.
-    fn next_step(&mut self) -> Result<Option<u32>, StoreError> {
+    /// Takes a step of a rewrite or of a sweep of runs. Returns the rest that it earns; `None` if no step is due.
+    fn next_step(&mut self) -> Result<Option<Rest>, StoreError> {
         let quiet = self.upkeep.now() - self.upkeep.flushed_at;
-        let rest_percent = |busy: u32| Some(if quiet < QUICK_SWEEP_AFTER { busy } else { IDLE_REST_PERCENT });
+        let percent = |busy: u32| if quiet < QUICK_SWEEP_AFTER { busy } else { IDLE_REST_PERCENT };
+        let rest = |busy: u32| Some(Rest { percent: percent(busy), extra: Duration::ZERO });
         if self.store.is_rewriting() {
-            return self.rewrite_step().map(|()| rest_percent(BUSY_REST_PERCENT));
+            return self.rewrite_step().map(|()| rest(BUSY_REST_PERCENT));
         }
         if self.store.free_replaced_file() {
-            return Ok(Some(SLOW_REST_PERCENT));
+            return Ok(Some(Rest { percent: SLOW_REST_PERCENT, extra: Duration::ZERO }));
         }
         // No write waits for a sweep, so it leaves the emergency reserve to the log.
         let has_room = || !self.space.is_short_for_flush(0) && !self.space.is_short_of(STEP_BYTES_MAX);
+        let is_quiet = quiet >= SLOW_SWEEP_AFTER;
         match self.store.background() {
+            Some(_) if self.store.are_steps_pinned() => Ok(Some(Rest { percent: 0, extra: REST_MIN })),
             Some(Background::Urgent(shard)) if has_room() => {
-                self.sweep_runs(shard).map(|()| rest_percent(BUSY_REST_PERCENT))
+                self.move_rows(shard, Store::sweep_runs).map(|()| rest(BUSY_REST_PERCENT))
             }
-            Some(Background::Optional(shard)) if quiet >= SLOW_SWEEP_AFTER && has_room() => {
-                self.sweep_runs(shard).map(|()| rest_percent(SLOW_REST_PERCENT))
+            Some(Background::Mergeable(shard)) if is_quiet && has_room() => {
+                self.move_rows(shard, Store::merge_runs).map(|()| rest(SLOW_REST_PERCENT))
             }
-            Some(Background::Urgent(_) | Background::Optional(_)) | None => Ok(None),
+            Some(Background::Optional(shard)) if is_quiet && has_room() => {
+                let timer = ThreadTimer::start();
+                self.move_rows(shard, Store::sweep_runs)?;
+                let extra = (timer.waited() * CONTENDED_REST_FACTOR).min(CONTENDED_REST_MAX);
+                Ok(Some(Rest { percent: percent(SLOW_REST_PERCENT), extra }))
+            }
+            Some(Background::Urgent(_) | Background::Mergeable(_) | Background::Optional(_)) | None => Ok(None),
         }
     }
 
-    fn sweep_runs(&self, shard: ShardId) -> Result<(), StoreError> {
+    /// Takes a step that returns whether it was the last one for the shard.
+    fn move_rows(
+        &self,
+        shard: ShardId,
+        step: fn(&Store, ShardId) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
         self.release_pages()?;
-        let is_complete = self.store.sweep_runs(shard)?;
+        let is_complete = step(&self.store, shard)?;
         if is_complete {
-            tracing::debug!(%shard, "swept all runs into the base");
+            tracing::debug!(%shard, "completed a merge or a sweep of all runs");
         }
         if is_complete || self.space.is_low() || self.store.unsynced_bytes_max() >= UNSYNCED_BYTES_MAX {
-            self.store.sync()?;
+            self.store.sync_steps()?;
             self.renew_snapshots(&[], BTreeMap::new())?;
         }
         Ok(())
@@ -184,6 +210,10 @@ impl FlusherThread {
         self.space.redb_space().record_usage(usage.disk_bytes, returnable_bytes);
         if self.store.has_replaced_file() {
             return self.renew_snapshots(&[], BTreeMap::new()); // a replica that was being created has missed them
+        }
+
+        if self.store.are_steps_pinned() {
+            self.renew_snapshots(&[], BTreeMap::new())?; // for the same reason
         }
 
         let Some(used_bytes) = usage.used_bytes else { return Ok(()) };

@@ -34,6 +34,7 @@ pub struct ReadSnapshot {
     /// Old rows and changes; `None` if the shard has none.
     history: Option<HistoryTable>,
     pub(super) tables: RowTables,
+    _generation: Arc<()>,
 }
 
 impl ReadSnapshot {
@@ -43,7 +44,12 @@ impl ReadSnapshot {
             Err(TableError::TableDoesNotExist(_)) => None,
             Err(error) => return Err(StoreError::of(error)),
         };
-        Ok(Self { expiries, history: HistoryTable::open(read, shard)?, tables: RowTables::open(file, read, shard)? })
+        Ok(Self {
+            expiries,
+            history: HistoryTable::open(read, shard)?,
+            tables: RowTables::open(file, read, shard)?,
+            _generation: file.generations.current(),
+        })
     }
 
     /// Returns the common prefix of all keys.

@@ -2,7 +2,9 @@
 
 use super::error::StoreError;
 use super::write_behind::WriteBehind;
+use parking_lot::Mutex;
 use redb::{Builder, Database, ReadTransaction, ReadableDatabase};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -15,6 +17,37 @@ const REDB_SHARE_OF_CACHE: (usize, usize) = (8, 15);
 pub(super) struct RowsFile {
     pub(super) db: Database,
     pub(super) file: Arc<WriteBehind>,
+    pub(super) generations: Generations,
+}
+
+/// Tells how old the oldest read snapshot is. Each holds the token of the generation in which it was taken.
+#[derive(Default)]
+pub(super) struct Generations {
+    /// From old to new.
+    tokens: Mutex<VecDeque<Arc<()>>>,
+}
+
+impl Generations {
+    /// Returns the token of the current generation.
+    pub(super) fn current(&self) -> Arc<()> {
+        let mut tokens = self.tokens.lock();
+        if tokens.is_empty() {
+            tokens.push_back(Arc::default());
+        }
+        tokens[tokens.len() - 1].clone()
+    }
+
+    /// Starts the next generation.
+    pub(super) fn advance(&self) {
+        self.tokens.lock().push_back(Arc::default());
+    }
+
+    /// Returns the number of generations since the oldest token that is held, including its own.
+    pub(super) fn count(&self) -> usize {
+        let mut tokens = self.tokens.lock();
+        while tokens.pop_front_if(|token| Arc::strong_count(token) == 1).is_some() {}
+        tokens.len()
+    }
 }
 
 impl RowsFile {
@@ -24,7 +57,7 @@ impl RowsFile {
         let mut builder = Builder::new();
         builder.set_cache_size(pages_bytes(cache_bytes)).set_check_integrity_on_open(check);
         let db = builder.create_with_backend(FileBackend(file.clone())).map_err(StoreError::of)?;
-        Ok(Self { db, file })
+        Ok(Self { db, file, generations: Generations::default() })
     }
 
     pub(super) fn begin_read(&self) -> Result<ReadTransaction, StoreError> {

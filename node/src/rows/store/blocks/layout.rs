@@ -20,6 +20,8 @@ pub const LAYOUTS: TableDefinition<'static, u32, &'static [u8]> = TableDefinitio
 pub(super) const BASE: u32 = 0;
 /// Number of runs of one tier that are merged into one of the next tier.
 const TIER_RUNS: usize = 4;
+/// Number of runs from which all are merged before they are swept between flushes.
+const IDLE_MERGE_RUNS_MIN: usize = 3;
 /// With this many runs, merges are no longer paced.
 const RUNS_MAX: usize = 16;
 /// Bytes that redb needs in a leaf with one entry.
@@ -241,6 +243,13 @@ impl Layout {
             return Some(Step::Sweep);
         }
         self.next_merge().filter(|_| self.credit_bytes > 0 || self.runs.len() >= RUNS_MAX).map(Step::Merge)
+    }
+
+    /// Returns the runs that are merged into the oldest one when flushes have stopped. Reads gain most from that, and it
+    /// costs a fraction of the sweep.
+    pub(super) fn idle_merge(&self) -> Option<Range<usize>> {
+        let is_due = self.runs.len() >= IDLE_MERGE_RUNS_MIN || self.runs.get(1).is_some_and(|run| run.is_merging);
+        is_due.then_some(1..self.runs.len())
     }
 
     /// Returns the runs to merge next. Newer runs come first, because merging them is quickest.

@@ -21,11 +21,16 @@ pub const STEP_BYTES_MAX: u64 = 8 << 20;
 /// On a low disk a step rewrites this fraction of the usual blocks, because it takes new pages for them.
 const LOW_DISK_DIVISOR: usize = 4;
 
+/// Number of syncs of steps that a read snapshot may outlast before the steps wait for its end.
+const PINNED_SYNCS_MAX: usize = 4;
+
 /// Steps that no flush depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Background {
     /// A shard has a plain table, or runs that it should not have.
     Urgent(ShardId),
+    /// A shard has several runs, and reads would be faster with one.
+    Mergeable(ShardId),
     /// A shard has runs, without which reads would be faster.
     Optional(ShardId),
 }
@@ -44,7 +49,7 @@ impl Store {
         self.sizes.all().into_iter().find(|(shard, size)| has_plain(shard, size.rows)).map(|(shard, _)| shard)
     }
 
-    /// Returns the shard to [sweep](Store::sweep_runs) next between flushes.
+    /// Returns the shard to [sweep](Store::sweep_runs) or [merge](Store::merge_runs) next between flushes.
     #[must_use]
     pub fn background(&self) -> Option<Background> {
         let in_runs = |(shard, layout): (&ShardId, &Layout)| (*shard, layout.runs_size());
@@ -54,7 +59,36 @@ impl Store {
         let draining = with_runs.iter().filter(|(shard, _)| self.flush_goal(*shard) != FlushGoal::Speed);
         let draining = draining.max_by_key(|(_, runs)| runs.rows + runs.tombstones).map(|(shard, _)| *shard);
         let urgent = draining.or_else(|| self.may_use_blocks.then(|| self.next_plain_shard())?);
-        urgent.map(Background::Urgent).or(with_runs.first().map(|(shard, _)| Background::Optional(*shard)))
+        let mergeable = self.layouts.lock().iter().find_map(|(shard, layout)| layout.idle_merge().map(|_| *shard));
+        let optional = with_runs.first().map(|(shard, _)| Background::Optional(*shard));
+        urgent.map(Background::Urgent).or(mergeable.map(Background::Mergeable)).or(optional)
+    }
+
+    /// Makes the steps between flushes durable, so that redb can reuse the pages that they have replaced.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn sync_steps(&self) -> Result<(), StoreError> {
+        self.current.generations.advance();
+        self.sync()
+    }
+
+    /// Returns whether an old read snapshot, such as one that is sent to a follower, keeps those pages from being
+    /// reused. Further steps would only let the file grow, up to twice its size.
+    #[must_use]
+    pub fn are_steps_pinned(&self) -> bool {
+        self.current.generations.count() > PINNED_SYNCS_MAX
+    }
+
+    /// Takes a step of merging all runs of a shard, outside of a flush. Returns whether no step is left.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn merge_runs(&self, shard: ShardId) -> Result<bool, StoreError> {
+        self.layout(shard).idle_merge().map_or(Ok(()), |sources| self.take_step(shard, &Step::Merge(sources)))?;
+        let layout = self.layout(shard);
+        self.sizes.set(shard, layout.size);
+        Ok(layout.idle_merge().is_none())
     }
 
     /// Takes a step of a shard's sweep, outside of a flush. Returns whether the sweep is complete.

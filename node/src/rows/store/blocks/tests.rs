@@ -123,10 +123,11 @@ impl Fixture {
     }
 
     fn sweep_once(&self) -> bool {
-        let Some(Background::Urgent(shard) | Background::Optional(shard)) = self.store.background() else {
-            return false;
+        match self.store.background() {
+            Some(Background::Urgent(shard) | Background::Optional(shard)) => self.store.sweep_runs(shard).unwrap(),
+            Some(Background::Mergeable(shard)) => self.store.merge_runs(shard).unwrap(),
+            None => return false,
         };
-        self.store.sweep_runs(shard).unwrap();
         true
     }
 
@@ -371,6 +372,33 @@ fn scattered_rows_keep_runs_few_and_small() {
         let expected = fixture.model.range::<[u8], _>((Unbounded, Excluded(&key[..]))).next_back();
         assert_eq!(before.next().unwrap().map(|row| row.key().to_vec()).as_ref(), expected.map(|(key, _)| key));
     }
+}
+
+#[test]
+fn idle_shard_merges_its_runs_before_it_sweeps() {
+    let rng = &mut SmallRng::seed_from_u64(9);
+    let mut fixture = loaded(true, rng);
+    (0..3).for_each(|_| fixture.flush((0..150).map(|_| put(rng.random_range(0..ROWS), rng))));
+    let Layout { base, runs, .. } = fixture.layout();
+    while fixture.store.background() == Some(Background::Mergeable(SHARD)) {
+        fixture.sweep_once();
+    }
+    assert_eq!((runs.len(), fixture.layout().runs.len(), fixture.layout().base), (3, 1, base));
+    assert_eq!(fixture.store.background(), Some(Background::Optional(SHARD)));
+    fixture.assert_rows();
+}
+
+#[test]
+fn steps_wait_for_the_end_of_an_old_read_snapshot() {
+    let fixture = Fixture::new(Limits::USUAL, true);
+    let old = fixture.store.base(SHARD).unwrap();
+    fixture.store.sync_steps().unwrap();
+    assert!(!fixture.store.are_steps_pinned());
+    (0..4).for_each(|_| fixture.store.sync_steps().unwrap());
+    let _new = fixture.store.base(SHARD).unwrap();
+    assert!(fixture.store.are_steps_pinned());
+    drop(old);
+    assert!(!fixture.store.are_steps_pinned());
 }
 
 #[test]
