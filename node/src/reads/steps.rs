@@ -2,7 +2,7 @@
 
 use crate::owner::Message;
 use crate::replica_view::{ReplicaView, read_failed};
-use crate::rows::store::{StoreError, predict_read_bytes};
+use crate::rows::store::{StoreError, predict_read_bytes, predict_row_bytes, readers};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -10,7 +10,7 @@ use shkv_net::memory::Pool;
 use shkv_net::platform;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::LazyLock;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 /// Maximum number of keys in a request: writes to the shard wait while they are looked up.
 const KEYS_MAX: usize = 1_000;
@@ -28,7 +28,7 @@ pub async fn read_blocking<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let memory = match platform::is_simulated() {
         true => None, // simulated processes must not affect each other
-        false => READ_MEMORY.acquire_many((predict_read_bytes().min(Pool::Responses.bytes()) >> 10) as u32).await.ok(),
+        false => reserve(predict_read_bytes()).await,
     };
     let read = platform::blocking(read).await;
     drop(memory);
@@ -38,6 +38,33 @@ pub async fn read_blocking<T: Send + 'static>(
         Ok(read) => read.map_err(|error| read_failed(&error)),
         Err(error) => Err(Failure::unknown(error.to_string())),
     }
+}
+
+/// Like [`read_blocking`], for one row. Many such reads fit into the memory, and take turns on few [threads](readers).
+pub(super) async fn read_row_blocking<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, Failure> {
+    if platform::is_simulated() {
+        return read_blocking(read).await;
+    }
+    let reserved_bytes = predict_row_bytes();
+    let memory = reserve(reserved_bytes).await;
+    let (sender, receiver) = oneshot::channel();
+    readers::submit(move || {
+        // The reads before it may have found much larger rows.
+        let result = if predict_row_bytes() <= 2 * reserved_bytes { Ok(read()) } else { Err(read) };
+        let _ = sender.send(result); // fails if the node has stopped
+    });
+    let result = receiver.await.map_err(|_| Failure::unknown("the read of a row has panicked"))?;
+    drop(memory);
+    match result {
+        Ok(row) => row.map_err(|error| read_failed(&error)),
+        Err(read) => read_blocking(read).await,
+    }
+}
+
+async fn reserve(bytes: usize) -> Option<SemaphorePermit<'static>> {
+    READ_MEMORY.acquire_many((bytes.min(Pool::Responses.bytes()) >> 10) as u32).await.ok()
 }
 
 /// Waits until the replica has confirmed that it leads, and has applied every write that was acknowledged before this call

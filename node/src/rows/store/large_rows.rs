@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// What any read is assumed to need: a page of rows, and the pages of redb that have them.
 const USUAL_BYTES: usize = 2 << 20;
+/// What a read of one row is assumed to need.
+const ROW_BYTES: usize = 64 << 10;
 /// Each prediction lowers the next one by 1 / `DECAY_DIVISOR`.
 const DECAY_DIVISOR: usize = 256;
 
@@ -12,16 +14,21 @@ static RECENT_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Records that a row of this size was read.
 pub(super) fn record(bytes: usize) {
-    if bytes > USUAL_BYTES {
+    if bytes > ROW_BYTES {
         RECENT_BYTES.fetch_max(bytes, Ordering::Relaxed);
     }
 }
 
 /// Returns the bytes that the next read will probably need.
 pub fn predict_read_bytes() -> usize {
+    predict_row_bytes().max(USUAL_BYTES)
+}
+
+/// Like [`predict_read_bytes`], for a read of one row.
+pub fn predict_row_bytes() -> usize {
     let recent = RECENT_BYTES.load(Ordering::Relaxed);
-    if recent > USUAL_BYTES {
+    if recent > ROW_BYTES {
         RECENT_BYTES.store(recent - recent / DECAY_DIVISOR, Ordering::Relaxed); // a concurrent update may be lost
     }
-    recent.max(USUAL_BYTES)
+    recent.max(ROW_BYTES)
 }

@@ -57,7 +57,7 @@ pub use expiries::ExpiringRow;
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
-pub use large_rows::predict_read_bytes;
+pub use large_rows::{predict_read_bytes, predict_row_bytes};
 use page_checksums::PAGE_BYTES;
 pub use page_checksums::PageChecksums;
 use parking_lot::Mutex;
