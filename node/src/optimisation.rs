@@ -15,10 +15,12 @@ pub enum Optimisation {
     GetMany,
     /// Rows on disk that an entry needs are read before it is applied.
     Prefetch,
+    /// A balancer reads from a node in its process without the socket.
+    DirectReads,
 }
 
 /// The names in `SHKV_WITHOUT`, in the order of the variants.
-const NAMES: [&str; 5] = ["fast-path", "row-cache", "inline-reads", "get-many", "prefetch"];
+const NAMES: [&str; 6] = ["fast-path", "row-cache", "inline-reads", "get-many", "prefetch", "direct-reads"];
 
 static IS_OFF: LazyLock<[bool; NAMES.len()]> = LazyLock::new(|| {
     let text = std::env::var("SHKV_WITHOUT").unwrap_or_default();

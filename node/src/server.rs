@@ -11,6 +11,7 @@ use crate::log::writer::{LogWriteId, LogWriter};
 use crate::log::{Log, ShardWrite};
 use crate::owner::{MAILBOX_MESSAGES_MAX, Message, Owner, send_blocking};
 use crate::peers::Peers;
+use crate::reads::direct::OwnReads;
 use crate::reads::scrub;
 use crate::rows::flusher::{Flusher, FlusherEvent};
 use crate::rows::store::{Store, StoreError};
@@ -22,6 +23,7 @@ use crate::yielding::yield_before_sleep;
 use crate::{NodeConfig, StartError, Tuning, txn};
 use shkv_net::addr;
 use shkv_net::admission::{self, ConnectionPermit};
+use shkv_net::direct::{self, DirectReads};
 use shkv_net::platform;
 use shkv_net::platform::net::{self, StdListener, TcpListener, TcpStream};
 use shkv_net::session::accept_with_keyring;
@@ -62,6 +64,7 @@ pub struct Node {
     failed: watch::Receiver<Option<String>>,
     tracker: TaskTracker,
     threads: Vec<Thread>,
+    _own_reads: Arc<dyn DirectReads>,
 }
 
 /// A thread with its own runtime, which ends when `end` is dropped. In a simulation it is only a handle of the simulation's runtime.
@@ -148,6 +151,8 @@ impl Node {
                 opened => break opened?,
             }
         };
+        let own_reads: Arc<dyn DirectReads> = Arc::new(OwnReads(shared.clone()));
+        direct::register(shared.identity.id(), addr.port(), Arc::downgrade(&own_reads));
         let tracker = TaskTracker::new();
         let std_listener = listener.into_std().map_err(StartError::Thread)?;
         let listening = listen(shared.clone(), std_listener, handles.clone(), tracker.clone());
@@ -178,7 +183,7 @@ impl Node {
             handles[0].spawn(tracker.track_future(boxed(keep_registered(shared.clone(), registration))));
         }
         tracing::info!(node = %shared.identity.id(), name = shared.identity.name(), %addr, "the node is listening");
-        Ok(Self { shared, addr, advertised_addr, failed, tracker, threads })
+        Ok(Self { shared, addr, advertised_addr, failed, tracker, threads, _own_reads: own_reads })
     }
 
     /// Returns access to internal state for simulations.

@@ -109,6 +109,9 @@ pub struct Shared {
     txn_numbers: AtomicU64,
     /// Number of frames received, except Raft messages of other nodes.
     client_frames: AtomicU64,
+    /// Number of reads that were answered without a socket.
+    #[cfg(debug_assertions)]
+    pub direct_reads: AtomicU64,
     /// Number of waiting watches.
     pub watchers: AtomicU64,
     /// Start time in Unix seconds.
@@ -175,6 +178,8 @@ impl Shared {
             txns: Mutex::default(),
             txn_numbers: AtomicU64::new(1),
             client_frames: AtomicU64::new(0),
+            #[cfg(debug_assertions)]
+            direct_reads: AtomicU64::new(0),
             watchers: AtomicU64::new(0),
             started_unix_s: shkv_net::platform::unix_time().as_secs(),
             heartbeat_at: AtomicU64::new(0),

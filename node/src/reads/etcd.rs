@@ -92,14 +92,33 @@ pub fn serve(shared: &Arc<Shared>, frame: Frame, reply: Reply) {
 
 /// Reads on this thread, and replies if the lease has covered the read. Otherwise a separate task reads again.
 fn serve_under_lease(shared: &Arc<Shared>, replica_view: Arc<ReplicaView>, frame: Frame, reply: Reply) {
-    let term = replica_view.term();
-    match evaluate(shared, &replica_view, checked_query(&frame)) {
+    match read_under_lease(shared, &replica_view, checked_query(&frame)) {
         Err(error) => reply.failed(&read_failed(&error)),
-        Ok(found) if is_consistent(shared, &replica_view, Consistency::Linearizable, term, 0) => {
-            respond(&replica_view, &frame, found, reply);
-        }
-        Ok(_) => drop(tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)))),
+        Ok(Some(found)) => respond(&replica_view, &frame, found, reply),
+        Ok(None) => drop(tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)))),
     }
+}
+
+/// Returns the result of a query if the lease has covered the read.
+fn read_under_lease(
+    shared: &Shared,
+    replica_view: &ReplicaView,
+    query: EtcdQuery<'_>,
+) -> Result<Option<Found>, StoreError> {
+    let term = replica_view.term();
+    let found = evaluate(shared, replica_view, query)?;
+    Ok(is_consistent(shared, replica_view, Consistency::Linearizable, term, 0).then_some(found))
+}
+
+/// Returns the head and the tail of the response to a read of one key, unless it fails or has to wait.
+pub(super) fn read_one_key(shared: &Shared, frame: &Frame) -> Option<(EtcdReadDone, Vec<u8>)> {
+    let (replica_view, query) = check(shared, frame).ok()?;
+    if !is_of_one_key(query) || !is_quick(&replica_view, query) {
+        return None;
+    }
+    let found = read_under_lease(shared, &replica_view, query).ok()??;
+    replica_view.check_fence(frame.header.epoch).ok()?;
+    Some((found.done, found.values))
 }
 
 /// Returns whether a query reads the current state of one key.

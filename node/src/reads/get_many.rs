@@ -12,44 +12,42 @@ use crate::testing::faults;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::Frame;
 use shkv_proto::codec;
-use shkv_proto::message::{Consistency, Failure, GetMany, GetManyRow};
+use shkv_proto::message::{Consistency, Failure, GetMany, GetManyDone, GetManyRow};
 
 /// Handles a [`GetMany`]. Rows that cannot be returned at once are marked [`GetManyRow::Skipped`]. `values` is a scratch buffer.
 pub fn get_many(shared: &Shared, frame: &Frame, mut reply: Reply, values: &mut Vec<u8>) {
-    let head: GetMany<'_> = match codec::decode_borrowed(&frame.head) {
-        Ok(head) => head,
-        Err(error) => return reply.failed(&Failure::malformed(&error)),
-    };
-    if let Err(failure) = check_count(head.keys.len()) {
-        return reply.failed(&failure);
+    match read(shared, frame, &mut reply.count, values) {
+        Err(failure) => reply.failed(&failure),
+        Ok(done) if values.len() <= TAIL_COPY_BYTES_MAX => reply.done_copied(&done, values),
+        Ok(done) => reply.rows(&done, std::mem::take(values).into()),
     }
-    reply.count = head.keys.len() as u32;
+}
+
+/// Returns the head of the response, and replaces `values` by its tail. Sets `count` to the number of keys.
+#[inline]
+pub(super) fn read(
+    shared: &Shared,
+    frame: &Frame,
+    count: &mut u32,
+    values: &mut Vec<u8>,
+) -> Result<GetManyDone, Failure> {
+    let head: GetMany<'_> = codec::decode_borrowed(&frame.head).map_err(|error| Failure::malformed(&error))?;
+    check_count(head.keys.len())?;
+    *count = head.keys.len() as u32;
     let epoch = shared.epoch();
-    let Some(replica_view) = shared.replica_view(frame.header.shard) else {
-        return reply.failed(&Failure::WrongShard { epoch });
-    };
-    if let Err(failure) = head.keys.iter().try_for_each(|key| replica_view.check_owns_key(head.keyspace, key, epoch)) {
-        return reply.failed(&failure);
-    }
+    let replica_view = shared.replica_view(frame.header.shard).ok_or(Failure::WrongShard { epoch })?;
+    head.keys.iter().try_for_each(|key| replica_view.check_owns_key(head.keyspace, key, epoch))?;
     let term = replica_view.term();
-    let mut done = match replica_view.get_many_in_memory(&head.keys, values) {
-        Ok(done) => done,
-        Err(error) => return reply.failed(&read_failed(&error)),
-    };
+    let mut done = replica_view.get_many_in_memory(&head.keys, values).map_err(|error| read_failed(&error))?;
     if !Optimisation::GetMany.is_on()
         || !is_consistent(shared, &replica_view, Consistency::Linearizable, term, done.revision)
     {
         done.rows.fill(GetManyRow::Skipped);
-        return reply.done(&done);
+        values.clear();
+        return Ok(done);
     }
-    if let Err(failure) = replica_view.check_fence(frame.header.epoch) {
-        return reply.failed(&failure);
-    }
+    replica_view.check_fence(frame.header.epoch)?;
     #[cfg(debug_assertions)]
     faults::served_read(replica_view.shard, replica_view.replica, Consistency::Linearizable, faults::now_ms());
-    if values.len() <= TAIL_COPY_BYTES_MAX {
-        reply.done_copied(&done, values);
-    } else {
-        reply.rows(&done, std::mem::take(values).into());
-    }
+    Ok(done)
 }

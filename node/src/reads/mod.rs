@@ -12,6 +12,7 @@
     reason = "starts tasks: for reads that have to wait; reads the clock: for their deadlines"
 )]
 
+pub mod direct;
 pub mod etcd;
 pub mod get_many;
 pub mod past;
@@ -38,7 +39,7 @@ use serde::Serialize;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetWithExpiryDone, NEVER};
-use shkv_proto::{Epoch, Frame, Kind};
+use shkv_proto::{Epoch, Frame, Kind, SnapshotId};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,33 +82,50 @@ impl GetOptions {
     }
 }
 
-/// Handles a [`Get`], with or without the expiry time. Replies at once if the row can be read without delay, the lease is valid and the key is not locked. Otherwise a
-/// separate task replies. `small_value` is a scratch buffer.
+/// What a [`Get`] finds without waiting.
+enum GetAttempt {
+    /// The head of the response, and the value unless it is in the scratch buffer.
+    Done(GetResponse, Option<Bytes>),
+    /// It reads the rows of this snapshot.
+    OfSnapshot(SnapshotId),
+    /// It has to wait for the key.
+    Delayed(Arc<ReplicaView>, Bytes, GetOptions),
+}
+
+/// Handles a [`Get`], with or without the expiry time. Replies at once if it can; otherwise a separate task replies.
+/// `small_value` is a scratch buffer.
 pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut Vec<u8>) {
-    let head: Get<'_> = match codec::decode_borrowed(&frame.head) {
-        Ok(head) => head,
-        Err(error) => return reply.failed(&Failure::malformed(&error)),
-    };
+    match get_at_once(shared, frame, small_value) {
+        Err(failure) => reply.failed(&failure),
+        Ok(GetAttempt::Done(done, Some(value))) => reply.rows(&done, value),
+        Ok(GetAttempt::Done(done, None)) => reply.done_copied(&done, small_value),
+        Ok(GetAttempt::OfSnapshot(id)) => {
+            drop(tokio::spawn(boxed(past::get(shared.clone(), frame.clone(), id, reply))))
+        }
+        Ok(GetAttempt::Delayed(replica_view, key, options)) => {
+            tokio::spawn(boxed(get_slow(shared.clone(), replica_view, key, options, deadline_of(frame), reply)));
+        }
+    }
+}
+
+/// Reads the row of a [`Get`] if that causes no delay, the lease is valid and the key is not locked.
+#[inline]
+fn get_at_once(shared: &Shared, frame: &Frame, small_value: &mut Vec<u8>) -> Result<GetAttempt, Failure> {
+    let head: Get<'_> = codec::decode_borrowed(&frame.head).map_err(|error| Failure::malformed(&error))?;
     if let Consistency::Snapshot { id } = head.consistency {
-        return drop(tokio::spawn(boxed(past::get(shared.clone(), frame.clone(), id, reply))));
+        return Ok(GetAttempt::OfSnapshot(id));
     }
     let epoch = shared.epoch();
-    let Some(replica_view) = shared.replica_view(frame.header.shard) else {
-        return reply.failed(&Failure::WrongShard { epoch });
-    };
-    if let Err(failure) = replica_view.check_owns_key(head.keyspace, head.key, epoch) {
-        return reply.failed(&failure);
-    }
+    let replica_view = shared.replica_view(frame.header.shard).ok_or(Failure::WrongShard { epoch })?;
+    replica_view.check_owns_key(head.keyspace, head.key, epoch)?;
     let consistency = head.consistency;
     let options = GetOptions {
         consistency,
         with_expiry: frame.header.kind == Kind::GetWithExpiry,
         routed_by: frame.header.epoch,
     };
-    if consistency != Consistency::Linearizable
-        && let Err(failure) = replica_view.check_stale_reads()
-    {
-        return reply.failed(&failure);
+    if consistency != Consistency::Linearizable {
+        replica_view.check_stale_reads()?;
     }
     small_value.clear();
     let term = replica_view.term();
@@ -115,29 +133,20 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         let expires = lookup.found.as_ref().map_or(NEVER, |(_, expires, _)| *expires);
         lookup.is_locked || replica_view.is_overdue(expires, lookup.clock_ms)
     };
-    match replica_view.try_get(head.key, small_value) {
-        Err(error) => reply.failed(&read_failed(&error)),
-        Ok(Some(lookup))
+    match replica_view.try_get(head.key, small_value).map_err(|error| read_failed(&error))? {
+        Some(lookup)
             if Optimisation::InlineReads.is_on()
                 && is_consistent(shared, &replica_view, consistency, term, lookup.revision)
                 && (consistency != Consistency::Linearizable || !must_wait(&lookup)) =>
         {
-            if let Err(failure) = replica_view.check_fence(options.routed_by) {
-                return reply.failed(&failure);
-            }
+            replica_view.check_fence(options.routed_by)?;
             #[cfg(debug_assertions)]
             faults::served_read(replica_view.shard, replica_view.replica, consistency, faults::now_ms());
             let row = lookup.found.as_ref().map(|(version, expires, _)| (*version, *expires));
             let done = options.response(&replica_view, &lookup, row);
-            match lookup.found.and_then(|(.., large_value)| large_value) {
-                Some(value) => reply.rows(&done, value),
-                None => reply.done_copied(&done, small_value),
-            }
+            Ok(GetAttempt::Done(done, lookup.found.and_then(|(.., large_value)| large_value)))
         }
-        Ok(_) => {
-            let key = frame.head.slice_ref(head.key);
-            tokio::spawn(boxed(get_slow(shared.clone(), replica_view, key, options, deadline_of(frame), reply)));
-        }
+        Some(_) | None => Ok(GetAttempt::Delayed(replica_view, frame.head.slice_ref(head.key), options)),
     }
 }
 
@@ -158,7 +167,7 @@ async fn get_slow(
             if tries_inline && let Some(lookup) = get_without_delay(&replica_view, &key)? {
                 return Ok(lookup);
             }
-            read_blocking(move || replica_view.get(&key)).await
+            steps::read_row_blocking(move || replica_view.get(&key)).await
         }
     };
     let state = |lookup: &Lookup| ReadState {

@@ -36,17 +36,23 @@ type Changed = Vec<u32>;
 
 /// Handles a [`Validate`]. Replies at once if no shard has to wait for the disk or for its lease.
 pub fn validate(shared: &Arc<Shared>, frame: &Frame, reply: Reply) {
-    let request = match decode(frame).and_then(|request| check(frame, &request).map(|()| request)) {
-        Ok(request) => request,
+    let done = match begin(shared, frame) {
+        Ok(done) => done,
         Err(failure) => return reply.failed(&failure),
     };
-    let at_once = |reads| validate_at_once(shared, frame, request.keyspace, reads);
-    let done = ValidateDone { changed: request.shards.iter().map(at_once).collect() };
     if done.changed.iter().all(Option::is_some) {
         return reply.done(&done);
     }
     let (shared, frame, deadline) = (shared.clone(), frame.clone(), deadline_of(frame));
     tokio::spawn(boxed(async move { reply.result(complete(shared, frame, done, deadline).await) }));
+}
+
+/// Validates the shards that need no wait. The others have no result.
+pub(super) fn begin(shared: &Shared, frame: &Frame) -> Result<ValidateDone, Failure> {
+    let request = decode(frame)?;
+    check(frame, &request)?;
+    let at_once = |reads| validate_at_once(shared, frame, request.keyspace, reads);
+    Ok(ValidateDone { changed: request.shards.iter().map(at_once).collect() })
 }
 
 fn decode(frame: &Frame) -> Result<Validate<'_>, Failure> {

@@ -48,6 +48,12 @@ impl Inspector {
         self.0.upgrade().map(|shared| shared.identity.id())
     }
 
+    /// Returns the number of reads that a balancer in the node's process has made without a socket.
+    #[must_use]
+    pub fn direct_reads(&self) -> u64 {
+        self.0.upgrade().map_or(0, |shared| shared.direct_reads.load(std::sync::atomic::Ordering::Relaxed))
+    }
+
     /// Returns the cluster's feature level as this node sees it.
     #[must_use]
     pub fn level(&self) -> Option<u32> {

@@ -8,6 +8,7 @@ pub mod addr;
 pub mod admission;
 pub mod call;
 pub mod cork;
+pub mod direct;
 pub mod directory;
 mod in_flight;
 pub mod intake;

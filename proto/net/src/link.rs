@@ -5,10 +5,13 @@
 //! can decide whether a retry is safe.
 //!
 //! Requests that a node usually answers at once fail before their deadline if the node is silent: see [`Kind::is_prompt`].
+//!
+//! A balancer's link to a node in the same process [answers reads directly](crate::direct) where it can.
 
 #![expect(clippy::disallowed_methods, reason = "performs I/O: connects; also starts tasks and reads the clock")]
 
 use crate::cork::is_corked;
+use crate::direct::{self, DirectReads};
 use crate::in_flight::{
     CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter,
 };
@@ -24,8 +27,8 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::limits::{CREDIT_REQUESTS, DEADLINE_MS_MAX};
 use shkv_proto::message::{BuildInfo, Failure, Role, Welcome};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
@@ -136,6 +139,8 @@ enum Phase {
         stream: SharedStream<WriteHalf>,
         welcome: Arc<Welcome>,
         build_info: Arc<BuildInfo>,
+        /// The node, if it is in this process and may be read without a check of rights.
+        own_node: Option<Weak<dyn DirectReads>>,
     },
     Down {
         error: String,
@@ -411,6 +416,17 @@ pub fn done_or_failure(answer: Frame) -> Result<Frame, Failure> {
 impl LinkShared {
     fn submit(&self, mut frame: Frame, now: Instant, deadline: Instant, waiter: Waiter) {
         let mut state = self.state.lock();
+        if let Phase::Up { own_node: Some(node), .. } = &state.phase
+            && !frame.header.kind.is_write()
+            && let Some(node) = node.upgrade()
+        {
+            drop(state);
+            if let Some(response) = node.try_read(&frame) {
+                self.credit.add_permits(1);
+                return waiter.complete(Ok(response));
+            }
+            state = self.state.lock();
+        }
         let error = match &state.phase {
             Phase::Up { .. } => None,
             Phase::Connecting => Some(format!("the connection to {} is not up yet", self.addr)),
@@ -472,7 +488,7 @@ impl LinkShared {
                 Ok(session) => match accept(&session.peer, &session.build_info) {
                     Ok(()) => {
                         backoff = BACKOFF_MIN;
-                        self.run(session).await
+                        self.run(session, options.hello.role).await
                     }
                     Err(reason) => reason,
                 },
@@ -526,7 +542,7 @@ impl LinkShared {
     }
 
     /// Serves a connection until it ends; returns the reason.
-    async fn run(&self, session: Session<Welcome>) -> String {
+    async fn run(&self, session: Session<Welcome>, own_role: Role) -> String {
         let Session { mut reader, writer, peer, build_info, .. } = session;
         let stream = SharedStream::new(writer);
         let outbox = Arc::new(Outbox::default());
@@ -535,7 +551,12 @@ impl LinkShared {
             // Aborted with the connection: a peer that does not read must not keep the task and its buffers alive.
             AbortOnDropHandle::new(tokio::spawn(boxed(async move { outbox.write_to(&mut stream).await })))
         };
+        let own_node = match (own_role, peer.role) {
+            (Role::Balancer, Role::Node(node)) => direct::find(node, &self.addr),
+            _ => None,
+        };
         self.enter(Phase::Up {
+            own_node,
             outbox: outbox.clone(),
             stream,
             welcome: Arc::new(peer),

@@ -156,6 +156,18 @@ impl Workload {
         self.workers.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Runs a client that only gets rows through one balancer, until [`Self::stop`].
+    pub(super) async fn run_gets_through(self: Arc<Self>, balancer: String) {
+        self.workers.fetch_add(1, Ordering::Relaxed);
+        let config = ClientConfig { deadline: CALL_TIMEOUT, through_balancer: true, ..ClientConfig::default() };
+        let client = connect_with(&[balancer], config).await;
+        while !self.stop.load(Ordering::Relaxed) {
+            self.get(&client, self.any_register()).await;
+            tokio::time::sleep(Duration::from_millis(platform::rng().random_range(1..READER_PAUSE_MS_MAX))).await;
+        }
+        self.workers.fetch_sub(1, Ordering::Relaxed);
+    }
+
     /// Starts further clients that send their requests to random replicas.
     pub(super) async fn add_any_replica_clients(self: Arc<Self>, addrs: Vec<String>, count: u64) {
         self.workers.fetch_add(count, Ordering::Relaxed);
@@ -442,7 +454,10 @@ fn write_outcome(answer: &Result<WriteReply, Error>) -> (Option<WriteReply>, Cal
 }
 
 pub(super) async fn connect(addrs: &[String]) -> Client {
-    let config = ClientConfig { deadline: CALL_TIMEOUT, ..ClientConfig::default() };
+    connect_with(addrs, ClientConfig { deadline: CALL_TIMEOUT, ..ClientConfig::default() }).await
+}
+
+async fn connect_with(addrs: &[String], config: ClientConfig) -> Client {
     loop {
         match Client::connect_with(addrs.iter().cloned(), config.clone()).await {
             Ok(client) => return client,

@@ -4,6 +4,7 @@
 
 pub use super::net_sim::{ConnectionLoss, Link, Net, NetStats};
 
+use crate::direct::OwnNodes;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng, TryRng};
@@ -51,6 +52,7 @@ pub struct Host {
     pub slew_ppm: AtomicI64,
     /// The milliseconds by which the time of day was set forward, or back if negative. Monotonic clocks are unaffected.
     pub clock_jump_ms: AtomicI64,
+    pub(crate) own_nodes: OwnNodes,
     crashed_at: AtomicU64,
     reports: Mutex<Vec<[u64; 6]>>,
     seed: u64,
@@ -80,6 +82,7 @@ impl Host {
             crash_at: AtomicU64::new(0),
             slew_ppm: AtomicI64::new(0),
             clock_jump_ms: AtomicI64::new(0),
+            own_nodes: OwnNodes::default(),
             crashed_at: AtomicU64::new(0),
             reports: Mutex::default(),
             seed,

@@ -84,7 +84,7 @@ fn delay_offers(run: &mut Run) {
     }
 }
 
-fn disconnect_leader(run: &mut Run) {
+pub(super) fn disconnect_leader(run: &mut Run) {
     for _ in 0..6 {
         run.start_task(run.workload.clone().run_limited_scans(run.cluster.addrs(&run.sim)));
     }
@@ -102,7 +102,7 @@ fn disconnect_leader(run: &mut Run) {
     }
 }
 
-fn freeze_leader(run: &mut Run) {
+pub(super) fn freeze_leader(run: &mut Run) {
     const RESPONSE_MS: u64 = 60;
     for _ in 0..2 {
         run.wait_for_leases();

@@ -7,6 +7,7 @@ mod fairness;
 mod idempotency;
 mod late_attempts;
 mod leaders;
+mod members;
 mod moments;
 mod names;
 mod quotas;
@@ -31,6 +32,7 @@ pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
+pub use members::MEMBERS;
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use quotas::QUOTAS;
@@ -50,7 +52,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 38] = [
+pub const ALL: [Scenario; 39] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -89,6 +91,7 @@ pub const ALL: [Scenario; 38] = [
     SWAP_BEFORE_RESTORE,
     ETCD,
     SENTINEL,
+    MEMBERS,
 ];
 
 /// The result of the clients of a scenario.
