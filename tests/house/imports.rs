@@ -189,7 +189,7 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
     (5, &["rows"]),
     (6, &["log"]),
     (7, &["disk"]),
-    (8, &["by_shard", "capacity", "clock", "level", "optimisation", "request_stats", "yielding"]),
+    (8, &["by_shard", "capacity", "clock", "level", "optimisation", "request_stats", "thread_timer", "yielding"]),
     (8, &["testing::faults", "testing::txn_points"]),
 ];
 

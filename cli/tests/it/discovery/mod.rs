@@ -35,6 +35,9 @@ impl Members {
             let starting: Vec<_> = (0..3).map(|at| scope.spawn(move || members.start_one(at))).collect();
             starting.into_iter().map(|member| member.join().unwrap()).collect()
         });
+        // The first member may create the cluster alone, and would then have a majority without the others.
+        let shards = || serde_json::from_slice(&shkv(&members.addrs[0], "shards --output json").stdout).ok();
+        wait_for_blocking("all members vote", shards, |found| found.as_ref().is_some_and(have_three_voters));
         assert!(shkv(&members.addrs[0], "status --wait 1m").status.success());
         let sentinels = || members.sentinel(0).command_line("SENTINEL SENTINELS mymaster").matches("runid").count();
         wait_for_blocking("the members know each other", sentinels, |count| *count == 2);
@@ -69,6 +72,11 @@ impl Members {
         };
         wait_for_blocking("the Sentinels agree", read, Option::is_some).unwrap()
     }
+}
+
+fn have_three_voters(shards: &Value) -> bool {
+    let mut replicas = shards["shards"].as_array().into_iter().flatten().map(|shard| &shard["replicas"]).peekable();
+    replicas.peek().is_some() && replicas.all(|replicas| (0..3).all(|at| replicas[at]["role"] == "voter"))
 }
 
 fn as_reply(addr: &str) -> String {
