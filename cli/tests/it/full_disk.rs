@@ -1,6 +1,7 @@
 //! Deletes free a full disk, wherever their rows are.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
+#![expect(clippy::disallowed_methods, reason = "starts a timer: pauses between refused puts")]
 
 use crate::space::random_bytes;
 use futures_util::StreamExt;

@@ -100,7 +100,7 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         Ok(GetAttempt::Done(done, Some(value))) => reply.rows(&done, value),
         Ok(GetAttempt::Done(done, None)) => reply.done_copied(&done, small_value),
         Ok(GetAttempt::OfSnapshot(id)) => {
-            drop(tokio::spawn(boxed(past::get(shared.clone(), frame.clone(), id, reply))))
+            drop(tokio::spawn(boxed(past::get(shared.clone(), frame.clone(), id, reply))));
         }
         Ok(GetAttempt::Delayed(replica_view, key, options)) => {
             tokio::spawn(boxed(get_slow(shared.clone(), replica_view, key, options, deadline_of(frame), reply)));

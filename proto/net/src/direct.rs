@@ -12,8 +12,8 @@ static NODES: OwnNodes = OwnNodes(Mutex::new(Vec::new()));
 
 /// A node, as seen from a balancer in its process.
 pub trait DirectReads: Send + Sync {
-    /// Returns the successful response to a read. Returns `None`, without any effect, if the request is no read, fails
-    /// or has to wait; it must be sent over the connection then.
+    /// Returns the successful response to a read. Returns `None`, without any effect, if the request is not a read,
+    /// fails or has to wait; it must be sent over the connection then.
     fn try_read(&self, request: &Frame) -> Option<Frame>;
 }
 

@@ -20,7 +20,7 @@ pub(super) struct RowsFile {
     pub(super) generations: Generations,
 }
 
-/// Tells how old the oldest read snapshot is. Each holds the token of the generation in which it was taken.
+/// The age of the oldest read snapshot. Each holds the token of the generation in which it was taken.
 #[derive(Default)]
 pub(super) struct Generations {
     /// From old to new.
