@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import platform
 import random
 import re
 import statistics
@@ -136,7 +137,11 @@ class Benchmark:
         versions |= {VALKEY: version("valkey-server"), ETCD: version("etcd")}
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         cores = len(os.sched_getaffinity(0))
-        figures.write("machine", cores=cores, memory_bytes=memory_bytes, turn_s=TURN_S, versions=versions)
+        models = re.findall(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+        processor = models[0] if models else platform.machine()
+        build = run(self.binaries[SHKV], "--version").strip()
+        hardware = {"processor": processor, "cores": cores, "memory_bytes": memory_bytes}
+        figures.write("machine", **hardware, turn_s=TURN_S, versions=versions, build=build)
 
     def native(self) -> None:
         with Valkey() as valkey, self.clusters() as clusters:
@@ -232,6 +237,7 @@ class Benchmark:
                 rates = {"gets_per_s": gets["ops_per_sec"], "puts_per_s": puts["ops_per_sec"]}
                 sizes = {"disk_bytes": disk_bytes, "memory_bytes": cluster.memory_bytes()}
                 figures.write("growth", rows=rows, put_p99_us=puts["p99_us"], **rates, **sizes)
+                print(f"growth: {rows:,} rows", file=sys.stderr)
 
 
 def main() -> None:
@@ -242,10 +248,14 @@ def main() -> None:
     parser.add_argument("--only", choices=sections, action="append", help="measure only this section")
     arguments = parser.parse_args()
     benchmark = Benchmark(arguments.folder, arguments.previous)
+    selected = arguments.only or sections
+    began = time.monotonic()
     try:
-        for section in arguments.only or sections:
+        for number, section in enumerate(selected, 1):
+            minutes = (time.monotonic() - began) / 60
+            print(f"== {section} ({number} of {len(selected)}, after {minutes:.0f} minutes)", file=sys.stderr)
             getattr(benchmark, section)()
-    except (FileNotFoundError, subprocess.CalledProcessError, RuntimeError) as error:
+    except (FileNotFoundError, RuntimeError) as error:
         sys.exit(f"bench/run: {error}")
 
 

@@ -1,6 +1,7 @@
 """Starts and stops the clusters that are compared. Each has three processes on loopback."""
 
 import json
+import shlex
 import shutil
 import socket
 import subprocess
@@ -22,8 +23,12 @@ _ports = iter(range(23000, 32000))
 
 
 def run(*command: object) -> str:
-    """Returns the output of a command that must succeed."""
-    return subprocess.run([str(word) for word in command], check=True, stdout=subprocess.PIPE, text=True).stdout
+    """Returns the output of a command that must succeed. Its messages are shown only if it fails."""
+    words = [str(word) for word in command]
+    done = subprocess.run(words, check=False, capture_output=True, text=True)
+    if done.returncode != 0:
+        raise RuntimeError(f"{shlex.join(words)} has failed with code {done.returncode}:\n{done.stderr}")
+    return done.stdout
 
 
 def free_addrs() -> list[str]:
