@@ -8,6 +8,8 @@ use crate::disk::space::{DiskSpace, FlushStall};
 use crate::rows::flusher::{FlushEffects, Job};
 use crate::rows::history::HistoryBudget;
 use crate::rows::store::{FlushedRows, ReplicaMeta, ShardFlush};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use shkv_proto::{ShardId, etcd};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -117,6 +119,8 @@ impl Owner {
     /// Compacts stalled etcd keyspaces once they exceed the memtables, or the log that they retain exceeds the margin.
     fn free_stalled_events(&mut self) {
         let is_urgent = self.active_bytes > self.shared.table_bytes_per_owner() || !self.shared.space.has_margin();
+        #[cfg(debug_assertions)]
+        let is_urgent = is_urgent && !planted(Bug::EtcdHistoryKept);
         if self.memory.has_stalled_events && is_urgent {
             let (space, unit_bytes) = (&self.shared.space, self.flush_unit_bytes());
             let stalled = self.shards.iter_mut().filter(|(_, shard)| shard.lacks_space(space, unit_bytes));

@@ -318,6 +318,8 @@ pub enum Bug {
     EtcdRenewalLost,
     /// An etcd transaction writes the changes that precede its error.
     EtcdRefusedTxnWrites,
+    /// An etcd history that does not fit on the disk stays in memory, instead of being compacted.
+    EtcdHistoryKept,
     /// An etcd watch reports progress before the events up to that revision.
     EtcdProgressEarly = platform::FAULT_ETCD_PROGRESS_EARLY,
     /// The cluster's feature level rises although a member is missing.
@@ -363,7 +365,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 86] = [
+    pub const ALL: [Self; 87] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -449,6 +451,7 @@ impl Bug {
         Self::EtcdSuccessorIgnored,
         Self::EtcdRenewalLost,
         Self::EtcdRefusedTxnWrites,
+        Self::EtcdHistoryKept,
         Self::EtcdProgressEarly,
     ];
 }

@@ -224,6 +224,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::EtcdSuccessorIgnored => aimed(directed::ETCD, &["etcd: the history"]).long(),
         Bug::EtcdRenewalLost => aimed(directed::ETCD, &["etcd: a lease has ended early"]).long(),
         Bug::EtcdRefusedTxnWrites => aimed(directed::ETCD, &["etcd: a refused transaction has written"]).long(),
+        Bug::EtcdHistoryKept => aimed(directed::ETCD_FULL_DISK, &["etcd: puts are still refused"]).long(),
         Bug::EtcdProgressEarly => aimed(directed::ETCD, &["etcd: an event follows the progress"]).long(),
 
         // Backups and restores.

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
-pub use etcd::ETCD;
+pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use late_attempts::LATE_ATTEMPTS;
@@ -52,7 +52,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 39] = [
+pub const ALL: [Scenario; 40] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -90,6 +90,7 @@ pub const ALL: [Scenario; 39] = [
     QUOTAS,
     SWAP_BEFORE_RESTORE,
     ETCD,
+    ETCD_FULL_DISK,
     SENTINEL,
     MEMBERS,
 ];
@@ -109,7 +110,8 @@ fn run_directed(seed: u64, bug: Option<Bug>, configure: fn(&mut Run), scenario: 
     if run.start_cluster() {
         run.wait_for("the cluster is complete", |run| {
             let have_started = run.cluster.running_balancers.iter().all(|balancer| balancer.lock().strong_count() > 0);
-            have_started && run.is_fully_replicated() && run.has_newest_level()
+            let has_imitated_level = run.levels().into_iter().min() == Some(run.sim.hosts[0].level);
+            have_started && run.is_fully_replicated() && (run.has_newest_level() || has_imitated_level)
         });
         scenario(&mut run);
         run.sim.net.heal_all();

@@ -1,6 +1,7 @@
 //! A scenario: etcd clients write, watch and renew leases at two balancers, while nodes, disks and balancers fail,
 //! and their clocks jump.
 
+mod full_disk;
 mod gateway;
 mod history;
 mod workload;
@@ -13,6 +14,8 @@ use rand::RngExt;
 use shkv_net::platform::sim::ConnectionLoss;
 use std::sync::Arc;
 use workload::EtcdClients;
+
+pub use full_disk::ETCD_FULL_DISK;
 
 const PORT: u16 = 2379;
 /// Number of phases with faults in a seed.
@@ -36,8 +39,7 @@ pub const ETCD: Scenario = Scenario {
 
 fn use_etcd(run: &mut Run) {
     run.stop_usual_clients();
-    let addrs = [0, 1].map(|at| format!("{}:{PORT}", run.sim.hosts[run.cluster.balancers[at]].ip));
-    let clients = Arc::new(EtcdClients::new(addrs));
+    let clients = Arc::new(EtcdClients::new(balancer_addrs(run)));
     let working = run.start_task(clients.clone().run());
     run.wait_for("etcd clients have written", |_| clients.has_written());
     run.run_for(1_500);
@@ -71,6 +73,10 @@ fn use_etcd(run: &mut Run) {
         run.violations.push("etcd: a write was refused for lack of space, but no disk was full".into());
     }
     run.violations.extend(clients.violations());
+}
+
+fn balancer_addrs(run: &Run) -> [String; 2] {
+    [0, 1].map(|at| format!("{}:{PORT}", run.sim.hosts[run.cluster.balancers[at]].ip))
 }
 
 /// Runs with the faults of a random cluster, including those of disks.
