@@ -11,6 +11,7 @@ use crate::serve::normalize_path;
 use crate::serve::response::{ErrorFormat, empty_answer, text_answer};
 use crate::serve::response_budget::ResponseBudget;
 use crate::serve::route::{ResponseFuture, Route};
+use crate::serve::sliced_body::sliced;
 use crate::serve::table::Table;
 use crate::serve::unsupported::{self, Encoding};
 use axum::BoxError;
@@ -121,7 +122,7 @@ impl HttpService {
         // Acquires memory before compression, because the size of a compressed response is unknown in advance.
         let admitting = move |request: Request<Body>| async move {
             let (route, method) = (*Route::of(request.extensions()), request.method().clone());
-            budget.admit(&method, route.error_format, inner(&route, request).await)
+            budget.admit(&method, route.error_format, inner(&route, request).await).map(sliced)
         };
         let compression = CompressionLayer::new().compress_when(GZIP.and(NOT_EVENTS).and(NOT_LINES));
         let compressing: MethodRouter = any(admitting).layer(compression).with_state(());
@@ -304,6 +305,7 @@ mod tests {
         match path {
             "/home" => panic!("deliberate panic"),
             "/docs" => "x".repeat(5_000).into_response(),
+            "/openapi.json" => "x".repeat(500_000).into_response(),
             "/fetch" => StatusCode::BAD_REQUEST.into_response(),
             _ => "fine".into_response(),
         }
@@ -348,6 +350,20 @@ mod tests {
         assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
         assert_eq!(body["error"], true);
         assert_eq!(send("GET", "/v1/status").await.0.status(), StatusCode::OK);
+    }
+
+    #[tokio::test]
+    async fn other_tasks_run_while_a_response_is_compressed() {
+        let request = Request::builder().uri("/openapi.json").header(header::ACCEPT_ENCODING, "gzip");
+        let mut sending = pin!(send_request(request));
+        let mut polls = 0;
+        let (answer, _) = poll_fn(|context| {
+            polls += 1;
+            sending.as_mut().poll(context)
+        })
+        .await;
+        assert_eq!(answer.headers()[header::CONTENT_ENCODING], "gzip");
+        assert!(polls > 3, "the task has yielded {} times", polls - 1);
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ mod normalize_path;
 pub(crate) mod response;
 pub(crate) mod response_budget;
 pub(crate) mod route;
+mod sliced_body;
 pub(crate) mod stream;
 pub(crate) mod table;
 mod timeouts;
