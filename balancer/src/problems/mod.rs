@@ -64,6 +64,7 @@ pub struct Evidence<'a> {
     /// Nodes whose syncs are so slow that a failover would wait for them.
     stalling_disks: BTreeSet<NodeId>,
     quotas: Vec<Quota>,
+    etcd_keyspaces: BTreeSet<KeyspaceId>,
     /// The keyspaces whose history a node has shortened, each with that node.
     short_histories: BTreeMap<KeyspaceId, NodeId>,
     /// The keyspaces whose automatic split is postponed.
@@ -82,6 +83,7 @@ impl<'a> Evidence<'a> {
             links: LinkFaults::default(),
             stalling_disks: BTreeSet::new(),
             quotas: vec![],
+            etcd_keyspaces: BTreeSet::new(),
             short_histories: BTreeMap::new(),
             postponed_splits: vec![],
         }
@@ -94,6 +96,7 @@ impl<'a> Evidence<'a> {
             lagging,
             links: health.link_faults(now),
             stalling_disks: health.stalling_disks(now),
+            etcd_keyspaces: health.etcd_keyspaces(),
             short_histories: health.short_histories(now),
             ..self
         }
@@ -207,10 +210,18 @@ fn reached_quotas(evidence: &Evidence<'_>) -> Vec<String> {
     let is_reached = |id| evidence.quotas.iter().any(|quota| quota.keyspace == id && quota.is_exceeded());
     let keyspaces =
         evidence.status.map.iter().flat_map(|map| &map.keyspaces).filter(|keyspace| is_reached(keyspace.id));
-    let advice = "delete rows, or raise it with `shkv keyspace quota`";
     keyspaces
-        .map(|keyspace| format!("keyspace {} has reached its quota, and refuses puts: {advice}", keyspace.name))
+        .map(|keyspace| {
+            let delete = delete_advice(evidence.etcd_keyspaces.contains(&keyspace.id));
+            let advice = format!("{delete}, or raise it with `shkv keyspace quota`");
+            format!("keyspace {} has reached its quota, and refuses puts: {advice}", keyspace.name)
+        })
         .collect()
+}
+
+/// Returns how to free space. The history of an etcd keyspace keeps its deleted values.
+fn delete_advice(has_etcd: bool) -> &'static str {
+    if has_etcd { "delete rows, and compact etcd's history with `etcdctl compact`" } else { "delete rows" }
 }
 
 fn short_histories(evidence: &Evidence<'_>) -> Vec<String> {

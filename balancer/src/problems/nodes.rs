@@ -1,6 +1,6 @@
 //! Problems of single nodes, and of the links between them. Pure.
 
-use super::{Evidence, join_names, outage};
+use super::{Evidence, delete_advice, join_names, outage};
 use crate::health::links::NodePair;
 use shkv_proto::NodeId;
 use shkv_proto::message::NodeHealth;
@@ -13,8 +13,9 @@ pub(super) fn full_disks(evidence: &Evidence<'_>) -> Vec<String> {
     let nodes = evidence.status.nodes.iter().filter_map(|(_, result)| result.as_ref().ok());
     let names = join_names(nodes.filter(|node| node.disk_full).map(|node| node.name.clone()));
     let effect = "puts are refused unless most copies of their shard have space";
+    let delete = delete_advice(!evidence.etcd_keyspaces.is_empty());
     Vec::from_iter(names.map(|names| {
-        format!("the disk of {names} is full: {effect}; delete rows, add space, or add nodes and drain the full ones")
+        format!("the disk of {names} is full: {effect}; {delete}, add space, or add nodes and drain the full ones")
     }))
 }
 
