@@ -332,6 +332,15 @@ async fn console_shows_only_the_start_of_a_long_value() {
     page.click("#close").await;
     page.open_row("#rows tr:last-child a").await;
     assert_eq!(page.evaluate(state).await, json!([4, false, false, true]));
+
+    // Only the indented form of this value is too long.
+    let list = format!("[{}0]", "0,".repeat(100_000));
+    client.put("list", list.clone()).await.unwrap();
+    let buttons = "showRow({ ...dataAddress(), key: 'list' }), [save.hidden, document.getElementById('delete').hidden]";
+    let while_reading = format!("(location.hash = dataLink({{ ...dataAddress(), key: 'list' }}), {buttons})");
+    assert_eq!(page.evaluate(&while_reading).await, json!([true, true]), "the previous row can still be written");
+    page.wait_for("!value.hidden").await;
+    assert_eq!(page.evaluate(state).await, json!([list.len(), false, false, true]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

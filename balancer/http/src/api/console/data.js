@@ -76,6 +76,10 @@ const showFolder = async continues => {
 };
 
 const showRow = async address => {
+  // The buttons of the previous row must not stay while this one is read.
+  if (byId("editor").open && (edited.key !== address.key || edited.keyspace !== address.keyspace)) {
+    openEditor(address, { error: "reading …" });
+  }
   const read = snapshot => readRows(address.keyspace, [address.key], snapshot);
   const row = await readAsOf(address, read).then(rows => rows.get(address.key), error => ({ error: error.message }));
   if (dataLink(dataAddress()) === dataLink(address)) openEditor(address, row);

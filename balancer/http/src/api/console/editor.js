@@ -62,7 +62,9 @@ const showAs = (form, bytes) => {
 const showValue = bytes => {
   for (const form of Object.keys(FORMS).filter(form => form !== "json" || /^\s*[{[]/.test(bytes))) {
     try {
-      return showAs(form, bytes);
+      showAs(form, bytes);
+      // JSON that is too long only when indented can be edited as text.
+      if (form !== "json" || byId("cut").hidden) return;
     } catch {
       // The last form shows all values.
     }
@@ -116,7 +118,7 @@ const editedTtl = async () => {
     return rows[0]?.shkv_ttl_ms === undefined ? undefined : Math.max(rows[0].shkv_ttl_ms, 1) + "ms";
   } catch (error) {
     if (error.status === 501) return undefined; // no row expires at this feature level
-    throw new Error("The expiry of the row cannot be read. Nothing was saved: try again.");
+    throw new Error(`Nothing was saved, because the row cannot be read: ${error.message}`);
   }
 };
 
