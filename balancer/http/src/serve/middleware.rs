@@ -11,9 +11,9 @@ use crate::serve::normalize_path;
 use crate::serve::response::{ErrorFormat, empty_answer, text_answer};
 use crate::serve::response_budget::ResponseBudget;
 use crate::serve::route::{ResponseFuture, Route};
-use crate::serve::sliced_body::sliced;
 use crate::serve::table::Table;
 use crate::serve::unsupported::{self, Encoding};
+use crate::serve::yielding_body::yielding;
 use axum::BoxError;
 use axum::body::{Body, HttpBody};
 use axum::http::{HeaderName, HeaderValue, Method, Request, StatusCode, header};
@@ -122,7 +122,7 @@ impl HttpService {
         // Acquires memory before compression, because the size of a compressed response is unknown in advance.
         let admitting = move |request: Request<Body>| async move {
             let (route, method) = (*Route::of(request.extensions()), request.method().clone());
-            budget.admit(&method, route.error_format, inner(&route, request).await).map(sliced)
+            budget.admit(&method, route.error_format, inner(&route, request).await)
         };
         let compression = CompressionLayer::new().compress_when(GZIP.and(NOT_EVENTS).and(NOT_LINES));
         let compressing: MethodRouter = any(admitting).layer(compression).with_state(());
@@ -235,7 +235,7 @@ impl HttpService {
             }
         };
         let Ok(answer) = layers.call(request).await;
-        answer
+        if answer.headers().contains_key(header::CONTENT_ENCODING) { answer.map(yielding) } else { answer }
     }
 }
 
@@ -305,7 +305,7 @@ mod tests {
         match path {
             "/home" => panic!("deliberate panic"),
             "/docs" => "x".repeat(5_000).into_response(),
-            "/openapi.json" => "x".repeat(500_000).into_response(),
+            "/openapi.json" => (0..200_000).map(|_| rand::random()).collect::<Vec<u8>>().into_response(),
             "/fetch" => StatusCode::BAD_REQUEST.into_response(),
             _ => "fine".into_response(),
         }
@@ -363,7 +363,7 @@ mod tests {
         })
         .await;
         assert_eq!(answer.headers()[header::CONTENT_ENCODING], "gzip");
-        assert!(polls > 3, "the task has yielded {} times", polls - 1);
+        assert!(polls > 10, "the task has yielded {} times", polls - 1);
     }
 
     #[tokio::test]
