@@ -36,9 +36,9 @@ def machine() -> str:
     versions = record["versions"]
     previous = f" The previous release is {versions[PREVIOUS]}." if PREVIOUS in versions else ""
     text = (
-        f"The client and all servers share {record['cores']} cores, {record['memory_bytes'] / 2**30:.0f} GiB of memory "
-        f"and one disk. The peers are Valkey {versions[VALKEY]} and etcd {versions[ETCD]}. A turn takes "
-        f"{record['turn_s']} s for each system.{previous}"
+        f"The client and all servers share {record['cores']} cores ({record['processor']}), "
+        f"{record['memory_bytes'] / 2**30:.0f} GiB of memory and one disk. The peers are Valkey {versions[VALKEY]} and "
+        f"etcd {versions[ETCD]}. A turn takes {record['turn_s']} s for each system.{previous}"
     )
     return textwrap.fill(text, 120)
 
