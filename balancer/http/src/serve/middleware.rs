@@ -119,12 +119,14 @@ impl HttpService {
         response_budget: ResponseBudget,
     ) -> Self {
         let (inner, budget) = (dispatch.clone(), response_budget.clone());
+        let is_compressible = GZIP.and(NOT_EVENTS).and(NOT_LINES);
+        let compression = CompressionLayer::new().compress_when(is_compressible.clone());
         // Acquires memory before compression, because the size of a compressed response is unknown in advance.
         let admitting = move |request: Request<Body>| async move {
             let (route, method) = (*Route::of(request.extensions()), request.method().clone());
-            budget.admit(&method, route.error_format, inner(&route, request).await)
+            let answer = budget.admit(&method, route.error_format, inner(&route, request).await);
+            if is_compressible.should_compress(&answer) { answer.map(yielding) } else { answer }
         };
-        let compression = CompressionLayer::new().compress_when(GZIP.and(NOT_EVENTS).and(NOT_LINES));
         let compressing: MethodRouter = any(admitting).layer(compression).with_state(());
         Self {
             table,
@@ -235,7 +237,7 @@ impl HttpService {
             }
         };
         let Ok(answer) = layers.call(request).await;
-        if answer.headers().contains_key(header::CONTENT_ENCODING) { answer.map(yielding) } else { answer }
+        answer
     }
 }
 
@@ -305,7 +307,8 @@ mod tests {
         match path {
             "/home" => panic!("deliberate panic"),
             "/docs" => "x".repeat(5_000).into_response(),
-            "/openapi.json" => (0..200_000).map(|_| rand::random()).collect::<Vec<u8>>().into_response(),
+            "/openapi.json" => (0..900_000).map(|_| rand::random()).collect::<Vec<u8>>().into_response(),
+            "/metrics" => vec![0; 900_000].into_response(),
             "/fetch" => StatusCode::BAD_REQUEST.into_response(),
             _ => "fine".into_response(),
         }
@@ -354,16 +357,18 @@ mod tests {
 
     #[tokio::test]
     async fn other_tasks_run_while_a_response_is_compressed() {
-        let request = Request::builder().uri("/openapi.json").header(header::ACCEPT_ENCODING, "gzip");
-        let mut sending = pin!(send_request(request));
-        let mut polls = 0;
-        let (answer, _) = poll_fn(|context| {
-            polls += 1;
-            sending.as_mut().poll(context)
-        })
-        .await;
-        assert_eq!(answer.headers()[header::CONTENT_ENCODING], "gzip");
-        assert!(polls > 10, "the task has yielded {} times", polls - 1);
+        for path in ["/openapi.json", "/metrics"] {
+            let request = Request::builder().uri(path).header(header::ACCEPT_ENCODING, "gzip");
+            let mut sending = pin!(send_request(request));
+            let mut polls = 0;
+            let (answer, _) = poll_fn(|context| {
+                polls += 1;
+                sending.as_mut().poll(context)
+            })
+            .await;
+            assert_eq!(answer.headers()[header::CONTENT_ENCODING], "gzip");
+            assert!(polls > 10, "{path}: the task has yielded {} times", polls - 1);
+        }
     }
 
     #[tokio::test]
