@@ -405,6 +405,11 @@ async fn console_shows_folders_and_items_of_collections() {
     page.wait_for_table("items", json!([["id", "fields"], ["1-2", "f = v\ng = w"]])).await;
     assert_eq!(page.evaluate("document.getElementById('save').hidden").await, true);
 
+    execute(&mut redis, &format!("RPUSH app:long short {}", "x".repeat(1_000_000)));
+    page.go_to(&cluster, "data?key=app:long").await;
+    page.wait_for("/^short$/.test(items.rows[1]?.cells[1].textContent)").await;
+    assert_eq!(page.evaluate("/^x{150000} … [(].+ more[)]$/.test(items.rows[2].cells[1].textContent)").await, true);
+
     page.go_to(&cluster, "data?prefix=many/").await;
     page.wait_for("document.querySelectorAll('#rows tr').length === 50").await;
     page.click("#more").await;

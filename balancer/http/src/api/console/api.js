@@ -1,6 +1,7 @@
 // Requests to the balancer. Each has a timeout, so that a server that hangs is noticed.
 
 const REQUEST_TIMEOUT_MS = 15000;
+const TOKEN_REFUSED = "The access token is refused: it may be revoked or expired. Reload the page to enter another";
 
 // Builds URLs from the origin, because fetch rejects relative URLs if the page's address contains credentials.
 const absoluteUrl = path => location.origin + path;
@@ -25,6 +26,7 @@ const request = async (path, { timeoutMs = REQUEST_TIMEOUT_MS, ...options } = {}
   } catch {
     // A proxy sends pages of its own.
   }
+  if (response.status === 401) message = TOKEN_REFUSED;
   throw Object.assign(new Error(message), { status: response.status });
 };
 

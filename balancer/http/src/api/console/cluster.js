@@ -61,7 +61,7 @@ const showState = () => {
     const since = cluster ? ` The figures are from ${formatClock(cluster.readAt)}.` : "";
     byId("state").className = "bad";
     const cause = pollError?.status === 401
-      ? "The access token is refused: it may be revoked or expired. Reload the page to enter another"
+      ? TOKEN_REFUSED
       : `No answer from this balancer${pollError ? `: ${pollError.message}` : ""}`;
     return showParagraphs(byId("state"), [`${cause}.${since}`]);
   }

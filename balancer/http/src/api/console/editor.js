@@ -25,8 +25,10 @@ const FORMS = {
   },
 };
 
-// A browser takes seconds to lay out a longer text field.
+// A browser takes seconds to lay out a longer text field or table.
 const SHOWN_CHARS_MAX = 300000;
+// Numbers and the ids of streams are never cut.
+const CELL_CHARS_MIN = 50;
 
 // The open row: its `keyspace`, its `key` and `version` unless it is new, and the `form`, `text` and `bytes` of its
 // value as it was last shown.
@@ -71,8 +73,25 @@ const showValue = bytes => {
   }
 };
 
+const contentOf = cell => typeof cell === "string" ? cell : atob(cell.b64);
+
+// Returns the length at which the cells of a collection are cut. Those of a large one get equal shares.
+const cellCharsMax = items => {
+  const lengths = items.flat().map(cell => contentOf(cell).length);
+  if (lengths.reduce((sum, length) => sum + length, 0) <= SHOWN_CHARS_MAX) return Infinity;
+  return Math.max(Math.floor(SHOWN_CHARS_MAX / lengths.length), CELL_CHARS_MIN);
+};
+
+const cellLabel = (cell, charsMax) => {
+  const content = contentOf(cell);
+  const start = content.slice(0, charsMax);
+  const label = labelOf(typeof cell === "string" ? bytesOfText(start) : start);
+  return start === content ? label : `${label} … (${formatCount(content.length - start.length)} more)`;
+};
+
 const showItems = ({ type, items }) => {
-  const labels = item => item.map(cell => labelOf(typeof cell === "string" ? bytesOfText(cell) : atob(cell.b64)));
+  const charsMax = cellCharsMax(items);
+  const labels = item => item.map(cell => cellLabel(cell, charsMax));
   const pairs = cells => cells.map((cell, at) => cell + (at % 2 ? "\n" : " = ")).join("").trimEnd();
   const cellsOf = ([first, ...rest], index) =>
     type === "list" ? [index, first] : type === "stream" ? [first, pairs(rest)] : [first, ...rest];
