@@ -40,7 +40,7 @@ async fn row_route_writes_reads_and_deletes() {
     let head = http.send("HEAD", path, &[], b"").await;
     assert_eq!((head.status, head.header("content-length")), (200, Some("200000")));
     let same = http.send("GET", path, &[("if-none-match", &etag)], b"").await;
-    assert_eq!((same.status, same.body.len()), (304, 0));
+    assert_eq!((same.status, same.body.len(), same.header("vary")), (304, 0, got.header("vary")));
     let weak = format!("\"other\", W/{etag}");
     assert_eq!(http.send("GET", path, &[("if-none-match", &weak)], b"").await.status, 304);
     let packed = http.send("GET", path, &[("accept-encoding", "gzip")], b"").await;

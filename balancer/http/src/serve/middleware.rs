@@ -188,7 +188,7 @@ impl HttpService {
         {
             answer.headers_mut().insert(header::ETAG, tag); // the ETag must differ for different bytes
         }
-        if !accepts_encoding && GZIP.should_compress(&answer) {
+        if (!accepts_encoding && GZIP.should_compress(&answer)) || answer.status() == StatusCode::NOT_MODIFIED {
             // Tells caches that the response depends on `Accept-Encoding`.
             answer.headers_mut().append(header::VARY, HeaderValue::from_static("accept-encoding"));
         }
