@@ -221,7 +221,11 @@ fn reached_quotas(evidence: &Evidence<'_>) -> Vec<String> {
 
 /// Returns how to free space. The history of an etcd keyspace keeps its deleted values.
 fn delete_advice(has_etcd: bool) -> &'static str {
-    if has_etcd { "delete rows, and compact etcd's history with `etcdctl compact`" } else { "delete rows" }
+    if has_etcd {
+        "delete rows and run `etcdctl compact REVISION` (which frees their space within a minute)"
+    } else {
+        "delete rows"
+    }
 }
 
 fn short_histories(evidence: &Evidence<'_>) -> Vec<String> {
