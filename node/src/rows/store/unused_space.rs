@@ -5,8 +5,10 @@ use super::tables::rows_named;
 use super::{Store, expiries};
 use redb::{ReadableTableMetadata, TableError};
 
-/// Less unused space than this is never returned.
+/// Less unused space than this starts no first rewrite.
 const UNUSED_BYTES_MIN: u64 = 16 << 20;
+/// The minimum after a rewrite, once flushes have stopped. A rewrite may have begun while rows were still being removed.
+const REST_BYTES_MIN: u64 = 2 << 20;
 /// Growth of the file that flushes alone may cause, beyond [`GROWTH_FACTOR`] times its rows.
 const GROWTH_BYTES: u64 = 256 << 20;
 const GROWTH_FACTOR: u64 = 3;
@@ -34,6 +36,7 @@ pub struct UnusedSpace {
     used_bytes_peak: u64,
     /// The size of the file at the start, or after the last rewrite.
     first_disk_bytes: u64,
+    is_rewritten: bool,
 }
 
 impl UnusedSpace {
@@ -41,7 +44,7 @@ impl UnusedSpace {
     #[must_use]
     pub fn new(usage: FileUsage, is_rewritten: bool) -> Self {
         let used_bytes_peak = usage.used_bytes.filter(|_| is_rewritten).unwrap_or(usage.disk_bytes);
-        Self { used_bytes_peak, first_disk_bytes: usage.disk_bytes }
+        Self { used_bytes_peak, first_disk_bytes: usage.disk_bytes, is_rewritten }
     }
 
     /// Returns the bytes that a rewrite would return, or 0 if it is not worth its cost. `is_idle` means that flushes have
@@ -53,15 +56,16 @@ impl UnusedSpace {
         };
         self.used_bytes_peak = self.used_bytes_peak.max(used);
         let unused = usage.disk_bytes.saturating_sub(used);
+        let unused_bytes_min = if is_idle && self.is_rewritten { REST_BYTES_MIN } else { UNUSED_BYTES_MIN };
         // A sweep of all runs frees up to a quarter.
-        let has_shrunk = self.used_bytes_peak - used > used / 4 + UNUSED_BYTES_MIN / 2;
+        let has_shrunk = self.used_bytes_peak - used > used / 4 + unused_bytes_min / 2;
         let grown_bytes_min = match is_idle {
             true => self.first_disk_bytes + UNUSED_BYTES_MIN / 2,
             // While a read snapshot is old, no page is reused.
             false => GROWTH_FACTOR * used.max(self.first_disk_bytes) + GROWTH_BYTES,
         };
         let has_grown = usage.disk_bytes > grown_bytes_min;
-        if unused > used / 2 + UNUSED_BYTES_MIN && (has_shrunk || has_grown) { unused } else { 0 }
+        if unused > used / 2 + unused_bytes_min && (has_shrunk || has_grown) { unused } else { 0 }
     }
 }
 
@@ -116,6 +120,14 @@ mod tests {
     #[test]
     fn growth_by_overwrites_is_returned_when_they_stop() {
         assert_eq!(UnusedSpace::new(usage(100, 100), true).returnable_bytes(usage(250, 100), true), 150 << 20);
+    }
+
+    #[test]
+    fn rows_that_are_removed_after_an_early_rewrite_are_returned_too() {
+        let mut space = UnusedSpace::new(usage(12, 12), true);
+        assert_eq!(space.returnable_bytes(usage(12, 1), false), 0, "the next flush reuses the pages");
+        assert_eq!(space.returnable_bytes(usage(12, 1), true), 11 << 20);
+        assert_eq!(UnusedSpace::new(usage(1, 1), true).returnable_bytes(usage(6, 1), true), 0, "nothing was removed");
     }
 
     #[test]
