@@ -360,10 +360,22 @@ async fn move_survives_killed_balancer() {
     let holder = controlled.control.unwrap().controller.unwrap();
     assert_eq!(holder.addr, addr, "the first balancer must be the controller");
 
-    let drain = ["drain", "a", "--wait", "1ns"];
-    let output = Command::new(binary()).env("SHKV_ADDR", &addr).args(drain).output().unwrap();
-    assert_eq!(output.status.code(), Some(4), "a drain that is still running must have an unknown outcome");
-    wait_for_status(&client, |status| shards(status).iter().any(|shard| shard.replicas.len() > 3)).await;
+    // All moves may end between two polls. Then the replicas move back, and the drain starts again.
+    let is_moving = |status: &StatusDone| shards(status).iter().any(|shard| shard.replicas.len() > 3);
+    let is_drained = |status: &StatusDone| replica_counts(status)[&node_id(status, "a")] == 0;
+    let drain = async || {
+        let line = ["drain", "a", "--wait", "1ns"];
+        let output = Command::new(binary()).env("SHKV_ADDR", &addr).args(line).output().unwrap();
+        if is_moving(&wait_for_status(&client, |status| is_moving(status) || is_drained(status)).await) {
+            return Some(output.status.code());
+        }
+        println!("the drain has ended before a move was seen");
+        run_at(&addr, &["drain", "a", "--undo"]).unwrap();
+        wait_for_status(&client, |status| is_fully_replicated(status, 3) && is_even(status)).await;
+        None
+    };
+    let code = wait_for("a replica is moving", drain, Option::is_some).await.flatten();
+    assert_eq!(code, Some(4), "a drain that is still running must have an unknown outcome");
     first.kill();
     let killed = Instant::now();
     let taken = wait_for_status(&client, |status| {
