@@ -53,7 +53,8 @@ REDIS_WORK = {
     "LPUSH": "-t lpush",
     "RPOP": "-t rpop",
     "XADD": "-t xadd",
-    "HSET of one large key": "-t hset",
+    # `-t hset` repeats one value, and shkv writes nothing for a field that has it already.
+    "HSET of one large key": f"hset myhash element:__rand_int__ {'__rand_int__':x<100}",
     "ZADD of one large key": "-t zadd",
 }
 ETCD_WORK = {"puts_per_s": "conditional puts", "gets_per_s": "linearizable gets", "listed_per_s": "listed keys"}
@@ -99,6 +100,7 @@ def redis_rate(options: str, addr: str) -> float:
     if "rpop" in options:
         run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "lpush", "-P", 64, "-n", 40_000 * TURN_S)
     command = ["valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "--duration", TURN_S, "--csv"]
+    command += ["--seed", random.getrandbits(31)]  # its own seeds recur, and a ZADD that recurs changes nothing
     return float(run(*command, *options.split()).splitlines()[-1].split('"')[3])
 
 
@@ -148,9 +150,11 @@ class Benchmark:
             url = f"valkey://{valkey.addrs[0]}"
 
             def one_turn(work: tuple[str, int, int]) -> Turn:
-                own, peer = self.load(clusters[SHKV], work, "--peer", url)
-                earlier = {PREVIOUS: self.load(clusters[PREVIOUS], work)[0]} if PREVIOUS in clusters else {}
-                return {system: it["ops_per_sec"] for system, it in ({SHKV: own, VALKEY: peer} | earlier).items()}
+                rates: Turn = {}
+                for name in random.sample(list(clusters), len(clusters)):  # as in `in_turn`
+                    measured = self.load(clusters[name], work, *(("--peer", url) if name == SHKV else ()))
+                    rates |= {system: it["ops_per_sec"] for system, it in zip((name, VALKEY), measured, strict=False)}
+                return rates
 
             for work in NATIVE_WORK:
                 rounds = compare("native", "{}, {} × {}".format(*work), VALKEY, partial(one_turn, work))
