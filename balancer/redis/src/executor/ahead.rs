@@ -22,17 +22,27 @@ use tokio::time::Instant;
 const EVALUATION_PERCENT_MIN: u32 = 30;
 /// Percentage of the other clients of the key that the next round waits for. The last ones often arrive too late.
 const ARRIVED_PERCENT: usize = 80;
+/// Number of rounds over which times are averaged. Small and large rounds often alternate.
+const AVERAGED_ROUNDS: u32 = 16;
 
 /// The measurements of the last rounds of a group.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    pub(super) evaluation: Duration,
-    pub(super) commit: Duration,
+    /// Moving averages.
+    evaluation: Duration,
+    commit: Duration,
     /// Number of requests that the last round has answered, or that the current one has left waiting.
     pub(super) other_clients: usize,
 }
 
 impl Pace {
+    /// Records the times of a round that has committed.
+    pub(super) fn record(&mut self, evaluation: Duration, commit: Duration) {
+        for (average, time) in [(&mut self.evaluation, evaluation), (&mut self.commit, commit)] {
+            *average = (*average * (AVERAGED_ROUNDS - 1) + time) / AVERAGED_ROUNDS;
+        }
+    }
+
     /// Returns the number of waiting requests from which they are evaluated ahead; `None` if that does not pay.
     pub(super) fn requests_to_await(&self) -> Option<usize> {
         // In a simulation an evaluation takes no time.
@@ -107,10 +117,14 @@ mod tests {
 
     #[test]
     fn only_long_evaluations_overlap_a_commit() {
-        let pace = |evaluation_us, other_clients| {
-            let (evaluation, commit) = (Duration::from_micros(evaluation_us), Duration::from_millis(1));
-            Pace { evaluation, commit, other_clients }.requests_to_await()
+        let awaited = |evaluations_us: [u64; 2], other_clients| {
+            let mut pace = Pace { other_clients, ..Pace::default() };
+            for evaluation_us in evaluations_us.repeat(10) {
+                pace.record(Duration::from_micros(evaluation_us), Duration::from_millis(1));
+            }
+            pace.requests_to_await()
         };
-        assert_eq!([pace(100, 25), pace(500, 25), pace(500, 0)], [None, Some(20), Some(1)]);
+        assert_eq!([awaited([500, 500], 25), awaited([500, 500], 0)], [Some(20), Some(1)]);
+        assert_eq!([awaited([800, 100], 25), awaited([50, 400], 25)], [Some(20), None], "no single round decides");
     }
 }

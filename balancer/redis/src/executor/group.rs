@@ -331,14 +331,12 @@ impl Group {
         let forget = |_: &Failure| script.into_iter().for_each(|it| executor.used_keys.record(database, it, [].iter()));
         access.read_with_likely(&keys, likely, &mut rows).await.inspect_err(forget)?;
 
-        let evaluated = if let Some(ahead) = ahead {
-            (rows, self.pace.evaluation) = (ahead.rows, ahead.time);
-            ahead.pass.admit(access, &rows)?
+        let (evaluated, evaluation_time) = if let Some(ahead) = ahead {
+            rows = ahead.rows;
+            (ahead.pass.admit(access, &rows)?, ahead.time)
         } else {
             let began = Instant::now();
-            let evaluated = evaluate(requests, access, &mut rows).await?;
-            self.pace.evaluation = began.elapsed();
-            evaluated
+            (evaluate(requests, access, &mut rows).await?, began.elapsed())
         };
         let mut outcomes = match evaluated {
             Evaluated::Complete(outcomes) => outcomes,
@@ -371,10 +369,12 @@ impl Group {
             // If this round has needed pages or a thread, the next one probably would, too.
             let is_simple = is_reused && rows.loaded_bytes == 0 && rows.capacity == Capacity::Inline;
             let may_overlap = is_simple && outcomes.len() == self.requests.len();
+            let began = Instant::now();
             (version, next) = self.commit(access, &rows, may_overlap).await.inspect_err(|_| {
                 self.contention.record(&rows);
                 observer.iter().for_each(|observer| observer.after_failure(database, &rows));
             })?;
+            self.pace.record(evaluation_time, began.elapsed());
         }
         for footprint in outcomes.iter_mut().flatten().filter_map(|committed| committed.footprint.as_mut()) {
             rows.complete_footprint(footprint, observer.is_some());
@@ -413,25 +413,23 @@ impl Group {
         rows: &RowSet,
         may_overlap: bool,
     ) -> Result<(Option<u64>, Option<Box<EvaluatedAhead>>), Failure> {
-        let (queues, began) = (&access.executor.queues, Instant::now());
+        let queues = &access.executor.queues;
         let awaited = self.pace.requests_to_await().filter(|_| may_overlap);
         let next_rows = awaited.and_then(|_| NextRows::after(rows)).map(Box::new);
         let mut commit = std::pin::pin!(access.commit(rows));
         let mut next = None;
         let version = match next_rows.zip(awaited) {
             None => commit.await?,
-            Some((next_rows, awaited)) => {
-                tokio::select! { // the commit is awaited in both arms; the wait is cancel-safe
-                    biased;
-                    version = &mut commit => version?,
-                    () = queues.until_waiting(next_rows.queue(), awaited) => {
-                        next = self.evaluate_ahead(*next_rows);
-                        commit.await?
-                    }
+            // The commit is awaited in both arms, and the wait is cancel-safe.
+            Some((next_rows, awaited)) => tokio::select! {
+                biased;
+                version = &mut commit => version?,
+                () = queues.until_waiting(next_rows.queue(), awaited) => {
+                    next = self.evaluate_ahead(*next_rows);
+                    commit.await?
                 }
-            }
+            },
         };
-        self.pace.commit = began.elapsed();
         Ok((version, next))
     }
 
