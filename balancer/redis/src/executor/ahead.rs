@@ -4,7 +4,7 @@
 //! dropped unless that commit succeeds. Its own commit then requires the version that the previous one has written.
 //!
 //! The requests that arrive after it wait for one more round, so rounds are smaller and commits more frequent. That
-//! pays only if evaluations take long, as those of sorted sets do: lists would lose a tenth. A second commit in flight
+//! pays only if evaluations take long, as they do for sorted sets: lists would lose a tenth. A second commit in flight
 //! gains nothing.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: compares evaluations with commits")]
@@ -18,7 +18,7 @@ use shkv_net::platform;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time of an evaluation, as a percentage of that of a commit, from which the next one overlaps the commit.
+/// Percentage of a commit's time that evaluations must take, so that the next one overlaps the commit.
 const EVALUATION_PERCENT_MIN: u32 = 30;
 /// Percentage of the other clients of the key that the next round waits for. The last ones often arrive too late.
 const ARRIVED_PERCENT: usize = 80;

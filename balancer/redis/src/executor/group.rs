@@ -406,7 +406,7 @@ impl Group {
         Ok(())
     }
 
-    /// Commits a round. If it `may_overlap`, takes the next requests from their queue and evaluates them meanwhile.
+    /// Commits a round. If it `may_overlap`, takes the next requests from their queue and evaluates them concurrently.
     async fn commit(
         &mut self,
         access: &mut Access<'_>,

@@ -7,7 +7,7 @@ use redb::{ReadableTableMetadata, TableError};
 
 /// Less unused space than this starts no first rewrite.
 const UNUSED_BYTES_MIN: u64 = 16 << 20;
-/// The minimum after a rewrite, once flushes have stopped. A rewrite may have begun while rows were still being removed.
+/// The minimum after a rewrite, once flushes have stopped. A rewrite may have started while rows were still being removed.
 const REST_BYTES_MIN: u64 = 2 << 20;
 /// Growth of the file that flushes alone may cause, beyond [`GROWTH_FACTOR`] times its rows.
 const GROWTH_BYTES: u64 = 256 << 20;
