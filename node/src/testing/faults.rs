@@ -334,8 +334,6 @@ pub enum Bug {
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
     ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
-    /// Redis commands that are evaluated during a commit do not see it.
-    AheadOfOldRow = platform::FAULT_AHEAD_OF_OLD_ROW,
     /// A shard takes a write for new if it has evicted its client, and the write states a low age.
     EvictedClientsForgotten = 300,
     /// Above a quota, all writes but plain deletes are refused.
@@ -367,7 +365,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 88] = [
+    pub const ALL: [Self; 87] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -436,7 +434,6 @@ impl Bug {
         Self::ExecUnchecked,
         Self::UndeclaredKeysNotHeld,
         Self::ClaimsIgnored,
-        Self::AheadOfOldRow,
         Self::DropNotClosed,
         Self::EvictedClientsForgotten,
         Self::RemedyRefused,

@@ -238,7 +238,6 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
 
         // Redis.
         Bug::ExecUnchecked => aimed(directed::REDIS_CONFLICTS, &["redis: "]),
-        Bug::AheadOfOldRow => aimed(directed::BUSY_COLLECTION, &["redis: "]),
         Bug::UndeclaredKeysNotHeld => aimed(directed::BUSY_KEY, &["a command is starved"]),
         Bug::ClaimsIgnored => {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];

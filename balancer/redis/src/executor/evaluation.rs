@@ -43,8 +43,8 @@ pub(super) enum Evaluated {
 }
 
 /// The result of one evaluation.
-pub(super) struct Pass {
-    pub(super) outcomes: Vec<Option<Committed>>,
+struct Pass {
+    outcomes: Vec<Option<Committed>>,
     /// Size of the replies and the new values.
     bytes: usize,
     /// Whether the round is large or slow enough without the remaining transactions.
@@ -72,7 +72,10 @@ pub(super) async fn evaluate(
             requests = &requests[..pass.outcomes.len()];
         }
         if rows.needed_capacity <= rows.capacity && !rows.is_incomplete() {
-            let Some(text) = rows.abort.take() else { return pass.admit(access, rows) };
+            let Some(text) = rows.abort.take() else {
+                access.reserve(rows, pass.bytes)?;
+                return Ok(Evaluated::Complete(pass.outcomes));
+            };
             let failure = Failure::refusal(RefusalCode::BatchLimits, text);
             return if rows.is_encoded { Err(failure) } else { Ok(Evaluated::Aborted(pass.outcomes.len(), failure)) };
         }
@@ -89,21 +92,6 @@ pub(super) async fn evaluate(
             return Ok(Evaluated::Outdated);
         }
         rows.reset();
-    }
-}
-
-/// Evaluates requests once, on this thread. Returns `None` if they miss something, need more capacity, or fail.
-pub(super) fn evaluate_without_reading(requests: &[Request], rows: &mut RowSet) -> Option<Pass> {
-    let pass = run(requests.iter().map(|request| (&request.transaction, request.seed)), rows.now * 1_000, rows);
-    (rows.needed_capacity <= rows.capacity && !rows.is_incomplete() && rows.abort.is_none()).then_some(pass)
-}
-
-impl Pass {
-    /// Gives a round the time and the memory for the commit of this complete evaluation.
-    pub(super) fn admit(self, access: &mut Access<'_>, rows: &RowSet) -> Result<Evaluated, Failure> {
-        access.allow_size(rows.states.len(), self.bytes);
-        access.reserve(rows, self.bytes)?;
-        Ok(Evaluated::Complete(self.outcomes))
     }
 }
 

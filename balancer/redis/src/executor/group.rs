@@ -1,12 +1,11 @@
 //! Executes a batch of requests in rounds. A round evaluates some of the requests and commits their results together.
 //!
-//! A round starts when the previous one has committed and replied; waiting for more requests would leave the processors
-//! idle. Only the evaluation of a busy collection may start [earlier](super::ahead).
+//! A round starts when the previous one has committed and replied. Starting it earlier takes the processors from that
+//! work, and waiting for more requests leaves them idle.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: backs off after conflicts")]
 
 use super::Executor;
-use super::ahead::{EvaluatedAhead, NextRows, Pace};
 use super::commit::Access;
 use super::contention::Contention;
 use super::deadline::Deadline;
@@ -19,7 +18,6 @@ use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::commands::evaluate::needs_row;
 use crate::script::Digest;
-use crate::storage::capacity::Capacity;
 use crate::storage::encoding::CollectionType;
 use crate::storage::footprint::Footprint;
 use crate::storage::rows::{Row, RowSet};
@@ -52,9 +50,8 @@ pub(super) struct Group {
     /// The row that the last round has written, if that was its only one. It saves the next round a read.
     last_written: Option<WrittenRow>,
     contention: Contention,
-    /// When the batch was started, or has last taken further requests.
+    /// When the batch was started.
     started: Instant,
-    pace: Pace,
 }
 
 struct WrittenRow {
@@ -62,8 +59,6 @@ struct WrittenRow {
     key: Bytes,
     version: u64,
     row: Row,
-    /// The round that was evaluated on this row during its commit.
-    next: Option<Box<EvaluatedAhead>>,
 }
 
 /// The failed rounds since a request was last finished.
@@ -116,7 +111,6 @@ impl Group {
             last_written: None,
             contention: Contention::default(),
             started: Instant::now(),
-            pace: Pace::default(),
         }
     }
 
@@ -275,7 +269,6 @@ impl Group {
 
     async fn execute(&mut self, count: usize, access: &mut Access<'_>) -> Result<(), RoundError> {
         let (executor, last_written) = (access.executor, self.last_written.take());
-        let count_before = self.requests.len();
         let requests = &self.requests.make_contiguous()[..count];
         let database = requests[0].transaction.database;
 
@@ -319,11 +312,9 @@ impl Group {
                 && requests.iter().all(ignores_time)
         });
         let is_reused = reused.is_some();
-        let mut ahead = None;
-        if let Some(WrittenRow { key, version, row, next, .. }) = reused {
+        if let Some(WrittenRow { key, version, row, .. }) = reused {
             rows.load(key, Some((version, row)));
             keys.clear();
-            ahead = next.and_then(|next| next.confirm(version, requests));
         }
         let script = first_script(requests);
         let likely = script.map(|script| executor.used_keys.likely(database, script)).unwrap_or_default();
@@ -331,14 +322,7 @@ impl Group {
         let forget = |_: &Failure| script.into_iter().for_each(|it| executor.used_keys.record(database, it, [].iter()));
         access.read_with_likely(&keys, likely, &mut rows).await.inspect_err(forget)?;
 
-        let (evaluated, evaluation_time) = if let Some(ahead) = ahead {
-            rows = ahead.rows;
-            (ahead.pass.admit(access, &rows)?, ahead.time)
-        } else {
-            let began = Instant::now();
-            (evaluate(requests, access, &mut rows).await?, began.elapsed())
-        };
-        let mut outcomes = match evaluated {
+        let mut outcomes = match evaluate(requests, access, &mut rows).await? {
             Evaluated::Complete(outcomes) => outcomes,
             Evaluated::Aborted(index, failure) => return Err(RoundError::Aborted(index, failure)),
             Evaluated::Outdated => {
@@ -360,21 +344,16 @@ impl Group {
         let needs_snapshot = requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot())
             || rows.states.iter().any(|(key, state)| state.is_read && keys.binary_search(key).is_err());
         let observer = only_writer(&requests[..outcomes.len()]);
-        let (mut version, mut next) = (None, None);
+        let mut version = None;
         if is_written || (needs_snapshot && rows.states.values().filter(|state| state.is_read).count() > 1) {
             if self.hold(&rows)? && is_written && executor.turns.must_wait(&self.keys, self.due()) {
                 return Err(RoundError::Repeat(0));
             }
             observer.iter().for_each(|observer| observer.before_commit(database, &rows));
-            // If this round has needed pages or a thread, the next one probably would, too.
-            let is_simple = is_reused && rows.loaded_bytes == 0 && rows.capacity == Capacity::Inline;
-            let may_overlap = is_simple && outcomes.len() == self.requests.len();
-            let began = Instant::now();
-            (version, next) = self.commit(access, &rows, may_overlap).await.inspect_err(|_| {
+            version = access.commit(&rows).await.inspect_err(|_| {
                 self.contention.record(&rows);
                 observer.iter().for_each(|observer| observer.after_failure(database, &rows));
             })?;
-            self.pace.record(evaluation_time, began.elapsed());
         }
         for footprint in outcomes.iter_mut().flatten().filter_map(|committed| committed.footprint.as_mut()) {
             rows.complete_footprint(footprint, observer.is_some());
@@ -383,72 +362,14 @@ impl Group {
             let kind = state.row.as_ref().and_then(|row| CollectionType::of(&row.value));
             (key_id(database, key), kind.map(|kind| (kind, state.items.unwrap_or(usize::MAX))))
         });
-        self.pace.other_clients = outcomes.len();
-        let is_extended = self.requests.len() > count_before;
-        if let Some(key) = rows.states.keys().next().filter(|_| is_extended) {
-            self.pace.other_clients += executor.queues.count_waiting(key_id(database, key));
-        }
         self.finish_all(outcomes, access.deadline(), written);
-        if is_extended {
-            self.release_unused_keys();
-        }
         if let (Some(keyspace), Some(version), 1) = (access.resolved.keyspace, version, rows.states.len())
             && let Some((key, state)) = rows.states.pop_first()
         {
-            self.last_written = state.row.filter(|row| !row.depends_on_time()).map(|row| WrittenRow {
-                keyspace,
-                key,
-                version,
-                row,
-                next,
-            });
+            self.last_written =
+                state.row.filter(|row| !row.depends_on_time()).map(|row| WrittenRow { keyspace, key, version, row });
         }
         Ok(())
-    }
-
-    /// Commits a round. If it `may_overlap`, takes the next requests from their queue and evaluates them concurrently.
-    async fn commit(
-        &mut self,
-        access: &mut Access<'_>,
-        rows: &RowSet,
-        may_overlap: bool,
-    ) -> Result<(Option<u64>, Option<Box<EvaluatedAhead>>), Failure> {
-        let queues = &access.executor.queues;
-        let awaited = self.pace.requests_to_await().filter(|_| may_overlap);
-        let next_rows = awaited.and_then(|_| NextRows::after(rows)).map(Box::new);
-        let mut commit = std::pin::pin!(access.commit(rows));
-        let mut next = None;
-        let version = match next_rows.zip(awaited) {
-            None => commit.await?,
-            // The commit is awaited in both arms, and the wait is cancel-safe.
-            Some((next_rows, awaited)) => tokio::select! {
-                biased;
-                version = &mut commit => version?,
-                () = queues.until_waiting(next_rows.queue(), awaited) => {
-                    next = self.evaluate_ahead(*next_rows);
-                    commit.await?
-                }
-            },
-        };
-        Ok((version, next))
-    }
-
-    fn evaluate_ahead(&mut self, rows: NextRows) -> Option<Box<EvaluatedAhead>> {
-        let in_flight = self.requests.len();
-        let mut batch = Batch { requests: std::mem::take(&mut self.requests), keys: std::mem::take(&mut self.keys) };
-        self.executor.queues.extend(&mut batch, rows.queue(), |request| rows.suffice_for(request));
-        (self.requests, self.keys) = (batch.requests, batch.keys);
-        let added = Some(&self.requests.make_contiguous()[in_flight..]).filter(|added| !added.is_empty())?;
-        rows.evaluate(added).map(Box::new)
-    }
-
-    /// Makes the remaining requests a batch of their own. A batch that keeps taking requests must neither block the
-    /// connections of the finished ones, nor keep their precedence over other balancers.
-    fn release_unused_keys(&mut self) {
-        let used = self.requests.iter().flat_map(|request| &request.keys).copied().collect();
-        let keys = &std::mem::replace(&mut self.keys, used) - &self.keys;
-        self.started = Instant::now();
-        self.executor.release(Batch { keys, ..Batch::default() }).into_iter().for_each(|it| self.executor.start(it));
     }
 
     /// Finishes the first requests after their commit, and wakes the clients that wait for the written keys.

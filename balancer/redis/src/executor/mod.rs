@@ -30,7 +30,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits: ends requests that wait too long")]
 
-mod ahead;
 mod clock;
 mod commit;
 mod contention;

@@ -8,7 +8,6 @@ use shkv_proto::access::Caller;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Maximum number of requests in a batch.
@@ -45,8 +44,6 @@ struct Queue {
     /// Whether a running batch holds the key.
     is_held: bool,
     tickets: VecDeque<u64>,
-    /// A number of tickets that the holder waits for. Dropping the sender notifies it.
-    awaited: Option<(usize, oneshot::Sender<()>)>,
 }
 
 impl Queues {
@@ -70,28 +67,6 @@ impl Queues {
         keys.iter().for_each(|key| queues.entry(*key).or_default().is_held = true);
         held.extend(keys);
         true
-    }
-
-    /// Returns the number of requests that wait for a key.
-    pub(super) fn count_waiting(&self, key: u64) -> usize {
-        self.0.lock().queues.get(&key).map_or(0, |queue| queue.tickets.len())
-    }
-
-    /// Waits until `count` requests wait for a key that the caller holds.
-    pub(super) async fn until_waiting(&self, key: u64, count: usize) {
-        let (sender, receiver) = oneshot::channel();
-        let awaited = |queue: &mut Queue| queue.awaited = (queue.tickets.len() < count).then_some((count, sender));
-        self.0.lock().change(key, awaited);
-        let _ = receiver.await; // it is only ever closed
-    }
-
-    /// Adds the first requests of a key's queue to the batch that holds it, up to one that cannot start or is not `wanted`.
-    pub(super) fn extend(&self, batch: &mut Batch, key: u64, wanted: impl Fn(&Request) -> bool) {
-        let table = &mut *self.0.lock();
-        while let Some(&ticket) = table.queues[&key].tickets.front()
-            && wanted(&table.waiting[&ticket])
-            && table.move_into(batch, ticket)
-        {}
     }
 
     /// Releases the keys of a batch, and returns its unfinished requests to the queues. Returns the batches that can start.
@@ -149,8 +124,7 @@ impl Table {
         }
         let ticket = request.ticket;
         for key in &request.keys {
-            let Queue { tickets, awaited, .. } = self.queues.entry(*key).or_default();
-            awaited.take_if(|(count, _)| tickets.len() + 1 >= *count);
+            let tickets = &mut self.queues.entry(*key).or_default().tickets;
             match tickets.back() {
                 Some(last) if *last > ticket => {
                     tickets.insert(tickets.partition_point(|other| *other < ticket), ticket);
@@ -177,33 +151,25 @@ impl Table {
     fn start(&mut self, ticket: u64) -> Option<Batch> {
         let (mut batch, mut candidates) = (Batch::default(), BTreeSet::from([ticket]));
         while let Some(ticket) = candidates.pop_first() {
-            if self.move_into(&mut batch, ticket) {
-                let keys = batch.requests.back().into_iter().flat_map(|request| &request.keys);
-                candidates.extend(keys.filter_map(|key| self.queues[key].tickets.front()));
+            let Entry::Occupied(waiting) = self.waiting.entry(ticket) else { continue };
+            let is_next = |key: &u64| {
+                let queue = &self.queues[key];
+                queue.tickets.front() == Some(&ticket) && queue.is_held == batch.keys.contains(key)
+            };
+            if !waiting.get().keys.iter().all(is_next) || !batch.accepts(waiting.get()) {
+                continue;
             }
+            let request = waiting.remove();
+            for key in &request.keys {
+                let queue = self.queues.get_mut(key).expect("checked above");
+                queue.tickets.pop_front();
+                queue.is_held = true;
+                batch.keys.insert(*key);
+                candidates.extend(queue.tickets.front());
+            }
+            batch.requests.push_back(request);
         }
         (!batch.requests.is_empty()).then_some(batch)
-    }
-
-    /// Moves a request into a batch, if it waits for nothing but that batch. Returns whether it has.
-    fn move_into(&mut self, batch: &mut Batch, ticket: u64) -> bool {
-        let Entry::Occupied(waiting) = self.waiting.entry(ticket) else { return false };
-        let is_next = |key: &u64| {
-            let queue = &self.queues[key];
-            queue.tickets.front() == Some(&ticket) && queue.is_held == batch.keys.contains(key)
-        };
-        if !waiting.get().keys.iter().all(is_next) || !batch.accepts(waiting.get()) {
-            return false;
-        }
-        let request = waiting.remove();
-        for key in &request.keys {
-            let queue = self.queues.get_mut(key).expect("checked above");
-            queue.tickets.pop_front();
-            queue.is_held = true;
-            batch.keys.insert(*key);
-        }
-        batch.requests.push_back(request);
-        true
     }
 }
 
@@ -277,27 +243,6 @@ mod tests {
         assert_eq!(finish(&queues, &running[1]).len(), 0, "the last request must not overtake RENAME");
         let next = finish(&queues, &running[0]);
         assert_eq!(next.iter().map(|batch| batch.requests.len()).collect::<Vec<_>>(), [3]);
-    }
-
-    #[test]
-    fn running_batch_takes_only_the_next_requests_of_its_key() {
-        use futures_util::FutureExt;
-        let (queues, key) = (Queues::default(), key_id(0, b"a"));
-        let mut running = queues.push(vec![request("INCR a"), request("INCR b").in_order_of(7)]);
-        let mut two_wait = Box::pin(queues.until_waiting(key, 2));
-        for (line, connection) in [("INCR a", 6), ("INCR a", 7)] {
-            assert!((&mut two_wait).now_or_never().is_none());
-            assert!(queues.push(vec![request(line).in_order_of(connection)]).is_empty());
-        }
-        assert!(two_wait.now_or_never().is_some());
-        assert!(queues.push(vec![request("GET a"), request("INCR a")]).is_empty());
-
-        let is_write = |request: &Request| request.transaction.writes();
-        queues.extend(&mut running[0], key, is_write);
-        assert_eq!(queues.count_waiting(key), 3, "the second one must follow the running command of its connection");
-        assert!(finish(&queues, &running[1]).is_empty());
-        queues.extend(&mut running[0], key, is_write);
-        assert_eq!((running[0].requests.len(), queues.count_waiting(key)), (3, 2), "none may overtake GET");
     }
 
     proptest! {

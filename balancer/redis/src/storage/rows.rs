@@ -151,17 +151,6 @@ impl RowSet {
         Self { now, time_us: now * 1_000, seed, pages, ..Self::default() }
     }
 
-    /// Returns an empty set with the same settings, which can read the pages that this one has created.
-    pub(crate) fn successor(&self) -> Self {
-        Self {
-            database: self.database,
-            is_flat_only: self.is_flat_only,
-            dumps_released_format: self.dumps_released_format,
-            caller: self.caller.clone(),
-            ..Self::new(self.now, 0, self.pages.successor())
-        }
-    }
-
     /// Sets the seed and the time of the next commands.
     pub(crate) fn begin_transaction(&mut self, seed: u64, time_us: u64) {
         self.transactions += 1;

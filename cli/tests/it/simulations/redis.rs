@@ -28,11 +28,6 @@ fn redis_commands_on_a_busy_key_end_in_time() {
 }
 
 #[test]
-fn commands_that_are_evaluated_during_a_commit_are_linearizable() {
-    assert_directed_valid(directed::BUSY_COLLECTION, 4);
-}
-
-#[test]
 fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));

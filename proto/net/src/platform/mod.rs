@@ -65,9 +65,6 @@ pub const FAULT_CLAIMS_IGNORED: u64 = 1_004;
 /// Fault for [`has_fault`]: the balancer drops a keyspace without closing its shards.
 pub const FAULT_DROP_NOT_CLOSED: u64 = 1_005;
 
-/// Fault for [`has_fault`]: the balancer evaluates the next Redis commands on the row before the commit in flight.
-pub const FAULT_AHEAD_OF_OLD_ROW: u64 = 1_006;
-
 /// Fault for [`has_fault`]: the balancer takes a copy for complete if it lacks few log entries, however old they are.
 pub const FAULT_LAG_IN_ENTRIES: u64 = 1_010;
 

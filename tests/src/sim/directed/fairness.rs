@@ -41,7 +41,7 @@ const LONG_SCRIPT: &str =
 /// Number of calls of the long script.
 const LONG_CALLS: usize = 3;
 /// Longest time of a short command, as the manual states it.
-pub(super) const SHORT_TIME_MAX: Duration = Duration::from_millis(2_500);
+const SHORT_TIME_MAX: Duration = Duration::from_millis(2_500);
 /// Longest time of the long script: it loses two conflicts before it claims the key, and the first claim creates a keyspace.
 const LONG_TIME_MAX: Duration = Duration::from_millis(5_500);
 /// Longest pause of a busy client, in milliseconds.

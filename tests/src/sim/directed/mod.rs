@@ -1,7 +1,6 @@
 //! Directed scenarios: the clients and checkers of a random cluster, with one kind of fault that is aimed at one mechanism. Most seeds of
 //! such a scenario find a [planted bug](super::planted) that random faults seldom find.
 
-mod busy_collection;
 mod clients;
 mod etcd;
 mod fairness;
@@ -27,7 +26,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use busy_collection::BUSY_COLLECTION;
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
@@ -54,7 +52,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 41] = [
+pub const ALL: [Scenario; 40] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -84,7 +82,6 @@ pub const ALL: [Scenario; 41] = [
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,
     BUSY_LOCKS,
-    BUSY_COLLECTION,
     SWAPS,
     SWAP_OF_EQUALS,
     DROPS,

@@ -93,8 +93,6 @@ struct PageTable {
     missing: BTreeMap<PageVersion, u64>,
     /// Pages that the evaluation has created.
     created: BTreeMap<PageVersion, Arc<Page>>,
-    /// Pages of the commit that the evaluation follows. They enter the cache only when that has succeeded.
-    inherited: BTreeMap<PageVersion, Arc<Page>>,
     /// Hidden rows to write; `None` deletes the row.
     writes: BTreeMap<Bytes, Option<Bytes>>,
     /// For each stored tree that was used, the key of its owner's hidden row, and the key of the row that held its root.
@@ -109,13 +107,6 @@ impl Pages {
     pub(crate) fn with_cache(cache: Arc<PageCache>, keyspace: Option<KeyspaceId>) -> Self {
         let cache = keyspace.map(|keyspace| (cache, keyspace));
         Self(Arc::new(Mutex::new(PageTable { cache, ..PageTable::default() })))
-    }
-
-    /// Returns the pages for an evaluation that starts from the result of this one.
-    pub(crate) fn successor(&self) -> Self {
-        let table = self.0.lock();
-        let (cache, inherited) = (table.cache.clone(), table.created.clone());
-        Self(Arc::new(Mutex::new(PageTable { cache, inherited, ..PageTable::default() })))
     }
 
     /// Sets whether commands wait for pages that are not loaded.
@@ -140,9 +131,7 @@ impl Pages {
         if let Some(page) = table.loaded.get(&version).or_else(|| table.created.get(&version)) {
             return Some(page.clone());
         }
-        let cached = table.inherited.remove(&version);
-        let cached =
-            cached.or_else(|| table.cache.as_ref().and_then(|(cache, keyspace)| cache.get((*keyspace, version))));
+        let cached = table.cache.as_ref().and_then(|(cache, keyspace)| cache.get((*keyspace, version)));
         match &cached {
             Some(page) => drop(table.loaded.insert(version, page.clone())),
             None => drop(table.missing.insert(version, tree)),
