@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import figures
-from figures import DURABLE_VALKEY, ETCD, SHKV, VALKEY
+from figures import DURABLE_VALKEY, ETCD, EVERYSEC_VALKEY, SHKV, VALKEY
 from matplotlib import rcParams
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, LogLocator, NullFormatter, ScalarFormatter
@@ -13,8 +13,16 @@ COLOURS = {SHKV: "#1d5fd6", VALKEY: "#6e7781", DURABLE_VALKEY: "#b4480b", ETCD: 
 RATIO_SECTIONS = {
     "durable": "Redis port, beside Valkey with the same durability",
     "etcd": "etcd port, beside etcd",
-    "native": "Native client, beside Valkey with asynchronous replicas",
-    "redis": "Redis port, beside Valkey with asynchronous replicas",
+    "native": "Native client, beside Valkey with appendfsync always",
+    "redis": "Redis port, beside Valkey with appendfsync always",
+}
+SOAK_PANELS = {
+    "rates": "writes per second",
+    "latency_ms": "slowest batch in ms",
+    "memory_mib": "memory in MiB",
+    "disk_mib": "disk in MiB",
+    "lag_s": "lag in s",
+    "lag_entries": "lag in log entries",
 }
 
 rcParams["svg.fonttype"] = "none"
@@ -40,7 +48,11 @@ def draw_ratios() -> None:
         ratios = [figures.ratio(record["rounds"], SHKV, record["peer"]) for record in records]
         colours = [COLOURS[SHKV if ratio >= 1 else VALKEY] for ratio in ratios]
         bars = axes.barh([record["work"] for record in records], ratios, color=colours)
-        axes.bar_label(bars, fmt="%.2f", padding=-26, color="white")
+        axes.bar_label(bars, fmt="%.2f", padding=6)
+        if EVERYSEC_VALKEY in records[0]["rounds"]:
+            everysec = [figures.ratio(record["rounds"], SHKV, EVERYSEC_VALKEY) for record in records]
+            axes.plot(everysec, range(len(records)), "d", color="black", markersize=4, label="beside everysec")
+            axes.legend(frameon=False, loc="lower right")
         axes.axvline(1, color="black", linewidth=0.8, zorder=0)
         axes.invert_yaxis()
         axes.set_title(title, loc="left")
@@ -84,19 +96,45 @@ def draw_growth() -> None:
 
 
 def draw_failover() -> None:
-    figure = new_figure(1.7)
-    axes = figure.subplots()
     records = figures.read("failover")
+    figure = new_figure(0.7 + 0.5 * len(records))
+    axes = figure.subplots()
     for line, record in enumerate(records):
         kill = figures.median_kill(record)
         axes.eventplot(kill["acknowledged_s"], lineoffsets=line, linelengths=0.6, color=COLOURS[record["system"]])
     axes.axvline(0, color="black", linewidth=0.8)
-    axes.set_yticks(range(len(records)), [record["system"] for record in records])
+    axes.set_yticks(range(len(records)), [f"{it['system']}, {it['fault']}" for it in records])
     axes.invert_yaxis()
-    axes.set_xlabel("seconds since the leader was killed; each stroke is an acknowledged write")
+    axes.set_xlabel("seconds since the leader failed; each stroke is an acknowledged write")
     save(figure, "failover")
 
 
-if __name__ == "__main__":
+def draw_soak(record: figures.Record) -> Figure:
+    figure = new_figure(9)
+    samples = record["samples"]
+    minutes = [sample["at_s"] / 60 for sample in samples]
+    all_axes = figure.subplots(len(SOAK_PANELS), sharex=True)
+    jobs = record["loaded"]
+    for axes, (field, label) in zip(all_axes, SOAK_PANELS.items(), strict=True):
+        for name in dict.fromkeys(name for sample in samples for name in sample[field]):
+            axes.plot(minutes, [sample[field].get(name) for sample in samples], linewidth=1, label=name)
+        for job in jobs.values():
+            axes.axvspan(job["at_s"] / 60, (job["at_s"] + job["took_s"]) / 60, color="#eaeef2", zorder=0)
+        if field == "latency_ms":
+            axes.set(ylabel=label, yscale="log", ylim=1)
+            axes.yaxis.set_major_formatter(ScalarFormatter())
+            axes.yaxis.set_minor_formatter(NullFormatter())
+        else:
+            axes.set(ylabel=label, ylim=0)
+        axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
+    starts = [job["at_s"] / 60 for job in jobs.values()]
+    all_axes[0].secondary_xaxis("top").set_xticks(starts, list(jobs), rotation=60, ha="left")
+    all_axes[-1].set_xlabel("minutes under load")
+    return figure
+
+
+def draw_all() -> None:
     for draw in (draw_ratios, draw_latency, draw_growth, draw_failover):
         draw()
+    for record in figures.read("soak"):
+        save(draw_soak(record), "soak")

@@ -1,4 +1,8 @@
-"""The records of a run, which are the lines of bench/figures.jsonl."""
+"""The records of the published runs, which are the lines of bench/figures.jsonl.
+
+A run starts with a record of the section `machine`, which describes the build, machine and method of the records that
+follow it. All records of another section belong to one run.
+"""
 
 import json
 import statistics
@@ -7,25 +11,50 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
+FILE = ROOT / "bench/figures.jsonl"
 
 SHKV = "shkv"
 PREVIOUS = "previous release"
 VALKEY = "Valkey"
+EVERYSEC_VALKEY = "Valkey with everysec"
 DURABLE_VALKEY = "Valkey with WAITAOF"
 ETCD = "etcd"
+
+KILLED = "killed process"
+FROZEN = "lost machine"
 
 Record = dict[str, Any]
 # The results of each system, in the order of the rounds.
 Rounds = dict[str, list[float]]
 
+_runs: list[list[Record]] = []
+for _record in map(json.loads, FILE.read_text().splitlines()):
+    if _record["section"] == "machine":
+        _runs.append([])
+    _runs[-1].append(_record)
+
+
+def begin_run(**fields: object) -> None:
+    _runs.append([{"section": "machine", **fields}])
+
 
 def write(section: str, **fields: object) -> None:
-    print(json.dumps({"section": section, **fields}), flush=True)
+    """Adds a record to the current run, and drops its section from earlier runs. Only `save` changes the file."""
+    for run in _runs[:-1]:
+        run[:] = [record for record in run if record["section"] != section]
+    _runs[-1].append({"section": section, **fields})
+
+
+def save() -> None:
+    FILE.write_text("".join(f"{json.dumps(record)}\n" for run in _runs if len(run) > 1 for record in run))
 
 
 def read(section: str) -> list[Record]:
-    records = map(json.loads, (ROOT / "bench/figures.jsonl").read_text().splitlines())
-    return [record for record in records if record["section"] == section]
+    return [record for run in _runs for record in run if record["section"] == section]
+
+
+def machine_of(section: str) -> Record:
+    return next(run[0] for run in _runs if any(record["section"] == section for record in run))
 
 
 def ratios(rounds: Rounds, system: str, peer: str) -> list[float]:

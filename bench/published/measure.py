@@ -1,9 +1,7 @@
-"""Measures all published figures, and prints them as lines of JSON."""
+"""Measures shkv beside Valkey and etcd, and publishes the figures."""
 
-import argparse
 import json
 import os
-import platform
 import random
 import re
 import statistics
@@ -18,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import figures
-from failover import kill_leader
-from figures import DURABLE_VALKEY, ETCD, PREVIOUS, ROOT, SHKV, VALKEY, Rounds
+import pages
+import publish
+from failover import SIGNALS, kill_leader
+from figures import DURABLE_VALKEY, ETCD, EVERYSEC_VALKEY, PREVIOUS, ROOT, SHKV, VALKEY, Rounds
 from servers import SETTLE_S, Etcd, Shkv, Valkey, call_etcd, port_of, run
 
 # The rate of each system in one turn.
@@ -28,10 +28,7 @@ Turn = dict[str, float]
 # Short turns let all systems meet the same phases of a machine whose speed varies.
 TURN_S = int(os.environ.get("SHKV_BENCH_SECS", "1"))
 ROUNDS = 3
-# The rounds get more turns, until their ratios agree.
-TURNS_MIN = 2 * ROUNDS
-TURNS_MAX = 12 * ROUNDS
-DEVIATION_MAX = 0.1
+ROUND_TURNS = 4
 KILLS = 5
 ROW_COUNTS = (100_000, 1_000_000, 10_000_000, 30_000_000)
 # Long enough for puts to fill the memtables.
@@ -67,28 +64,6 @@ def rounds_of(turns: list[Turn]) -> Rounds:
     return {system: [round(statistics.mean(it[system] for it in part), 1) for part in parts] for system in turns[0]}
 
 
-def compare_all(section: str, peer: str, turns: Iterable[dict[str, Turn]]) -> dict[str, Rounds]:
-    """Takes turns, each with the rates of some kinds of work, until the rounds of all kinds agree. Records them."""
-    taken: list[dict[str, Turn]] = []
-    results: dict[str, Rounds] = {}
-    for turn in islice(turns, TURNS_MAX):
-        taken.append(turn)
-        if len(taken) >= TURNS_MIN and len(taken) % ROUNDS == 0:
-            results = {work: rounds_of([it[work] for it in taken]) for work in turn}
-            if all(figures.deviation(figures.ratios(it, SHKV, peer)) <= DEVIATION_MAX for it in results.values()):
-                break
-    if not results:
-        raise RuntimeError(f"the measurement of {section} has ended early")
-    for work, rounds in results.items():
-        print(f"{section}, {work}: {figures.ratio(rounds, SHKV, peer):.2f} in {len(taken)} turns", file=sys.stderr)
-        figures.write(section, work=work, peer=peer, turns=len(taken), rounds=rounds)
-    return results
-
-
-def compare(section: str, work: str, peer: str, one_turn: Callable[[], Turn]) -> Rounds:
-    return compare_all(section, peer, ({work: one_turn()} for _ in count()))[work]
-
-
 def in_turn(measure: Callable[[str], float], addrs: Callable[[], dict[str, str]]) -> Turn:
     """Measures the systems in random order, because each may still be flushing while the next one is measured."""
     systems = addrs()
@@ -98,7 +73,7 @@ def in_turn(measure: Callable[[str], float], addrs: Callable[[], dict[str, str]]
 def redis_rate(options: str, addr: str) -> float:
     # RPOP must not empty its list.
     if "rpop" in options:
-        run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "lpush", "-P", 64, "-n", 40_000 * TURN_S)
+        run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "lpush", "-P", 64, "-n", 100_000 * TURN_S)
     command = ["valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "--duration", TURN_S, "--csv"]
     command += ["--seed", random.getrandbits(31)]  # its own seeds recur, and a ZADD that recurs changes nothing
     return float(run(*command, *options.split()).splitlines()[-1].split('"')[3])
@@ -109,9 +84,25 @@ def job_rate(addr: str) -> float:
 
 
 class Benchmark:
-    def __init__(self, folder: Path, previous: Path | None) -> None:
+    def __init__(self, folder: Path, others: list[Path], round_turns: int) -> None:
         self.bench = folder / "shkv-bench"
-        self.binaries = {SHKV: folder / "shkv"} | ({PREVIOUS: previous} if previous else {})
+        self.binaries = {SHKV: folder / "shkv"}
+        self.binaries |= {PREVIOUS if len(others) == 1 else f"binary {it}": it for it in others}
+        self.turns = ROUNDS * round_turns
+
+    def compare_all(self, section: str, peer: str, turns: Iterable[dict[str, Turn]]) -> dict[str, Rounds]:
+        """Takes the turns of all rounds, each with the rates of some kinds of work, and records them."""
+        taken = list(islice(turns, self.turns))
+        if len(taken) < self.turns:
+            raise RuntimeError(f"the measurement of {section} has ended early")
+        results = {work: rounds_of([it[work] for it in taken]) for work in taken[0]}
+        for work, rounds in results.items():
+            print(f"{section}, {work}: {figures.ratio(rounds, SHKV, peer):.2f}", file=sys.stderr)
+            figures.write(section, work=work, peer=peer, turns=self.turns, rounds=rounds)
+        return results
+
+    def compare(self, section: str, work: str, peer: str, one_turn: Callable[[], Turn]) -> Rounds:
+        return self.compare_all(section, peer, ({work: one_turn()} for _ in count()))[work]
 
     @contextmanager
     def clusters(self, front: str | None = None) -> Iterator[dict[str, Shkv]]:
@@ -131,33 +122,33 @@ class Benchmark:
             raise RuntimeError(f"requests have failed: {command}")
         return measured
 
-    def machine(self) -> None:
+    def machine(self, section: str, built_by: str | None) -> None:
         def version(*command: object) -> str:
             return str(re.findall(r"\d+\.\d+\.\d+", run(*command, "--version"))[0])
 
         versions = {name: version(binary) for name, binary in self.binaries.items()}
-        versions |= {VALKEY: version("valkey-server"), ETCD: version("etcd")}
-        memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        cores = len(os.sched_getaffinity(0))
-        models = re.findall(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-        processor = models[0] if models else platform.machine()
-        build = run(self.binaries[SHKV], "--version").strip()
-        hardware = {"processor": processor, "cores": cores, "memory_bytes": memory_bytes}
-        figures.write("machine", **hardware, turn_s=TURN_S, versions=versions, build=build)
+        if section in ("native", "redis", "durable"):
+            versions[VALKEY] = version("valkey-server")
+        if section in ("etcd", "failover"):
+            versions[ETCD] = version("etcd")
+        method = {"turn_s": TURN_S, "round_turns": self.turns // ROUNDS}
+        publish.begin_run(self.binaries[SHKV], built_by, versions=versions, **method)
 
     def native(self) -> None:
-        with Valkey() as valkey, self.clusters() as clusters:
+        with Valkey() as valkey, Valkey("everysec") as everysec, self.clusters() as clusters:
             url = f"valkey://{valkey.addrs[0]}"
+            peers = ("--peer", url, "--peer", f"valkey://{everysec.addrs[0]}")
 
             def one_turn(work: tuple[str, int, int]) -> Turn:
                 rates: Turn = {}
                 for name in random.sample(list(clusters), len(clusters)):  # as in `in_turn`
-                    measured = self.load(clusters[name], work, *(("--peer", url) if name == SHKV else ()))
-                    rates |= {system: it["ops_per_sec"] for system, it in zip((name, VALKEY), measured, strict=False)}
+                    measured = self.load(clusters[name], work, *(peers if name == SHKV else ()))
+                    systems = (name, VALKEY, EVERYSEC_VALKEY)
+                    rates |= {system: it["ops_per_sec"] for system, it in zip(systems, measured, strict=False)}
                 return rates
 
             for work in NATIVE_WORK:
-                rounds = compare("native", "{}, {} × {}".format(*work), VALKEY, partial(one_turn, work))
+                rounds = self.compare("native", "{}, {} × {}".format(*work), VALKEY, partial(one_turn, work))
                 if work == NATIVE_WORK[0]:
                     self.latencies(clusters[SHKV], url, max(rounds[SHKV]))
 
@@ -170,21 +161,21 @@ class Benchmark:
                 fields = {name: it[name] for name in ("ops_per_sec", "p50_us", "p99_us")}
                 figures.write("latency", system=system, rate=rate, **fields)
 
+    @contextmanager
+    def redis_servers(self) -> Iterator[Callable[[], dict[str, str]]]:
+        """Starts all systems, and yields a function that returns the address of each one's primary."""
+        with Valkey() as valkey, Valkey("everysec") as everysec, self.clusters("redis") as clusters:
+            peers = {VALKEY: valkey.addrs[0], EVERYSEC_VALKEY: everysec.addrs[0]}
+            yield lambda: peers | {name: it.addrs[it.leader()] for name, it in clusters.items()}
+
     def redis(self) -> None:
-        with Valkey() as valkey, self.clusters("redis") as clusters:
-
-            def addrs() -> dict[str, str]:
-                return {VALKEY: valkey.addrs[0]} | {name: it.addrs[it.leader()] for name, it in clusters.items()}
-
+        with self.redis_servers() as addrs:
             for addr in addrs().values():  # the rows that GET reads
                 run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "set", "-P", 64, "-n", 500_000)
             for work, options in REDIS_WORK.items():
-                compare("redis", work, VALKEY, partial(in_turn, partial(redis_rate, options), addrs))
-
-    def jobs(self) -> None:
-        with Valkey() as valkey, self.clusters("redis") as clusters:
-            addrs = {VALKEY: valkey.addrs[0]} | {name: it.addrs[it.leader()] for name, it in clusters.items()}
-            compare("redis", "jobs of one BullMQ worker", VALKEY, partial(in_turn, job_rate, lambda: addrs))
+                self.compare("redis", work, VALKEY, partial(in_turn, partial(redis_rate, options), addrs))
+        with self.redis_servers() as addrs:
+            self.compare("redis", "jobs of one BullMQ worker", VALKEY, partial(in_turn, job_rate, addrs))
 
     def durable(self) -> None:
         with Valkey() as valkey, Shkv(self.binaries[SHKV], "redis") as cluster:
@@ -198,14 +189,14 @@ class Benchmark:
 
             # Not one client: alone, it gets about one reply to WAITAOF a second from Valkey.
             for work in (("put", 64, 1), ("put", 16, 16)):
-                compare("durable", "SET, {1} × {2}".format(*work), DURABLE_VALKEY, partial(one_turn, work))
+                self.compare("durable", "SET, {1} × {2}".format(*work), DURABLE_VALKEY, partial(one_turn, work))
 
     def etcd(self) -> None:
         with Etcd() as etcd, self.clusters("etcd") as clusters:
             addrs = {name: it.addrs for name, it in clusters.items()} | {ETCD: etcd.addrs}
             peers = [word for it in addrs.values() for word in ("--peer", "etcd://" + ",".join(it))]
             keys = ["--keys", 200_000, "--values", "json", "--value-bytes", 1_000]
-            command = [self.bench, "kubernetes", *keys, "--secs", 2 * TURN_S, "--rounds", TURNS_MAX, *peers]
+            command = [self.bench, "kubernetes", *keys, "--secs", 2 * TURN_S, "--rounds", self.turns, *peers]
 
             def turns(output: Iterable[str]) -> Iterator[dict[str, Turn]]:
                 lines = (line | {"listed_per_s": 100_000 / line["list_s"]} for line in map(json.loads, output))
@@ -214,7 +205,7 @@ class Benchmark:
 
             with subprocess.Popen([str(word) for word in command], stdout=subprocess.PIPE, text=True) as process:
                 try:
-                    compare_all("etcd", ETCD, turns(process.stdout or ()))
+                    self.compare_all("etcd", ETCD, turns(process.stdout or ()))
                     if process.poll():
                         raise RuntimeError(f"requests have failed: {command}")
                 finally:
@@ -226,7 +217,9 @@ class Benchmark:
             with start() as cluster:
                 call_etcd(cluster.addrs[0], "kv/put", {"key": "AQ=="})  # creates the keyspace
                 time.sleep(SETTLE_S)
-                figures.write("failover", system=system, kills=[kill_leader(cluster, it) for it in range(KILLS)])
+                for fault in SIGNALS:
+                    kills = [kill_leader(cluster, fault, it) for it in range(KILLS)]
+                    figures.write("failover", system=system, fault=fault, kills=kills)
 
     def growth(self) -> None:
         with Shkv(self.binaries[SHKV]) as cluster:
@@ -245,20 +238,26 @@ class Benchmark:
 
 
 def main() -> None:
-    sections = ["machine", "native", "redis", "jobs", "durable", "etcd", "failover", "growth"]
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path, help="the folder of shkv and shkv-bench")
-    parser.add_argument("--previous", type=Path, help="the binary of the previous release")
+    sections = ["native", "redis", "durable", "etcd", "failover", "growth"]
+    parser = publish.argument_parser("bench/run", __doc__)
+    parser.add_argument("--previous", type=Path, action="append", default=[], help="the previous release's binary")
     parser.add_argument("--only", choices=sections, action="append", help="measure only this section")
+    parser.add_argument("--turns", type=int, default=ROUND_TURNS, help="the turns in each round")
     arguments = parser.parse_args()
-    benchmark = Benchmark(arguments.folder, arguments.previous)
+    if arguments.turns < 1:
+        parser.error(f"--turns is {arguments.turns}; the minimum is 1")
+    benchmark = Benchmark(arguments.folder, arguments.previous, arguments.turns)
     selected = arguments.only or sections
     began = time.monotonic()
     try:
         for number, section in enumerate(selected, 1):
             minutes = (time.monotonic() - began) / 60
             print(f"== {section} ({number} of {len(selected)}, after {minutes:.0f} minutes)", file=sys.stderr)
+            benchmark.machine(section, arguments.built_by)
             getattr(benchmark, section)()
+            print(pages.PARTS[section](), end="\n\n", flush=True)
+            if not arguments.print:
+                publish.publish()
     except (FileNotFoundError, RuntimeError) as error:
         sys.exit(f"bench/run: {error}")
 

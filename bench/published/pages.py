@@ -11,10 +11,12 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 import figures
-from figures import ETCD, PREVIOUS, SHKV, VALKEY, Record
+import soak_bars
+from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, PREVIOUS, SHKV, VALKEY, Record
 
 PAGES = ("README.md", "docs/internals/benchmarks.md")
 MARKED = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+TITLES = {VALKEY: "Valkey, `always`", EVERYSEC_VALKEY: "Valkey, `everysec`"}
 
 
 def table(head: list[str], rows: Iterable[list[str]]) -> str:
@@ -31,31 +33,61 @@ def count(rows: int) -> str:
     return f"{rows // 10**6} million" if rows >= 10**6 else f"{rows:,}"
 
 
-def machine() -> str:
-    [record] = figures.read("machine")
-    versions = record["versions"]
-    previous = f" The previous release is {versions[PREVIOUS]}." if PREVIOUS in versions else ""
+def paragraph(text: str) -> str:
+    return textwrap.fill(text, 120, break_on_hyphens=False)
+
+
+def origin(section: str) -> str:
+    """Describes the build, the machine and the rounds of a section's figures."""
+    machine = figures.machine_of(section)
+    records = figures.read(section)
+    build = re.sub(r" \d{4}-\d\d-\d\d", "", machine["build"])
+    if machine.get("built_by"):
+        build += f" from `{machine['built_by']}`"
+    systems = " ".join(system for it in records for system in it.get("rounds", [it.get("system", "")]))
+    peers = [f"{it} {machine['versions'][it]}" for it in (VALKEY, ETCD, PREVIOUS) if it in systems]
     text = (
-        f"The client and all servers share {record['cores']} cores ({record['processor']}), "
-        f"{record['memory_bytes'] / 2**30:.0f} GiB of memory and one disk. The peers are Valkey {versions[VALKEY]} and "
-        f"etcd {versions[ETCD]}. A turn takes {record['turn_s']} s for each system.{previous}"
+        f"Measured: {', '.join([build, *peers])}; on {machine['cores']} cores ({machine['processor']}) with "
+        f"{machine['memory_bytes'] / 2**30:.0f} GiB."
     )
-    return textwrap.fill(text, 120)
+    if section not in ("failover", "soak"):
+        text += f" A turn takes {machine['turn_s']} s."
+    if "rounds" in records[0]:
+        if turns := machine.get("round_turns"):
+            text += f" Each round has {turns} turn{'s' if turns > 1 else ''}."
+        else:
+            text += " These rounds grew from 2 to at most 12 turns until they agreed within a tenth, which narrows ±."
+    return paragraph(text)
+
+
+def with_origin(section: str, part: Callable[[], str]) -> str:
+    return f"{part()}\n\n{origin(section)}"
 
 
 def comparison(section: str) -> str:
     records = figures.read(section)
     peer = records[0]["peer"]
-    others = [system for system in records[0]["rounds"] if system not in (SHKV, peer)]
+    systems = records[0]["rounds"]
+    peers = [system for system in (peer, EVERYSEC_VALKEY) if system in systems]
+    others = [system for system in systems if system not in (SHKV, *peers)]
 
     def row(record: Record) -> list[str]:
         rounds = record["rounds"]
-        ratios = figures.ratios(rounds, SHKV, peer)
-        rates = [rate(statistics.median(rounds[system])) for system in (SHKV, peer)]
-        own = f"**{statistics.median(ratios):.2f}** ± {100 * figures.deviation(ratios):.0f} %"
-        return [record["work"], *rates, own, *(f"{figures.ratio(rounds, system, peer):.2f}" for system in others)]
+        cells = [record["work"], rate(statistics.median(rounds[SHKV]))]
+        for system in peers:
+            ratios = figures.ratios(rounds, SHKV, system)
+            cells.append(rate(statistics.median(rounds[system])))
+            cells.append(f"**{statistics.median(ratios):.2f}** ± {100 * figures.deviation(ratios):.0f} %")
+        return [*cells, *(f"{figures.ratio(rounds, system, peer):.2f}" for system in others)]
 
-    return table(["per second", SHKV, peer, "ratio", *(f"ratio of the {it}" for it in others)], map(row, records))
+    head = ["per second", SHKV, *(title for it in peers for title in (TITLES.get(it, it), "ratio"))]
+    text = table([*head, *(f"{it} ÷ {TITLES.get(peer, peer)}" for it in others)], map(row, records))
+    if PREVIOUS in others:
+        mean = statistics.geometric_mean(figures.ratio(it["rounds"], SHKV, PREVIOUS) for it in records)
+        text += f"\n\nshkv has {mean:.2f} times the throughput of the previous release, as the rows' geometric mean."
+    if peers == [VALKEY]:
+        text += "\nThis table has no figures for `everysec`."
+    return text
 
 
 def growth() -> str:
@@ -72,46 +104,79 @@ def failover() -> str:
         pauses = [figures.pause_s(kill) for kill in record["kills"]]
         times = [f"{pause:.2f} s" for pause in (min(pauses), statistics.median(pauses), max(pauses))]
         writes = sum(len(kill["acknowledged_s"]) for kill in record["kills"])
-        return [record["system"], *times, f"{sum(kill['lost'] for kill in record['kills'])} of {writes:,}"]
+        lost = sum(kill["lost"] for kill in record["kills"])
+        return [record["system"], record["fault"], *times, f"{lost} of {writes:,}"]
 
-    return table(
-        ["", "shortest pause", "median", "longest", "acknowledged writes lost"], map(row, figures.read("failover"))
+    head = ["", "fault", "shortest pause", "median", "longest", "acknowledged writes lost"]
+    return table(head, map(row, figures.read("failover")))
+
+
+def soak_tables(record: Record) -> str:
+    rates = ", ".join(f"{name} {rate(value)}" for name, value in record["rates"].items())
+    share = "half of their highest rates" if record["is_calibrated"] else "given rates"
+    text = (
+        f"With {record['rows_bytes'] / 1e6:,.0f} MB of rows, the clients wrote for {record['load_s'] / 60:.1f} minutes "
+        f"at {share}. Writes per second: {rates}."
     )
+    rows = ([it.name, it.measured, it.limit, "met" if it.is_met else "**missed**"] for it in soak_bars.check(record))
+    return f"{paragraph(text)}\n\n{table(['', 'measured', 'bar', 'result'], rows)}"
+
+
+def soak() -> str:
+    records = figures.read("soak")
+    if not records:
+        return ""
+    chart = "![Rates, latency, memory, disk and lag during the jobs](../pictures/soak.svg)"
+    return "\n\n".join(["### Results", chart, soak_tables(records[0]), origin("soak")])
 
 
 def highlights() -> str:
-    pauses = {it["system"]: figures.pause_s(figures.median_kill(it)) for it in figures.read("failover")}
+    pauses = {(it["system"], it["fault"]): figures.pause_s(figures.median_kill(it)) for it in figures.read("failover")}
+
+    def pause(fault: str, event: str) -> str:
+        return f"**{pauses[SHKV, fault]:.2f} s** if {event} (etcd {pauses[ETCD, fault]:.2f} s)"
+
+    lost = "[about 1 s](docs/internals/failover.md) if its machine is lost"
+    if (SHKV, FROZEN) in pauses:
+        lost = pause(FROZEN, "its machine is lost")
+
     durable = next(it for it in figures.read("durable") if it["work"] == "SET, 64 × 1")
+    waiting = f"**{figures.ratio(durable['rounds'], SHKV, durable['peer']):.1f} ×** at the same durability (`WAITAOF`)"
+    sets = next(it for it in figures.read("redis") if it["work"] == "SET")["rounds"]
+    plain = f"without `WAITAOF`, **{figures.ratio(sets, SHKV, VALKEY):.2f} ×** at `appendfsync always`"
+    if EVERYSEC_VALKEY in sets:
+        plain += f" and **{figures.ratio(sets, SHKV, EVERYSEC_VALKEY):.2f} ×** at `everysec`"
+
     largest = figures.read("growth")[-1]
-    head = [
-        f"{pauses[SHKV]:.1f} s",
-        f"{figures.ratio(durable['rounds'], SHKV, durable['peer']):.1f} ×",
-        f"{largest['memory_bytes'] >> 20} MiB",
+    memory = f"**{largest['memory_bytes'] >> 20} MiB** for a member's process"
+    cache = f"plus the page cache for its file of **{largest['disk_bytes'] / 2**30:.1f} GiB**, or reads from disk"
+    rows = [
+        ["pause of writes at a failover", pause(KILLED, "the leader's process dies"), lost],
+        ["`SET`s, relative to Valkey", waiting, plain],
+        [f"memory with {count(largest['rows'])} rows", memory, cache],
     ]
-    texts = [
-        f"without writes after the leader is killed; etcd {pauses[ETCD]:.1f} s",
-        "the `SET`s of Valkey with the same durability",
-        f"of memory for a member with {count(largest['rows'])} rows",
-    ]
-    return table(head, [texts])
+    return table(["", "shkv", "but"], rows)
 
 
 PARTS: dict[str, Callable[[], str]] = {
-    **{section: partial(comparison, section) for section in ("native", "redis", "durable", "etcd")},
-    **{part.__name__: part for part in (machine, growth, failover, highlights)},
+    **{it: partial(with_origin, it, partial(comparison, it)) for it in ("native", "redis", "durable", "etcd")},
+    **{part.__name__: partial(with_origin, part.__name__, part) for part in (growth, failover)},
+    "latency": partial(origin, "latency"),
+    "soak": soak,
+    "highlights": highlights,
 }
 
 
-def main() -> None:
+def main(only_check: bool) -> None:
     for name in PAGES:
         page = figures.ROOT / name
         text = page.read_text()
         updated = MARKED.sub(lambda found: f"{found[1]}\n{PARTS[found[2]]()}\n\n{found[3]}", text)
-        if sys.argv[1:] != ["--check"]:
+        if not only_check:
             page.write_text(updated)
         elif updated != text:
             sys.exit(f"{name} differs from bench/figures.jsonl: run `bench/run --publish`")
 
 
 if __name__ == "__main__":
-    main()
+    main(only_check=sys.argv[1:] == ["--check"])

@@ -22,10 +22,10 @@ _direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _ports = iter(range(23000, 32000))
 
 
-def run(*command: object) -> str:
+def run(*command: object, timeout_s: float | None = None) -> str:
     """Returns the output of a command that must succeed. Its messages are shown only if it fails."""
     words = [str(word) for word in command]
-    done = subprocess.run(words, check=False, capture_output=True, text=True)
+    done = subprocess.run(words, check=False, capture_output=True, text=True, timeout=timeout_s)
     if done.returncode != 0:
         raise RuntimeError(f"{shlex.join(words)} has failed with code {done.returncode}:\n{done.stderr}")
     return done.stdout
@@ -150,15 +150,16 @@ class Shkv(Cluster):
 
 
 class Valkey(Cluster):
-    """A master and two asynchronous replicas, which sync every write."""
+    """A master and two asynchronous replicas, with `sync` as their `appendfsync`."""
 
-    def __init__(self) -> None:
+    def __init__(self, sync: str = "always") -> None:
         super().__init__()
+        self.sync = sync
         self.addrs = free_addrs()
 
     def command(self, member: int) -> Sequence[object]:
         place = ["--bind", "127.0.0.1", "--port", port_of(self.addrs[member]), "--dir", self.folder / str(member)]
-        files = ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
+        files = ["--save", "", "--appendonly", "yes", "--appendfsync", self.sync, "--repl-diskless-sync-delay", 0]
         master = ["--replicaof", f"127.0.0.1 {port_of(self.addrs[0])}"] if member else []
         return ["valkey-server", *place, *files, *master]
 
