@@ -48,11 +48,11 @@ def draw_ratios() -> None:
         ratios = [figures.ratio(record["rounds"], SHKV, record["peer"]) for record in records]
         colours = [COLOURS[SHKV if ratio >= 1 else VALKEY] for ratio in ratios]
         bars = axes.barh([record["work"] for record in records], ratios, color=colours)
-        axes.bar_label(bars, fmt="%.2f", padding=6)
+        axes.bar_label(bars, fmt="%.2f", padding=6, bbox={"color": "white", "pad": 0})
         if EVERYSEC_VALKEY in records[0]["rounds"]:
             everysec = [figures.ratio(record["rounds"], SHKV, EVERYSEC_VALKEY) for record in records]
-            axes.plot(everysec, range(len(records)), "d", color="black", markersize=4, label="beside everysec")
-            axes.legend(frameon=False, loc="lower right")
+            axes.plot(everysec, range(len(records)), "d", color="black", markersize=4, zorder=4)
+            title += " (♦ everysec)"
         axes.axvline(1, color="black", linewidth=0.8, zorder=0)
         axes.invert_yaxis()
         axes.set_title(title, loc="left")

@@ -34,7 +34,9 @@ def count(rows: int) -> str:
 
 
 def paragraph(text: str) -> str:
-    return textwrap.fill(text, 120, break_on_hyphens=False)
+    """Wraps a text, but not between a number and its unit."""
+    joined = re.sub(r"(?<=\d) (?=\w)", "\N{NO-BREAK SPACE}", text)
+    return textwrap.fill(joined, 120, break_on_hyphens=False).replace("\N{NO-BREAK SPACE}", " ")
 
 
 def origin(section: str) -> str:

@@ -10,7 +10,7 @@ import random
 import socket
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -178,9 +178,9 @@ class Queue(RedisClient):
     def __init__(self, cluster: SoakCluster) -> None:
         super().__init__(cluster.addrs, 1)
         self.pushes = 0
-        self.waiting: set[bytes] = set()
-        self.unknown_pushes: set[bytes] = set()
-        self.unknown_pops = 0
+        self.waiting: OrderedDict[bytes, None] = OrderedDict()
+        # Jobs whose push or pop has an unknown outcome.
+        self.uncertain: set[bytes] = set()
         self.unexpected_pops = 0
 
     def write_batch(self) -> None:
@@ -190,16 +190,17 @@ class Queue(RedisClient):
         replies = self.call([b"RPUSH queue " + job for job in jobs] + [b"LPOP queue"] * pops)
         for job, reply in zip(jobs, replies, strict=False):
             if not isinstance(reply, ErrorReply):
-                self.waiting.add(job)
+                self.waiting[job] = None
             elif reply.startswith(b"UNKNOWN"):
-                self.unknown_pushes.add(job)
+                self.uncertain.add(job)
         for reply in replies[len(jobs) :]:
             if isinstance(reply, ErrorReply):
-                self.unknown_pops += reply.startswith(b"UNKNOWN")
+                if reply.startswith(b"UNKNOWN"):
+                    self.uncertain.add(self.waiting.popitem(last=False)[0])
             elif reply in self.waiting:
-                self.waiting.remove(reply)
-            elif reply in self.unknown_pushes:
-                self.unknown_pushes.remove(reply)
+                del self.waiting[reply]
+            elif reply in self.uncertain:
+                self.uncertain.remove(reply)
             elif reply is not None:
                 self.unexpected_pops += 1
 
@@ -208,9 +209,8 @@ class Queue(RedisClient):
 
     def count_wrong(self, state: State) -> int:
         jobs = set(state.values())
-        # A pop with an unknown outcome may have taken a job.
-        missing = max(0, len(self.waiting - jobs) - self.unknown_pops)
-        surplus = len(state) - len(jobs & (self.waiting | self.unknown_pushes))
+        missing = len(self.waiting.keys() - jobs)
+        surplus = len(state) - len(jobs & (self.waiting.keys() | self.uncertain))
         return missing + surplus + self.unexpected_pops
 
 
