@@ -49,11 +49,11 @@ jobs:
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'
         run: packaging/check-tag "$GITHUB_REF_NAME"
-      - name: Install Rust, and QEMU to test the binary for arm64
+      - name: Install Rust, QEMU to test the binary for arm64, and redis-benchmark for cli/pgo
         run: |
           rustup toolchain install
           sudo apt-get -qq update
-          sudo apt-get -qq install --yes python3-venv qemu-user-static
+          sudo apt-get -qq install --yes python3-venv qemu-user-static redis-tools
       - name: Run packaging/release
         run: |
           folder="$(packaging/release)"
