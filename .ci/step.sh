@@ -36,6 +36,12 @@ use_tools() {
     export SHKV_TOOLS="$tools"
 }
 
+# conda_create FOLDER PACKAGE...: installs packages of conda-forge. Steps take turns, because they share its cache.
+conda_create() {
+    mkdir -p "$tools"
+    flock "$tools/lock" micromamba create --quiet --yes --channel conda-forge --prefix "$@" >/dev/null
+}
+
 # run_tests ARGUMENT...: runs end-to-end tests. Fails if the arguments select none.
 run_tests() {
     # The default of .cargo/config.toml is too high for tests that run other programs.

@@ -74,6 +74,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
     fn cpu_time_is_found_by_process_name() {
         let own = fs::read_to_string("/proc/self/comm").unwrap();
         let found = cpu_us(own.trim());

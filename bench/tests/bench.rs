@@ -18,6 +18,7 @@ fn bench(addr: &str, args: &[&str]) -> Output {
 /// Starts a cluster of one node and one balancer in this process.
 async fn cluster(data: &std::path::Path) -> (Node, Balancer) {
     // Memory and disk space are only measured for processes with the name of a server.
+    #[cfg(target_os = "linux")]
     std::fs::write("/proc/self/comm", "shkv").expect("the process name is writable");
     let node = Node::start(NodeConfig::new("Server0", data, "127.0.0.1:0")).await.expect("a node");
     let nodes = vec![node.addr().to_string()];

@@ -69,7 +69,7 @@ impl CapacityMeter {
         debug_assert!(!platform::is_simulated());
         let mut last = self.0.lock();
         if last.as_ref().is_none_or(|(sample, _)| node.now_us >= sample.node.now_us + SAMPLE_EVERY_US) {
-            let sample = Sample::take(node)?;
+            let sample = if cfg!(target_os = "linux") { Sample::take(node) } else { Sample::estimate(node) }?;
             let capacity = sample.since(last.as_ref().map_or(&sample, |(before, _)| before));
             *last = Some((sample, capacity));
         }
@@ -87,6 +87,15 @@ impl Sample {
         let machine = read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let pool = key_hash(format!("{machine} {allowed} {:?}", quota.map(|quota| quota.group)).as_bytes());
         Some(Self { node, pool, processors, quota })
+    }
+
+    /// Takes a sample on a system without `/proc`, as if no other process used the processors.
+    fn estimate(node: NodeTimes) -> Option<Self> {
+        let count = std::thread::available_parallelism().ok()?.get() as u64;
+        let all_ticks = count * node.now_us;
+        let processors = Processors { count, idle_ticks: all_ticks.saturating_sub(node.process_us), all_ticks };
+        let pool = key_hash(rustix::system::uname().nodename().to_bytes());
+        Some(Self { node, pool, processors, quota: None })
     }
 
     /// Returns the rates between two samples.
@@ -175,6 +184,14 @@ mod tests {
         assert_eq!(Processors::parse(stat, "0-1"), Some(Processors { count: 2, idle_ticks: 12, all_ticks: 20 }));
         assert_eq!(Processors::parse(stat, "0,2-63"), Some(Processors { count: 2, idle_ticks: 8, all_ticks: 20 }));
         assert_eq!([Processors::parse(stat, "7"), Processors::parse(stat, "x")], [None, None]);
+    }
+
+    #[test]
+    fn estimate_counts_only_the_own_process() {
+        let at =
+            |now_us, process_us| Sample::estimate(NodeTimes { now_us, process_us, ..NodeTimes::default() }).unwrap();
+        let capacity = at(2_000, 500).since(&at(1_000, 100));
+        assert_eq!(capacity.total_percent - capacity.spare_percent, 40);
     }
 
     #[test]

@@ -19,13 +19,16 @@ pub mod phrases;
 pub mod proxy;
 pub mod registers;
 pub mod sim;
+mod system;
 mod wait;
 
+pub use system::{IN_TERMINAL, is_alive, resident_bytes, unwritable};
 pub use wait::{TIMEOUT, wait_for, wait_for_blocking, wait_for_within, wait_until, wait_until_blocking};
 
 use parking_lot::Mutex;
 use serde_json::Value;
 use shkv_client::{Client, Error, NodeStatus, StatusDone};
+use shkv_net::platform::raise_open_files_max;
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -34,6 +37,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use system::is_stopped;
 
 /// Timeout of the start of a process, which may have to recover data or wait for other members.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
@@ -67,6 +71,7 @@ impl Cluster {
     }
 
     fn start_with(binary: &Path, data: &Path, flags: &[&str], stderr_is_open: bool) -> Self {
+        raise_open_files_max().expect("a process may raise its soft limit"); // all tests share this process
         let flags = flags.iter().map(ToString::to_string).collect();
         let (binary, data) = (binary.to_owned(), data.to_owned());
         let mut cluster = Self { binary, data, flags, stderr_is_open, process: None, stdout: None, ready: Value::Null };
@@ -237,6 +242,7 @@ impl Server {
     /// # Errors
     /// Returns the process's standard error if it exits before it is ready.
     pub fn try_start_with(binary: &Path, args: &[&str], environment: &[(&str, &str)]) -> Result<Self, String> {
+        raise_open_files_max().expect("a process may raise its soft limit"); // all tests share this process
         let mut command = Command::new(binary);
         command.args(args).args(["--output", "json"]).envs(environment.iter().copied());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -410,32 +416,10 @@ impl Frozen {
     }
 }
 
-/// Returns whether all threads of a process are stopped.
-fn is_stopped(process: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{process}/task")).expect("the process is running");
-    let state = |stat: String| stat.rsplit(')').next().is_some_and(|rest| rest.trim_start().starts_with('T'));
-    threads.flatten().all(|thread| std::fs::read_to_string(thread.path().join("stat")).is_ok_and(state))
-}
-
 impl Drop for Frozen {
     fn drop(&mut self) {
         self.0.iter().for_each(|process| signal(*process, "CONT"));
     }
-}
-
-/// Returns whether a process is running.
-#[must_use]
-pub fn is_alive(process: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.trim_start().starts_with('Z'))
-}
-
-/// Returns a process's resident memory in bytes.
-#[must_use]
-pub fn resident_bytes(process: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("the process is running");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("Linux reports VmRSS");
-    line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("VmRSS is in KiB") << 10
 }
 
 /// Returns the status of all nodes, once all of them respond.

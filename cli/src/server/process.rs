@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "waits, and a thread reads standard input to its end")]
 
 use crate::terminal::outcome::CliError;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use shkv_net::platform;
 use std::io::Read;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -41,10 +41,8 @@ impl Signals {
 /// Raises the limit of open files to the maximum that the system allows. The usual limit of 1,024 is below the connection limit of one
 /// listener, and a node that cannot open the next segment of its log stops.
 pub fn raise_open_files_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let new_limit = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if let Err(error) = setrlimit(Resource::Nofile, new_limit) {
-        tracing::warn!(%error, now = limit.current, "cannot raise the limit of open files");
+    if let Err(error) = platform::raise_open_files_max() {
+        tracing::warn!(%error, now = platform::open_files_max(), "cannot raise the limit of open files");
     }
 }
 
@@ -55,6 +53,7 @@ pub async fn disable_huge_pages_above_limit() {
     while resident_bytes().is_some_and(|bytes| bytes < HUGE_PAGES_MAX) {
         tokio::time::sleep(MEMORY_CHECK_EVERY).await;
     }
+    #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::debug!(%error, "cannot turn off huge pages");
     }

@@ -11,14 +11,12 @@ use shkv_net::addr;
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which the files are checked for changes.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// File that contains the host name of this machine.
-const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 
 /// Credentials of a closed server; empty for an open one.
 #[derive(Clone, Debug, Default)]
@@ -132,10 +130,10 @@ fn arguments(source: Option<&SecretSource>, also_open: bool) -> Result<Vec<Strin
 
 /// Returns the host names and addresses for the certificate that a member creates for its HTTP listeners.
 fn names<'a>(hosts: impl IntoIterator<Item = &'a str>) -> Vec<String> {
-    let machine = std::fs::read_to_string(Path::new(HOST_NAME)).unwrap_or_default();
+    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let host_names = hosts.into_iter().map(|host| host.rsplit_once(':').map_or(host, |(host, _)| host));
     let host_names = host_names.map(|host| host.trim_start_matches('[').trim_end_matches(']'));
-    let default_names = ["localhost", "127.0.0.1", "::1", machine.trim()];
+    let default_names = ["localhost", "127.0.0.1", "::1", &machine];
     let is_name = |name: &&str| {
         let is_host_char = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | ':');
         !name.is_empty() && !["0.0.0.0", "::"].contains(name) && name.chars().all(is_host_char)

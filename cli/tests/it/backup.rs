@@ -173,7 +173,7 @@ async fn followed_backup_adds_moments() {
     let path = backup.path().to_str().unwrap();
     let mut follower = cluster.command(&["backup", path, "--follow", "--every", "1s", "--keep", "2"]);
     // The backup continues even if its output cannot be written.
-    let mut follower = follower.stdout(std::fs::File::create("/dev/full").unwrap()).stderr(captured()).spawn().unwrap();
+    let mut follower = follower.stdout(shkv_tests::unwritable()).stderr(captured()).spawn().unwrap();
     let moments = || match cluster.command(&["backup", "verify", path, "--output", "json"]).output().unwrap() {
         output if output.status.success() => {
             serde_json::from_slice::<Value>(&output.stdout).unwrap()["moments"].clone()

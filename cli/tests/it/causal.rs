@@ -392,6 +392,7 @@ fn start_by_environment(data: &Path, own: &str, view: &str, shard_count: Option<
 /// Members that are configured only by environment variables: their own address, the view and the shard count. All other ports are
 /// derived, so each member needs its own loopback address.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for several loopback addresses")]
 async fn members_start_from_environment_variables() {
     let folder = tempfile::tempdir().unwrap();
     let address = |n: usize| format!("{}.{n}:8080", block());

@@ -226,9 +226,8 @@ async fn load_reads_pipes_and_gzip() {
 async fn write_succeeds_if_its_result_cannot_be_printed() {
     let shell = TestShell::new().await;
     let run = |args: &'static [&str]| {
-        let full = std::fs::File::create("/dev/full").expect("/dev/full exists");
         let mut command = Command::new(env!("CARGO_BIN_EXE_shkv"));
-        command.args(args).env("SHKV_ADDR", &shell.addr).stdout(full).stderr(Stdio::piped());
+        command.args(args).env("SHKV_ADDR", &shell.addr).stdout(shkv_tests::unwritable()).stderr(Stdio::piped());
         command.spawn().expect("the binary runs").wait_with_output()
     };
     let output = run(&["put", "k", "v"]).await.expect("the binary runs");

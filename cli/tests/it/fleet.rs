@@ -48,6 +48,7 @@ async fn hundred_nodes_recover_from_loss_of_ten() {
 }
 
 async fn check_loss_of_a_tenth(node_count: usize) {
+    shkv_net::platform::raise_open_files_max().unwrap();
     let data = tempfile::tempdir().unwrap();
     let mut nodes = Vec::new();
     for number in 0..node_count {

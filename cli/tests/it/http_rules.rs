@@ -7,7 +7,6 @@
     reason = "tests start tasks, wait, and fail where they cannot go on"
 )]
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use shkv_node::{Node, NodeConfig};
 use shkv_server::{Balancer, BalancerConfig, Bootstrap, HttpLimits};
@@ -412,10 +411,12 @@ async fn server_raises_open_file_limit() {
     let (shkv, folder) = (binary().to_str().unwrap(), data.path().to_str().unwrap());
     let flags = ["--nodes", "1", "--shards", "1", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", folder];
     let server = Server::start(Path::new("sh"), &[&["-c", line, shkv, "up"], &flags[..]].concat());
-    let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.pid())).unwrap();
-    let files = limits.lines().find(|line| line.starts_with("Max open files")).unwrap();
-    let numbers: Vec<&str> = files.split_whitespace().skip(3).collect();
-    assert_eq!(numbers[0], numbers[1], "{files}");
+    if cfg!(target_os = "linux") {
+        let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.pid())).unwrap();
+        let files = limits.lines().find(|line| line.starts_with("Max open files")).unwrap();
+        let numbers: Vec<&str> = files.split_whitespace().skip(3).collect();
+        assert_eq!(numbers[0], numbers[1], "{files}");
+    }
     let mut open = Vec::new();
     for _ in 0..CONNECTIONS {
         let mut http = Http::new(server.ready()["http"].as_str().unwrap());
@@ -429,9 +430,7 @@ async fn server_raises_open_file_limit() {
 
 /// Sends `count` concurrent requests, each on its own connection as far as the limit of open files allows, and returns all responses.
 async fn flood(addr: &str, count: usize, method: &'static str, path: &'static str, body: &[u8]) -> Vec<Response> {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }).unwrap();
-    let files = limit.maximum.map_or(usize::MAX, |most| most as usize);
+    let files = shkv_net::platform::open_files_max();
     let sockets = Arc::new(Semaphore::new(count.min(files.saturating_sub(500).max(100))));
     let together = Arc::new(Barrier::new(count));
     let mut requests = JoinSet::new();
@@ -455,6 +454,7 @@ async fn flood(addr: &str, count: usize, method: &'static str, path: &'static st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for a backlog of more than 128 connections")]
 async fn thousand_connections_use_bounded_memory() {
     check_flood(1_000).await;
 }

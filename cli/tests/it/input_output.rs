@@ -72,6 +72,7 @@ async fn load_reports_what_it_has_done() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for `shkv lock`")]
 async fn lock_excludes_others_and_reports_its_loss() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let client = cluster.client().await;
@@ -95,4 +96,11 @@ async fn lock_excludes_others_and_reports_its_loss() {
     let loses = format!("{} del lock/printer; exec sleep 600", env!("CARGO_BIN_EXE_shkv"));
     let output = run(&cluster, &["lock", "printer", "--ttl", "3s", "--", "sh", "-c", &loses]);
     assert_eq!(output.status.code(), Some(4), "{output:?}");
+}
+
+#[cfg(not(target_os = "linux"))]
+#[test]
+fn lock_command_is_refused_without_linux() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    assert!(run_refused(&cluster, &["lock", "printer", "--", "true"]).contains("needs Linux"));
 }

@@ -27,6 +27,7 @@ mod http_routes;
 mod http_rules;
 mod imports;
 mod input_output;
+#[cfg(target_os = "linux")] // other systems refuse `shkv lock`
 mod lock_jobs;
 mod machine_failures;
 mod members;

@@ -419,7 +419,7 @@ fn failed_start_reports_cause() {
     let any = ["--http", "127.0.0.1:0"];
     fails(&["up", "--data", ours, "--listen", "127.0.0.1:0", any[0], any[1]], &["in use"]);
     fails(&["up", "--data", fresh, "--listen", &cluster.addr(), any[0], any[1]], &[&cluster.addr(), "in use"]);
-    fails(&["up", "--data", "/proc/nowhere", "--listen", "127.0.0.1:0", any[0], any[1]], &["/proc/nowhere"]);
+    fails(&["up", "--data", "/dev/null/nowhere", "--listen", "127.0.0.1:0", any[0], any[1]], &["/dev/null/nowhere"]);
     let few = other.path().join("few");
     fails(&["up", "--nodes", "2", "--replicas", "3", "--data", few.to_str().unwrap()], &["replicas"]);
     fails(&["put", "k", "v", "--addr", &cluster.addr(), "--keyspace", "nope"], &["nope"]);

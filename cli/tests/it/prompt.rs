@@ -1,8 +1,8 @@
 //! The prompt, with commands from a pipe and in a terminal.
 
 use crate::backup::start;
-use shkv_tests::captured;
-use std::io::{Read, Write};
+use shkv_tests::{IN_TERMINAL, captured, unwritable, wait_for_blocking};
+use std::io::Write;
 use std::process::Stdio;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,32 +33,27 @@ async fn prompt_stops_script_at_first_error() {
     assert!(errors.contains("the rest of the input is read as the value"), "{errors}");
     // A write that succeeded does not stop a script, even if its result cannot be printed.
     let mut command = cluster.command(&["prompt"]);
-    command.stdin(Stdio::piped()).stdout(std::fs::File::create("/dev/full").unwrap()).stderr(captured());
+    command.stdin(Stdio::piped()).stdout(unwritable()).stderr(captured());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"put first 1\nput second 2\n").unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0));
     assert!(cluster.client().await.get("second").await.unwrap().is_some());
 }
 
-/// Without arguments in a terminal, `shkv` opens the prompt, which completes keys. `script` provides the terminal.
+/// Without arguments in a terminal, `shkv` opens the prompt, which completes keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn prompt_completes_keys_in_terminal() {
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     cluster.client().await.put("a-long-key", "found").await.unwrap();
-    let mut command = std::process::Command::new("timeout");
-    command.args(["60", "script", "-qec", env!("CARGO_BIN_EXE_shkv"), "/dev/null"]).env("SHKV_ADDR", cluster.addr());
+    let mut command = std::process::Command::new(IN_TERMINAL[0]);
+    command.args(&IN_TERMINAL[1..]).arg(env!("CARGO_BIN_EXE_shkv")).env("SHKV_ADDR", cluster.addr());
     command.env("TERM", "xterm").env("XDG_STATE_HOME", data.path().join("state"));
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(captured()).spawn().unwrap();
-    let (mut keys, mut screen) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-    let mut shown = Vec::new();
-    let mut until = |text: &str| {
-        let mut bytes = [0; 4_096];
-        while !String::from_utf8_lossy(&shown).contains(text) {
-            let read = tokio::task::block_in_place(|| screen.read(&mut bytes).unwrap());
-            assert!(read > 0, "{text} is not in {}", String::from_utf8_lossy(&shown));
-            shown.extend_from_slice(&bytes[..read]);
-        }
-    };
+    let screen = tempfile::NamedTempFile::new().unwrap();
+    let mut child = command.stdin(Stdio::piped()).stdout(screen.reopen().unwrap()).stderr(captured()).spawn().unwrap();
+    let mut keys = child.stdin.take().unwrap();
+    let shown = || String::from_utf8_lossy(&std::fs::read(&screen).unwrap()).into_owned();
+    let until =
+        |text: &str| wait_for_blocking(&format!("the screen shows {text}"), shown, |shown| shown.contains(text));
     until("default> ");
     keys.write_all(b"get a-lo\t").unwrap();
     until("get a-long-key");
@@ -72,7 +67,7 @@ async fn prompt_completes_keys_in_terminal() {
     keys.write_all(b"\x1b[200~put c 3\rput d '4\r5'\rget c d\r\x1b[201~\r").unwrap();
     until("\"value\":\"4\\n5\"");
     keys.write_all(b"exit\r").unwrap();
-    assert!(tokio::task::block_in_place(|| child.wait().unwrap()).success());
+    assert!(wait_for_blocking("the prompt ends", || child.try_wait().unwrap(), Option::is_some).unwrap().success());
     let history = std::fs::read_to_string(data.path().join("state/shkv/history")).unwrap();
     assert!(history.contains("get a-long-key"), "{history}");
 }

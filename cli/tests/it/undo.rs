@@ -4,7 +4,7 @@
 
 use crate::backup::{run, run_json, start};
 use crate::redis::{Redis, execute};
-use shkv_tests::Cluster;
+use shkv_tests::{Cluster, IN_TERMINAL};
 use std::path::Path;
 use std::process::Command;
 
@@ -16,7 +16,9 @@ fn text_of(cluster: &Cluster, args: &[&str]) -> String {
 fn shell(program: &[&str], line: &str) -> String {
     let folder = Path::new(env!("CARGO_BIN_EXE_shkv")).parent().unwrap();
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
-    let output = Command::new(program[0]).args(&program[1..]).arg(line).env("PATH", path).output().unwrap();
+    let (input, _kept_open) = std::io::pipe().unwrap(); // a terminal of macOS would echo the end of the input
+    let output =
+        Command::new(program[0]).args(&program[1..]).arg(line).env("PATH", path).stdin(input).output().unwrap();
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success(), "{line}: {printed}");
     printed
@@ -85,7 +87,7 @@ async fn only_a_terminal_gets_hints_about_range_and_add() {
     let client = cluster.client().await;
     client.batch().put("fruit/apple", "red").put("tree/oak", "green").await.unwrap();
     let line = |command: &str| format!("shkv --addr {} {command}", cluster.addr());
-    let at_terminal = |command: &str| shell(&["script", "/dev/null", "-qec"], &line(command));
+    let at_terminal = |command: &str| shell(IN_TERMINAL, &line(command));
     assert!(at_terminal("range fruit/").contains("shkv range --prefix fruit/"));
     assert!(at_terminal("count fruit/").contains("shkv count --prefix fruit/"));
     assert!(at_terminal("add visits").contains("shkv incr visits"));
@@ -114,7 +116,7 @@ async fn only_a_terminal_gets_the_items_of_collections() {
         redis.send(&command.split(' ').collect::<Vec<_>>());
         redis.read_reply();
         let line = |command: &str| format!("shkv --addr {} {command}", cluster.addr());
-        let at_terminal = |command: &str| shell(&["script", "/dev/null", "-qec"], &line(command)).replace('\r', "");
+        let at_terminal = |command: &str| shell(IN_TERMINAL, &line(command)).replace('\r', "");
         assert_eq!(at_terminal("get key"), format!("{expected}\n"));
         assert_eq!(at_terminal("range"), format!("key\t{}\n", expected.lines().next().unwrap()));
         let stored = cluster.client().await.get("key").await.unwrap().unwrap().value;

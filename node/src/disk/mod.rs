@@ -279,7 +279,7 @@ mod real {
         }
 
         fn sync(&self) -> io::Result<()> {
-            rustix::fs::fdatasync(self).map_err(Into::into)
+            self.sync_data() // `fdatasync` on Linux; `F_FULLFSYNC` on macOS, whose `fsync` leaves data in the drive's cache
         }
 
         #[cfg(target_os = "linux")]

@@ -126,9 +126,11 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn new(setup: Setup) -> Self {
-        // Tests of real processes run beside it, and have timeouts. On Linux this affects only the current thread.
-        let niceness = rustix::process::getpriority_process(None).unwrap_or(0).max(SIMULATION_NICENESS);
-        let _ = rustix::process::setpriority_process(None, niceness); // a simulation is correct at any priority
+        // Tests of real processes run beside it, and have timeouts. Only Linux has a priority for each thread.
+        if cfg!(target_os = "linux") {
+            let niceness = rustix::process::getpriority_process(None).unwrap_or(0).max(SIMULATION_NICENESS);
+            let _ = rustix::process::setpriority_process(None, niceness); // a simulation is correct at any priority
+        }
         panics::install_hook();
         let _ = panics::take(); // left by an earlier simulation on this thread
         let mut sim = Simulator::new(setup.seed, setup.bug.map_or(0, |bug| bug as u64), setup.lines);

@@ -192,6 +192,7 @@ struct Inner {
 impl FakeNode {
     /// Starts a node on a free port.
     pub async fn start(world: &Arc<World>, id: u64, cluster: Option<ClusterId>) -> Self {
+        shkv_net::platform::raise_open_files_max().unwrap(); // all tests share this process
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let inner = Arc::new(Inner {

@@ -49,6 +49,11 @@ pub fn has_job() -> bool {
 
 /// Runs the command `lock`, and returns the exit code of its command.
 pub async fn run(global: &Global, args: Lock) -> Result<Outcome, CliError> {
+    if !cfg!(target_os = "linux") {
+        let text = "`shkv lock` needs Linux, to find and stop all processes of its command; use the lock of the Rust or \
+                    Python library";
+        return Err(CliError::Failed(text.into()));
+    }
     let cannot_run = |error| CliError::Failed(format!("cannot run {}: {error}", args.command[0].display()));
     if args.witness {
         return signals::witness().map(|()| Outcome::Done).map_err(cannot_run);
@@ -105,7 +110,7 @@ fn still_held(args: &Lock) -> String {
     format!("another client holds the lock {:?}{after}; the command was not run", args.name)
 }
 
-/// Returns `shkv lock` as a command. On Linux that works even after an upgrade has replaced the file.
+/// Returns `shkv lock` as a command. That works even after an upgrade has replaced the file.
 fn this_command() -> io::Result<Command> {
     let running = Path::new("/proc/self/exe");
     let mut command = Command::new(if running.exists() { running.into() } else { std::env::current_exe()? });

@@ -44,7 +44,9 @@ pub struct Group {
 }
 
 /// Returns budgets that are small enough for tests to exceed them.
+/// Also raises the limit of open files, which the nodes of all tests share.
 pub fn small() -> Tuning {
+    shkv_net::platform::raise_open_files_max().unwrap();
     Tuning {
         table_bytes: 256 << 10,
         cache_bytes: 4 << 20,

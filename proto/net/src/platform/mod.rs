@@ -122,15 +122,28 @@ pub fn boot_time() -> Duration {
     if let Some(host) = sim::here() {
         return host.running_time();
     }
+    system_boot_time()
+}
+
+#[cfg(unix)]
+fn system_boot_time() -> Duration {
     #[cfg(target_os = "linux")]
     let clock = rustix::time::ClockId::Boottime;
     #[cfg(not(target_os = "linux"))]
-    let clock = rustix::time::ClockId::Monotonic;
+    let clock = rustix::time::ClockId::Monotonic; // on macOS, it continues during sleep
     let time = rustix::time::clock_gettime(clock);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
+/// Counts from the first call. On Windows, `Instant` continues during sleep.
+#[cfg(windows)]
+fn system_boot_time() -> Duration {
+    static START: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
+    START.elapsed()
+}
+
 /// Returns the process id and the CPU time of the process in microseconds; zeros in a simulation, whose processes share one real process.
+#[cfg(unix)]
 #[must_use]
 pub fn process() -> (u32, u64) {
     if is_simulated() {
@@ -141,6 +154,7 @@ pub fn process() -> (u32, u64) {
 }
 
 /// Returns the CPU time of the current thread in microseconds; 0 in a simulation, whose processes share one thread.
+#[cfg(unix)]
 #[must_use]
 pub fn thread_us() -> u64 {
     if is_simulated() {
@@ -157,8 +171,25 @@ pub static LOG_LINES_DROPPED: AtomicU64 = AtomicU64::new(0);
 /// Returns the maximum number of open file descriptors of this process, including connections.
 #[must_use]
 pub fn open_files_max() -> usize {
+    #[cfg(unix)]
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(windows)]
+    let limit = None::<u64>;
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+}
+
+/// Raises [`open_files_max`] as far as the system allows. A process usually starts with 1,024 on Linux and 256 on macOS.
+///
+/// # Errors
+/// The operating system's.
+#[cfg(unix)]
+pub fn raise_open_files_max() -> std::io::Result<()> {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    /// macOS reports no hard limit, but may refuse more than this.
+    const OPEN_MAX: u64 = 10_240;
+    let limit = getrlimit(Resource::Nofile);
+    let current = limit.current.map(|current| current.max(limit.maximum.unwrap_or(OPEN_MAX)));
+    Ok(setrlimit(Resource::Nofile, Rlimit { current, ..limit })?)
 }
 
 /// Runs a blocking function on a thread for blocking work; in a simulation, on the current thread.

@@ -10,10 +10,10 @@ pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 pub use tokio::net::{TcpListener, TcpStream};
 
 use crate::staggered;
+use rustix::fd::AsFd;
 use rustix::net::sockopt;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream as SystemStream};
 
@@ -22,6 +22,7 @@ pub const BACKLOG_MAX: u32 = 4_096;
 
 /// Maximum time for which sent data may stay unacknowledged before the connection fails. Otherwise the operating system would retransmit
 /// at growing intervals: after a network failure of one minute, a connection could hang for another minute.
+#[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
 /// TCP keepalive: a silent peer is probed after `idle`, then every `interval`. After `probes_max` unanswered probes the connection fails.
@@ -64,6 +65,7 @@ async fn connect_by_system(addr: &str) -> io::Result<SystemStream> {
     let connected = staggered::first(addrs.map(SystemStream::connect)).await;
     let stream = connected.map_err(|mut errors| errors.pop().unwrap_or_else(no_address))?;
     OUTGOING_KEEPALIVE.set(&stream)?;
+    #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(&stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?;
     Ok(stream)
 }
@@ -141,6 +143,7 @@ mod tests {
         let listener = SystemListener::from_std(listener).unwrap();
         let (opened, accepted) = tokio::join!(connect_by_system(&addr), listener.accept());
         let (opened, (accepted, _)) = (opened.unwrap(), accepted.unwrap());
+        #[cfg(target_os = "linux")]
         assert_eq!(sockopt::tcp_user_timeout(&opened), Ok(UNACKNOWLEDGED_MAX.as_millis() as u32));
         for (socket, keepalive) in [(&opened, OUTGOING_KEEPALIVE), (&accepted, INCOMING_KEEPALIVE)] {
             assert_eq!(sockopt::socket_keepalive(socket), Ok(true));
