@@ -64,18 +64,15 @@ async fn delete_range_continues_after_a_failure() {
     assert_eq!(client.count(..).await.unwrap(), 2);
 
     fill().await;
-    let mut steps = client.delete_range("tmp/".."tmp0").deadline(Duration::from_millis(700)).steps();
+    let mut steps = client.delete_range("tmp/".."tmp0").steps();
     assert_eq!(steps.next().await, Ok(Some(2_000)));
-    fake.abort_next.store(u32::MAX, Ordering::SeqCst);
-    let error = steps.next().await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. } | Error::Unknown { .. }), "{error}");
+    // Unlike a timeout, a refusal leaves no attempt in flight that could be applied later.
+    fake.refuses_writes.store(true, Ordering::SeqCst);
+    assert_eq!(steps.next().await.unwrap_err().code(), Some(RefusalCode::DiskFull));
     assert_eq!(steps.removed(), 2_000);
-    fake.abort_next.store(0, Ordering::SeqCst);
+    fake.refuses_writes.store(false, Ordering::SeqCst);
     while steps.next().await.unwrap().is_some() {}
-    assert_eq!(client.count(..).await.unwrap(), 2);
-    // An attempt that was in flight at the deadline may be applied after the aborts have ended, and is not counted.
-    let removed_min = if matches!(error, Error::Unknown { .. }) { 3_000 } else { 5_000 };
-    assert!((removed_min..=5_000).contains(&steps.removed()), "{} after {error}", steps.removed());
+    assert_eq!((steps.removed(), client.count(..).await.unwrap()), (5_000, 2));
 
     let error = client.delete_range(..).prefix("").await.unwrap_err();
     assert_eq!(error.code(), Some(RefusalCode::Malformed), "{error}");

@@ -12,6 +12,7 @@ compile_error!("simulated clusters need debug assertions: use `--profile sim` in
 pub mod checkers;
 pub mod curl;
 pub mod disk;
+pub mod frame_filter;
 pub mod hostile;
 pub mod http;
 pub mod load;

@@ -10,12 +10,13 @@ use crate::external_tools::chosen_binary;
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, NodeHealth, NodeStatus, StatusDone};
 use shkv_proto::map::{NodeState, ShardInfo};
-use shkv_proto::{Map, NodeId};
+use shkv_proto::{Kind, Map, NodeId};
+use shkv_tests::frame_filter::FrameFilter;
 use shkv_tests::load::Load;
 use shkv_tests::proxy::Proxy;
 use shkv_tests::{
     Cluster, Server, captured, connect, free_addr, is_fully_replicated, signal, wait_for, wait_for_blocking,
-    wait_for_status,
+    wait_for_status, wait_until,
 };
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -350,7 +351,17 @@ async fn drain_warns_if_a_majority_needs_the_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_survives_killed_balancer() {
     let data = tempfile::tempdir().unwrap();
-    let (addr, first, _nodes) = start_balancer_and_nodes(data.path(), &["a", "b", "c", "d"], &["--shards", "16"]);
+    let addr = free_addr();
+    let filter = FrameFilter::default();
+    let mut nodes = Vec::new();
+    for name in ["a", "b", "c", "d"] {
+        let listen = free_addr();
+        let proxy = filter.start_proxy(listen.clone()).await;
+        let line = ["node", "--listen", &listen, "--advertise", &proxy, "--name", name, "--join", &addr, "--data"];
+        nodes.push(Server::start(binary(), &[&line[..], &[data.path().join(name).to_str().unwrap()]].concat()));
+    }
+    let first =
+        Server::start(binary(), &["balancer", "--bootstrap", "--expect", "4", "--shards", "16", "--listen", &addr]);
     let second = Server::start(binary(), &["balancer", "--nodes", &addr, "--listen", "127.0.0.1:0"]);
     let client = connect(&[second.addr()]).await;
     wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
@@ -360,23 +371,15 @@ async fn move_survives_killed_balancer() {
     let holder = controlled.control.unwrap().controller.unwrap();
     assert_eq!(holder.addr, addr, "the first balancer must be the controller");
 
-    // All moves may end between two polls. Then the replicas move back, and the drain starts again.
-    let is_moving = |status: &StatusDone| shards(status).iter().any(|shard| shard.replicas.len() > 3);
-    let is_drained = |status: &StatusDone| replica_counts(status)[&node_id(status, "a")] == 0;
-    let drain = async || {
-        let line = ["drain", "a", "--wait", "1ns"];
-        let output = Command::new(binary()).env("SHKV_ADDR", &addr).args(line).output().unwrap();
-        if is_moving(&wait_for_status(&client, |status| is_moving(status) || is_drained(status)).await) {
-            return Some(output.status.code());
-        }
-        println!("the drain has ended before a move was seen");
-        run_at(&addr, &["drain", "a", "--undo"]).unwrap();
-        wait_for_status(&client, |status| is_fully_replicated(status, 3) && is_even(status)).await;
-        None
-    };
-    let code = wait_for("a replica is moving", drain, Option::is_some).await.flatten();
-    assert_eq!(code, Some(4), "a drain that is still running must have an unknown outcome");
+    // The moves are in the map, and cannot end while the nodes do not learn of their new replicas.
+    filter.discard(Some(Kind::CreateReplica));
+    let drain = ["drain", "a", "--wait", "1ns"];
+    let output = Command::new(binary()).env("SHKV_ADDR", &addr).args(drain).output().unwrap();
+    assert_eq!(output.status.code(), Some(4), "a drain that is still running must have an unknown outcome");
+    wait_until("a replica was requested", async || filter.has_discarded()).await;
+    wait_for_status(&client, |status| shards(status).iter().any(|shard| shard.replicas.len() > 3)).await;
     first.kill();
+    filter.discard(None);
     let killed = Instant::now();
     let taken = wait_for_status(&client, |status| {
         status
@@ -397,7 +400,7 @@ async fn move_survives_killed_balancer() {
     // Without balancers, a client continues with its cached map. A new balancer then carries out further changes.
     second.kill();
     load.progress(300).await;
-    let third = Server::start(binary(), &["balancer", "--nodes", &_nodes[0].addr(), "--listen", "127.0.0.1:0"]);
+    let third = Server::start(binary(), &["balancer", "--nodes", &nodes[0].addr(), "--listen", "127.0.0.1:0"]);
     run_at(&third.addr(), &["drain", "a", "--undo"]).unwrap();
     let other = connect(&[third.addr()]).await;
     wait_for_status(&other, |status| is_fully_replicated(status, 3) && is_even(status)).await;

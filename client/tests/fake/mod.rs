@@ -15,7 +15,7 @@ use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
 use shkv_proto::message::RetryId;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, CountDone, Failure, Get, GetDone, GetMany, GetManyDone,
-    GetManyRow, MapDone, Role, RowHead, RowRead, Scan, ScanDone, Welcome, Write, WriteDone, WriteId,
+    GetManyRow, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Welcome, Write, WriteDone, WriteId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,6 +42,8 @@ pub struct Fake {
     pub lose_responses: AtomicU32,
     /// Number of upcoming writes to abort, as if a key were locked.
     pub abort_next: AtomicU32,
+    /// Whether writes are refused, as on a full disk.
+    pub refuses_writes: AtomicBool,
     /// Whether requests for merged pages are refused.
     pub refuses_merge: AtomicBool,
     /// Number of merged pages.
@@ -94,6 +96,7 @@ impl Fake {
             requests: AtomicU32::new(0),
             lose_responses: AtomicU32::new(0),
             abort_next: AtomicU32::new(0),
+            refuses_writes: AtomicBool::new(false),
             refuses_merge: AtomicBool::new(false),
             merged: AtomicU32::new(0),
             ids: Mutex::default(),
@@ -228,6 +231,9 @@ impl Fake {
         self.ids.lock().push(id);
         if self.abort_next.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(Failure::aborted("a key is locked"));
+        }
+        if self.refuses_writes.load(Ordering::SeqCst) {
+            return Err(Failure::refusal(RefusalCode::DiskFull, "the disk is full"));
         }
         assert!(id.answered < id.sequence && id.client != 0);
         let mut outcomes = self.outcomes.lock();

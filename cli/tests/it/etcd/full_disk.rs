@@ -80,7 +80,9 @@ async fn history_that_fits_into_memory_stays_until_a_compaction() {
     assert_eq!(items(&full.etcd.call("kv/range", &before)["kvs"]).len(), 201);
     assert!(full.try_put().to_string().contains("database space exceeded"));
     let status = async || String::from_utf8(full.cluster.command(&["status"]).output().unwrap().stdout).unwrap();
-    wait_for_within(FREED_WITHIN, "status names the remedy", status, |text| text.contains("etcdctl")).await;
+    let remedy = "delete rows and run `etcdctl compact REVISION` (which frees their space within a minute)";
+    let unwrapped = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
+    wait_for_within(FREED_WITHIN, "status names the remedy", status, |text| unwrapped(text).contains(remedy)).await;
     full.etcd.call("kv/compaction", &json!({"revision": revision(&deleted)}));
     full.wait_until_puts_pass().await;
     assert_eq!(full.etcd.all().len(), 2);
