@@ -51,31 +51,44 @@ pub struct Cluster {
     binary: PathBuf,
     data: PathBuf,
     flags: Vec<String>,
-    /// Whether the process's standard error stays open. If not, it is a pipe without a reader.
-    stderr_is_open: bool,
+    variant: Variant,
     process: Option<Child>,
     stdout: Option<BufReader<ChildStdout>>,
     ready: Value,
+}
+
+/// How the process of a [`Cluster`] is started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Usual,
+    ClosedStderr,
+    ShortIdleTimes,
 }
 
 impl Cluster {
     /// Runs `shkv up` on a data directory, and waits until the cluster is ready.
     #[must_use]
     pub fn start(binary: &Path, data: &Path, flags: &[&str]) -> Self {
-        Self::start_with(binary, data, flags, true)
+        Self::start_with(binary, data, flags, Variant::Usual)
     }
 
     /// Like [`Self::start`], but writes to standard error fail, as they do after a terminal or a `tee` has ended.
     #[must_use]
     pub fn start_with_closed_stderr(binary: &Path, data: &Path, flags: &[&str]) -> Self {
-        Self::start_with(binary, data, flags, false)
+        Self::start_with(binary, data, flags, Variant::ClosedStderr)
     }
 
-    fn start_with(binary: &Path, data: &Path, flags: &[&str], stderr_is_open: bool) -> Self {
+    /// Like [`Self::start`], but idle nodes free their disk space after seconds instead of a minute.
+    #[must_use]
+    pub fn start_with_short_idle_times(binary: &Path, data: &Path, flags: &[&str]) -> Self {
+        Self::start_with(binary, data, flags, Variant::ShortIdleTimes)
+    }
+
+    fn start_with(binary: &Path, data: &Path, flags: &[&str], variant: Variant) -> Self {
         raise_open_files_max().expect("a process may raise its soft limit"); // all tests share this process
         let flags = flags.iter().map(ToString::to_string).collect();
         let (binary, data) = (binary.to_owned(), data.to_owned());
-        let mut cluster = Self { binary, data, flags, stderr_is_open, process: None, stdout: None, ready: Value::Null };
+        let mut cluster = Self { binary, data, flags, variant, process: None, stdout: None, ready: Value::Null };
         cluster.restart();
         cluster
     }
@@ -86,7 +99,8 @@ impl Cluster {
         let mut command = Command::new(&self.binary);
         command.args(["up", "--output", "json", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data"]);
         command.arg(&self.data).args(&self.flags).stdout(Stdio::piped()).stdin(Stdio::null());
-        if self.stderr_is_open {
+        command.envs((self.variant == Variant::ShortIdleTimes).then_some(("SHKV_TEST_SHORT_IDLE", "1")));
+        if self.variant != Variant::ClosedStderr {
             command.stderr(captured());
         } else {
             let (_, closed) = std::io::pipe().expect("the system has pipes");

@@ -2,12 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
-use crate::backup::{run_json, start};
+use crate::backup::run_json;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use shkv_client::{Client, NodeStatus, ReplicaStatus};
 use shkv_proto::ShardId;
-use shkv_tests::{Frozen, node_statuses, wait_for_within, wait_until_converged};
+use shkv_tests::{Cluster, Frozen, node_statuses, wait_for_within, wait_until_converged};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -21,6 +21,12 @@ pub(crate) fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     SmallRng::seed_from_u64(seed).fill(&mut bytes[..]);
     bytes
+}
+
+fn start(flags: &[&str]) -> (tempfile::TempDir, Cluster) {
+    let data = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_with_short_idle_times(Path::new(env!("CARGO_BIN_EXE_shkv")), data.path(), flags);
+    (data, cluster)
 }
 
 fn value(number: u64) -> Vec<u8> {

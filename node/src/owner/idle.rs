@@ -3,6 +3,7 @@
 use super::Owner;
 use super::tick_state::IdleState;
 use crate::rows::flusher::Job;
+use crate::testing::idle_times::idle_time;
 use std::time::Duration;
 
 /// Interval between two checks while the owner is idle.
@@ -16,7 +17,7 @@ impl Owner {
         if !self.memory.is_idle() {
             self.idle = IdleState { since: now, ..IdleState::default() };
         }
-        if now.saturating_sub(self.idle.since) < CHECK_EVERY.as_nanos() as u64 || self.flushing {
+        if now.saturating_sub(self.idle.since) < idle_time(CHECK_EVERY).as_nanos() as u64 || self.flushing {
             return;
         }
         let log_bytes = self.shared.log.log().bytes();

@@ -1,5 +1,5 @@
-//! Hooks and tools for tests and benchmarks. The node calls the hooks in [`faults`] and [`txn_points`], so these two modules import no
-//! other part of the node. The remaining modules are tools that call the node.
+//! Hooks and tools for tests and benchmarks. The node calls the hooks in [`faults`], [`idle_times`] and [`txn_points`],
+//! so these import no other part of the node. The remaining modules are tools that call the node.
 
 #[doc(hidden)]
 pub mod bench_parts;
@@ -7,6 +7,7 @@ pub mod bench_parts;
 mod crash;
 #[cfg(debug_assertions)]
 pub mod faults;
+pub mod idle_times;
 #[cfg(debug_assertions)]
 pub mod inspect;
 pub mod txn_points;

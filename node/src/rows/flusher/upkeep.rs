@@ -6,6 +6,7 @@ use crate::clock::Clock;
 use crate::rows::store::{Background, RewriteProgress, STEP_BYTES_MAX, SpaceSurvey, Store, StoreError, UnusedSpace};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Point, reached};
+use crate::testing::idle_times::idle_time;
 use crate::thread_timer::ThreadTimer;
 use shkv_proto::ShardId;
 use std::collections::BTreeMap;
@@ -206,7 +207,7 @@ impl FlusherThread {
         self.upkeep.estimate_at = now + ESTIMATE_EVERY;
         let usage = self.store.usage()?;
         let unused = self.upkeep.unused.get_or_insert_with(|| UnusedSpace::new(usage, false));
-        let returnable_bytes = unused.returnable_bytes(usage, now - self.upkeep.flushed_at >= IDLE_AFTER);
+        let returnable_bytes = unused.returnable_bytes(usage, now - self.upkeep.flushed_at >= idle_time(IDLE_AFTER));
         self.space.redb_space().record_usage(usage.disk_bytes, returnable_bytes);
         if self.store.has_replaced_file() {
             return self.renew_snapshots(&[], BTreeMap::new()); // a replica that was being created has missed them
@@ -262,7 +263,7 @@ impl FlusherThread {
         tracing::info!(bytes_before, bytes = usage.disk_bytes, "returned unused space of the rows");
         self.space.redb_space().record_usage(usage.disk_bytes, 0);
         self.upkeep.unused = Some(UnusedSpace::new(usage, true));
-        self.upkeep.rewrite_at = self.upkeep.now() + REWRITE_PAUSE;
+        self.upkeep.rewrite_at = self.upkeep.now() + idle_time(REWRITE_PAUSE);
         self.renew_snapshots(&[], BTreeMap::new())
     }
 }
