@@ -23,5 +23,8 @@ mod transport;
 mod txn;
 mod watch;
 
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub use http2::fuzzing::check_any_frames;
 pub use listen::serve;
 pub use server::{Endpoint, HostCheck, KEYSPACE_DEFAULT, Server};

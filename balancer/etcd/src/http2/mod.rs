@@ -6,6 +6,8 @@
 
 mod backlog;
 mod frame;
+#[cfg(debug_assertions)]
+pub(crate) mod fuzzing;
 mod gathered;
 mod headers;
 
