@@ -10,8 +10,14 @@ target="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
 binaries="$target/debug"
 shkv="$binaries/shkv"
 tools="$(realpath -m "${SHKV_TOOLS:-$target/tools}")"
-# Filters for the ignored tests that load the machine.
-heavy=(fleet:: faults:: full_disk:: transactions:: ten_thousand_connections redis_loads::)
+# Filters for ignored tests: those that mount a disk, and larger repetitions of tests that `cargo test` runs.
+disk_tests=(faults:: full_disk::)
+largest_tests=(hundred_nodes ten_thousand_)
+
+# Succeeds in `.ci/run --all`.
+runs_all() {
+    [[ "${SHKV_TEST_ALL:-}" == true ]]
+}
 
 fail() {
     printf '%s: %s\n' "$0" "$*" >&2

@@ -34,7 +34,38 @@ jobs:
       - name: Free disk space for the builds
         run: sudo rm -rf "${ANDROID_HOME:?}" /usr/share/dotnet /usr/share/swift /usr/local/.ghcup
       - name: Run .ci/run
+        if: github.ref_type != 'tag' && github.event_name != 'workflow_dispatch'
         run: .github/ci-in-debian
+      - name: Run .ci/run --all
+        if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+        run: .github/ci-in-debian --all
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Install Rust, and build
+        run: |
+          rustup toolchain install
+          cargo build --locked
+      - name: Put and get a row with cargo run -- up
+        timeout-minutes: 5
+        run: |
+          cargo run -- up &
+          server=$!
+          until target/debug/shkv put city/zagreb HR; do
+            kill -0 "$server"
+            sleep 1
+          done
+          test "$(target/debug/shkv get city/zagreb)" = HR
+          kill "$server"
+          wait "$server"
+      - run: cargo test --workspace
 
   build:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'

@@ -3,7 +3,7 @@
 
 use super::{Source, assert_distinguishes, check, code, rust, sources};
 
-/// The starts of the reasons for which a test may be ignored. `.ci/run` selects tests by them.
+/// The starts of the reasons for which a test may be ignored.
 const IGNORE_REASONS: [&str; 5] = ["needs tools", "needs Docker", "needs root", "takes long", "measures a time"];
 
 /// A test function.

@@ -190,7 +190,7 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
     (6, &["log"]),
     (7, &["disk"]),
     (8, &["by_shard", "capacity", "clock", "level", "optimisation", "request_stats", "thread_timer", "yielding"]),
-    (8, &["testing::faults", "testing::txn_points"]),
+    (8, &["testing::faults", "testing::idle_times", "testing::txn_points"]),
 ];
 
 /// Returns an error for each import of a module that is not in a deeper layer.
