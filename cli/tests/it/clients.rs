@@ -1,6 +1,6 @@
 //! Runs the test suites of Redis and of existing Redis clients against shkv. `tests/tools` installs them.
 //!
-//! Tests that cannot pass are listed in `clients.exceptions`; a listed test that passes is an error, too. Each suite
+//! `clients.exceptions` lists the tests that fail, do not run, or are changed; a listed failure must occur. Each suite
 //! must run an exact number of tests, so that a run that ends early or selects too few tests fails.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
@@ -14,65 +14,46 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Expected failures. Each line has the name of a suite and of a test. A line with `#` gives the reason for the lines
-/// below it.
-const EXPECTED_FAILURES: &str = include_str!("../clients.exceptions");
+/// The exceptions of all outside suites. The file describes its format.
+const EXCEPTIONS: &str = include_str!("../clients.exceptions");
 /// Test files of Redis, each with the number of its tests that run. The slowest come first.
 const UNITS: [(&str, usize); 16] = [
     ("unit/type/zset", 268),
-    ("unit/type/list", 210),
+    ("unit/type/list", 212),
     ("unit/type/set", 93),
     ("unit/type/stream", 61),
     ("unit/type/list-3", 6),
-    ("unit/type/hash", 67),
-    ("unit/scripting", 100),
-    ("unit/type/string", 67),
+    ("unit/type/hash", 69),
+    ("unit/scripting", 102),
+    ("unit/type/string", 68),
     ("unit/expire", 56),
     ("unit/type/list-2", 2),
     ("unit/type/stream-cgroups", 46),
     ("unit/multi", 31),
-    ("unit/pubsub", 26),
+    ("unit/pubsub", 28),
     ("unit/keyspace", 52),
     ("unit/tracking", 42),
     ("unit/type/incr", 23),
-];
-/// Changes to test files of Redis: the file, a text, and its replacement.
-const EDITS: [(&str, &str, &str); 7] = [
-    // Ten rounds of a thousand writes print nothing for longer than the timeout of the suite.
-    ("unit/type/zset", "$times < 10", "$times < 1"),
-    // The test expects two messages, but changes that the feed reports together share one.
-    ("unit/tracking", "$rd_sg SET otherkey2 1;", "after 300; $rd_sg SET otherkey2 1;"),
-    // With FCALL, one test would load a library ten thousand times.
-    ("unit/scripting", "foreach is_eval {0 1}", "foreach is_eval {1}"),
-    // The file has only slow tests, which write about 40,000 times, one after the other. They run with fewer rounds.
-    ("unit/type/list-2", "$i < 1000", "$i < 50"),
-    ("unit/type/list-2", "tags {\"slow\"}", "tags {}"),
-    ("unit/type/list-2", "LTRIM stress testing", "LTRIM of random ranges"),
-    // The size of the table is not a setting.
-    ("unit/tracking", "r config set tracking-table-max-keys 1000000", ""),
 ];
 /// Number of test files that run concurrently. They mostly wait for the disk.
 const CONCURRENT_UNITS: usize = 4;
 /// The suite coordinates its processes on the port that is this much below its `--baseport`.
 const OWN_PORT_OFFSET: u16 = 32;
-/// Excludes slow tests, and tests that need internals of Redis or start their own server.
-const TAGS: &str = "-slow -external:skip -needs:debug -needs:repl -needs:save -needs:config-maxmemory -large-memory";
-/// Long-running tests, which repeat the same operations with random values.
-const SLOW_TESTS: &str = "/(fuzz|[Ss]tress|10000 numeric|random access|expired volatile|smoke test)";
-/// Tests that can block later tests. Some stop at an unsupported command, or wait for an event that shkv does not send. The others depend on
-/// the order of commands that two clients send without waiting for replies, or on times of about 0.1 s.
-const HANGING_TESTS: &str = "/(BRPOPLPUSH with multiple blocked clients|WATCH while still blocked|with non-integer timeout|\
-                             Linked LMOVEs|Circular BRPOP|Blocking XREAD: key|new key test|expired events|Timedout|script timeout)";
-/// Tests of `CLIENT TRACKING` that leave unread messages to later tests. They need settings or counters of Redis, FLUSHDB in
-/// a transaction, the declared keys of scripts as in Redis 7.0, or a message before the reply to another client's write.
-const UNORDERED_TRACKING_TESTS: &str = "/(of eviction keys|table key eviction|evacuate|Tracking info is|ASYNC flushall|\
-                                        flushdb tracking|only occurs for scripts|pre-BCAST|redir-broken push)";
+/// The releases of redis-py.
+const REDIS_PY_5: &str = "redis-5.2.1";
+const REDIS_PY_8: &str = "redis-8.2.1";
 /// Test files of redis-py.
 const PYTHON_FILES: [&str; 4] = ["test_commands.py", "test_pipeline.py", "test_encoding.py", "test_scripting.py"];
-/// Parts of the names of redis-py's tests of unsupported features.
-const UNSUPPORTED_TESTS: &str = "acl bgsave client cluster command_ config debug function lastsave latency lolwut \
-                                 memory module monitor psync replica role shutdown slaveof slowlog stralgo sync tfcall \
-                                 tfunction vector vadd";
+
+/// Returns the exceptions that have this text before their colon.
+fn exceptions(label: &str) -> Vec<&'static str> {
+    EXCEPTIONS.lines().filter_map(|line| line.strip_prefix(label)?.strip_prefix(": ")).collect()
+}
+
+/// Returns the arguments with which pytest omits the listed tests of a suite.
+pub(crate) fn pytest_filter(suite: &str) -> [String; 2] {
+    ["-k".into(), format!("not ({})", exceptions(&format!("skip {suite}")).join(" or "))]
+}
 
 /// Starts a separate cluster, because the suites delete all rows.
 fn cluster() -> (TempDir, Cluster) {
@@ -120,10 +101,9 @@ impl Results {
         Self { passed, failed: output.lines().filter_map(name).collect() }
     }
 
-    /// Checks that `count` tests have run, and that exactly those in `exceptions` have failed.
-    fn check(&self, suite: &str, count: usize, exceptions: &str) -> Result<(), String> {
-        let listed = exceptions.lines().filter_map(|line| line.strip_prefix(suite)?.strip_prefix(": "));
-        let listed: BTreeSet<&str> = listed.collect();
+    /// Checks that `count` tests have run, and that exactly the listed ones have failed.
+    fn check(&self, suite: &str, count: usize, listed: &[&str]) -> Result<(), String> {
+        let listed: BTreeSet<&str> = listed.iter().copied().collect();
         let failed: BTreeSet<&str> = self.failed.iter().map(String::as_str).collect();
         let ran = self.passed + self.failed.len();
         if ran == count && failed == listed {
@@ -138,7 +118,11 @@ impl Results {
 
 /// Checks the output of a suite. The harness shows that output if the test fails.
 fn check_output(suite: &str, count: usize, output: &str, parse: fn(&str) -> Results) -> Result<(), String> {
-    parse(output).check(suite, count, EXPECTED_FAILURES).inspect_err(|_| println!("{suite}:\n{output}"))
+    let mut listed = exceptions(suite);
+    if [REDIS_PY_5, REDIS_PY_8].contains(&suite) {
+        listed.extend(exceptions("redis-py"));
+    }
+    parse(output).check(suite, count, &listed).inspect_err(|_| println!("{suite}:\n{output}"))
 }
 
 #[test]
@@ -148,9 +132,9 @@ fn truncated_run_and_wrong_exceptions_are_errors() {
     assert_eq!(results, Results { passed: 1, failed: vec!["ZREM".into()] });
     assert_eq!(Results::of_pytest("PASSED a.py::ZADD\nFAILED a.py::Test::ZREM - Error: x\n1 passed"), results);
     assert_eq!(Results::of_unittest("ZADD (a) ... ok\nZREM (a) ... FAIL\nFAIL: ZREM (a)\n"), results);
-    assert_eq!(results.check("zset", 2, "zset: ZREM\nlist: LPOP"), Ok(()));
-    for (count, exceptions) in [(3, "zset: ZREM"), (2, "list: ZREM"), (2, "zset: ZREM\nzset: ZADD")] {
-        assert!(results.check("zset", count, exceptions).is_err(), "{count}, {exceptions}");
+    assert_eq!(results.check("zset", 2, &["ZREM"]), Ok(()));
+    for (count, listed) in [(3, &["ZREM"][..]), (2, &[]), (2, &["ZREM", "ZADD"])] {
+        assert!(results.check("zset", count, listed).is_err(), "{count}, {listed:?}");
     }
 }
 
@@ -159,18 +143,20 @@ fn run_unit(unit: &str, count: usize) -> Result<(), String> {
     let (data, cluster) = cluster();
     let copy = data.path().join("redis"); // the tests write to their own directory
     assert_eq!(output_of(Command::new("cp").arg("-r").arg(installed("clients/redis-7.0.15")).arg(&copy)), "");
-    for (file, old, new) in EDITS {
-        let path = copy.join(format!("tests/{file}.tcl"));
+    for edit in exceptions(&format!("edit {unit}")) {
+        let (old, new) = edit.split_once(" =>").unwrap();
+        let path = copy.join(format!("tests/{unit}.tcl"));
         let text = std::fs::read_to_string(&path).unwrap();
-        assert!(text.contains(old), "{file} does not contain {old}");
-        std::fs::write(&path, text.replace(old, new)).unwrap();
+        assert!(text.contains(old), "{unit} does not contain {old}");
+        std::fs::write(&path, text.replace(old, new.trim_start())).unwrap();
     }
     let mut tests = Command::new("timeout");
     tests.current_dir(copy).env("TERM", "dumb").arg("900").arg(tool("tclsh")).arg("tests/test_helper.tcl");
     tests.args(["--host", "127.0.0.1", "--port", redis_port(&cluster), "--clients", "1", "--single", unit]);
     tests.args(["--baseport", &(free_port() + OWN_PORT_OFFSET).to_string()]);
-    tests.args(["--durable", "--ignore-encoding", "--ignore-digest", "--timeout", "400", "--tags", TAGS]);
-    tests.args(["--skiptest", HANGING_TESTS, "--skiptest", SLOW_TESTS, "--skiptest", UNORDERED_TRACKING_TESTS]);
+    tests.args(["--durable", "--timeout", "400"]).args(exceptions("option"));
+    tests.args(["--tags", &format!("-{}", exceptions("skip tag").join(" -"))]);
+    tests.args(["--skiptest", &format!("/{}", exceptions("skip redis").join("|"))]);
     check_output(unit, count, &output_of(&mut tests), Results::of_redis)
 }
 
@@ -208,23 +194,22 @@ fn check_redis_py(release: &str, count: usize) {
     let at = installed(&format!("clients/{release}"));
     let (_data, cluster) = cluster();
     let address = format!("redis://127.0.0.1:{}/0", redis_port(&cluster));
-    let unsupported = UNSUPPORTED_TESTS.replace(' ', " or ");
     let mut tests = Command::new(at.join("env/bin/python"));
     tests.current_dir(&at).args(["-m", "pytest"]).args(PYTHON_FILES.map(|file| format!("tests/{file}")));
-    tests.args(["-k", &format!("not ({unsupported})"), "--redis-url", &address, "-p", "no:cacheprovider"]);
+    tests.args(pytest_filter("redis-py")).args(["--redis-url", &address, "-p", "no:cacheprovider"]);
     pytest(release, count, &mut tests);
 }
 
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_5_pass() {
-    check_redis_py("redis-5.2.1", 276);
+    check_redis_py(REDIS_PY_5, 276);
 }
 
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_8_pass() {
-    check_redis_py("redis-8.2.1", 301);
+    check_redis_py(REDIS_PY_8, 301);
 }
 
 #[test]
@@ -236,8 +221,7 @@ fn cache_tests_of_redis_py_pass() {
     let mut tests = Command::new(at.join("env/bin/python"));
     tests.current_dir(&at).args(["-m", "pytest", "tests/test_cache.py::TestCache", "--protocol", "3"]);
     tests.args(["--redis-url", &address, "-o", &format!("cache_dir={}", data.path().join("pytest").display())]);
-    // INFO does not count the tracked keys, and an invalidation may follow the effects of another client's later write.
-    tests.args(["-k", "not (enters_the_invalidation_table or burst_during_a_blocking_command)"]);
+    tests.args(pytest_filter("redis-py cache"));
     pytest("redis-py cache", 56, &mut tests);
 }
 

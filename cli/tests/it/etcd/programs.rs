@@ -175,10 +175,7 @@ fn suite_of_aetcd_passes() {
     let (_data, _cluster, etcd) = start(&[]);
     let mut pytest = pytest();
     pytest.current_dir(installed("etcd/aetcd-1.0.0")).env("TEST_ETCD_HTTP_URL", format!("http://{}", etcd.addr));
-    // Omits the tests of what shkv does not implement: users, raised alarms, hashes and snapshots.
-    pytest.args(["--no-cov", "tests/integration", "--ignore", "tests/integration/test_auth.py", "-k"]);
-    let report =
-        stdout_of(pytest.arg("not (create_alarm or list_alarms or disarm_alarm or test_hash or test_snapshot)"));
+    let report = stdout_of(pytest.args(["--no-cov", "tests/integration"]).args(pytest_filter("aetcd")));
     assert!(report.contains("54 passed, 2 skipped, 6 deselected"), "{report}");
 }
 

@@ -55,12 +55,12 @@ fn many_simulated_clusters_keep_all_guarantees() {
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
     assert!(summary.operations > 50 * share_of(SEEDS_LONG), "{summary:?}");
     // Rare faults and crash points need many seeds.
- if runs_all_seeds() {
-    assert!(summary.faults.len() > 25 && summary.faults.values().all(|count| *count > 0), "{summary:?}");
-    // All crash points were reached, and crashes interrupted many kinds of operations.
-    assert!(summary.reached.values().all(|count| *count > 0), "{:#?}", summary.reached);
-    assert!(summary.crashes.len() > 15, "{:#?}", summary.crashes);
-}
+    if runs_all_seeds() {
+        assert!(summary.faults.len() > 25 && summary.faults.values().all(|count| *count > 0), "{summary:?}");
+        // All crash points were reached, and crashes interrupted many kinds of operations.
+        assert!(summary.reached.values().all(|count| *count > 0), "{:#?}", summary.reached);
+        assert!(summary.crashes.len() > 15, "{:#?}", summary.crashes);
+    }
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn guarantees_hold_while_operations_overlap() {
 #[ignore = "takes long; .ci/run runs it"]
 fn guarantees_hold_while_many_operations_overlap() {
     let end = COMBINED_FROM + COMBINED_SEEDS;
-let summary = run_many(end - share_of(COMBINED_SEEDS)..end, THREADS, None, |_| true, |_| ());
+    let summary = run_many(end - share_of(COMBINED_SEEDS)..end, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
 }
 
