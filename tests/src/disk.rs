@@ -7,7 +7,6 @@
 
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -50,7 +49,7 @@ impl SmallDisk {
     pub fn mount(folder: &Path) -> Self {
         std::fs::create_dir(folder).expect("the parent folder is writable");
         assert!(mount_ext4(folder), "cannot mount a file system: this test needs root, mkfs.ext4 and a loop device");
-        let number = std::fs::metadata(folder).expect("the folder exists").dev();
+        let number = rustix::fs::stat(folder).expect("the folder exists").st_dev;
         let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
         let disk = Self { folder: folder.to_owned(), device };
         disk.limit_writes(0); // a killed test may have left a limit on the device
