@@ -2,6 +2,7 @@
 
 use super::closed::ClosedCluster;
 use super::*;
+use crate::clients::pytest_filter;
 use shkv_client::{Client, ClientConfig};
 use shkv_tests::{free_port, signal, stop_process, wait_until_blocking};
 use std::fs::File;
