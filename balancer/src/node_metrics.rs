@@ -92,7 +92,7 @@ const NODE_METRICS: [NodeMetric; 22] = [
     gauge("watchers", "Requests that wait for changes of rows", |node| {
         node.load.as_ref().map(|load| load.watchers as f64)
     }),
-    gauge("expired_seconds", "How long ago the last row that was removed had expired", |node| {
+    gauge("expired_seconds", "How long the oldest expired row has waited for its removal", |node| {
         node.load.as_ref().map(|load| load.expired_ms as f64 / 1_000.0)
     }),
     counter("cache_hits", "Rows on the disk that were found in the cache", |node| {

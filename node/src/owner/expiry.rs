@@ -1,40 +1,42 @@
 //! Expiring rows. The leader advances the shard clock, by which all replicas decide whether a row has expired, and removes expired rows.
 //!
-//! A row is invisible as soon as the shard clock has passed its expiry time, so removing it is not urgent. An entry with clients' writes
-//! removes only a few rows; many rows are removed at once only while clients do not write.
+//! A row is invisible as soon as the shard clock has passed its expiry time, but only its removal frees its space and
+//! notifies watches. Two rules make the removal keep up with any load. While expired rows remain:
+//! * entries follow each other without a pause, and each removes some;
+//! * each expiring row that clients write adds to a debt, and their next writes wait until it is paid.
 
 use super::Shard;
 use super::shard::Waiters;
 use crate::machine::{self, EntryBuilder, Expire, WriteKind};
 use crate::owner::Waiter;
 use crate::rows::memtable::Key;
-use crate::rows::store::{ExpiringRow, StoreError};
+use crate::rows::store::StoreError;
 use crate::rows::view::View;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::codec;
 
-/// Minimum interval in nanoseconds between entries that are proposed only for expiry. Reads that are not linearizable may return a
-/// row for this long after its expiry time.
+/// Minimum interval in nanoseconds between entries that are proposed only for expiry, unless expired rows remain. Reads
+/// that are not linearizable may return a row for this long after its expiry time.
 const ENTRY_EVERY: u64 = 100_000_000;
-/// Number of rows that an entry without clients' writes removes: the first value if clients have not written since the last such entry,
-/// otherwise the second.
-const REMOVED_WITHOUT_WRITES: (usize, usize) = (512, 8);
-/// Number of rows that an entry with clients' writes removes: the first value, plus the second for each write.
-const REMOVED_WITH_WRITES: (usize, usize) = (1, 1);
-/// If rows are removed this many milliseconds after they have expired, entries remove twice as many rows; at n times this lag, n + 1 times
-/// as many. Otherwise removal could not keep up with batches, each of which may create many rows.
-const REMOVED_WITHIN: u64 = 60_000;
-/// Maximum number of rows that an entry removes because of this lag.
-const REMOVED_MAX: usize = 512;
+/// Number of expired rows that an entry examines without a debt. Debug builds reach the limits with few rows.
+const ENTRY_ROWS: usize = if cfg!(debug_assertions) { 64 } else { 1_024 };
+/// Maximum number of expired rows that an entry examines. Reads of the shard wait while it is applied.
+const ENTRY_ROWS_MAX: usize = 4 * ENTRY_ROWS;
+/// Bytes of keys after which an entry removes no further row.
+const ENTRY_KEY_BYTES_MAX: usize = 256 << 10;
+/// Debt for each expiring row that is written. A row that is removed during a flush is examined again after it.
+const DEBT_PER_ROW: usize = 2;
 
 /// A leader's search for expired rows.
 #[derive(Debug, Default)]
 pub struct ExpiryState {
     /// Whether an entry should be proposed even without clients' writes.
     pub is_due: bool,
-    /// Whether clients have written since the last entry that was proposed only for expiry.
-    is_written: bool,
+    /// Whether the last proposed entry has left expired rows.
+    is_behind: bool,
+    /// Number of expired rows to examine before further writes are proposed. It lapses when no expired row remains.
+    debt_rows: usize,
     /// Whether a queued write needs the shard clock, which has not been set yet.
     is_timed: bool,
     /// When an entry was last requested only for expiry, in nanoseconds of the node's clock.
@@ -45,14 +47,58 @@ pub struct ExpiryState {
     scan_position: Vec<u8>,
     /// Expiry time of the first row after `scan_position`, if already read.
     next_expiry: Option<u64>,
-    /// Time between the expiry of the last row that was taken from redb's index and its removal, in milliseconds.
+    /// Time since the expiry of the oldest row that was not processed at the last check, in milliseconds.
     late_ms: u64,
+}
+
+/// The expired rows that one entry removes.
+#[derive(Debug, Default)]
+struct Removals {
+    /// Keys and versions.
+    rows: Vec<(Key, u64)>,
+    key_bytes: usize,
+    /// Number of rows and of outdated entries of redb's index.
+    examined: usize,
+    examined_max: usize,
+}
+
+impl Removals {
+    fn is_full(&self) -> bool {
+        self.examined >= self.examined_max || self.key_bytes >= ENTRY_KEY_BYTES_MAX
+    }
+
+    fn push(&mut self, key: &[u8], version: u64) {
+        self.rows.push((Key::from_slice(key), version));
+        self.key_bytes += key.len();
+    }
 }
 
 impl ExpiryState {
     /// Restarts the search in redb, because its rows have changed.
     pub fn restart_scan(&mut self) {
         (self.scan_position, self.next_expiry) = (vec![], None);
+    }
+
+    /// Discards the progress and the debt, because proposed removals may not be applied.
+    pub fn reset(&mut self) {
+        self.restart_scan();
+        self.is_behind = false;
+        self.debt_rows = 0;
+    }
+
+    /// Records an applied entry that has written `expiring_rows` rows with an expiry.
+    pub fn record_applied(&mut self, expiring_rows: usize) {
+        self.is_due |= std::mem::take(&mut self.is_behind);
+        self.debt_rows = self.debt_rows.saturating_add(DEBT_PER_ROW * expiring_rows);
+        #[cfg(debug_assertions)]
+        if planted(Bug::ExpiryOutpaced) {
+            self.debt_rows = 0;
+        }
+    }
+
+    /// Returns whether the entry that is being built must leave the queued writes to a later one.
+    pub fn defers_writes(&self) -> bool {
+        self.is_behind && self.debt_rows > 0
     }
 
     /// Records whether a queued write needs the shard clock to be set for the first time.
@@ -64,7 +110,7 @@ impl ExpiryState {
     fn start_term(&mut self, term: u64) {
         if self.term != term {
             self.term = term;
-            self.restart_scan();
+            self.reset();
         }
     }
 
@@ -79,27 +125,39 @@ impl ExpiryState {
         Ok(next.min(sealed).min(view.active.next_expiry(0)))
     }
 
-    /// Returns up to `count` expired rows with their versions.
-    fn expired(&mut self, view: &View, now: u64, count: usize) -> Result<Vec<(Key, u64)>, StoreError> {
-        let in_memory = view.active.expired(now).take(count);
-        let mut rows: Vec<(Key, u64)> = in_memory.map(|(key, version)| (Key::from_slice(key), version)).collect();
-        let rows_left = count - rows.len();
-        if rows_left > 0 && self.next_expiry.is_none_or(|next| next <= now) {
-            let in_base = view.base.expired(&self.scan_position, now, rows_left)?;
-            if let Some(last) = in_base.last() {
-                self.scan_position = last.position().to_vec();
+    /// Returns the rows that the next entry removes, and deducts them from the debt.
+    fn take_expired(&mut self, view: &View, now: u64) -> Result<Vec<(Key, u64)>, StoreError> {
+        let examined_max = self.debt_rows.saturating_add(ENTRY_ROWS).min(ENTRY_ROWS_MAX);
+        let mut removals = Removals { examined_max, ..Removals::default() };
+        // Flushed rows come first, because they have usually waited longest.
+        if self.next_expiry.is_none_or(|next| next <= now) {
+            for row in view.base.expired(&self.scan_position, now, examined_max)? {
+                if removals.is_full() {
+                    break;
+                }
+                removals.examined += 1;
+                row.position().clone_into(&mut self.scan_position);
                 self.next_expiry = None;
-                self.late_ms = now.saturating_sub(last.expires());
-            } else {
-                self.late_ms = 0;
+                // A row that is also in memory was updated or deleted since.
+                let is_newest = !view.has_in_memory(row.key());
+                #[cfg(debug_assertions)]
+                let is_newest = is_newest || planted(Bug::ExpiredUnseen);
+                if is_newest {
+                    removals.push(row.key(), row.version);
+                }
             }
-            // A row that is also in memory was updated or deleted since.
-            let is_newest = |row: &&ExpiringRow| !view.has_in_memory(row.key());
-            #[cfg(debug_assertions)]
-            let is_newest = |row: &&ExpiringRow| is_newest(row) || planted(Bug::ExpiredUnseen);
-            rows.extend(in_base.iter().filter(is_newest).map(|row| (Key::from_slice(row.key()), row.version)));
         }
-        Ok(rows)
+        for (key, version) in view.active.expired(now) {
+            if removals.is_full() {
+                break;
+            }
+            removals.examined += 1;
+            removals.push(key, version);
+        }
+        // In these states removals may be refused, and would be proposed again without a pause.
+        self.is_behind = removals.is_full() && view.state.restore.is_none() && view.state.etcd.is_none();
+        self.debt_rows = if self.is_behind { self.debt_rows.saturating_sub(removals.examined) } else { 0 };
+        Ok(removals.rows)
     }
 }
 
@@ -111,27 +169,33 @@ impl Shard {
 
     /// Returns whether rows have expired and an entry should be proposed to remove them.
     pub(super) fn check_expiry(&mut self, now: u64) -> bool {
-        if self.shard_clock == 0
-            || !self.replica.leads()
-            || !self.replica_view.expires_rows()
-            || now.saturating_sub(self.expiry.last) < ENTRY_EVERY
-        {
+        if self.shard_clock == 0 || !self.replica.leads() || !self.replica_view.expires_rows() {
+            self.expiry.late_ms = 0;
+            return false;
+        }
+        if now.saturating_sub(self.expiry.last) < ENTRY_EVERY {
             return false;
         }
         self.expiry.start_term(self.replica.term());
-        let next = self.expiry.next(&self.replica_view.view.read());
+        let view = self.replica_view.view.read();
         // After a read error, the next call tries again.
-        self.expiry.is_due = next.is_ok_and(|next| next <= self.replica_view.time.now_ms(self.shard_clock));
+        let Ok(next) = self.expiry.next(&view) else { return false };
+        let oldest = view.sealed.as_ref().map_or(next, |table| next.min(table.next_expiry(0)));
+        drop(view);
+        let now_ms = self.replica_view.time.now_ms(self.shard_clock);
+        self.expiry.late_ms = now_ms.saturating_sub(oldest);
+        self.expiry.is_due = next <= now_ms;
         if self.expiry.is_due {
             self.expiry.last = now;
         }
         self.expiry.is_due
     }
 
-    /// Adds the current time and the removal of expired rows to an entry that will have `writes` writes. Adds nothing unless the shard
-    /// clock is in use or a queued write needs it.
-    pub(super) fn add_expiry(&mut self, writes: usize, entry_builder: &mut EntryBuilder, waiters: &mut Waiters) {
-        let is_expiry_only = std::mem::take(&mut self.expiry.is_due) && writes == 0;
+    /// Adds the current time and the removal of expired rows to an entry. Adds nothing unless the shard clock is in use
+    /// or a queued write needs it.
+    pub(super) fn add_expiry(&mut self, entry_builder: &mut EntryBuilder, waiters: &mut Waiters) {
+        self.expiry.is_due = false;
+        self.expiry.is_behind = false;
         if (!std::mem::take(&mut self.expiry.is_timed) && self.shard_clock == 0) || !self.replica_view.expires_rows() {
             return;
         }
@@ -144,16 +208,8 @@ impl Shard {
         };
         add(WriteKind::Clock, codec::encode(&now));
         self.expiry.start_term(self.replica.term());
-        let count = match is_expiry_only {
-            true if std::mem::take(&mut self.expiry.is_written) => REMOVED_WITHOUT_WRITES.1,
-            true => REMOVED_WITHOUT_WRITES.0,
-            false => REMOVED_WITH_WRITES.0 + REMOVED_WITH_WRITES.1 * writes,
-        };
-        let count =
-            count.saturating_mul(1 + (self.expiry.late_ms / REMOVED_WITHIN) as usize).min(count.max(REMOVED_MAX));
-        self.expiry.is_written |= !is_expiry_only;
         let view = self.replica_view.view.read();
-        let expired = self.expiry.expired(&view, now, count).unwrap_or_default();
+        let expired = self.expiry.take_expired(&view, now).unwrap_or_default();
         let seen_revision = view.revision;
         drop(view);
         if !expired.is_empty() {

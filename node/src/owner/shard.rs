@@ -304,6 +304,7 @@ impl Shard {
         if !self.replica.leads() {
             self.reject_queue();
             self.history_release = None;
+            self.expiry.is_due = false;
             if !self.reads.is_empty() {
                 self.reads.fail(&self.not_leader());
             }
@@ -462,10 +463,10 @@ impl Shard {
                 waiters.push(Waiter::none());
             }
             self.add_marks(entry_builder, &mut waiters);
-            self.add_expiry(self.queue.len(), entry_builder, &mut waiters);
+            self.add_expiry(entry_builder, &mut waiters);
             let (internal_writes, mut routed_by) = (waiters.len(), None);
             let has_fence = self.replica_view.fence() != Epoch::NONE;
-            while let Some(job) = self.queue.front() {
+            while let Some(job) = self.queue.front().filter(|_| !self.expiry.defers_writes()) {
                 let bytes = job.head.len() + job.tail.len();
                 // The first write is added regardless of its size, because it would not fit into a later entry either.
                 if waiters.len() > internal_writes && entry_builder.bytes() + bytes > GROUP_BYTES_MAX {
@@ -506,7 +507,7 @@ impl Shard {
                 });
             }
             None => {
-                self.expiry.restart_scan();
+                self.expiry.reset();
                 let failure = if self.replica.leads() {
                     Failure::Busy { retry_after_ms: 50, text: "the shard's replicas do not keep up".into() }
                 } else {
@@ -564,8 +565,10 @@ impl Shard {
                     let origin = EntryOrigin { shard: self.replica_view.shard, term: entry.term };
                     let mut view = self.replica_view.view.write();
                     let before = view.active.bytes();
+                    let expiring_before = view.active.expiring_puts();
                     view.history.begin(round.history);
                     machine::apply(&entry.data, origin, &mut view, waiters.as_ref().map(|_| &mut answers))?;
+                    self.expiry.record_applied(view.active.expiring_puts().saturating_sub(expiring_before));
                     round.history = view.history.end();
                     self.history_since = view.history.oldest();
                     round.table_growth += view.active.bytes() as isize - before as isize;

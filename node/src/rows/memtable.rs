@@ -65,6 +65,7 @@ pub struct Memtable {
     index: HashTable<IndexEntry>,
     order: RwLock<Order>,
     expiries: BTreeSet<(u64, RowOffset)>,
+    expiring_puts: usize,
     /// Number of rows that are neither tombstones nor hidden.
     live: usize,
     /// Bytes of the keys and the current values.
@@ -195,8 +196,15 @@ impl Memtable {
         let (version, live_row) = with_expiry(version, expires, value);
         let at = self.set(key, Some((version, &live_row)), || Bytes::copy_from_slice(&live_row));
         self.expiries.insert((expires, at));
+        self.expiring_puts += 1;
         debug_assert_eq!(self.rows.expires(at), expires, "the row and `expiries` have different expiry times");
         debug_assert!(self.expiries.len() <= self.len(), "{} of {} rows expire", self.expiries.len(), self.len());
+    }
+
+    /// Returns the number of calls of [`Memtable::put_until`].
+    #[must_use]
+    pub fn expiring_puts(&self) -> usize {
+        self.expiring_puts
     }
 
     /// Writes a tombstone.

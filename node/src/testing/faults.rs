@@ -248,6 +248,8 @@ pub enum Bug {
     CalendarBack,
     /// An expired row is deleted without checking whether it was written again.
     ExpiredUnseen,
+    /// An entry removes a fixed number of expired rows, however many rows clients write.
+    ExpiryOutpaced,
     /// A snapshot omits the expiries of rows.
     ExpiriesNotSent,
     /// A retried change is applied twice.
@@ -365,7 +367,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 87] = [
+    pub const ALL: [Self; 88] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -403,6 +405,7 @@ impl Bug {
         Self::OwnCalendar,
         Self::CalendarBack,
         Self::ExpiredUnseen,
+        Self::ExpiryOutpaced,
         Self::ExpiriesNotSent,
         Self::ChangeTwice,
         Self::MarkTooEarly,

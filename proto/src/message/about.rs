@@ -88,7 +88,7 @@ pub struct NodeLoad {
     pub log_syncs: (Vec<u64>, u64),
     /// Number of requests that wait for changes of rows.
     pub watchers: u64,
-    /// Milliseconds between the expiry and the removal of a shard's most recently removed row; the maximum over the shards led here.
+    /// Milliseconds for which the oldest expired row of the shards led here has waited for its removal.
     pub expired_ms: u64,
     /// Cache hits and misses of reads of rows that are only on disk.
     pub cached: (u64, u64),

@@ -190,6 +190,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             aimed(directed::EXPIRY_OVERWRITES, &["overwritten without an expiry, but has expired", REPLICAS_DIFFER])
                 .long()
         }
+        Bug::ExpiryOutpaced => aimed(directed::BUSY_EXPIRY, &["expiry falls behind, as its metric shows"]).long(),
         Bug::MarkTooEarly => random_faults(&[CHANGE_MISSING]),
         Bug::ChangeLostAtFlush => random_faults(&[WATCH_DIFFERS, CHANGE_MISSING]),
         Bug::UndoneTold => random_faults(&[WATCH_DIFFERS, "watch: "]),

@@ -27,3 +27,8 @@ fn consumers_empty_a_keyspace_above_its_quota() {
 fn repeated_http_write_applies_once_under_faults() {
     assert_directed_valid(directed::IDEMPOTENCY_KEYS, 2);
 }
+
+#[test]
+fn expiry_keeps_up_with_writers_that_never_stop() {
+    assert_directed_valid(directed::BUSY_EXPIRY, 1);
+}

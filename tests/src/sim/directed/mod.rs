@@ -3,6 +3,7 @@
 
 mod clients;
 mod etcd;
+mod expiry;
 mod fairness;
 mod idempotency;
 mod late_attempts;
@@ -28,6 +29,7 @@ use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
+pub use expiry::BUSY_EXPIRY;
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use late_attempts::LATE_ATTEMPTS;
@@ -52,7 +54,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 40] = [
+pub const ALL: [Scenario; 41] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -74,6 +76,7 @@ pub const ALL: [Scenario; 40] = [
     IDEMPOTENCY_KEYS,
     LATE_MAPS,
     EXPIRY_OVERWRITES,
+    BUSY_EXPIRY,
     BACKUPS,
     RANGES,
     MOMENTS,
