@@ -12,6 +12,7 @@ use crate::disk::space::DiskSpace;
 use crate::level::Levels;
 use crate::log::writer::LogWriter;
 use crate::owner::Message;
+use crate::owner::budgets::Budgets;
 use crate::owner::replica_guard::ReplicaGuards;
 use crate::peers::Peers;
 use crate::read_mode::KnownReadMode;
@@ -53,6 +54,8 @@ pub struct Shared {
     pub options: NodeOptions,
     /// The node's budgets.
     pub tuning: Tuning,
+    /// The owners' shares of these budgets.
+    pub budgets: Budgets,
     /// The node's monotonic clock.
     pub clock: Clock,
     /// The log writer.
@@ -150,6 +153,7 @@ impl Shared {
             run,
             options,
             tuning,
+            budgets: Budgets::new(owners.len(), tuning.history_bytes as u64),
             clock,
             log,
             flusher,
@@ -195,7 +199,10 @@ impl Shared {
     pub fn publish_replica(&self, replica_view: Arc<ReplicaView>) {
         self.request_stats.set_keyspace(replica_view.shard, replica_view.keyspace());
         let published = replica_view.clone();
-        self.replica_views.write().insert(replica_view.shard.0, replica_view);
+        let mut replica_views = self.replica_views.write();
+        replica_views.insert(replica_view.shard.0, replica_view);
+        self.divide_budgets(&replica_views);
+        drop(replica_views);
         self.apply_map(&published); // after the insertion, because a concurrent map update checks all visible replicas
     }
 
@@ -228,6 +235,7 @@ impl Shared {
         let mut replica_views = self.replica_views.write();
         if replica_views.get(shard.0).is_some_and(|replica_view| replica_view.replica == replica) {
             replica_views.remove(shard.0);
+            self.divide_budgets(&replica_views);
         }
     }
 
@@ -253,20 +261,9 @@ impl Shared {
         shard.0 as usize % self.owners.len()
     }
 
-    /// Returns one owner's share of the memory for memtables, in bytes.
-    pub fn table_bytes_per_owner(&self) -> usize {
-        self.tuning.table_bytes / self.owners.len()
-    }
-
-    /// Returns one owner's share of the memory for the change buffer, in bytes.
-    pub fn history_bytes_per_owner(&self) -> u64 {
-        (self.tuning.history_bytes / self.owners.len()) as u64
-    }
-
-    /// Returns how many bytes of entries an owner may apply before the first of them must be in redb.
-    #[must_use]
-    pub fn log_bytes_per_owner(&self) -> u64 {
-        self.tuning.log_retain_bytes / self.owners.len() as u64
+    fn divide_budgets(&self, replica_views: &ByShard<Arc<ReplicaView>>) {
+        let shards = replica_views.iter().map(|(number, _)| ShardId(number));
+        self.budgets.divide(shards.map(|shard| (shard, self.owner_of(shard))));
     }
 
     /// Sends a message to an owner; waits while its mailbox is full.

@@ -97,6 +97,30 @@ async fn watch_resumes_after_token() {
 }
 
 #[tokio::test]
+async fn all_threads_share_one_change_buffer() {
+    let flags = ["--nodes", "1", "--shards", "1", "--threads", "8", "--change-buffer-bytes", "1MiB"];
+    let (_data, cluster) = start(&flags);
+    let client = cluster.client().await;
+    let mut events = client.watch(..).prefix("w/").events();
+    assert_eq!(next_event(&mut events).await, WatchEvent::Ready);
+    let token = events.token().unwrap();
+    drop(events);
+    client.put("large", vec![0; 600 << 10]).await.unwrap();
+    client.put("w/a", "1").await.unwrap();
+    let mut events = client.watch(..).prefix("w/").from(&token).events();
+    assert_eq!(collect_until_ready(&mut events).await, rows(&[("w/a", Some("1"))]));
+    drop(events);
+
+    // The next shard has another thread. That thread has counted a change once it has applied a later one.
+    let other = client.create_keyspace("other").shards(1).await.unwrap();
+    other.put("large", vec![0; 600 << 10]).await.unwrap();
+    other.put("later", "").await.unwrap();
+    client.put("w/a", "2").await.unwrap();
+    let late = cluster.client().await.watch(..).prefix("w/").from(&token).events().next().await;
+    assert_eq!(late.unwrap_err().code(), Some(RefusalCode::Forgotten));
+}
+
+#[tokio::test]
 async fn late_watch_is_reset_or_refused() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1", "--history-bytes", "64KiB", "--threads", "1"]);
     let client = cluster.client().await;

@@ -71,6 +71,11 @@ impl MemoryState {
 }
 
 impl Owner {
+    /// Returns this owner's share of the memory for memtables, in bytes.
+    pub(super) fn table_bytes_max(&self) -> usize {
+        self.share.of(self.shared.tuning.table_bytes as u64) as usize
+    }
+
     /// Lends unused memory to the row cache. While the owner is idle, its rows are flushed if they use more than half of the memory for
     /// rows, or if they use more than 1/`CACHE_SHARES` of it and the cache needs more memory. The cache also has a separate budget: with
     /// one budget for rows and cache, a burst of writes could evict the whole cache, or find no free memory.
@@ -79,7 +84,7 @@ impl Owner {
             self.update_stall();
             self.free_stalled_events();
         }
-        let budget_bytes = self.shared.table_bytes_per_owner();
+        let budget_bytes = self.table_bytes_max();
         let part = (budget_bytes / CACHE_SHARES).max(1);
         // After a reshard, the additional memory stays available until enough of the copied rows are flushed.
         self.memory.has_reshard_targets =
@@ -101,9 +106,14 @@ impl Owner {
         memory.flush_for_cache = memory.is_idle && (memory.flush_for_cache || is_wanted);
         let spare = budget_bytes.saturating_sub(memory_bytes) / part * part;
         let lent_bytes = if memory.is_idle { spare } else { spare.min(memory.lent_bytes) };
-        if lent_bytes != memory.lent_bytes {
-            self.shared.cache.grow_by(lent_bytes as isize - memory.lent_bytes as isize);
-            memory.lent_bytes = lent_bytes;
+        self.lend_to_cache(lent_bytes);
+    }
+
+    /// Sets the bytes that are lent to the row cache.
+    pub(super) fn lend_to_cache(&mut self, lent_bytes: usize) {
+        if lent_bytes != self.memory.lent_bytes {
+            self.shared.cache.grow_by(lent_bytes as isize - self.memory.lent_bytes as isize);
+            self.memory.lent_bytes = lent_bytes;
         }
     }
 
@@ -119,7 +129,7 @@ impl Owner {
 
     /// Compacts stalled etcd keyspaces once they exceed the memtables, or the log that they retain exceeds the margin.
     fn free_stalled_events(&mut self) {
-        let is_urgent = self.active_bytes > self.shared.table_bytes_per_owner() || !self.shared.space.has_margin();
+        let is_urgent = self.active_bytes > self.table_bytes_max() || !self.shared.space.has_margin();
         #[cfg(debug_assertions)]
         let is_urgent = is_urgent && !planted(Bug::EtcdHistoryKept);
         if self.memory.has_stalled_events && is_urgent {
@@ -131,7 +141,7 @@ impl Owner {
 
     /// Returns the bytes of rows from which a flush takes no further shard.
     fn flush_unit_bytes(&self) -> usize {
-        self.shared.table_bytes_per_owner() / FLUSH_DIVISOR
+        self.table_bytes_max() / FLUSH_DIVISOR
     }
 
     /// Returns the multiple of the usual memory that rows may use now.
@@ -142,7 +152,7 @@ impl Owner {
     /// Pauses copying rows for reshards while rows arrive faster than they are flushed. Otherwise the copied rows would use the memory
     /// that a flush frees, and writes of clients would have to wait.
     pub(super) fn update_memory_low(&mut self) {
-        let budget_bytes = self.shared.table_bytes_per_owner();
+        let budget_bytes = self.table_bytes_max();
         let free_bytes = self.throttle.bytes_max().min(budget_bytes);
         let is_memory_low = self.flushing && self.active_bytes + budget_bytes / FREE_FOR_RESHARD / 2 > free_bytes;
         if is_memory_low != self.memory.is_memory_low {
@@ -157,12 +167,13 @@ impl Owner {
         if self.flushing {
             return;
         }
-        let age_max = self.shared.log_bytes_per_owner() / 16 * self.throttle.part(self.shared.identity.id().0);
+        let log_bytes_max = self.share.of(self.shared.tuning.log_retain_bytes);
+        let age_max = log_bytes_max / 16 * self.throttle.part(self.shared.identity.id().0);
         let free_disk_space = std::mem::take(&mut self.memory.free_disk_space.0);
-        let disk_max = self.shared.space.flush_threshold_bytes() / self.shared.owners() as u64;
+        let disk_max = self.share.of(self.shared.space.flush_threshold_bytes());
         let is_due = match self.longest_unflushed() {
             Some((_, since)) => {
-                let budget_bytes = self.shared.table_bytes_per_owner();
+                let budget_bytes = self.table_bytes_max();
                 let free = if self.memory.has_reshard_targets { budget_bytes / FREE_FOR_RESHARD } else { 0 };
                 let is_full = self.active_bytes + self.next_flush_bytes(budget_bytes).max(free) >= budget_bytes;
                 let is_due = is_full || self.memory.flush_for_cache || self.applied_bytes - since >= age_max;
@@ -248,7 +259,7 @@ impl Owner {
 
     /// Passes sealed memtables to the flusher. If `tables` is empty, the flusher only removes old data.
     fn submit_flush(&mut self, tables: Vec<ShardFlush>, bytes: usize) {
-        let budget_bytes = self.shared.table_bytes_per_owner();
+        let budget_bytes = self.table_bytes_max();
         debug_assert!(!self.flushing, "at most one flush is in progress");
         self.flushing = true;
         let rows = tables.iter().map(|flush| flush.table.len()).sum();
@@ -325,7 +336,7 @@ fn sum_until(bytes: impl IntoIterator<Item = usize>, bytes_min: usize) -> usize 
 }
 
 impl Shard {
-    /// Drops the oldest changes from the change buffer if they no longer fit into the budget that all shards of the owner share.
+    /// Drops the oldest changes from the change buffer if they no longer fit into the budget that all shards of the node share.
     pub fn drop_old_changes(&mut self, budget: HistoryBudget) {
         if self.history_since.is_some_and(|since| budget.written - since > budget.bytes_max) {
             let mut view = self.replica_view.view.write();

@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: snapshots are streamed concurrently")]
 
 mod batching;
+pub mod budgets;
 mod change;
 mod election_timeout;
 mod expiry;
@@ -115,8 +116,8 @@ pub struct Owner {
     sealed_bytes: usize,
     /// Bytes of entries applied since the owner started.
     applied_bytes: u64,
-    /// Memory budget for the change buffer of all shards.
-    history: HistoryBudget,
+    /// This owner's part of the node's budgets for memtables and the log.
+    share: budgets::Share,
     /// Shards with rows that are not in redb, sorted by [`Shard::unflushed_since`]. An element whose value differs from the shard's current
     /// one is stale and is ignored.
     unflushed: VecDeque<(u32, u64)>,
@@ -142,7 +143,7 @@ impl Owner {
     /// Creates an owner with these shards.
     #[must_use]
     pub fn new(shared: Arc<Shared>, me: usize, shards: Vec<Shard>, recover: Box<dyn Fn(RecoveryTask) + Send>) -> Self {
-        let history = HistoryBudget { written: 0, bytes_max: shared.history_bytes_per_owner() };
+        let share = shared.budgets.share(me);
         let mut owner = Self {
             shared,
             me,
@@ -158,7 +159,7 @@ impl Owner {
             active_bytes: 0,
             sealed_bytes: 0,
             applied_bytes: 0,
-            history,
+            share,
             unflushed: VecDeque::new(),
             flushing: false,
             memory: MemoryState::default(),
@@ -315,7 +316,7 @@ impl Owner {
     /// Returns whether entries from leaders are accepted. A follower drops entries while they arrive faster than it can flush; the leader
     /// sends them again later. Entries that [need no memory](only_frees_events) are always accepted.
     fn accepts_entries(&self) -> bool {
-        let bytes_max = (1 + self.memory_factor()) * self.shared.table_bytes_per_owner();
+        let bytes_max = (1 + self.memory_factor()) * self.table_bytes_max();
         self.memory_bytes() <= bytes_max + self.memory.stalled_events_bytes_max()
     }
 
@@ -405,7 +406,7 @@ impl Owner {
         self.round.write = self.pending_syncs.next();
         self.round.sync_wait_ms = self.pending_syncs.oldest_ms(now);
         self.round.applied_bytes = self.applied_bytes;
-        self.round.history = self.history;
+        self.round.history = self.shared.budgets.changes();
         self.round.level = self.shared.levels.cluster();
         #[cfg(debug_assertions)]
         if planted(Bug::RulesTooEarly) {
@@ -425,6 +426,7 @@ impl Owner {
         self.prefetch();
         self.prepare_round(now);
         let mut round = std::mem::take(&mut self.round);
+        let changes_before = round.history.written;
         round.may_propose = may_propose;
         round.proposed.reserve(self.dirty.len());
         round.log_waits.reserve(self.dirty.len());
@@ -434,6 +436,7 @@ impl Owner {
             debug_assert!(shard.dirty, "a shard is listed exactly if its flag is set");
             shard.dirty = false;
             if let Err(error) = shard.advance(&mut self.tokens, &mut round) {
+                self.shared.budgets.add_changes(round.history.written - changes_before);
                 return self.shared.fail(&format!("shard {number}: {error}"));
             }
             if shard.replica.wants_flush() {
@@ -445,7 +448,7 @@ impl Owner {
         self.dirty = dirty;
         self.active_bytes = self.active_bytes.saturating_add_signed(round.table_growth);
         self.applied_bytes = round.applied_bytes;
-        self.history = round.history;
+        self.shared.budgets.add_changes(round.history.written - changes_before);
         self.unflushed.extend(round.unflushed);
         self.blocked_shards.append(&mut round.blocked_shards);
         let Round { peer_batches, entry_builder, results, direct, .. } = round;
@@ -548,11 +551,11 @@ impl Owner {
 
     /// Returns whether more rows may be added to memory.
     fn has_memory(&self) -> bool {
-        let bytes_max = if self.flushing { self.throttle.bytes_max() } else { self.shared.table_bytes_per_owner() };
+        let bytes_max = if self.flushing { self.throttle.bytes_max() } else { self.table_bytes_max() };
         // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
-        let extra = if self.shared.space.is_full() { self.shared.table_bytes_per_owner() / 2 } else { 0 };
+        let extra = if self.shared.space.is_full() { self.table_bytes_max() / 2 } else { 0 };
         // Each row may rewrite a page of the expiry index, or of a table from before the blocks.
-        let node_bytes = (self.active_bytes * self.shared.owners()) as u64;
+        let node_bytes = self.share.extrapolate(self.active_bytes as u64);
         let is_held_back = self.flushing && self.shared.space.holds_back_writes(node_bytes, self.sealed_bytes as u64);
         self.active_bytes <= bytes_max + extra + self.memory.stalled_events_bytes_max() && !is_held_back
     }

@@ -11,6 +11,7 @@ impl Owner {
     pub(super) fn tick(&mut self) {
         self.shared.sync_us[self.me].store(self.pending_syncs.sync_us(self.ticks.last), Ordering::Relaxed);
         let tick = self.ticks.next(self.shared.clock.now());
+        self.share = self.share.towards(self.shared.budgets.share(self.me));
         self.share_memory(tick.now);
         self.free_space_if_idle(tick.now);
         let level = self.shared.levels.cluster();
@@ -26,8 +27,9 @@ impl Owner {
             self.shared.peers.retry_reachable();
         }
         self.ticks.is_electing = false;
+        let changes = self.shared.budgets.changes();
         for (number, shard) in self.shards.iter_mut() {
-            shard.drop_old_changes(self.history);
+            shard.drop_old_changes(changes);
             shard.replica.set_level(level);
             let must_ping = has_reconnected && shard.replica.leads();
             if must_ping {
@@ -55,6 +57,8 @@ impl Owner {
 
     /// Resets what the ticks maintain. An owner without shards has no ticks.
     pub(super) fn stop_ticks(&mut self) {
+        self.share = self.shared.budgets.share(self.me);
+        self.lend_to_cache(0); // the other owners have this memory now
         self.ticks.is_electing = false;
         self.shared.sync_us[self.me].store(0, Ordering::Relaxed);
     }

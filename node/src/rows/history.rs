@@ -1,6 +1,6 @@
 //! Change buffer: the last changes of a shard's rows in log order, kept in memory for watches. Pure.
 //!
-//! All shards of an owner share one memory budget: a change is evicted once the later changes in all of these shards exceed the budget. So
+//! All shards of a node share one memory budget: a change is evicted once the later changes in all of these shards exceed the budget. So
 //! a shard with many changes may use most of the budget. The history is lost when the process ends. After a restart it contains the changes
 //! of the log entries that were replayed.
 
@@ -12,7 +12,7 @@ use shkv_proto::message::{ChangeHead, NEVER, TxnId};
 use shkv_proto::reserved::is_hidden;
 use std::collections::VecDeque;
 
-/// Maximum bytes of a block with several changes. A new block is also started once the owner's shards have written more than 1 /
+/// Maximum bytes of a block with several changes. A new block is also started once the node's shards have written more than 1 /
 /// [`BLOCKS_PER_BUDGET`] of the budget since the current block was started.
 const BLOCK_BYTES: usize = 64 << 10;
 /// Minimum number of blocks that the budget is divided into.
@@ -26,10 +26,10 @@ const TXN_BYTES: usize = 20;
 /// Bytes of an encoded expiry time.
 const EXPIRY_BYTES: usize = 8;
 
-/// Memory budget that the histories of all shards of an owner share.
+/// Memory budget that the histories of all shards of a node share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HistoryBudget {
-    /// Total bytes written to these histories since the owner started.
+    /// Total bytes written to these histories since the node started.
     pub written: u64,
     /// Maximum bytes that are kept; 0 disables the history.
     pub bytes_max: u64,
