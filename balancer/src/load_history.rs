@@ -75,11 +75,15 @@ fn take_sample(
     unix_s: u64,
 ) -> Sample {
     let (mut reads, mut writes) = (CounterSum::default(), CounterSum::default());
+    // Counters of dropped keyspaces and removed nodes are not carried over.
+    let mut earlier = std::mem::take(before);
     for node in nodes {
         for work in node.load.iter().flat_map(|load| &load.work) {
             let current = counts(work);
             let sum = if READS.contains(&&work.kind[..]) { &mut reads } else { &mut writes };
-            let previous = before.insert((node.id.clone(), work.keyspace, work.kind.clone()), current.clone());
+            let key = (node.id.clone(), work.keyspace, work.kind.clone());
+            let previous = earlier.remove(&key);
+            before.insert(key, current.clone());
             match previous.filter(|previous| previous.0 <= current.0 && previous.1 <= current.1) {
                 Some(previous) => sum.add(&current, &previous),
                 None => sum.add(&current, &(0, 0, vec![])),
@@ -170,6 +174,8 @@ mod tests {
         assert_eq!((sample.nodes_up, sample.unix_s), (1, 10));
         let sample = take_sample(&[node(50, 27)], &mut before, 10.0, 20);
         assert_eq!((sample.reads.per_s, sample.writes), (5.0, RequestRates::default()), "node restarted; no new puts");
+        take_sample(&[], &mut before, 10.0, 30);
+        assert!(before.is_empty(), "the node was removed");
     }
 
     #[test]

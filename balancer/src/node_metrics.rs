@@ -131,8 +131,9 @@ impl NodeMetrics {
 
     /// Returns the request statistics of each kind with the keyspace's name, which is empty for kinds that are not counted by keyspace.
     fn work(&self) -> impl Iterator<Item = (&str, &KindWork)> {
-        let name = |id| self.keyspaces.get(id).map_or("", String::as_str);
-        self.load.iter().flat_map(|load| &load.work).map(move |work| (name(&work.keyspace), work))
+        // A node reports a dropped keyspace until its replicas are removed. Without a name, it would duplicate a series.
+        let name = |id| self.keyspaces.get(&id).map(String::as_str).or((id == KeyspaceId::SYSTEM).then_some(""));
+        self.load.iter().flat_map(|load| &load.work).filter_map(move |work| Some((name(work.keyspace)?, work)))
     }
 }
 

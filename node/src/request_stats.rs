@@ -1,6 +1,7 @@
-//! Counts requests by keyspace, kind and outcome, with their latencies. Lock-free; balancers receive the counters with heartbeats. Slow
+//! Counts requests by keyspace, kind and outcome, with their latencies. Balancers receive the counters with heartbeats. Slow
 //! requests are logged with what they waited for.
 
+use parking_lot::Mutex;
 use shkv_proto::message::{KindWork, LATENCY_BOUNDS_US, OUTCOMES};
 use shkv_proto::{KeyspaceId, Kind, ShardId};
 use std::sync::OnceLock;
@@ -73,13 +74,15 @@ impl LongestWait {
 /// Request counters of a node.
 ///
 /// # Invariants
-/// * Once `keyspaces[i]` is set it never changes, so `by_keyspace[i]` counts one keyspace only.
+/// * No keyspace is in `keyspaces` twice, and the counters of an element are reset before it is reused.
 #[derive(Debug)]
 pub struct RequestStats {
     /// Counters of each keyspace, allocated at its first request. The last element counts all other keyspaces.
     by_keyspace: [OnceLock<Box<[KindCounters; KINDS.len()]>>; KEYSPACES_MAX + 1],
     /// The keyspace of each element of `by_keyspace`; 0 if unused.
     keyspaces: [AtomicU32; KEYSPACES_MAX],
+    /// Held while `keyspaces` changes. Only the first request of a keyspace takes it.
+    assigning: Mutex<()>,
     /// Shard number in the upper half, its keyspace in the lower half.
     shard_slots: Box<[AtomicU64]>,
     /// Number of rows that backups have read, and the Unix time in seconds of the last write pause for a backup. That backup may have
@@ -97,11 +100,24 @@ struct KindCounters {
     latency_sum_us: AtomicU64,
 }
 
+impl KindCounters {
+    fn reset(&self) {
+        for counter in self.outcomes.iter().chain(&self.latency_counts).chain([&self.latency_sum_us]) {
+            counter.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+fn shard_slot(shard: ShardId, keyspace: KeyspaceId) -> u64 {
+    u64::from(shard.0) << u32::BITS | u64::from(keyspace.0)
+}
+
 impl Default for RequestStats {
     fn default() -> Self {
         Self {
             by_keyspace: std::array::from_fn(|_| OnceLock::new()),
             keyspaces: Default::default(),
+            assigning: Mutex::default(),
             shard_slots: (0..SHARD_SLOTS).map(|_| AtomicU64::new(0)).collect(),
             backed_up: Default::default(),
             logged_ns: AtomicU64::new(0),
@@ -113,7 +129,7 @@ impl Default for RequestStats {
 impl RequestStats {
     /// Records the keyspace of a shard.
     pub fn set_keyspace(&self, shard: ShardId, keyspace: KeyspaceId) {
-        let slot = u64::from(shard.0) << u32::BITS | u64::from(keyspace.0);
+        let slot = shard_slot(shard, keyspace);
         self.shard_slots[shard.0 as usize % SHARD_SLOTS].store(slot, Ordering::Relaxed);
     }
 
@@ -124,13 +140,34 @@ impl RequestStats {
         if slot >> u32::BITS != u64::from(shard.0) || keyspace == 0 {
             return KEYSPACES_MAX;
         }
-        let claim_slot = |slot: &AtomicU32| match slot.load(Ordering::Relaxed) {
-            0 => slot
-                .compare_exchange(0, keyspace, Ordering::Relaxed, Ordering::Relaxed)
-                .map_or_else(|now| now == keyspace, |_| true),
-            other => other == keyspace,
+        let index_of = |wanted| self.keyspaces.iter().position(|it| it.load(Ordering::Acquire) == wanted);
+        let assign = || {
+            index_of(0)?; // keyspaces beyond the limit must not take the lock for each request
+            let _assigning = self.assigning.lock();
+            let index = index_of(keyspace).or_else(|| index_of(0))?;
+            self.keyspaces[index].store(keyspace, Ordering::Release);
+            Some(index)
         };
-        self.keyspaces.iter().position(claim_slot).unwrap_or(KEYSPACES_MAX)
+        index_of(keyspace).or_else(assign).unwrap_or(KEYSPACES_MAX)
+    }
+
+    /// Frees the counters and slots of everything but these shards, which are all that the node still has.
+    pub fn retain(&self, shards: &[(ShardId, KeyspaceId)]) {
+        // A removed shard may have displaced another one. Late requests to it must not get new counters.
+        let mut slots = vec![0; SHARD_SLOTS];
+        for (shard, keyspace) in shards {
+            slots[shard.0 as usize % SHARD_SLOTS] = shard_slot(*shard, *keyspace);
+        }
+        self.shard_slots.iter().zip(slots).for_each(|(slot, value)| slot.store(value, Ordering::Relaxed));
+
+        let _assigning = self.assigning.lock();
+        for (assigned, kinds) in self.keyspaces.iter().zip(&self.by_keyspace) {
+            let id = KeyspaceId(assigned.load(Ordering::Relaxed));
+            if shards.iter().all(|(_, keyspace)| *keyspace != id) {
+                kinds.get().into_iter().flat_map(|kinds| kinds.iter()).for_each(KindCounters::reset);
+                assigned.store(0, Ordering::Release);
+            }
+        }
     }
 
     /// Records the responses to `count` requests that arrived for a shard in one frame.
@@ -150,6 +187,9 @@ impl RequestStats {
         let mut counters = Vec::new();
         for (at, kinds) in self.by_keyspace.iter().enumerate().filter_map(|(at, kinds)| Some((at, kinds.get()?))) {
             let keyspace = self.keyspaces.get(at).map_or(0, |keyspace| keyspace.load(Ordering::Relaxed));
+            if keyspace == 0 && at < KEYSPACES_MAX {
+                continue; // a request may have been counted while the counters were freed
+            }
             let keyspace = KeyspaceId(keyspace); // the shared set is reported as keyspace 0, the system keyspace
             counters.extend(KINDS.into_iter().zip(kinds.iter()).map(|(kind, kind_counters)| KindWork {
                 keyspace,
@@ -246,5 +286,25 @@ mod tests {
         assert_eq!(unlogged(), 0);
         assert!(RequestStats::is_slow(Kind::Get, SLOW_NS) && !RequestStats::is_slow(Kind::Get, 1));
         assert!(!RequestStats::is_slow(Kind::Changes, u64::MAX), "watches wait by design");
+    }
+
+    #[test]
+    fn removed_keyspaces_leave_their_counters_to_others() {
+        let stats = RequestStats::default();
+        let get = |shard| stats.record(Kind::Get, ShardId(shard), 0, 1_000, 1);
+        let gets = || {
+            let named = stats.report().into_iter().filter(|work| work.keyspace != KeyspaceId::SYSTEM);
+            named.map(|work| (work.keyspace.0, work.outcomes[0])).collect::<Vec<_>>()
+        };
+        // The last of these shards takes the slot of the permanent shard 1.
+        for number in 2..=SHARD_SLOTS as u32 + 1 {
+            stats.set_keyspace(ShardId(number), KeyspaceId(number));
+            get(number);
+            assert!(gets().contains(&(number, 1)), "{:?}", gets());
+            stats.retain(&[(ShardId(1), KeyspaceId(1))]);
+            get(number);
+            get(1);
+            assert_eq!(gets(), [(1, u64::from(number) - 1)]);
+        }
     }
 }

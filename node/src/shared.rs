@@ -197,9 +197,9 @@ impl Shared {
 
     /// Makes a replica visible to sessions. It replaces an earlier replica of the same shard.
     pub fn publish_replica(&self, replica_view: Arc<ReplicaView>) {
-        self.request_stats.set_keyspace(replica_view.shard, replica_view.keyspace());
         let published = replica_view.clone();
         let mut replica_views = self.replica_views.write();
+        self.request_stats.set_keyspace(replica_view.shard, replica_view.keyspace());
         replica_views.insert(replica_view.shard.0, replica_view);
         self.divide_budgets(&replica_views);
         drop(replica_views);
@@ -235,6 +235,8 @@ impl Shared {
         let mut replica_views = self.replica_views.write();
         if replica_views.get(shard.0).is_some_and(|replica_view| replica_view.replica == replica) {
             replica_views.remove(shard.0);
+            let shards: Vec<_> = replica_views.iter().map(|(_, it)| (it.shard, it.keyspace())).collect();
+            self.request_stats.retain(&shards);
             self.divide_budgets(&replica_views);
         }
     }

@@ -61,3 +61,18 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dropped_keyspace_loses_its_counters() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    client.create_keyspace("job").shards(1).await.unwrap().put("a", "1").await.unwrap();
+    let id = client.status().await.unwrap().map.unwrap().keyspace("job").unwrap().id;
+    let is_counted = async || {
+        let loads = client.loads().await.unwrap();
+        loads.nodes.iter().flat_map(|(_, load)| &load.work).any(|work| work.keyspace == id)
+    };
+    wait_for("the put is counted", &is_counted, |is_counted| *is_counted).await;
+    client.drop_keyspace("job").await.unwrap();
+    wait_for("the counters are freed", &is_counted, |is_counted| !is_counted).await;
+}
