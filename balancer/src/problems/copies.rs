@@ -3,9 +3,9 @@
 use super::{Evidence, is_unresponsive, join_names, name_of, served};
 use crate::control::placement::{self, NodeLoads};
 use crate::health::copies::{Lag, LaggingCopy};
-use shkv_proto::NodeId;
 use shkv_proto::map::{Map, NodeState, ReplicaRole, ShardInfo};
 use shkv_proto::message::StatusDone;
+use shkv_proto::{NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The fewest voters with which a shard continues when one of them stops.
@@ -62,7 +62,12 @@ pub(super) fn without_leader(evidence: &Evidence<'_>) -> Vec<String> {
 /// Describes shards with fewer voters than their replication factor.
 pub(super) fn too_few(evidence: &Evidence<'_>) -> Vec<String> {
     let Some(map) = &evidence.status.map else { return vec![] };
-    let wanted = |shard: &ShardInfo| placement::copies_wanted(map, shard, shard.keyspace);
+    // The system shard takes three copies if it can. A cluster that is meant to be smaller has the problem `replicas`.
+    let system_max = map.keyspaces.iter().map(|keyspace| keyspace.replicas as usize).fold(map.nodes.len(), usize::max);
+    let wanted = |shard: &ShardInfo| {
+        let copies = placement::copies_wanted(map, shard, shard.keyspace);
+        if shard.id == ShardId::SYSTEM { copies.min(system_max) } else { copies }
+    };
     let lacking: Vec<&ShardInfo> = served(map).filter(|shard| shard.voters().count() < wanted(shard)).collect();
     let Some(worst) = lacking.iter().min_by_key(|shard| shard.voters().count()) else { return vec![] };
     let is_filling = lacking.iter().any(|shard| shard.voters().count() < shard.replicas.len());

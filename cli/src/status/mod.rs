@@ -32,6 +32,9 @@ use tokio::time::Instant;
 /// Pause between two status requests while the cluster is not healthy.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
+/// The kind of problem that follows from the settings of a keyspace, so that no wait ends it.
+const PERMANENT_PROBLEM: &str = "replicas";
+
 /// Which part of the status to show.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StatusView {
@@ -134,7 +137,9 @@ async fn wait_until_healthy(
         let mut problem = None;
         for (member, client) in &mut members {
             problem = match first_problem(member, args, token.clone(), client).await {
-                Ok(problem) => problem,
+                Ok(Some(Obstacle::Permanent(text))) => return Err(CliError::Client(Error::Unavailable { text })),
+                Ok(Some(Obstacle::Temporary(text))) => Some(text),
+                Ok(None) => None,
                 Err(CliError::NoServer(text)) => Some(text),
                 Err(CliError::Client(error @ (Error::Unavailable { .. } | Error::Unknown { .. }))) => {
                     Some(error.to_string())
@@ -162,19 +167,28 @@ async fn wait_until_healthy(
     }
 }
 
+/// A reason why a wait has not succeeded, with its message.
+enum Obstacle {
+    Temporary(String),
+    Permanent(String),
+}
+
 /// Returns the first problem or unfinished move, or `None`. Connects `client` if it is `None`.
 async fn first_problem(
     global: &Global,
     args: &args::Status,
     token: Option<AccessToken>,
     client: &mut Option<Client>,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<Obstacle>, CliError> {
     let client = match client {
         Some(client) => client,
         None => client.insert(connect_with(global, token).await?),
     };
     let (status, problems) = status_and_problems(client).await?;
-    Ok(first_unaccepted(&problems, args).or_else(|| pending_moves(&status)))
+    if let Some(problem) = problems.iter().find(|it| it.kind == PERMANENT_PROBLEM && !args.ignore.contains(&it.kind)) {
+        return Ok(Some(Obstacle::Permanent(problem.text.clone())));
+    }
+    Ok(first_unaccepted(&problems, args).or_else(|| pending_moves(&status)).map(Obstacle::Temporary))
 }
 
 /// Returns the status of a shard's replica on a node, as the node reported it.

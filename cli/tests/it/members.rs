@@ -59,6 +59,16 @@ async fn status_waits_for_a_member_that_restarts() {
     }
 }
 
+#[test]
+fn wait_for_one_node_names_an_option_that_works() {
+    let members = Members::new(1);
+    let _member = members.start(0, &["--replicas", "1"]);
+    let (code, text) = run(&members.addrs[0], &["status", "--wait", "1m"]);
+    assert!(code == Some(3) && text.contains("--ignore replicas") && !text.contains("not well after"), "{text}");
+    let (code, text) = run(&members.addrs[0], &["status", "--wait", "1m", "--ignore", "replicas"]);
+    assert_eq!(code, Some(0), "{text}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_names_members_of_other_clusters() {
     let members = Members::new(2);
