@@ -37,6 +37,12 @@ groups:
         annotations:
           summary: 'node {{ $labels.name }} does not answer'
           description: 'Restart its machine. If it is lost for good and nobody replaces it, start another node.'
+      - alert: ShkvNodeRestarts
+        expr: max by (name) (changes(shkv_node_start_time_seconds[1h])) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: 'node {{ $labels.name }} has restarted {{ $value }} times within an hour'
+          description: 'Read the end of its log before each start. If it names no error, check whether it ran out of memory.'
       - alert: ShkvDiskFull
         expr: max by (name) (shkv_node_disk_full) == 1
         labels: {severity: critical}
