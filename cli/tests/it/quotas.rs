@@ -107,7 +107,7 @@ async fn deleted_collection_frees_its_quota_at_once() {
     wait_for_blocking("the quota is reached", || redis.command(&["RPUSH", "list", "i"]), |reply| reply.contains("OOM"));
     assert_eq!(redis.command(&["DEL", "list"]), "1");
     let set = async || redis.command(&["SET", "a", "1"]);
-    // Less than two pauses of the usual sweep.
+    // Less than the longest pause between two sweeps.
     wait_for_within(Duration::from_secs(25), "the pages are deleted", set, |reply| reply.contains("OK")).await;
 }
 

@@ -232,7 +232,6 @@ async fn key_expires_with_the_last_field_of_its_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long: waits for two sweeps; .ci/run runs it"]
 async fn pages_of_deleted_collections_are_swept() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
@@ -244,21 +243,21 @@ async fn pages_of_deleted_collections_are_swept() {
     client.delete("deleted").await.unwrap();
     redis.check_replies("SET overwritten 1 => OK\nPEXPIRE expired 1 => 1");
     let count = async || hidden_rows(&client).await;
-    assert_eq!(wait_for_within(4 * TIMEOUT, "unused pages are deleted", count, |count| *count <= kept).await, kept);
+    assert_eq!(wait_for_within(TIMEOUT, "unused pages are deleted", count, |count| *count <= kept).await, kept);
     assert_eq!(execute(&mut redis, "LINDEX kept 2500"), format!("\"{}\"", job(2_500)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long: waits for a sweep; .ci/run runs it"]
 async fn expired_fields_are_swept() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let (mut redis, client) = (Redis::connect(&cluster), cluster.client().await);
     assert_eq!(execute(&mut redis, "HSET fields kept 1"), "1");
-    fill_hash(&mut redis, "fields", 3_000);
+    fill_hash(&mut redis, "fields", 600_000);
     assert!(hidden_rows(&client).await > 70);
+    fill_hash(&mut redis, "fields", 500);
     // The page of the last field and the row that names the owner may remain.
     let count = async || hidden_rows(&client).await;
-    wait_for_within(3 * TIMEOUT, "expired fields are deleted", count, |count| *count <= 2).await;
+    wait_for_within(TIMEOUT, "expired fields are deleted", count, |count| *count <= 2).await;
     redis.check_replies(r#"HGETALL fields => ["kept" "1"]"#);
 }

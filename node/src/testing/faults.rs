@@ -332,6 +332,8 @@ pub enum Bug {
     HeartbeatsShareLink = shkv_net::pool::FAULT_HEARTBEATS_SHARE_LINK,
     /// A Redis command writes its result without checking that the rows it has read are unchanged.
     ExecUnchecked = platform::FAULT_EXEC_WITHOUT_CHECK,
+    /// A balancer deletes the pages of one Redis collection at a time.
+    TreesSweptSingly = platform::FAULT_TREES_SWEPT_SINGLY,
     /// A Redis script does not queue for the keys that it has not declared.
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
@@ -367,7 +369,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 88] = [
+    pub const ALL: [Self; 89] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -406,6 +408,7 @@ impl Bug {
         Self::CalendarBack,
         Self::ExpiredUnseen,
         Self::ExpiryOutpaced,
+        Self::TreesSweptSingly,
         Self::ExpiriesNotSent,
         Self::ChangeTwice,
         Self::MarkTooEarly,

@@ -191,6 +191,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
                 .long()
         }
         Bug::ExpiryOutpaced => aimed(directed::BUSY_EXPIRY, &["expiry falls behind, as its metric shows"]).long(),
+        Bug::TreesSweptSingly => aimed(directed::BUSY_SWEEP, &["the sweep falls behind"]).long(),
         Bug::MarkTooEarly => random_faults(&[CHANGE_MISSING]),
         Bug::ChangeLostAtFlush => random_faults(&[WATCH_DIFFERS, CHANGE_MISSING]),
         Bug::UndoneTold => random_faults(&[WATCH_DIFFERS, "watch: "]),

@@ -508,6 +508,7 @@ impl<'a> Access<'a> {
             failure => failure,
         })?;
         rows.pages.cache_created();
+        self.executor.new_trees.record(keyspace, hidden.keys());
         let options = RequestOptions::until(self.options.deadline);
         if let Err(failure) = Box::pin(self.write_in_parts(keyspace, deletes, &options)).await {
             tracing::debug!(%failure, "unused pages remain until their collection is deleted");

@@ -98,6 +98,7 @@ pub(crate) struct Executor {
     turns: Turns,
     clock: TransactionClock,
     used_keys: UsedKeys,
+    new_trees: sweep::NewTrees,
     channels: Channels,
     /// Whether [`Executor::end_late_requests`] is awake, or has been woken.
     checks_deadlines: AtomicBool,
@@ -119,6 +120,7 @@ impl Executor {
             turns: Turns::new(),
             clock: TransactionClock::default(),
             used_keys: UsedKeys::default(),
+            new_trees: sweep::NewTrees::default(),
             channels,
             checks_deadlines: AtomicBool::new(false),
             first_request: Notify::new(),

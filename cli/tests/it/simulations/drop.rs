@@ -32,3 +32,8 @@ fn repeated_http_write_applies_once_under_faults() {
 fn expiry_keeps_up_with_writers_that_never_stop() {
     assert_directed_valid(directed::BUSY_EXPIRY, 1);
 }
+
+#[test]
+fn sweep_keeps_up_with_writers_that_never_stop() {
+    assert_directed_valid(directed::BUSY_SWEEP, 1);
+}

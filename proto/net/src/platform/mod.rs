@@ -62,6 +62,9 @@ pub const FAULT_UNDECLARED_KEYS_NOT_HELD: u64 = 1_003;
 /// Fault for [`has_fault`]: the balancer writes keys that another one has claimed for a Redis command.
 pub const FAULT_CLAIMS_IGNORED: u64 = 1_004;
 
+/// Fault for [`has_fault`]: the balancer deletes the pages of one Redis collection at a time.
+pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
+
 /// Fault for [`has_fault`]: the balancer drops a keyspace without closing its shards.
 pub const FAULT_DROP_NOT_CLOSED: u64 = 1_005;
 

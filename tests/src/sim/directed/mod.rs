@@ -29,7 +29,7 @@ use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
-pub use expiry::BUSY_EXPIRY;
+pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use late_attempts::LATE_ATTEMPTS;
@@ -54,7 +54,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 41] = [
+pub const ALL: [Scenario; 42] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -77,6 +77,7 @@ pub const ALL: [Scenario; 41] = [
     LATE_MAPS,
     EXPIRY_OVERWRITES,
     BUSY_EXPIRY,
+    BUSY_SWEEP,
     BACKUPS,
     RANGES,
     MOMENTS,

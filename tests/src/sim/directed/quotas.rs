@@ -52,7 +52,7 @@ async fn fill_and_empty(addr: String, redis_addr: String) -> ClientResult {
     Ok(admin.drop_keyspace("db7").await?)
 }
 
-async fn execute(redis: &mut Connection, line: &str) -> Result<(), String> {
+pub(super) async fn execute(redis: &mut Connection, line: &str) -> Result<(), String> {
     match send_pipeline(redis, &[line.to_owned()]).await {
         Reply::Values(_) => Ok(()),
         Reply::Failed(error) => Err(format!("{line:?} fails with {error}")),
