@@ -48,10 +48,12 @@ const LOAD_SILENCE_MAX: Duration = Duration::from_secs(30);
 const LOADS_MAX: usize = 10_000;
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of expired fields that one transaction removes. Each may be in another page.
-const RECLAIMED_FIELDS_MAX: usize = 256;
-/// Maximum number of transactions on one hash in a sweep.
-const RECLAIM_TRANSACTIONS_MAX: usize = 4_000;
+/// Number of expired fields that the first transaction on a hash removes. Each may be in another page.
+const RECLAIMED_FIELDS_FIRST: usize = 256;
+/// The number doubles up to this limit while expired fields remain, because writers add fields between the transactions.
+const RECLAIMED_FIELDS_MAX: usize = 8_192;
+/// Maximum number of transactions on one hash in a sweep. The other trees wait for them.
+const RECLAIM_TRANSACTIONS_MAX: usize = 256;
 /// Maximum number of hashes whose expired fields are removed concurrently.
 const RECLAIMS_MAX: usize = 16;
 
@@ -257,13 +259,20 @@ impl Sweep<'_> {
 
     /// Removes the expired fields of a hash. After a failure, the next sweep continues.
     async fn reclaim(&self, database: usize, key: &Bytes) {
-        let mut count_max = RECLAIMED_FIELDS_MAX;
+        let mut count_max = RECLAIMED_FIELDS_FIRST;
+        let mut limit = RECLAIMED_FIELDS_MAX;
         for _ in 0..RECLAIM_TRANSACTIONS_MAX {
             let command = Command::FieldExpiry { key: key.clone(), op: FieldExpiryOp::Reclaim { count_max } };
             match self.executor.execute(Transaction::of(database, command), options()).await {
-                Ok(Some(committed)) if committed.replies == [Reply::Int(count_max as i64)] => {}
+                Ok(Some(committed)) if committed.replies == [Reply::Int(count_max as i64)] => {
+                    count_max = (2 * count_max).min(limit);
+                }
                 Ok(_) => return,
-                Err(Failure::Refusal { .. }) if count_max > 1 => count_max /= 2, // large values exceed the limits of a transaction
+                // Large values exceed the limits of a transaction.
+                Err(Failure::Refusal { .. }) if count_max > 1 => {
+                    count_max /= 2;
+                    limit = count_max;
+                }
                 Err(failure) => return tracing::debug!(%failure, "cannot remove expired fields"),
             }
         }
