@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use shkv_net::access::Keyring;
 use shkv_net::platform;
 use shkv_proto::access::{AccessId, Grant};
+use shkv_proto::codec;
 use shkv_proto::message::{
     AccessDone, AccessInfo, AccessRequest, AccessSigner, AccessStale, BatchOp, Condition, Failure, RefusalCode,
 };
@@ -56,8 +57,8 @@ fn stored_tokens(rows: &[SystemRow]) -> Vec<StoredToken> {
 }
 
 /// Returns the records of all tokens.
-pub(crate) fn records(rows: &[SystemRow]) -> Vec<AccessInfo> {
-    stored_tokens(rows).into_iter().map(|token| token.info).collect()
+pub(crate) fn records(rows: &[SystemRow]) -> Vec<(AccessInfo, AccessSigner)> {
+    stored_tokens(rows).into_iter().map(|token| (token.info, AccessSigner { secret: token.secret })).collect()
 }
 
 /// Adds the revoked tokens among the rows of the system shard to the keyring.
@@ -68,7 +69,8 @@ pub(crate) fn load_revoked(keyring: Option<&Arc<Keyring>>, rows: &[SystemRow]) {
     }
 }
 
-/// Lists, records or revokes access tokens for an operator. `by` is the caller's name in the audit log.
+/// Lists, records or revokes access tokens for an operator. `by` is the caller's name in the audit log. Returns the
+/// head of the response, and its encoded tail.
 ///
 /// # Errors
 /// A refusal if the cluster has no secret or the request is invalid, [`Failure::Busy`] after [`ATTEMPTS_MAX`] conflicts.
@@ -76,13 +78,14 @@ pub(crate) async fn handle_request(
     cluster: &Arc<Cluster>,
     (request, signer): (AccessRequest, AccessSigner),
     by: String,
-) -> Result<(AccessDone, AccessStale), Failure> {
+) -> Result<(AccessDone, Vec<u8>), Failure> {
     let Some(keyring) = &cluster.setup.keyring else {
         let text = "this cluster is open: it has no secret, and so no access tokens; see --secret-file";
         return Err(Failure::refusal(RefusalCode::Unsupported, text));
     };
     for _ in 0..ATTEMPTS_MAX {
-        let all = stored_tokens(&system::rows(cluster).await.map_err(busy)?);
+        let rows = system::rows(cluster).await.map_err(SystemError::into_failure)?;
+        let all = stored_tokens(&rows);
         let change = match &request {
             AccessRequest::List => {
                 let stale = signed_with_old_secret(&all, &keyring.secret_ids());
@@ -90,11 +93,15 @@ pub(crate) async fn handle_request(
                 tokens.sort_by(|one, other| {
                     (&one.grant.name, one.recorded_unix_s).cmp(&(&other.grant.name, other.recorded_unix_s))
                 });
-                return Ok((AccessDone { tokens }, stale));
+                return response(tokens, &stale);
+            }
+            AccessRequest::Export => {
+                let (tokens, signers): (_, Vec<_>) = records(&rows).into_iter().unzip();
+                return response(tokens, &signers);
             }
             AccessRequest::Record(grant) => match record(grant, &signer.secret, &all)? {
                 Some(change) => change,
-                None => return Ok((AccessDone { tokens: vec![] }, AccessStale::default())),
+                None => return response(vec![], &AccessStale::default()),
             },
             AccessRequest::Revoke { token } => revoke(token, &all)?,
         };
@@ -104,7 +111,7 @@ pub(crate) async fn handle_request(
         let (key, expired_ids): (_, Vec<_>) = (key_of(info.grant.id), expired_ids.into_iter().map(key_of).collect());
         let mut ops = vec![BatchOp::Put { key: &key, value_bytes: value.len() as u32, condition }];
         ops.extend(expired_ids.iter().map(|key| BatchOp::Delete { key, condition: Condition::Always }));
-        if system::conditional(cluster, ops, value).await.map_err(busy)?.is_none() {
+        if system::conditional(cluster, ops, value).await.map_err(SystemError::into_failure)?.is_none() {
             continue; // a concurrent change of the row won
         }
         if info.revoked_unix_s.is_some() {
@@ -114,7 +121,7 @@ pub(crate) async fn handle_request(
         }
         let (id, name, revoked) = (info.grant.id, &info.grant.name, info.revoked_unix_s.is_some());
         tracing::info!(target: "shkv::audit", by, token = %id, name, rights = %info.grant.rights, revoked, "an access token was recorded or revoked");
-        return Ok((AccessDone { tokens: vec![info] }, AccessStale::default()));
+        return response(vec![info], &AccessStale::default());
     }
     Err(Failure::Busy { retry_after_ms: 100, text: "other changes of access tokens were faster".into() })
 }
@@ -190,11 +197,8 @@ fn expired(all: &[StoredToken]) -> impl Iterator<Item = AccessId> + '_ {
     all.iter().filter(move |token| token.info.grant.is_expired(now)).map(|token| token.info.grant.id)
 }
 
-fn busy(error: SystemError) -> Failure {
-    match error {
-        SystemError::Failure(failure) => failure,
-        error => Failure::Busy { retry_after_ms: 100, text: error.to_string() },
-    }
+fn response(tokens: Vec<AccessInfo>, tail: &impl Serialize) -> Result<(AccessDone, Vec<u8>), Failure> {
+    Ok((AccessDone { tokens }, codec::encode(tail).map_err(|error| Failure::unknown(error.to_string()))?))
 }
 
 #[cfg(test)]

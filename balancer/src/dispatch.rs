@@ -79,7 +79,7 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
             let GetManyAt { id, .. } = codec::decode_borrowed(head).map_err(malformed)?;
             (header.shard, Consistency::Snapshot { id })
         }
-        Kind::CopyRows => (header.shard, Consistency::Eventual),
+        Kind::CopyRows | Kind::CopyAt => (header.shard, Consistency::Eventual),
         _ => (header.shard, Consistency::Linearizable),
     };
     if shard == ShardId::UNROUTED {

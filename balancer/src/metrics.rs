@@ -2,16 +2,18 @@
 //! one process may run several balancers.
 
 use crate::node_metrics::{AllNodeMetrics, NodeMetrics};
+use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use shkv_net::platform::LOG_LINES_DROPPED;
+use shkv_net::platform::{LOG_LINES_DROPPED, unix_time};
 use shkv_proto::Kind;
-use shkv_proto::message::{Failure, OUTCOMES, Problem};
+use shkv_proto::message::{Failure, OUTCOMES, Problem, RecordBackup};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The kinds of request that are counted separately; the last one is for all others.
@@ -51,6 +53,8 @@ pub struct Metrics {
     pub links_up: Family<NodeLabel, Gauge>,
     /// Seconds since a node last answered.
     pub answer_age: Family<NodeLabel, Gauge<f64, AtomicU64>>,
+    /// The last moment that a backup has stored.
+    pub last_backup: LastBackup,
     /// The metrics that the nodes reported.
     node_metrics: AllNodeMetrics,
 }
@@ -99,6 +103,32 @@ impl Collector for LogLinesDropped {
     }
 }
 
+/// Reports the age of the last moment of a backup; nothing before the first one.
+#[derive(Clone, Debug, Default)]
+pub struct LastBackup(Arc<Mutex<Option<RecordBackup>>>);
+
+impl LastBackup {
+    /// Replaces the moment.
+    pub fn set(&self, record: Option<RecordBackup>) {
+        *self.0.lock() = record;
+    }
+}
+
+impl Collector for LastBackup {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> std::fmt::Result {
+        let Some(RecordBackup { unix_ms, every_ms }) = *self.0.lock() else { return Ok(()) };
+        let age_ms = (unix_time().as_millis() as u64).saturating_sub(unix_ms);
+        for (name, help, ms) in [
+            ("backup_age_seconds", "Age of the last moment that a backup has stored", age_ms),
+            ("backup_interval_seconds", "Time between the moments of that backup; 0 without --follow", every_ms),
+        ] {
+            let gauge = ConstGauge::new(ms as f64 / 1_000.0);
+            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+        }
+        Ok(())
+    }
+}
+
 impl Metrics {
     /// Creates and registers the metrics.
     pub fn new() -> Self {
@@ -122,6 +152,7 @@ impl Metrics {
             nodes: Family::default(),
             links_up: Family::default(),
             answer_age: Family::default(),
+            last_backup: LastBackup::default(),
             node_metrics: AllNodeMetrics::default(),
             registry: Registry::default(),
             node_registry: Registry::default(),
@@ -146,6 +177,7 @@ impl Metrics {
         registry.register("links_up", "Links that are up", metrics.links_up.clone());
         registry.register("heard_age_seconds", "Time since the last answer of a node", metrics.answer_age.clone());
         registry.register_collector(Box::new(LogLinesDropped));
+        registry.register_collector(Box::new(metrics.last_backup.clone()));
         let mut node_registry = Registry::with_prefix("shkv_node");
         node_registry.register_collector(Box::new(metrics.node_metrics.clone()));
         Self { registry, node_registry, ..metrics }

@@ -2,7 +2,7 @@
 
 use crate::access_tokens;
 use crate::system_rows::{SystemRow, state_of};
-use shkv_proto::message::AccessInfo;
+use shkv_proto::message::{AccessInfo, AccessSigner};
 use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, KeyspaceId, Map};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub struct OfflineState {
     /// The quotas in bytes, by the name of their keyspace.
     pub quotas: BTreeMap<String, u64>,
     /// The records of access tokens.
-    pub tokens: Vec<AccessInfo>,
+    pub tokens: Vec<(AccessInfo, AccessSigner)>,
 }
 
 /// Decodes rows given as key, version and value. Returns `None` if they contain no map.

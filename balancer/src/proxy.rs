@@ -268,6 +268,8 @@ impl ProxyConnection {
             | Kind::ListSnapshots
             | Kind::SetHistory
             | Kind::CopyRows
+            | Kind::CopyAt
+            | Kind::ListChanged
             | Kind::PauseWrites
             | Kind::Advance
             | Kind::Restore
@@ -308,10 +310,8 @@ impl ProxyConnection {
                 self.cluster.tasks.spawn(boxed(async move {
                     let answer =
                         Box::pin(access_tokens::handle_request(&connection.cluster, (request, signer), by)).await;
-                    let answer = answer.and_then(|(head, stale)| {
-                        let tail = codec::encode(&stale).unwrap_or_default().into();
-                        Ok(Frame { tail, ..done(header, &head)? })
-                    });
+                    let answer =
+                        answer.and_then(|(head, tail)| Ok(Frame { tail: tail.into(), ..done(header, &head)? }));
                     connection.finish(header, answer);
                 }));
                 return Ok(None);
@@ -350,6 +350,12 @@ impl ProxyConnection {
                 tracing::info!(target: "shkv::audit", by = self.caller.name(), ?request, "an operator sets a quota");
                 let cluster = self.cluster.clone();
                 self.answer_later(header, async move { control::set_quota(&cluster, request).await });
+                return Ok(None);
+            }
+            Kind::RecordBackup => {
+                let record = codec::decode(&frame.head).map_err(malformed)?;
+                let cluster = self.cluster.clone();
+                self.answer_later(header, async move { system::record_backup(&cluster, record).await });
                 return Ok(None);
             }
             Kind::ReadMode => {

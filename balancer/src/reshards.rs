@@ -14,6 +14,9 @@ const SOURCE_RETENTION_S: u64 = 120;
 /// The retention of source shards in a simulation, in seconds.
 const SOURCE_RETENTION_S_SIMULATED: u64 = 3;
 
+/// Seconds without progress from which a reshard counts as stalled. A failover of a source takes less.
+const STALLED_AFTER_S: u64 = 10;
+
 /// A reshard. Later releases may add fields to its row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Reshard {
@@ -92,6 +95,11 @@ impl Reshard {
         times.chain(self.trouble.as_mut().map(|(since, _)| since)).for_each(|time| *time = now.min(*time));
         self.earlier_sources.1 = self.earlier_sources.1.min(now + SOURCE_RETENTION_S);
         self
+    }
+
+    /// Returns why the reshard is stalled; `None` if it makes progress.
+    pub(crate) fn stall(&self, now: u64) -> Option<&str> {
+        self.trouble.as_ref().filter(|(since, _)| now >= since + STALLED_AFTER_S).map(|(_, text)| &text[..])
     }
 
     /// Returns whether a shard that no longer belongs to the keyspace may still be read.

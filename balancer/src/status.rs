@@ -69,6 +69,11 @@ fn problems_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let clocks = cluster.health(Health::clocks_ahead);
     let notices = notices(cluster);
     let evidence = cluster.health(|health, now| Evidence::new(status, &clocks, &notices).with_health(health, now));
+    let now = shkv_net::platform::unix_time().as_secs();
+    let state = cluster.state();
+    let reshards = state.iter().flat_map(|state| &state.reshards);
+    let stalled = reshards.filter_map(|reshard| Some((reshard.keyspace, reshard.stall(now)?.to_owned())));
+    let evidence = evidence.with_stalled_reshards(stalled.collect());
     problems::find(&evidence.with_quotas(cluster.keyspaces().unwrap_or_default().quotas))
 }
 

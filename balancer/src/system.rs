@@ -6,7 +6,7 @@ use crate::access_tokens;
 use crate::cluster::Cluster;
 use crate::control::{self, lease};
 use crate::forward::{self, Request, ShardSelector};
-use crate::system_rows::{self, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, SystemRow, SystemState};
+use crate::system_rows::{self, BACKUP, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, SystemRow, SystemState};
 use bytes::Bytes;
 use shkv_net::call::{self, Attempt, AttemptError, RetryKind, Span};
 use shkv_net::link::{self, CallError};
@@ -15,9 +15,9 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, FirstRevision, Get, GetDone,
-    Scan,
+    RecordBackup, Scan,
 };
-use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
+use shkv_proto::{Epoch, Feature, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -57,6 +57,16 @@ pub(crate) enum SystemError {
     TooManyRows,
 }
 
+impl SystemError {
+    /// Converts the error to the response to a request.
+    pub(crate) fn into_failure(self) -> Failure {
+        match self {
+            Self::Failure(failure) => failure,
+            error => Failure::Busy { retry_after_ms: 100, text: error.to_string() },
+        }
+    }
+}
+
 /// Outcome of a conditional write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WriteResult {
@@ -75,7 +85,19 @@ pub(crate) async fn read(cluster: &Arc<Cluster>) -> Result<Option<SystemState>, 
     let rows = rows(cluster).await?;
     // Revocations are loaded before the map is installed, because tokens are accepted from then on.
     access_tokens::load_revoked(cluster.setup.keyring.as_ref(), &rows);
+    let backup = rows.iter().find(|row| row.key == BACKUP).and_then(|row| serde_json::from_slice(&row.value).ok());
+    cluster.metrics.last_backup.set(backup);
     Ok(system_rows::state_of(cluster.id, &rows)?)
+}
+
+/// Stores the last moment of a backup. The other balancers see it when they next read the system shard.
+pub(crate) async fn record_backup(cluster: &Arc<Cluster>, record: RecordBackup) -> Result<(), Failure> {
+    Feature::SnapshotBackups.check(cluster.state().map_or(0, |state| state.level.level))?;
+    let value = serde_json::to_vec(&record).map_err(|error| Failure::unknown(error.to_string()))?;
+    let put = BatchOp::Put { key: BACKUP, value_bytes: value.len() as u32, condition: Condition::Always };
+    conditional(cluster, vec![put], value).await.map_err(SystemError::into_failure)?;
+    cluster.metrics.last_backup.set(Some(record));
+    Ok(())
 }
 
 /// Reads all rows of the system shard at one revision.

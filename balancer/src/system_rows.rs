@@ -11,6 +11,7 @@
 //! | `swap/<id>`     | `SwappedKeyspace` as JSON: the last swap of a keyspace; from level 3        | yes |
 //! | `versions`      | `FirstRevisions` as JSON: where new keyspaces start; from level 4           | yes |
 //! | `auto/<id>`     | `AutoSharding` as JSON: a keyspace with automatic sharding                  | no  |
+//! | `backup`        | `RecordBackup` as JSON: the last moment of a backup; from level 6           | no  |
 //! | `controller`    | [`Controller`]: the holder of the controller lease                          | no  |
 //! | `event/<n>`     | an action of the controller, in a ring of `EVENTS_MAX` rows                 | no  |
 //! | `gone/<id>`     | [`RemovedNode`]: a node that was removed from the cluster                   | no  |
@@ -57,6 +58,8 @@ pub(crate) const META: &[u8] = b"meta";
 pub(crate) const CONTROLLER: &[u8] = b"controller";
 /// Key of the row with the feature level.
 const LEVEL: &[u8] = b"level";
+/// Key of the last moment of a backup.
+pub(crate) const BACKUP: &[u8] = b"backup";
 /// Key of the row with the decisions about leaders.
 const LEADERS: &[u8] = b"leaders";
 /// Key of the row that the holder of the lease rewrites to renew it.

@@ -5,11 +5,11 @@ use crate::error::Error;
 use shkv_net::access::{AccessToken, Credentials};
 use shkv_net::session::ConnectOptions;
 use shkv_proto::access::Grant;
-use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::message::{
     AccessDone, AccessInfo, AccessRequest, AccessSigner, AccessStale, RefusalCode, Role, Welcome,
 };
+use shkv_proto::{Feature, codec};
 
 /// An access token in the cluster's records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,10 +132,7 @@ impl Client {
     /// ```
     pub async fn record_access(&self, token: &AccessToken) -> Result<(), Error> {
         let grant = token.claims().ok_or_else(|| Error::refused(RefusalCode::Malformed, "not an access token"))?;
-        let signer = AccessSigner { secret: token.secret_id() };
-        let done: Result<(AccessDone, _), _> =
-            self.call_balancer_with(Kind::Access, &AccessRequest::Record(grant), &signer).await;
-        done.map(drop)
+        self.record_grant(&grant, &AccessSigner { secret: token.secret_id() }).await
     }
 
     /// Revokes a token by its id, or by its name if the name is unique. Connections that use the token are closed, and new ones are
@@ -169,9 +166,26 @@ impl Client {
         Ok(self.call_balancer::<AccessDone>(Kind::Access, &AccessRequest::List).await?.tokens)
     }
 
+    /// Returns the records of all access tokens with their signers, which are empty below feature level 6.
+    pub async fn export_access(&self) -> Result<Vec<(AccessInfo, AccessSigner)>, Error> {
+        if !Feature::SnapshotBackups.is_in(self.feature_level(None).await?.level) {
+            return Ok(self.access_records().await?.into_iter().map(|info| (info, AccessSigner::default())).collect());
+        }
+        let (done, tail): (AccessDone, _) = self.call_balancer_with(Kind::Access, &AccessRequest::Export, &()).await?;
+        let signers: Vec<AccessSigner> = codec::decode(&tail).map_err(|error| Error::unavailable(error.to_string()))?;
+        Ok(done.tokens.into_iter().zip(signers).collect())
+    }
+
+    /// Adds a token to the records, unless it has one.
+    pub async fn record_grant(&self, grant: &Grant, signer: &AccessSigner) -> Result<(), Error> {
+        self.call_balancer_with::<AccessDone>(Kind::Access, &AccessRequest::Record(grant.clone()), signer)
+            .await
+            .map(drop)
+    }
+
     /// Revokes a token that the cluster may have no record of.
     pub async fn revoke_grant(&self, grant: &Grant) -> Result<(), Error> {
-        self.call_balancer::<AccessDone>(Kind::Access, &AccessRequest::Record(grant.clone())).await?;
+        self.record_grant(grant, &AccessSigner::default()).await?;
         self.revoke_access(&grant.id.to_string()).await.map(drop)
     }
 }

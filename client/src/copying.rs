@@ -1,14 +1,13 @@
-//! Consistent copies of all rows, for `shkv backup`.
+//! The requests by which a [backup](crate::backup) reads shards.
 //!
-//! A shard is read page by page. Each page contains the next rows, and changes to the rows of earlier pages. After the last row, pages
-//! contain only changes. A [`Moment`] defines the revision at which the copy ends. Only `shkv` itself uses this module, so its API may
-//! change with every release.
+//! A copy of a shard is a sequence of pages, which have further rows, or later states of the rows of earlier pages. A [`Moment`] defines the
+//! revision at which the copy ends. Only `shkv` itself uses this module, so its API may change with every release.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines; starts timers: between attempts")]
 
 use crate::call::span_of;
 use crate::client::Client;
-use crate::connection::{Request, RequestOptions, RequestTarget, Response};
+use crate::connection::{Request, RequestOptions, RequestTarget, Response, SNAPSHOT_TTL_DEFAULT};
 use crate::error::Error;
 use crate::token::Consistency;
 use bytes::Bytes;
@@ -18,11 +17,11 @@ use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
-use shkv_proto::ids::{KeyspaceId, ShardId};
+use shkv_proto::ids::{KeyspaceId, ShardId, SnapshotId};
 use shkv_proto::limits::WRITE_PAUSE_MS_MAX;
 use shkv_proto::map::{Map, ShardInfo};
 use shkv_proto::message::{CopiedRow, CopyProgress, CopyRows, FetchRowsDone, PauseWrites, PauseWritesDone};
-use shkv_proto::message::{RefusalCode, SnapshotPurpose};
+use shkv_proto::message::{RecordBackup, RefusalCode, SnapshotPurpose};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -39,6 +38,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay between attempts to pause writes.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// Time to live of the snapshot of a backup, which renews it.
+pub(crate) const SNAPSHOT_KEEP_MS: u32 = SNAPSHOT_TTL_DEFAULT.as_millis() as u32;
+
 /// A page of a copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Page {
@@ -49,6 +51,22 @@ pub struct Page {
 }
 
 impl Page {
+    /// Returns a page without rows.
+    #[must_use]
+    pub fn empty(progress: CopyProgress) -> Self {
+        let revision = progress.upto;
+        let head = FetchRowsDone {
+            progress,
+            rows: vec![],
+            revision,
+            clock_ms: 0,
+            log_time_ms: 0,
+            rows_scanned: 0,
+            rows_total: 0,
+        };
+        Self { head, values: Bytes::new() }
+    }
+
     /// Returns whether the copy is complete with this page, and includes all changes up to `revision`.
     #[must_use]
     pub fn reaches(&self, revision: u64) -> bool {
@@ -89,7 +107,8 @@ pub(crate) async fn call_shard<Q: Serialize + Sync, A: DeserializeOwned>(
     head: &Q,
     timeout: Duration,
 ) -> Result<Response<A>, Error> {
-    let consistency = if kind == Kind::CopyRows { Consistency::Eventual } else { Consistency::Linearizable };
+    let consistency =
+        if matches!(kind, Kind::CopyRows | Kind::CopyAt) { Consistency::Eventual } else { Consistency::Linearizable };
     let head = |_, _| codec::encode(head);
     let request = Request::new(kind, shard.0, RequestTarget::Shard(shard.1), &head);
     Ok(client.connection().call(&request, &RequestOptions::within(timeout).with(consistency)).await?)
@@ -138,14 +157,31 @@ impl Client {
     /// # Errors
     /// The same as for [`Client::moment`].
     pub async fn moment_without(&self, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
+        Ok(self.find_moment(omitted, SnapshotPurpose::Backup).await?.0)
+    }
+
+    /// Tells the cluster that a backup has stored a moment, for the metric of its age.
+    ///
+    /// # Errors
+    /// [`Error::Refused`], also below feature level 6; [`Error::Unavailable`].
+    pub async fn record_backup(&self, record: RecordBackup) -> Result<(), Error> {
+        self.call_balancer(Kind::RecordBackup, &record).await
+    }
+
+    /// Returns a moment, and its snapshot if `purpose` keeps one.
+    pub(crate) async fn find_moment(
+        &self,
+        omitted: &BTreeSet<KeyspaceId>,
+        purpose: SnapshotPurpose,
+    ) -> Result<(Moment, Option<SnapshotId>), Error> {
         let (until, mut delay) = (Instant::now() + MOMENT_TIME_MAX, RETRY_DELAY);
         loop {
             let map = self.newest_map().await?;
-            let found = match self.snapshot_moment(&map, omitted).await {
+            let found = match self.snapshot_moment(&map, omitted, purpose).await {
                 Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {
                     let found = self.try_moment(&map, omitted).await;
                     self.pause_writes(&map, omitted, Duration::ZERO).await.ok(); // ends the pause; if this fails, the pause times out
-                    found
+                    found.map(|moment| (moment, None))
                 }
                 Err(Error::Refused { code: RefusalCode::UnknownKeyspace, text }) => Err(Error::Unavailable { text }),
                 found => found,
@@ -165,19 +201,25 @@ impl Client {
         }
     }
 
-    async fn snapshot_moment(&self, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
+    async fn snapshot_moment(
+        &self,
+        map: &Map,
+        omitted: &BTreeSet<KeyspaceId>,
+        purpose: SnapshotPurpose,
+    ) -> Result<(Moment, Option<SnapshotId>), Error> {
         let keyspaces: Vec<_> = map.keyspaces.iter().map(|info| info.id).filter(|id| !omitted.contains(id)).collect();
         if keyspaces.is_empty() {
-            return self.try_moment(map, omitted).await;
+            return Ok((self.try_moment(map, omitted).await?, None));
         }
         let options = RequestOptions::within(SNAPSHOT_TIME_MAX);
-        let done = self.connection().take_snapshot(&keyspaces, SnapshotPurpose::Backup, &options).await?;
+        let done = self.connection().take_snapshot(&keyspaces, purpose, &options).await?;
         let revisions = BTreeMap::from_iter(done.revisions);
         let expected = shards(map).filter(|info| !omitted.contains(&info.keyspace)).map(|info| info.id);
         if !revisions.keys().copied().eq(expected) {
             return Err(Error::unavailable("a node has another map"));
         }
-        Ok(Moment { unix_ms: done.unix_ms, map: map.clone(), revisions })
+        let moment = Moment { unix_ms: done.unix_ms, map: map.clone(), revisions };
+        Ok((moment, (purpose != SnapshotPurpose::Backup).then_some(done.id)))
     }
 
     /// Reads the revisions of all shards until two consecutive results are equal: between the two reads, all shards were at these revisions

@@ -37,6 +37,8 @@
 //! ```
 
 mod access;
+#[doc(hidden)]
+pub mod backup;
 mod batch;
 mod call;
 mod change;

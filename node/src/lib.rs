@@ -14,6 +14,7 @@ mod by_shard;
 mod capacity;
 mod clock;
 mod contacts;
+mod copies;
 pub mod disk;
 mod level;
 pub mod log;

@@ -8,16 +8,17 @@ use crate::disk::identity::Identity;
 use crate::log::recover::Recovered;
 use crate::log::{EntryId, Log};
 use crate::machine::{self, EntryBuilder, EntryOrigin, WriteKind};
+use crate::reads::copy::{CopyPurpose, PageBuilder, page_limits};
 use crate::replica_view::ReplicaView;
-use crate::reshard::source::{CopyPurpose, read_source_page};
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{ReplicaMeta, Store};
 use crate::rows::view::View;
 use crate::{DataDirInfo, StartError, Tuning};
 use bytes::Bytes;
 use shkv_proto::codec;
+use shkv_proto::limits::PAGE_BYTES_DEFAULT;
 use shkv_proto::map::{Part, ReplicaInfo, ShardInfo};
-use shkv_proto::message::{CopyProgress, FetchRows, FetchRowsDone, Finish, HistorySetting, RestoreState, TxnId};
+use shkv_proto::message::{CopyProgress, FetchRowsDone, Finish, HistorySetting, RestoreState, TxnId};
 use shkv_proto::{ClusterId, KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -256,12 +257,11 @@ impl OfflineCluster {
     ) -> Result<(), String> {
         let Some((_, replica_view)) = self.shards.get(&shard) else { return Ok(()) };
         for source in self.sources(replica_view) {
-            let mut progress = CopyProgress::default();
+            let mut progress = CopyProgress { upto: source.view.read().revision, ..CopyProgress::default() };
             while progress.copied_before.is_some() {
-                let request = FetchRows { part: replica_view.part.clone(), progress, close: false, include_rows: true };
-                let page =
-                    read_source_page(source, &request, CopyPurpose::Backup).map_err(|error| error.to_string())?;
-                let (done, values) = page.map_err(|failure| failure.to_string())?;
+                let mut page = PageBuilder::new(source, None, progress, page_limits(PAGE_BYTES_DEFAULT));
+                page.add_next_rows(&replica_view.part, CopyPurpose::Backup).map_err(|failure| failure.to_string())?;
+                let (done, values) = page.finish();
                 progress = done.progress.clone();
                 on_page(done, values)?;
             }

@@ -7,6 +7,7 @@ use crate::by_shard::ByShard;
 use crate::capacity::CapacityMeter;
 use crate::clock::Clock;
 use crate::contacts::Contacts;
+use crate::copies::Copies;
 use crate::disk::identity::Identity;
 use crate::disk::space::DiskSpace;
 use crate::level::Levels;
@@ -102,6 +103,8 @@ pub struct Shared {
     pub replica_guards: ReplicaGuards,
     /// Reshard targets that are led by replicas of this node.
     pub reshard_targets: ReshardTargets,
+    /// The backups and reshards that read from this node.
+    pub copies: Copies,
     /// The pause of clients' writes during a backup.
     pub write_pause: WritePause,
     /// Requests for snapshots that this node coordinates.
@@ -177,6 +180,7 @@ impl Shared {
             retired: CancellationToken::new(),
             replica_guards: ReplicaGuards::default(),
             reshard_targets: ReshardTargets::default(),
+            copies: Copies::default(),
             write_pause: WritePause::default(),
             snapshot_queues: SnapshotQueues::default(),
             txns: Mutex::default(),

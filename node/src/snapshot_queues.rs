@@ -18,10 +18,23 @@ pub enum Wanted {
         /// Time after which it expires.
         keep_ms: u32,
     },
+    /// A snapshot for a backup, and the revisions of the shards.
+    Copy {
+        /// Time after which it expires.
+        keep_ms: u32,
+    },
     /// The revisions of the shards.
     Revisions,
     /// The next mark of the keyspace's history.
     History,
+}
+
+impl Wanted {
+    /// Returns whether a backup has made the request.
+    #[must_use]
+    pub fn is_for_backup(self) -> bool {
+        matches!(self, Self::Copy { .. } | Self::Revisions)
+    }
 }
 
 /// A waiting request.

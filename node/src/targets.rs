@@ -14,10 +14,14 @@ use tokio::time::Instant;
 /// Number of source shards from which a node copies rows at the same time. Other work needs the disks, too.
 const COPIES_MAX: usize = 1;
 /// Interval between copied pages while little memory is free, so that a copy also progresses under constant writes.
-const COPY_EVERY: Duration = Duration::from_secs(2);
+const COPY_EVERY: Duration = Duration::from_millis(100);
 /// How long a target counts as ready after it has received all changes of a source. The round-trip time of the request is added, because a
 /// target always lags behind a distant source by that time.
-const READY_WITHIN: Duration = Duration::from_millis(200);
+const READY_WITHIN: Duration = Duration::from_millis(400);
+/// Time within which a target that has all rows must gain on the writers.
+const GAIN_WITHIN: Duration = Duration::from_secs(10);
+/// Number of times that the rows of a source are copied again before that counts as an error.
+const RESTARTS_MAX: u32 = 3;
 
 /// The reshard targets that are led by replicas of this node.
 ///
@@ -99,41 +103,70 @@ impl ReshardTargets {
 pub struct TargetProgress {
     /// The term in which this leader started to copy.
     pub term: u64,
+    /// The rows that earlier leaders have copied.
+    rows_before: u64,
     from: Mutex<BTreeMap<ShardId, SourceProgress>>,
 }
 
 /// Progress of copying from one source shard.
-///
-/// # Invariants
-/// * `rows_scanned` is at most `rows_total`.
 #[derive(Debug, Default)]
 struct SourceProgress {
-    /// Rows scanned so far, and the approximate total.
-    rows_scanned: u64,
+    /// Rows copied so far, and the approximate number of all rows of the source.
+    rows_copied: u64,
     rows_total: u64,
+    restarts: u32,
+    /// While only changes are missing: their number of revisions at the last comparison, and the time of that.
+    lag: Option<(u64, Instant)>,
+    /// Whether the lag had not shrunk at that comparison.
+    is_outrun: bool,
     /// Time until which the target counts as having all changes of the source.
     caught_up_until: Option<Instant>,
     error: Option<String>,
 }
 
+impl SourceProgress {
+    /// Returns why the copy does not approach its end. The controller aborts a reshard if that lasts.
+    fn problem(&self) -> Option<String> {
+        if self.restarts > RESTARTS_MAX {
+            return Some(format!("its replicas have lost the latest changes {} times", self.restarts));
+        }
+        let outrun = || "its rows change faster than they are copied, although its writers are slowed".to_owned();
+        self.error.clone().or_else(|| self.is_outrun.then(outrun))
+    }
+}
+
 impl TargetProgress {
-    /// Creates the progress of a target that has copied nothing.
-    pub fn new(term: u64) -> Self {
-        Self { term, from: Mutex::default() }
+    /// Creates the progress of a new leader.
+    pub fn new(term: u64, rows_before: u64, sources: impl IntoIterator<Item = ShardId>) -> Self {
+        let from = sources.into_iter().map(|source| (source, SourceProgress::default())).collect();
+        Self { term, rows_before, from: Mutex::new(from) }
     }
 
-    /// Records a page that was requested at `requested_at`. Returns whether the target now has all changes of the source.
-    pub fn record_page(&self, from: ShardId, done: &FetchRowsDone, requested_at: Instant, now: Instant) -> bool {
-        let is_caught_up = done.progress.copied_before.is_none() && done.progress.upto >= done.revision;
+    /// Records a page that was requested at `requested_at`, and is stored now.
+    pub fn record_page(&self, from: ShardId, done: &FetchRowsDone, requested_at: Instant, now: Instant) {
         let mut all = self.from.lock();
         let progress = all.entry(from).or_default();
-        progress.rows_scanned += done.rows_scanned;
-        progress.rows_total = done.rows_total.max(progress.rows_scanned);
-        progress.caught_up_until =
-            is_caught_up.then(|| now + READY_WITHIN + now.saturating_duration_since(requested_at));
+        progress.rows_copied += done.rows_scanned;
+        progress.rows_total = done.rows_total.max(progress.rows_copied);
         progress.error = None;
-        debug_assert!(progress.rows_scanned <= progress.rows_total, "`rows_scanned` exceeds `rows_total`");
-        is_caught_up
+        let has_all_rows = done.progress.copied_before.is_none();
+        let lag = done.revision.saturating_sub(done.progress.upto);
+        if has_all_rows && lag == 0 {
+            progress.caught_up_until = Some(now + READY_WITHIN + now.saturating_duration_since(requested_at));
+        }
+        if !has_all_rows || lag == 0 {
+            progress.lag = None;
+            progress.is_outrun = false;
+        } else if progress.lag.is_none_or(|(_, compared_at)| now >= compared_at + GAIN_WITHIN) {
+            progress.is_outrun = progress.lag.replace((lag, now)).is_some_and(|(before, _)| lag >= before);
+        }
+    }
+
+    /// Records that all rows of a source are copied again.
+    pub fn record_restart(&self, from: ShardId) {
+        let mut all = self.from.lock();
+        let progress = all.entry(from).or_default();
+        *progress = SourceProgress { restarts: progress.restarts + 1, ..SourceProgress::default() };
     }
 
     /// Records why copying from a source shard failed. The balancer receives it with the status.
@@ -147,11 +180,11 @@ impl TargetProgress {
         let all = self.from.lock();
         let is_caught_up = |progress: &SourceProgress| progress.caught_up_until.is_some_and(|until| now <= until);
         CopyShardsDone {
-            rows_scanned: all.values().map(|progress| progress.rows_scanned).sum(),
+            rows_scanned: self.rows_before + all.values().map(|progress| progress.rows_copied).sum::<u64>(),
             rows_total: all.values().map(|progress| progress.rows_total).sum(),
             is_ready: !all.is_empty() && all.values().all(is_caught_up),
             is_open: false,
-            error: all.iter().find_map(|(shard, it)| Some(format!("shard {shard}: {}", it.error.as_ref()?))),
+            error: all.iter().find_map(|(shard, it)| Some(format!("shard {shard}: {}", it.problem()?))),
         }
     }
 }
@@ -163,11 +196,9 @@ mod tests {
     use super::*;
     use shkv_proto::message::CopyProgress;
 
-    #[test]
-    fn target_is_ready_despite_distant_source() {
-        let (progress, now) = (TargetProgress::new(1), Instant::now());
-        let after = |ms| now + Duration::from_millis(ms);
-        let done = |upto| FetchRowsDone {
+    /// Returns a page after all rows, of a source at revision 5.
+    fn page(upto: u64) -> FetchRowsDone {
+        FetchRowsDone {
             progress: CopyProgress { copied_before: None, upto, ..CopyProgress::default() },
             rows: vec![],
             revision: 5,
@@ -175,10 +206,40 @@ mod tests {
             log_time_ms: 0,
             rows_scanned: 1,
             rows_total: 1,
-        };
-        assert!(progress.record_page(ShardId(1), &done(5), now, after(400)));
-        assert_eq!((progress.status(after(900)).is_ready, progress.status(after(1_100)).is_ready), (true, false));
-        assert!(!progress.record_page(ShardId(1), &done(4), after(900), after(1_000)));
-        assert!(!progress.status(after(1_000)).is_ready, "the source has changed since");
+        }
+    }
+
+    #[test]
+    fn target_is_ready_despite_distant_source() {
+        let progress = TargetProgress::new(1, 0, [ShardId(1)]);
+        let now = Instant::now();
+        let after = |ms| now + Duration::from_millis(ms);
+        progress.record_page(ShardId(1), &page(5), now, after(400));
+        assert!(progress.status(after(1_100)).is_ready);
+        progress.record_page(ShardId(1), &page(4), after(1_100), after(1_300));
+        assert!(!progress.status(after(1_300)).is_ready, "the source has changed since");
+    }
+
+    #[test]
+    fn target_is_not_ready_before_it_has_read_each_source() {
+        let progress = TargetProgress::new(1, 0, [ShardId(1), ShardId(2)]);
+        let now = Instant::now();
+        progress.record_page(ShardId(1), &page(5), now, now);
+        assert!(!progress.status(now).is_ready);
+    }
+
+    #[test]
+    fn copy_that_does_not_approach_its_end_reports_why() {
+        let progress = TargetProgress::new(1, 0, [ShardId(1)]);
+        let mut now = Instant::now();
+        for (upto, is_outrun) in [(1, false), (2, false), (2, true), (3, false)] {
+            now += GAIN_WITHIN;
+            progress.record_page(ShardId(1), &page(upto), now, now);
+            assert_eq!(progress.status(now).error.is_some(), is_outrun);
+        }
+        (0..=RESTARTS_MAX).for_each(|_| progress.record_restart(ShardId(1)));
+        progress.record_page(ShardId(1), &page(1), now, now);
+        assert_eq!(progress.status(now).rows_scanned, 1);
+        assert!(progress.status(now).error.unwrap().contains("4 times"));
     }
 }

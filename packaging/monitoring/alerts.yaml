@@ -77,3 +77,12 @@ groups:
         annotations:
           summary: 'one write of a hundred takes longer than {{ $value | humanizeDuration }}'
           description: 'Mostly a disk that syncs slowly, or nodes without a processor to spare.'
+      - alert: ShkvBackupOld
+        expr: >-
+          min(shkv_balancer_backup_age_seconds)
+          > (2 * (max(shkv_balancer_backup_interval_seconds) > 0) + 1800 or vector(36 * 3600))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'the last moment of a backup is {{ $value | humanizeDuration }} old'
+          description: 'Look at the output of `shkv backup`, and start it again if it has ended.'

@@ -105,6 +105,8 @@ features! {
     UrgentTrims = 5, Members, "freeing the history of an etcd keyspace at once" needs;
     /// The file of rows may also be replaced by a smaller one.
     Blocks = 5, Users, "compressed rows and returned disk space" need;
+
+    SnapshotBackups = 6, Users, "backups that end under any writes, with bounded size and a metric of their age," need;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

@@ -49,6 +49,23 @@ id!(
     SnapshotId(u64), "{:016x}"
 );
 
+impl SnapshotId {
+    /// The bits that are set in the ids of the snapshots of backups, and not all set in any other.
+    const OF_BACKUP: u64 = 0xff_ffff << 40;
+
+    /// Derives an id from a random number.
+    #[must_use]
+    pub fn new(random: u64, is_of_backup: bool) -> Self {
+        Self(if is_of_backup { random | Self::OF_BACKUP } else { random >> 1 })
+    }
+
+    /// Returns whether a backup has taken the snapshot. It can take another, so no reshard has to wait for this one.
+    #[must_use]
+    pub fn is_of_backup(self) -> bool {
+        self.0 & Self::OF_BACKUP == Self::OF_BACKUP
+    }
+}
+
 impl ShardId {
     /// The system shard, which stores the metadata of the cluster.
     pub const SYSTEM: Self = Self(0);

@@ -255,6 +255,12 @@ kinds! {
     SnapshotHistory = 95: Snapshots, Nodes, Command, Slow;
     /// Lists the snapshots of a keyspace.
     ListSnapshots = 96: SnapshotLists, Anyone(Admin), Query, Slow;
+    /// Copies rows of a shard at a snapshot, for a backup.
+    CopyAt = 97: SnapshotBackups, Anyone(Admin), Read, Slow;
+    /// Lists the keys of a shard that have changed since a revision.
+    ListChanged = 98: SnapshotBackups, Anyone(Admin), Read, Slow;
+    /// Records that a backup has stored a moment. Repeating it has no further effect.
+    RecordBackup = 99: SnapshotBackups, Anyone(Admin), Query, Slow;
     /// Changes an etcd keyspace. Front ends check the rights of their own clients.
     EtcdWrite = 100: Etcd, Anyone(Admin), Write(IdInEtcdWrite), Prompt;
     /// Reads an etcd keyspace.

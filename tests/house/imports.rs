@@ -179,6 +179,7 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
             "snapshot_queues",
             "peers",
             "contacts",
+            "copies",
             "read_mode",
             "replica_view",
             "reply",

@@ -126,7 +126,7 @@ impl LoadSamples {
     }
 
     /// Starts a reshard in `state` for a keyspace that needs more or fewer shards: one at a time, and only while all nodes are up and no
-    /// other reshard is in progress.
+    /// other reshard makes progress.
     pub(crate) fn reshard(&mut self, state: &mut SystemState, observed: &Observations, shard_bytes: u64) {
         abort_for_past(state, observed);
         if state.autos.is_empty() || !self.sample(observed) {
@@ -134,8 +134,9 @@ impl LoadSamples {
         }
         self.splits.expire(state, observed);
         let is_up = |node: NodeId| observed.nodes.get(&node).is_some_and(|report| report.health == NodeHealth::Up);
-        let is_stable = state.reshards.iter().all(|reshard| reshard.opened_unix_s.is_some())
-            && state.map.nodes.iter().all(|node| node.stays() && is_up(node.id));
+        let is_stable =
+            state.reshards.iter().all(|it| it.opened_unix_s.is_some() || it.stall(observed.unix_s).is_some())
+                && state.map.nodes.iter().all(|node| node.stays() && is_up(node.id));
         let threads = observed.nodes.iter().filter_map(|(node, report)| reported_load(*node, report));
         let shards_max = threads.map(|(_, load, _)| load.threads_us.len()).sum::<usize>() * SHARDS_PER_THREAD_MAX;
         for at in 0..state.autos.len() {
@@ -148,7 +149,8 @@ impl LoadSamples {
                 continue;
             };
             let shards: Vec<ShardId> = state.map.shards_of(keyspace.id).map(|info| info.id).collect();
-            let may_change = is_stable && observed.unix_s >= auto.changed_unix_s + CHANGE_PAUSE_S;
+            let is_resharded = state.reshards.iter().any(|it| it.keyspace == keyspace.id && it.opened_unix_s.is_none());
+            let may_change = is_stable && !is_resharded && observed.unix_s >= auto.changed_unix_s + CHANGE_PAUSE_S;
             let has_past = observed.keyspaces_with_past.contains(&keyspace.id);
             state.autos[at].is_postponed =
                 has_past && shards.len() < shards_max && !self.overloaded(&shards, observed, shard_bytes).is_empty();

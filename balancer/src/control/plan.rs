@@ -101,6 +101,12 @@ impl Observations {
         let loads = self.nodes.values().filter_map(|report| report.load.as_ref());
         loads.flat_map(|load| &load.shards).filter(|load| load.shard == shard).filter_map(|load| load.bytes).max()
     }
+
+    /// Returns the estimated number of rows of a shard.
+    pub(crate) fn rows_of(&self, shard: ShardId) -> Option<u64> {
+        let loads = self.nodes.values().filter_map(|report| report.load.as_ref());
+        loads.flat_map(|load| &load.shards).filter(|load| load.shard == shard).map(|load| load.rows).max()
+    }
 }
 
 /// An action of a node or of the provisioner.

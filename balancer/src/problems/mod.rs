@@ -28,7 +28,7 @@ const NAMES_SHOWN: usize = 5;
 type Check = fn(&Evidence<'_>) -> Vec<String>;
 
 /// The kinds of problems with their checks, the most severe first. Programs rely on the names.
-const CHECKS: [(&str, Check); 18] = [
+const CHECKS: [(&str, Check); 19] = [
     ("foreign", foreign_clusters),
     ("closed", closed_keyspaces),
     ("no_balancer", no_balancer),
@@ -44,6 +44,7 @@ const CHECKS: [(&str, Check); 18] = [
     ("behind", copies::lagging_nodes),
     ("domain", copies::in_one_domain),
     ("clock", nodes::wrong_clocks),
+    ("reshard", stalled_reshards),
     ("quota", reached_quotas),
     ("history", short_histories),
     ("replicas", copies::without_redundancy),
@@ -64,6 +65,8 @@ pub struct Evidence<'a> {
     /// Nodes whose syncs are so slow that a failover would wait for them.
     stalling_disks: BTreeSet<NodeId>,
     quotas: Vec<Quota>,
+    /// The keyspaces whose reshard makes no progress, with the reasons.
+    stalled_reshards: BTreeMap<KeyspaceId, String>,
     etcd_keyspaces: BTreeSet<KeyspaceId>,
     /// The keyspaces whose history a node has shortened, each with that node.
     short_histories: BTreeMap<KeyspaceId, NodeId>,
@@ -83,6 +86,7 @@ impl<'a> Evidence<'a> {
             links: LinkFaults::default(),
             stalling_disks: BTreeSet::new(),
             quotas: vec![],
+            stalled_reshards: BTreeMap::new(),
             etcd_keyspaces: BTreeSet::new(),
             short_histories: BTreeMap::new(),
             postponed_splits: vec![],
@@ -100,6 +104,11 @@ impl<'a> Evidence<'a> {
             short_histories: health.short_histories(now),
             ..self
         }
+    }
+
+    /// Adds the keyspaces whose reshard makes no progress.
+    pub(crate) fn with_stalled_reshards(self, stalled_reshards: BTreeMap<KeyspaceId, String>) -> Self {
+        Self { stalled_reshards, ..self }
     }
 
     /// Adds the quotas of keyspaces.
@@ -204,6 +213,14 @@ fn closed_keyspaces(evidence: &Evidence<'_>) -> Vec<String> {
         Some(format!("keyspace {name} is closed until the copy of {moment} is complete: {advice}"))
     };
     evidence.notices.restores.iter().filter_map(describe).collect()
+}
+
+fn stalled_reshards(evidence: &Evidence<'_>) -> Vec<String> {
+    let describe = |keyspace: &KeyspaceInfo| {
+        let reason = evidence.stalled_reshards.get(&keyspace.id)?;
+        Some(format!("the reshard of keyspace {} makes no progress: {reason}", keyspace.name))
+    };
+    evidence.status.map.iter().flat_map(|map| &map.keyspaces).filter_map(describe).collect()
 }
 
 fn reached_quotas(evidence: &Evidence<'_>) -> Vec<String> {

@@ -186,6 +186,11 @@ impl Bucket {
         Ok(names.filter(|name| *name != LEASE).map(str::to_owned).collect())
     }
 
+    pub fn sizes(&self) -> Result<Vec<(String, u64)>, StorageError> {
+        let listed = block_on(self.store.list_with_delimiter(Some(&self.at))).map_err(|error| self.failed(&error))?;
+        Ok(listed.objects.iter().filter_map(|it| Some((it.location.filename()?.to_owned(), it.size))).collect())
+    }
+
     pub fn object(&self) -> Result<Object, StorageError> {
         let meta = block_on(self.store.head(&self.at)).map_err(|error| self.failed(&error))?;
         Ok(Object { bucket: self.clone(), next: 0, size: meta.size, part: Bytes::new() })

@@ -5,6 +5,9 @@
 //! backup.json                        id of the cluster, and the format number
 //! rows/<keyspace>-<shard>-<created>/ a copy of a shard; a new one is started when this one cannot be continued
 //!   000000000000.rows                frames of the wire protocol, numbered across all files; the name is the number of the first one
+//!   000000000042.json                describes the base: the pages before this number, which have each key once
+//!   000000000042/                    the files of a compacted base, which replaces those pages
+//! readers.lock                       locked by restores; only in a file system
 //! moments/n<number>-<time>.json      keyspaces, and how many pages of which copies belong to the restore point; written last
 //! ```
 //!
@@ -12,36 +15,21 @@
 //! visible. The names of restore points and copies sort in the order in which they were created, even if clocks were wrong. Release 0.2.0
 //! named restore points `<time>.json`, which sorts before all others.
 
-#![expect(clippy::disallowed_methods, reason = "reads and writes files")]
-
-use super::storage::{Lock, PendingFile, Storage, StorageError, StorageReader, UNFINISHED, rename};
+use super::copy_dir::{CopyDir, CopyEnd};
+use super::files::{FORMAT, Writer, read_text, with_checksum};
+use super::storage::{Lock, ReadersLock, Storage, StorageError, UNFINISHED};
 use super::unfinished::UnfinishedRestore;
-use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 use shkv_client::copying::Page;
 use shkv_proto::access::Grant;
-use shkv_proto::codec;
-use shkv_proto::frame::{Frame, Header, Kind};
-use shkv_proto::hashing::key_hash;
-use shkv_proto::limits::FRAME_BYTES_MAX;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
-use shkv_proto::message::AccessInfo;
-use shkv_proto::message::FetchRowsDone;
+use shkv_proto::message::{AccessInfo, AccessSigner};
 use shkv_proto::partition::Separator;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
-use std::fs::{self, File};
-use std::io::Read;
 use std::path::Path;
 
-/// Format number that this build reads and writes.
-const FORMAT: u32 = 1;
-/// Size after which a copy continues in another file.
-const FILE_BYTES_MAX: u64 = 256 << 20;
-/// Size of reads and writes.
-const CHUNK_BYTES: usize = 1 << 20;
-/// Maximum size of a restore point's file.
-const RESTORE_POINT_BYTES_MAX: u64 = 256 << 20;
-
+/// The file that readers lock, so that no rows are deleted while they read.
+const READERS_FILE: &str = "readers.lock";
 const INFO_FILE: &str = "backup.json";
 
 /// Contents of `backup.json`.
@@ -63,7 +51,7 @@ pub struct RestorePoint {
     pub unix_ms: u64,
     /// Keyspaces at that time.
     pub keyspaces: Vec<Keyspace>,
-    /// Valid access tokens at that time. The tokens themselves are not in the backup, and must be created again after a restore.
+    /// Valid access tokens at that time. The tokens themselves are not in the backup.
     pub access_tokens: Vec<AccessToken>,
     /// The tokens that were revoked at that time; `None` if they are not known, as in the backups of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,6 +68,9 @@ pub struct AccessToken {
     pub name: String,
     /// Rights of its owner.
     pub rights: Vec<String>,
+    /// What a cluster needs to list and revoke it; `None` in the backups of earlier releases.
+    #[serde(default)]
+    pub record: Option<(Grant, AccessSigner)>,
 }
 
 /// A keyspace of a restore point.
@@ -116,17 +107,28 @@ pub struct Shard {
     pub copy: String,
     /// Number of pages of the copy that belong to the restore point.
     pub pages: u64,
+    /// The cluster's estimate of the shard's bytes. `None` unless the pages end exactly at the revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub estimated_bytes: Option<u64>,
+}
+
+impl Shard {
+    /// Returns where the restore point ends in the copy.
+    pub fn end(&self) -> CopyEnd {
+        CopyEnd { pages: self.pages, revision: self.revision }
+    }
 }
 
 impl RestorePoint {
     /// Creates a restore point with the format and release of this build. `tokens` is `None` if their records are lost.
-    pub fn new(unix_ms: u64, keyspaces: Vec<Keyspace>, tokens: Option<&[AccessInfo]>) -> Self {
+    pub fn new(unix_ms: u64, keyspaces: Vec<Keyspace>, tokens: Option<&[(AccessInfo, AccessSigner)]>) -> Self {
         let now = std::time::Duration::from_millis(unix_ms);
         let with_state = |is_revoked: bool| {
-            let all = tokens.into_iter().flatten().filter(move |token| token.revoked_unix_s.is_some() == is_revoked);
-            all.map(|token| token.grant.clone())
+            let all =
+                tokens.into_iter().flatten().filter(move |(token, _)| token.revoked_unix_s.is_some() == is_revoked);
+            all.map(|(token, signer)| (token.grant.clone(), signer.clone()))
         };
-        let valid = with_state(false).filter(|grant| !grant.is_expired(now));
+        let valid = with_state(false).filter(|(grant, _)| !grant.is_expired(now));
         let at = std::time::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
         let time = humantime::format_rfc3339_millis(at).to_string();
         Self {
@@ -136,9 +138,13 @@ impl RestorePoint {
             unix_ms,
             keyspaces,
             access_tokens: valid
-                .map(|grant| AccessToken { name: grant.name, rights: grant.rights.to_strings() })
+                .map(|(grant, signer)| AccessToken {
+                    name: grant.name.clone(),
+                    rights: grant.rights.to_strings(),
+                    record: Some((grant, signer)),
+                })
                 .collect(),
-            revoked_tokens: tokens.is_some().then(|| with_state(true).collect()),
+            revoked_tokens: tokens.is_some().then(|| with_state(true).map(|(grant, _)| grant).collect()),
             unfinished: vec![],
         }
     }
@@ -162,31 +168,6 @@ impl RestorePoint {
         }
         map.check()
     }
-}
-
-/// Returns the contents of a small file: JSON, and a line with its checksum.
-fn with_checksum(value: &impl Serialize) -> Result<String, String> {
-    let json = serde_json::to_string_pretty(value).map_err(|error| error.to_string())?;
-    Ok(format!("{json}\n{:016x}\n", key_hash(json.as_bytes())))
-}
-
-fn read_text<T: for<'a> Deserialize<'a>>(storage: &Storage) -> Result<T, StorageError> {
-    let mut text = String::new();
-    storage
-        .open()?
-        .take(RESTORE_POINT_BYTES_MAX)
-        .read_to_string(&mut text)
-        .map_err(|error| StorageError::at(storage, &error))?;
-    let damage_error = || format!("{storage} is cut off or damaged");
-    let (json, checksum) = text.strip_suffix('\n').and_then(|text| text.rsplit_once('\n')).ok_or_else(damage_error)?;
-    if checksum != format!("{:016x}", key_hash(json.as_bytes())) {
-        return Err(damage_error().into());
-    }
-    let format = serde_json::from_str::<serde_json::Value>(json).ok().and_then(|value| value["format"].as_u64());
-    if format != Some(u64::from(FORMAT)) {
-        return Err(format!("{storage} has a format that this release does not support; use a newer release").into());
-    }
-    serde_json::from_str(json).map_err(|error| format!("{storage}: {error}").into())
 }
 
 /// A backup in a directory or bucket.
@@ -249,7 +230,18 @@ impl BackupDir {
         for name in ["rows", "moments"] {
             storage.join(name).create_dir()?;
         }
+        drop(storage.join(READERS_FILE).exclude_readers()?); // creates the file
         Ok((Self(storage), lock))
+    }
+
+    /// Keeps a running backup from deleting rows until the result is dropped.
+    pub fn lock_for_reading(&self) -> ReadersLock {
+        self.0.join(READERS_FILE).lock_for_reading()
+    }
+
+    /// Allows rows to be deleted until the result is dropped. Returns `None` while they are being read.
+    pub fn exclude_readers(&self) -> Result<Option<ReadersLock>, StorageError> {
+        self.0.join(READERS_FILE).exclude_readers()
     }
 
     /// Returns all restore points in the order in which they were added.
@@ -258,7 +250,14 @@ impl BackupDir {
     /// One of them cannot be read.
     pub fn restore_points(&self) -> Result<Vec<RestorePoint>, StorageError> {
         let folder = self.0.join("moments");
-        folder.names(".json")?.iter().map(|name| read_text(&folder.join(name))).collect()
+        let mut all = Vec::new();
+        for file in folder.names(".json")?.iter().map(|name| folder.join(name)) {
+            match read_text(&file) {
+                Err(_) if !file.exists()? => {} // a running backup has deleted it
+                restore_point => all.push(restore_point?),
+            }
+        }
+        Ok(all)
     }
 
     /// Adds a restore point after all others. Its copies must be finished.
@@ -273,13 +272,12 @@ impl BackupDir {
         folder.join(&format!("n{:010}-{time}.json", number + 1)).write(&with_checksum(restore_point)?)
     }
 
-    /// Deletes all but the newest `count` restore points, and the copies that no remaining restore point uses. Keeps a
-    /// restore point that one of `restores` needs.
+    /// Deletes all but the newest `count` restore points. Keeps one that one of `restores` needs.
     ///
     /// # Errors
     /// A file cannot be deleted.
     pub fn keep_newest(&self, count: usize, restores: &[UnfinishedRestore]) -> Result<(), StorageError> {
-        let (folder, rows) = (self.0.join("moments"), self.0.join("rows"));
+        let folder = self.0.join("moments");
         let mut all = folder.names(".json")?;
         all.truncate(all.len().saturating_sub(count));
         for name in all {
@@ -292,13 +290,14 @@ impl BackupDir {
             }
             file.remove()?;
         }
-        let restore_points = self.restore_points()?;
-        for name in rows.names("")? {
-            if !restore_points.iter().flat_map(RestorePoint::shards).any(|shard| shard.copy == name) {
-                rows.join(&name).remove_all()?;
-            }
-        }
         Ok(())
+    }
+
+    /// Returns the names of all copies.
+    pub fn copies(&self) -> Result<Vec<String>, StorageError> {
+        let is_copy =
+            |name: &String| name.starts_with(|first: char| first.is_ascii_digit()) || name.starts_with("left-");
+        Ok(self.0.join("rows").names("")?.into_iter().filter(is_copy).collect())
     }
 
     /// Opens the newest copy of a shard to append to it, and returns its last page. Returns `None` if the shard has no copy, or the copy
@@ -308,7 +307,7 @@ impl BackupDir {
     /// A file cannot be read or written.
     pub fn copy_of(&self, keyspace: KeyspaceId, shard: ShardId) -> Result<Option<(Writer, Page)>, StorageError> {
         match self.newest_copy(keyspace, shard)? {
-            Some(name) => Writer::resume(self.0.join("rows").join(&name), name),
+            Some(name) => self.copy(&name)?.resume(),
             None => Ok(None),
         }
     }
@@ -346,20 +345,18 @@ impl BackupDir {
     fn begin(&self, name: String) -> Result<Writer, StorageError> {
         let folder = self.0.join("rows").join(&name);
         folder.create_dir()?;
-        Ok(Writer { folder, name, next: 0, file: None })
+        Ok(Writer::new(folder, name, 0))
     }
 
-    /// Returns a reader of the pages of a copy.
+    /// Returns the directory of a copy.
     ///
     /// # Errors
-    /// The name is invalid, or the directory cannot be read.
-    pub fn pages(&self, copy: &str) -> Result<Pages, StorageError> {
-        if copy.contains(['/', '\\']) || copy.starts_with('.') {
-            return Err(format!("{copy:?} is not a name of a copy").into());
+    /// The name is invalid.
+    pub fn copy(&self, name: &str) -> Result<CopyDir, StorageError> {
+        if name.contains(['/', '\\']) || name.starts_with('.') {
+            return Err(format!("{name:?} is not a name of a copy").into());
         }
-        let folder = self.0.join("rows").join(copy);
-        let files = folder.names(".rows")?;
-        Ok(Pages { folder, files: files.into_iter(), file: None, buffer: BytesMut::new(), next: 0 })
+        Ok(CopyDir::new(self.0.join("rows").join(name), name.to_owned()))
     }
 
     /// Checks that a restore point can be restored: its pages are complete and undamaged, and its shards cover all keys. Returns the number
@@ -375,17 +372,13 @@ impl BackupDir {
         restore_point.check().map_err(|problem| invalid(problem.into()))?;
         let mut rows = 0;
         for shard in restore_point.shards() {
-            let mut pages = self.pages(&shard.copy).map_err(invalid)?;
             let mut is_complete = false;
-            for _ in 0..shard.pages {
-                let page = pages.next().map_err(invalid)?;
-                let page = page.ok_or_else(|| invalid(format!("pages of copy {} are missing", shard.copy).into()))?;
-                if page.rows().any(|row| row.is_none()) {
-                    return Err(invalid(format!("a page of copy {} is damaged", shard.copy).into()));
-                }
+            let check = |page: &Page| {
                 rows += page.head.rows.len() as u64;
                 is_complete = page.reaches(shard.revision);
-            }
+                Ok(())
+            };
+            self.copy(&shard.copy).and_then(|copy| copy.read_pages(shard.pages, check)).map_err(invalid)?;
             if !is_complete {
                 return Err(invalid(format!("copy {} ends before the moment", shard.copy).into()));
             }
@@ -394,154 +387,14 @@ impl BackupDir {
     }
 }
 
-/// Writer of a shard's copy.
-#[derive(Debug)]
-pub struct Writer {
-    folder: Storage,
-    /// Name of its directory.
-    pub name: String,
-    /// Number of the next page.
-    pub next: u64,
-    /// The unfinished file, and its size.
-    file: Option<(PendingFile, u64)>,
-}
-
-impl Writer {
-    /// Opens a copy to append to it after its last valid page, and returns that page. Returns `None` if the copy has no valid page. Keeps
-    /// the valid pages of a file that a crash left unfinished.
-    fn resume(folder: Storage, name: String) -> Result<Option<(Self, Page)>, StorageError> {
-        if let Storage::Disk(path) = &folder {
-            truncate_to_valid_pages(path)?;
-        }
-        let files = folder.names(".rows")?;
-        let Some(last) = files.last() else { return Ok(None) };
-        let mut pages = Pages::of_file(&folder, last)?;
-        pages.next = last.trim_end_matches(".rows").parse().map_err(|_| format!("{last} is not a file of a backup"))?;
-        let mut last_valid = None;
-        while let Some(page) = pages.next()? {
-            last_valid = Some(page);
-        }
-        Ok(last_valid.map(|page| (Self { folder, name, next: pages.next, file: None }, page)))
-    }
-
-    /// Appends a page.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn add(&mut self, page: &Page) -> Result<(), StorageError> {
-        let head = codec::encode(&page.head).map_err(|error| error.to_string())?;
-        let header = Header { request: self.next, ..Header::new(Kind::Done) };
-        let mut bytes = BytesMut::new();
-        Frame::new(header, head, page.values.clone()).encode(&mut bytes);
-        let (file, length) = match &mut self.file {
-            Some(file) => file,
-            none => none.insert((self.folder.begin(&file_name(self.next))?, 0)),
-        };
-        file.write(&bytes)?;
-        *length += bytes.len() as u64;
-        let is_full = *length >= FILE_BYTES_MAX;
-        self.next += 1;
-        if is_full { self.finish() } else { Ok(()) }
-    }
-
-    /// Finishes the current file. All pages are then durable, and the file never changes again.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn finish(&mut self) -> Result<(), StorageError> {
-        self.file.take().map_or(Ok(()), |(file, _)| file.finish())
-    }
-}
-
-/// Finishes a file that a crash left unfinished: truncates it after its last valid page, and gives it its final name. Deletes the file if
-/// it has no valid page.
-fn truncate_to_valid_pages(folder: &Path) -> Result<(), StorageError> {
-    let partial = folder.join(UNFINISHED);
-    if !partial.exists() {
-        return Ok(());
-    }
-    let with_path = |error: std::io::Error| StorageError::at(&partial.display(), &error);
-    let mut pages = Pages::of_file(&Storage::Disk(folder.to_owned()), UNFINISHED)?;
-    let (mut bytes, mut first) = (0, None);
-    while let Ok(Some(page)) = pages.next_frame() {
-        first.get_or_insert(page.header.request);
-        bytes += page.wire_bytes() as u64;
-    }
-    let Some(first) = first else { return fs::remove_file(&partial).map_err(with_path) };
-    let file = File::options().write(true).open(&partial).map_err(with_path)?;
-    file.set_len(bytes).and_then(|()| file.sync_all()).map_err(with_path)?;
-    rename(&partial, &folder.join(file_name(first)))
-}
-
-fn file_name(first: u64) -> String {
-    format!("{first:012}.rows")
-}
-
-/// Reader of the pages of a copy.
-#[derive(Debug)]
-pub struct Pages {
-    folder: Storage,
-    files: std::vec::IntoIter<String>,
-    file: Option<(StorageReader, String)>,
-    buffer: BytesMut,
-    next: u64,
-}
-
-impl Pages {
-    fn of_file(folder: &Storage, name: &str) -> Result<Self, StorageError> {
-        let storage = folder.join(name);
-        let file = Some((storage.open()?, storage.to_string()));
-        Ok(Self { folder: folder.clone(), files: vec![].into_iter(), file, buffer: BytesMut::new(), next: 0 })
-    }
-
-    fn next_frame(&mut self) -> Result<Option<Frame>, StorageError> {
-        loop {
-            let Some((file, name)) = &mut self.file else {
-                let Some(name) = self.files.next() else { return Ok(None) };
-                let storage = self.folder.join(&name);
-                self.file = Some((storage.open()?, storage.to_string()));
-                continue;
-            };
-            let decoded = Frame::decode(&mut self.buffer, FRAME_BYTES_MAX);
-            if let Some(frame) = decoded.map_err(|error| format!("{name} is damaged: {error}"))? {
-                return Ok(Some(frame));
-            }
-            let buffered = self.buffer.len();
-            self.buffer.resize(buffered + CHUNK_BYTES, 0);
-            let read = file.read(&mut self.buffer[buffered..]).map_err(|error| StorageError::at(name, &error))?;
-            self.buffer.truncate(buffered + read);
-            if read == 0 {
-                if buffered > 0 {
-                    return Err(format!("{name} is cut off").into());
-                }
-                self.file = None;
-            }
-        }
-    }
-
-    /// Returns the next page, or `None` at the end.
-    ///
-    /// # Errors
-    /// A file cannot be read, or a page is damaged or missing.
-    pub fn next(&mut self) -> Result<Option<Page>, StorageError> {
-        let Some(frame) = self.next_frame()? else { return Ok(None) };
-        if frame.header.request != self.next {
-            let text = format!("{}: found page {}; expected page {}", self.folder, frame.header.request, self.next);
-            return Err(text.into());
-        }
-        self.next += 1;
-        // Later releases may append fields.
-        let (head, _) = codec::decode_prefix::<FetchRowsDone>(&frame.head)
-            .map_err(|error| format!("{}: page {}: {error}", self.folder, self.next - 1))?;
-        Ok(Some(Page { head, values: frame.tail }))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    #![expect(clippy::disallowed_methods, reason = "a test damages files")]
+
     use super::*;
     use bytes::Bytes;
-    use shkv_proto::message::{CopiedRow, CopyProgress};
+    use shkv_proto::message::{CopiedRow, CopyProgress, FetchRowsDone};
+    use std::fs::{self, File};
 
     /// Returns a page with one row, which completes the copy up to the row's version.
     fn page(version: u64) -> Page {
@@ -560,7 +413,8 @@ mod tests {
     }
 
     fn restore_point(copy: &Writer, unix_ms: u64, revision: u64) -> RestorePoint {
-        let shard = Shard { part: Part::all(), revision, copy: copy.name.clone(), pages: copy.next };
+        let shard =
+            Shard { part: Part::all(), revision, copy: copy.name.clone(), pages: copy.next, estimated_bytes: None };
         let keyspace = Keyspace {
             name: "default".into(),
             replicas: 3,

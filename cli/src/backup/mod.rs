@@ -1,16 +1,20 @@
 //! `backup`, `restore` and `recover`: copies of all rows in files, or in objects of a bucket.
 
+mod access_records;
 #[cfg(feature = "s3")]
 mod bandwidth;
 #[cfg(feature = "s3")]
 mod bucket;
+mod copy_dir;
 mod create;
 pub mod etcd_import;
 mod etcd_source;
+mod files;
 mod format;
+mod open_backup;
+mod progress;
 pub mod recover;
 pub mod restore;
-mod revocations;
 mod storage;
 mod unfinished;
 
@@ -44,6 +48,7 @@ pub async fn run(global: &Global, args: Backup) -> Result<Outcome, CliError> {
 /// Checks all restore points of a backup.
 fn verify(global: &Global, path: &Path) -> Result<Outcome, CliError> {
     let folder = BackupDir::open(path)?;
+    let _reading = folder.lock_for_reading();
     let restore_points = folder.restore_points()?;
     let Some(newest) = restore_points.last() else {
         let text = format!("{} has no moment that could be restored: the backup was never finished", path.display());

@@ -1,6 +1,7 @@
 //! `recover DATA… --to DIR`: creates a backup from the data directories of a cluster that has permanently lost its quorum.
 
-use super::format::{BackupDir, Keyspace, RestorePoint, Shard, Writer};
+use super::files::Writer;
+use super::format::{BackupDir, Keyspace, RestorePoint, Shard};
 use super::storage::StorageError;
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Recover};
@@ -12,7 +13,7 @@ use shkv_net::platform;
 use shkv_node::DataDirInfo;
 use shkv_node::offline::{OfflineCluster, ShardCopy};
 use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
-use shkv_proto::message::AccessInfo;
+use shkv_proto::message::{AccessInfo, AccessSigner};
 use shkv_proto::message::{CopyProgress, FetchRowsDone};
 use shkv_proto::partition::Separator;
 use shkv_proto::reserved::ETCD_MARKER;
@@ -41,7 +42,7 @@ struct RecoveredKeyspace {
 struct RecoverableData {
     keyspaces: Vec<RecoveredKeyspace>,
     /// `None` if the system shard is lost.
-    access_tokens: Option<Vec<AccessInfo>>,
+    access_tokens: Option<Vec<(AccessInfo, AccessSigner)>>,
     /// Whether no acknowledged write can be missing.
     is_complete: bool,
 }
@@ -296,7 +297,7 @@ fn write(
         })?,
     }
     writer.finish()?;
-    Ok(Shard { part: part.clone(), revision, copy: writer.name.clone(), pages: writer.next })
+    Ok(Shard { part: part.clone(), revision, copy: writer.name.clone(), pages: writer.next, estimated_bytes: None })
 }
 
 #[cfg(test)]

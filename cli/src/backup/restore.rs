@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, and spawns concurrent writes")]
 
 use super::format::{BackupDir, Keyspace, RestorePoint, Shard};
+use super::storage::StorageError;
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Restore};
 use crate::connection::connect_to_cluster;
@@ -23,7 +24,7 @@ use shkv_proto::{ShardId, etcd};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stderr};
 use std::time::{Instant, UNIX_EPOCH};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
 /// Bytes of rows that are collected before they are written. Of several versions of a row only the last one is written.
 const BUFFERED_BYTES: usize = 8 << 20;
@@ -37,6 +38,7 @@ const RESTORED_AT_ONCE: usize = 3;
 pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     super::check_keyspace(global, "--only chooses what is restored")?;
     let folder = BackupDir::open(&args.folder)?;
+    let _reading = folder.lock_for_reading();
     let mut restore_point = select_restore_point(&folder, &args)?;
     let left_out = select_keyspaces(&mut restore_point, &args.only, global.output)?;
     if args.into.is_some() && restore_point.keyspaces.len() != 1 {
@@ -57,7 +59,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         );
         outcome::warn(global.output, &text);
     }
-    super::revocations::restore(&client, &folder, global.output).await?; // before a revoked token can read any row
+    super::access_records::restore(&client, &folder, global.output).await?; // before a revoked token can read any row
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
     for (backup, name) in &targets {
         if let Some(separator) = &backup.partition_by
@@ -315,36 +317,34 @@ async fn restore_shard(
     shard: Shard,
     bar: ProgressBar,
 ) -> Result<u64, CliError> {
-    let mut pages = folder.pages(&shard.copy)?;
-    let (mut buffered, mut size, mut bytes) = (BTreeMap::<Bytes, RestoredRow>::new(), 0, 0);
-    let mut pending_write: Option<JoinHandle<Result<(), Error>>> = None;
-    for number in 1..=shard.pages {
-        let page = tokio::task::block_in_place(|| pages.next())?;
-        let page = page.ok_or_else(|| CliError::Failed(format!("pages of copy {} are missing", shard.copy)))?;
-        for row in page.rows() {
-            let (head, value) = row.ok_or_else(|| CliError::Failed(format!("copy {} is damaged", shard.copy)))?;
-            if head.version > shard.revision {
-                continue; // changed after the restore point
+    let (batches, mut received) = tokio::sync::mpsc::channel(1);
+    let reading = tokio::task::spawn_blocking(move || {
+        let send =
+            |rows| batches.blocking_send(rows).map_err(|_| StorageError::from("the restore has ended".to_owned()));
+        let mut buffered = BTreeMap::new();
+        let mut bytes = 0;
+        let mut sent_bytes = 0;
+        folder.copy(&shard.copy)?.read_rows(shard.end(), &mut |row, value| {
+            // Copied, because one row would otherwise keep its whole page in memory.
+            let value = value
+                .filter(|value| !etcd::rows::is_deleted_state(&row.key, value))
+                .map(|value| Bytes::copy_from_slice(&value));
+            bytes += row.key.len() + value.as_ref().map_or(0, Bytes::len);
+            buffered.insert(row.key.clone(), RestoredRow { key: row.key.clone(), value, expires: row.expires });
+            if bytes - sent_bytes < BUFFERED_BYTES {
+                return Ok(());
             }
-            let value = value.filter(|value| !etcd::rows::is_deleted_state(&head.key, value));
-            size += head.key.len() + value.as_ref().map_or(0, Bytes::len);
-            buffered.insert(head.key.clone(), RestoredRow { key: head.key.clone(), value, expires: head.expires });
-        }
-        bar.inc(page.head.rows.len() as u64);
-        if size >= BUFFERED_BYTES || number == shard.pages {
-            // Wait for the previous write, so that versions of a row are written in order.
-            if let Some(pending_write) = pending_write.take() {
-                pending_write.await.map_err(|error| CliError::Failed(error.to_string()))??;
-            }
-            bytes += size as u64;
-            pending_write = Some(tokio::spawn(boxed(target.clone().write(std::mem::take(&mut buffered)))));
-            size = 0;
-        }
+            sent_bytes = bytes;
+            send(std::mem::take(&mut buffered))
+        })?;
+        send(buffered).map(|()| bytes as u64)
+    });
+    // One write after the other, so that the versions of a row are written in order.
+    while let Some(rows) = received.recv().await {
+        bar.inc(rows.len() as u64);
+        target.clone().write(rows).await?;
     }
-    if let Some(pending_write) = pending_write {
-        pending_write.await.map_err(|error| CliError::Failed(error.to_string()))??;
-    }
-    Ok(bytes)
+    Ok(reading.await.map_err(|error| CliError::Failed(error.to_string()))??)
 }
 
 /// A closed keyspace that receives rows.

@@ -142,6 +142,36 @@ impl Storage {
         Ok(names)
     }
 
+    /// Returns the name and the bytes of each file in this directory.
+    pub fn sizes(&self) -> Result<Vec<(String, u64)>, StorageError> {
+        match self {
+            Self::Disk(path) => {
+                let with_size = |name: String| fs::metadata(path.join(&name)).map(|file| (name, file.len()));
+                self.names("")?.into_iter().map(with_size).collect::<io::Result<_>>().map_err(with_path(path))
+            }
+            #[cfg(feature = "s3")]
+            Self::Bucket(bucket) => bucket.sizes(),
+        }
+    }
+
+    /// Takes a shared lock of this file, if the storage has locks. Without one, a reader fails if its files are deleted.
+    pub fn lock_for_reading(&self) -> ReadersLock {
+        match self {
+            Self::Disk(path) => ReadersLock { _file: File::open(path).ok().filter(|file| file.lock_shared().is_ok()) },
+            #[cfg(feature = "s3")]
+            Self::Bucket(_) => ReadersLock { _file: None },
+        }
+    }
+
+    /// Creates this file, and locks it exclusively. Returns `None` if a reader has locked it.
+    pub fn exclude_readers(&self) -> Result<Option<ReadersLock>, StorageError> {
+        match self {
+            Self::Disk(path) => Ok(try_lock_file(path, true)?.map(|file| ReadersLock { _file: Some(file) })),
+            #[cfg(feature = "s3")]
+            Self::Bucket(_) => Ok(Some(ReadersLock { _file: None })),
+        }
+    }
+
     /// Opens a file for reading.
     ///
     /// # Errors
@@ -288,14 +318,18 @@ impl Storage {
 
 /// Opens a file and locks it exclusively. Creates it if it is missing and `may_create` is set.
 fn lock_file(path: &Path, may_create: bool) -> Result<File, StorageError> {
+    let is_locked = || format!("another backup writes to {}", path.parent().unwrap_or(path).display()).into();
+    try_lock_file(path, may_create)?.ok_or_else(is_locked)
+}
+
+/// Like [`lock_file`], but returns `None` if the file is locked.
+fn try_lock_file(path: &Path, may_create: bool) -> Result<Option<File>, StorageError> {
     // NFS refuses an exclusive lock of a file that is not open for writing.
     let file = File::options().read(true).write(true).create(may_create).truncate(false).open(path);
     let file = file.map_err(with_path(path))?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(format!("another backup writes to {}", path.parent().unwrap_or(path).display()).into())
-        }
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(with_path(path)(error)),
     }
 }
@@ -319,6 +353,12 @@ pub enum Lock {
     /// A lease in the bucket, which is renewed periodically.
     #[cfg(feature = "s3")]
     Lease(BucketLease),
+}
+
+/// Keeps the reading and the deletion of rows apart until it is dropped.
+#[derive(Debug)]
+pub struct ReadersLock {
+    _file: Option<File>,
 }
 
 /// A file that is open for reading.

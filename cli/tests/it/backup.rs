@@ -139,7 +139,45 @@ async fn restore_is_consistent_in_any_cluster() {
     run_json(&other, &["restore", path, "--only", "default", "--into", "rest"]);
 }
 
-/// The backup waits half a minute, until its request for the rows of a dropped shard times out.
+fn bytes_below(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.map(|entry| bytes_below(&entry.unwrap().path())).sum(),
+        Err(_) => path.metadata().unwrap().len(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keep_bounds_the_size_of_a_backup() {
+    const ROW_BYTES: u64 = 20_000;
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    let value = |round: u8| vec![round; ROW_BYTES as usize];
+    let backup = tempfile::tempdir().unwrap();
+    let path = backup.path().to_str().unwrap();
+    client.put("unchanged", value(0)).await.unwrap();
+    let mut times = vec![];
+    for round in 1..=8 {
+        // Only the last state of a row is stored.
+        for _ in 0..5 {
+            client.batch().put("changed", value(round)).put([round], "x").delete([round - 1]).await.unwrap();
+        }
+        times.push(run_json(&cluster, &["backup", path, "--keep", "2"])["time"].as_str().unwrap().to_owned());
+        assert!(bytes_below(backup.path()) < 5 * ROW_BYTES, "round {round}: {}", bytes_below(backup.path()));
+    }
+    for round in [7, 8] {
+        let name = format!("round{round}");
+        run_json(
+            &cluster,
+            &["restore", path, "--at", &times[round as usize - 1], "--only", "default", "--into", &name],
+        );
+        let restored = client.keyspace(&name).await.unwrap();
+        assert_eq!(restored.count(..).await.unwrap(), 3);
+        for (key, value) in [(&b"unchanged"[..], value(0)), (b"changed", value(round)), (&[round], b"x".to_vec())] {
+            assert_eq!(restored.get(key).await.unwrap().unwrap().value, value);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes long; .ci/run runs it"]
 async fn backup_continues_without_dropped_keyspace() {

@@ -46,6 +46,13 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
     assert!(sum(&text, "shkv_node_request_seconds_sum", &["\"put\""]) > 0.0);
     assert_eq!(sum(&text, "shkv_node_up", &[]), 3.0);
 
+    assert!(!text.contains("backup_age"), "there was no backup");
+    let backup = tempfile::tempdir().unwrap();
+    crate::backup::run_json(&cluster, &["backup", backup.path().to_str().unwrap()]);
+    let text =
+        wait_for("the backup has an age", async || http.get("/metrics").await.text(), |it| it.contains("backup_age"))
+            .await;
+
     let exported = names(&text);
     for page in [
         include_str!("../../../packaging/monitoring/alerts.yaml"),

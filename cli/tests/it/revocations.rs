@@ -1,4 +1,4 @@
-//! A revoked token stays revoked in a cluster that is rebuilt with the same secret.
+//! Tokens stay listed or revoked in a cluster that is rebuilt with the same secret.
 
 use crate::backup::{run, run_json, run_refused, start};
 use std::os::unix::fs::PermissionsExt;
@@ -22,6 +22,7 @@ async fn restore_and_recover_keep_revocations() {
     run_json(&cluster, &put);
     let first = run_json(&cluster, &[&admin[..], &["backup", &backup]].concat());
     run_json(&cluster, &[&admin[..], &["access", "revoke", "former"]].concat());
+    run_json(&cluster, &[&admin[..], &["access", "create", "later", "--read", "default"]].concat());
     run_json(&cluster, &[&admin[..], &["backup", &backup]].concat());
     cluster.terminate();
     let recovery = shkv(&["recover", data.path().to_str().unwrap(), "--to", &recovered, "--yes"]);
@@ -33,5 +34,6 @@ async fn restore_and_recover_keep_revocations() {
         run_json(&cluster, &[&admin[..], restore].concat());
         let refusal = run_refused(&cluster, &put);
         assert!(refusal.contains("revoked"), "{restore:?}: {refusal}");
+        run_json(&cluster, &[&admin[..], &["access", "revoke", "later"]].concat());
     }
 }

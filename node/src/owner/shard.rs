@@ -1,5 +1,6 @@
 //! The state of one shard in its owner: the replica, queued writes, entries in flight and waiting reads.
 
+mod copies;
 mod etcd;
 mod history_release;
 mod lock_watch;
@@ -151,6 +152,8 @@ pub struct Shard {
     etcd: etcd::EtcdTimer,
     /// Exists while the history of an etcd keyspace is freed for lack of disk space.
     history_release: Option<etcd::HistoryRelease>,
+    /// Whether a backup or a reshard was reading the changed keys at the last entry.
+    is_copied: bool,
     /// Whether any key is locked.
     has_locks: bool,
     /// Whether there were undelivered decisions after the last entry.
@@ -200,6 +203,7 @@ impl Shard {
             dirty: true,
             is_blocked: false,
             history_release: None,
+            is_copied: false,
             queue: VecDeque::new(),
             queued_bytes: 0,
             in_flight: VecDeque::new(),
@@ -262,6 +266,7 @@ impl Shard {
             self.replica.campaign(now);
         }
         let has_hold = self.check_marks(now, round);
+        self.expire_copies(now);
         // The log time of a term is taken from the applied entries, so all earlier ones must be applied.
         let timer = self.etcd;
         if timer.is_due(now, || self.replica_view.term().map(|_| self.log_time(now))) {
@@ -311,14 +316,15 @@ impl Shard {
         }
         self.reads.request_round(&mut self.replica, tokens, round.now);
         self.advance_pending_change(round.now);
-        if !round.may_propose && (!self.queue.is_empty() || self.expiry.is_due) && !self.is_blocked {
-            self.is_blocked = true;
-            round.blocked_shards.push(self.replica_view.shard.0);
+        if !round.may_propose {
+            self.block_writes(round);
         }
         loop {
             if self.replica.leads() && !self.is_held(round.now) {
                 self.release_history(round);
-                if round.may_propose {
+                if self.waits_for_reshard(round.now) {
+                    self.block_writes(round);
+                } else if round.may_propose {
                     self.propose(round);
                 }
             }
@@ -348,6 +354,13 @@ impl Shard {
         #[cfg(debug_assertions)]
         self.check_invariants();
         Ok(())
+    }
+
+    /// Lets the owner advance the shard again soon, if it has writes that cannot be proposed now.
+    fn block_writes(&mut self, round: &mut Round) {
+        if (!self.queue.is_empty() || self.expiry.is_due) && !std::mem::replace(&mut self.is_blocked, true) {
+            round.blocked_shards.push(self.replica_view.shard.0);
+        }
     }
 
     #[cfg(debug_assertions)]
@@ -575,6 +588,7 @@ impl Shard {
                     round.applied_bytes += entry.data.len() as u64;
                     view.applied = EntryId { index: entry.index, term: entry.term };
                     self.meta.revision = view.revision;
+                    self.is_copied = view.changed_keys.get_mut().is_some();
                     let had_txns = self.has_locks || self.has_decisions;
                     self.has_locks = !view.state.locks.is_empty();
                     self.has_decisions = !view.state.decisions.is_empty();

@@ -12,6 +12,7 @@
     reason = "starts tasks: for reads that have to wait; reads the clock: for their deadlines"
 )]
 
+pub mod copy;
 pub mod direct;
 pub mod etcd;
 pub mod get_many;

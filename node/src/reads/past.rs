@@ -113,7 +113,7 @@ pub(super) async fn page(
 }
 
 /// Returns the replica of a shard. One that no longer serves its keyspace still has the rows of its snapshots.
-fn replica_of(shared: &Shared, shard: ShardId, keyspace: KeyspaceId) -> Result<Arc<ReplicaView>, Failure> {
+pub fn replica_of(shared: &Shared, shard: ShardId, keyspace: KeyspaceId) -> Result<Arc<ReplicaView>, Failure> {
     let replica_view = shared.replica_view(shard).filter(|replica_view| replica_view.keyspace() == keyspace);
     replica_view.ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })
 }
@@ -137,10 +137,9 @@ async fn read_at<T: Send + 'static>(
                 replica_view.sort_memtables();
             }
             let view = replica_view.view.read();
-            match view.state.marks.snapshot(id) {
-                Some(mark) if view.has_rows_at(&mark) => read(view, mark).map(Ok),
-                Some(_) => Ok(Err(given_up())),
-                None => Ok(Err(snapshot_lost())),
+            match readable_mark(&view, id) {
+                Ok(mark) => read(view, mark).map(Ok),
+                Err(refusal) => Ok(Err(refusal)),
             }
         })
     };
@@ -149,6 +148,12 @@ async fn read_at<T: Send + 'static>(
     }
     read_index(shared, replica_view).await?;
     attempt().await?
+}
+
+/// Returns the mark of a snapshot, or a refusal if the replica lacks it or its old rows.
+pub fn readable_mark(view: &View, id: SnapshotId) -> Result<Mark, Failure> {
+    let mark = view.state.marks.snapshot(id).ok_or_else(snapshot_lost)?;
+    if view.has_rows_at(&mark) { Ok(mark) } else { Err(given_up()) }
 }
 
 fn given_up() -> Failure {

@@ -1,8 +1,9 @@
 //! Resharding: replaces the shards of a keyspace by new ones, while the keyspace serves clients.
 //!
 //! Each new shard is a target, and copies its rows from the source shards whose keys it takes over. The leader of a [`target`] fetches the
-//! rows of each [`source`] page by page. Each page also has the latest changes to the rows that were copied before, so the target never
-//! falls far behind. When the map assigns the keyspace to the targets, each target closes its sources, fetches the last changes and the
+//! rows of each [`source`] page by page. Each page also has the current state of copied rows that have changed since. If that
+//! does not catch up, the source [slows its writers](crate::rows::changed_keys).
+//! When the map assigns the keyspace to the targets, each target closes its sources, fetches the last changes and the
 //! outcomes of writes, and opens. All of this is stored in the target's log, so after a failover the target's next leader continues without
 //! help from a balancer.
 //!

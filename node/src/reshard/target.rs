@@ -5,8 +5,8 @@
     reason = "starts tasks: one for each source; reads the clock: for deadlines and pauses"
 )]
 
-use super::source::SourcePage;
 use crate::machine::{ReshardPage, ReshardStart, WriteKind, check_key};
+use crate::reads::copy::SourcePage;
 use crate::reads::read_blocking;
 use crate::reads::scan::read_page_blocking;
 use crate::replica_view::ReplicaView;
@@ -18,7 +18,6 @@ use crate::targets::TargetProgress;
 use crate::testing::faults;
 use crate::txn::call;
 use bytes::Bytes;
-use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::limits::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
@@ -45,13 +44,6 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Pause after a failure when the source is closed, and clients wait for the target to open.
 const RETRY_PAUSE_CLOSING: Duration = Duration::from_millis(5);
-/// Pause after a page while the node serves clients, as a multiple of the time that the page took: the busier the
-/// cluster, the slower the copy.
-const COPY_PAUSE_FACTOR: u32 = 3;
-/// Maximum pause after a page. On a busy node most of the time of a page is spent waiting, so a longer pause is not necessary.
-const COPY_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The node counts as idle if at most this many client requests arrive while a page is copied.
-const IDLE_REQUESTS_MAX: u64 = 8;
 
 /// Handles a [`CopyShards`]: turns a new shard into a reshard target, starts copying, and returns the progress. This node must lead the
 /// shard. Idempotent.
@@ -89,7 +81,10 @@ pub fn start(shared: &Arc<Shared>, shard: ShardId) {
     if tasks.get(&shard).is_some_and(|progress| progress.term == term) {
         return;
     }
-    let progress = Arc::new(TargetProgress::new(term));
+    let view = replica_view.view.read();
+    let sources = view.state.reshard_target.iter().flat_map(|target| target.from.keys().copied());
+    let progress = Arc::new(TargetProgress::new(term, view.base.len() + view.active.live() as u64, sources));
+    drop(view);
     let replaced = tasks.insert(shard, progress.clone());
     debug_assert!(replaced.is_none_or(|replaced| replaced.term < term), "shard {shard} has a newer copier");
     drop(tasks);
@@ -191,10 +186,9 @@ impl Copier {
         debug_assert!(!previous.is_final, "shard {} already has everything of shard {source}", self.replica_view.shard);
         let (shared, progress) = (&self.shared, &self.progress);
         let is_copying = previous.copied_before.is_some() && !close;
-        let was_recopy = previous.is_recopy; // copying was too slow: the source evicted changes before they were fetched
         let _permit = if is_copying { shared.reshard_targets.copy_permits.acquire().await.ok() } else { None };
         let retry_pause = if close { RETRY_PAUSE_CLOSING } else { RETRY_PAUSE };
-        let (started, requests_before) = (Instant::now(), shared.client_frames());
+        let started = Instant::now();
         let include_rows = !is_copying || shared.reshard_targets.incoming.may_copy(&shared.reshard_targets, started);
         if shared.space.is_full() {
             progress.record_error(source, "the disk is full".into());
@@ -221,7 +215,8 @@ impl Copier {
                 }
             }
         }
-        let is_current = progress.record_page(source, &done, started, Instant::now());
+        let is_current = done.progress.copied_before.is_none() && done.progress.upto >= done.revision;
+        let summary = FetchRowsDone { rows: vec![], progress: done.progress.clone(), ..done };
         let (has_more_rows, CopyProgress { upto, is_recopy, .. }) =
             (done.progress.copied_before.is_some(), &done.progress);
         let (shard, revision, rows) = (self.replica_view.shard, done.revision, done.rows.len());
@@ -241,20 +236,13 @@ impl Copier {
                 return retry_pause;
             }
         }
+        progress.record_page(source, &summary, started, Instant::now());
         match (close, is_current) {
             (true, _) if has_progress => Duration::ZERO,
             (true, _) => retry_pause,
-            (false, true) => FOLLOW_INTERVAL,
+            (false, true) => FOLLOW_INTERVAL.saturating_sub(started.elapsed()),
             _ if !has_progress || waits_for_memory => retry_pause,
-            // The permit is held during the pause, so that no other target copies to this node and the disks and processors are left to
-            // clients. Simulations do not sleep, because their pages have so few rows that copying would not complete.
-            (false, false) if is_copying && !was_recopy && !platform::is_simulated() => {
-                if shared.client_frames() - requests_before > IDLE_REQUESTS_MAX {
-                    tokio::time::sleep((started.elapsed() * COPY_PAUSE_FACTOR).min(COPY_PAUSE_MAX)).await;
-                }
-                Duration::ZERO
-            }
-            (false, false) => started.elapsed(),
+            (false, false) => Duration::ZERO, // the source pauses for its clients
         }
     }
 
@@ -298,6 +286,7 @@ impl Copier {
         tracing::info!(shard = %self.replica_view.shard, %source, "no replica has the changes since the last page: all rows are copied again");
         #[cfg(debug_assertions)]
         faults::reached(faults::Point::RowsRecopied);
+        self.progress.record_restart(source);
         let (restart, deadline) =
             (CopyProgress { is_recopy: true, ..CopyProgress::default() }, Instant::now() + REQUEST_TIME_MAX);
         let response =

@@ -88,11 +88,6 @@ impl Marks {
         self.snapshots.iter().map(|(id, (mark, expires_ms))| (*id, *mark, *expires_ms))
     }
 
-    /// Iterates over the marks of the snapshots.
-    pub fn snapshot_marks(&self) -> impl Iterator<Item = &Mark> {
-        self.snapshots.values().map(|(mark, _)| mark)
-    }
-
     /// Returns the marks of the history, oldest first.
     #[must_use]
     pub fn history(&self) -> &VecDeque<(SnapshotId, Mark)> {

@@ -3,6 +3,7 @@
 
 pub mod arena;
 pub mod change_log;
+pub mod changed_keys;
 pub mod chunk;
 pub mod etcd_state;
 mod evicted_clients;

@@ -9,6 +9,7 @@ use crate::rows::history::ChangePage;
 use crate::rows::marks::Mark;
 use crate::rows::memtable::Memtable;
 use crate::rows::page::{MemoryRows, Page, PageLimits, in_direction, range_of};
+use crate::rows::shard_state::ShardState;
 use crate::rows::store::{FlushedRows, StoreError};
 use crate::rows::view::{OwnedRow, View};
 use bytes::Bytes;
@@ -29,6 +30,13 @@ impl Mark {
 }
 
 impl View {
+    /// Returns a mark that shows the current rows to a reader that begins before the view is released.
+    #[must_use]
+    pub fn present(&self) -> Mark {
+        let ShardState { clock_ms, version_min, .. } = self.state;
+        Mark { revision: u64::MAX, clock_ms, version_min, unix_ms: 0, created_ms: 0 }
+    }
+
     /// Returns whether this replica still has all old rows of a mark. It evicts them if its disk has no space for them.
     #[must_use]
     pub fn has_rows_at(&self, mark: &Mark) -> bool {
@@ -77,6 +85,8 @@ pub struct PageAt {
     mark: Mark,
     /// The rows and tombstones that the memtables have at the mark, in scan order.
     memory: Arena,
+    /// The expiry time of each row in `memory`.
+    expiries: Vec<u64>,
     /// The first key of the memtables that was not examined. The page ends before it.
     unexamined: Option<Vec<u8>>,
     base: FlushedRows,
@@ -89,7 +99,7 @@ impl PageAt {
     #[must_use]
     pub fn begin(view: &View, mark: Mark, scan: &Scan, limits: PageLimits) -> Self {
         let (base, has_old_rows) = (view.base.clone(), view.flushed > mark.revision);
-        let mut page = Self { mark, memory: Arena::default(), unexamined: None, base, has_old_rows };
+        let mut page = Self { mark, memory: Arena::default(), expiries: vec![], unexamined: None, base, has_old_rows };
         let Some(range) = range_of(scan) else { return page };
         let empty = Memtable::default();
         let tables = (view.active.sorted(), view.sealed.as_deref().unwrap_or(&empty).sorted());
@@ -105,7 +115,8 @@ impl PageAt {
                 Slot::Live { .. } | Slot::Tombstone => view.find_in_memory_at(key, mark.revision),
             };
             match slot.map(|slot| slot.visible_at(mark.clock_ms)) {
-                Some(Slot::Live { version, value, .. }) => {
+                Some(Slot::Live { version, value, expires }) => {
+                    page.expiries.push(expires);
                     let copied: &[u8] = if scan.keys_only { &[] } else { &value };
                     page.memory.add(key, Some((version, copied)), || value.to_bytes());
                     rows += 1;
@@ -123,9 +134,27 @@ impl PageAt {
     /// # Errors
     /// [`StoreError`].
     pub fn read(&self, scan: &Scan, limits: PageLimits) -> Result<Page, StoreError> {
+        let mut page = Page { revisions: smallvec![self.mark.revision], ..Page::default() };
+        page.next = self.visit(scan, false, |key, row| {
+            page.add(key, row.version, if scan.keys_only { &[] } else { row.value });
+            page.rows.len() < limits.rows && page.keys.len() + page.values.len() < limits.bytes
+        })?;
+        Ok(page)
+    }
+
+    /// Passes rows to `wants_more` until it returns `false`. Returns where the scan continues; `None` at its end.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn visit(
+        &self,
+        scan: &Scan,
+        with_hidden: bool,
+        mut wants_more: impl FnMut(&[u8], RowAt<'_>) -> bool,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
         let Mark { revision, clock_ms, version_min, .. } = self.mark;
-        let mut page = Page { revisions: smallvec![revision], ..Page::default() };
-        let Some(range) = range_of(scan) else { return Ok(page) };
+        let Some(range) = range_of(scan) else { return Ok(None) };
+        let mut expiries = self.expiries.iter().copied();
         let mut memory = self.memory.offsets(RowOffset::default()).map(|at| self.memory.row(at)).peekable();
         let mut base = self.base.range(range, scan.reverse)?;
         let mut old = if self.has_old_rows { self.base.old_rows(scan, revision)? } else { None };
@@ -149,12 +178,10 @@ impl PageAt {
                 // The end of a reverse scan is exclusive.
                 let continued_at =
                     |key: &Vec<u8>| if scan.reverse { keys::bound_after(key, false) } else { key.clone() };
-                page.next = self.unexamined.as_ref().map(continued_at);
-                return Ok(page);
+                return Ok(self.unexamined.as_ref().map(continued_at));
             };
-            if is_hidden(next) {
-                page.next = after_hidden_rows(scan);
-                return Ok(page);
+            if !with_hidden && is_hidden(next) {
+                return Ok(after_hidden_rows(scan));
             }
             key.clear();
             key.extend_from_slice(next);
@@ -173,23 +200,37 @@ impl PageAt {
             let in_base = in_base.as_ref().map(|row| row.split()).transpose()?.filter(|row| row.version <= revision);
             let in_old = in_old.as_ref().map_or(Ok(None), |row| row.row())?;
             let row = match &in_memory {
-                Some(Row { slot: Slot::Live { version, value, .. }, .. }) => Some((*version, &value[..])),
-                Some(Row { slot: Slot::Tombstone, .. }) => None,
-                None => in_base.or(in_old).filter(|row| row.expires > clock_ms).map(|row| (row.version, row.value)),
-            };
-            match row {
-                Some((version, value)) => {
-                    page.add(&key, version.max(version_min), if scan.keys_only { &[] } else { value });
+                Some(Row { slot: Slot::Live { version, value, .. }, .. }) => {
+                    expiries.next().map(|expires| RowAt { version: *version, expires, value })
                 }
-                None => skipped += 1,
-            }
-            let is_full = page.rows.len() >= limits.rows || page.keys.len() + page.values.len() >= limits.bytes;
-            if is_full || skipped >= SKIPPED_MAX {
-                page.next = Some(keys::bound_after(&key, scan.reverse));
-                return Ok(page);
+                Some(Row { slot: Slot::Tombstone, .. }) => None,
+                None => {
+                    in_base.or(in_old).map(|row| RowAt { version: row.version, expires: row.expires, value: row.value })
+                }
+            };
+            let continues = match row.filter(|row| row.expires > clock_ms) {
+                Some(row) => wants_more(&key, RowAt { version: row.version.max(version_min), ..row }),
+                None => {
+                    skipped += 1;
+                    skipped < SKIPPED_MAX
+                }
+            };
+            if !continues {
+                return Ok(Some(keys::bound_after(&key, scan.reverse)));
             }
         }
     }
+}
+
+/// A row at a mark, without its key.
+#[derive(Clone, Copy, Debug)]
+pub struct RowAt<'a> {
+    /// Its version.
+    pub version: u64,
+    /// Its expiry time in milliseconds since 1970.
+    pub expires: u64,
+    /// Its value.
+    pub value: &'a [u8],
 }
 
 /// Returns where a scan continues that has reached the [hidden rows](shkv_proto::idempotency); `None` if it ends there.

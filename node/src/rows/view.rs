@@ -4,6 +4,7 @@
 use crate::log::EntryId;
 use crate::rows::arena::Slot;
 use crate::rows::change_log::LoggedChange;
+use crate::rows::changed_keys::ChangedKeys;
 use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
@@ -14,6 +15,7 @@ use crate::rows::store::{FlushedRows, ShardSize, StoreError};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::NEVER;
@@ -55,6 +57,8 @@ pub struct View {
     pub gaps: Gaps,
     /// The last changes, for watches.
     pub history: ChangeHistory,
+    /// The changed keys, while a backup or a reshard reads them.
+    pub changed_keys: Mutex<Option<Box<ChangedKeys>>>,
     /// Set when the shard starts to serve this keyspace after a reshard. The shard's owner takes the value.
     pub opened_keyspace: Option<KeyspaceId>,
 }
@@ -77,6 +81,7 @@ impl View {
             finished: FinishedTxns::default(),
             gaps,
             history,
+            changed_keys: Mutex::default(),
             opened_keyspace: None,
         }
     }
@@ -108,6 +113,9 @@ impl View {
     /// is then [`NEVER`], unless the row had expired.
     pub fn record_change(&mut self, key: &[u8], value: Option<&[u8]>, expires: u64) {
         self.history.add_until(self.revision, key, value, expires);
+        if let Some(changed_keys) = self.changed_keys.get_mut() {
+            changed_keys.record(key, self.revision);
+        }
         if self.state.marks.changes_after().is_some() && !is_hidden(key) {
             let (version, txn, expires) = (self.revision, self.history.txn(), (expires != NEVER).then_some(expires));
             let change =

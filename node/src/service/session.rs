@@ -418,22 +418,8 @@ impl Connection {
                 let Some((resolve, reply)) = head_of::<Resolve>(&frame, reply) else { return };
                 reply.result(resolve::outcome(shared, resolve.txn));
             }
-            Kind::CopyRows => {
-                let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
-                let Some((request, reply)) = head_of(&frame, reply) else { return };
-                tokio::spawn(boxed(async move {
-                    match backup::copy(&shared, context.shard, request, context.deadline).await {
-                        Ok((done, tail)) => reply.rows(&done, tail),
-                        Err(failure) => reply.failed(&failure),
-                    }
-                }));
-            }
-            Kind::PauseWrites => {
-                let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
-                let Some((request, reply)) = head_of(&frame, reply) else { return };
-                tokio::spawn(boxed(async move {
-                    reply.result(backup::pause_writes(&shared, context.shard, request, context.deadline).await);
-                }));
+            Kind::CopyAt | Kind::ListChanged | Kind::CopyRows | Kind::PauseWrites => {
+                tokio::spawn(boxed(backup::serve(shared.clone(), frame, reply)));
             }
             Kind::CopyShards => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
@@ -444,9 +430,7 @@ impl Connection {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 tokio::spawn(boxed(async move {
-                    match source::fetch(&shared, context.shard, request, source::CopyPurpose::Reshard, context.deadline)
-                        .await
-                    {
+                    match source::fetch(&shared, context.shard, request, context.deadline).await {
                         Ok((done, tail)) => reply.rows(&done, tail),
                         Err(failure) => reply.failed(&failure),
                     }
@@ -478,6 +462,7 @@ impl Connection {
             | Kind::Close
             | Kind::EtcdWrite
             | Kind::SetQuota
+            | Kind::RecordBackup
             | Kind::Raft
             | Kind::AppendEntries
             | Kind::Unknown

@@ -45,7 +45,7 @@ pub(super) struct Marked {
 
 impl Marked {
     pub(super) fn response(&self, id: SnapshotId, wanted: Wanted) -> TakeSnapshotDone {
-        let revisions = if wanted == Wanted::Revisions { self.revisions.clone() } else { vec![] };
+        let revisions = if wanted.is_for_backup() { self.revisions.clone() } else { vec![] };
         TakeSnapshotDone { id, unix_ms: self.unix_ms, revisions }
     }
 }
@@ -53,7 +53,8 @@ impl Marked {
 impl<'a> Attempt<'a> {
     pub(super) fn new(shared: &'a Arc<Shared>, wanted: impl Iterator<Item = Wanted>, expired_holds: u32) -> Self {
         let wanted: Vec<Wanted> = wanted.collect();
-        let ids = wanted.iter().map(|_| SnapshotId(platform::rng().random())).collect();
+        let ids =
+            wanted.iter().map(|wanted| SnapshotId::new(platform::rng().random(), wanted.is_for_backup())).collect();
         let first = if platform::is_simulated() { SIMULATED_HOLD_TIME } else { HOLD_TIME };
         let hold_time = (first * (1 << expired_holds.min(8))).min(HOLD_TIME_MAX);
         Self { shared, wanted, ids, hold_time, held: Duration::ZERO }
@@ -111,7 +112,7 @@ impl<'a> Attempt<'a> {
             state.marks.thinned(state.log_time_ms)
         });
         let snapshots = self.ids.iter().zip(&self.wanted).filter_map(|(id, wanted)| match wanted {
-            Wanted::Snapshot { keep_ms } => Some((*id, *keep_ms)),
+            Wanted::Snapshot { keep_ms } | Wanted::Copy { keep_ms } => Some((*id, *keep_ms)),
             Wanted::Revisions | Wanted::History => None,
         });
         let snapshots: Vec<_> = snapshots.collect();

@@ -46,7 +46,8 @@ pub fn report(shared: &Shared, status: &NodeStatus) -> NodeHistory {
         let report = KeyspaceHistory {
             setting: marks.setting(),
             start_unix_ms: first.map_or(0, |(_, mark)| mark.unix_ms),
-            snapshots: marks.snapshot_marks().filter(|mark| view.has_rows_at(mark)).count() as u32,
+            snapshots: marks.snapshots().filter(|(id, mark, _)| !id.is_of_backup() && view.has_rows_at(mark)).count()
+                as u32,
         };
         (report != KeyspaceHistory::default()).then(|| (replica_view.keyspace(), report))
     });

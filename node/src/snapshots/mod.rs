@@ -100,13 +100,14 @@ async fn take(
             let text = "a snapshot of the past can have only one keyspace, because each has its own history";
             return Err(Failure::refusal(RefusalCode::Malformed, text));
         }
-        (SnapshotPurpose::Backup, _) => {
-            let done = request(shared, keyspaces, Wanted::Revisions, deadline).await?;
-            shared.request_stats.backed_up.1.store(done.unix_ms / 1_000, Ordering::Relaxed);
-            return Ok(done);
-        }
+        (SnapshotPurpose::Backup, _) => Wanted::Revisions,
+        (SnapshotPurpose::Copy { keep_ms }, _) => Wanted::Copy { keep_ms: check_snapshot_ttl(keep_ms.into())? },
     };
-    request(shared, keyspaces, wanted, deadline).await
+    let done = request(shared, keyspaces, wanted, deadline).await?;
+    if wanted.is_for_backup() {
+        shared.request_stats.backed_up.1.store(done.unix_ms / 1_000, Ordering::Relaxed);
+    }
+    Ok(done)
 }
 
 async fn keep(shared: &Arc<Shared>, request: KeepSnapshot, deadline: Instant) -> Result<(), Failure> {
@@ -177,7 +178,9 @@ async fn request(
         match timeout_at(deadline, result).await {
             Ok(Ok(Err(Failure::Busy { text, .. }))) => reason = text,
             // A refusal is for too many snapshots, which does not concern requests without one.
-            Ok(Ok(Err(Failure::Refusal { text, .. }))) if !matches!(wanted, Wanted::Snapshot { .. }) => reason = text,
+            Ok(Ok(Err(Failure::Refusal { text, .. }))) if matches!(wanted, Wanted::Revisions | Wanted::History) => {
+                reason = text
+            }
             Ok(Ok(result)) => return result,
             Ok(Err(_)) | Err(_) => {
                 return Err(Failure::Busy { retry_after_ms: 0, text: format!("no snapshot was taken: {reason}") });

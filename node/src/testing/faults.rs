@@ -278,6 +278,10 @@ pub enum Bug {
     CloseSkipped,
     /// A reshard target opens before it has the last changes.
     OpenTooEarly,
+    /// A reshard source does not slow writers that are faster than its targets.
+    WritersNotSlowed,
+    /// Backups and reshards find changed keys only in the change buffer.
+    ChangedKeysNotKept,
     /// A reshard source still serves requests after its targets have taken over.
     EarlierAnswers,
     /// A write pause reports a revision while a transaction is unfinished.
@@ -369,7 +373,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 89] = [
+    pub const ALL: [Self; 91] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -423,6 +427,8 @@ impl Bug {
         Self::VersionsRestarted,
         Self::CloseSkipped,
         Self::OpenTooEarly,
+        Self::WritersNotSlowed,
+        Self::ChangedKeysNotKept,
         Self::EarlierAnswers,
         Self::MomentInBatch,
         Self::HeartbeatAfterSync,

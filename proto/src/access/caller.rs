@@ -107,7 +107,9 @@ impl Caller {
                 self.check_snapshot(map()?, &request.keyspaces)
             }
             NeededRight::Snapshot => match codec::decode(&frame.head).map_err(malformed)? {
-                TakeSnapshot { purpose: SnapshotPurpose::Backup, .. } => map().and_then(|_| self.check_admin()),
+                TakeSnapshot { purpose: SnapshotPurpose::Backup | SnapshotPurpose::Copy { .. }, .. } => {
+                    map().and_then(|_| self.check_admin())
+                }
                 TakeSnapshot { keyspaces, .. } => self.check_snapshot(map()?, &keyspaces),
             },
             NeededRight::AdminToSet => match codec::decode_prefix::<Option<()>>(&frame.head).map_err(malformed)?.0 {

@@ -16,6 +16,8 @@ pub enum AccessRequest {
         /// Its id, or its name if that is unique.
         token: String,
     },
+    /// Like `List`, but the tail of the response is an [`AccessSigner`] for each token. Since level 6.
+    Export,
 }
 
 /// Response head of an [`AccessRequest`].

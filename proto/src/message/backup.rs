@@ -2,7 +2,8 @@
 
 use super::CopyProgress;
 use crate::Feature;
-use crate::ids::KeyspaceId;
+use crate::ids::{KeyspaceId, SnapshotId};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// Head of [`crate::Kind::CopyRows`]: reads the next rows of a shard, as a reshard does. The response head is a
@@ -13,6 +14,59 @@ pub struct CopyRows {
     pub keyspace: KeyspaceId,
     /// Progress of the copy so far.
     pub progress: CopyProgress,
+}
+
+/// Head of [`crate::Kind::CopyAt`]. The response head is a [`FetchRowsDone`](super::FetchRowsDone).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CopyAt {
+    /// Keyspace of the shard.
+    pub keyspace: KeyspaceId,
+    /// The snapshot.
+    pub id: SnapshotId,
+    /// The requested rows.
+    pub rows: RowsToCopy,
+    /// Size after which the response gets no further row.
+    pub bytes_max: u32,
+}
+
+/// The rows of a [`CopyAt`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RowsToCopy {
+    /// The rows from this key on. `copied_before` of the response is the key at which to continue.
+    From(Vec<u8>),
+    /// The row or a deletion for each of the first keys, at least for one.
+    Keys(Vec<Bytes>),
+}
+
+/// Head of [`crate::Kind::ListChanged`], sent to the leader of a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListChanged {
+    /// Keyspace of the shard.
+    pub keyspace: KeyspaceId,
+    /// Random number of the caller. The node keeps the keys that it has not read yet.
+    pub reader: u64,
+    /// The revision after which changes are wanted; `None` for the current one.
+    pub after: Option<u64>,
+}
+
+/// Response head of a [`ListChanged`].
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListChangedDone {
+    /// The keys, each with the revision of its last change. A key that has changed again after `upto` may be missing.
+    pub keys: Vec<(Bytes, u64)>,
+    /// The revision after which the next request continues.
+    pub upto: u64,
+    /// Revision of the shard.
+    pub revision: u64,
+}
+
+/// Head of [`crate::Kind::RecordBackup`], sent to a balancer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecordBackup {
+    /// Time of the moment, in milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Milliseconds until the next moment is due; 0 if the backup ends.
+    pub every_ms: u64,
 }
 
 /// Head of [`crate::Kind::PauseWrites`]: queries the revision of a shard while no transaction over several shards is pending in it.

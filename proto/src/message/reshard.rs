@@ -19,7 +19,7 @@ pub struct CopyShards {
 /// Response head of a [`CopyShards`].
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyShardsDone {
-    /// Source rows scanned since the target shard elected its leader, including rows that belong to other targets.
+    /// Approximate number of rows that the target has copied.
     pub rows_scanned: u64,
     /// Estimated total number of source rows.
     pub rows_total: u64,
@@ -81,7 +81,7 @@ pub struct FetchRowsDone {
     pub clock_ms: u64,
     /// Log time of the source in milliseconds, by which it evicts stored write outcomes.
     pub log_time_ms: u64,
-    /// Rows scanned for this response.
+    /// Number of rows in this response that are not changes.
     pub rows_scanned: u64,
     /// Estimated number of rows in the source shard.
     pub rows_total: u64,

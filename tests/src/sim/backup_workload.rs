@@ -3,13 +3,17 @@
 
 use super::batch_workload::BatchWorkload;
 use super::workload::{Workload, connect};
+use parking_lot::Mutex;
+use shkv_client::backup::{Backup, BackupError, CopyStore, ShardOfKeyspace};
 use shkv_client::copying::{self, Page};
 use shkv_client::{Client, Error};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::CopyProgress;
 use shkv_proto::{KeyspaceId, Map, ShardId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// First seed with this workload. The range ends before [`super::cluster::RAFT_ONLY_FROM`]. These seeds also reshard.
@@ -37,35 +41,65 @@ pub async fn run(workload: Arc<Workload>, batches: Arc<BatchWorkload>, addrs: Ve
     }
 }
 
-/// A copy of a shard's rows, in the pages that were read.
-struct ShardCopy {
-    id: (KeyspaceId, ShardId),
-    pages: Vec<Page>,
+/// The pages of a backup.
+#[derive(Default)]
+pub(super) struct Copies {
+    pages: Mutex<BTreeMap<ShardOfKeyspace, Vec<Page>>>,
+    /// Number of copies that were abandoned.
+    pub(super) restarts: AtomicU32,
 }
 
-impl ShardCopy {
-    /// Reads pages until the copy covers `revision`, or the shard's current revision if that is `None`.
-    async fn read_until(&mut self, client: &Client, revision: Option<u64>) -> Result<(), Error> {
-        loop {
-            let progress = self.pages.last().map_or_else(CopyProgress::default, |page| page.head.progress.clone());
-            let page = client.copy_rows(self.id, &progress).await?;
-            let is_all = page.reaches(revision.unwrap_or(page.head.revision));
-            self.pages.push(page);
-            if is_all {
-                return Ok(());
-            }
-        }
+impl CopyStore for Copies {
+    type Error = Infallible;
+
+    fn progress(&self, shard: ShardOfKeyspace) -> Result<CopyProgress, Infallible> {
+        Ok(self
+            .pages
+            .lock()
+            .entry(shard)
+            .or_default()
+            .last()
+            .map(|page| page.head.progress.clone())
+            .unwrap_or_default())
     }
 
-    /// Adds the copied rows to `rows` as they were at `revision`.
-    fn apply_to(&self, rows: &mut Rows, revision: u64) {
-        for (row, value) in self.pages.iter().flat_map(Page::rows).flatten().filter(|(row, _)| row.version <= revision)
-        {
-            match value {
-                Some(value) => drop(rows.insert(row.key.to_vec(), (row.version, value.to_vec()))),
-                None => drop(rows.remove(&row.key[..])),
+    fn restart(&self, shard: ShardOfKeyspace) -> Result<(), Infallible> {
+        self.pages.lock().remove(&shard);
+        self.restarts.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn append(&self, shard: ShardOfKeyspace, page: &Page) -> Result<(), Infallible> {
+        self.pages.lock().entry(shard).or_default().push(page.clone());
+        Ok(())
+    }
+
+    fn sync(&self, _: ShardOfKeyspace) -> Result<(), Infallible> {
+        Ok(())
+    }
+}
+
+impl Copies {
+    /// Adds a moment, and returns the rows of the default keyspace at it.
+    pub(super) async fn add_moment(&self, backup: &mut Backup) -> Result<Rows, Error> {
+        let moment = backup.copy_moment(self).await.map_err(|BackupError::Cluster(error)| error)?.moment;
+        let pages = self.pages.lock();
+        let mut rows = Rows::new();
+        for shard in default_shards(&moment.map) {
+            let copied = pages[&shard].iter().flat_map(Page::rows).flatten();
+            for (row, value) in copied.filter(|(row, _)| row.version <= moment.revisions[&shard.1]) {
+                match value {
+                    Some(value) => drop(rows.insert(row.key.to_vec(), (row.version, value.to_vec()))),
+                    None => drop(rows.remove(&row.key[..])),
+                }
             }
         }
+        Ok(rows)
+    }
+
+    /// Returns the number of rows in all pages.
+    pub(super) fn rows_read(&self) -> usize {
+        self.pages.lock().values().flatten().map(|page| page.head.rows.len()).sum()
     }
 }
 
@@ -82,34 +116,13 @@ pub(super) async fn take_snapshots(
     batches: &BatchWorkload,
     count: usize,
 ) -> Result<Option<Rows>, Error> {
-    let map = client.newest_map().await?;
-    let shards = default_shards(&map);
-    let mut all = Vec::new();
-    for id in shards.iter().copied() {
-        let mut shard = ShardCopy { id, pages: vec![] };
-        shard.read_until(client, None).await?;
-        all.push(shard);
-    }
-    // Like `shkv backup`, leaves out the keyspaces that are being restored.
-    let closed = match map.keyspaces.len() {
-        1 => BTreeSet::new(),
-        _ => client.closed_keyspaces(&client.newest_map().await?).await?.into_keys().collect(),
-    };
+    let copies = Copies::default();
+    let mut backup = Backup::new(client.clone());
     let mut last = None;
     for _ in 0..count {
         let (before, also) = (workload.begin_snapshot(), batches.begin_snapshot());
-        let moment = client.moment_without(&closed).await?;
+        let rows = copies.add_moment(&mut backup).await?;
         let (after, also) = (workload.begin_snapshot().0, (also, batches.begin_snapshot()));
-        // A reshard has changed the shards; a new copy is needed.
-        if default_shards(&moment.map) != shards {
-            break;
-        }
-        let mut rows = Rows::new();
-        for shard in &mut all {
-            let revision = moment.revisions[&shard.id.1];
-            shard.read_until(client, Some(revision)).await?;
-            shard.apply_to(&mut rows, revision);
-        }
         workload.record_snapshot(before, after, &rows);
         batches.record_snapshot(also, &rows);
         last = Some(rows);

@@ -95,6 +95,7 @@ const TWO_LEASES: &str = "hold a lease on shard";
 const NOT_LINEARIZABLE: &str = "operations do not fit";
 const CHANGE_MISSING: &str = "is missing from";
 const RESHARD_STUCK: &str = "the reshard does not end";
+const STARTED_AGAIN: &str = "the copy has started again";
 const TERM_LOST: &str = "but has sent a message in term";
 const IDS_REPEATED: &str = "ids were issued twice";
 const WATCH_DIFFERS: &str = "a watch reports";
@@ -206,6 +207,13 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::CloseSkipped => aimed(directed::RESHARD_WITH_LATE_MAP, &[RESHARD_STUCK]).long(),
         Bug::OpenTooEarly => {
             aimed(directed::BUSY_RESHARD, &[NOT_LINEARIZABLE, "was acknowledged, but is missing"]).long()
+        }
+        Bug::WritersNotSlowed => aimed(directed::RESHARD_UNDER_ENDLESS_WRITES, &[RESHARD_STUCK]).long(),
+        Bug::ChangedKeysNotKept => {
+            return vec![
+                aimed(directed::RESHARD_UNDER_ENDLESS_WRITES, &[RESHARD_STUCK, STARTED_AGAIN]).long(),
+                aimed(directed::BACKUP_UNDER_ENDLESS_WRITES, &[STARTED_AGAIN]),
+            ];
         }
         Bug::EarlierAnswers => aimed(directed::RESHARD_WITH_LATE_MAP, &[NOT_LINEARIZABLE]).long(),
         Bug::EarlierRemoved => aimed(directed::LATE_TARGETS, &[RESHARD_STUCK]).long(),

@@ -59,16 +59,6 @@ impl Planner<'_> {
             targets.iter().filter_map(|target| self.observed.copy_progress.get(&target.id)).collect();
         let are_all =
             |is: fn(&CopyShardsDone) -> bool| progress.len() == targets.len() && progress.iter().all(|shard| is(shard));
-        if reshard.is_switched {
-            if platform::has_fault(platform::FAULT_SOURCES_REMOVED_EARLY) {
-                return None;
-            }
-            if are_all(|progress| progress.is_open) {
-                after.opened_unix_s = Some(now);
-                self.note(format!("the new shards of keyspace {name} serve"));
-            }
-            return Some(after);
-        }
         // If a node is lost before it has created its replicas, a target shard may never have a majority.
         let leaderless = match now > reshard.begun_unix_s + LEADER_WITHIN_S {
             true => targets.iter().filter(|target| self.leader_report(target).is_none()).count(),
@@ -83,6 +73,17 @@ impl Planner<'_> {
         let is_same_problem = |(_, before): &&(u64, String)| leaderless == 0 || problem.as_ref() == Some(before);
         let since = reshard.trouble.as_ref().filter(is_same_problem).map_or(now, |(since, _)| *since);
         after.trouble = problem.map(|text| (since, text));
+        if reshard.is_switched {
+            if platform::has_fault(platform::FAULT_SOURCES_REMOVED_EARLY) {
+                return None;
+            }
+            if are_all(|progress| progress.is_open) {
+                after.opened_unix_s = Some(now);
+                after.trouble = None;
+                self.note(format!("the new shards of keyspace {name} serve"));
+            }
+            return Some(after);
+        }
         if let Some((since, text)) = after.trouble.as_ref().filter(|(since, _)| now >= since + STALLED_S_MAX) {
             let text =
                 format!("keyspace {name} keeps its shards: the reshard made no progress for {} s: {text}", now - since);
@@ -100,9 +101,10 @@ impl Planner<'_> {
             ));
         }
         if now >= reshard.progress_unix_s + PROGRESS_EVERY_S || after.is_switched {
-            let sum = |number: fn(&CopyShardsDone) -> u64| progress.iter().map(|shard| number(shard)).sum();
-            (after.rows, after.progress_unix_s) =
-                ((sum(|progress| progress.rows_scanned), sum(|progress| progress.rows_total)), now);
+            let copied: u64 = progress.iter().map(|shard| shard.rows_scanned).sum();
+            let total: u64 = reshard.old.iter().filter_map(|shard| self.observed.rows_of(*shard)).sum();
+            after.rows = (copied, total.max(copied));
+            after.progress_unix_s = now;
         }
         Some(after)
     }
@@ -212,6 +214,16 @@ mod tests {
             model.state.events.iter().filter(|(_, event)| event.text.contains("because of its load and size"));
         let times: Vec<u64> = changes.map(|(_, event)| event.at_unix_s).collect();
         assert!(times.len() == 5 && times.windows(2).all(|two| two[1] - two[0] >= 600), "{times:?}");
+    }
+
+    #[test]
+    fn stalled_reshard_does_not_block_other_splits() {
+        let mut model = partitioned_model();
+        let mut samples = LoadSamples::default();
+        model.command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3))).unwrap();
+        assert_eq!(count_scans(&mut model, &mut samples, 1_000, 1_500, &Middle::Indivisible), 0);
+        model.state.reshards[0].trouble = Some((model.unix_s, "the disk is full".into()));
+        assert_eq!(count_scans(&mut model, &mut samples, 100, 1_500, &Middle::Indivisible), 1);
     }
 
     /// Returns a cluster in which only a partitioned keyspace with one shard has automatic sharding.

@@ -21,6 +21,11 @@ fn backup_is_a_consistent_snapshot() {
 }
 
 #[test]
+fn backup_ends_under_endless_writes() {
+    assert_directed_valid(directed::BACKUP_UNDER_ENDLESS_WRITES, 2);
+}
+
+#[test]
 fn restore_refuses_a_keyspace_that_was_just_swapped() {
     assert_directed_valid(directed::SWAP_BEFORE_RESTORE, 2);
 }

@@ -72,3 +72,8 @@ fn reshard_delays_writes_only_briefly() {
 fn reshard_to_pinned_nodes_ends_promptly() {
     assert_directed_valid(directed::PINNED_RESHARD, 2);
 }
+
+#[test]
+fn reshard_ends_under_endless_writes() {
+    assert_directed_valid(directed::RESHARD_UNDER_ENDLESS_WRITES, 2);
+}

@@ -54,7 +54,6 @@ pub use blocks::{BaseRow, Limits};
 use bytes::Bytes;
 use dropped_tables::DroppedTables;
 pub use error::StoreError;
-pub use expiries::ExpiringRow;
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;

@@ -2,6 +2,7 @@
 //! such a scenario find a [planted bug](super::planted) that random faults seldom find.
 
 mod clients;
+mod endless_writes;
 mod etcd;
 mod expiry;
 mod fairness;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
+pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_UNDER_ENDLESS_WRITES};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
@@ -54,7 +56,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 42] = [
+pub const ALL: [Scenario; 44] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -73,6 +75,8 @@ pub const ALL: [Scenario; 42] = [
     LATE_TARGETS,
     BUSY_RESHARD,
     PINNED_RESHARD,
+    RESHARD_UNDER_ENDLESS_WRITES,
+    BACKUP_UNDER_ENDLESS_WRITES,
     IDEMPOTENCY_KEYS,
     LATE_MAPS,
     EXPIRY_OVERWRITES,

@@ -1,0 +1,57 @@
+//! What the backups and reshards that read from a node share: memory for changed keys, and a part of its time. Pure.
+
+use crate::rows::changed_keys::KeyMemory;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// While a node serves clients, it reads pages for at most one part in this many of its time.
+const TIME_DIVISOR: u64 = 2;
+/// Maximum pause in nanoseconds, which keeps a page within the timeout of its request.
+const PAUSE_MAX: u64 = 400_000_000;
+/// The node counts as idle if at most this many requests arrive between two pages.
+const IDLE_REQUESTS_MAX: u64 = 8;
+
+/// The state of all copies from a node. Pauses count only the node's own work, and pass while a page is on its way.
+#[derive(Debug, Default)]
+pub struct Copies {
+    /// The memory of changed keys.
+    pub key_memory: KeyMemory,
+    /// The end of the pause, in nanoseconds of the node's clock.
+    paused_until: AtomicU64,
+    /// The node's number of requests at the last page.
+    requests: AtomicU64,
+}
+
+impl Copies {
+    /// Returns how long the next page must wait.
+    pub fn pause(&self, now: u64) -> Option<Duration> {
+        let until = self.paused_until.load(Ordering::Relaxed);
+        (until > now).then(|| Duration::from_nanos(until - now))
+    }
+
+    /// Records the time during which a page was read. `requests` is the number of all requests to the node so far.
+    pub fn record_page(&self, work: Range<u64>, requests: u64, is_written: bool) {
+        if requests > self.requests.swap(requests, Ordering::Relaxed) + IDLE_REQUESTS_MAX || is_written {
+            let cost = (work.end - work.start) * TIME_DIVISOR;
+            let extended = |until: u64| (until.max(work.start) + cost).min(work.end + PAUSE_MAX);
+            self.paused_until.update(Ordering::Relaxed, Ordering::Relaxed, extended);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_counts_the_work_of_a_busy_node() {
+        let copies = Copies::default();
+        copies.record_page(0..10, 1, false);
+        assert_eq!(copies.pause(10), None, "the node is idle");
+        copies.record_page(10..20, 100, false);
+        copies.record_page(10..20, 100, true);
+        assert_eq!(copies.pause(20), Some(Duration::from_nanos(30)), "concurrent pages add up");
+        assert_eq!(copies.pause(50), None, "the network's delay has covered the pause");
+    }
+}
