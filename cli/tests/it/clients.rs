@@ -203,13 +203,13 @@ fn check_redis_py(release: &str, count: usize) {
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_5_pass() {
-    check_redis_py(REDIS_PY_5, 276);
+    check_redis_py(REDIS_PY_5, 464);
 }
 
 #[test]
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_8_pass() {
-    check_redis_py(REDIS_PY_8, 301);
+    check_redis_py(REDIS_PY_8, 552);
 }
 
 #[test]

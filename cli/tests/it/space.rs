@@ -99,7 +99,7 @@ async fn idle_leader_keeps_the_log_that_a_follower_needs() {
     wait_for_within(RETURNED_WITHIN, "the leader flushes", is_flushed, |is_flushed| *is_flushed).await;
     drop(frozen);
     let nodes = wait_until_converged(&client).await;
-    assert!(nodes.iter().flat_map(|node| &node.replicas).all(|replica| replica.snapshots_installed == 0));
+    assert!(nodes.iter().flat_map(|node| &node.replicas).all(|replica| replica.snapshots_installed == 0), "{nodes:?}");
     let is_trimmed = |node: &NodeStatus| node.log_bytes <= 2 * SEGMENT_BYTES;
     let all = async || node_statuses(&client).await;
     wait_for_within(RETURNED_WITHIN, "all logs are trimmed", all, |nodes| nodes.iter().all(is_trimmed)).await;

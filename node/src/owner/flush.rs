@@ -10,7 +10,6 @@ use crate::rows::history::HistoryBudget;
 use crate::rows::store::{FlushedRows, ReplicaMeta, ShardFlush};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use crate::testing::idle_times::idle_time;
 use shkv_proto::{ShardId, etcd};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,7 +92,7 @@ impl Owner {
                     && self.active_bytes > budget_bytes - budget_bytes / FREE_FOR_RESHARD / 2);
         let (memory_bytes, memory) = (self.memory_bytes(), &mut self.memory);
         let is_written = (self.applied_bytes - memory.since.1) as usize > budget_bytes / IDLE.1;
-        if is_written || now.saturating_sub(memory.since.0) >= idle_time(IDLE.0).as_nanos() as u64 {
+        if is_written || now.saturating_sub(memory.since.0) >= IDLE.0.as_nanos() as u64 {
             memory.is_idle = !is_written;
             memory.since = (now, self.applied_bytes);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The environment variable that shortens the times. A build without debug assertions ignores it.
 const VARIABLE: &str = "SHKV_TEST_SHORT_IDLE";
-/// All times have the same divisor, which keeps their order.
+/// The time in which an owner detects idleness is not divided: slow writes on a busy machine would count as none.
 const DIVISOR: u32 = 8;
 
 /// Returns `usual`, or a fraction of it in such a test.
