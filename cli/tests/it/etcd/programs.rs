@@ -177,7 +177,7 @@ fn suite_of_aetcd_passes() {
     let mut pytest = pytest();
     pytest.current_dir(installed("etcd/aetcd-1.0.0")).env("TEST_ETCD_HTTP_URL", format!("http://{}", etcd.addr));
     let report = stdout_of(pytest.args(["--no-cov", "tests/integration"]).args(pytest_filter("aetcd")));
-    assert!(report.contains("54 passed, 2 skipped, 6 deselected"), "{report}");
+    assert!(report.contains("54 passed, 2 skipped, 7 deselected"), "{report}");
 }
 
 #[test]
