@@ -42,10 +42,11 @@ const INCOMING_KEEPALIVE: Keepalive =
 
 impl Keepalive {
     fn set(&self, socket: impl AsFd) -> io::Result<()> {
-        sockopt::set_socket_keepalive(&socket, true)?;
-        sockopt::set_tcp_keepidle(&socket, self.idle)?;
-        sockopt::set_tcp_keepintvl(&socket, self.interval)?;
-        Ok(sockopt::set_tcp_keepcnt(&socket, self.probes_max)?)
+        let socket = socket.as_fd();
+        sockopt::set_socket_keepalive(socket, true)?;
+        sockopt::set_tcp_keepidle(socket, self.idle)?;
+        sockopt::set_tcp_keepintvl(socket, self.interval)?;
+        Ok(sockopt::set_tcp_keepcnt(socket, self.probes_max)?)
     }
 }
 
