@@ -97,6 +97,25 @@ async fn watch_resumes_after_token() {
 }
 
 #[tokio::test]
+async fn each_of_many_flushed_rows_expires_once() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1", "--table-bytes", "256KiB"]);
+    let client = cluster.client().await;
+    let mut events = client.watch(..).events();
+    assert_eq!(next_event(&mut events).await, WatchEvent::Ready);
+    // The long keys reach the limit on the bytes of an entry, the others that on its rows.
+    let key = |number: usize| format!("{number:0width$}", width = if number < 200 { 4_096 } else { 5 });
+    let ttl = std::time::Duration::from_millis(500);
+    let count = 5_000;
+    (0..count).fold(client.txn(), |txn, number| txn.put(key(number), "").ttl(ttl)).commit().await.unwrap();
+    let mut stored = std::collections::BTreeSet::new();
+    for _ in 0..2 * count {
+        let change = next_change(&mut events).await;
+        assert!(if change.value.is_some() { stored.insert(change.key) } else { stored.remove(&change.key) });
+    }
+    assert!(stored.is_empty());
+}
+
+#[tokio::test]
 async fn all_threads_share_one_change_buffer() {
     let flags = ["--nodes", "1", "--shards", "1", "--threads", "8", "--change-buffer-bytes", "1MiB"];
     let (_data, cluster) = start(&flags);

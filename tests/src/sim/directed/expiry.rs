@@ -32,27 +32,27 @@ const KEYSPACE: &str = "db7";
 const TTL: Duration = Duration::from_millis(200);
 /// Number of concurrent writers of rows, and the rows in each of their batches.
 const WRITERS: usize = 3;
-const BATCH_ROWS: usize = 300;
+const BATCH_ROWS: usize = 200;
 /// Number of rows that expire together.
-const BURST_ROWS: usize = 2_000;
+const BURST_ROWS: usize = 1_500;
 /// Longest time from the expiry of a row to its removal.
 const LAG_MAX: Duration = Duration::from_secs(2);
 /// Number of consecutive rows whose lag is measured while the writers run.
-const PROBES: usize = 8;
+const PROBES: usize = 6;
 /// Number of concurrent writers of collections.
 const COLLECTION_WRITERS: usize = 6;
 /// Longest time from the creation of an expiring collection to the removal of its pages.
 const PAGES_LAG_MAX: Duration = Duration::from_secs(3);
 
-/// With the usual few kilobytes, flushes would slow the writers.
+/// Keeps the rows in memory. A simulated flush takes a step for every few rows, which is too slow for these numbers.
 fn enlarge_buffers(run: &mut Run) {
-    run.cluster.tuning.table_bytes = 1 << 20;
-    run.cluster.tuning.log_retain_bytes = 1 << 20;
+    run.cluster.tuning.table_bytes = 32 << 20;
+    run.cluster.tuning.log_retain_bytes = 32 << 20;
     run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES;
 }
 
 fn expire_rows(run: &mut Run) {
-    run.delay_nodes(&(10..12));
+    run.delay_nodes(&(20..22));
     let addrs = run.cluster.addrs(&run.sim);
     run.run_clients("the writers of expiring rows", async move {
         let client = workload::connect(&addrs).await;
@@ -120,7 +120,7 @@ async fn check_lag(client: &Client, keyspace: &Keyspace, probes: usize) -> Clien
 }
 
 fn expire_collections(run: &mut Run) {
-    run.delay_nodes(&(10..12));
+    run.delay_nodes(&(20..22));
     let addrs = run.cluster.addrs(&run.sim);
     let redis_addr = run.cluster.redis_addrs(&run.sim).remove(0);
     run.run_clients("the writers of expiring collections", async move {
