@@ -213,3 +213,14 @@ fn domain_with_a_majority_is_a_warning_only() {
     assert!(found(["east", "west", "east"]).starts_with("the loss of the domain east would stop 2 of 2 shards"));
     assert_eq!(found(["east", "west", "north"]) + &found([""; 3]), "");
 }
+
+#[test]
+fn stalled_reshard_is_a_problem() {
+    let status = status(&[NodeHealth::Up; 3]);
+    let keyspace = &status.map.as_ref().unwrap().keyspaces[0];
+    let stalled = BTreeMap::from([(keyspace.id, "the disk is full".to_owned())]);
+    let found =
+        find(&Evidence::new(&status, &BTreeMap::new(), &StatusNotices::default()).with_stalled_reshards(stalled));
+    let text = format!("the reshard of keyspace {} makes no progress: the disk is full", keyspace.name);
+    assert_eq!(found, [Problem::new("reshard", text)]);
+}

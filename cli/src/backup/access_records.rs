@@ -49,7 +49,7 @@ pub async fn restore(client: &Client, folder: &BackupDir, output: Output) -> Res
     for (grant, signer) in missing.into_values() {
         match client.record_grant(grant, signer).await {
             Err(Error::Refused { code: RefusalCode::Conflict, text }) => {
-                outcome::warn(output, &format!("{}: {text}", grant.name))
+                outcome::warn(output, &format!("{}: {text}", grant.name));
             }
             recorded => recorded?,
         }

@@ -96,7 +96,7 @@ impl Run {
         match self.client.record_backup(record).await {
             Ok(()) | Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {}
             Err(error) => {
-                outcome::warn(self.output, &format!("the metric of the backup's age is not updated: {error}"))
+                outcome::warn(self.output, &format!("the metric of the backup's age is not updated: {error}"));
             }
         }
         let printed = print(&restore_point, self.output);

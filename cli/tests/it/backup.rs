@@ -5,7 +5,9 @@
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, Error};
-use shkv_tests::{Cluster, captured, wait_until};
+use shkv_proto::Kind;
+use shkv_tests::frame_filter::FrameFilter;
+use shkv_tests::{Cluster, captured, wait_for, wait_until};
 use std::path::Path;
 use std::process::Output;
 use std::sync::Arc;
@@ -237,6 +239,24 @@ async fn followed_backup_adds_moments() {
     run_json(&cluster, &["restore", path, "--only", "default", "--into", "copy"]);
     let copy = client.keyspace("copy").await.unwrap();
     assert_eq!(copy.get("n").await.unwrap().unwrap().value, "last");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followed_backup_outlives_an_unknown_outcome() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let filter = FrameFilter::default();
+    let proxy = filter.start_proxy(cluster.addr()).await;
+    filter.discard(Some(Kind::Access));
+    let backup = tempfile::tempdir().unwrap();
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut follower = tokio::process::Command::new(env!("CARGO_BIN_EXE_shkv"));
+    follower.args(["--addr", &proxy, "backup", "--follow"]).arg(backup.path()).kill_on_drop(true);
+    let output = || log.as_file().try_clone().unwrap();
+    let _follower = follower.stdout(output()).stderr(output()).spawn().unwrap();
+    let printed = async || std::fs::read_to_string(&log).unwrap();
+    wait_for("the backup is retried", printed, |text| text.contains("is retried") && text.contains("unknown")).await;
+    filter.discard(None);
+    wait_for("a moment is added", printed, |text| text.contains("can be restored")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

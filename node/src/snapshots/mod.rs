@@ -179,7 +179,7 @@ async fn request(
             Ok(Ok(Err(Failure::Busy { text, .. }))) => reason = text,
             // A refusal is for too many snapshots, which does not concern requests without one.
             Ok(Ok(Err(Failure::Refusal { text, .. }))) if matches!(wanted, Wanted::Revisions | Wanted::History) => {
-                reason = text
+                reason = text;
             }
             Ok(Ok(result)) => return result,
             Ok(Err(_)) | Err(_) => {

@@ -46,7 +46,7 @@ impl Run {
         };
         // Waits until a source shard is closed: it accepts no more writes, and its clients wait for the target shards.
         if !self.run_until(COPY_MS_MAX, |run| count(run, |state| !state.expires_rows, false) > 0) {
-            return self.check_all(); // the copy cannot catch up: writes overflow the small change buffers of this simulation
+            return self.check_all(); // the random delays of reads have slowed the copy
         }
         for node in &self.cluster.nodes {
             if let Some(context) = self.sim.context(node.host) {

@@ -18,7 +18,7 @@ mod tests;
 /// Maximum number of keys in memory, which take up to 200 MiB. With more, a copy is read once for each part of them.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 7_000_000 };
 /// Pages of fewer bytes are not compacted.
-const COMPACTED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 10 };
+const COMPACTED_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 16 << 10 };
 
 /// The hash of a key. With 128 bits, no two keys have the same.
 type KeyHash = [u8; 16];

@@ -53,7 +53,7 @@ pub const PINNED_RESHARD: Scenario = Scenario {
 
 fn configure(run: &mut Run, shards: u32) {
     run.cluster.shards = shards;
-    run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES; // with a small one, the copy starts over all the time
+    run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES; // so that watches continue across the switch
 }
 
 fn reshard_under_writes(run: &mut Run) {
