@@ -29,6 +29,12 @@ pub async fn restore(client: &Client, folder: &BackupDir, output: Output) -> Res
     let revoked = moments.iter().flat_map(|moment| moment.revoked_tokens.iter().flatten());
     let revoked: BTreeMap<_, _> =
         revoked.filter(|it| !it.is_expired(platform::unix_time())).map(|it| (it.id, it)).collect();
+    let names =
+        Vec::from_iter(moments.last().iter().flat_map(|newest| &newest.access_tokens).map(|token| &token.name[..]));
+    if !names.is_empty() {
+        let text = "backups contain no access tokens: in a cluster with another secret, create the needed ones again";
+        outcome::warn(output, &format!("{text} ({})", names.join(", ")));
+    }
     let Some(records) = records_if_closed(client).await? else {
         if !revoked.is_empty() {
             let text = "this cluster is open, so it cannot store the backup's revocations of access tokens: close it with a new secret";

@@ -76,6 +76,7 @@ pub async fn run(global: &Global, args: args::Backup, path: &Path) -> Result<Out
 impl Run {
     /// Adds a restore point. With `--follow`, returns when the next one is due.
     async fn add_moment(&mut self, target: &mut OpenBackup) -> Result<Outcome, CliError> {
+        target.check_files()?;
         let loads = largest_loads(self.client.loads().await?);
         let map = self.client.newest_map().await?;
         let rows_total = copying::shards(&map).filter_map(|info| loads.get(&info.id)).map(|load| load.rows).sum();

@@ -110,6 +110,9 @@ pub struct Shard {
     /// The cluster's estimate of the shard's bytes. `None` unless the pages end exactly at the revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub estimated_bytes: Option<u64>,
+    /// [`CopyDir::original_bytes`] of the pages, by which the next backup notices lost files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_bytes: Option<u64>,
 }
 
 impl Shard {
@@ -413,8 +416,14 @@ mod tests {
     }
 
     fn restore_point(copy: &Writer, unix_ms: u64, revision: u64) -> RestorePoint {
-        let shard =
-            Shard { part: Part::all(), revision, copy: copy.name.clone(), pages: copy.next, estimated_bytes: None };
+        let shard = Shard {
+            part: Part::all(),
+            revision,
+            copy: copy.name.clone(),
+            pages: copy.next,
+            estimated_bytes: None,
+            original_bytes: None,
+        };
         let keyspace = Keyspace {
             name: "default".into(),
             replicas: 3,

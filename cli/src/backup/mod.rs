@@ -25,6 +25,7 @@ use format::BackupDir;
 use serde_json::json;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use std::path::Path;
+use storage::StorageError;
 
 /// Rejects a `--keyspace` other than the default, because it would have no effect. For `restore` without `--only`, the parser has already
 /// converted it to `--only`.
@@ -55,16 +56,18 @@ fn verify(global: &Global, path: &Path) -> Result<Outcome, CliError> {
         return Err(CliError::Failed(text));
     };
     // Skip restore points whose pages are all part of a later restore point.
-    let mut rows = 0;
-    for (index, restore_point) in restore_points.iter().enumerate() {
+    let rows = folder.check(newest)?;
+    for (index, restore_point) in restore_points.iter().enumerate().rev().skip(1) {
         let is_covered = |shard: &format::Shard| {
             restore_points[index + 1..]
                 .iter()
                 .flat_map(format::RestorePoint::shards)
                 .any(|later| later.copy == shard.copy && later.pages >= shard.pages)
         };
-        if index + 1 == restore_points.len() || !restore_point.shards().all(is_covered) {
-            rows = folder.check(restore_point)?;
+        if !restore_point.shards().all(is_covered) {
+            let with_rest =
+                |error: StorageError| StorageError { text: format!("{}; all later moments can", error.text), ..error };
+            folder.check(restore_point).map_err(with_rest)?;
         }
     }
     let text =

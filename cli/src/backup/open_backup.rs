@@ -30,6 +30,10 @@ pub struct OpenBackup {
     copies: Mutex<BTreeMap<ShardOfKeyspace, OpenCopy>>,
     /// The names of the copies that moments use.
     used: BTreeSet<String>,
+    /// The shards of the newest moment.
+    newest: Vec<Shard>,
+    /// The names of the copies that must not be continued.
+    damaged: BTreeSet<String>,
     /// Whether a moment could not be read, so that any copy may be in use.
     has_damaged_moment: bool,
     /// The number of moments that are kept; `None` for all.
@@ -48,12 +52,45 @@ impl OpenBackup {
             folder,
             copies: Mutex::default(),
             used,
+            newest: moments.iter().flatten().last().into_iter().flat_map(RestorePoint::shards).cloned().collect(),
+            damaged: BTreeSet::new(),
             has_damaged_moment,
             keep,
             output,
             progress: Progress::default(),
             _lock: lock,
         }
+    }
+
+    /// Abandons the copies that have lost files since the last moment. Later moments would depend on those files.
+    pub fn check_files(&mut self) -> Result<(), StorageError> {
+        for shard in self.newest.clone() {
+            let copy = self.folder.copy(&shard.copy)?;
+            let checked = match shard.original_bytes {
+                Some(bytes) => copy.original_bytes(shard.pages).and_then(|found| {
+                    if found == Some(bytes) { Ok(()) } else { Err("files are missing or cut off".to_owned().into()) }
+                }),
+                None => copy.read_pages(shard.pages, |_| Ok(())), // of an earlier release
+            };
+            self.abandon_unless(checked, &shard.copy)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the next moment start a new copy if the check of this one has failed.
+    fn abandon_unless(&mut self, checked: Result<(), StorageError>, name: &str) -> Result<(), StorageError> {
+        let Err(error) = checked else { return Ok(()) };
+        if error.is_unavailable {
+            return Err(error);
+        }
+        if self.damaged.insert(name.to_owned()) {
+            outcome::warn(
+                self.output,
+                &format!("copy {name} cannot be continued, and its shard is copied again: {}", error.text),
+            );
+        }
+        self.copies.get_mut().retain(|_, copy| copy.writer.name != name);
+        Ok(())
     }
 
     /// Calls `work` with the copy of a shard. Resumes its newest copy first, or starts one.
@@ -70,6 +107,7 @@ impl OpenBackup {
 
     fn resume(&self, shard: ShardOfKeyspace) -> Result<OpenCopy, StorageError> {
         match self.folder.copy_of(shard.0, shard.1) {
+            Ok(Some((writer, _))) if self.damaged.contains(&writer.name) => {}
             Ok(Some((writer, page))) => {
                 return Ok(OpenCopy { writer, progress: page.head.progress, is_distinct: false });
             }
@@ -104,7 +142,15 @@ impl OpenBackup {
                 }
             }
             let Writer { name, next, .. } = &copy.writer;
-            Ok(Shard { part: info.part.clone(), revision, copy: name.clone(), pages: *next, estimated_bytes })
+            let original_bytes = self.folder.copy(name)?.original_bytes(*next)?;
+            Ok(Shard {
+                part: info.part.clone(),
+                revision,
+                copy: name.clone(),
+                pages: *next,
+                estimated_bytes,
+                original_bytes,
+            })
         })
     }
 
@@ -112,7 +158,11 @@ impl OpenBackup {
     fn continue_previous(&self, copy: &mut OpenCopy, revision: u64) -> Result<(), StorageError> {
         let name = copy.writer.name.clone();
         let start = name.trim_end_matches(|last: char| last.is_ascii_digit());
-        let Some(previous) = self.used.iter().rfind(|used| used.starts_with(start)) else { return Ok(()) };
+        let Some(previous) =
+            self.used.iter().rfind(|used| used.starts_with(start)).filter(|used| !self.damaged.contains(*used))
+        else {
+            return Ok(());
+        };
         match self
             .folder
             .copy(previous)?
@@ -135,6 +185,7 @@ impl OpenBackup {
         self.copies.get_mut().retain(|_, copy| names.contains(&copy.writer.name));
         self.used.extend(names);
         self.folder.add(moment)?;
+        self.newest = moment.shards().cloned().collect();
         self.keep.map_or(Ok(()), |count| self.folder.keep_newest(count, &moment.unfinished))
     }
 
@@ -150,14 +201,17 @@ impl OpenBackup {
             self.has_damaged_moment = false;
         }
         self.folder.copies()?.iter().try_for_each(|name| self.remove_if_unused(name))?;
+        oldest.retain(|name, _| !self.damaged.contains(name));
         oldest.keys().try_for_each(|name| self.folder.copy(name)?.remove_replaced())?;
         drop(exclusion); // a restore must not wait for a compaction
         for (name, shard) in oldest {
             let Some(estimated_bytes) = shard.estimated_bytes else { continue };
             let copy = self.folder.copy(&name)?;
-            if copy.compact(shard.end(), estimated_bytes)?
-                && let Some(_exclusion) = self.folder.exclude_readers()?
-            {
+            let compacted = copy.compact(shard.end(), estimated_bytes);
+            if compacted.is_err() {
+                self.abandon_unless(copy.read_pages(shard.pages, |_| Ok(())), &name)?;
+            }
+            if compacted? && let Some(_exclusion) = self.folder.exclude_readers()? {
                 copy.remove_replaced()?;
             }
         }

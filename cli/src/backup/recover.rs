@@ -297,7 +297,14 @@ fn write(
         })?,
     }
     writer.finish()?;
-    Ok(Shard { part: part.clone(), revision, copy: writer.name.clone(), pages: writer.next, estimated_bytes: None })
+    Ok(Shard {
+        part: part.clone(),
+        revision,
+        copy: writer.name.clone(),
+        pages: writer.next,
+        estimated_bytes: None,
+        original_bytes: None,
+    })
 }
 
 #[cfg(test)]

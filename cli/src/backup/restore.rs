@@ -118,14 +118,6 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
             outcome::warn(global.output, &format!("keyspace {name} may have no quota, unlike in the backup: {error}"));
         }
     }
-    if !restore_point.access_tokens.is_empty() {
-        let names: Vec<&str> = restore_point.access_tokens.iter().map(|token| &token.name[..]).collect();
-        let text = format!(
-            "backups contain no access tokens: in a cluster with another secret, create the needed ones again ({})",
-            names.join(", ")
-        );
-        outcome::warn(global.output, &text);
-    }
     let seconds = began.elapsed().as_secs_f64();
     let names: Vec<&str> = targets.iter().map(|(_, name)| &name[..]).collect();
     let text =

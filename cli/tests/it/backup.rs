@@ -141,6 +141,27 @@ async fn restore_is_consistent_in_any_cluster() {
     run_json(&other, &["restore", path, "--only", "default", "--into", "rest"]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_does_not_build_on_a_lost_file() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    for lost in 0..3 {
+        let backup = tempfile::tempdir().unwrap();
+        let path = backup.path().to_str().unwrap();
+        for _ in 0..3 {
+            client.add("counter", 1).await.unwrap();
+            run_json(&cluster, &["backup", path]);
+        }
+        let entries = |folder: &Path| std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+        let files = entries(&backup.path().join("rows")).flat_map(|copy| entries(&copy));
+        let files = std::collections::BTreeSet::from_iter(files.filter(|file| file.extension().unwrap() == "rows"));
+        std::fs::remove_file(files.iter().nth(lost).unwrap()).unwrap();
+        let repaired = run(&cluster, &["backup", path, "--keep", "2"]);
+        assert!(String::from_utf8_lossy(&repaired.stderr).contains("copied again"), "{repaired:?}");
+        assert!(run_refused(&cluster, &["backup", "verify", path]).contains("all later moments can"));
+    }
+}
+
 fn bytes_below(path: &Path) -> u64 {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.map(|entry| bytes_below(&entry.unwrap().path())).sum(),

@@ -35,6 +35,8 @@ struct Base {
     compacted_pages: Option<u64>,
     /// The size of its files.
     bytes: u64,
+    /// The size of the original files before `end`.
+    original_bytes: u64,
     /// The cluster's estimate of that size. Only its changes matter: they show deletions, which add few bytes.
     estimated_bytes: u64,
 }
@@ -123,7 +125,24 @@ impl CopyDir {
             return Ok(());
         }
         let bytes = bytes_of(&self.folder, 0..end)?;
-        self.write_base(&Base { format: FORMAT, end, compacted_pages: None, bytes, estimated_bytes })
+        let estimated_bytes = estimated_bytes.max(bytes / 2); // directly after a load, the estimate lacks its rows
+        self.write_base(&Base {
+            format: FORMAT,
+            end,
+            compacted_pages: None,
+            bytes,
+            original_bytes: bytes,
+            estimated_bytes,
+        })
+    }
+
+    /// Returns the size that the files before the page `end` had when they were written, without reading them. It is
+    /// different, or `None`, if one of the files that are still needed was lost or cut off.
+    pub fn original_bytes(&self, end: u64) -> Result<Option<u64>, StorageError> {
+        let base = self.base(end)?.unwrap_or_default();
+        let (folder, pages) = self.pages_of(&base);
+        let has_base = bytes_of(&folder, pages)? == base.bytes;
+        Ok(has_base.then_some(base.original_bytes + bytes_of(&self.folder, base.end..end)?))
     }
 
     /// Opens the copy to append to it, and returns its last page; `None` if it has no valid page.
@@ -195,7 +214,8 @@ impl CopyDir {
     /// that. They must have no change after the moment. Returns whether it did so.
     pub fn compact(&self, oldest: CopyEnd, estimated_bytes: u64) -> Result<bool, StorageError> {
         let Some(base) = self.base(oldest.pages)?.filter(|base| base.end < oldest.pages) else { return Ok(false) };
-        let stored = base.bytes + bytes_of(&self.folder, base.end..oldest.pages)?;
+        let change_bytes = bytes_of(&self.folder, base.end..oldest.pages)?;
+        let stored = base.bytes + change_bytes;
         let remaining_share = ((estimated_bytes + 1) as f64 / (base.estimated_bytes + 1) as f64).min(1.0);
         if stored < COMPACTED_BYTES_MIN || stored as f64 <= 1.5 * base.bytes as f64 * remaining_share {
             return Ok(false);
@@ -216,6 +236,7 @@ impl CopyDir {
             format: FORMAT,
             end: oldest.pages,
             compacted_pages: Some(writer.next),
+            original_bytes: base.original_bytes + change_bytes,
             bytes,
             estimated_bytes,
         })?;

@@ -25,7 +25,7 @@ fn full_copy(rows: &Rows, revision: u64) -> (tempfile::TempDir, CopyDir, CopyEnd
     let copy = CopyDir::new(Storage::Disk(at.path().into()), "copy".into());
     let mut writer = Writer::new(copy.folder.clone(), copy.name.clone(), 0);
     let end = append(&mut writer, rows, rows.keys().cloned().collect(), revision);
-    copy.declare_base(end.pages, rows.len() as u64).unwrap();
+    copy.declare_base(end.pages, 0).unwrap();
     (at, copy, end)
 }
 
@@ -65,11 +65,13 @@ fn kept_moments_survive_compactions_and_new_copies() {
             };
             moments.push((end, rows.clone()));
             moments.drain(..moments.len().saturating_sub(keep));
+            let original_bytes = copy.original_bytes(end.pages).unwrap().unwrap();
             compactions += u32::from(copy.compact(moments[0].0, 0).unwrap());
             // A crash or a reader can prevent the removal.
             if revision % 3 != 0 {
                 copy.remove_replaced().unwrap();
             }
+            assert_eq!(copy.original_bytes(end.pages), Ok(Some(original_bytes)));
             moments.iter().for_each(|(end, rows)| assert_eq!(read(&copy, *end), *rows, "keep {keep}, {end:?}"));
         }
         assert!((5..20).contains(&compactions), "{compactions} compactions");
@@ -83,7 +85,7 @@ fn deletion_of_large_rows_causes_a_compaction() {
     let (_at, copy, _) = full_copy(&rows, 1);
     let deleted = rows.split_off(&[1][..]).into_keys().collect();
     let end = append(&mut copy.resume().unwrap().unwrap().0, &rows, deleted, 2);
-    assert!(copy.compact(end, rows.len() as u64).unwrap());
+    assert!(copy.compact(end, 10_000).unwrap());
     copy.remove_replaced().unwrap();
     assert_eq!(copy.folder.names("").unwrap(), ["000000000002", "000000000002.json"]);
     assert_eq!(read(&copy, end), rows);
