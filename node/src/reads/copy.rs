@@ -13,6 +13,7 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
+use crate::thread_timer::ThreadTimer;
 use bytes::Bytes;
 use shkv_net::platform;
 use shkv_proto::SnapshotId;
@@ -239,8 +240,16 @@ pub async fn read_paced<T: Send + 'static>(
     if let Some(pause) = shared.copies.pause(clock.now()) {
         tokio::time::sleep(pause).await;
     }
-    let (began, page, ended) = read_blocking(move || Ok((clock.now(), read(), clock.now()))).await?;
-    shared.copies.record_page(began..ended, shared.client_frames(), is_written);
+    let timed = move || {
+        let timer = ThreadTimer::start();
+        let began = clock.now();
+        let page = read();
+        // While the thread has waited for a processor, the clients have had it.
+        let ended = clock.now().saturating_sub(timer.waited().as_nanos() as u64);
+        Ok((page, began..ended.max(began)))
+    };
+    let (page, work) = read_blocking(timed).await?;
+    shared.copies.record_page(work, shared.client_frames(), is_written);
     page
 }
 
