@@ -52,7 +52,7 @@ class Soak:
         self.cluster = cluster
         self.backup_folder = backup_folder
         self.load_s: float = 60 * arguments.minutes
-        self.job_s_max: float = 60 * (arguments.job_minutes or max(2, arguments.minutes / 3))
+        self.job_s_max: float = 60 * arguments.job_minutes
         self.rate: float | None = arguments.rate
         rows_bytes = round(arguments.megabytes * 1e6)
         self.copy_s_max = 60 + rows_bytes / COPIED_BYTES_PER_S_MIN
@@ -253,7 +253,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=positive, default=30, help="how long the clients write (30)")
     parser.add_argument("--megabytes", type=positive, default=2000, help="the size of all loaded rows (2000)")
     parser.add_argument("--rate", type=positive, help="writes per second of each client (half of its highest rate)")
-    parser.add_argument("--job-minutes", type=positive, help="timeout of a job (a third of --minutes, at least 2)")
+    parser.add_argument("--job-minutes", type=positive, default=10, help="timeout of a job (10)")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped, too
 
