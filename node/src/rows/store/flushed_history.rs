@@ -3,9 +3,10 @@
 use super::error::StoreError;
 use super::flushing::BATCH_BYTES;
 use super::history_table::{self, Header, changes_key};
-use super::transaction::{Transaction, yield_thread};
+use super::transaction::Transaction;
 use super::{SMALL_WRITE_BYTES_MAX, ShardFlush, Store};
 use crate::rows::marks::Retention;
+use crate::yielding::yield_thread;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 

@@ -3,6 +3,7 @@
 
 use super::backlog::Backlog;
 use super::error::StoreError;
+use crate::yielding::yield_thread;
 use parking_lot::Mutex;
 use redb::{AccessGuard, CursorMut, StorageError, TableDefinition, TableError, TypeName, WriteTransaction};
 use std::borrow::Cow;
@@ -194,12 +195,6 @@ impl<const SHORTENS: bool> Gap<'_, '_, SHORTENS> {
     pub(super) fn close(self) -> Result<(), StoreError> {
         self.cursor.close().map_err(StoreError::of)
     }
-}
-
-/// Lets other threads run, because writes to redb are not urgent. Otherwise the scheduler could let such a write run for milliseconds while
-/// the log's thread, whose sync has just completed, waits for a processor.
-pub(super) fn yield_thread() {
-    std::thread::yield_now();
 }
 
 /// Calls [`yield_thread`] for every [`YIELD_EVERY_ROWS`]th row.

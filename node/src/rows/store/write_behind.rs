@@ -374,7 +374,7 @@ impl WriteBehind {
                 return Ok(());
             }
             self.sync_file()?;
-            std::thread::yield_now(); // other threads are more urgent
+            crate::yielding::yield_thread();
         }
     }
 }

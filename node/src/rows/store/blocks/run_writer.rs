@@ -5,7 +5,8 @@ use super::filter::{self, Fill, KeyHash};
 use super::layout::RunSize;
 use super::packer::{NewBlock, Packer};
 use crate::rows::store::error::StoreError;
-use crate::rows::store::transaction::{Table, Transaction, yield_thread};
+use crate::rows::store::transaction::{Table, Transaction};
+use crate::yielding::yield_thread;
 use redb::ReadableTable;
 use std::ops::Bound::{Excluded, Included};
 
