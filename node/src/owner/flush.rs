@@ -11,7 +11,6 @@ use crate::rows::store::{FlushedRows, ReplicaMeta, ShardFlush};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::{ShardId, etcd};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -266,13 +265,7 @@ impl Owner {
         let rows_done = self.throttle.begin(rows, bytes, self.active_bytes, budget_bytes * self.memory_factor());
         self.sealed_bytes = bytes;
         self.active_bytes = self.active_bytes.saturating_sub(bytes);
-        // The log must keep the entries after each snapshot that is being sent, because the follower needs them next.
-        let mut keep = BTreeMap::new();
-        for ((shard, _), index) in &self.sending {
-            let lowest = keep.entry(*shard).or_insert(*index);
-            *lowest = (*index).min(*lowest);
-        }
-        self.shared.flusher.submit(Job::Flush { tables, rows_done, keep, owner: self.me });
+        self.shared.flusher.submit(Job::Flush { tables, rows_done, owner: self.me });
     }
 
     /// Processes the result of a flush: the tables are in redb.

@@ -105,8 +105,8 @@ pub struct Owner {
     /// Received snapshots that raft-rs is about to accept.
     staged: BTreeMap<u32, (Box<ReplicaMeta>, Bytes, ReplicaGuard)>,
     installs: BTreeMap<u32, Install>,
-    /// The index of each snapshot that is being sent, by shard and receiver. The log must retain the entries after that index.
-    sending: BTreeMap<(u32, ReplicaId), u64>,
+    /// By shard and receiver.
+    sending: BTreeMap<(u32, ReplicaId), snapshots::Transfer>,
     idle: tick_state::IdleState,
     tokens: u64,
     ticks: TickState,
@@ -273,13 +273,7 @@ impl Owner {
             Message::Written(FlusherEvent::AfterFlush(after)) => self.flush_finished(after),
             Message::Written(FlusherEvent::Installed(shard, meta, base)) => self.installed(shard, *meta, base),
             Message::Staged(staged) => self.staged(*staged),
-            Message::SnapshotSent(shard, to, ok) => {
-                self.sending.remove(&(shard.0, to));
-                if let Some(shard) = self.shards.get_mut(shard.0) {
-                    shard.replica.snapshot_sent(to, ok);
-                }
-                self.mark_dirty(shard.0);
-            }
+            Message::SnapshotSent(shard, to, ok) => self.snapshot_sent(shard, to, ok),
             Message::AddReplica(shard, campaign) => self.add_shard(*shard, campaign),
             Message::Drop(shard, replica, done) => {
                 let _ = done.send(self.drop_replica(shard, replica)); // the caller may have stopped waiting

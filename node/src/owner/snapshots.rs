@@ -6,7 +6,7 @@ use super::snapshot_stream::{self, Staged};
 use super::{Install, Message, Owner};
 use crate::log::EntryId;
 use crate::replica::Output;
-use crate::rows::flusher::Job;
+use crate::rows::flusher::{Job, LogHold};
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{FlushedRows, ReplicaMeta};
 use crate::rows::view::View;
@@ -14,7 +14,23 @@ use crate::rows::view::View;
 use crate::testing::faults;
 use shkv_net::task::boxed;
 use shkv_proto::message::RaftMessage;
-use shkv_proto::{NodeId, ShardId};
+use shkv_proto::{NodeId, ReplicaId, ShardId};
+use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The log is kept for this multiple of a snapshot's duration after it was sent. Without a limit, a receiver that
+/// never catches up would fill the disk.
+const CATCH_UP_FACTOR: u64 = 4;
+
+/// A snapshot that is being sent, or whose receiver still needs the entries that were written meanwhile.
+pub(super) struct Transfer {
+    term: u64,
+    began: u64,
+    /// `None` while the snapshot is being sent.
+    catch_up_until: Option<u64>,
+    _log: Arc<LogHold>,
+    _stream: AbortOnDropHandle<()>,
+}
 
 impl Owner {
     pub(super) fn send_snapshot(&mut self, message: RaftMessage, node: NodeId) {
@@ -34,9 +50,11 @@ impl Owner {
         }
         #[cfg(debug_assertions)]
         faults::reached(faults::Point::SnapshotOffered);
-        self.sending.insert((message.shard.0, to), head.index);
+        let key = (message.shard.0, to);
+        let term = message.term;
+        let log = self.shared.flusher.hold_log(message.shard, head.index);
         let (shared, me) = (self.shared.clone(), self.me);
-        tokio::spawn(boxed(async move {
+        let stream = tokio::spawn(boxed(async move {
             let shard = message.shard;
             let result = snapshot_stream::send(&shared, &addr, node, message, snapshot.0, snapshot.1).await;
             if let Err(error) = &result {
@@ -44,6 +62,35 @@ impl Owner {
             }
             shared.send(me, Message::SnapshotSent(shard, to, result.is_ok())).await;
         }));
+        let began = self.shared.clock.now();
+        let stream = AbortOnDropHandle::new(stream);
+        self.sending.insert(key, Transfer { term, began, catch_up_until: None, _log: log, _stream: stream });
+    }
+
+    pub(super) fn snapshot_sent(&mut self, id: ShardId, to: ReplicaId, ok: bool) {
+        let now = self.shared.clock.now();
+        match self.sending.get_mut(&(id.0, to)).filter(|_| ok) {
+            Some(transfer) => {
+                transfer.catch_up_until = Some(now + CATCH_UP_FACTOR * now.saturating_sub(transfer.began));
+            }
+            None => drop(self.sending.remove(&(id.0, to))),
+        }
+        if let Some(shard) = self.shards.get_mut(id.0) {
+            shard.replica.snapshot_sent(to, ok);
+        }
+        self.mark_dirty(id.0);
+    }
+
+    /// Releases the log once the receivers have caught up. Aborts the snapshots of earlier terms: their receivers would
+    /// discard them at the end, and refuse the new leader's until then.
+    pub(super) fn end_transfers(&mut self, now: u64) {
+        self.sending.retain(|(number, _), transfer| {
+            let Some(shard) = self.shards.get(*number) else { return false };
+            let needs_log = |until| {
+                now < until && shard.replica.needed_by_followers() < shard.flushed && !self.shared.space.is_low()
+            };
+            shard.replica.term() == transfer.term && transfer.catch_up_until.is_none_or(needs_log)
+        });
     }
 
     /// Passes a fully received snapshot to raft-rs, which decides whether it is needed.

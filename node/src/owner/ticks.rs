@@ -14,6 +14,7 @@ impl Owner {
         self.share = self.share.towards(self.shared.budgets.share(self.me));
         self.share_memory(tick.now);
         self.free_space_if_idle(tick.now);
+        self.end_transfers(tick.now);
         let level = self.shared.levels.cluster();
         let disconnected = self.shared.peers.disconnected();
         // Followers that have lost the connection to their leader soon start an election. To prevent it, leaders send a heartbeat as soon

@@ -7,8 +7,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: a thread of its own, because redb blocks")]
 
+mod log_holds;
 mod make_room;
 mod upkeep;
+
+pub use log_holds::LogHold;
 
 use crate::disk::space::{DiskSpace, FlushStall};
 use crate::log::Log;
@@ -17,6 +20,7 @@ use crate::rows::store::{FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, Sha
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use bytes::Bytes;
+use log_holds::LogHolds;
 use parking_lot::Mutex;
 use shkv_proto::{ReplicaId, ShardId};
 use std::collections::BTreeMap;
@@ -49,8 +53,6 @@ pub enum Job {
         tables: Vec<ShardFlush>,
         /// Counts the rows that are written.
         rows_done: Arc<AtomicUsize>,
-        /// For each shard, an index after which the log must keep the entries, even if they are flushed.
-        keep: BTreeMap<u32, u64>,
         /// The owner that is notified.
         owner: usize,
     },
@@ -121,6 +123,7 @@ pub type OwnerCallbacks = Vec<Box<dyn Fn(FlusherEvent) + Send + Sync>>;
 /// Handle of the flusher's thread.
 pub struct Flusher {
     history: Arc<HistorySpace>,
+    log_holds: LogHolds,
     unused_rows: Arc<Mutex<Vec<UnusedRows>>>,
     jobs: Mutex<Option<mpsc::Sender<Job>>>,
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
@@ -144,7 +147,9 @@ impl Flusher {
         let (sender, receiver) = mpsc::channel();
         let history = store.history().clone();
         let unused_rows = Arc::<Mutex<Vec<UnusedRows>>>::default();
+        let log_holds = LogHolds::default();
         let mut worker = FlusherThread {
+            log_holds: log_holds.clone(),
             unused_rows: unused_rows.clone(),
             upkeep: Upkeep::new(&store),
             store,
@@ -160,7 +165,14 @@ impl Flusher {
         if let Some(host) = shkv_net::platform::sim::here() {
             let notify = Arc::new(tokio::sync::Notify::new());
             tokio::spawn(shkv_net::task::boxed(worker.run_simulated(receiver, notify.clone(), host)));
-            return Ok(Self { history, unused_rows, jobs: Mutex::new(Some(sender)), thread: Mutex::new(None), notify });
+            return Ok(Self {
+                history,
+                log_holds,
+                unused_rows,
+                jobs: Mutex::new(Some(sender)),
+                thread: Mutex::new(None),
+                notify,
+            });
         }
         let run = move || {
             let mut is_running = true;
@@ -175,6 +187,7 @@ impl Flusher {
         let thread = std::thread::Builder::new().name("flusher".into()).spawn(run)?;
         Ok(Self {
             history,
+            log_holds,
             unused_rows,
             jobs: Mutex::new(Some(sender)),
             thread: Mutex::new(Some(thread)),
@@ -186,6 +199,12 @@ impl Flusher {
     /// Returns the state of the history tables.
     pub fn history(&self) -> &HistorySpace {
         &self.history
+    }
+
+    /// Keeps the entries of a shard after `index` in the log.
+    #[must_use]
+    pub fn hold_log(&self, shard: ShardId, index: u64) -> Arc<LogHold> {
+        self.log_holds.add(shard, index)
     }
 
     /// Queues a job.
@@ -236,6 +255,7 @@ struct FlusherThread {
     store: Store,
     space: Arc<DiskSpace>,
     log: Arc<Log>,
+    log_holds: LogHolds,
     owners: OwnerCallbacks,
     flushed: BTreeMap<u32, u64>,
     /// For each shard that is receiving a snapshot, the number of the stream that sends it.
@@ -318,7 +338,7 @@ impl FlusherThread {
         }
         let is_history = matches!(job, Job::StageHistory(..));
         match job {
-            Job::Flush { tables, rows_done, keep, owner } => self.flush(&tables, &rows_done, &keep, owner).await,
+            Job::Flush { tables, rows_done, owner } => self.flush(&tables, &rows_done, owner).await,
             Job::Create(shard, meta, reply_to) => reply(reply_to, self.create(shard, &meta)),
             Job::Delete(shard, replica, reply_to) => {
                 self.staging.remove(&shard.0);
@@ -397,13 +417,7 @@ impl FlusherThread {
         self.store.base(shard).map(Some)
     }
 
-    async fn flush(
-        &mut self,
-        tables: &[ShardFlush],
-        rows_done: &AtomicUsize,
-        keep: &BTreeMap<u32, u64>,
-        owner: usize,
-    ) -> Result<(), StoreError> {
+    async fn flush(&mut self, tables: &[ShardFlush], rows_done: &AtomicUsize, owner: usize) -> Result<(), StoreError> {
         self.make_room_for(tables).await?;
         let disk_bytes_before = self.store.disk_bytes();
         // If the memtables do not fit on the disk together, they may fit one by one: each flush frees pages that the next one reuses.
@@ -426,7 +440,8 @@ impl FlusherThread {
             let before = before.filter(|_| !planted(Bug::FlushOverSnapshot));
             debug_assert!(before <= Some(flush.meta.state.index), "shard {} was flushed to {before:?}", flush.shard);
         }
-        let released = self.compact_log(keep, if self.space.is_low() { 0 } else { self.space.log_retain_bytes });
+        let retain_bytes = if self.space.is_low() { 0 } else { self.space.log_retain_bytes };
+        let released = self.compact_log(&self.log_holds.lowest(), retain_bytes);
         self.note_flush(bytes(tables));
         // Simulates a late notification: until it arrives, the owner assumes that the log still has the released entries.
         #[cfg(debug_assertions)]

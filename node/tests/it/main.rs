@@ -8,6 +8,7 @@ mod join;
 mod log;
 mod membership;
 mod scan;
+mod slow_snapshots;
 mod space;
 mod transfers;
 mod txn;

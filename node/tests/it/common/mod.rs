@@ -20,6 +20,7 @@ use shkv_proto::message::{
     NodeStatus, RefusalCode, RemoveReplica, Role, Scan, ScanDone, Write, WriteDone,
 };
 use shkv_proto::{ClusterId, Frame, Header, KeyspaceId, Kind, NodeId, ReplicaId, ShardId};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub struct Group {
     pub tuning: Tuning,
     pub nodes: Vec<Option<(Node, Link)>>,
     pub ids: Vec<NodeId>,
+    /// Addresses that replace those of some nodes.
+    pub proxies: BTreeMap<NodeId, String>,
     /// Hook for the steps of transactions.
     pub steps: Steps,
     /// Index of the node that was last seen as the leader.
@@ -72,6 +75,7 @@ impl Group {
             tuning,
             nodes: vec![],
             ids: vec![],
+            proxies: BTreeMap::new(),
             steps,
             last_leader: AtomicUsize::new(0),
         };
@@ -164,7 +168,8 @@ impl Group {
 
     /// Sends every running node the addresses of all running nodes. Returns their statuses.
     pub async fn introduce(&self) -> Vec<NodeStatus> {
-        let addrs = self.nodes.iter().flatten().map(|(node, _)| (node.id(), node.addr().to_string())).collect();
+        let addr = |node: &Node| self.proxies.get(&node.id()).cloned().unwrap_or_else(|| node.addr().to_string());
+        let addrs = self.nodes.iter().flatten().map(|(node, _)| (node.id(), addr(node))).collect();
         self.introduce_at(addrs).await
     }
 

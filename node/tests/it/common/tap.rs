@@ -1,4 +1,4 @@
-//! A proxy in front of a node that counts the messages between nodes.
+//! A proxy in front of a node that counts the messages between nodes, and can delay or drop the end of a snapshot.
 
 #![expect(clippy::disallowed_methods, reason = "a test starts tasks")]
 
@@ -8,9 +8,10 @@ use shkv_proto::append_entries::Append;
 use shkv_proto::message::RaftMessage;
 use shkv_proto::{Frame, Kind, codec};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, Notify};
 
 /// The messages that a proxy has forwarded, in both directions.
 #[derive(Default)]
@@ -21,6 +22,12 @@ pub struct Traffic {
     pub entries: AtomicU64,
     /// Frames without Raft messages.
     pub others: AtomicU64,
+    /// Notified when the last frame of a snapshot arrives.
+    pub snapshot_end: Notify,
+    /// That frame waits while this is locked.
+    pub snapshot_gate: Mutex<()>,
+    /// Whether the next such frame is dropped.
+    pub drops_snapshot_end: AtomicBool,
 }
 
 impl Traffic {
@@ -72,6 +79,13 @@ async fn forward(from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, 
     while let Ok(true) = reader.next_batch(&mut frames).await {
         for frame in frames.drain(..) {
             traffic.count(&frame);
+            if frame.header.kind == Kind::SnapshotEnd {
+                traffic.snapshot_end.notify_one();
+                drop(traffic.snapshot_gate.lock().await);
+                if traffic.drops_snapshot_end.swap(false, Ordering::Relaxed) {
+                    continue;
+                }
+            }
             frame.encode(&mut bytes);
         }
         if to.write_all(&bytes.split()).await.is_err() {
