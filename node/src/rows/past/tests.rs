@@ -199,6 +199,10 @@ impl Replica {
     }
 
     fn check(&self) {
+        let view = self.view.read();
+        let found: Vec<_> = RowsAt::begin(&view, view.present(), KEYS.into_iter()).read().map(Result::unwrap).collect();
+        assert_eq!(found, KEYS.map(|key| self.rows.get(key).cloned()));
+        drop(view);
         for (number, (id, expected)) in self.marks.iter().enumerate() {
             let view = self.view.read();
             let mark = view.state.marks.snapshot(*id).unwrap();

@@ -137,7 +137,8 @@ impl HistoryTable {
 
     /// Returns the stored form of the old row that a key had at a revision.
     pub(super) fn old_row(&self, key: &[u8], revision: u64) -> Result<Option<Guard>, StoreError> {
-        let (from, to) = (old_row_key(key, revision + 1), old_row_key(key, u64::MAX));
+        let Some(replaced_min) = revision.checked_add(1) else { return Ok(None) }; // the present shows no old rows
+        let (from, to) = (old_row_key(key, replaced_min), old_row_key(key, u64::MAX));
         let next = self.rows.range::<&[u8]>(&from[..]..&to[..]).map_err(StoreError::of)?.next();
         let Some((_, stored)) = next.transpose().map_err(StoreError::of)? else { return Ok(None) };
         Ok((decode_row(stored.value())?.version <= revision).then_some(stored))
