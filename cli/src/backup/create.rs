@@ -61,7 +61,12 @@ pub async fn run(global: &Global, args: args::Backup, path: &Path) -> Result<Out
         };
         match &failure {
             CliError::Client(Error::Unavailable { .. } | Error::Unknown { .. }) => {}
-            // Before the first restore point, any other error is probably in the arguments or the token.
+            // These last until an operator acts, for example after a token was revoked.
+            CliError::Client(Error::Refused {
+                code: RefusalCode::NotAllowed | RefusalCode::WrongCluster | RefusalCode::Version,
+                ..
+            }) => return Err(failure),
+            // Before the first restore point, any other error is probably in the arguments.
             CliError::Client(_) if run.has_restore_point => {}
             // Resume from what was written. Lock the directory again, because it may be on a network share that was remounted.
             CliError::Unavailable(_) => target = None,
