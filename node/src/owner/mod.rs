@@ -21,6 +21,7 @@ pub mod shard;
 #[cfg(debug_assertions)]
 mod sim_status;
 pub mod snapshot_stream;
+mod snapshot_transfer;
 mod snapshots;
 mod throttle;
 mod tick_state;
@@ -106,7 +107,7 @@ pub struct Owner {
     staged: BTreeMap<u32, (Box<ReplicaMeta>, Bytes, ReplicaGuard)>,
     installs: BTreeMap<u32, Install>,
     /// By shard and receiver.
-    sending: BTreeMap<(u32, ReplicaId), snapshots::Transfer>,
+    sending: BTreeMap<(u32, ReplicaId), snapshot_transfer::Transfer>,
     idle: tick_state::IdleState,
     tokens: u64,
     ticks: TickState,

@@ -3,10 +3,11 @@
 #![expect(clippy::disallowed_methods, reason = "starts tasks: snapshots are streamed concurrently")]
 
 use super::snapshot_stream::{self, Staged};
+use super::snapshot_transfer::Transfer;
 use super::{Install, Message, Owner};
 use crate::log::EntryId;
 use crate::replica::Output;
-use crate::rows::flusher::{Job, LogHold};
+use crate::rows::flusher::Job;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{FlushedRows, ReplicaMeta};
 use crate::rows::view::View;
@@ -15,22 +16,6 @@ use crate::testing::faults;
 use shkv_net::task::boxed;
 use shkv_proto::message::RaftMessage;
 use shkv_proto::{NodeId, ReplicaId, ShardId};
-use std::sync::Arc;
-use tokio_util::task::AbortOnDropHandle;
-
-/// The log is kept for this multiple of a snapshot's duration after it was sent. Without a limit, a receiver that
-/// never catches up would fill the disk.
-const CATCH_UP_FACTOR: u64 = 4;
-
-/// A snapshot that is being sent, or whose receiver still needs the entries that were written meanwhile.
-pub(super) struct Transfer {
-    term: u64,
-    began: u64,
-    /// `None` while the snapshot is being sent.
-    catch_up_until: Option<u64>,
-    _log: Arc<LogHold>,
-    _stream: AbortOnDropHandle<()>,
-}
 
 impl Owner {
     pub(super) fn send_snapshot(&mut self, message: RaftMessage, node: NodeId) {
@@ -62,17 +47,13 @@ impl Owner {
             }
             shared.send(me, Message::SnapshotSent(shard, to, result.is_ok())).await;
         }));
-        let began = self.shared.clock.now();
-        let stream = AbortOnDropHandle::new(stream);
-        self.sending.insert(key, Transfer { term, began, catch_up_until: None, _log: log, _stream: stream });
+        self.sending.insert(key, Transfer::new(term, self.shared.clock.now(), log, stream));
     }
 
     pub(super) fn snapshot_sent(&mut self, id: ShardId, to: ReplicaId, ok: bool) {
         let now = self.shared.clock.now();
         match self.sending.get_mut(&(id.0, to)).filter(|_| ok) {
-            Some(transfer) => {
-                transfer.catch_up_until = Some(now + CATCH_UP_FACTOR * now.saturating_sub(transfer.began));
-            }
+            Some(transfer) => transfer.sent(now),
             None => drop(self.sending.remove(&(id.0, to))),
         }
         if let Some(shard) = self.shards.get_mut(id.0) {
