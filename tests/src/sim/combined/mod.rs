@@ -35,8 +35,9 @@ use std::time::Duration;
 pub const COMBINED_FROM: u64 = REDIS_FROM + (3 << 35);
 /// Duration of the phase with operations and faults, in milliseconds.
 const PHASE_MS: Range<u64> = 6_000..9_000;
-/// Time for which disks are full, and time between the restarts of two nodes in an upgrade, in milliseconds.
-const FULL_MS: Range<u64> = 500..2_000;
+/// Time for which disks are full, in milliseconds. A node may take a second to notice it.
+const FULL_MS: Range<u64> = 1_500..3_000;
+/// Time between the restarts of two nodes in an upgrade, in milliseconds.
 const UPGRADE_STEP_MS: Range<u64> = 1..500;
 /// Time for which the servers are partitioned, in milliseconds.
 const PARTITION_MS: Range<u64> = 500..2_500;

@@ -60,7 +60,8 @@ pub(super) async fn free_space(shared: Arc<Shared>) {
         match rows.put("lock", "owner").await {
             Err(error) if is_full(&error) => return shared.report(format!("a lock cannot be renewed: {error}")),
             Ok(_) if refusal.to_string().contains("quota") => shared.count(Outcome::AboveQuota),
-            Ok(_) | Err(_) => {}
+            Ok(_) => shared.count(Outcome::DiskFull),
+            Err(_) => {}
         }
     }
 }
