@@ -1,6 +1,6 @@
 //! Raft snapshots that outlast the retained log, or their leader's term.
 
-#![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test starts timers, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::common::tap::{Traffic, proxy_to};
 use crate::common::{CLUSTER, Group, KEYSPACE, SHARD, TIMEOUT, ids, small, soon, step};
