@@ -47,7 +47,9 @@ impl Browser {
         self.http.json("POST", &path, &body).await.expect(200)["value"].take()
     }
 
+    /// Waits for an element. A node has no buttons while its heartbeats are late, for example.
     async fn find(&mut self, css: &str) -> String {
+        self.wait_for(&format!("document.querySelector({}) !== null", json!(css))).await;
         let found = self.request("element", json!({"using": "css selector", "value": css})).await;
         found[ELEMENT].as_str().unwrap().to_owned()
     }
@@ -208,11 +210,11 @@ async fn console_shows_cluster_and_edits_rows() {
     let question = page.http.get(&format!("{}/alert/text", page.session)).await.expect(200);
     assert!(question["value"].as_str().unwrap().contains("move to other nodes"), "{question}");
     page.request("alert/accept", json!({})).await;
-    page.wait_for("document.querySelector('#nodes .node:last-child').innerText.includes('draining')").await;
-    page.wait_for("document.querySelector('#nodes .node:last-child button').textContent === 'Undo drain'").await;
+    page.wait_for("document.querySelector('#nodes .node:last-child')?.innerText.includes('draining')").await;
+    page.wait_for("document.querySelector('#nodes .node:last-child button')?.textContent === 'Undo drain'").await;
     page.click("#nodes .node:last-child button").await;
     page.request("alert/accept", json!({})).await;
-    page.wait_for("document.querySelector('#nodes .node:last-child button').textContent === 'Drain'").await;
+    page.wait_for("document.querySelector('#nodes .node:last-child button')?.textContent === 'Drain'").await;
 
     // A narrow window needs no horizontal scrolling.
     page.request("window/rect", json!({"width": 500, "height": 900})).await;
