@@ -9,11 +9,11 @@ use std::sync::OnceLock;
 
 /// The least budget: the sum of the least sizes of the pools.
 pub const BUDGET_BYTES_MIN: usize = sum_mib().0 << 20;
-/// The default budget without a limit of the process's control group: the sum of the usual sizes of the pools.
+/// The default budget on a large machine: the sum of the usual sizes of the pools.
 pub const BUDGET_BYTES_USUAL: usize = sum_mib().1 << 20;
 /// The greatest budget.
 pub const BUDGET_BYTES_MAX: usize = 64 * BUDGET_BYTES_USUAL;
-/// The default budget is the limit of the control group divided by this. The rest is for nodes and for the allocator.
+/// The default budget is the memory of the machine or the control group divided by this. The rest is for nodes and for the allocator.
 const LIMIT_DIVISOR: u64 = 2;
 
 static BUDGET_BYTES: OnceLock<usize> = OnceLock::new();
@@ -98,9 +98,17 @@ pub fn budget_bytes() -> usize {
     }
     *BUDGET_BYTES.get_or_init(|| {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let share = group_limit(Path::new("/sys/fs/cgroup"), &groups).map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
+        let machine = machine_bytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min();
+        let share = limit.map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
         usize::try_from(share).unwrap_or(usize::MAX).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_USUAL)
     })
+}
+
+/// Returns the machine's memory from the text of `/proc/meminfo`.
+fn machine_bytes(meminfo: &str) -> Option<u64> {
+    let kib = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.trim().strip_suffix(" kB")?;
+    kib.parse::<u64>().ok()?.checked_mul(1 << 10)
 }
 
 /// Returns the lowest memory limit of the groups in `/proc/self/cgroup` and of their ancestors.
@@ -109,7 +117,7 @@ fn group_limit(mount: &Path, groups: &str) -> Option<u64> {
     let limit_in = |file| std::fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
     let directories = platform::control_groups(mount, groups, "memory");
     directories
-        .flat_map(|group| ["memory.max", "memory.limit_in_bytes"].map(|name| group.join(name)))
+        .flat_map(|group| ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|name| group.join(name)))
         .filter_map(limit_in)
         .min()
 }
@@ -127,6 +135,12 @@ mod tests {
     }
 
     #[test]
+    fn memory_of_the_machine_is_read() {
+        assert_eq!(machine_bytes("MemTotal:        2097152 kB\nMemFree: 1 kB\n"), Some(2 << 30));
+        assert_eq!(machine_bytes(""), None);
+    }
+
+    #[test]
     fn lowest_limit_of_a_group_and_its_ancestors_counts() {
         let mount = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
@@ -138,6 +152,8 @@ mod tests {
         assert_eq!(group_limit(mount.path(), "0::/pod/app\n"), None);
         write("pod/memory.max", "1073741824\n");
         assert_eq!(group_limit(mount.path(), "0::/pod/app\n"), Some(1 << 30));
+        write("pod/app/memory.high", "805306368\n");
+        assert_eq!(group_limit(mount.path(), "0::/pod/app\n"), Some(768 << 20));
         write("memory/memory.limit_in_bytes", "536870912\n");
         assert_eq!(
             group_limit(mount.path(), "3:cpu:/\n4:memory:/docker/1f\n"),
