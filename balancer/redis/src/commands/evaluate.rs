@@ -23,6 +23,14 @@ pub(crate) fn needs_row(command: &Command) -> bool {
     )
 }
 
+/// Returns a SET with a time to live that does not depend on its row. Reading that row could take a page from the disk.
+pub(crate) fn as_timed_put(command: &Command) -> Option<(&Set, Expiry)> {
+    let Command::Set(set @ Set { only: RowCondition::Always, returns: SetReply::Status, .. }) = command else {
+        return None;
+    };
+    set.expiry.filter(|expiry| matches!(expiry, Expiry::After { .. })).map(|expiry| (set, expiry))
+}
+
 /// Parses and executes a command of a script.
 fn run_nested(rows: &mut RowSet, words: &[Bytes], may_write: bool) -> Reply {
     match super::nested::parse_words(words, rows.database) {

@@ -14,7 +14,7 @@ use crate::COMMAND_TIMEOUT;
 use crate::commands::change::Changes;
 use crate::commands::command::{AfterGet, Command, Set};
 use crate::commands::evaluate::needs_row;
-use crate::executor::{Committed, Outcome, Request, Transaction, key_id, puts_of_several_keys};
+use crate::executor::{Committed, Outcome, Request, Transaction, blind_puts, key_id};
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::names::Resolved;
 use crate::tracking::{Observation, Tracker};
@@ -109,8 +109,9 @@ impl Segment {
             self.entries.iter().all(|entry| entry.plain_set().is_some_and(|set| set.key == last.key))
                 && server.executor.allows_direct_write(key_id(self.database, &last.key))
         });
-        let changes = if only_reads || is_put || !may_bypass { None } else { self.direct_changes(server) };
-        let puts = if only_reads || is_put || !may_bypass { None } else { self.direct_puts(connection) };
+        let is_other_write = may_bypass && !only_reads && !is_put;
+        let puts = if is_other_write { self.direct_puts(connection) } else { None };
+        let changes = if is_other_write && puts.is_none() { self.direct_changes(server) } else { None };
         let path = match (only_reads, is_put || changes.is_some() || puts.is_some()) {
             _ if is_behind_queued => Path::Queued,
             (true, _) => Path::Read,
@@ -173,15 +174,15 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns the rows of plain SETs, if they are in one shard and no other command uses their keys or the connection.
+    /// Returns the rows of [blind SETs](blind_puts), if they are in one shard and no other command uses their keys or the connection.
     /// Without the queues, pipelines of 16 are faster by three tenths. Behind other commands they share a commit there.
     fn direct_puts(&self, connection: &Connection) -> Option<Vec<Op>> {
-        let is_plain = |entry: &Entry| matches!(entry, Entry::Reply(_)) || entry.plain_set().is_some();
-        if !self.entries.iter().all(is_plain) || !connection.allows(Path::Alone) {
+        let is_set = |entry: &Entry| matches!(entry, Entry::Reply(_) | Entry::Command(Command::Set(_)));
+        if !self.entries.iter().all(is_set) || !connection.allows(Path::Alone) {
             return None;
         }
         let Server { store, executor, .. } = &*connection.server;
-        let puts = puts_of_several_keys(self.entries.iter().filter_map(Entry::command))?;
+        let puts = blind_puts(self.entries.iter().filter_map(Entry::command), store.has(Feature::Changes))?;
         let Resolved { keyspace, routes } = Resolved::cached(store, self.database)?;
         let shard_of = |put: &Op| routes.shard_of(keyspace?, put.key()).map(|shard| shard.id);
         let shard = shard_of(&puts[0])?;

@@ -9,7 +9,7 @@ use super::transaction::{Committed, Request};
 use crate::channels::ChannelCommand;
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
-use crate::commands::evaluate::{needs_row, to_expiry};
+use crate::commands::evaluate::{as_timed_put, needs_row, to_expiry};
 use crate::commands::keys;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
@@ -159,7 +159,7 @@ impl<'a> Access<'a> {
         let needs_footprint = requests.iter().any(|request| request.needs_footprint);
         let replies = match first {
             Command::Set(_) if needs_footprint => return Ok(None),
-            Command::Set(_) if let Some(ops) = puts_of_several_keys(commands()) => {
+            Command::Set(_) if let Some(ops) = blind_puts(commands(), self.executor.store.has(Feature::Changes)) => {
                 let keyspace = self.create().await?;
                 for op in &ops {
                     self.options.caller.check_key(self.resolved.routes.map(), keyspace, op.key(), true)?;
@@ -553,20 +553,21 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Returns the operations of commands that are all plain SETs, if they have several keys and are small. Larger ones
-/// need the time and the memory that an evaluation reserves.
-pub(crate) fn puts_of_several_keys<'a>(commands: impl Iterator<Item = &'a Command>) -> Option<Vec<Op>> {
+/// Returns the operations of commands that are all SETs without a condition, if they have several keys or a time to live,
+/// and are small. Larger ones need the time and the memory that an evaluation reserves.
+pub(crate) fn blind_puts<'a>(commands: impl Iterator<Item = &'a Command>, has_expiry: bool) -> Option<Vec<Op>> {
     let put = |command: &Command| {
         let Command::Set(set) = command else { return None };
-        (!needs_row(command)).then(|| Op::Put {
-            key: set.key.clone(),
-            value: set.value.clone(),
-            condition: Check::Always,
-        })
+        let key = set.key.clone();
+        let value = set.value.clone();
+        match as_timed_put(command).filter(|_| has_expiry) {
+            Some((_, expiry)) => Some(Op::PutUntil { key, value, condition: Check::Always, expiry }),
+            None => (!needs_row(command)).then_some(Op::Put { key, value, condition: Check::Always }),
+        }
     };
     let mut ops: Vec<Op> = commands.map(put).collect::<Option<_>>()?;
     keep_last_of_each_key(&mut ops);
-    (ops.len() > 1 && can_share(&ops)).then_some(ops)
+    (!matches!(ops[..], [] | [Op::Put { .. }]) && can_share(&ops)).then_some(ops)
 }
 
 /// Sorts operations by key, and keeps only the last one of each key.

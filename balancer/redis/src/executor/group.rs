@@ -16,10 +16,11 @@ use super::transaction::{Committed, Outcome, Request, Transaction, Watched, Writ
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
-use crate::commands::evaluate::needs_row;
+use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::script::Digest;
 use crate::storage::encoding::CollectionType;
 use crate::storage::footprint::Footprint;
+use crate::storage::names::Resolved;
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Pages;
 use bytes::Bytes;
@@ -304,7 +305,7 @@ impl Group {
         rows.dumps_released_format = !executor.store.has(Feature::CollectionDumps);
         rows.caller = requests[0].options.caller.clone();
         rows.footprint = requests.iter().any(|request| request.needs_footprint).then(Footprint::default);
-        let mut keys = rows_to_read(requests);
+        let mut keys = rows_to_read(requests, &access.resolved);
         // The clock of the shard comes with a read, so the last row is reused only by commands that need no clock.
         let reused = last_written.filter(|last| {
             Some(last.keyspace) == access.resolved.keyspace
@@ -417,13 +418,19 @@ impl Group {
 }
 
 /// Returns the keys whose rows the requests are known to need, sorted.
-fn rows_to_read(requests: &[Request]) -> Vec<Bytes> {
+fn rows_to_read(requests: &[Request], Resolved { keyspace, routes }: &Resolved) -> Vec<Bytes> {
+    // A SET with a time to live needs only the time of its shard, which any row of that shard brings.
+    let mut timed_shards = BTreeSet::new();
+    let mut is_first_of_shard =
+        |key| timed_shards.insert(keyspace.and_then(|id| routes.shard_of(id, key)).map(|shard| shard.id));
     let mut keys = Vec::new();
     for Transaction { commands, watched, .. } in requests.iter().map(|request| &request.transaction) {
         keys.extend(watched.iter().map(|watched| watched.key.clone()));
         commands
             .iter()
-            .filter(|command| needs_row(command))
+            .filter(|command| {
+                as_timed_put(command).map_or_else(|| needs_row(command), |(set, _)| is_first_of_shard(&set.key))
+            })
             .for_each(|command| command.each_key(|key| keys.push(key.clone())));
     }
     keys.sort_unstable();

@@ -53,7 +53,7 @@ use crate::commands::cursors::Cursors;
 use crate::storage::capacity::Capacity;
 use crate::storage::tree::PageCache;
 use clock::TransactionClock;
-pub(crate) use commit::puts_of_several_keys;
+pub(crate) use commit::blind_puts;
 use direct_changes::DirectChanges;
 use group::Group;
 use memory::{MemoryBudget, exhausted};
