@@ -147,6 +147,7 @@ impl Health {
     /// Returns the status of a node for the planner.
     pub(crate) fn node_report(&self, node: NodeId, now: Instant) -> NodeReport {
         NodeReport {
+            rows_disk_bytes: self.storage.get(&node).map(|storage| storage.disk_bytes),
             health: self.state_of(node, now),
             silent_for: self.silent_for(node, now),
             contacted_for: self

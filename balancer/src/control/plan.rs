@@ -7,6 +7,7 @@
 //! understandable consensus algorithm", 2014, section 6); the map is updated; the removed replica is deleted. Each step is idempotent,
 //! and none is started before the group has completed the previous one.
 
+mod full_disks;
 mod gathering;
 mod instances;
 mod leader_balance;
@@ -56,6 +57,8 @@ pub(crate) struct NodeReport {
     pub(crate) options: Option<NodeOptions>,
     /// Its last report of its processors.
     pub(crate) capacity: Option<NodeCapacity>,
+    /// The disk space of its rows; earlier releases report none.
+    pub(crate) rows_disk_bytes: Option<u64>,
 }
 
 /// The planner's input apart from the state of the system shard.
@@ -429,7 +432,7 @@ impl<'a> Planner<'a> {
         if !leader.group.outgoing.is_empty() {
             return;
         }
-        let lost = self.lost_replica(shard, &leader, &lost);
+        let lost = self.lost_replica(shard, &leader, &lost).or_else(|| self.outgrown_replica(shard, &leader));
         if self.sync_with_group(shard, &leader, lost) || self.remove_unlisted_members(shard, &leader) {
             return;
         }

@@ -141,7 +141,7 @@ impl Planner<'_> {
             !is_full || !with_space.any(|replica| self.is_usable(replica.node))
         } else {
             let accepts_puts = with_space.count() * 2 > shard.voters().count();
-            is_full != accepts_puts
+            is_full != accepts_puts && (accepts_puts || !self.outlasts_majority(shard, node))
         };
         has_right_disk && !self.observed.unfit_leaders.contains(&node)
     }

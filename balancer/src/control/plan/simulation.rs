@@ -165,6 +165,7 @@ impl Model {
                     load: simulated.load.clone(),
                     options: None,
                     capacity: simulated.capacity,
+                    rows_disk_bytes: None,
                 },
             )
         };
