@@ -146,7 +146,7 @@ impl Default for Tuning {
             history_disk_bytes: 8 << 30,
             log_segment_bytes: 16 << 20,
             log_retain_bytes: 256 << 20,
-            disk_reserve_bytes: 128 << 20,
+            disk_reserve_bytes: disk::space::RESERVE_BYTES_DEFAULT,
             threads: (cores / 4).clamp(1, 8),
         }
     }

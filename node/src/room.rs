@@ -1,6 +1,7 @@
 //! Finds what [`admit`] needs to know: the limits that a shard has reached, and the rows that a write replaces.
 
 use crate::admission::{Limit, Room, Stored, admit};
+use crate::disk::space::Purpose;
 use crate::reads::read_blocking;
 use crate::replica_view::{ReplicaView, disk_full};
 use crate::rows::store::StoreError;
@@ -22,7 +23,10 @@ impl Shared {
             return None;
         }
         let keyspace = replica_view.keyspace();
-        let disk = self.space.is_full().then(|| Limit { refusal: disk_full(), has_margin: self.space.has_margin() });
+        let disk = self
+            .space
+            .is_full()
+            .then(|| Limit { refusal: disk_full(), has_margin: self.space.admits(Purpose::Maintain) });
         let records = self.quotas.of(keyspace).filter(|it| self.sizes.hidden_bytes(replica_view.shard) >= it.bytes_max);
         let records = records.map(|quota| Limit { refusal: too_many_records(quota.bytes_max), has_margin: true });
         let room = Room { disk, rows: self.quotas.limit(keyspace), records };
@@ -72,6 +76,10 @@ impl Room {
         let admitted = admit(frame, self, |key| {
             if error.is_some() || !(replica_view.part.contains(key) || HiddenRow::Outcome.has_key(key)) {
                 return Stored::Elsewhere;
+            }
+            // A value can take more space than one of the same length, which may have been compressed.
+            if self.disk.as_ref().is_some_and(|disk| !disk.has_margin) && !HiddenRow::Outcome.has_key(key) {
+                return Stored::Nothing;
             }
             value_bytes(key).map_err(|failed| error = Some(failed)).ok().flatten().map_or(Stored::Nothing, Stored::Row)
         });

@@ -5,7 +5,7 @@
 use crate::clock::Clock;
 use crate::disk::data_dir::{DataDir, LocalDataDir};
 use crate::disk::identity::Identity;
-use crate::disk::space::{DiskSpace, fail_once};
+use crate::disk::space::{DiskSpace, Purpose, fail_once};
 use crate::level::Levels;
 use crate::log::writer::{LogWriteId, LogWriter};
 use crate::log::{Log, ShardWrite};
@@ -163,7 +163,9 @@ impl Node {
             loop {
                 interval.tick().await;
                 watching.space.refresh();
-                if watching.space.is_low() && !platform::is_simulated() {
+                watching.space.log_change();
+                watching.log.log().fit_segments_to(watching.space.last_free_bytes());
+                if watching.space.wanted_bytes() > 0 && !platform::is_simulated() {
                     interval.reset_after(LOW_DISK_CHECK_EVERY);
                 }
             }
@@ -338,8 +340,15 @@ fn open(
     if Feature::Checksums.is_in(identity.level()) {
         store.checksums().begin(&*rows);
     }
-    if Feature::Blocks.is_in(identity.level()) {
-        store.use_blocks();
+    store.raise_level(identity.level());
+    let (reason, failed) = watch::channel(None);
+    let space =
+        Arc::new(DiskSpace::new(data_dir.clone(), store.redb_space().clone(), &tuning, fail_once(reason.clone())));
+    // The log needs space before the flusher runs.
+    space.refresh();
+    while space.is_full() && store.may_return_pages() {
+        store.return_pages(space.wanted_bytes());
+        space.refresh();
     }
     let parts = (store.cache().clone(), store.sizes().clone(), store.checksums().clone());
     // The names of new files are made durable before any data in them is acknowledged.
@@ -358,11 +367,12 @@ fn open(
     for shard in replicas.keys() {
         bases.insert(*shard, store.base(ShardId(*shard)).map_err(store_error)?);
     }
-    let (reason, failed) = watch::channel(None);
     store.on_unreadable(rows, fail_once(reason.clone()));
-    let space =
-        Arc::new(DiskSpace::new(data_dir.clone(), store.redb_space().clone(), &tuning, fail_once(reason.clone())));
+    if !space.admits(Purpose::Maintain) {
+        log.remove_spares(0).map_err(log_error)?; // smaller ones leave space for a flush
+    }
     space.refresh();
+    log.fit_segments_to(space.last_free_bytes());
     let (mailboxes, owners): (Vec<_>, Vec<_>) =
         handles.iter().map(|_| mpsc::channel::<Message>(MAILBOX_MESSAGES_MAX)).unzip();
     let (mailboxes, owners): (Vec<mpsc::Sender<Message>>, Vec<mpsc::Receiver<Message>>) = (mailboxes, owners);

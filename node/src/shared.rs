@@ -30,7 +30,7 @@ use crate::testing::txn_points::Steps;
 use crate::write_pause::WritePause;
 use parking_lot::{Mutex, RwLock};
 use rand::RngExt;
-use shkv_proto::feature::{Feature, is_behind, level};
+use shkv_proto::feature::{is_behind, level};
 use shkv_proto::message::{Failure, NodeDetails, NodeLoad, NodeOptions, NodeStatus, ShardLoad, TxnId};
 use shkv_proto::route::Routes;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ReplicaId, ShardId};
@@ -354,9 +354,7 @@ impl Shared {
             self.identity.raise_level(to)?;
             self.levels.raise(to);
             self.checksums.begin(&*self.space.data_dir.rows());
-            if Feature::Blocks.is_in(to) {
-                self.flusher.submit(Job::UseBlocks);
-            }
+            self.flusher.submit(Job::RaiseLevel(to));
             tracing::info!(level = to, "the cluster's feature level was raised");
         }
         Ok(())

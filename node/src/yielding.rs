@@ -1,6 +1,7 @@
 //! When threads yield the processor: those that serve requests before they sleep, and the flusher during its work.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 /// Number of yields before a thread sleeps. More gain nothing.
@@ -9,6 +10,25 @@ const YIELDS: usize = 2;
 thread_local! {
     static REQUESTS: Cell<usize> = const { Cell::new(0) };
     static NEXT_YIELD: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Number of the [`WaitingWriters`] of this process.
+static WAITING: AtomicUsize = AtomicUsize::new(0);
+
+/// Writers that wait for a flush. No flusher yields while this exists: that would only delay them.
+pub struct WaitingWriters(());
+
+impl WaitingWriters {
+    pub fn begin() -> Self {
+        WAITING.fetch_add(1, Ordering::Relaxed);
+        Self(())
+    }
+}
+
+impl Drop for WaitingWriters {
+    fn drop(&mut self) {
+        WAITING.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// Counts the client requests and the frames from other nodes that this thread has received. Two frames count as one request, because one
@@ -36,7 +56,9 @@ fn had_several() -> bool {
 /// milliseconds for a processor.
 #[expect(clippy::disallowed_methods, reason = "reads the clock: it changes no result of a simulation")]
 pub fn yield_thread() {
-    yield_if_due(Instant::now, std::thread::yield_now);
+    if WAITING.load(Ordering::Relaxed) == 0 {
+        yield_if_due(Instant::now, std::thread::yield_now);
+    }
 }
 
 /// Yields for at most half of the time. A yield can cost a whole time slice, so beside one busy thread, frequent yields

@@ -107,6 +107,8 @@ features! {
     Blocks = 5, Users, "compressed rows and returned disk space" need;
 
     SnapshotBackups = 6, Users, "backups that end under any writes, with bounded size and a metric of their age," need;
+    ShortBlocks = 6, Members, "blocks without their last key" need;
+    ExpiryBlocks = 6, Members, "an expiry index in blocks" needs;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

@@ -11,10 +11,13 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use serde_json::Value;
 use shkv_client::{Client, RefusalCode};
+use shkv_node::disk::{Disk, LocalDisk};
 use shkv_tests::disk::SmallDisk;
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, node_statuses, wait_for_within, wait_until};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 const KEY_BYTES: usize = 300;
@@ -38,8 +41,8 @@ const SMALL_ROWS: Rows = Rows { count: 100_000, value_bytes: 900, ttl: None };
 /// A node with a full disk. The fields are dropped in order.
 struct FullNode {
     client: Client,
-    _cluster: Cluster,
-    _disk: SmallDisk,
+    cluster: Cluster,
+    disk: SmallDisk,
     _folder: tempfile::TempDir,
 }
 
@@ -60,22 +63,31 @@ async fn load(client: &Client, rows: Rows) {
 
 impl FullNode {
     async fn with(rows: Rows) -> Self {
+        let mut node = Self::loaded(rows, 4).await;
+        node.cluster.terminate(); // flushes
+        node.restart_with((RESERVE_MIB - 8) << 20).await;
+        wait_until("the disk is full", async || node.refusal().await == Some(Some(RefusalCode::DiskFull))).await;
+        node
+    }
+
+    async fn restart_with(&mut self, free_bytes: u64) {
+        self.disk.fill(free_bytes);
+        self.cluster.restart();
+        self.client = self.cluster.client().await;
+    }
+
+    async fn loaded(rows: Rows, log_mib: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("disk");
         let disk = SmallDisk::mount(&data);
         let flags = format!(
-            "--nodes 1 --replicas 1 --shards 1 --table-bytes 16MiB --log-segment-bytes 1MiB --log-retain-bytes 4MiB \
-             --disk-reserve-bytes {RESERVE_MIB}MiB"
+            "--nodes 1 --replicas 1 --shards 1 --table-bytes 16MiB --log-segment-bytes 1MiB \
+             --log-retain-bytes {log_mib}MiB --disk-reserve-bytes {RESERVE_MIB}MiB"
         );
         let flags: Vec<&str> = flags.split(' ').collect();
-        let mut cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &data.join("data"), &flags);
+        let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &data.join("data"), &flags);
         load(&cluster.client().await, rows).await;
-        cluster.terminate(); // flushes
-        disk.fill((RESERVE_MIB - 8) << 20);
-        cluster.restart();
-        let node = Self { client: cluster.client().await, _cluster: cluster, _disk: disk, _folder: folder };
-        wait_until("the disk is full", async || node.refusal().await == Some(Some(RefusalCode::DiskFull))).await;
-        node
+        Self { client: cluster.client().await, cluster, disk, _folder: folder }
     }
 
     /// Puts a small row. Returns the code of the error, if it fails.
@@ -169,12 +181,45 @@ async fn snapshot_that_does_not_fit_gives_way_to_a_smaller_one() {
     let drain = async || http.send("POST", "/v1/nodes/Server0/drain", &[], b"").await.status == 202;
     wait_until("the drain has started", drain).await;
     // The snapshot is larger than all free space, so it is refused, whatever is deleted after its start.
-    let has_started = async || small().await.is_some_and(|node| node.disk_free_bytes < RESERVE_MIB << 20);
-    wait_until("the snapshot takes space of the reserve", has_started).await;
+    let rows = folder.join("data/rows.redb");
+    wait_until("the snapshot arrives", async || rows.metadata().unwrap().len() > 8 << 20).await;
 
     client.delete_range(key(1)..).await.unwrap();
     let shards = async || http.get("/v1/shards").await.json()["shards"][1]["replicas"].take();
     let is_voter = |replica: &Value| replica["node"] == "small" && replica["role"] == "voter";
     let has_voter = |replicas: &Value| replicas.as_array().unwrap().iter().any(is_voter);
     wait_for_within(FREED_WITHIN, "the node has the shard", shards, has_voter).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, for a small file system; .ci/run runs it"]
+async fn start_flushes_more_deletes_than_the_disk_has_space() {
+    let rows = Rows { count: 20_000, value_bytes: 2_500, ttl: Some(Duration::from_secs(3_600)) };
+    let mut node = FullNode::loaded(rows, 16).await;
+    node.cluster.terminate();
+    node.cluster.restart();
+    // Their keys have 6 MB, and stay in the log.
+    node.cluster.client().await.delete_range(key(1)..).await.unwrap();
+    node.cluster.kill_all(&[]);
+    node.restart_with(0).await;
+    node.free_by_deleting(&[]).await;
+    assert_eq!(node.client.count(..).await.unwrap(), 2);
+}
+
+#[test]
+#[ignore = "needs root, for mounts and owners; .ci/run runs it"]
+fn rewrite_keeps_the_owner_and_spares_a_mount_point() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = LocalDisk(folder.path().to_owned());
+    let rows = folder.path().join("rows");
+    disk.create("rows", 0).unwrap();
+    std::os::unix::fs::chown(&rows, Some(12), Some(34)).unwrap();
+    disk.create_replacement("copy", "rows").unwrap();
+    let copy = folder.path().join("copy").metadata().unwrap();
+    assert_eq!([copy.uid(), copy.gid()], [12, 34]);
+
+    assert!(Command::new("mount").arg("--bind").args([&rows, &rows]).status().unwrap().success());
+    let refusal = disk.create_replacement("second", "rows").err();
+    assert!(Command::new("umount").arg(&rows).status().unwrap().success());
+    assert!(refusal.unwrap().to_string().contains("mount point"));
 }

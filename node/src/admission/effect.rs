@@ -1,6 +1,7 @@
 //! The one rule for writes above a quota and on a full disk: a write that frees space, or only maintains what exists, passes. Pure.
 
-use crate::machine::WriteKind;
+use crate::machine::{Decide, ENTRY_FIXED_BYTES, WriteKind};
+use crate::rows::items::read_items;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Step};
@@ -79,6 +80,25 @@ pub fn admit(frame: &Frame, room: &Room, mut stored: impl FnMut(&[u8]) -> Stored
         }
     }
     Ok(())
+}
+
+/// Returns whether a log entry stores no value, whatever rows its shard has.
+pub fn only_deletes(entry: &[u8]) -> bool {
+    let mut effect = Effect::Frees;
+    let of_ops = |ops: &[BatchOp<'_>]| of_ops(ops, None, |_| Stored::Nothing).rows;
+    let read = read_items(entry, ENTRY_FIXED_BYTES, |number, head, tail| {
+        effect = effect.max(match WriteKind::from_number(number) {
+            Some(WriteKind::Put | WriteKind::FillRows | WriteKind::ReshardCopy) => Effect::Grows,
+            Some(WriteKind::Batch) => of_ops(&codec::decode_borrowed::<Batch<'_>>(head)?.ops),
+            Some(WriteKind::Prepare) => of_ops(&codec::decode_borrowed::<Prepare<'_>>(head)?.ops),
+            Some(WriteKind::Decide) => of_ops(&codec::decode_borrowed::<Decide<'_>>(head)?.ops),
+            Some(WriteKind::Change) => of_change(&codec::decode_borrowed(head)?, tail.len(), Stored::Nothing).rows,
+            Some(WriteKind::Etcd) => of_etcd(&codec::decode_borrowed::<EtcdWrite<'_>>(head)?.command),
+            _ => Effect::Frees,
+        });
+        Ok(())
+    });
+    read.is_ok() && effect != Effect::Grows
 }
 
 /// Returns the effects of a write; `None` if it is not a valid one.

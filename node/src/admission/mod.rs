@@ -5,5 +5,5 @@ mod quotas;
 #[cfg(test)]
 mod tests;
 
-pub use effect::{Limit, Room, Stored, admit};
+pub use effect::{Limit, Room, Stored, admit, only_deletes};
 pub use quotas::Quotas;

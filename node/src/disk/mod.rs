@@ -28,10 +28,10 @@ pub trait Disk: Send + Sync {
         self.create(name, bytes)
     }
 
-    /// Creates an empty file that will replace the file `replaced`, with its permissions.
+    /// Creates an empty file that will replace the file `replaced`, with its owner and permissions.
     ///
     /// # Errors
-    /// The operating system's; also if `replaced` is a symbolic link, because its data would move to another disk.
+    /// The operating system's; also if `replaced` is a symbolic link or a mount point, because its data would move to another disk.
     fn create_replacement(&self, name: &str, replaced: &str) -> io::Result<Arc<dyn DiskFile>> {
         let _ = replaced;
         self.create(name, 0)
@@ -119,6 +119,15 @@ pub trait DiskFile: Send + Sync {
         None
     }
 
+    /// Returns the space of a range to the file system. The range reads as zeroes then.
+    ///
+    /// # Errors
+    /// The operating system's; [`io::ErrorKind::Unsupported`] if the file system cannot do that.
+    fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let _ = (offset, bytes);
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns whether the file is known to have no name in any directory.
     fn is_unlinked(&self) -> bool {
         false
@@ -146,7 +155,7 @@ mod real {
     use super::{Disk, DiskFile, UNSYNCED_BYTES_MAX};
     use std::fs::{File, OpenOptions};
     use std::io;
-    use std::os::unix::fs::FileExt;
+    use std::os::unix::fs::{FileExt, MetadataExt};
     use std::path::{Path, PathBuf};
     use std::sync::Arc;
     use std::time::{Duration, Instant};
@@ -214,7 +223,20 @@ mod real {
             if metadata.is_symlink() {
                 return Err(io::Error::other(format!("{replaced} is a symbolic link; link its directory instead")));
             }
+            // Only a mount point cannot be linked within its directory for this reason.
+            match std::fs::hard_link(self.0.join(replaced), self.0.join(name)) {
+                Ok(()) => self.remove(name)?,
+                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                    return Err(io::Error::other(format!("{replaced} is a mount point; mount its directory instead")));
+                }
+                Err(_) => {} // some file systems have no links
+            }
             let file = self.create(name, 0)?;
+            let created = std::fs::metadata(self.0.join(name))?;
+            if created.uid() != metadata.uid() || created.gid() != metadata.gid() {
+                std::os::unix::fs::chown(self.0.join(name), Some(metadata.uid()), Some(metadata.gid()))
+                    .map_err(|error| io::Error::other(format!("a copy cannot get the owner of {replaced}: {error}")))?;
+            }
             // Some file systems have no permissions.
             let _ = std::fs::set_permissions(self.0.join(name), metadata.permissions());
             Ok(file)
@@ -294,11 +316,17 @@ mod real {
 
         fn allocated_bytes(&self) -> Option<u64> {
             let metadata = self.metadata().ok()?;
-            Some(metadata.len().min(std::os::unix::fs::MetadataExt::blocks(&metadata) * 512))
+            Some(metadata.len().min(metadata.blocks() * 512))
+        }
+
+        #[cfg(target_os = "linux")]
+        fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+            use rustix::fs::{FallocateFlags, fallocate};
+            Ok(fallocate(self, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
         }
 
         fn is_unlinked(&self) -> bool {
-            self.metadata().is_ok_and(|metadata| std::os::unix::fs::MetadataExt::nlink(&metadata) == 0)
+            self.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
         }
 
         fn resize(&self, bytes: u64) -> io::Result<()> {

@@ -1,4 +1,7 @@
-//! Free space on the data directory's disk, and stopping the node if the disk fails.
+//! The ledger of the free space on the data directory's disk, and stopping the node if the disk fails.
+//!
+//! Free space is what the file system reports. Work reserves the most that it can write, and must leave the *floor* of
+//! its [`Purpose`] to more urgent work.
 
 use crate::Tuning;
 use crate::disk::data_dir::DataDir;
@@ -7,23 +10,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// Bytes that a flush writes per four bytes of rows in memory.
-const FLUSHED_QUARTERS: u64 = 5;
-/// Upper bound of the additional bytes that a flush writes per byte of rows: a small row can require rewriting a whole page.
-const SHARED_PAGES: u64 = 64;
-/// Number of flushes whose replaced pages must fit on a full disk together: read snapshots keep them for a while.
-const PINNED_FLUSHES: u64 = 4;
-/// The reserve divided by this is the emergency reserve, which only the log may use.
-const EMERGENCY_DIVISOR: u64 = 4;
-/// The reserve divided by this is the free space at which the margin for writes that maintain rows ends, before flushes must wait.
-const MARGIN_DIVISOR: u64 = 3;
+/// The default reserve. The node's own work needs no more, so a larger one only stops puts and optional work earlier.
+pub const RESERVE_BYTES_DEFAULT: u64 = 128 << 20;
+/// Bytes that the commits of a flush and one small step of compaction need, and one more for this many bytes of the file.
+const COMMITS_BYTES: u64 = 320 << 10;
+const FILE_BYTES_PER_COMMITS_BYTE: u64 = 4 << 10;
 
-/// The reserve divided by this is the free space below which new rows must fit into the unused space of redb's file.
-const GROWTH_DIVISOR: u64 = 2;
-/// The file may always grow by this many bytes in a flush: some new pages are usual.
-const GROWTH_BYTES_MIN: u64 = 64 << 10;
+/// What space is used for, from the least urgent to the most urgent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Purpose {
+    /// Histories, retained log, conversions, rewrites, and writing rows in the fastest way.
+    Optional,
+    /// Puts.
+    Grow,
+    /// A second copy of rows: a Raft snapshot, etcd events, or a compaction that may split blocks.
+    Copy,
+    /// Writes that replace or maintain rows, and the puts that a follower receives.
+    Maintain,
+    /// A flush, which frees the log.
+    Flush,
+    /// Work that frees space. It returns what it takes, so it may borrow what queued flushes have reserved.
+    Free,
+}
 
 /// The state of the data directory's disk.
+///
+/// # Invariants
+/// * `reserved` is the sum of all [`Reservation`]s, and `stalls` the number of [`FlushStall`]s.
 pub struct DiskSpace {
     /// The data directory.
     pub data_dir: Arc<dyn DataDir>,
@@ -35,12 +48,23 @@ pub struct DiskSpace {
     pub fail: Box<dyn Fn(String) + Send + Sync>,
     history_disk_bytes: u64,
     redb: Arc<RedbSpace>,
-    full: AtomicBool,
-    /// Number of the [`FlushStall`]s that exist.
-    stalls: AtomicU64,
     free: AtomicU64,
-    flush_threshold_bytes: AtomicU64,
+    reserved: AtomicU64,
+    stalls: AtomicU64,
+    was_full: AtomicBool,
     has_stopped_flushes: AtomicBool,
+}
+
+/// Space that no other work gets until this is dropped.
+pub struct Reservation {
+    space: Arc<DiskSpace>,
+    bytes: u64,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.space.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 /// Rows that cannot be flushed for lack of space. The disk counts as full while this exists.
@@ -74,180 +98,101 @@ impl DiskSpace {
         tuning: &Tuning,
         fail: Box<dyn Fn(String) + Send + Sync>,
     ) -> Self {
-        let (full, free, flush_threshold_bytes) =
-            (AtomicBool::new(false), AtomicU64::new(u64::MAX), AtomicU64::new(u64::MAX));
-        let (log_retain_bytes, reserve_bytes) = (tuning.log_retain_bytes, tuning.disk_reserve_bytes);
-        let has_stopped_flushes = AtomicBool::new(false);
         Self {
             data_dir,
-            log_retain_bytes,
-            reserve_bytes,
+            log_retain_bytes: tuning.log_retain_bytes,
+            reserve_bytes: tuning.disk_reserve_bytes,
             fail,
             history_disk_bytes: tuning.history_disk_bytes,
             redb,
-            full,
+            free: AtomicU64::new(u64::MAX),
+            reserved: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
-            free,
-            flush_threshold_bytes,
-            has_stopped_flushes,
+            was_full: AtomicBool::new(false),
+            has_stopped_flushes: AtomicBool::new(false),
         }
     }
 
-    /// Returns the free bytes as reported by the operating system; `u64::MAX` if the file system does not report them.
-    pub fn free_bytes(&self) -> u64 {
-        let free = self.data_dir.free_bytes();
-        self.free.store(free, Ordering::Relaxed);
-        self.redb.set_low(free < self.reserve_bytes.saturating_mul(2)); // also in the middle of a flush
-        free
-    }
-
-    /// Returns the estimate of reusable space inside redb's file.
-    pub fn redb_space(&self) -> &RedbSpace {
-        &self.redb
-    }
-
-    /// Returns the free bytes as of the last check.
-    pub fn last_free_bytes(&self) -> u64 {
-        self.free.load(Ordering::Relaxed)
-    }
-
-    /// Reads the free space, and updates the flush threshold and whether puts are refused.
-    pub fn refresh(&self) {
-        let (free, reserve, reusable) = (self.free_bytes(), self.reserve_bytes, self.redb.bytes());
-        self.set_full(is_below_reserve(free, reusable, reserve));
-        // A flush may use half of the available space; the other half is for writes that arrive during the flush.
-        let free_bytes = free.saturating_add(reusable).saturating_sub(self.emergency_bytes()) / 2;
-        let with_all_pages = free_bytes.saturating_sub(self.redb.file_bytes()) / FLUSHED_QUARTERS * 4;
-        let flushes = if self.is_full() { PINNED_FLUSHES } else { 1 };
-        let threshold_bytes = with_all_pages.max(free_bytes / (SHARED_PAGES + 2)) / flushes;
-        self.flush_threshold_bytes.store(threshold_bytes, Ordering::Relaxed);
-    }
-
-    /// Returns the bytes of rows in memory at which a flush must start, so that the disk still has space for it. Besides the rows, a flush
-    /// rewrites the pages that they share with stored rows: at most the whole file.
-    pub fn flush_threshold_bytes(&self) -> u64 {
-        self.flush_threshold_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether writes should wait for a flush of `sealed_bytes`, because the next flush might not fit otherwise.
-    /// They never wait for a flush that may itself have to wait for space.
-    pub fn holds_back_writes(&self, active_bytes: u64, sealed_bytes: u64) -> bool {
-        self.is_low()
-            && active_bytes > self.flush_threshold_bytes()
-            && self.has_margin()
-            && self.last_free_bytes() >= sealed_bytes / 4 * FLUSHED_QUARTERS + self.emergency_bytes()
-    }
-
-    /// Returns the bytes of pages that one transaction may rewrite in addition to its rows.
-    pub fn replaced_pages_bytes_max(&self) -> u64 {
-        self.free_bytes().saturating_sub(self.reserve_bytes).max(self.emergency_bytes()) / PINNED_FLUSHES
-    }
-
-    /// Returns whether the disk would still have its [margin](DiskSpace::has_margin) after `bytes` were written.
-    pub fn has_margin_after(&self, bytes: u64) -> bool {
-        self.free_bytes().saturating_sub(bytes) >= self.reserve_bytes / MARGIN_DIVISOR
-    }
-
-    /// Returns whether there is probably too little space to flush `bytes` of rows.
-    pub fn is_short_for_flush(&self, bytes: u64) -> bool {
-        let needed = bytes / 4 * FLUSHED_QUARTERS;
-        let reusable = self.redb.bytes().min(needed);
-        // A flush that only reuses pages frees more of the log than it may take by mistake.
-        let only_reuses = self.redb.bytes() >= needed.saturating_add(self.emergency_bytes());
-        let kept_bytes = if only_reuses { self.emergency_bytes() / 2 } else { self.emergency_bytes() };
-        self.free_bytes() < (needed - reusable).saturating_add(kept_bytes)
-    }
-
-    /// Returns whether `bytes` of a Raft snapshot would leave too little space for flushes and deletes.
-    pub fn is_short_for_snapshot(&self, bytes: u64) -> bool {
-        match (bytes / 4 * FLUSHED_QUARTERS).checked_sub(self.redb.bytes()) {
-            Some(grown_bytes) => self.free_bytes().saturating_sub(grown_bytes) < self.reserve_bytes / GROWTH_DIVISOR,
-            None => !self.has_margin_after(0),
+    /// Returns the free bytes that work must leave.
+    fn floor_bytes(&self, purpose: Purpose) -> u64 {
+        let own = self.reserve_bytes.min(RESERVE_BYTES_DEFAULT);
+        // Pages that the file system cannot take back still take new rows, but neither the log nor every size of row.
+        let with_kept_pages = |floor: u64| floor.saturating_sub(self.redb.kept_bytes()).max(own / 2);
+        match purpose {
+            Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
+            Purpose::Grow => with_kept_pages(self.reserve_bytes),
+            Purpose::Copy => own / 2,
+            Purpose::Maintain => own / 4,
+            Purpose::Flush => (COMMITS_BYTES + self.redb.disk_bytes() / FILE_BYTES_PER_COMMITS_BYTE).min(own / 4),
+            Purpose::Free => 0,
         }
     }
 
-    /// Returns whether `bytes` of etcd events could leave too little space for the flush that frees them. No admission
-    /// limits them, because they come from deletes, and large rows take up to twice their size.
-    pub fn is_short_for_events(&self, bytes: u64) -> bool {
-        self.is_short_for_snapshot(2 * bytes / FLUSHED_QUARTERS * 4)
+    /// Reserves the most that some work can write, out of the free space of the last [`DiskSpace::refresh`].
+    pub fn reserve(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Option<Reservation> {
+        let available = self.last_free_bytes().checked_sub(self.floor_bytes(purpose))?;
+        let frees = purpose == Purpose::Free;
+        // Bounds are pessimistic, and waiting for more than clients must leave could last forever.
+        let bytes = if frees { bytes.min(self.floor_bytes(Purpose::Maintain)) } else { bytes };
+        let add =
+            |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
+        self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Reservation { space: self.clone(), bytes })
     }
 
-    /// Returns whether there may be too little space to write `bytes` immediately. Never requires more than the emergency reserve: waiting
-    /// for more could last forever, because the space of deleted rows becomes reusable only after the flush.
-    pub fn is_short_of(&self, bytes: u64) -> bool {
-        self.free_bytes() < bytes.min(self.emergency_bytes())
+    /// Returns whether the disk is above a floor. This admits writes, whose space their flush reserves.
+    pub fn admits(&self, purpose: Purpose) -> bool {
+        self.last_free_bytes() >= self.floor_bytes(purpose) && !self.redb.is_waiting()
     }
 
-    /// Stops counting the unused space of redb's file as free if a flush of `rows_bytes` has shown that new rows cannot
-    /// use it. Otherwise puts would be accepted until flushes have no space, and no delete could free any.
-    pub fn check_growth(&self, grown_bytes: u64, rows_bytes: impl FnOnce() -> u64) {
-        let is_critical = grown_bytes >= GROWTH_BYTES_MIN && self.free_bytes() < self.reserve_bytes / GROWTH_DIVISOR;
-        if is_critical && self.redb.bytes() > 0 && is_caused_by_rows(grown_bytes, rows_bytes()) {
-            tracing::warn!(unused = self.redb.bytes(), "new rows do not fit into the gaps that deleted rows have left");
-            self.redb.record_fragmented();
-            self.refresh();
-        }
+    /// Returns whether puts are refused.
+    pub fn is_full(&self) -> bool {
+        !self.admits(Purpose::Grow) || self.stalls.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns whether a second file of `bytes` would neither delay a flush nor cause history to be evicted.
-    pub fn has_room_for_copy(&self, bytes: u64) -> bool {
-        let left = self.free_bytes().saturating_sub(bytes);
-        left >= 2 * self.emergency_bytes()
-            && left.saturating_add(self.redb.bytes()) >= self.reserve_bytes.saturating_mul(2)
-    }
-
-    /// Returns whether free space is so low that the log retains nothing for followers that have fallen behind.
-    pub fn is_low(&self) -> bool {
-        self.redb.is_low()
-    }
-
-    /// Returns the bytes that are missing to twice the reserve.
-    fn history_deficit(&self) -> u64 {
-        let available = self.last_free_bytes().saturating_add(self.redb.bytes());
-        self.reserve_bytes.saturating_mul(2).saturating_sub(available)
-    }
-
-    /// Returns whether old rows and changes must give way, so that they do not cause puts to be refused.
-    pub fn is_short_for_history(&self) -> bool {
-        self.history_deficit() > 0 || self.is_full()
+    /// Returns the bytes that are missing until optional work could reserve as much as the reserve.
+    pub fn wanted_bytes(&self) -> u64 {
+        let wanted = self.reserve_bytes.saturating_mul(3).saturating_add(self.reserved.load(Ordering::Relaxed));
+        wanted.saturating_sub(self.last_free_bytes())
     }
 
     /// Returns the disk space that old rows and changes may take, if they take `used_bytes` now.
     pub fn history_bytes_max(&self, used_bytes: u64) -> u64 {
-        match self.history_deficit() {
+        match self.floor_bytes(Purpose::Optional).saturating_sub(self.last_free_bytes()) {
             _ if self.is_full() => 0,
             0 => self.history_disk_bytes,
             deficit => used_bytes.saturating_sub(deficit).min(self.history_disk_bytes),
         }
     }
 
-    /// Sets whether the disk is full. Logs each change.
-    fn set_full(&self, full: bool) {
-        if self.full.swap(full, Ordering::Relaxed) != full {
-            let (data, free, reserve) = (self.data_dir.path().display(), self.last_free_bytes(), self.reserve_bytes);
-            if full {
-                tracing::error!(
-                    "{data}: {free} bytes are free, less than the reserve of {reserve}; puts are refused until space is freed"
-                );
-            } else {
-                tracing::info!("{data}: {free} bytes are free; puts are accepted again");
-            }
+    /// Reads the free space.
+    pub fn refresh(&self) {
+        self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
+    }
+
+    /// Logs whether puts are refused, if that has changed since the last call.
+    pub fn log_change(&self) {
+        let data = self.data_dir.path().display();
+        let free = self.last_free_bytes();
+        let is_full = free < self.floor_bytes(Purpose::Grow);
+        match (self.was_full.swap(is_full, Ordering::Relaxed), is_full) {
+            (false, true) => tracing::error!(
+                "{data}: {free} bytes are free, less than the reserve of {}; puts are refused until space is freed",
+                self.reserve_bytes
+            ),
+            (true, false) => tracing::info!("{data}: {free} bytes are free; puts are accepted again"),
+            (false, false) | (true, true) => {}
         }
     }
 
-    /// Returns whether puts are refused.
-    pub fn is_full(&self) -> bool {
-        self.full.load(Ordering::Relaxed) || self.redb.is_waiting() || self.stalls.load(Ordering::Relaxed) > 0
+    /// Returns the free bytes as of the last check; `u64::MAX` if the file system does not report them.
+    pub fn last_free_bytes(&self) -> u64 {
+        self.free.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a full disk still has room for writes that maintain rows.
-    pub fn has_margin(&self) -> bool {
-        self.last_free_bytes() >= self.reserve_bytes / MARGIN_DIVISOR && !self.redb.is_waiting()
-    }
-
-    /// Returns the bytes that a flush leaves free for the log.
-    pub fn emergency_bytes(&self) -> u64 {
-        self.reserve_bytes / EMERGENCY_DIVISOR
+    /// Returns the sizes of redb's file.
+    pub fn redb_space(&self) -> &RedbSpace {
+        &self.redb
     }
 
     /// Stops all flushes. Called when the disk has failed, or when it has no space for a flush while the node is stopping. The log still
@@ -272,16 +217,6 @@ impl DiskSpace {
     }
 }
 
-/// Returns whether puts must be refused. Reusable space inside redb's file counts as free as long as the emergency reserve is left.
-fn is_below_reserve(free: u64, reusable: u64, reserve: u64) -> bool {
-    free.saturating_add(reusable) < reserve || free < reserve / EMERGENCY_DIVISOR
-}
-
-/// Returns whether new rows explain the growth of the file. Deletes also take pages, but those are reused.
-fn is_caused_by_rows(grown_bytes: u64, rows_bytes: u64) -> bool {
-    (rows_bytes / 8..=rows_bytes.saturating_mul(4)).contains(&grown_bytes)
-}
-
 /// Returns a function that stops the node. Every reason is logged, but only the first is sent to `reason`.
 pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + Send + Sync> {
     Box::new(move |text| {
@@ -297,13 +232,32 @@ pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::data_dir::LocalDataDir;
+
+    fn with_free_mib(free_mib: u64) -> Arc<DiskSpace> {
+        let space =
+            DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &Tuning::default(), Box::new(drop));
+        space.free.store(free_mib << 20, Ordering::Relaxed);
+        Arc::new(space)
+    }
 
     #[test]
-    fn free_and_reusable_space_add_up() {
-        assert!(!is_below_reserve(128, 0, 128));
-        assert!(!is_below_reserve(70, 62, 128));
-        assert!(is_below_reserve(70, 57, 128));
-        assert!(is_below_reserve(31, 1_000, 128), "the log cannot use the space in redb's file");
-        assert!(!is_below_reserve(u64::MAX, 1, 128), "a file system that reports no free space");
+    fn reserved_space_goes_only_to_work_that_frees() {
+        let space = with_free_mib(300);
+        assert!(space.reserve(Purpose::Optional, 45 << 20).is_none());
+        let flush = space.reserve(Purpose::Flush, 299 << 20).unwrap();
+        assert!(space.reserve(Purpose::Flush, 1 << 20).is_none());
+        assert!(space.reserve(Purpose::Free, u64::MAX).is_some());
+        drop(flush);
+        assert!(space.reserve(Purpose::Optional, 44 << 20).is_some());
+    }
+
+    #[test]
+    fn kept_pages_replace_at_most_half_of_the_reserve() {
+        for (free_mib, kept_mib, is_full) in [(128, 0, false), (70, 58, false), (70, 57, true), (63, 1_000, true)] {
+            let space = with_free_mib(free_mib);
+            space.redb.record_kept(kept_mib << 20);
+            assert_eq!(space.is_full(), is_full, "{free_mib} and {kept_mib} MiB");
+        }
     }
 }

@@ -38,6 +38,8 @@ const SPARES: usize = 1;
 /// The first segment of a log has the configured size divided by this number. Each later segment is twice as large as the previous one, up
 /// to the configured size.
 const FIRST_SEGMENT_DIVISOR: u64 = 16;
+/// A new segment takes at most this fraction of the free space, so that the log leaves room for the flush that frees it.
+const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// File name suffix of segments in use.
 const SEGMENT: &str = ".log";
@@ -309,6 +311,8 @@ pub struct Log {
     disk: Arc<dyn Disk>,
     node: NodeId,
     segment_bytes: u64,
+    /// The size of a segment that the disk can afford.
+    affordable_bytes: AtomicU64,
     index: Mutex<Index>,
     cursor: Mutex<Cursor>,
     spares_made: AtomicU64,
@@ -428,7 +432,13 @@ impl Log {
     /// Returns the size of the segment after one of `capacity` bytes. Sizes double, so that a log with few writes stays small.
     fn next_segment_bytes(&self, capacity: u64) -> u64 {
         let first = (self.segment_bytes / FIRST_SEGMENT_DIVISOR).max(4 * SEGMENT_HEADER_BYTES);
-        (2 * capacity).max(first).min(self.segment_bytes)
+        let affordable = self.affordable_bytes.load(Ordering::Relaxed).next_multiple_of(4 * SEGMENT_HEADER_BYTES);
+        (2 * capacity).max(first).min(affordable).min(self.segment_bytes)
+    }
+
+    /// Limits the size of new segments to a part of the disk's free space.
+    pub fn fit_segments_to(&self, free_bytes: u64) {
+        self.affordable_bytes.store(free_bytes / FREE_SPACE_DIVISOR + 1, Ordering::Relaxed);
     }
 
     fn take_spare(&self, needed: u64, capacity: u64) -> Result<(String, Arc<dyn DiskFile>), LogError> {
@@ -551,7 +561,9 @@ impl Log {
                 (id, segment.file, segment.bytes)
             };
             let name = Self::segment_name(segment);
-            let spare_wanted = (self.index.lock().spares.len() as u64) < spares_max && bytes == self.segment_bytes;
+            let spare_wanted = (self.index.lock().spares.len() as u64) < spares_max
+                && bytes == self.segment_bytes
+                && bytes <= self.affordable_bytes.load(Ordering::Relaxed);
             if spare_wanted {
                 let spare = format!("spare-{segment:x}");
                 self.disk.rename(&name, &spare).map_err(io_error("rename of a segment"))?;
@@ -560,15 +572,23 @@ impl Log {
                 self.disk.remove(&name).map_err(io_error("removal of a segment"))?;
             }
         }
+        self.remove_spares(spares_max as usize).map(|()| dropped)
+    }
+
+    /// Removes the spare segments beyond `spares_max`.
+    ///
+    /// # Errors
+    /// [`LogError::Io`].
+    pub fn remove_spares(&self, spares_max: usize) -> Result<(), LogError> {
         let surplus = {
             let mut index = self.index.lock();
-            let kept = index.spares.len().min(spares_max as usize);
+            let kept = index.spares.len().min(spares_max);
             index.spares.split_off(kept)
         };
         for (name, _) in surplus {
             self.disk.remove(&name).map_err(io_error("removal of a spare segment"))?;
         }
-        Ok(dropped)
+        Ok(())
     }
 
     /// Reads entries `low..high` of a shard from disk: at least one, then up to `bytes_max` of records.

@@ -140,8 +140,15 @@ impl Log {
         replay.shards.retain(|_, log| !log.is_blank());
         let recovered = replay.shards.iter().map(|(shard, log)| (*shard, log.recovered())).collect();
         let index = Mutex::new(Index { shards: replay.shards.into_iter().collect(), segments, spares });
-        let log =
-            Self { disk, node, segment_bytes, index, cursor: Mutex::new(cursor), spares_made: AtomicU64::default() };
+        let log = Self {
+            disk,
+            node,
+            segment_bytes,
+            affordable_bytes: AtomicU64::new(segment_bytes),
+            index,
+            cursor: Mutex::new(cursor),
+            spares_made: AtomicU64::default(),
+        };
         #[cfg(debug_assertions)]
         log.check_invariants();
         Ok((log, recovered))

@@ -48,7 +48,7 @@ use shkv_proto::message::{
 
 const FORMAT: u8 = 2;
 /// Bytes of an entry before the first write.
-const ENTRY_FIXED_BYTES: usize = 9;
+pub const ENTRY_FIXED_BYTES: usize = 9;
 /// Minimum free capacity with which an entry is started: enough for one small write.
 const SMALL_ENTRY_BYTES: usize = 256;
 /// Small entries share a buffer of this many bytes. The buffer is freed when all of them are applied.

@@ -150,7 +150,8 @@ impl WriteKind {
         }
     }
 
-    pub(super) fn from_number(number: u8) -> Option<Self> {
+    #[must_use]
+    pub fn from_number(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.number() == number).filter(|kind| kind.feature().is_in_this_build())
     }
 

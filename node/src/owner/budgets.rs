@@ -23,12 +23,6 @@ impl Share {
         (u128::from(node_bytes) * u128::from(self.0) / u128::from(PARTS)) as u64
     }
 
-    /// Returns the bytes of which an owner's bytes are this fraction.
-    #[must_use]
-    pub fn extrapolate(self, owner_bytes: u64) -> u64 {
-        owner_bytes.saturating_mul(PARTS) / self.0
-    }
-
     /// Returns the share for the next tick.
     #[must_use]
     pub fn towards(self, target: Self) -> Self {

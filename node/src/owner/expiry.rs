@@ -79,6 +79,15 @@ impl ExpiryState {
         (self.scan_position, self.next_expiry) = (vec![], None);
     }
 
+    /// Continues the search at or before an expiry time, because rows that expire from then on were flushed.
+    pub fn rewind_scan(&mut self, expires: u64) {
+        let position = expires.saturating_sub(1).to_be_bytes();
+        if position[..] < self.scan_position[..] {
+            self.scan_position = if expires == 0 { vec![] } else { position.to_vec() };
+        }
+        self.next_expiry = None;
+    }
+
     /// Discards the progress and the debt, because proposed removals may not be applied.
     pub fn reset(&mut self) {
         self.restart_scan();
@@ -142,8 +151,8 @@ impl ExpiryState {
                 let is_newest = !view.has_in_memory(row.key());
                 #[cfg(debug_assertions)]
                 let is_newest = is_newest || planted(Bug::ExpiredUnseen);
-                if is_newest {
-                    removals.push(row.key(), row.version);
+                if let Some(version) = row.version.filter(|_| is_newest) {
+                    removals.push(row.key(), version);
                 }
             }
         }
@@ -171,6 +180,7 @@ impl Shard {
     pub(super) fn check_expiry(&mut self, now: u64) -> bool {
         if self.shard_clock == 0 || !self.replica.leads() || !self.replica_view.expires_rows() {
             self.expiry.late_ms = 0;
+            self.expiry.restart_scan(); // the last removals may have been refused
             return false;
         }
         if now.saturating_sub(self.expiry.last) < ENTRY_EVERY {

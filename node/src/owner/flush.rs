@@ -4,20 +4,16 @@
 //! written. The cost is that nearly all of the memory for rows is in use at any time.
 
 use super::{Owner, Shard};
-use crate::disk::space::{DiskSpace, FlushStall};
+use crate::disk::space::Reservation;
 use crate::rows::flusher::{FlushEffects, Job};
 use crate::rows::history::HistoryBudget;
 use crate::rows::store::{FlushedRows, ReplicaMeta, ShardFlush};
-#[cfg(debug_assertions)]
-use crate::testing::faults::{Bug, planted};
-use shkv_proto::{ShardId, etcd};
+use shkv_proto::ShardId;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A flush takes shards until their rows use 1/`FLUSH_DIVISOR` of the memory for rows.
 const FLUSH_DIVISOR: usize = 16;
-/// Etcd events of up to 1/`SMALL_EVENTS_DIVISOR` of a flush are written like other rows, so that the log is released.
-const SMALL_EVENTS_DIVISOR: usize = 16;
 /// Unused memory for rows is lent to the row cache in units of 1/`CACHE_SHARES` of the memory for rows.
 const CACHE_SHARES: usize = 8;
 /// An owner is idle if the entries that it has applied within `IDLE.0` amount to at most 1/`IDLE.1` of the memory for rows. Only idle
@@ -49,22 +45,12 @@ pub(super) struct MemoryState {
     has_reshard_targets: bool,
     /// Whether little memory is left for more rows.
     is_memory_low: bool,
-    /// Exists while the memtable of a shard is too large for the disk.
-    stall: Option<FlushStall>,
-    /// Whether that shard is an etcd keyspace.
-    has_stalled_events: bool,
 }
 
 impl MemoryState {
     /// Returns whether the owner has had almost no writes for a few seconds.
     pub(super) fn is_idle(&self) -> bool {
         self.is_idle
-    }
-
-    /// Returns the memory that rows may use beyond their usual limits. One etcd delete copies all its values into events.
-    /// If the disk has no space for them, only the entries of a compaction free that memory.
-    pub(super) fn stalled_events_bytes_max(&self) -> usize {
-        if self.has_stalled_events { 2 * etcd::KEYS_BYTES_MAX as usize } else { 0 }
     }
 }
 
@@ -78,10 +64,6 @@ impl Owner {
     /// rows, or if they use more than 1/`CACHE_SHARES` of it and the cache needs more memory. The cache also has a separate budget: with
     /// one budget for rows and cache, a burst of writes could evict the whole cache, or find no free memory.
     pub(super) fn share_memory(&mut self, now: u64) {
-        if self.memory.stall.is_some() || self.shared.space.is_low() {
-            self.update_stall();
-            self.free_stalled_events();
-        }
         let budget_bytes = self.table_bytes_max();
         let part = (budget_bytes / CACHE_SHARES).max(1);
         // After a reshard, the additional memory stays available until enough of the copied rows are flushed.
@@ -112,28 +94,6 @@ impl Owner {
         if lent_bytes != self.memory.lent_bytes {
             self.shared.cache.grow_by(lent_bytes as isize - self.memory.lent_bytes as isize);
             self.memory.lent_bytes = lent_bytes;
-        }
-    }
-
-    /// Records whether the memtable of a shard is too large for the disk.
-    fn update_stall(&mut self) {
-        let space = &self.shared.space;
-        let unit_bytes = self.flush_unit_bytes();
-        let mut stalled = self.shards.iter().filter(|(_, shard)| shard.lacks_space(space, unit_bytes)).peekable();
-        let stall = self.memory.stall.take();
-        self.memory.stall = stalled.peek().map(|_| stall.unwrap_or_else(|| FlushStall::begin(space)));
-        self.memory.has_stalled_events = stalled.any(|(_, shard)| shard.replica_view.view.read().state.etcd.is_some());
-    }
-
-    /// Compacts stalled etcd keyspaces once they exceed the memtables, or the log that they retain exceeds the margin.
-    fn free_stalled_events(&mut self) {
-        let is_urgent = self.active_bytes > self.table_bytes_max() || !self.shared.space.has_margin();
-        #[cfg(debug_assertions)]
-        let is_urgent = is_urgent && !planted(Bug::EtcdHistoryKept);
-        if self.memory.has_stalled_events && is_urgent {
-            let (space, unit_bytes) = (&self.shared.space, self.flush_unit_bytes());
-            let stalled = self.shards.iter_mut().filter(|(_, shard)| shard.lacks_space(space, unit_bytes));
-            stalled.for_each(|(_, shard)| shard.start_history_release());
         }
     }
 
@@ -168,28 +128,23 @@ impl Owner {
         let log_bytes_max = self.share.of(self.shared.tuning.log_retain_bytes);
         let age_max = log_bytes_max / 16 * self.throttle.part(self.shared.identity.id().0);
         let free_disk_space = std::mem::take(&mut self.memory.free_disk_space.0);
-        let disk_max = self.share.of(self.shared.space.flush_threshold_bytes());
+        let age_max = age_max.min(self.unflushed_log_bytes_max());
         let is_due = match self.longest_unflushed() {
             Some((_, since)) => {
                 let budget_bytes = self.table_bytes_max();
                 let free = if self.memory.has_reshard_targets { budget_bytes / FREE_FOR_RESHARD } else { 0 };
                 let is_full = self.active_bytes + self.next_flush_bytes(budget_bytes).max(free) >= budget_bytes;
                 let is_due = is_full || self.memory.flush_for_cache || self.applied_bytes - since >= age_max;
-                let is_due = is_due || free_disk_space || self.active_bytes as u64 >= disk_max;
-                // Rows for which the disk has no space stay in memory, where deletes can still remove them. They would
-                // make a flush of the other shards due in each round.
-                let space = &self.shared.space;
-                is_due
-                    && (free_disk_space || self.memory.stall.is_none())
-                    && !(space.is_full() && space.is_short_for_flush(self.flush_unit_bytes() as u64))
+                // Rows for which the disk has no space would make a flush of the other shards due in each round.
+                free_disk_space || self.disk_budget_bytes() < 0 || (is_due && !self.stalls.exist())
             }
             None => false,
         };
         if (is_due || !self.flush_wanted.is_empty()) && self.flush() {
             return;
         }
-        if free_disk_space && !self.shared.space.is_short_for_flush(0) {
-            self.submit_flush(vec![], 0);
+        if free_disk_space {
+            self.submit_flush(vec![], vec![], 0);
         }
     }
 
@@ -230,42 +185,49 @@ impl Owner {
         let mut tables = Vec::new();
         let mut bytes = 0;
         let mut skipped = Vec::new();
-        let mut is_stalled = false;
+        let mut reservations = Vec::new();
+        self.shared.space.refresh();
         loop {
             let requested = self.flush_wanted.pop_first();
             let longest = || self.longest_unflushed().filter(|_| bytes < unit_bytes).map(|(number, _)| number);
             let Some(next) = requested.or_else(longest) else { break };
             let Some(shard) = self.shards.get_mut(next) else { continue };
-            if shard.lacks_space(&self.shared.space, unit_bytes) {
-                is_stalled = true;
+            let reservation = shard.reserve_flush(&self.shared.space, unit_bytes);
+            if reservation.is_none() && !tables.is_empty() {
+                // It may fit after this flush.
+                self.flush_wanted.extend(requested);
+                break;
+            }
+            self.stalls.set(next, reservation.is_none());
+            if reservation.is_none() {
                 skipped.extend(self.unflushed.pop_front_if(|_| requested.is_none()));
             } else if let Some(flush) = shard.seal() {
                 bytes += flush.table.bytes();
                 tables.push(flush);
+                reservations.extend(reservation);
             }
         }
         skipped.into_iter().rev().for_each(|entry| self.unflushed.push_front(entry));
-        if is_stalled && self.memory.stall.is_none() {
-            self.update_stall();
-        }
+        self.update_stalls();
         if tables.is_empty() {
             return false;
         }
-        self.submit_flush(tables, bytes);
+        self.submit_flush(tables, reservations, bytes);
         true
     }
 
-    /// Passes sealed memtables to the flusher. If `tables` is empty, the flusher only removes old data.
-    fn submit_flush(&mut self, tables: Vec<ShardFlush>, bytes: usize) {
+    /// Passes sealed memtables to the flusher. If `tables` is empty, the flusher only releases the log.
+    fn submit_flush(&mut self, tables: Vec<ShardFlush>, reservations: Vec<Reservation>, bytes: usize) {
         let budget_bytes = self.table_bytes_max();
         debug_assert!(!self.flushing, "at most one flush is in progress");
         self.flushing = true;
+        self.hold_log_for_followers(self.shared.clock.now()); // an outdated hold would keep what this flush frees
         let rows = tables.iter().map(|flush| flush.table.len()).sum();
         tracing::debug!(owner = self.me, rows, bytes, memory = self.active_bytes, "started a flush");
         let rows_done = self.throttle.begin(rows, bytes, self.active_bytes, budget_bytes * self.memory_factor());
         self.sealed_bytes = bytes;
         self.active_bytes = self.active_bytes.saturating_sub(bytes);
-        self.shared.flusher.submit(Job::Flush { tables, rows_done, owner: self.me });
+        self.shared.flusher.submit(Job::Flush { tables, reservations, rows_done, owner: self.me });
     }
 
     /// Processes the result of a flush: the tables are in redb.
@@ -279,18 +241,21 @@ impl Owner {
             {
                 let mut view = shard.replica_view.view.write();
                 view.flushed = meta.revision;
+                if let Some((_, earliest, _)) = view.sealed.as_ref().and_then(|table| table.expiring(0).next()) {
+                    shard.expiry.rewind_scan(earliest);
+                }
                 before.push((view.sealed.take(), std::mem::replace(&mut view.base, base)));
             }
             debug_assert!(meta.state.index <= shard.meta.state.index, "only applied entries are flushed");
             shard.flushed = meta.state.index;
             shard.replica.flushed(meta.state.clone());
             shard.flushed_meta = meta;
-            shard.expiry.restart_scan();
             self.mark_dirty(id.0); // a follower may wait for a newer snapshot
         }
         self.shared.flusher.drop_later(before);
         tracing::debug!(owner = self.me, memory = self.active_bytes, "completed a flush");
         self.flushing = false;
+        self.waiting_writers = None;
         self.sealed_bytes = 0;
     }
 
@@ -335,16 +300,6 @@ impl Shard {
             view.history.begin(budget);
             self.history_since = view.history.oldest();
         }
-    }
-
-    /// Returns whether the disk has no space for the active memtable, unless that is small compared to `unit_bytes`.
-    fn lacks_space(&self, space: &DiskSpace, unit_bytes: usize) -> bool {
-        let view = self.replica_view.view.read();
-        let (bytes, has_events) =
-            (view.active.flushed_bytes(), view.state.etcd.as_ref().is_some_and(|state| state.has_history()));
-        drop(view);
-        (bytes > unit_bytes && space.is_short_for_flush(bytes as u64))
-            || (has_events && bytes > unit_bytes / SMALL_EVENTS_DIVISOR && space.is_short_for_events(bytes as u64))
     }
 
     /// Seals the active memtable for a flush. Returns `None` if no entry was applied since the last flush, or while a

@@ -8,6 +8,7 @@
 mod batching;
 pub mod budgets;
 mod change;
+mod disk_budget;
 mod election_timeout;
 mod expiry;
 mod flush;
@@ -47,8 +48,10 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{self, Bug, planted};
+use crate::yielding::WaitingWriters;
 use batching::ProposalBatch;
 use bytes::Bytes;
+use disk_budget::{SentEntries, Stalls};
 use flush::MemoryState;
 use parking_lot::RwLockReadGuard;
 use peer_batches::PeerBatches;
@@ -124,6 +127,9 @@ pub struct Owner {
     unflushed: VecDeque<(u32, u64)>,
     flushing: bool,
     memory: MemoryState,
+    stalls: Stalls,
+    /// Exists once writes have waited for the current flush.
+    waiting_writers: Option<WaitingWriters>,
     /// Limits writes during a flush.
     throttle: WriteThrottle,
     /// Shards that need a flush, because a follower needs a newer snapshot than redb has.
@@ -164,6 +170,8 @@ impl Owner {
             unflushed: VecDeque::new(),
             flushing: false,
             memory: MemoryState::default(),
+            stalls: Stalls::default(),
+            waiting_writers: None,
             throttle: WriteThrottle::default(),
             flush_wanted: BTreeSet::new(),
             pending_syncs: PendingSyncs::default(),
@@ -312,13 +320,18 @@ impl Owner {
     /// sends them again later. Entries that [need no memory](only_frees_events) are always accepted.
     fn accepts_entries(&self) -> bool {
         let bytes_max = (1 + self.memory_factor()) * self.table_bytes_max();
-        self.memory_bytes() <= bytes_max + self.memory.stalled_events_bytes_max()
+        self.memory_bytes() <= bytes_max + self.stalls.events_bytes_max()
     }
 
     fn receive_messages(&mut self, from: NodeId, messages: Vec<(RaftMessage, Vec<Bytes>)>) {
         let (now, accepts_entries) = (self.shared.clock.now(), self.accepts_entries());
         for (message, data) in messages {
-            if accepts_entries || data.iter().all(|entry| only_frees_events(entry)) {
+            let has_disk = message.entries.last().is_none_or(|last| {
+                let sent = SentEntries { shard: message.shard.0, last_index: last.index, commit: message.commit };
+                let writes = message.entries.iter().zip(&data).filter(|(head, _)| head.kind == 0);
+                self.has_disk_for(sent, writes.map(|(_, entry)| &entry[..]), now)
+            });
+            if has_disk && (accepts_entries || data.iter().all(|entry| only_frees_events(entry))) {
                 self.receive_message(from, &message, data, now);
             }
         }
@@ -365,6 +378,10 @@ impl Owner {
         let mut rest = &appends[..];
         for (append, data) in std::iter::from_fn(|| Append::decode(&mut rest)).take(APPENDS_MAX) {
             let number = append.shard.0;
+            let sent = SentEntries { shard: number, last_index: append.index, commit: append.commit };
+            if data.is_some() && !self.has_disk_for(sent, data.into_iter(), now) {
+                continue;
+            }
             let Some(shard) = self.shards.get_mut(number).filter(|shard| shard.replica.id() == append.to) else {
                 continue;
             };
@@ -414,7 +431,12 @@ impl Owner {
         let now = self.shared.clock.now();
         let shards = &self.shards;
         let is_over = self.last_batch.is_over(now, |number| shards.get(number).is_some_and(Shard::has_in_flight));
-        let may_propose = is_over && self.has_memory();
+        let has_memory = self.has_memory();
+        let may_propose = is_over && has_memory;
+        let disk_budget_bytes = self.disk_budget_bytes();
+        if self.flushing && (!has_memory || disk_budget_bytes < 0) {
+            self.waiting_writers.get_or_insert_with(WaitingWriters::begin);
+        }
         if may_propose {
             self.unblock_proposals();
         }
@@ -430,6 +452,7 @@ impl Owner {
             let Some(shard) = self.shards.get_mut(number) else { continue };
             debug_assert!(shard.dirty, "a shard is listed exactly if its flag is set");
             shard.dirty = false;
+            round.table_growth_max = if self.stalls.is_exempt(number) { isize::MAX } else { disk_budget_bytes };
             if let Err(error) = shard.advance(&mut self.tokens, &mut round) {
                 self.shared.budgets.add_changes(round.history.written - changes_before);
                 return self.shared.fail(&format!("shard {number}: {error}"));
@@ -473,6 +496,9 @@ impl Owner {
             if let Some(shard) = self.shards.get(number) {
                 self.shared.publish_replica(shard.replica_view.clone()); // its keyspace has changed, so the map is checked again
             }
+        }
+        if self.stalls.exist() {
+            self.update_stalls();
         }
         self.flush_if_due();
         self.update_memory_low();
@@ -549,10 +575,7 @@ impl Owner {
         let bytes_max = if self.flushing { self.throttle.bytes_max() } else { self.table_bytes_max() };
         // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
         let extra = if self.shared.space.is_full() { self.table_bytes_max() / 2 } else { 0 };
-        // Each row may rewrite a page of the expiry index, or of a table from before the blocks.
-        let node_bytes = self.share.extrapolate(self.active_bytes as u64);
-        let is_held_back = self.flushing && self.shared.space.holds_back_writes(node_bytes, self.sealed_bytes as u64);
-        self.active_bytes <= bytes_max + extra + self.memory.stalled_events_bytes_max() && !is_held_back
+        self.active_bytes <= bytes_max + extra + self.stalls.events_bytes_max()
     }
 
     fn memory_bytes(&self) -> usize {
@@ -661,6 +684,8 @@ pub struct Round {
     pub installs: Vec<(u32, Output)>,
     /// Change of the size of active memtables in bytes.
     pub table_growth: isize,
+    /// The change above which the current shard must wait for a flush; see [`disk_budget`].
+    pub table_growth_max: isize,
     /// Bytes of entries applied since the owner started.
     pub applied_bytes: u64,
     /// Memory budget for the change buffer of all shards.

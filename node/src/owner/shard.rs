@@ -134,6 +134,9 @@ pub struct Shard {
     pub dirty: bool,
     /// Whether the shard is in the owner's list of shards with held-back writes.
     pub is_blocked: bool,
+    /// Set while a full disk refuses uncommitted entries.
+    pub(super) refused: Option<super::disk_budget::RefusedEntries>,
+    pub(super) follower_log: super::disk_budget::FollowerLog,
     queue: VecDeque<WriteJob>,
     queued_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
@@ -202,6 +205,8 @@ impl Shard {
             learned_nodes: VecDeque::new(),
             dirty: true,
             is_blocked: false,
+            refused: None,
+            follower_log: super::disk_budget::FollowerLog::default(),
             history_release: None,
             is_copied: false,
             queue: VecDeque::new(),
@@ -320,9 +325,10 @@ impl Shard {
             self.block_writes(round);
         }
         loop {
+            let budget_bytes = u64::try_from(round.table_growth_max.saturating_sub(round.table_growth)).ok();
             if self.replica.leads() && !self.is_held(round.now) {
                 self.release_history(round);
-                if self.waits_for_reshard(round.now) {
+                if self.waits_for_reshard(round.now) || budget_bytes.is_none() {
                     self.block_writes(round);
                 } else if round.may_propose {
                     self.propose(round);
@@ -339,7 +345,11 @@ impl Shard {
                 self.write_out(output, round);
                 self.reads.confirm(&reads);
             }
-            let committed = self.replica.take_committed()?;
+            if budget_bytes.is_none() && self.replica.has_unapplied_commits() {
+                self.block(round);
+            }
+            let committed =
+                budget_bytes.map(|bytes| self.replica.take_committed(bytes)).transpose()?.unwrap_or_default();
             has_progress |= !committed.is_empty();
             self.apply(&committed, round)?;
             self.reads.applied(self.meta.state.index);
@@ -358,7 +368,13 @@ impl Shard {
 
     /// Lets the owner advance the shard again soon, if it has writes that cannot be proposed now.
     fn block_writes(&mut self, round: &mut Round) {
-        if (!self.queue.is_empty() || self.expiry.is_due) && !std::mem::replace(&mut self.is_blocked, true) {
+        if !self.queue.is_empty() || self.expiry.is_due {
+            self.block(round);
+        }
+    }
+
+    fn block(&mut self, round: &mut Round) {
+        if !std::mem::replace(&mut self.is_blocked, true) {
             round.blocked_shards.push(self.replica_view.shard.0);
         }
     }

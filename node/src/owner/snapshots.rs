@@ -5,6 +5,7 @@
 use super::snapshot_stream::{self, Staged};
 use super::snapshot_transfer::Transfer;
 use super::{Install, Message, Owner};
+use crate::disk::space::Purpose;
 use crate::log::EntryId;
 use crate::replica::Output;
 use crate::rows::flusher::Job;
@@ -68,7 +69,9 @@ impl Owner {
         self.sending.retain(|(number, _), transfer| {
             let Some(shard) = self.shards.get(*number) else { return false };
             let needs_log = |until| {
-                now < until && shard.replica.needed_by_followers() < shard.flushed && !self.shared.space.is_low()
+                now < until
+                    && shard.replica.needed_by_followers() < shard.flushed
+                    && self.shared.space.admits(Purpose::Optional)
             };
             shard.replica.term() == transfer.term && transfer.catch_up_until.is_none_or(needs_log)
         });

@@ -12,6 +12,8 @@ impl Owner {
         self.shared.sync_us[self.me].store(self.pending_syncs.sync_us(self.ticks.last), Ordering::Relaxed);
         let tick = self.ticks.next(self.shared.clock.now());
         self.share = self.share.towards(self.shared.budgets.share(self.me));
+        self.free_stalled_events();
+        self.hold_log_for_followers(tick.now);
         self.share_memory(tick.now);
         self.free_space_if_idle(tick.now);
         self.end_transfers(tick.now);

@@ -28,7 +28,7 @@ pub async fn run(shared: Arc<Shared>) {
     let mut cursor = ScrubCursor::default();
     while shared.stop.run_until_cancelled(tokio::time::sleep(STEP_INTERVAL)).await.is_some() {
         // Compressed rows have more bytes than their file, and the bytes of plain rows may be unknown.
-        let all_bytes = shared.space.redb_space().file_bytes().max(shared.sizes.bytes());
+        let all_bytes = shared.space.redb_space().disk_bytes().max(shared.sizes.bytes());
         let bytes = (all_bytes / STEPS_PER_PASS).max(STEP_BYTES_MIN);
         let (node, from) = (shared.clone(), cursor.clone());
         let read = platform::blocking(move || {

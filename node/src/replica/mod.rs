@@ -557,25 +557,27 @@ impl Replica {
         log.store.recent(self.delivered + 1, log.committed + 1)
     }
 
-    /// Returns entries to apply: committed, durable on this replica, and not returned before.
+    /// Returns entries to apply: committed, durable on this replica, and not returned before. Only a single
+    /// entry exceeds `bytes_max`.
     ///
     /// # Errors
     /// [`ReplicaError`] if they cannot be read.
-    pub fn take_committed(&mut self) -> Result<Entries, ReplicaError> {
+    pub fn take_committed(&mut self, bytes_max: u64) -> Result<Entries, ReplicaError> {
         let log = &mut self.raft.raft.raft_log;
         let last = log.committed.min(log.persisted);
         if last <= self.delivered || log.unstable.snapshot.is_some() {
             return Ok(Entries::new());
         }
-        let entries = log.store.take(self.delivered + 1, last + 1, COMMITTED_BYTES_MAX).map_err(|error| {
-            let text = match error {
-                LogError::Corrupt(text) => format!("{text}; the next start checks the whole log for damage"),
-                LogError::NoSpace(_) | LogError::Io { .. } | LogError::Newer(_) | LogError::Compacted => {
-                    error.to_string()
-                }
-            };
-            ReplicaError { shard: self.shard, text }
-        })?;
+        let entries =
+            log.store.take(self.delivered + 1, last + 1, bytes_max.min(COMMITTED_BYTES_MAX)).map_err(|error| {
+                let text = match error {
+                    LogError::Corrupt(text) => format!("{text}; the next start checks the whole log for damage"),
+                    LogError::NoSpace(_) | LogError::Io { .. } | LogError::Newer(_) | LogError::Compacted => {
+                        error.to_string()
+                    }
+                };
+                ReplicaError { shard: self.shard, text }
+            })?;
         debug_assert!(
             entries.first().is_none_or(|first| first.index == self.delivered + 1),
             "entries are applied in order without gaps"

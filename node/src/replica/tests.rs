@@ -115,7 +115,7 @@ impl Net {
                     member.replica.persisted(write);
                 }
             }
-            let committed = member.replica.take_committed().expect("an intact log");
+            let committed = member.replica.take_committed(u64::MAX).expect("an intact log");
             for entry in &committed {
                 if entry.kind != 0 {
                     member.replica.apply_configuration(entry).expect("a valid change");

@@ -136,7 +136,7 @@ proptest! {
         let mut kept: Vec<_> = (0..KEYS).filter_map(|key| Some((kept(key)?.expires, vec![key], kept(key)?.version))).collect();
         kept.sort();
         let listed = view.base.expired(&[], NEVER, usize::MAX).unwrap();
-        let listed: Vec<_> = listed.into_iter().map(|row| (row.expires(), row.key().to_vec(), row.version)).collect();
+        let listed: Vec<_> = listed.into_iter().filter_map(|it| Some((it.expires(), it.key().to_vec(), it.version?))).collect();
         prop_assert_eq!(listed, kept);
     }
 }

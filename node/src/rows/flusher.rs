@@ -3,20 +3,25 @@
 //!
 //! The queue needs no explicit limit: each owner has at most one flush, and each shard at most one snapshot, in the queue.
 //!
-//! The thread yields often, but has the usual priority. With a lower one, scans that use all cores would stop the flushes, and so the writes.
+//! The thread yields often unless writers wait for it, but has the usual priority. With a lower one, scans that use all
+//! cores would stop the flushes, and so the writes.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: a thread of its own, because redb blocks")]
 
 mod log_holds;
 mod make_room;
+mod policy;
 mod upkeep;
 
 pub use log_holds::LogHold;
 
-use crate::disk::space::{DiskSpace, FlushStall};
+use crate::disk::space::{DiskSpace, Purpose, Reservation};
 use crate::log::Log;
 use crate::rows::memtable::Memtable;
-use crate::rows::store::{FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError};
+use crate::rows::store::{
+    FLUSHED_FACTOR, FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError, Tree,
+    flush_bytes_max,
+};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use bytes::Bytes;
@@ -33,9 +38,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use upkeep::Upkeep;
 
-/// Interval at which a write retries while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
-
 /// Bytes of staged rows after which they are synced, because redb keeps unsynced pages in memory.
 const UNSYNCED_ROWS_BYTES_MAX: u64 = 64 << 20;
 
@@ -51,6 +53,8 @@ pub enum Job {
     Flush {
         /// The memtables.
         tables: Vec<ShardFlush>,
+        /// Their disk space.
+        reservations: Vec<Reservation>,
         /// Counts the rows that are written.
         rows_done: Arc<AtomicUsize>,
         /// The owner that is notified.
@@ -82,8 +86,8 @@ pub enum Job {
     /// Reports for some shards the index after which followers need the log. Once all shards are reported, removes the
     /// flushed entries that no follower needs.
     TrimLog(BTreeMap<u32, u64>),
-    /// Allows blocks, because the cluster's feature level has risen.
-    UseBlocks,
+    /// Allows the forms of the cluster's new feature level.
+    RaiseLevel(u32),
     /// Takes the next steps of the [work between jobs](upkeep). The thread runs this automatically.
     Upkeep,
 }
@@ -151,7 +155,7 @@ impl Flusher {
         let mut worker = FlusherThread {
             log_holds: log_holds.clone(),
             unused_rows: unused_rows.clone(),
-            upkeep: Upkeep::new(&store),
+            upkeep: Upkeep::new(),
             store,
             space,
             log,
@@ -332,13 +336,17 @@ impl FlusherThread {
     }
 
     async fn job(&mut self, job: Job) -> Result<(), StoreError> {
-        self.write_buffered_if_scarce()?;
-        if matches!(job, Job::Create(..) | Job::Delete(..) | Job::StageBegin(..) | Job::Install { .. }) {
-            self.wait_while(|| self.space.is_short_of(self.store.small_write_bytes_max())).await?;
-        }
+        let is_small_write =
+            matches!(job, Job::Create(..) | Job::Delete(..) | Job::StageBegin(..) | Job::Install { .. });
+        let _reservation = if is_small_write { Some(self.wait_for_space(0).await?) } else { None };
+        self.upkeep.has_replaced_pages |= is_small_write;
         let is_history = matches!(job, Job::StageHistory(..));
         match job {
-            Job::Flush { tables, rows_done, owner } => self.flush(&tables, &rows_done, owner).await,
+            Job::Flush { tables, reservations, rows_done, owner } => {
+                self.write(&tables, &rows_done).await?;
+                drop(reservations);
+                self.complete_flush(&tables, owner).await
+            }
             Job::Create(shard, meta, reply_to) => reply(reply_to, self.create(shard, &meta)),
             Job::Delete(shard, replica, reply_to) => {
                 self.staging.remove(&shard.0);
@@ -348,7 +356,7 @@ impl FlusherThread {
             Job::StageBegin(shard, stream, reply_to) => {
                 self.staging.insert(shard.0, stream);
                 self.store.stage_begin(shard)?;
-                reply(reply_to, self.make_room_for_snapshot().await)
+                reply(reply_to, self.make_room().await)
             }
             Job::Stage(shard, stream, rows, reply_to) | Job::StageHistory(shard, stream, rows, reply_to) => {
                 reply(reply_to, self.stage(shard, stream, &rows, is_history).await)
@@ -358,11 +366,11 @@ impl FlusherThread {
                 Ok(())
             }
             Job::TrimLog(needed) => self.trim_log(needed),
-            Job::UseBlocks => {
-                self.store.use_blocks();
+            Job::RaiseLevel(level) => {
+                self.store.raise_level(level);
                 Ok(())
             }
-            Job::Upkeep => self.keep_up(),
+            Job::Upkeep => self.keep_up().await,
             Job::Install { shard, meta, shard_state, owner } => {
                 self.staging.remove(&shard.0);
                 self.store.install(shard, &meta, &shard_state)?;
@@ -387,11 +395,20 @@ impl FlusherThread {
             return Ok(StageOutcome::Superseded);
         }
         let bytes: u64 = rows.iter().map(|(key, row)| (key.len() + row.len()) as u64).sum();
-        self.wait_while(|| self.space.is_short_of(self.store.small_write_bytes_max())).await?;
-        if self.space.is_short_for_snapshot(bytes + self.store.small_write_bytes_max()) {
+        self.compact_staged_index(shard)?;
+        let bytes_max = FLUSHED_FACTOR * bytes;
+        let ample = self.reserve(Purpose::Optional, bytes_max + self.store.limits().step_disk_bytes);
+        let saves_space = ample.is_none();
+        if saves_space {
+            self.make_room().await?;
+        }
+        self.upkeep.has_replaced_pages = true;
+        let Some(_reservation) = ample.or_else(|| self.reserve(Purpose::Copy, bytes_max)) else {
+            let _reservation = self.wait_for_space(0).await?;
             self.staging.remove(&shard.0);
             return self.store.stage_begin(shard).map(|()| StageOutcome::NoSpace);
-        }
+        };
+        self.store.save_space(saves_space);
         self.unsynced_bytes += bytes;
         let durable = self.unsynced_bytes > UNSYNCED_ROWS_BYTES_MAX;
         if durable {
@@ -399,6 +416,19 @@ impl FlusherThread {
         }
         let stage = if is_history { Store::stage_history } else { Store::stage };
         stage(&self.store, shard, rows, durable).map(|()| StageOutcome::Stored)
+    }
+
+    /// Takes the steps that a flush would take for the expiry index of a snapshot, if the disk has space for them.
+    fn compact_staged_index(&self, shard: ShardId) -> Result<(), StoreError> {
+        let tree = Tree::StagedExpiries(shard);
+        let disk_bytes = self.store.limits().step_disk_bytes;
+        self.store.save_space(false);
+        while let Some(step) = self.store.due_step(tree)
+            && let Some(_reservation) = self.reserve(Purpose::Optional, disk_bytes)
+        {
+            self.store.compact(tree, &step, disk_bytes)?;
+        }
+        Ok(())
     }
 
     /// Starts to evict the oldest history if there is too much.
@@ -417,21 +447,9 @@ impl FlusherThread {
         self.store.base(shard).map(Some)
     }
 
-    async fn flush(&mut self, tables: &[ShardFlush], rows_done: &AtomicUsize, owner: usize) -> Result<(), StoreError> {
-        self.make_room_for(tables).await?;
-        let disk_bytes_before = self.store.disk_bytes();
-        // If the memtables do not fit on the disk together, they may fit one by one: each flush frees pages that the next one reuses.
-        let bytes = |tables: &[ShardFlush]| tables.iter().map(|flush| flush.table.flushed_bytes() as u64).sum();
-        let batch_len = if self.space.is_short_for_flush(bytes(tables)) { 1 } else { tables.len() };
-        for batch in tables.chunks(batch_len.max(1)) {
-            self.wait_while(|| self.space.is_short_for_flush(bytes(batch))).await?;
-            self.write(batch, rows_done).await?;
-        }
-        if tables.is_empty() {
-            self.write(tables, rows_done).await?; // a commit lets redb shrink its file
-        }
-        let grown_bytes = self.store.disk_bytes().saturating_sub(disk_bytes_before);
-        self.space.check_growth(grown_bytes, || tables.iter().map(ShardFlush::live_bytes).sum());
+    /// Releases the log of memtables that were written, and notifies the owners.
+    async fn complete_flush(&mut self, tables: &[ShardFlush], owner: usize) -> Result<(), StoreError> {
+        self.space.refresh();
         let mut flushed = Vec::with_capacity(tables.len());
         for flush in tables {
             flushed.push((flush.meta.clone(), flush.shard, self.store.base(flush.shard)?));
@@ -440,9 +458,9 @@ impl FlusherThread {
             let before = before.filter(|_| !planted(Bug::FlushOverSnapshot));
             debug_assert!(before <= Some(flush.meta.state.index), "shard {} was flushed to {before:?}", flush.shard);
         }
-        let retain_bytes = if self.space.is_low() { 0 } else { self.space.log_retain_bytes };
+        let retain_bytes = if self.space.admits(Purpose::Optional) { self.space.log_retain_bytes } else { 0 };
         let released = self.compact_log(&self.log_holds.lowest(), retain_bytes);
-        self.note_flush(bytes(tables));
+        self.space.refresh();
         // Simulates a late notification: until it arrives, the owner assumes that the log still has the released entries.
         #[cfg(debug_assertions)]
         if let Some(host) = shkv_net::platform::sim::here() {
@@ -450,6 +468,7 @@ impl FlusherThread {
         }
         self.notify(owner, FlusherEvent::Flushed(flushed));
         self.limit_history();
+        self.note_flush(tables.iter().map(|flush| flush.table.flushed_bytes() as u64).sum());
         self.renew_snapshots(tables, released)
     }
 
@@ -501,33 +520,34 @@ impl FlusherThread {
         Ok(())
     }
 
-    /// Writes memtables. Their size on disk cannot be computed in advance, so the space is checked before each batch.
-    async fn write(&self, tables: &[ShardFlush], rows_done: &AtomicUsize) -> Result<(), StoreError> {
+    /// Writes memtables. Their reservation suffices for batches that save space. Faster ones need a further reservation.
+    async fn write(&mut self, tables: &[ShardFlush], rows_done: &AtomicUsize) -> Result<(), StoreError> {
+        if tables.is_empty() {
+            return Ok(());
+        }
+        self.make_room().await?;
+        self.remove_replaced_expiries(tables).await?;
+        // Another program may have taken reserved space. In a plain table, each row may take a page.
+        if self.reserve(Purpose::Maintain, 0).is_none() {
+            let is_plain = tables.iter().any(|flush| !self.store.writes_blocks(flush.shard));
+            let bytes = tables.iter().map(|flush| flush_bytes_max(&flush.table)).sum();
+            self.wait_for_space(if is_plain { u64::MAX } else { bytes }).await?;
+        }
+        self.upkeep.has_replaced_pages = true;
         let mut flushing = self.store.begin_flush(tables, rows_done);
         loop {
-            // Sweeps cannot run during a flush, so it may exceed the budget for a while.
-            let budget = self.space.history_bytes_max(self.store.history().bytes());
-            flushing.limit_history(if self.space.is_short_for_history() { budget } else { budget.saturating_mul(2) });
-            self.write_buffered_if_scarce()?;
-            self.wait_while(|| self.space.is_short_of(flushing.bytes_needed())).await?;
+            self.space.refresh();
+            let bytes = flushing.bytes_needed();
+            let ample = self.space.reserve(Purpose::Optional, bytes);
+            self.store.save_space(ample.is_none());
+            // History is not trimmed during a flush, so it may exceed its budget for a while.
+            let for_history = ample.or_else(|| self.space.reserve(Purpose::Copy, bytes));
+            let factor = u64::from(for_history.is_some()) * (1 + u64::from(self.space.admits(Purpose::Optional)));
+            flushing.limit_history(self.space.history_bytes_max(self.store.history().bytes()).saturating_mul(factor));
             if flushing.write_batch()? {
                 return Ok(());
             }
         }
-    }
-
-    /// Waits while `lacks_space` returns `true`. redb cannot be used after a failed write, so no write is started on a full disk. If the
-    /// node is stopping, returns [`StoreError::stopped`] instead of waiting: the log has everything that is not flushed.
-    async fn wait_while(&self, lacks_space: impl Fn() -> bool) -> Result<(), StoreError> {
-        let mut stall = None;
-        while lacks_space() {
-            if self.space.is_stopping() {
-                return Err(StoreError::stopped());
-            }
-            stall.get_or_insert_with(|| FlushStall::begin(&self.space));
-            sleep(NO_SPACE_RETRY).await;
-        }
-        Ok(())
     }
 
     fn notify(&self, owner: usize, event: FlusherEvent) {
@@ -565,7 +585,7 @@ fn point_after(job: &Job) -> Option<Point> {
         Job::StageBegin(..) => Some(Point::SnapshotBegun),
         Job::Stage(..) | Job::StageHistory(..) => Some(Point::SnapshotRows),
         Job::Install { .. } => Some(Point::SnapshotInstalled),
-        Job::DropRows | Job::TrimLog(_) | Job::UseBlocks | Job::Upkeep => None,
+        Job::DropRows | Job::TrimLog(_) | Job::RaiseLevel(_) | Job::Upkeep => None,
     }
 }
 

@@ -256,6 +256,17 @@ impl Memtable {
         next.map_or(u64::MAX, |(expires, _)| *expires)
     }
 
+    /// Returns the number of rows that expire.
+    #[must_use]
+    pub fn expiring_len(&self) -> usize {
+        self.expiries.len()
+    }
+
+    /// Returns key, expiry time and version of the rows that expire, in order of expiry, without the first `skipped`.
+    pub fn expiring(&self, skipped: usize) -> impl Iterator<Item = (&[u8], u64, u64)> {
+        self.expiries.iter().skip(skipped).map(|(expires, at)| (self.rows.key(*at), *expires, self.rows.version(*at)))
+    }
+
     /// Returns key and version of the rows that have expired at the time `now`, in order of expiry.
     pub fn expired(&self, now: u64) -> impl Iterator<Item = (&[u8], u64)> {
         let expired = self.expiries.iter().take_while(move |(expires, _)| *expires <= now);

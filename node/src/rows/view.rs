@@ -579,7 +579,7 @@ mod tests {
                     Step::Flush => {
                         earlier_base = Some(view.base.clone());
                         flush(&mut view, &store);
-                        store.sweep().unwrap();
+                        store.remove_dropped().unwrap();
                     }
                     Step::Install(keys) => {
                         earlier_base = Some(view.base.clone());

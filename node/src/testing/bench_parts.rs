@@ -41,7 +41,7 @@ impl ShardRows {
     /// If the file cannot be created.
     pub fn new(folder: &Path, cache_bytes: usize) -> Result<Self, Box<dyn Error>> {
         let (mut store, _) = Store::open(&LocalDisk(folder.to_owned()), cache_bytes)?;
-        store.use_blocks();
+        store.raise_level(shkv_proto::feature::level());
         store.create_replica(SHARD, &meta(0))?;
         let base = store.base(SHARD)?;
         Ok(Self { store, view: View::new(base, ShardState::default(), EntryId::default(), 0) })
@@ -225,7 +225,7 @@ impl Groups {
                     replica.persisted(self.writes);
                 }
             }
-            let committed = replica.take_committed().expect("recent entries are in memory");
+            let committed = replica.take_committed(u64::MAX).expect("recent entries are in memory");
             if let Some(last) = committed.last() {
                 self.applied += committed.len() as u64;
                 replica.applied_to(last.index);

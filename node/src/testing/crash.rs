@@ -476,7 +476,7 @@ impl DiskNode {
         }
         let shard_state = shard_state_at(shard.last).encode().expect("the shard state is small");
         self.store.install(id, &shard.meta, &shard_state).expect("the disk works");
-        self.store.sweep().expect("the disk works");
+        self.store.remove_dropped().expect("the disk works");
         let mark = EntryId { index: shard.last, term: shard.term };
         let hard_state = HardState { term: shard.term, vote: 0, commit: shard.last };
         let reset =

@@ -161,7 +161,7 @@ points! {
     ExpiriesRemoved = "flush: replaced rows were removed from the expiry index",
     FlushDone = "flush: after it",
     RunsMerged = "blocks: a step has merged runs",
-    RunsSwept = "blocks: a step has moved runs into the base",
+    RunsCompacted = "blocks: a step has moved runs into the base",
     RowsConverted = "blocks: a step has converted plain rows",
     FileCopied = "rewrite: a part of the file was copied",
     FileReplaced = "rewrite: the file was replaced",
@@ -356,8 +356,14 @@ pub enum Bug {
     TombstoneDroppedEarly = 305,
     /// The filter of a block lacks its first key.
     FilterLacksKey = 306,
-    /// A flush into blocks leaves the entry of a replaced row in the expiry index.
+    /// Compaction leaves the entry of a removed row in the expiry index.
     ExpiryStale = 307,
+    /// An entry of the expiry index counts although a run hides its row.
+    HiddenExpiryTrusted = 330,
+    /// The free pages of redb's file are not returned to the file system.
+    FreePagesKept = 331,
+    /// Entries are applied however little space their flush will have.
+    ApplyOutrunsDisk = 332,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -373,11 +379,14 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 91] = [
+    pub const ALL: [Self; 94] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
         Self::ExpiryStale,
+        Self::HiddenExpiryTrusted,
+        Self::FreePagesKept,
+        Self::ApplyOutrunsDisk,
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,

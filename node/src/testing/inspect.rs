@@ -125,6 +125,7 @@ impl Inspector {
 fn expiring(view: &View) -> Option<(usize, usize)> {
     let (now, mut expired, mut unindexed) = (view.state.clock_ms, view.active.expired(view.state.clock_ms).count(), 0);
     let mut listed = view.base.expired(&[], NEVER, usize::MAX).ok()?;
+    listed.retain(|entry| entry.version.is_some());
     let mut rows = view.base.range((Bound::Unbounded, Bound::Unbounded), false).ok()?;
     while let Some(row) = rows.next().ok()? {
         let expires = row.split().ok()?.expires;

@@ -93,6 +93,8 @@ pub struct SimCluster {
     pub etcd_port: Option<u16>,
     /// The port on which balancers answer as Sentinel, if they do. They need a Redis listener.
     pub sentinel_port: Option<u16>,
+    /// The size of a disk that no fault has filled.
+    pub disk_bytes: u64,
     initial_nodes: usize,
     /// Pending provisioning requests, with the simulated millisecond at which each is carried out.
     requests: Vec<(u64, ProvisionRequest)>,
@@ -133,6 +135,7 @@ impl SimCluster {
             http_port: None,
             etcd_port: None,
             sentinel_port: None,
+            disk_bytes: DISK_BYTES,
             initial_nodes: nodes.into(),
             requests: vec![],
         };
@@ -153,7 +156,8 @@ impl SimCluster {
     pub fn add_node(&mut self, sim: &mut Simulator, name: String, instance: String) -> usize {
         let number = self.nodes.len() as u8 + 1;
         let host = sim.add(name.clone(), NODE_SUBNET, number);
-        let disk = SimDisk::new(PathBuf::from(format!("/{instance}")), sim.rng.random(), DISK_BYTES, sim.trace.clone());
+        let disk =
+            SimDisk::new(PathBuf::from(format!("/{instance}")), sim.rng.random(), self.disk_bytes, sim.trace.clone());
         let process = Arc::default();
         self.nodes.push(SimNode { host, name, disk, process, instance, retired: None, disk_lost: false, refusals: 0 });
         self.nodes.len() - 1

@@ -586,6 +586,17 @@ impl DiskFile for OpenFile {
         self.with(None, |_, file| Ok(file.bytes.len() as u64))
     }
 
+    fn allocated_bytes(&self) -> Option<u64> {
+        self.with(None, |_, file| Ok(file.allocated_bytes())).ok()
+    }
+
+    fn punch_hole(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        self.with(Some(["log: a write", "rows: a write"]), |_, file| {
+            file.punch_hole(offset as usize..(offset + bytes) as usize);
+            Ok(())
+        })
+    }
+
     fn resize(&self, bytes: u64) -> io::Result<()> {
         self.with(Some(["log: a change of length", "rows: a change of length"]), |_, file| {
             file.resize(bytes);

@@ -688,7 +688,7 @@ fn end_fault(sim: &mut Simulator, cluster: &mut SimCluster, action: Action) {
         Action::Resume(host) => sim.pause(host, false),
         Action::HealLinks(links) => links.iter().for_each(|(from, to)| sim.net.heal(*from, *to)),
         Action::ResetLinks(links) => links.iter().for_each(|(from, to)| sim.net.set_link(*from, *to, None)),
-        Action::RestoreCapacity(at) => cluster.nodes[at].disk.set_capacity(super::cluster::DISK_BYTES),
+        Action::RestoreCapacity(at) => cluster.nodes[at].disk.set_capacity(cluster.disk_bytes),
         Action::ResetDiskDelay(host) => {
             if let Some(context) = sim.context(host) {
                 context.disk_delay_ms.store(0, Ordering::Relaxed);

@@ -63,6 +63,14 @@ impl SimFile {
         self.pending.push(UnsyncedChange::Write(offset, bytes.to_vec()));
     }
 
+    /// Frees the blocks of an aligned range, which then has zeroes.
+    pub fn punch_hole(&mut self, range: Range<usize>) {
+        for block in Vec::from_iter(self.blocks.range(blocks(range)).copied()) {
+            self.write(&[0; BLOCK_BYTES], (block * BLOCK_BYTES) as u64);
+            self.blocks.remove(&block);
+        }
+    }
+
     /// Changes the file's length in the cache.
     pub fn resize(&mut self, bytes: u64) {
         self.bytes.resize(bytes as usize, 0);

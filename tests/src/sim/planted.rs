@@ -129,7 +129,9 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::StepSkipsRun | Bug::TombstoneDroppedEarly | Bug::FilterLacksKey => {
             random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, super::snapshot_workload::CHANGED, INDEX_DIFFERS]).long()
         }
-        Bug::ExpiryStale => aimed(directed::EXPIRY_OVERWRITES, &[INDEX_DIFFERS]).long(),
+        Bug::FreePagesKept => aimed(directed::FULL_DISKS, &["full disk: "]).long(),
+        Bug::ApplyOutrunsDisk => aimed(directed::FULL_DISKS, &["full disk: "]).long(),
+        Bug::ExpiryStale | Bug::HiddenExpiryTrusted => aimed(directed::EXPIRY_OVERWRITES, &[INDEX_DIFFERS]).long(),
 
         // Snapshots.
         Bug::FlushOverSnapshot => aimed(directed::RESTART_AFTER_SNAPSHOT, &[LOG_STARTS_LATE]).long(),

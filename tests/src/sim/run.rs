@@ -21,6 +21,7 @@ use crate::checkers::linearizability::Verdict;
 use crate::checkers::replica_equality;
 use parking_lot::Mutex;
 use rand::RngExt;
+use shkv_net::platform::sim::Storage;
 use shkv_node::inspect::{Bug, RowsSummary};
 use shkv_proto::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,8 @@ use std::sync::Arc;
 
 /// Minimum nice value of the threads that run simulations.
 const SIMULATION_NICENESS: i32 = 8;
+/// The reserve of small disks, which is more than the data of any seed.
+const SMALL_DISK_RESERVE_BYTES: u64 = 8 << 20;
 /// Nodes that form the cluster.
 pub(super) const INITIAL_NODES: u8 = 3;
 /// Longest time until a new cluster serves clients, in simulated milliseconds.
@@ -98,6 +101,10 @@ pub fn run(setup: Setup) -> SeedReport {
     if setup.seed % 7 < 2 {
         run.sim.gather_leaders();
     }
+    // Not the lowest bit, by which seeds select their workloads.
+    if setup.seed.count_ones() % 2 == 1 {
+        run.use_real_policy_on_small_disks();
+    }
     match combined::are_in(setup.seed) {
         true => run.run_combined(),
         false => run.run_random_faults(),
@@ -152,6 +159,15 @@ impl Run {
             watchers: Arc::default(),
             violations: vec![],
         }
+    }
+
+    /// Sizes the disks so that puts pass, but optional work stops now and then.
+    fn use_real_policy_on_small_disks(&mut self) {
+        self.sim.storage = Storage::SmallBlocks;
+        self.cluster.tuning.disk_reserve_bytes = SMALL_DISK_RESERVE_BYTES;
+        self.cluster.disk_bytes =
+            2 * SMALL_DISK_RESERVE_BYTES + self.sim.rng.random_range(0..SMALL_DISK_RESERVE_BYTES / 2);
+        self.cluster.nodes.iter().for_each(|node| node.disk.set_capacity(self.cluster.disk_bytes));
     }
 
     /// Starts the cluster and its clients. Returns `false` if no client succeeds within [`BOOT_MS_MAX`].

@@ -5,7 +5,7 @@
 use super::expiry_workload::CLOCK_SKEW_MS_MAX;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use shkv_net::platform::sim::{ConnectionLoss, Host, Link, Net, Trace};
+use shkv_net::platform::sim::{ConnectionLoss, Host, Link, Net, Storage, Trace};
 use shkv_net::task::boxed;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr};
@@ -42,6 +42,8 @@ pub struct Simulator {
     pub slews_clocks: bool,
     /// Whether nodes report idle processors, so that the controller gathers leaders.
     gathers_leaders: bool,
+    /// How the nodes that start from now on store their rows.
+    pub storage: Storage,
 }
 
 /// A host with its address and, while it runs, its process.
@@ -77,7 +79,18 @@ impl Simulator {
         let trace = Trace::new(lines);
         let usual = Link { delay_ms_min: 1, delay_ms_max: rng.random_range(1..=4) };
         let net = Net::new(rng.random(), usual, trace.clone());
-        Self { seed, rng, now_ms: 0, net, trace, hosts: vec![], bug, slews_clocks: false, gathers_leaders: false }
+        Self {
+            seed,
+            rng,
+            now_ms: 0,
+            net,
+            trace,
+            hosts: vec![],
+            bug,
+            slews_clocks: false,
+            gathers_leaders: false,
+            storage: Storage::Arbitrary,
+        }
     }
 
     /// Adds a host with the address 10.0.`group`.`number` and returns its index.
@@ -109,6 +122,7 @@ impl Simulator {
         let unix_began = Duration::from_secs(UNIX_START_SECS) + Duration::from_millis(self.now_ms + skew_ms);
         let context = Host::new(machine.ip, self.net.clone(), seed, unix_began, self.bug, machine.level);
         context.reports_capacity.store(self.gathers_leaders, Ordering::Relaxed);
+        *context.storage.lock() = self.storage;
         if self.slews_clocks {
             let direction = (context.seeded_draw(&[host as u64]) % 3) as i64 - 1;
             context.slew_ppm.store(direction * SLEW_PPM_MAX, Ordering::Relaxed);

@@ -92,6 +92,12 @@ impl Run {
         self.check_all();
     }
 
+    /// Restarts the initial members as processes of this build, one after the other.
+    pub(super) fn upgrade_all(&mut self) {
+        let nodes = (0..usize::from(super::run::INITIAL_NODES)).map(Member::Node);
+        nodes.chain((0..self.cluster.balancers.len()).map(Member::Balancer)).for_each(|it| self.restart(it, LEVEL));
+    }
+
     /// Returns the cluster's feature level as each running node has learned it.
     pub(super) fn levels(&self) -> Vec<u32> {
         let nodes = self.cluster.nodes.iter().filter_map(|node| node.process.inspector.lock().clone()?.level());

@@ -99,3 +99,14 @@ fn guarantees_hold_with_raft_rs_replication_only() {
 fn directed_scenarios_keep_all_guarantees() {
     directed::ALL.into_iter().for_each(|scenario| assert_directed_valid(scenario, share_of(DIRECTED_SEEDS)));
 }
+
+#[test]
+fn deletes_free_full_disks() {
+    assert_directed_valid(directed::FULL_DISKS, 2);
+}
+
+#[test]
+#[ignore = "takes long; .ci/run runs it"]
+fn deletes_free_full_disks_in_all_circumstances() {
+    assert_directed_valid(directed::FULL_DISKS, share_of(5) * directed::FULL_DISK_KINDS);
+}

@@ -1,108 +1,125 @@
-//! Prepares a flush or a snapshot on a nearly full disk, so that it needs little more space than its rows.
+//! Gets the disk space of a job: takes the steps that must precede it, and waits for its reservation.
 
+use super::policy::{Task, Urgency};
 use super::{FlusherThread, sleep};
+use crate::disk::space::{FlushStall, Purpose, Reservation};
 use crate::rows::store::{ShardFlush, StoreError};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Point, reached};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Interval at which the thread checks whether the old read snapshots have ended.
+/// Interval at which a write retries while the disk is full.
+const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
+/// Interval and number of the checks in one wait for the end of old read snapshots.
 const PINNED_CHECK_EVERY: Duration = Duration::from_millis(1);
-/// Number of those checks after which a step takes new pages, if the disk has them.
-const PINNED_CHECKS_MAX: u32 = 50;
+const PINNED_CHECKS: u32 = 50;
+/// Number of those waits after which a job starts anyway, because a reader may itself wait for a job.
+const PINNED_WAITS_MAX: u32 = 100;
+/// Number of [pressing](Urgency::Pressing) steps that a job waits for.
+const PRESSING_STEPS_MAX: u32 = 200;
 
 impl FlusherThread {
-    /// Evicts history, and removes entries from the expiry index, where the flush would otherwise lack space.
-    pub(super) async fn make_room_for(&self, tables: &[ShardFlush]) -> Result<(), StoreError> {
-        self.drop_unused_rows();
-        self.limit_history();
-        while self.space.is_short_for_history()
-            && !self.store.history().is_swept()
-            && !self.space.is_short_of(self.store.small_write_bytes_max())
-        {
-            self.sweep_step()?;
-        }
-        // Simulations take these steps for some flushes, whatever the disk has.
-        let is_forced = |flush: &ShardFlush| self.store.limits().is_arbitrary && flush.table.len().is_multiple_of(3);
-        let mut bytes_left = self.space.replaced_pages_bytes_max();
-        for flush in tables {
-            match self.store.replaced_expiries_bytes_max(flush)? {
-                0 => {}
-                _ if is_forced(flush) => self.remove_replaced_expiries(flush, 1 << 16).await?,
-                bytes if bytes <= bytes_left => bytes_left -= bytes,
-                _ => self.remove_replaced_expiries(flush, self.space.replaced_pages_bytes_max()).await?,
+    /// Reserves `bytes` of pages, their commit, and the pages of earlier transactions that are not in the file yet.
+    pub(super) fn reserve(&self, purpose: Purpose, bytes: u64) -> Option<Reservation> {
+        self.space.refresh();
+        self.space.reserve(purpose, bytes.saturating_add(self.store.small_write_bytes_max()))
+    }
+
+    /// Waits until the disk has space for work that must be done. redb cannot be used after a failed write. If the node
+    /// is stopping, returns [`StoreError::stopped`] instead: the log has everything that is not flushed.
+    pub(super) async fn wait_for_space(&self, bytes: u64) -> Result<Reservation, StoreError> {
+        let mut stall = None;
+        loop {
+            if let Some(reservation) = self.reserve(Purpose::Free, bytes) {
+                return Ok(reservation);
             }
-        }
-        self.release_pages()
-    }
-
-    /// Makes the pages of dropped tables reusable, such as those of an earlier snapshot, if the disk is low.
-    pub(super) async fn make_room_for_snapshot(&self) -> Result<(), StoreError> {
-        let has_room = || !self.space.is_short_of(self.store.small_write_bytes_max());
-        if !self.space.is_low() || self.space.redb_space().bytes() == 0 && self.store.has_no_dropped_tables() {
-            return Ok(());
-        }
-        while has_room() && !self.store.has_no_dropped_tables() {
-            self.store.sweep()?;
-        }
-        if has_room() {
-            self.store.sync_steps()?;
-            self.renew_snapshots(&[], BTreeMap::new())?;
-            self.wait_for_readers(|| true).await;
-        }
-        self.release_pages()
-    }
-
-    /// Takes steps of `step_bytes`, each of which reuses the pages that earlier ones have replaced.
-    async fn remove_replaced_expiries(&self, flush: &ShardFlush, step_bytes: u64) -> Result<(), StoreError> {
-        let mut next = 0;
-        while next < flush.table.len() {
-            self.wait_while(|| self.space.is_short_of(step_bytes + self.store.small_write_bytes_max())).await?;
-            next = self.store.remove_replaced_expiries(flush, next, step_bytes)?;
-            self.wait_while(|| self.space.is_short_of(self.store.small_write_bytes_max())).await?;
-            self.store.sync_steps()?;
-            #[cfg(debug_assertions)]
-            if reached(Point::ExpiriesRemoved) {
+            if self.store.may_return_pages() {
+                self.store.return_pages(u64::MAX);
+                continue;
+            }
+            if self.space.is_stopping() {
                 return Err(StoreError::stopped());
             }
-            self.renew_snapshots(&[], BTreeMap::new())?;
-            self.wait_for_readers(|| self.space.has_margin_after(step_bytes)).await;
+            stall.get_or_insert_with(|| FlushStall::begin(&self.space));
+            sleep(NO_SPACE_RETRY).await;
+        }
+    }
+
+    /// Takes the steps that must precede a job that writes rows.
+    pub(super) async fn make_room(&mut self) -> Result<(), StoreError> {
+        let mut steps = 0;
+        let mut waits = 0;
+        while let Some(step) = self.plan_step().filter(|_| !self.space.is_stopping()) {
+            steps += 1;
+            waits = if step.task == Task::WaitForReaders { waits + 1 } else { 0 };
+            let must_precede = match step.urgency {
+                Urgency::Optional | Urgency::Useful | Urgency::Needed => false,
+                Urgency::Pressing => steps <= PRESSING_STEPS_MAX && waits <= 1,
+                Urgency::Blocking => waits <= PINNED_WAITS_MAX,
+            };
+            if !must_precede {
+                break;
+            }
+            self.take_step(step).await?;
         }
         Ok(())
     }
 
-    /// Waits until the read snapshots from before the last step have ended. Waits for a long one, such as a snapshot
-    /// that is sent to a follower, only unless the file `may_grow`.
-    async fn wait_for_readers(&self, may_grow: impl Fn() -> bool) {
-        for checks in 0.. {
-            self.drop_unused_rows();
-            let gives_up = checks >= PINNED_CHECKS_MAX && may_grow();
-            if !self.store.is_last_step_pinned() || gives_up || self.space.is_stopping() {
-                return;
+    /// Removes entries from plain expiry indexes in steps, unless the flush can afford a page for each.
+    pub(super) async fn remove_replaced_expiries(&mut self, tables: &[ShardFlush]) -> Result<(), StoreError> {
+        let mut reservations = Vec::new();
+        for flush in tables {
+            let bytes = self.store.replaced_expiries_bytes_max(flush)?;
+            // Simulations take these steps for some flushes, whatever the disk has.
+            let is_forced = self.store.limits().is_arbitrary && flush.table.len().is_multiple_of(3);
+            if bytes == 0 {
+                continue;
             }
-            if checks % PINNED_CHECKS_MAX == PINNED_CHECKS_MAX - 1 {
-                // A replica that was being created or installed has missed its renewal. An error recurs in the flush.
-                let _ = self.renew_snapshots(&[], BTreeMap::new());
+            if let Some(reservation) = self.reserve(Purpose::Grow, bytes).filter(|_| !is_forced) {
+                reservations.push(reservation);
+                continue;
+            }
+            let mut next = 0;
+            while next < flush.table.len() {
+                let step_bytes = self.step_bytes();
+                let reservation = self.wait_for_space(step_bytes).await?;
+                next = self.store.remove_replaced_expiries(flush, next, step_bytes)?;
+                self.release_pages().await?;
+                drop(reservation);
+                #[cfg(debug_assertions)]
+                if reached(Point::ExpiriesRemoved) {
+                    return Err(StoreError::stopped());
+                }
+                self.make_room().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the pages free that earlier transactions have replaced, unless a long read keeps them. redb frees them in
+    /// the first commit after they are durable and no read snapshot has them.
+    pub(super) async fn release_pages(&mut self) -> Result<(), StoreError> {
+        self.upkeep.has_replaced_pages = true;
+        self.store.sync_steps()?;
+        self.renew_snapshots(&[], BTreeMap::new())?;
+        self.wait_for_readers().await;
+        if self.store.pinned_syncs() == 0 && self.reserve(Purpose::Free, 0).is_some() {
+            self.store.sync()?;
+            self.upkeep.has_replaced_pages = false;
+        }
+        Ok(())
+    }
+
+    /// Waits briefly for the end of the read snapshots from before the last sync of steps.
+    pub(super) async fn wait_for_readers(&self) {
+        for _ in 0..PINNED_CHECKS {
+            self.drop_unused_rows();
+            if self.store.pinned_syncs() == 0 || self.space.is_stopping() {
+                return;
             }
             sleep(PINNED_CHECK_EVERY).await;
         }
-    }
-
-    /// Makes the pages reusable that earlier transactions have replaced, if the disk is low. redb does that only at the
-    /// end of a durable transaction, so the next one would take new pages.
-    pub(super) fn release_pages(&self) -> Result<(), StoreError> {
-        let is_useful = self.space.is_low() && !self.space.is_short_for_flush(0);
-        if is_useful && !self.space.is_short_of(self.store.small_write_bytes_max()) {
-            self.store.sync()
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Makes the free space include the pages of earlier transactions, where that matters.
-    pub(super) fn write_buffered_if_scarce(&self) -> Result<(), StoreError> {
-        if self.space.is_low() { self.store.write_buffered_if_scarce(self.space.free_bytes()) } else { Ok(()) }
     }
 
     pub(super) fn drop_unused_rows(&self) {

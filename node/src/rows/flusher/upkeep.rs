@@ -1,41 +1,40 @@
-//! The work of the flusher between its jobs: removes dropped tables and unneeded history, sweeps runs into their base,
-//! and returns unused space. Each kind proceeds in short steps, so that no job waits long.
+//! The work of the flusher between its jobs: carries out what the [policy](super::policy) decides, and rests after each
+//! step, so that other threads can use the disk.
 
 use super::FlusherThread;
+use super::policy::{self, QUIET_AFTER, Task, UpkeepState, Urgency};
 use crate::clock::Clock;
-use crate::rows::store::{Background, RewriteProgress, STEP_BYTES_MAX, SpaceSurvey, Store, StoreError, UnusedSpace};
+use crate::disk::space::{Purpose, Reservation};
+use crate::rows::store::{FLUSHED_FACTOR, RewriteProgress, StoreError, UnusedSpace};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Point, reached};
 use crate::testing::idle_times::idle_time;
 use crate::thread_timer::ThreadTimer;
-use shkv_proto::ShardId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// After removing a part of the dropped tables, the thread waits this many times as long, and at least [`REST_MIN`], so
-/// that other threads can use the disk. A new job ends the wait.
-const REST_FACTOR: u32 = 3;
-const REST_MIN: Duration = Duration::from_millis(20);
 /// Interval at which an idle flusher checks the disk and the file.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which the unused space is estimated.
 const ESTIMATE_EVERY: Duration = Duration::from_secs(2);
-
-/// Time since the last flush after which runs are swept slowly, and quickly. While flushes are frequent, a sweep would
-/// rewrite a page for each row, which runs are meant to avoid.
-const SLOW_SWEEP_AFTER: Duration = Duration::from_secs(2);
-const QUICK_SWEEP_AFTER: Duration = Duration::from_secs(10);
-/// The rest after a step as a percentage of its duration: for slow sweeps, for urgent work while flushes are frequent,
-/// and for all work once they have stopped.
+/// The least pause in a simulation, whose time passes only in pauses.
+const SIMULATED_PAUSE: Duration = Duration::from_millis(20);
+/// Time since the last flush after which all steps are quick.
+const QUICK_AFTER: Duration = Duration::from_secs(10);
+/// The rest after a step as a percentage of its duration: for work that can wait, for needed work while flushes are
+/// frequent, and for quick steps.
 const SLOW_REST_PERCENT: u32 = 900;
 const BUSY_REST_PERCENT: u32 = 100;
-const IDLE_REST_PERCENT: u32 = 25;
-/// An optional sweep also rests this multiple of the time that it has waited for a processor, up to a limit. So it takes
-/// a few percent of a busy machine, whose reads lose less by the run than they would by its sweep.
+const QUICK_REST_PERCENT: u32 = 25;
+/// An optional step also rests this multiple of the time that it has waited for a processor, up to a limit. So it takes
+/// a few percent of a busy machine, whose reads lose less by the run than they would by its compaction.
 const CONTENDED_REST_FACTOR: u32 = 8;
 const CONTENDED_REST_MAX: Duration = Duration::from_secs(2);
-/// Bytes of steps after which they are made durable, so that the pages that they have freed are reused.
-const UNSYNCED_BYTES_MAX: u64 = 8 * STEP_BYTES_MAX;
+/// A step takes at most this fraction of the free space, but needs [`STEP_BYTES_MIN`].
+const STEP_DIVISOR: u64 = 6;
+const STEP_BYTES_MIN: u64 = 128 << 10;
+/// Number of steps after which they are made durable, so that the pages that they have freed are reused.
+const UNSYNCED_STEPS_MAX: u64 = 8;
 /// Time since the last flush after which the space that flushes need is returned, too.
 const IDLE_AFTER: Duration = Duration::from_secs(45);
 /// Time between two rewrites of the file; after a failed one, [`RETRY_FACTOR`] times as long.
@@ -45,37 +44,38 @@ const RETRY_FACTOR: u32 = 6;
 /// The state of the work between jobs. Times are read from `clock`.
 pub(super) struct Upkeep {
     clock: Clock,
-    /// Pause before the next part of the dropped tables while the queue is empty.
-    rest: Duration,
-    /// The measurement of the space that was unused at the start; `None` once it is complete.
-    survey: Option<SpaceSurvey>,
     flushed_at: Duration,
-    /// The earliest times for the next step of a sweep of runs or of a rewrite, for an estimate, and for a rewrite.
+    /// The earliest times for the next step, for an estimate, and for a rewrite.
     step_at: Duration,
     estimate_at: Duration,
     rewrite_at: Duration,
     /// `None` until the first estimate.
     unused: Option<UnusedSpace>,
+    /// Whether the last rewrite was impossible, so that free pages are returned instead.
+    cannot_rewrite: bool,
+    /// See [`UpkeepState::has_replaced_pages`].
+    pub(super) has_replaced_pages: bool,
 }
 
-/// The pause after a step: a percentage of its duration, and a fixed part.
-#[derive(Clone, Copy)]
-struct Rest {
-    percent: u32,
-    extra: Duration,
+/// A step with its space.
+pub(super) struct PlannedStep {
+    pub(super) task: Task,
+    pub(super) urgency: Urgency,
+    disk_bytes: u64,
+    reservation: Option<Reservation>,
 }
 
 impl Upkeep {
-    pub(super) fn new(store: &Store) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             clock: Clock::start(),
-            rest: REST_MIN,
-            survey: Some(SpaceSurvey::begin(store.redb_space())),
             flushed_at: Duration::ZERO,
             step_at: Duration::ZERO,
             estimate_at: Duration::ZERO,
-            rewrite_at: SLOW_SWEEP_AFTER,
+            rewrite_at: QUIET_AFTER,
             unused: None,
+            cannot_rewrite: false,
+            has_replaced_pages: true,
         }
     }
 
@@ -85,118 +85,120 @@ impl Upkeep {
 }
 
 impl FlusherThread {
-    /// Records a flush. A small one does not postpone sweeps: an idle node may flush each write of the system shard.
+    /// Records a flush. A small one postpones no work: an idle node may flush each write of the system shard.
     pub(super) fn note_flush(&mut self, bytes: u64) {
         if bytes >= self.store.limits().step_bytes as u64 {
             self.upkeep.flushed_at = self.upkeep.now();
+        }
+        if !self.store.history().is_trimmed() || !self.space.admits(Purpose::Optional) {
+            self.upkeep.step_at = Duration::ZERO;
         }
     }
 
     /// Returns the time until [`FlusherThread::keep_up`] is due while the queue is empty.
     pub(super) fn pause(&self) -> Duration {
-        // Simulated time passes only in pauses.
-        let least = if self.store.limits().is_arbitrary { REST_MIN } else { Duration::ZERO };
-        if self.upkeep.survey.is_some() && self.needs_survey() {
-            return least;
-        }
-        let until_step = self.upkeep.step_at.checked_sub(self.upkeep.now());
-        let until_step = until_step.unwrap_or(Duration::ZERO).max(least).min(CHECK_EVERY);
-        if self.store.is_swept() { until_step } else { until_step.min(self.upkeep.rest) }
+        let least = if shkv_net::platform::is_simulated() { SIMULATED_PAUSE } else { Duration::ZERO };
+        self.upkeep.step_at.saturating_sub(self.upkeep.now()).clamp(least, CHECK_EVERY)
     }
 
-    /// Takes the steps that are due.
-    pub(super) fn keep_up(&mut self) -> Result<(), StoreError> {
-        self.survey_step()?;
-        if !self.store.is_swept() && !self.space.is_short_of(self.store.small_write_bytes_max()) {
-            let started = self.upkeep.now();
-            self.sweep_step()?;
-            self.upkeep.rest = ((self.upkeep.now() - started) * REST_FACTOR).max(REST_MIN);
-        }
+    /// Takes the next step, if it is due.
+    pub(super) async fn keep_up(&mut self) -> Result<(), StoreError> {
         if self.upkeep.now() >= self.upkeep.estimate_at {
             self.estimate_unused()?;
         }
         let started = self.upkeep.now();
-        if started >= self.upkeep.step_at {
-            let rest = self.next_step()?;
-            let now = self.upkeep.now();
-            self.upkeep.step_at =
-                now + rest.map_or(CHECK_EVERY, |rest| (now - started) * rest.percent / 100 + rest.extra);
+        if started < self.upkeep.step_at {
+            return Ok(());
         }
+        // Jobs must not wait for readers in the place of a step.
+        let Some(step) = self.plan_step().filter(|step| step.task != Task::WaitForReaders) else {
+            self.upkeep.step_at = started + CHECK_EVERY;
+            return Ok(());
+        };
+        let percent = match step.urgency {
+            Urgency::Pressing | Urgency::Blocking => 0,
+            _ if started - self.upkeep.flushed_at >= QUICK_AFTER => QUICK_REST_PERCENT,
+            Urgency::Needed => BUSY_REST_PERCENT,
+            Urgency::Optional | Urgency::Useful => SLOW_REST_PERCENT,
+        };
+        let timer = (step.urgency == Urgency::Optional).then(ThreadTimer::start);
+        self.take_step(step).await?;
+        let contended = timer.map_or(Duration::ZERO, |timer| timer.waited() * CONTENDED_REST_FACTOR);
+        let now = self.upkeep.now();
+        self.upkeep.step_at = now + (now - started) * percent / 100 + contended.min(CONTENDED_REST_MAX);
         Ok(())
     }
 
-    /// Removes a part of the unneeded history and of the dropped tables.
-    pub(super) fn sweep_step(&self) -> Result<(), StoreError> {
-        if self.store.sweep_history()? {
-            while self.store.history().is_behind() && self.store.sweep_history()? {}
-            self.limit_history();
-            self.renew_snapshots(&[], BTreeMap::new())?;
-        }
-        if self.store.has_no_dropped_tables() { Ok(()) } else { self.store.sweep() }
+    /// Returns the disk space of the next step.
+    pub(super) fn step_bytes(&self) -> u64 {
+        (self.space.last_free_bytes() / STEP_DIVISOR).max(STEP_BYTES_MIN).min(self.store.limits().step_disk_bytes)
     }
 
-    fn needs_survey(&self) -> bool {
-        self.space.is_full() && !self.space.redb_space().is_fragmented()
+    /// Returns the bytes of free pages that the file system should get back.
+    pub(super) fn wanted_bytes(&self) -> u64 {
+        let wants_all = self.upkeep.cannot_rewrite && self.space.redb_space().returnable_bytes() > 0;
+        if wants_all || self.store.limits().is_arbitrary { u64::MAX } else { self.space.wanted_bytes() }
     }
 
-    /// Continues the measurement while its result is needed. Otherwise it starts again.
-    fn survey_step(&mut self) -> Result<(), StoreError> {
-        let is_needed = self.needs_survey();
-        let Some(survey) = &mut self.upkeep.survey else { return Ok(()) };
-        if !is_needed {
-            *survey = SpaceSurvey::begin(self.store.redb_space());
-        } else if self.store.survey_step(survey)? {
-            self.upkeep.survey = None;
-        }
-        Ok(())
+    /// Reserves the space of a step, and decides what to use it for.
+    pub(super) fn plan_step(&self) -> Option<PlannedStep> {
+        self.drop_unused_rows();
+        self.space.refresh();
+        let disk_bytes = self.step_bytes();
+        let bytes = disk_bytes + self.store.small_write_bytes_max();
+        let purposes = [Purpose::Optional, Purpose::Grow, Purpose::Copy, Purpose::Maintain, Purpose::Free];
+        let (room, reservation) =
+            purposes.into_iter().find_map(|it| Some((it, self.space.reserve(it, bytes)?))).unzip();
+        self.store.save_space(room != Some(Purpose::Optional));
+        let (task, urgency) = policy::decide(&UpkeepState {
+            room,
+            wants_pages: self.wanted_bytes() > 0,
+            has_free_pages: self.store.may_return_pages(),
+            has_replaced_pages: self.upkeep.has_replaced_pages,
+            pinned_syncs: self.store.pinned_syncs(),
+            has_dropped_tables: !self.store.has_no_dropped_tables(),
+            has_old_history: !self.store.history().is_trimmed(),
+            is_history_behind: self.store.history().is_behind(),
+            is_rewriting: self.store.is_rewriting(),
+            can_free_replaced_file: self.store.can_free_replaced_file(),
+            quiet: self.upkeep.now() - self.upkeep.flushed_at,
+            trees: self.store.trees(),
+        })?;
+        Some(PlannedStep { task, urgency, disk_bytes, reservation })
     }
 
-    /// Takes a step of a rewrite or of a sweep of runs. Returns the rest that it earns; `None` if no step is due.
-    fn next_step(&mut self) -> Result<Option<Rest>, StoreError> {
-        let quiet = self.upkeep.now() - self.upkeep.flushed_at;
-        let percent = |busy: u32| if quiet < QUICK_SWEEP_AFTER { busy } else { IDLE_REST_PERCENT };
-        let rest = |busy: u32| Some(Rest { percent: percent(busy), extra: Duration::ZERO });
-        if self.store.is_rewriting() {
-            return self.rewrite_step().map(|()| rest(BUSY_REST_PERCENT));
-        }
-        if self.store.free_replaced_file() {
-            return Ok(Some(Rest { percent: SLOW_REST_PERCENT, extra: Duration::ZERO }));
-        }
-        // No write waits for a sweep, so it leaves the emergency reserve to the log.
-        let has_room = || !self.space.is_short_for_flush(0) && !self.space.is_short_of(STEP_BYTES_MAX);
-        let is_quiet = quiet >= SLOW_SWEEP_AFTER;
-        match self.store.background() {
-            Some(_) if self.store.are_steps_pinned() => Ok(Some(Rest { percent: 0, extra: REST_MIN })),
-            Some(Background::Urgent(shard)) if has_room() => {
-                self.move_rows(shard, Store::sweep_runs).map(|()| rest(BUSY_REST_PERCENT))
+    pub(super) async fn take_step(&mut self, step: PlannedStep) -> Result<(), StoreError> {
+        let PlannedStep { task, disk_bytes, reservation: _reservation, .. } = step;
+        tracing::debug!(?task, disk_bytes, free = self.space.last_free_bytes(), "takes a step");
+        self.upkeep.has_replaced_pages |= matches!(task, Task::RemoveDropped | Task::TrimHistory | Task::Compact(..));
+        match task {
+            Task::ReturnPages => self.store.return_pages(self.wanted_bytes()),
+            Task::ReleasePages => self.release_pages().await?,
+            Task::WaitForReaders => {
+                self.renew_snapshots(&[], BTreeMap::new())?; // a replica that was being created has missed them
+                self.wait_for_readers().await;
             }
-            Some(Background::Mergeable(shard)) if is_quiet && has_room() => {
-                self.move_rows(shard, Store::merge_runs).map(|()| rest(SLOW_REST_PERCENT))
+            Task::RemoveDropped => self.store.remove_dropped()?,
+            Task::TrimHistory => {
+                self.store.trim_history(disk_bytes)?;
+                // On a low disk, the trim's space must come back first. Otherwise all history would be evicted.
+                if self.space.admits(Purpose::Optional) {
+                    self.limit_history();
+                }
+                self.renew_snapshots(&[], BTreeMap::new())?;
             }
-            Some(Background::Optional(shard)) if is_quiet && has_room() => {
-                let timer = ThreadTimer::start();
-                self.move_rows(shard, Store::sweep_runs)?;
-                let extra = (timer.waited() * CONTENDED_REST_FACTOR).min(CONTENDED_REST_MAX);
-                Ok(Some(Rest { percent: percent(SLOW_REST_PERCENT), extra }))
+            Task::Rewrite => self.rewrite_step()?,
+            Task::FreeReplacedFile => drop(self.store.free_replaced_file()),
+            Task::Compact(tree, step) => {
+                let has_ended_table = self.store.compact(tree, &step, disk_bytes)?;
+                if has_ended_table || self.store.unsynced_bytes_max() >= UNSYNCED_STEPS_MAX * disk_bytes {
+                    self.store.sync_steps()?;
+                    self.renew_snapshots(&[], BTreeMap::new())?;
+                    if self.store.pinned_syncs() == 1 && self.wanted_bytes() > 0 {
+                        self.wait_for_readers().await;
+                    }
+                }
             }
-            Some(Background::Urgent(_) | Background::Mergeable(_) | Background::Optional(_)) | None => Ok(None),
-        }
-    }
-
-    /// Takes a step that returns whether it was the last one for the shard.
-    fn move_rows(
-        &self,
-        shard: ShardId,
-        step: fn(&Store, ShardId) -> Result<bool, StoreError>,
-    ) -> Result<(), StoreError> {
-        self.release_pages()?;
-        let is_complete = step(&self.store, shard)?;
-        if is_complete {
-            tracing::debug!(%shard, "completed a merge or a sweep of all runs");
-        }
-        if is_complete || self.space.is_low() || self.store.unsynced_bytes_max() >= UNSYNCED_BYTES_MAX {
-            self.store.sync_steps()?;
-            self.renew_snapshots(&[], BTreeMap::new())?;
         }
         Ok(())
     }
@@ -205,34 +207,25 @@ impl FlusherThread {
     fn estimate_unused(&mut self) -> Result<(), StoreError> {
         let now = self.upkeep.now();
         self.upkeep.estimate_at = now + ESTIMATE_EVERY;
+        self.store.balance_caches();
         let usage = self.store.usage()?;
         let unused = self.upkeep.unused.get_or_insert_with(|| UnusedSpace::new(usage, false));
         let returnable_bytes = unused.returnable_bytes(usage, now - self.upkeep.flushed_at >= idle_time(IDLE_AFTER));
         self.space.redb_space().record_usage(usage.disk_bytes, returnable_bytes);
-        if self.store.has_replaced_file() {
-            return self.renew_snapshots(&[], BTreeMap::new()); // a replica that was being created has missed them
-        }
-
-        if self.store.are_steps_pinned() {
-            self.renew_snapshots(&[], BTreeMap::new())?; // for the same reason
+        if self.store.has_replaced_file() || self.store.pinned_syncs() > 0 {
+            self.renew_snapshots(&[], BTreeMap::new())?; // a replica that was being created has missed them
         }
 
         let Some(used_bytes) = usage.used_bytes else { return Ok(()) };
         let is_wanted = returnable_bytes > 0 || self.store.limits().is_arbitrary;
-        if is_wanted
-            && now >= self.upkeep.rewrite_at
-            && !self.store.is_rewriting()
-            && self.store.has_no_dropped_tables()
-        {
-            // Gaps that were too small count again once half of the rows were deleted, or the disk has space.
-            let space = self.space.redb_space();
-            if !space.is_fragmented() || space.bytes() >= used_bytes || !space.is_low() {
-                space.record_unused(returnable_bytes / 2); // the estimate may be too high
-            }
-            if self.space.has_room_for_copy(used_bytes + used_bytes / 4) {
+        let is_busy =
+            self.store.is_rewriting() || self.store.has_replaced_file() || !self.store.has_no_dropped_tables();
+        if is_wanted && now >= self.upkeep.rewrite_at && !is_busy {
+            self.upkeep.cannot_rewrite = true;
+            if self.reserve(Purpose::Optional, used_bytes + used_bytes / 4).is_some() {
                 tracing::debug!(usage.disk_bytes, used_bytes, "rewrites the file of the rows");
                 self.upkeep.rewrite_at = now + REWRITE_PAUSE * RETRY_FACTOR;
-                self.store.begin_rewrite(self.space.data_dir.rows());
+                self.upkeep.cannot_rewrite = !self.store.begin_rewrite(self.space.data_dir.rows());
             }
         }
         Ok(())
@@ -240,7 +233,8 @@ impl FlusherThread {
 
     fn rewrite_step(&mut self) -> Result<(), StoreError> {
         loop {
-            if !self.space.has_room_for_copy(0) {
+            let reservation = self.reserve(Purpose::Optional, FLUSHED_FACTOR * self.store.limits().copied_bytes as u64);
+            if reservation.is_none() {
                 self.store.abort_rewrite("the disk has no room for a copy of the rows");
             }
             let progress = self.store.rewrite_step()?;
@@ -252,6 +246,7 @@ impl FlusherThread {
                 RewriteProgress::Behind => {}
                 RewriteProgress::Copying => return Ok(()),
                 RewriteProgress::Failed => {
+                    self.upkeep.cannot_rewrite = true;
                     self.upkeep.rewrite_at = self.upkeep.now() + REWRITE_PAUSE * RETRY_FACTOR;
                     return Ok(());
                 }

@@ -194,7 +194,7 @@ impl Replica {
     }
 
     fn sweep(&mut self) {
-        self.store.sweep_history().unwrap();
+        self.store.trim_history(1 << 20).unwrap();
         self.view.get_mut().base = self.store.base(SHARD).unwrap();
     }
 
@@ -288,7 +288,7 @@ proptest! {
             replica = replica.run(&Step::Release(0));
         }
         replica.flush_all();
-        while !replica.store.history().is_swept() {
+        while !replica.store.history().is_trimmed() {
             replica.sweep();
         }
         replica.check();

@@ -1,10 +1,9 @@
 //! Reads of a shard's flushed rows, from the row cache or from redb.
 
-use super::blocks::{BaseRow, MergedRows, RowTables};
+use super::blocks::{BaseRow, Layout, MergedRows, RowTables, Tree};
 use super::error::StoreError;
 use super::rows_file::RowsFile;
 use super::stored_row::{StoredRow, decode_row};
-use super::tables::{Rows, rows_named};
 use crate::optimisation::Optimisation;
 use crate::rows::change_log::ChangeReader;
 use crate::rows::memtable::common_prefix_len;
@@ -14,7 +13,7 @@ use crate::rows::store::history_table::{HistoryTable, OldRows};
 use crate::rows::store::read_latency::ReadLatency;
 use crate::rows::store::row_cache::BaseCache;
 use bytes::{BufMut, Bytes, BytesMut};
-use redb::{ReadTransaction, TableError};
+use redb::ReadTransaction;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::ShardId;
 use shkv_proto::message::{NEVER, Scan};
@@ -30,7 +29,7 @@ pub type SharedSnapshot = Arc<ReadSnapshot>;
 /// The tables of a shard in one read transaction.
 pub struct ReadSnapshot {
     /// The index of expiring rows; `None` if the shard never had any.
-    pub(super) expiries: Option<Rows>,
+    pub(super) expiries: Option<RowTables>,
     /// Old rows and changes; `None` if the shard has none.
     history: Option<HistoryTable>,
     pub(super) tables: RowTables,
@@ -39,15 +38,11 @@ pub struct ReadSnapshot {
 
 impl ReadSnapshot {
     pub(super) fn of(file: &Arc<RowsFile>, read: &ReadTransaction, shard: ShardId) -> Result<Self, StoreError> {
-        let expiries = match read.open_table(rows_named(&expiries::name(shard))) {
-            Ok(expiries) => Some(expiries),
-            Err(TableError::TableDoesNotExist(_)) => None,
-            Err(error) => return Err(StoreError::of(error)),
-        };
+        let open = |tree| RowTables::open(file, read, tree, Layout::read(read, tree)?.as_ref());
         Ok(Self {
-            expiries,
+            expiries: open(Tree::Expiries(shard))?,
             history: HistoryTable::open(read, shard)?,
-            tables: RowTables::open(file, read, shard)?,
+            tables: open(Tree::Rows(shard))?.ok_or_else(|| StoreError::invalid("the table of a shard"))?,
             _generation: file.generations.current(),
         })
     }
@@ -184,7 +179,7 @@ impl FlushedRows {
         }
     }
 
-    /// Returns the expiry time of the first expiring row after the [position](ExpiringRow::position) `after`, or [`NEVER`].
+    /// Returns the expiry time of the first entry of the index after the [position](ExpiringRow::position) `after`, or [`NEVER`].
     ///
     /// # Errors
     /// [`StoreError`].
@@ -192,14 +187,18 @@ impl FlushedRows {
         Ok(self.expired(after, NEVER, 1)?.first().map_or(NEVER, |row| row.expires()))
     }
 
-    /// Returns up to `count` rows that have expired at the shard clock `now`, sorted by expiry time, starting after the
+    /// Returns up to `count` entries of the index that have expired at the shard clock `now`, sorted by expiry time, starting after the
     /// [position](ExpiringRow::position) `after`.
     ///
     /// # Errors
     /// [`StoreError`].
     pub fn expired(&self, after: &[u8], now: u64, count: usize) -> Result<Vec<ExpiringRow>, StoreError> {
-        let expiries = self.flushed.as_ref().and_then(|flushed| flushed.rows.expiries.as_ref());
-        expiries.map_or(Ok(vec![]), |expiries| expiries::read(expiries, after, now, count))
+        let Some(ReadSnapshot { expiries: Some(index), tables, .. }) = self.flushed.as_ref().map(|it| &*it.rows) else {
+            return Ok(vec![]);
+        };
+        let mut entries = expiries::read(index, after, now, count)?;
+        expiries::mark_outdated(&mut entries, tables)?;
+        Ok(entries)
     }
 
     /// Returns the row of a key from redb, bypassing the row cache. Expired rows are returned, too.

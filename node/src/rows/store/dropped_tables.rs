@@ -11,7 +11,8 @@ use redb::{ReadableTable, TableHandle};
 use std::ops::Bound;
 
 /// Maximum bytes of rows and number of tables that one step removes.
-const SWEEP: (usize, usize) = (4 << 20, 64);
+const STEP_BYTES: usize = 4 << 20;
+const STEP_TABLES: usize = 64;
 /// Estimated overhead of a stored row, in bytes.
 const ROW_BYTES: usize = 8;
 
@@ -65,7 +66,7 @@ impl DroppedTables {
 
 /// Removes about `budget` bytes of rows from the front of a table, and subtracts their size from `budget`. Returns `true` if the whole
 /// table was removed.
-fn sweep(txn: &Transaction, name: &str, budget: &mut usize) -> Result<bool, StoreError> {
+fn remove_front(txn: &Transaction, name: &str, budget: &mut usize) -> Result<bool, StoreError> {
     let mut table: Table<'_> = txn.table(name)?;
     let mut end = None;
     for (number, row) in table.range::<&[u8]>(..).map_err(StoreError::of)?.enumerate() {
@@ -92,31 +93,23 @@ impl Store {
         self.dropped_tables.is_empty()
     }
 
-    /// Returns whether nothing is left to remove, neither dropped tables nor rows of history tables.
-    #[must_use]
-    pub fn is_swept(&self) -> bool {
-        self.dropped_tables.is_empty() && self.history.is_swept()
-    }
-
     /// Removes the next few megabytes of dropped tables.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn sweep(&self) -> Result<(), StoreError> {
-        let numbers: Vec<u64> = self.dropped_tables.all.lock().0.iter().copied().take(SWEEP.1).collect();
-        let (mut budget, mut removed) = (SWEEP.0, vec![]);
+    pub fn remove_dropped(&self) -> Result<(), StoreError> {
+        let numbers: Vec<u64> = self.dropped_tables.all.lock().0.iter().copied().take(STEP_TABLES).collect();
+        let (mut budget, mut removed) = (STEP_BYTES, vec![]);
         let work = |txn: &Transaction| {
             for number in &numbers {
-                if !sweep(txn, &name(*number), &mut budget)? {
+                if !remove_front(txn, &name(*number), &mut budget)? {
                     break;
                 }
                 removed.push(*number);
             }
             Ok(())
         };
-        // redb shrinks its file only with a durable transaction.
-        if self.redb_space().is_low() { self.write(work) } else { self.write_unsynced(SMALL_WRITE_BYTES_MAX, work) }?;
-        self.redb_space().record_flush(0, (SWEEP.0 - budget) as u64);
+        self.write_unsynced(SMALL_WRITE_BYTES_MAX, work)?;
         self.dropped_tables.all.lock().0.retain(|number| !removed.contains(number));
         Ok(())
     }

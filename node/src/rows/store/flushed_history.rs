@@ -16,6 +16,8 @@ static NOTHING: Retention = Retention { revisions: Vec::new(), changes_after: No
 pub(super) struct FlushedHistory {
     shards: BTreeMap<ShardId, ShardHistory>,
     added_bytes: u64,
+    /// The most bytes of old rows or changes that a batch can find.
+    batch_bytes_max: usize,
 }
 
 struct ShardHistory {
@@ -53,7 +55,11 @@ impl FlushedHistory {
             };
             (needs_table || header.is_some()).then_some((flush.shard, history))
         });
-        Self { shards: shards.collect(), added_bytes: 0 }
+        let bytes_of = |flush: &ShardFlush| {
+            flush.table.bytes() + store.sizes.of(flush.shard).bytes.map_or(BATCH_BYTES, |bytes| bytes as usize)
+        };
+        let batch_bytes_max = flushes.iter().map(bytes_of).sum::<usize>().min(BATCH_BYTES);
+        Self { shards: shards.collect(), added_bytes: 0, batch_bytes_max }
     }
 
     /// Returns whether the flush may write old rows or changes.
@@ -76,7 +82,7 @@ impl FlushedHistory {
 
     /// Returns the maximum bytes of pages for a batch whose current rows take `rows_bytes`.
     pub(super) fn with_history(&self, rows_bytes: usize) -> u64 {
-        (if self.is_kept() { 2 * (rows_bytes + BATCH_BYTES) } else { rows_bytes }) as u64
+        (if self.is_kept() { 2 * (rows_bytes + self.batch_bytes_max) } else { rows_bytes }) as u64
     }
 
     pub(super) fn retention(&self, shard: ShardId) -> &Retention {
@@ -92,10 +98,6 @@ impl FlushedHistory {
         }
     }
 
-    pub(super) fn added_bytes(&self) -> u64 {
-        self.added_bytes
-    }
-
     /// Writes the next few megabytes of changes. Returns `false` if none are left.
     pub(super) fn write_changes(&mut self, store: &Store, flushes: &[ShardFlush]) -> Result<bool, StoreError> {
         for flush in flushes {
@@ -105,7 +107,7 @@ impl FlushedHistory {
                 continue;
             }
             let mut bytes = 0;
-            store.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * BATCH_BYTES as u64, |txn| {
+            store.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * self.batch_bytes_max as u64, |txn| {
                 let mut table = history_table::open_for_writing(txn, flush.shard)?;
                 for (last, block) in blocks {
                     let key = changes_key(*last);
@@ -141,7 +143,7 @@ impl FlushedHistory {
         Ok(())
     }
 
-    /// Passes the state of the tables to the sweeps, after the flush is durable.
+    /// Passes the state of the tables to the trims, after the flush is durable.
     pub(super) fn publish(&mut self, store: &Store) {
         for (id, shard) in std::mem::take(&mut self.shards) {
             match shard.header {

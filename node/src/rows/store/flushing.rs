@@ -1,10 +1,9 @@
 //! Writes sealed memtables to redb in batches. Each batch is a transaction; the last one makes all of them durable.
 
 use super::blocks::block::RowBuffer;
-use super::blocks::steps::STEP_BYTES_MAX;
-use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, sample_weight};
+use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, Tree, sample_weight};
 use super::error::StoreError;
-use super::expiries::{self, ExpiryIndex};
+use super::expiries::{ExpiringRow, PlainIndex};
 use super::flushed_history::FlushedHistory;
 use super::history_table::OldRowWriter;
 use super::page_checksums::PAGE_BYTES;
@@ -12,14 +11,14 @@ use super::sizes::{self, HiddenSize, ShardSize};
 use super::stored_row::{append_row, encode_row};
 use super::tables::rows_name;
 use super::transaction::{Table, Transaction, yield_every_few_rows};
-use super::{ReadSnapshot, ShardFlush, Store, put_meta, put_shard_state};
+use super::{ReadSnapshot, SMALL_WRITE_BYTES_MAX, ShardFlush, Store, put_meta, put_shard_state};
 use crate::rows::arena::{Row, Slot};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use redb::{AccessGuard, ReadableTable, ReadableTableMetadata};
-use shkv_proto::ShardId;
 use shkv_proto::message::NEVER;
 use shkv_proto::reserved::is_hidden;
+use shkv_proto::{Feature, ShardId};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -29,8 +28,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(super) const BATCH_ROWS: usize = 2_048;
 /// Like [`BATCH_ROWS`], for unit tests and simulations, which have few rows.
 const BATCH_ROWS_SMALL: usize = 4;
-/// Maximum bytes of pages that redb writes for a batch; the last row may exceed the limit. These pages, and earlier pages that are still
-/// buffered, fit into the emergency reserve, which is a quarter of the disk reserve.
+/// Maximum bytes of pages that redb writes for a batch; the last row may exceed the limit.
 pub(super) const BATCH_BYTES: usize = 8 << 20;
 /// Maximum number of [steps](Step) before a batch.
 const STEPS_PER_BATCH_MAX: u32 = 16;
@@ -45,6 +43,8 @@ pub struct FlushRun<'a> {
     rows_done: &'a AtomicUsize,
     /// The first row that is not written yet: index of the memtable, and position in its sorted rows.
     next: (usize, usize),
+    /// Like `next`, for the entries of lazy expiry indexes. They follow all rows, in the order of their expiry.
+    next_entry: (usize, usize),
     /// Number of steps since the last batch.
     steps: u32,
     totals: FlushTotals,
@@ -55,7 +55,17 @@ pub struct FlushRun<'a> {
 impl<'a> FlushRun<'a> {
     pub(super) fn new(store: &'a Store, flushes: &'a [ShardFlush], rows_done: &'a AtomicUsize) -> Self {
         let (totals, history) = (FlushTotals::default(), FlushedHistory::new(store, flushes));
-        Self { store, flushes, rows_done, next: (0, 0), steps: 0, totals, history, is_complete: flushes.is_empty() }
+        Self {
+            store,
+            flushes,
+            rows_done,
+            next: (0, 0),
+            next_entry: (0, 0),
+            steps: 0,
+            totals,
+            history,
+            is_complete: flushes.is_empty(),
+        }
     }
 
     /// Evicts the history of the flushed shards if all history tables together would have more than `bytes_max` bytes.
@@ -65,16 +75,6 @@ impl<'a> FlushRun<'a> {
 }
 
 impl ShardFlush {
-    /// Returns the bytes of the keys and values that the flush writes, without deletes.
-    #[must_use]
-    pub fn live_bytes(&self) -> u64 {
-        let bytes = |row: Row<'_>| match row.slot {
-            Slot::Live { value, .. } => (row.key.len() + value.len()) as u64,
-            Slot::Tombstone => 0,
-        };
-        self.table.sorted().part(0..self.table.len()).map(bytes).sum()
-    }
-
     /// Returns whether the flush may change the expiry index. Rows restored from a backup can have an expiry while the shard clock is still 0.
     fn has_expiries(&self) -> bool {
         self.shard_state.clock_ms > 0 || self.table.next_expiry(0) != NEVER
@@ -96,19 +96,50 @@ impl<'a> FlushRun<'a> {
     pub fn bytes_needed(&self) -> u64 {
         let batch = self.next_batch();
         // A row that goes into the base may also be removed from the runs.
-        let rows_bytes = batch.bytes_max as u64 * (1 + u64::from(self.store.may_use_blocks));
-        let bytes_max = match self.due_step(&batch) {
-            Some(_) => STEP_BYTES_MAX,
-            None => self.history.with_history(batch.bytes_max).max(rows_bytes),
-        };
+        let rows_bytes = batch.bytes_max as u64 * (1 + u64::from(self.store.has(Feature::Blocks)));
+        let bytes_max =
+            self.history.with_history(batch.bytes_max).max(rows_bytes).max(self.store.limits.step_disk_bytes);
         self.store.with_checksums(bytes_max) + self.store.small_write_bytes_max()
     }
 
     /// Returns a step that must precede a batch. So steps proceed with the flush, and its throttle is the only
     /// backpressure.
-    fn due_step(&self, batch: &FlushBatch<'_>) -> Option<(ShardId, Step)> {
-        let due = |(flush, _): &(&ShardFlush, _)| Some((flush.shard, self.store.due_step(flush.shard)?));
-        batch.parts.iter().filter(|_| self.steps < STEPS_PER_BATCH_MAX).find_map(due)
+    fn due_step(&self, batch: &FlushBatch<'_>) -> Option<(Tree, Step)> {
+        let flushes =
+            batch.parts.iter().map(|(flush, _)| *flush).chain(self.next_entries().map(|(at, _)| &self.flushes[at]));
+        let mut trees =
+            flushes.filter(|_| self.steps < STEPS_PER_BATCH_MAX).flat_map(|flush| Tree::all_of(flush.shard));
+        trees.find_map(|tree| Some((tree, self.store.due_step(tree)?)))
+    }
+
+    /// Returns the first entry of a lazy index that is not written yet, in the form of [`FlushRun::next_entry`].
+    fn next_entries(&self) -> Option<(usize, usize)> {
+        let later = (self.next_entry.0 + 1..self.flushes.len()).map(|at| (at, 0));
+        std::iter::once(self.next_entry).chain(later).find(|(at, from)| {
+            let has_more =
+                |flush: &ShardFlush| *from < flush.table.expiring_len() && self.store.has_lazy_index(flush.shard);
+            self.flushes.get(*at).is_some_and(has_more)
+        })
+    }
+
+    /// Writes the next entries of a lazy index. Returns `false` if none are left.
+    fn write_entries(&mut self) -> Result<bool, StoreError> {
+        let Some((at, from)) = self.next_entries() else { return Ok(false) };
+        let ShardFlush { shard, table, .. } = &self.flushes[at];
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for (key, expires, version) in table.expiring(from) {
+            entries.push(ExpiringRow::new(key, expires, Some(version)));
+            bytes += key.len() + size_of::<ExpiringRow>();
+            if bytes >= self.store.limits.step_bytes {
+                break;
+            }
+        }
+        self.next_entry = (at, from + entries.len());
+        let bytes_max = (SMALL_WRITE_BYTES_MAX + (PAGE_BYTES * entries.len() + bytes) as u64)
+            .min(self.store.limits.step_disk_bytes);
+        self.store.write_unsynced(bytes_max, |txn| self.store.change_index(txn, Tree::Expiries(*shard), entries))?;
+        Ok(true)
     }
 
     /// Returns the next rows to write, as many as the limits of a batch allow.
@@ -124,9 +155,10 @@ impl<'a> FlushRun<'a> {
             && let Some(flush) = self.flushes.get(table)
         {
             let most = (flush.table.len() - from).min(rows_left);
-            // A row also changes two entries of the expiry index. Without runs it may also split a block and its filter.
-            let avoids_runs = self.store.flush_goal(flush.shard) == FlushGoal::NoRuns;
-            let pages = 1 + 2 * usize::from(flush.has_expiries()) + 2 * usize::from(avoids_runs);
+            // A row also changes two entries of a plain expiry index. Without runs it may split a block and its filter.
+            let avoids_runs = self.store.flush_goal(Tree::Rows(flush.shard)) == FlushGoal::NoRuns;
+            let has_plain_index = flush.has_expiries() && !self.store.has_lazy_index(flush.shard);
+            let pages = 1 + 2 * usize::from(has_plain_index) + 2 * usize::from(avoids_runs);
             let mut count = 0;
             for row in flush.table.sorted().part(from..from + most) {
                 bytes_max += pages_bytes_max(&row) * pages;
@@ -150,15 +182,19 @@ impl<'a> FlushRun<'a> {
     /// See [`Store::flush`].
     pub fn write_batch(&mut self) -> Result<bool, StoreError> {
         let batch = self.next_batch();
-        if let Some((shard, step)) = self.due_step(&batch) {
+        if let Some((tree, step)) = self.due_step(&batch) {
             self.steps += 1;
-            return self.store.take_step(shard, &step).map(|()| false);
+            return self.store.take_step(tree, &step, self.store.limits.step_disk_bytes).map(|()| false);
         }
         self.steps = 0;
         let FlushBatch { parts, bytes_max, next } = batch;
+        if parts.is_empty() && self.write_entries()? {
+            return Ok(false);
+        }
+        let has_entries = self.next_entries().is_some();
         let Self { store, flushes, rows_done, totals, history, .. } = self;
         // Old rows can end a batch early, so with them no batch of rows is the last one.
-        if next.0 < flushes.len() || (history.is_kept() && !parts.is_empty()) {
+        if next.0 < flushes.len() || has_entries || (history.is_kept() && !parts.is_empty()) {
             let mut stopped = None;
             store.write_unsynced(history.with_history(bytes_max), |txn| {
                 stopped = put_batch(store, txn, &parts, rows_done, totals, history)?;
@@ -178,7 +214,7 @@ impl<'a> FlushRun<'a> {
             history.finish(store, txn)?;
             let grown = flushes.iter().map(|flush| {
                 let by = totals.grown.get(&flush.shard).copied().unwrap_or_default();
-                let size = match store.close_newest_run(flush.shard) {
+                let size = match store.close_newest_run(Tree::Rows(flush.shard)) {
                     Some(size) => size,
                     None => {
                         let rows = txn.table::<true>(&rows_name(flush.shard))?.len().map_err(StoreError::of)?;
@@ -199,7 +235,6 @@ impl<'a> FlushRun<'a> {
             grown.collect::<Result<Vec<(ShardId, ShardSize)>, StoreError>>()
         })?;
         grown.into_iter().for_each(|(shard, size)| store.sizes.set(shard, size));
-        store.redb_space().record_flush(totals.written + history.added_bytes(), totals.removed);
         history.publish(store);
         self.next = next;
         self.is_complete = true;
@@ -220,9 +255,6 @@ impl Drop for FlushRun<'_> {
 /// The state of a flush that outlasts its batches.
 #[derive(Default)]
 struct FlushTotals {
-    /// Bytes of rows that were written to plain tables, and removed from them.
-    written: u64,
-    removed: u64,
     /// Growth of each shard's plain table.
     grown: BTreeMap<ShardId, i64>,
     /// Growth of each shard's hidden rows.
@@ -259,7 +291,7 @@ fn put_batch(
         let mut dependents = Dependents {
             old_rows: OldRowWriter::new(txn, flush.shard, &flush.table, retention),
             old_bytes: &old_bytes,
-            expiries: ExpiryIndex::new(txn, expiries::name(flush.shard)),
+            expiries: (!store.has_lazy_index(flush.shard)).then(|| PlainIndex::new(txn, Tree::Expiries(flush.shard))),
             hidden: totals.hidden.get(&flush.shard).copied().unwrap_or_default(),
         };
         let sorted = flush.table.sorted();
@@ -272,14 +304,12 @@ fn put_batch(
         let rows = rows.filter(|row| matches!(row.slot, Slot::Live { .. }) || !planted(Bug::FlushKeepsRemoved));
         if store.writes_blocks(flush.shard) {
             let before = totals.rows_before(store, flush.shard)?;
-            let has_expiries = before.expiries.as_ref().map_or(Ok(0), |index| index.len()).map_err(StoreError::of)? > 0;
-            #[cfg(debug_assertions)]
-            let has_expiries = has_expiries && !planted(Bug::ExpiryStale);
+            let has_expiries = dependents.expiries.is_some() && before.expiries.as_ref().is_some_and(|it| it.len() > 0);
             let reads_all = has_expiries || !retention.revisions.is_empty() || store.sizes.must_be_exact(flush.shard);
             let (rows, counted) = pack_rows(rows, SortedLookup::new(&before.tables), reads_all, &mut dependents)?;
-            store.put_blocks(txn, flush.shard, rows.rows(), counted)?;
+            store.put_blocks(txn, Tree::Rows(flush.shard), rows.rows(), counted)?;
         } else {
-            let grown = put_plain(&mut txn.table(&rows_name(flush.shard))?, rows, &mut dependents, totals)?;
+            let grown = put_plain(&mut txn.table(&rows_name(flush.shard))?, rows, &mut dependents)?;
             *totals.grown.entry(flush.shard).or_default() += grown;
         }
         totals.hidden.insert(flush.shard, dependents.hidden);
@@ -308,7 +338,8 @@ struct Dependents<'a> {
     old_rows: OldRowWriter<'a>,
     /// Bytes of old rows that the batch has written.
     old_bytes: &'a Cell<u64>,
-    expiries: ExpiryIndex<'a>,
+    /// `None` if the index is lazy.
+    expiries: Option<PlainIndex<'a>>,
     hidden: HiddenSize,
 }
 
@@ -319,8 +350,10 @@ impl Dependents<'_> {
         let old_bytes = self.old_rows.save(key, before)?;
         self.old_bytes.update(|sum| sum + old_bytes);
         self.hidden.count(key, before, after);
-        before.map_or(Ok(false), |before| self.expiries.remove(key, before))?;
-        after.map_or(Ok(()), |after| self.expiries.add(key, after))?;
+        if let Some(index) = &mut self.expiries {
+            before.map_or(Ok(false), |before| index.remove(key, before))?;
+            after.map_or(Ok(()), |after| index.add(key, after))?;
+        }
         let bytes = |stored: Option<&[u8]>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
         Ok(bytes(after) - bytes(before))
     }
@@ -356,7 +389,6 @@ fn put_plain<'a>(
     table: &mut Table<'_>,
     rows: impl Iterator<Item = Row<'a>>,
     dependents: &mut Dependents<'_>,
-    totals: &mut FlushTotals,
 ) -> Result<i64, StoreError> {
     let mut stored = Vec::new();
     let mut grown = 0;
@@ -365,16 +397,13 @@ fn put_plain<'a>(
     while let Some(Row { key, slot }) = rows.next_if(|row| last.as_ref().is_some_and(|last| row.key <= &last[..])) {
         match slot {
             Slot::Live { version, expires, value } => {
-                totals.written += (key.len() + value.len()) as u64;
                 encode_row(&mut stored, version, expires, &value);
                 let before = table.insert(key, &stored).map_err(StoreError::of)?;
                 grown += dependents.replace(key, before.as_ref().map(AccessGuard::value), Some(&stored))?;
             }
             Slot::Tombstone => {
                 let before = table.remove(key).map_err(StoreError::of)?;
-                let shrunk = dependents.replace(key, before.as_ref().map(AccessGuard::value), None)?;
-                totals.removed += shrunk.unsigned_abs();
-                grown += shrunk;
+                grown += dependents.replace(key, before.as_ref().map(AccessGuard::value), None)?;
             }
         }
     }
@@ -385,7 +414,6 @@ fn put_plain<'a>(
             dependents.replace(key, None, None)?;
             continue;
         };
-        totals.written += (key.len() + value.len()) as u64;
         encode_row(&mut stored, version, expires, &value);
         grown += dependents.replace(key, None, Some(&stored))?;
         end.push(key, &stored)?;

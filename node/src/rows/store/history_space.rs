@@ -17,11 +17,11 @@ use redb::ReadableTable;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
-/// Bytes of a table that one step of a sweep examines.
+/// Bytes of a table that one step of a trim examines.
 const STEP_BYTES: u64 = if cfg!(test) { 64 } else { 4 << 20 };
-/// A sweep must examine this many bytes for each byte that flushes add concurrently. Otherwise it could fall behind.
-const SWEPT_PER_ADDED: u64 = 3;
-/// A sweep starts once the marks that were removed since the last one are this part of the remaining marks.
+/// A trim must examine this many bytes for each byte that flushes add concurrently. Otherwise it could fall behind.
+const EXAMINED_PER_ADDED: u64 = 3;
+/// A trim starts once the marks that were removed since the last one are this part of the remaining marks.
 const REMOVED_DIVISOR: u64 = 8;
 /// This part of a shard's marks is evicted at a time.
 const GIVEN_UP_DIVISOR: usize = 4;
@@ -36,19 +36,19 @@ pub struct HistorySpace {
 #[derive(Clone, Debug)]
 struct TableState {
     keyspace: KeyspaceId,
-    /// The floor may be higher than the stored one until the next step of the sweep.
+    /// The floor may be higher than the stored one until the next step of the trim.
     header: Header,
     retention: Retention,
     /// The shard's revision.
     revision: u64,
-    /// [`Retention::removals`] when the last sweep started.
-    swept_removals: u64,
-    sweep: Option<Sweep>,
+    /// [`Retention::removals`] when the last trim started.
+    trimmed_removals: u64,
+    trim: Option<Trim>,
 }
 
 /// A pass over a table.
 #[derive(Clone, Debug)]
-struct Sweep {
+struct Trim {
     /// The first key that was not examined yet.
     position: Vec<u8>,
     /// Bytes that must be examined before the next flush.
@@ -58,16 +58,16 @@ struct Sweep {
 }
 
 impl TableState {
-    fn start_sweep(&mut self, gives_up: bool) {
-        self.swept_removals = self.retention.removals;
-        self.sweep = Some(Sweep { position: vec![CHANGES], debt_bytes: 0, gives_up });
+    fn start_trim(&mut self, gives_up: bool) {
+        self.trimmed_removals = self.retention.removals;
+        self.trim = Some(Trim { position: vec![CHANGES], debt_bytes: 0, gives_up });
     }
 
-    fn start_sweep_if_due(&mut self) {
-        let removals = self.retention.removals.saturating_sub(self.swept_removals);
+    fn start_trim_if_due(&mut self) {
+        let removals = self.retention.removals.saturating_sub(self.trimmed_removals);
         let is_due = removals > self.retention.revisions.len() as u64 / REMOVED_DIVISOR;
-        if is_due && self.sweep.is_none() && self.header.bytes > 0 {
-            self.start_sweep(false);
+        if is_due && self.trim.is_none() && self.header.bytes > 0 {
+            self.start_trim(false);
         }
     }
 
@@ -75,11 +75,11 @@ impl TableState {
     fn raise_floor(&mut self, floor: u64) {
         self.header.floor = floor;
         self.retention.revisions.retain(|revision| *revision >= floor);
-        self.start_sweep(true);
+        self.start_trim(true);
     }
 
     fn is_giving_up(&self) -> bool {
-        self.sweep.as_ref().is_some_and(|sweep| sweep.gives_up)
+        self.trim.as_ref().is_some_and(|trim| trim.gives_up)
     }
 }
 
@@ -115,18 +115,18 @@ impl HistorySpace {
             header,
             retention: Retention::default(),
             revision,
-            swept_removals: 0,
-            sweep: None,
+            trimmed_removals: 0,
+            trim: None,
         };
         let table = tables.entry(shard).or_insert_with(new);
-        if let Some(sweep) = &mut table.sweep {
-            sweep.debt_bytes += SWEPT_PER_ADDED * header.bytes.saturating_sub(table.header.bytes);
+        if let Some(trim) = &mut table.trim {
+            trim.debt_bytes += EXAMINED_PER_ADDED * header.bytes.saturating_sub(table.header.bytes);
         }
         table.keyspace = keyspace;
         table.header = header;
         table.retention = retention;
         table.revision = revision;
-        table.start_sweep_if_due();
+        table.start_trim_if_due();
     }
 
     pub(super) fn remove(&self, shard: ShardId) {
@@ -146,7 +146,7 @@ impl HistorySpace {
             if keyspaces.values().sum::<u64>() <= bytes_max {
                 return has_given_up;
             }
-            // If all tables of that keyspace are being swept, the next call continues. Its neighbours must not pay until then.
+            // If all tables of that keyspace are being trimmed, the next call continues. Its neighbours must not pay until then.
             let payer = keyspaces.iter().max_by_key(|(_, bytes)| **bytes).map(|(keyspace, _)| *keyspace);
             let must_pay = |table: &TableState| bytes_max == 0 || Some(table.keyspace) == payer;
             let candidates = tables.values_mut().filter(|it| must_pay(it) && it.header.bytes > 0 && !it.is_giving_up());
@@ -158,24 +158,24 @@ impl HistorySpace {
         }
     }
 
-    /// Returns whether no sweep is in progress.
+    /// Returns whether no trim is in progress.
     #[must_use]
-    pub fn is_swept(&self) -> bool {
-        self.tables.lock().values().all(|table| table.sweep.is_none())
+    pub fn is_trimmed(&self) -> bool {
+        self.tables.lock().values().all(|table| table.trim.is_none())
     }
 
-    /// Returns whether sweeps must continue before the next flush.
+    /// Returns whether trims must continue before the next flush.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.tables.lock().values().filter_map(|table| table.sweep.as_ref()).any(|sweep| sweep.debt_bytes >= STEP_BYTES)
+        self.tables.lock().values().filter_map(|table| table.trim.as_ref()).any(|trim| trim.debt_bytes >= STEP_BYTES)
     }
 
     fn most_urgent(&self) -> Option<(ShardId, TableState)> {
         let tables = self.tables.lock();
         let urgency =
-            |table: &TableState| table.sweep.as_ref().map(|sweep| (sweep.debt_bytes / STEP_BYTES, sweep.gives_up));
+            |table: &TableState| table.trim.as_ref().map(|trim| (trim.debt_bytes / STEP_BYTES, trim.gives_up));
         let (shard, table) =
-            tables.iter().filter(|(_, table)| table.sweep.is_some()).max_by_key(|(_, table)| urgency(table))?;
+            tables.iter().filter(|(_, table)| table.trim.is_some()).max_by_key(|(_, table)| urgency(table))?;
         Some((*shard, table.clone()))
     }
 }
@@ -234,34 +234,34 @@ impl Store {
         Ok(header)
     }
 
-    /// Takes the next step of a sweep of a history table. Returns `false` if there is none.
+    /// Takes the next step of a trim of a history table, which writes at most `bytes_max` of pages. Returns `false` if
+    /// there is none.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn sweep_history(&self) -> Result<bool, StoreError> {
+    pub fn trim_history(&self, bytes_max: u64) -> Result<bool, StoreError> {
         let Some((shard, mut state)) = self.history.most_urgent() else { return Ok(false) };
-        let mut removed = 0;
-        self.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * STEP_BYTES, |txn| {
+        let examined_max = STEP_BYTES.min(bytes_max / 2);
+        self.write_unsynced(SMALL_WRITE_BYTES_MAX + 2 * examined_max, |txn| {
             if state.header.floor >= state.revision {
                 state.header = self.clear_history(txn, shard, state.header.floor)?;
-                state.sweep = None;
+                state.trim = None;
                 return Ok(());
             }
             let mut table = history_table::open_for_writing(txn, shard)?;
-            removed = step(&mut table, &mut state)?;
+            let removed = step(&mut table, &mut state, examined_max)?;
             state.header.bytes = state.header.bytes.saturating_sub(removed);
             state.header.write(&mut table)
         })?;
-        self.redb_space().record_flush(0, removed);
-        state.start_sweep_if_due();
+        state.start_trim_if_due();
         self.history.tables.lock().insert(shard, state);
         Ok(true)
     }
 }
 
-/// Removes the unneeded rows among the next few megabytes of a table, and advances its sweep. Returns the bytes removed.
-fn step(table: &mut Table<'_>, state: &mut TableState) -> Result<u64, StoreError> {
-    let Some(Sweep { position, debt_bytes, gives_up }) = state.sweep.take() else { return Ok(0) };
+/// Removes the unneeded rows among the next `examined_max` bytes of a table, and advances its trim. Returns the bytes removed.
+fn step(table: &mut Table<'_>, state: &mut TableState, examined_max: u64) -> Result<u64, StoreError> {
+    let Some(Trim { position, debt_bytes, gives_up }) = state.trim.take() else { return Ok(0) };
     // Unneeded changes are the first ones, so the others are not examined.
     let is_in_changes = position[0] == CHANGES;
     let changes_after = state.retention.changes_after.unwrap_or(state.revision).max(state.header.floor);
@@ -272,7 +272,7 @@ fn step(table: &mut Table<'_>, state: &mut TableState) -> Result<u64, StoreError
     for (number, row) in table.range::<&[u8]>(&position[..]..&end[..]).map_err(StoreError::of)?.enumerate() {
         yield_every_few_rows(number);
         let (key, value) = row.map_err(StoreError::of)?;
-        if examined >= STEP_BYTES {
+        if examined >= examined_max {
             next = Some(key.value().to_vec());
             break;
         }
@@ -289,7 +289,7 @@ fn step(table: &mut Table<'_>, state: &mut TableState) -> Result<u64, StoreError
         yield_every_few_rows(number);
         table.remove(&key[..]).map_err(StoreError::of)?;
     }
-    state.sweep = next.map(|position| Sweep { position, debt_bytes: debt_bytes.saturating_sub(examined), gives_up });
+    state.trim = next.map(|position| Trim { position, debt_bytes: debt_bytes.saturating_sub(examined), gives_up });
     Ok(removed)
 }
 
@@ -308,7 +308,7 @@ mod tests {
         let floors = || [1, 2, 3, 4].map(|shard| space.header(ShardId(shard)).unwrap().floor);
         assert!(space.limit_to(200));
         assert_eq!(floors(), [0, 2, 2, 2]);
-        assert!(!space.limit_to(200), "the sweeps of the busy keyspace come first");
+        assert!(!space.limit_to(200), "the trims of the busy keyspace come first");
         assert!(space.limit_to(0));
         assert_eq!(floors(), [5, 2, 2, 2]);
     }

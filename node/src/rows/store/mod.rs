@@ -8,13 +8,17 @@
 mod backlog;
 mod base;
 mod blocks;
+mod branch_cache;
 mod dropped_tables;
 mod error;
 mod expiries;
+mod flush_space;
 mod flushed_history;
 mod flushing;
+mod free_pages;
 mod history_space;
 mod history_table;
+mod holes;
 mod large_rows;
 mod page_checksums;
 pub mod read_latency;
@@ -24,7 +28,6 @@ mod rewrite;
 pub mod row_cache;
 mod rows_file;
 mod sizes;
-mod space_survey;
 mod staging;
 mod stored_row;
 mod tables;
@@ -49,11 +52,12 @@ pub use base::{FlushedRange, FlushedRows, ReadSnapshot, SharedSnapshot};
 use blocks::Layout;
 #[cfg(debug_assertions)]
 pub use blocks::block::check_any_block;
-pub use blocks::steps::{Background, STEP_BYTES_MAX};
-pub use blocks::{BaseRow, Limits};
+pub use blocks::steps::TreeState;
+pub use blocks::{BaseRow, Limits, Moved, Step, Tree};
 use bytes::Bytes;
 use dropped_tables::DroppedTables;
 pub use error::StoreError;
+pub use flush_space::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
@@ -64,20 +68,19 @@ use parking_lot::Mutex;
 use redb::{Durability, ReadableTable, TableDefinition, TableHandle};
 pub use rewrite::RewriteProgress;
 use rewrite::{ReplacedFile, Rewrite};
-use rows_file::{RowsFile, pages_bytes};
+use rows_file::{CacheBytes, RowsFile, pages_bytes};
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
 use shkv_proto::map::Part;
 use shkv_proto::message::SnapshotHead;
-use shkv_proto::{KeyspaceId, NodeId, ReplicaId, ShardId};
+use shkv_proto::{Feature, KeyspaceId, NodeId, ReplicaId, ShardId};
 pub use sizes::{ShardSize, ShardSizes};
-pub use space_survey::SpaceSurvey;
 use staging::StagedRows;
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 pub use stored_row::is_row;
 use tables::{STAGED, rows_name};
 use transaction::Transaction;
@@ -155,16 +158,17 @@ pub struct Store {
     current: Arc<RowsFile>,
     rewrite: Option<Rewrite>,
     replaced: Option<ReplacedFile>,
-    /// Whether the cluster's feature level allows blocks.
-    may_use_blocks: bool,
+    /// The cluster's feature level, which limits the forms that are written.
+    level: u32,
+    saves_space: AtomicBool,
     limits: Limits,
-    /// The shards whose rows are in blocks, as of the last transaction.
-    layouts: Mutex<BTreeMap<ShardId, Layout>>,
+    /// The trees that are in blocks, as of the last transaction.
+    layouts: Mutex<BTreeMap<Tree, Layout>>,
     /// The shards that receive a snapshot.
     staged: Mutex<BTreeMap<ShardId, StagedRows>>,
-    /// Bytes of the cache of pages, and of the row cache.
-    page_cache_bytes: usize,
-    row_cache_bytes: usize,
+    cache_bytes: CacheBytes,
+    /// Bytes that the row cache has lent to branch pages and to a rewrite.
+    lent_bytes: usize,
     cache: Arc<RowCache>,
     sizes: Arc<ShardSizes>,
     latency: ReadLatency,
@@ -234,7 +238,7 @@ impl Store {
         let io = |error: io::Error| StoreError::of(redb::Error::Io(error));
         let rows_bytes = rows_bytes(cache_bytes);
         debug_assert!(rows_bytes <= cache_bytes, "{rows_bytes} of {cache_bytes} bytes are for rows");
-        let cache_bytes = cache_bytes - rows_bytes;
+        let cache_bytes = CacheBytes { pages: cache_bytes - rows_bytes, rows: rows_bytes };
         let (is_new, checksums) = (!Self::is_in(disk).map_err(io)?, Arc::new(PageChecksums::default()));
         if is_new {
             // A crash may leave an incomplete file that redb cannot open. So the file gets its final name only when it is complete.
@@ -251,7 +255,7 @@ impl Store {
         }
         checksums.open(disk, is_new || check).map_err(io)?;
         let file = WriteBehind::new(disk.open(ROWS).map_err(io)?, checksums);
-        let opened = Self::open_file(file, cache_bytes, rows_bytes, check)?;
+        let opened = Self::open_file(file, cache_bytes, check)?;
         if check {
             disk.remove(SUSPECT).map_err(io)?;
         }
@@ -268,30 +272,29 @@ impl Store {
         cache_bytes: usize,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
         let file = WriteBehind::new(file, Arc::default());
-        Self::open_file(file, cache_bytes, rows_bytes(cache_bytes), false)
+        Self::open_file(file, CacheBytes { pages: cache_bytes, rows: rows_bytes(cache_bytes) }, false)
     }
 
     fn open_file(
         file: WriteBehind,
-        page_cache_bytes: usize,
-        row_cache_bytes: usize,
+        cache_bytes: CacheBytes,
         check: bool,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
-        let is_small = cfg!(test) || shkv_net::platform::is_simulated();
         let mut store = Self {
-            current: Arc::new(RowsFile::open(file, page_cache_bytes, check)?),
+            current: Arc::new(RowsFile::open(file, cache_bytes, check)?),
             rewrite: None,
             replaced: None,
-            may_use_blocks: cfg!(test),
-            limits: if is_small { Limits::SMALL } else { Limits::USUAL },
+            level: if cfg!(test) { shkv_proto::feature::level() } else { 1 },
+            saves_space: AtomicBool::new(false),
+            limits: Limits::of_process(),
             layouts: Mutex::default(),
             staged: Mutex::default(),
-            page_cache_bytes,
-            row_cache_bytes,
-            cache: Arc::new(RowCache::new(row_cache_bytes)),
+            cache_bytes,
+            lent_bytes: 0,
+            cache: Arc::new(RowCache::new(cache_bytes.rows)),
             sizes: Arc::default(),
             latency: ReadLatency::default(),
-            unwritten_pages_max: (pages_bytes(page_cache_bytes) / 2) as u64,
+            unwritten_pages_max: (pages_bytes(cache_bytes.pages) / 2) as u64,
             unsynced_bytes_max: AtomicU64::new(0),
             lists_bytes_max: AtomicU64::new(0),
             dropped_tables: DroppedTables::default(),
@@ -313,26 +316,48 @@ impl Store {
                 Err(error) => return Err(StoreError::of(error)),
             }
             let layouts = store.layouts.get_mut();
-            for shard in replicas.keys().copied().map(ShardId) {
-                layouts.extend(Layout::read(&read, shard)?.map(|layout| (shard, layout)));
+            for tree in replicas.keys().flat_map(|shard| Tree::all_of(ShardId(*shard))) {
+                layouts.extend(Layout::read(&read, tree)?.map(|layout| (tree, layout)));
             }
-            let size_in_blocks = |shard: u32| layouts.get(&ShardId(shard)).map(Layout::size);
+            let size_in_blocks = |shard: u32| layouts.get(&Tree::Rows(ShardId(shard))).map(Layout::size);
             let shards = replicas.iter().map(|(shard, meta)| (*shard, meta.state.index, size_in_blocks(*shard)));
             store.sizes = Arc::new(ShardSizes::read(&read, shards)?);
             let mut tables = read.list_tables().map_err(StoreError::of)?;
             tables.any(|table| table.name().starts_with(STAGED))
         };
         if has_leftovers {
-            store.write(|txn| store.dropped_tables.load(txn))?; // an interrupted snapshot starts again from the beginning
+            // An interrupted snapshot starts again from the beginning. A durable transaction would need disk space.
+            store.write_unsynced(SMALL_WRITE_BYTES_MAX, |txn| store.dropped_tables.load(txn))?;
         }
         replicas.iter().try_for_each(|(shard, meta)| store.load_history(ShardId(*shard), meta))?;
         store.current.file.wait_for_space();
         Ok((store, replicas))
     }
 
-    /// Allows blocks from now on, and rewrites of the file. Releases below that feature level cannot open it then.
-    pub fn use_blocks(&mut self) {
-        self.may_use_blocks = true;
+    /// Allows the forms of a feature level from now on. Releases below that level cannot open the file then.
+    pub fn raise_level(&mut self, level: u32) {
+        self.level = level.clamp(self.level, self.limits.level_max);
+    }
+
+    fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.level)
+    }
+
+    /// Sets whether the next transactions write as few pages as possible, instead of doing the least work.
+    pub fn save_space(&self, saves_space: bool) {
+        self.saves_space.store(saves_space, Ordering::Relaxed);
+    }
+
+    fn saves_space(&self) -> bool {
+        self.saves_space.load(Ordering::Relaxed)
+    }
+
+    /// Takes the memory of cached branch pages, and of the second file of a rewrite, from the row cache.
+    pub fn balance_caches(&mut self) {
+        let second_file = if self.is_rewriting() || self.has_replaced_file() { self.cache_bytes.pages } else { 0 };
+        let lent_bytes = (self.current.branches.bytes() + second_file).min(self.cache_bytes.rows);
+        self.cache.grow_by(self.lent_bytes as isize - lent_bytes as isize);
+        self.lent_bytes = lent_bytes;
     }
 
     /// Returns the sizes that decide how rows are laid out.
@@ -341,16 +366,21 @@ impl Store {
         self.limits
     }
 
-    /// Returns the free space inside the file.
+    /// Returns the report of the file's space.
     #[must_use]
     pub fn redb_space(&self) -> &Arc<RedbSpace> {
         self.current.file.redb_space()
     }
 
-    /// Takes a [step](SpaceSurvey::step) of a survey, with its result and errors.
-    pub(crate) fn survey_step(&self, survey: &mut SpaceSurvey) -> Result<bool, StoreError> {
-        let Some(file_bytes) = self.current.file.allocated_bytes() else { return Ok(true) };
-        survey.step(&self.current.db, file_bytes, self.redb_space()).map_err(StoreError::of)
+    /// Returns whether [`Store::return_pages`] may find any.
+    #[must_use]
+    pub fn may_return_pages(&self) -> bool {
+        self.current.file.may_punch_holes()
+    }
+
+    /// Returns about `bytes` of the pages that were free at the last durable commit to the file system.
+    pub fn return_pages(&self, bytes: u64) {
+        self.current.file.punch_holes(bytes);
     }
 
     /// Returns the checksums of the file's pages.
@@ -487,12 +517,8 @@ impl Store {
 
     /// Drops the tables with the rows of a shard, its expiry index and its history.
     fn drop_rows(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
-        let mut names = vec![rows_name(shard), expiries::name(shard), history_table::name(shard)];
-        if let Some(layout) = self.layouts.lock().remove(&shard) {
-            names.extend(layout.table_names(shard));
-            txn.by_shard(blocks::LAYOUTS)?.remove(shard.0).map_err(StoreError::of)?;
-        }
-        names.iter().try_for_each(|name| self.dropped_tables.add(txn, name))
+        Tree::all_of(shard).into_iter().try_for_each(|tree| self.drop_tree(txn, tree))?;
+        self.dropped_tables.add(txn, &history_table::name(shard))
     }
 
     /// Writes sealed memtables with the metadata of their replicas. All become durable at once. `rows_done` counts the rows that are
@@ -515,27 +541,18 @@ impl Store {
     #[must_use]
     pub fn small_write_bytes_max(&self) -> u64 {
         let unwritten = self.unsynced_bytes_max.load(Ordering::Relaxed).min(self.unwritten_pages_max);
-        let bookkeeping_bytes = self.lists_bytes_max.load(Ordering::Relaxed)
-            + self.redb_space().file_bytes() / FILE_BYTES_PER_ALLOCATOR_BYTE;
+        let bookkeeping_bytes =
+            self.lists_bytes_max.load(Ordering::Relaxed) + self.file_bytes() / FILE_BYTES_PER_ALLOCATOR_BYTE;
         self.with_checksums(SMALL_WRITE_BYTES_MAX + bookkeeping_bytes + unwritten + self.current.file.pending_bytes())
     }
 
-    /// Writes the buffered pages if they still fit into `free_bytes`, but the next commit may not. They take no space
-    /// before, so a flush would continue until its commit takes what the log needs.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn write_buffered_if_scarce(&self, free_bytes: u64) -> Result<(), StoreError> {
-        let file = &self.current.file;
-        if (self.with_checksums(file.pending_bytes())..self.small_write_bytes_max()).contains(&free_bytes) {
-            file.write_out().map_err(|error| StoreError(error.to_string()))?;
-        }
-        Ok(())
+    fn file_bytes(&self) -> u64 {
+        self.current.file.bytes().unwrap_or(0) // if this fails, so does the next read
     }
 
     /// Adds the space for page checksums, in case the file system is copy-on-write and needs space to overwrite them.
     fn with_checksums(&self, bytes: u64) -> u64 {
-        bytes + bytes.min(self.redb_space().file_bytes() / FILE_BYTES_PER_CHECKSUM_BYTE + PAGE_BYTES as u64)
+        bytes + bytes.min(self.file_bytes() / FILE_BYTES_PER_CHECKSUM_BYTE + PAGE_BYTES as u64)
     }
 
     /// Takes a read snapshot of a shard's rows.

@@ -1,4 +1,4 @@
-//! Removes the entries of the expiry index that a flush would remove, in small transactions before that flush.
+//! Removes the entries of a plain expiry index that a flush would remove, in small transactions before that flush.
 //!
 //! Each removal may rewrite a leaf and its branches, and a flush cannot reuse the pages that it replaces. So deletes of
 //! expiring rows could take a hundred times their size, which a nearly full disk does not have.
@@ -8,11 +8,10 @@
 
 use super::blocks::SortedLookup;
 use super::error::StoreError;
-use super::expiries::{self, ExpiryIndex};
+use super::expiries::PlainIndex;
 use super::flushing::BATCH_ROWS;
 use super::page_checksums::PAGE_BYTES;
-use super::{ReadSnapshot, ShardFlush, Store};
-use redb::ReadableTableMetadata;
+use super::{ReadSnapshot, ShardFlush, Store, Tree};
 
 /// Pages that the removal of an entry is assumed to rewrite: a leaf, its neighbour, and two branches.
 const PAGES_PER_ENTRY: u64 = 4;
@@ -28,12 +27,11 @@ impl Store {
     /// # Errors
     /// [`StoreError`].
     pub fn replaced_expiries_bytes_max(&self, flush: &ShardFlush) -> Result<u64, StoreError> {
-        let before = ReadSnapshot::of(&self.current, &self.current.begin_read()?, flush.shard)?;
-        if before.expiries.as_ref().map_or(Ok(true), ReadableTableMetadata::is_empty).map_err(StoreError::of)? {
+        if self.has_lazy_index(flush.shard) || self.plain_rows(Tree::Expiries(flush.shard))? == 0 {
             return Ok(0);
         }
         let bytes: u64 = flush.table.sorted().part(0..flush.table.len()).map(|row| removal_bytes_max(row.key)).sum();
-        Ok(bytes.min(self.redb_space().file_bytes()))
+        Ok(bytes.min(self.file_bytes()))
     }
 
     /// Removes the entries of the stored rows that a flush replaces, starting at the position `from` of its sorted rows,
@@ -51,7 +49,7 @@ impl Store {
         let mut stored_rows = SortedLookup::new(&before.tables);
         let mut next = from;
         self.write_unsynced(bytes_max, |txn| {
-            let mut index = ExpiryIndex::new(txn, expiries::name(flush.shard));
+            let mut index = PlainIndex::new(txn, Tree::Expiries(flush.shard));
             let mut bytes = 0;
             let mut removals = 0;
             for row in flush.table.sorted().part(from..flush.table.len()) {

@@ -85,11 +85,11 @@ impl Store {
         debug_assert!(self.rewrite.is_none() && self.replaced.is_none(), "there are at most two files");
         match self.create_copy(&*disk) {
             Ok((copy, backlog)) => {
-                self.cache.grow_by(-self.borrowed_cache_bytes());
                 self.rewrite = Some(Rewrite { disk, copy, backlog: Arc::new(Mutex::new(backlog)), steps: 0 });
             }
             Err(error) => remove_copy(&*disk, &error.0),
         }
+        self.balance_caches();
         self.is_rewriting()
     }
 
@@ -101,15 +101,10 @@ impl Store {
         recover(disk).map_err(StoreError::of)?;
         let file = disk.create_replacement(COPY, ROWS).map_err(StoreError::of)?;
         let checksums = PageChecksums::create(disk, COPY_CHECKSUMS).map_err(StoreError::of)?;
-        let copy = RowsFile::open(self.current.file.successor(file, checksums), self.page_cache_bytes, false)?;
+        let copy = RowsFile::open(self.current.file.successor(file, checksums), self.cache_bytes, false)?;
         let read = self.current.begin_read()?;
         let names = read.list_tables().map_err(StoreError::of)?.map(|table| table.name().to_owned());
         Ok((copy, Backlog::of(names.filter(|name| name.contains('/')))))
-    }
-
-    /// Returns the bytes that the row cache lends to the page cache of the copy.
-    fn borrowed_cache_bytes(&self) -> isize {
-        self.page_cache_bytes.min(self.row_cache_bytes) as isize
     }
 
     /// Ends a rewrite in progress, and removes its copy.
@@ -117,7 +112,7 @@ impl Store {
         if let Some(Rewrite { disk, copy, .. }) = self.rewrite.take() {
             copy.file.set_read_only(); // closing would write
             drop(copy);
-            self.cache.grow_by(self.borrowed_cache_bytes());
+            self.balance_caches();
             remove_copy(&*disk, reason);
         }
     }
@@ -125,7 +120,7 @@ impl Store {
     /// Takes the next step of the rewrite. Must not be called during a flush, whose batches would become durable.
     ///
     /// # Errors
-    /// If the files cannot be renamed. The store must be opened again.
+    /// If the copy may have been renamed, but that is not durable. The store must be opened again.
     pub fn rewrite_step(&mut self) -> Result<RewriteProgress, StoreError> {
         let Some(rewrite) = &mut self.rewrite else { return Ok(RewriteProgress::Failed) };
         // An error of the current file has also been reported as such, and stops the node.
@@ -133,14 +128,23 @@ impl Store {
             self.abort_rewrite(&error.0);
             RewriteProgress::Failed
         });
-        if let Some(Rewrite { disk, copy, .. }) = self.rewrite.take_if(|_| progress == RewriteProgress::Complete) {
-            // If a rename fails, either file may have the name. Both have the same rows as long as neither is written.
+        let Some(Rewrite { disk, .. }) = self.rewrite.as_ref().filter(|_| progress == RewriteProgress::Complete) else {
+            return Ok(progress);
+        };
+        let renamed = disk.rename(COPY, ROWS);
+        if let Err(error) = &renamed
+            && disk.list().is_ok_and(|names| names.iter().any(|name| name == COPY))
+        {
+            self.abort_rewrite(&format!("it cannot be replaced: {error}"));
+            return Ok(RewriteProgress::Failed);
+        }
+        if let Some(Rewrite { disk, copy, .. }) = self.rewrite.take() {
+            // After another error, either file may have the name. Both have the same rows as long as neither is written.
             self.current.file.set_read_only();
-            disk.rename(COPY, ROWS).map_err(StoreError::of)?;
+            renamed.map_err(StoreError::of)?;
             disk.rename(COPY_CHECKSUMS, page_checksums::FILE).map_err(StoreError::of)?;
-            let reusable = self.redb_space().bytes();
             copy.file.succeed(&self.current.file);
-            self.redb_space().record_unused(reusable); // counts the replaced file until that is freed
+            self.redb_space().record_kept(0);
             let replaced = std::mem::replace(&mut self.current, Arc::new(copy));
             self.replaced = Some(ReplacedFile { file: replaced.file.clone(), open: Some(replaced) });
             self.forget_unsynced();
@@ -154,24 +158,30 @@ impl Store {
         self.replaced.is_some()
     }
 
-    /// Frees a part of the replaced file. Returns `false` if none exists, or a read snapshot still uses it.
+    /// Returns whether a replaced file exists that no read snapshot uses.
+    #[must_use]
+    pub fn can_free_replaced_file(&self) -> bool {
+        self.replaced
+            .as_ref()
+            .is_some_and(|replaced| replaced.open.as_ref().is_none_or(|it| Arc::strong_count(it) == 1))
+    }
+
+    /// Frees a part of the replaced file, and returns whether that [was possible](Store::can_free_replaced_file).
     pub fn free_replaced_file(&mut self) -> bool {
-        let is_unused =
-            |replaced: &&mut ReplacedFile| replaced.open.as_ref().is_none_or(|it| Arc::strong_count(it) == 1);
-        let Some(replaced) = self.replaced.as_mut().filter(is_unused) else { return false };
+        let can_free = self.can_free_replaced_file();
+        let Some(replaced) = self.replaced.as_mut().filter(|_| can_free) else { return false };
         replaced.open = None;
         // After an error, closing the file frees all of it.
         if replaced.file.truncate_by(TRUNCATED_BYTES).unwrap_or(0) == 0 {
             self.replaced = None;
-            self.cache.grow_by(self.borrowed_cache_bytes());
-            self.redb_space().forget_unused();
+            self.balance_caches();
         }
         true
     }
 }
 
 fn remove_copy(disk: &dyn Disk, reason: &str) {
-    tracing::warn!("the unused space of {ROWS} is returned later: {reason}");
+    tracing::warn!("{ROWS} is not rewritten, and only its free pages are returned: {reason}");
     if let Err(error) = recover(disk) {
         tracing::warn!("cannot remove {COPY}: {error}");
     }
@@ -272,7 +282,7 @@ fn copy_part<const SHORTENS: bool>(
 }
 
 fn copy_tables_by_shard(read: &ReadTransaction, txn: &WriteTransaction) -> Result<(), redb::Error> {
-    for table in [REPLICAS, SHARD_STATES, blocks::LAYOUTS] {
+    for table in [REPLICAS, SHARD_STATES, blocks::LAYOUTS, blocks::EXPIRY_LAYOUTS] {
         copy_by_shard(read, txn, table)?;
     }
     copy_by_shard(read, txn, DELETED)?;

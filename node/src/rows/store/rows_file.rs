@@ -1,5 +1,6 @@
 //! An open redb file.
 
+use super::branch_cache::BranchCache;
 use super::error::StoreError;
 use super::write_behind::WriteBehind;
 use parking_lot::Mutex;
@@ -13,10 +14,20 @@ use std::sync::Arc;
 /// half of the pages are in memory twice while they are written.
 const REDB_SHARE_OF_CACHE: (usize, usize) = (8, 15);
 
+/// The bytes of the caches of a file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CacheBytes {
+    /// redb's own cache.
+    pub(super) pages: usize,
+    /// The row cache, of which branch pages may take three quarters.
+    pub(super) rows: usize,
+}
+
 /// A database and its file. Each read snapshot keeps it open, also after a rewrite has replaced it.
 pub(super) struct RowsFile {
     pub(super) db: Database,
     pub(super) file: Arc<WriteBehind>,
+    pub(super) branches: Arc<BranchCache>,
     pub(super) generations: Generations,
 }
 
@@ -52,12 +63,14 @@ impl Generations {
 
 impl RowsFile {
     /// Opens the database, or creates it in an empty file. With `check`, redb first verifies all pages.
-    pub(super) fn open(file: WriteBehind, cache_bytes: usize, check: bool) -> Result<Self, StoreError> {
+    pub(super) fn open(file: WriteBehind, cache_bytes: CacheBytes, check: bool) -> Result<Self, StoreError> {
         let file = Arc::new(file);
         let mut builder = Builder::new();
-        builder.set_cache_size(pages_bytes(cache_bytes)).set_check_integrity_on_open(check);
-        let db = builder.create_with_backend(FileBackend(file.clone())).map_err(StoreError::of)?;
-        Ok(Self { db, file, generations: Generations::default() })
+        builder.set_cache_size(pages_bytes(cache_bytes.pages)).set_check_integrity_on_open(check);
+        let branches = Arc::new(BranchCache::new(cache_bytes.rows / 4 * 3));
+        let backend = FileBackend { file: file.clone(), branches: branches.clone() };
+        let db = builder.create_with_backend(backend).map_err(StoreError::of)?;
+        Ok(Self { db, file, branches, generations: Generations::default() })
     }
 
     pub(super) fn begin_read(&self) -> Result<ReadTransaction, StoreError> {
@@ -71,7 +84,10 @@ pub(super) fn pages_bytes(cache_bytes: usize) -> usize {
 }
 
 /// The file as a storage backend of redb.
-struct FileBackend(Arc<WriteBehind>);
+struct FileBackend {
+    file: Arc<WriteBehind>,
+    branches: Arc<BranchCache>,
+}
 
 impl std::fmt::Debug for FileBackend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -81,22 +97,27 @@ impl std::fmt::Debug for FileBackend {
 
 impl redb::StorageBackend for FileBackend {
     fn len(&self) -> io::Result<u64> {
-        self.0.bytes()
+        self.file.bytes()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(out, offset)
+        if !self.branches.get(offset, out) {
+            self.file.read_at(out, offset)?;
+            self.branches.insert(offset, out);
+        }
+        Ok(())
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.0.resize(bytes)
+        self.file.resize(bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+        self.file.sync()
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_at(bytes, offset)
+        self.branches.invalidate(offset, bytes.len());
+        self.file.write_at(bytes, offset)
     }
 }

@@ -1,15 +1,15 @@
 //! Receives the rows of a Raft snapshot in tables next to the shard's own, and installs them in one transaction.
 
-use super::blocks::{self, Layout, RunSize};
+use super::blocks::{self, Layout, RunSize, Tree};
 use super::error::StoreError;
 use super::sizes::{self, HiddenSize, ShardSize};
 use super::stored_row::ROW_FIXED_BYTES;
 use super::tables::{STAGED, rows_name};
 use super::transaction::{Table, Transaction, yield_every_few_rows};
 use super::unused_space::PLAIN_FACTOR;
-use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, expiries, history_table, put_meta, put_shard_state};
+use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, history_table, put_meta, put_shard_state};
 use bytes::Bytes;
-use shkv_proto::ShardId;
+use shkv_proto::{Feature, ShardId};
 use std::ops::Bound;
 
 /// The rows of a snapshot that were received so far.
@@ -20,6 +20,7 @@ pub(super) struct StagedRows {
     hidden: HiddenSize,
     /// The size of the staged base; `None` if the rows are staged in a plain table.
     base: Option<RunSize>,
+    has_lazy_index: bool,
 }
 
 fn staged_name(shard: ShardId) -> String {
@@ -32,22 +33,24 @@ impl Store {
     /// # Errors
     /// [`StoreError`].
     pub fn stage_begin(&self, shard: ShardId) -> Result<(), StoreError> {
-        let base = self.may_use_blocks.then(RunSize::default);
+        let base = self.has(Feature::Blocks).then(RunSize::default);
         self.write_unsynced(SMALL_WRITE_BYTES_MAX, |txn| {
             self.drop_staged(txn, shard)?;
             match base {
-                Some(mut base) => blocks::stage(txn, shard, &mut base, &[], self.limits),
+                Some(mut base) => blocks::stage(txn, shard, &mut base, &[], self.block_limits()),
                 None => txn.table::<true>(&staged_name(shard)).map(drop),
             }
         })?;
-        self.staged.lock().insert(shard, StagedRows { base, ..StagedRows::default() });
+        let has_lazy_index = self.has(Feature::ExpiryBlocks);
+        self.staged.lock().insert(shard, StagedRows { base, has_lazy_index, ..StagedRows::default() });
         Ok(())
     }
 
     /// Drops the tables of an incomplete snapshot.
     pub(super) fn drop_staged(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
         self.staged.lock().remove(&shard);
-        let names = [expiries::staged_name(shard), history_table::staged_name(shard), staged_name(shard)];
+        self.drop_tree(txn, Tree::StagedExpiries(shard))?;
+        let names = [history_table::staged_name(shard), staged_name(shard)];
         names.into_iter().chain(blocks::staged_names(shard)).try_for_each(|name| self.dropped_tables.add(txn, &name))
     }
 
@@ -67,17 +70,15 @@ impl Store {
         rows.iter().for_each(|(key, row)| staged.hidden.count(key, None, Some(row)));
         let work = |txn: &Transaction| {
             match &mut staged.base {
-                Some(base) => blocks::stage(txn, shard, base, rows, self.limits)?,
+                Some(base) => blocks::stage(txn, shard, base, rows, self.block_limits())?,
                 None => append(&mut txn.table(&staged_name(shard))?, rows)?,
             }
-            expiries::stage(txn, shard, rows)
+            self.stage_expiries(txn, shard, rows, staged.has_lazy_index)
         };
         let bytes_max = SMALL_WRITE_BYTES_MAX + 2 * bytes as u64;
         let write = || if durable { self.write(work) } else { self.write_unsynced(bytes_max, work) };
         self.current.file.bypassing_cache(write)?;
-        let disk_bytes_before = self.staged_disk_bytes();
         self.staged.lock().insert(shard, staged);
-        self.redb_space().record_flush(self.staged_disk_bytes().saturating_sub(disk_bytes_before), 0);
         Ok(())
     }
 
@@ -106,7 +107,7 @@ impl Store {
                 Some(base) => self.install_base(txn, shard, Layout::of_base(base))?,
                 None => drop(txn.rename(&staged_name(shard), &rows_name(shard))?),
             }
-            txn.rename(&expiries::staged_name(shard), &expiries::name(shard))?;
+            self.install_index(txn, shard)?;
             txn.rename(&history_table::staged_name(shard), &history_table::name(shard))?;
             self.sizes.set_hidden(txn, shard, staged.hidden)?;
             sizes::put(txn, shard, meta.state.index, size)?;

@@ -6,6 +6,7 @@ use crate::disk::LocalDisk;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use shkv_proto::feature::level;
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Bound;
@@ -13,6 +14,8 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 pub(super) const SHARD: ShardId = ShardId(1);
+/// The last feature level without blocks.
+pub(super) const PLAIN_LEVEL: u32 = 4;
 const ROWS: u32 = 400;
 const VALUE_BYTES: usize = 20_000;
 /// A value that cannot be compressed.
@@ -46,35 +49,169 @@ fn flush(store: &Store, rows: impl Iterator<Item = (u32, bool)>) {
 }
 
 #[test]
-fn space_of_deleted_rows_is_counted_and_reused() {
+#[cfg(target_os = "linux")]
+fn pages_of_deleted_rows_are_returned_also_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
-    let store =
-        Store { limits: Limits::USUAL, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
-    let taken =
-        || std::os::unix::fs::MetadataExt::blocks(&fs::metadata(folder.path().join("rows.redb")).unwrap()) * 512;
+    let open = || Store { limits: Limits::USUAL, ..open_with_checksums(folder.path()).unwrap().0 };
+    let mut store = open();
+    store.create_replica(SHARD, &meta()).unwrap();
+    for restarts in [false, true] {
+        flush(&store, (0..ROWS).map(|key| (key, true)));
+        let full = store.disk_bytes();
+        flush(&store, (0..ROWS).step_by(2).map(|key| (key, false)));
+        store.sync().unwrap();
+        if restarts {
+            drop(store);
+            store = open();
+        }
+        store.return_pages(u64::MAX);
+        assert!(store.disk_bytes() < full * 55 / 100, "{} of {full} bytes", store.disk_bytes());
+        assert_eq!(wrong(&store).unwrap(), Vec::from_iter((0..ROWS).step_by(2)));
+    }
+    drop(store);
+    Store::open_checked(&LocalDisk(folder.path().to_owned()), 0).unwrap();
+}
+
+#[test]
+fn pages_of_unsynced_transactions_are_not_returned() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store { limits: Limits::USUAL, ..open_with_checksums(folder.path()).unwrap().0 };
     store.create_replica(SHARD, &meta()).unwrap();
     flush(&store, (0..ROWS).map(|key| (key, true)));
-    let (full, half) = (taken(), u64::from(ROWS / 2) * VALUE_BYTES as u64);
-    assert_eq!(store.redb_space().bytes(), 0);
+    flush(&store, (0..ROWS - 1).map(|key| (key, false)));
+    store.sync().unwrap();
+    // The staged rows take pages that the last commit lists as free, and exceed the buffer of the file.
+    let mut stored = Vec::new();
+    stored_row::encode_row(&mut stored, 1, u64::MAX, &VALUE);
+    let rows = Vec::from_iter((0..ROWS).map(|key| (key.to_be_bytes().to_vec().into(), stored.clone().into())));
+    store.stage_begin(SHARD).unwrap();
+    store.stage(SHARD, &rows, false).unwrap();
+    store.return_pages(u64::MAX);
+    store.install(SHARD, &meta(), &[]).unwrap();
+    assert_eq!(wrong(&store).unwrap(), [0; 0]);
+}
+
+#[test]
+fn free_pages_agree_with_redb_in_several_regions() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = LocalDisk(folder.path().to_owned());
+    let store = Store::open(&disk, 1 << 20).unwrap().0;
+    store.create_replica(SHARD, &meta()).unwrap();
+    flush(&store, (0..ROWS).map(|key| (key, true)));
+    flush(&store, (0..ROWS).step_by(3).map(|key| (key, false)));
+    store.current.file.set_read_only();
+    drop(store);
+    // redb adopts the length of a file that has grown before a crash. A region has 4 GiB.
+    let file = disk.open(super::ROWS).unwrap();
+    let pages = 4 << 20;
+    file.resize((1 + pages) * PAGE_BYTES as u64).unwrap();
+    let store = Store::open(&disk, 1 << 20).unwrap().0;
+    store.sync().unwrap();
+    let free = free_pages::read(&*file).unwrap();
+    assert_eq!(free.ranges[..3], [1, 2, 3].map(|region| 1 + (region << 20)..1 + ((region + 1) << 20)));
+    store.current.file.set_read_only();
+    drop(store);
+    let store = Store::open(&disk, 1 << 20).unwrap().0;
+    assert_eq!(free.used, store.begin_write().unwrap().redb.stats().unwrap().allocated_pages());
+}
+
+#[test]
+fn file_system_without_holes_reports_its_free_pages() {
+    let store = Store { limits: Limits::USUAL, ..Store::open_in(Arc::new(Written::default()), 1 << 20).unwrap().0 };
+    store.create_replica(SHARD, &meta()).unwrap();
+    flush(&store, (0..ROWS).map(|key| (key, true)));
     flush(&store, (0..ROWS).step_by(2).map(|key| (key, false)));
-    assert!(
-        store.redb_space().bytes() + (full - taken().min(full)) >= half,
-        "{} of {half}",
-        store.redb_space().bytes()
-    );
-    flush(&store, (ROWS..ROWS + ROWS / 4).map(|key| (key, true)));
-    assert!(taken() <= full + half / 4, "{} bytes after {full}", taken());
-    // When no rows are left, the file system gets most of the space back.
-    flush(&store, (0..2 * ROWS).map(|key| (key, false)));
-    (0..20).for_each(|_| store.flush(&[], &AtomicUsize::new(0)).unwrap());
-    assert!(store.redb_space().bytes() + full - taken().min(full) >= half, "{} bytes after {full}", taken());
+    store.sync().unwrap();
+    store.return_pages(u64::MAX);
+    let percent = store.redb_space().kept_bytes() * 100 / store.disk_bytes();
+    assert!((45..60).contains(&percent), "{percent} %");
+}
+
+/// Returns a memtable with rows that do not compress. Their keys start with these numbers.
+fn random_rows(numbers: impl Iterator<Item = u32>, key_bytes: usize, value_bytes: usize, expires: bool) -> ShardFlush {
+    let mut table = Memtable::default();
+    let mut bytes = vec![0; key_bytes + value_bytes];
+    for number in numbers {
+        let mut rng = SmallRng::seed_from_u64(number.into());
+        rng.fill(&mut bytes[..]);
+        bytes[..4].copy_from_slice(&number.to_be_bytes());
+        let (key, value) = bytes.split_at(key_bytes);
+        let version = rng.random::<u32>().into();
+        match expires {
+            true => table.put_until(key, version, version, value),
+            false => table.put(key, version, value, || Bytes::copy_from_slice(value)),
+        }
+    }
+    ShardFlush { shard: SHARD, meta: meta(), table: table.into(), shard_state: ShardState::default() }
+}
+
+fn store_in_memory(level: u32, cache_bytes: usize) -> (Store, Arc<Written>) {
+    let file = Arc::new(Written::default());
+    let store = Store { level, limits: Limits::USUAL, ..Store::open_in(file.clone(), cache_bytes).unwrap().0 };
+    store.create_replica(SHARD, &meta()).unwrap();
+    (store, file)
+}
+
+#[test]
+fn blocks_take_at_most_a_tenth_more_than_plain_rows() {
+    for key_bytes in [16, 36, 128, 600] {
+        // The worst sizes are those of which a page has an exact number in a plain table.
+        let filling = |page: usize, rows: usize| ((page - 4) / rows).checked_sub(17 + key_bytes);
+        let small = [1, 2, 3, 5, 9].map(|rows| filling(PAGE_BYTES, rows));
+        let large = [2, 4, 8, 16].map(|pages| filling(pages * PAGE_BYTES, 1));
+        for value_bytes in small.into_iter().chain(large).flatten().chain([50, 1_300, 2_000, 4_000, 64 << 10]) {
+            let rows = [random_rows(0..((2 << 20) / (key_bytes + value_bytes)) as u32, key_bytes, value_bytes, false)];
+            let [plain, blocks] = [PLAIN_LEVEL, level()].map(|level| {
+                let (store, file) = store_in_memory(level, 1 << 20);
+                store.flush(&rows, &AtomicUsize::new(0)).unwrap();
+                store.sync().unwrap();
+                free_pages::read(&*file).unwrap().used
+            });
+            assert!(blocks * 10 <= plain * 11, "{blocks} for {plain} pages, with {key_bytes} + {value_bytes} bytes");
+        }
+    }
+}
+
+#[test]
+fn flush_that_saves_space_stays_within_its_reservation() {
+    for key_bytes in [8, 128, 1_400, 2_100, 4_096] {
+        for value_bytes in [0, 1_400, 2_100, 17_000, 66_000] {
+            let (store, file) = store_in_memory(level(), 1 << 20);
+            store.save_space(true);
+            let count = ((1 << 20) / (key_bytes + value_bytes + 100)) as u32;
+            // The later rows lie between the first ones, or replace them.
+            for (first, expires) in [(0, true), (1, true), (0, false)] {
+                let rows = random_rows((first..2 * count).step_by(2), key_bytes, value_bytes, expires);
+                let reserved = flush_bytes_max(&rows.table).min(rough_flush_bytes_max(&rows.table));
+                file.blocks.lock().clear();
+                store.flush(&[rows], &AtomicUsize::new(0)).unwrap();
+                let written = file.allocated_bytes().unwrap();
+                assert!(
+                    written <= reserved + SMALL_WRITE_BYTES_MAX,
+                    "{written} of {reserved}, {key_bytes} + {value_bytes} bytes"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn get_reads_one_page_although_branches_exceed_the_cache() {
+    let (store, file) = store_in_memory(level(), 1 << 20);
+    let rows = [random_rows(0..8_000, 4, 3_000, false)];
+    store.flush(&rows, &AtomicUsize::new(0)).unwrap();
+    let base = store.base(SHARD).unwrap();
+    file.reads.store(0, Ordering::Relaxed);
+    for number in SmallRng::seed_from_u64(1).random_iter::<u32>().take(10_000) {
+        assert!(base.get_uncached(&(number % 8_000).to_be_bytes()).unwrap().is_some());
+    }
+    assert!(file.reads.load(Ordering::Relaxed) <= 11_000, "{:?}", file.reads);
 }
 
 #[test]
 fn shard_bytes_survive_restart_unless_stale() {
     let folder = tempfile::tempdir().unwrap();
-    let open =
-        || Store { may_use_blocks: false, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
+    let open = || Store { level: PLAIN_LEVEL, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
     let store = open();
     store.create_replica(SHARD, &meta()).unwrap();
     let size = |store: &Store| store.sizes().of(SHARD);
@@ -108,8 +245,8 @@ fn shard_bytes_survive_restart_unless_stale() {
     assert_eq!(size(&store), ShardSize { rows: 1, bytes: None });
     flush(&store, (0..2).map(|key| (key, true)));
     assert_eq!(size(&store), ShardSize { rows: 3, bytes: None }, "the previous bytes are unknown");
-    let store = Store { may_use_blocks: true, ..store };
-    while !store.sweep_runs(SHARD).unwrap() {}
+    let store = Store { level: level(), ..store };
+    while !store.compact(Tree::Rows(SHARD), &Step::Compact(Moved::Everything), 1 << 20).unwrap() {}
     assert_eq!(size(&store), expected(&store), "the conversion counts them");
     store.delete_replica(SHARD, ReplicaId(1)).unwrap();
     assert_eq!(size(&store), ShardSize::default());
@@ -127,25 +264,21 @@ fn dropped_tables_are_removed_stepwise_across_restart() {
     let store = open();
     store.create_replica(SHARD, &meta()).unwrap();
     flush(&store, (0..ROWS).map(|key| (key, true))); // 8 MB
-    let all = u64::from(ROWS) * VALUE_BYTES as u64;
     store.delete_replica(SHARD, ReplicaId(1)).unwrap();
-    assert_eq!((store.is_swept(), tables(&store).len()), (false, 1));
-    store.sweep().unwrap();
-    assert!(
-        !store.is_swept() && (all / 3..all).contains(&store.redb_space().bytes()),
-        "{} of {all}",
-        store.redb_space().bytes()
-    );
+    assert_eq!((store.has_no_dropped_tables(), tables(&store).len()), (false, 1));
+    store.remove_dropped().unwrap();
+    assert!(!store.has_no_dropped_tables());
     // An interrupted snapshot is dropped by the next start.
     store.stage_begin(ShardId(2)).unwrap();
     store.stage(ShardId(2), &[(Bytes::from_static(b"k"), Bytes::from(vec![0; 30]))], true).unwrap();
     drop(store);
     let store = open();
-    assert_eq!((store.is_swept(), tables(&store).len()), (false, 3));
+    assert_eq!((store.has_no_dropped_tables(), tables(&store).len()), (false, 3));
     store.create_replica(SHARD, &ReplicaMeta { replica: ReplicaId(2), ..meta() }).unwrap();
     flush(&store, (0..3).map(|key| (key, true)));
-    let pieces = (0..10).take_while(|_| !store.is_swept()).map(|_| store.sweep().unwrap()).count();
-    assert!(store.is_swept() && tables(&store).is_empty() && pieces <= 2, "{pieces} pieces");
+    let pieces =
+        (0..10).take_while(|_| !store.has_no_dropped_tables()).map(|_| store.remove_dropped().unwrap()).count();
+    assert!(store.has_no_dropped_tables() && tables(&store).is_empty() && pieces <= 2, "{pieces} pieces");
     assert_eq!(store.sizes().of(SHARD).rows, 3);
 }
 
@@ -154,6 +287,7 @@ fn dropped_tables_are_removed_stepwise_across_restart() {
 struct Written {
     bytes: Mutex<Vec<u8>>,
     blocks: Mutex<BTreeSet<u64>>,
+    reads: AtomicUsize,
 }
 
 impl DiskFile for Written {
@@ -165,6 +299,7 @@ impl DiskFile for Written {
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
         bytes.copy_from_slice(&self.bytes.lock()[offset as usize..][..bytes.len()]);
         Ok(())
     }
@@ -177,6 +312,10 @@ impl DiskFile for Written {
         Ok(self.bytes.lock().len() as u64)
     }
 
+    fn allocated_bytes(&self) -> Option<u64> {
+        Some((self.blocks.lock().len() * PAGE_BYTES) as u64)
+    }
+
     fn resize(&self, bytes: u64) -> io::Result<()> {
         self.bytes.lock().resize(bytes as usize, 0);
         Ok(())
@@ -185,16 +324,13 @@ impl DiskFile for Written {
 
 #[test]
 fn flush_batch_stays_within_its_estimate() {
-    check_estimates(false, false);
-    check_estimates(true, false);
-    check_estimates(true, true);
+    check_estimates(false);
+    check_estimates(true);
 }
 
-fn check_estimates(may_use_blocks: bool, is_low: bool) {
-    let (file, mut rng) = (Arc::new(Written::default()), SmallRng::seed_from_u64(7));
-    let store = Store { may_use_blocks, limits: Limits::USUAL, ..Store::open_in(file.clone(), 1 << 20).unwrap().0 };
-    store.redb_space().set_low(is_low);
-    store.create_replica(SHARD, &meta()).unwrap();
+fn check_estimates(may_use_blocks: bool) {
+    let mut rng = SmallRng::seed_from_u64(7);
+    let (store, file) = store_in_memory(if may_use_blocks { level() } else { PLAIN_LEVEL }, 1 << 20);
     let mut tightest = 0.0_f64;
     for round in 0..40 {
         // The rounds range from many small rows all over the file to a few rows that each fill whole pages.
@@ -361,27 +497,4 @@ fn first_pages_of_a_new_node_get_checksums() {
 #[test]
 fn damaged_page_without_checksum_names_the_file() {
     assert!(open_with_each_page_damaged(false) > 0);
-}
-
-#[test]
-fn space_of_deleted_rows_is_found_after_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let open =
-        || Store { limits: Limits::USUAL, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
-    let surveyed = |store: &Store| {
-        let mut survey = SpaceSurvey::begin(store.redb_space());
-        while !store.survey_step(&mut survey).unwrap() {}
-        store.redb_space().bytes()
-    };
-    let store = open();
-    store.create_replica(SHARD, &meta()).unwrap();
-    flush(&store, (0..ROWS).map(|key| (key, true)));
-    let all = u64::from(ROWS) * VALUE_BYTES as u64;
-    assert!(surveyed(&store) < all / 10, "{} of {all} bytes are free in a full file", store.redb_space().bytes());
-    flush(&store, (0..ROWS / 2).map(|key| (key, false)));
-    drop(store);
-    let store = open();
-    assert_eq!(store.redb_space().bytes(), 0);
-    let found = surveyed(&store);
-    assert!((all / 3..all).contains(&found), "{found} of {all} bytes are free");
 }

@@ -1,9 +1,7 @@
 //! Estimates the unused space in redb's file, and decides whether it is worth a [rewrite](super::rewrite).
 
 use super::error::StoreError;
-use super::tables::rows_named;
-use super::{Store, expiries};
-use redb::{ReadableTableMetadata, TableError};
+use super::{Store, Tree};
 
 /// Less unused space than this starts no first rewrite.
 const UNUSED_BYTES_MIN: u64 = 16 << 20;
@@ -12,10 +10,10 @@ const REST_BYTES_MIN: u64 = 2 << 20;
 /// Growth of the file that flushes alone may cause, beyond [`GROWTH_FACTOR`] times its rows.
 const GROWTH_BYTES: u64 = 256 << 20;
 const GROWTH_FACTOR: u64 = 3;
-/// Estimated bytes of redb's own tables, of the small tables of a shard, and of an entry of an expiry index.
+/// Estimated bytes of redb's own tables, of the small tables of a shard, and of an entry of a plain expiry index.
 const FILE_FIXED_BYTES: u64 = 1 << 20;
 const SHARD_FIXED_BYTES: u64 = 16 << 10;
-const EXPIRY_BYTES: u64 = 96;
+pub(super) const EXPIRY_BYTES: u64 = 96;
 /// Pages of tables with one entry per row are assumed to be half full.
 pub(super) const PLAIN_FACTOR: u64 = 2;
 
@@ -57,7 +55,7 @@ impl UnusedSpace {
         self.used_bytes_peak = self.used_bytes_peak.max(used);
         let unused = usage.disk_bytes.saturating_sub(used);
         let unused_bytes_min = if is_idle && self.is_rewritten { REST_BYTES_MIN } else { UNUSED_BYTES_MIN };
-        // A sweep of all runs frees up to a quarter.
+        // A compaction of all runs frees up to a quarter.
         let has_shrunk = self.used_bytes_peak - used > used / 4 + unused_bytes_min / 2;
         let grown_bytes_min = match is_idle {
             true => self.first_disk_bytes + UNUSED_BYTES_MIN / 2,
@@ -73,7 +71,7 @@ impl Store {
     /// Returns the bytes that the file takes on its disk.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
-        self.current.file.allocated_bytes().unwrap_or(self.redb_space().file_bytes())
+        self.current.file.allocated_bytes().unwrap_or(self.file_bytes())
     }
 
     /// Returns the disk space of the file, without reading its rows.
@@ -86,13 +84,10 @@ impl Store {
             return Ok(FileUsage { disk_bytes, used_bytes: None });
         };
         let mut used = FILE_FIXED_BYTES + blocks_bytes + self.staged_disk_bytes() + PLAIN_FACTOR * self.history.bytes();
-        let read = self.current.begin_read()?;
         for (shard, _) in self.sizes.all() {
             used += SHARD_FIXED_BYTES;
-            match read.open_table(rows_named(&expiries::name(shard))) {
-                Ok(index) => used += EXPIRY_BYTES * index.len().map_err(StoreError::of)?,
-                Err(TableError::TableDoesNotExist(_)) => {}
-                Err(error) => return Err(StoreError::of(error)),
+            if !self.layouts.lock().contains_key(&Tree::Expiries(shard)) {
+                used += EXPIRY_BYTES * self.plain_rows(Tree::Expiries(shard))?;
             }
         }
         Ok(FileUsage { disk_bytes, used_bytes: Some(used) })

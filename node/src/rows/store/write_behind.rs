@@ -11,6 +11,7 @@
 use crate::disk::redb_space::RedbSpace;
 use crate::disk::{DiskFile, UNSYNCED_BYTES_MAX};
 use crate::log::is_no_space;
+use crate::rows::store::holes::Holes;
 use crate::rows::store::page_checksums::{CHECKSUM_MISMATCH, Comparison, PAGE_BYTES, PageChecksums};
 use crate::rows::store::read_latency;
 use parking_lot::Mutex;
@@ -43,6 +44,7 @@ pub struct WriteBehind {
     checksums: Arc<PageChecksums>,
     on_unreadable: OnceLock<OnUnreadable>,
     redb_space: Arc<RedbSpace>,
+    holes: Mutex<Holes>,
     /// Buffered pages by number.
     pending: Mutex<BTreeMap<u64, Arc<[u8]>>>,
     count: AtomicUsize,
@@ -67,6 +69,7 @@ impl WriteBehind {
             checksums,
             on_unreadable,
             redb_space,
+            holes: Mutex::default(),
             pending,
             count,
             bypassing_cache,
@@ -107,7 +110,7 @@ impl WriteBehind {
         let _ = self.on_unreadable.set(notify); // set only once
     }
 
-    /// Returns the free space inside the file.
+    /// Returns the report of the file's space.
     #[must_use]
     pub fn redb_space(&self) -> &Arc<RedbSpace> {
         &self.redb_space
@@ -122,7 +125,6 @@ impl WriteBehind {
     /// Makes writes to a full disk wait for space from now on. Until this is called, they return the error.
     pub fn wait_for_space(&self) {
         self.waits_for_space.store(true, Ordering::Relaxed);
-        self.redb_space.record_file_size(self.file.bytes().unwrap_or(0)); // if this fails, so does the next read
     }
 
     /// Makes all later writes fail. Without this, redb would commit its non-durable transactions durably when it is closed.
@@ -190,6 +192,10 @@ impl WriteBehind {
             } else if !self.change(number, begin, part) {
                 self.retry_when_full(|| self.file.write_at(part, offset))?;
                 self.retry_when_full(|| self.checksums.clear(number))?;
+                match offset {
+                    0 => self.holes.lock().record_header(),
+                    _ => self.holes.lock().record_page(number),
+                }
             }
             offset += part.len() as u64;
             bytes = rest;
@@ -328,15 +334,23 @@ impl WriteBehind {
         self.count.store(pending.len(), Ordering::Release);
         drop(pending);
         self.retry_when_full(|| self.file.resize(bytes))?;
-        self.checksums.truncate(bytes.div_ceil(PAGE_BYTES as u64))?;
-        if self.waits_for_space.load(Ordering::Relaxed) {
-            self.redb_space.record_file_size(bytes);
+        self.checksums.truncate(bytes.div_ceil(PAGE_BYTES as u64))
+    }
+
+    /// Returns whether [`WriteBehind::punch_holes`] may find free pages.
+    pub fn may_punch_holes(&self) -> bool {
+        !self.is_read_only.load(Ordering::Relaxed) && self.holes.lock().may_punch()
+    }
+
+    /// Returns about `bytes` of free pages to the file system. Must not be called during a transaction.
+    pub fn punch_holes(&self, bytes: u64) {
+        if self.may_punch_holes() {
+            self.holes.lock().punch(&*self.file, bytes, &self.redb_space);
         }
-        Ok(())
     }
 
     /// Writes the buffered pages to the file, with a sync after every [`PAGES_PER_SYNC`].
-    pub(super) fn write_out(&self) -> io::Result<()> {
+    fn write_out(&self) -> io::Result<()> {
         let _write_lock = self.write_lock.lock();
         // Writes that bypass the page cache need page-aligned memory.
         let mut buffer: Vec<u8> = Vec::with_capacity((PAGES_PER_SYNC + 1) * PAGE_BYTES);
@@ -349,6 +363,9 @@ impl WriteBehind {
                 pending.range(from..).take(PAGES_PER_SYNC).map(|(number, page)| (*number, page.clone())).collect()
             };
             from = pages.last().map_or(from, |(last, _)| last + 1);
+            let mut holes = self.holes.lock();
+            pages.iter().for_each(|(number, _)| holes.record_page(*number));
+            drop(holes);
             for run in pages.chunk_by(|(number, _), (next, _)| number + 1 == *next) {
                 buffer.truncate(begin);
                 run.iter().for_each(|(_, page)| buffer.extend_from_slice(page));

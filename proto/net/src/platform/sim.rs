@@ -46,6 +46,8 @@ pub struct Host {
     pub history_lost: AtomicBool,
     /// Whether its node reports idle processors. Otherwise it reports none, and leaders stay spread.
     pub reports_capacity: AtomicBool,
+    /// How its node lays out rows.
+    pub storage: Mutex<Storage>,
     /// Crash point at which the process ends, a number defined by the simulated code; 0 for none.
     pub crash_at: AtomicU64,
     /// Rate in parts per million by which a time daemon speeds up its monotonic clock. The time of day stays right.
@@ -60,6 +62,17 @@ pub struct Host {
     /// Wall-clock time at which its runtime started.
     unix_began: Duration,
     began: Mutex<Option<tokio::time::Instant>>,
+}
+
+/// The sizes and the policy with which a simulated node stores its rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Storage {
+    /// Tiny blocks and arbitrary choices, so that a few rows take every path.
+    Arbitrary,
+    /// Tiny blocks, and the policy of a real node.
+    SmallBlocks,
+    /// As in a real node.
+    Usual,
 }
 
 impl Host {
@@ -79,6 +92,7 @@ impl Host {
             delays_reads: AtomicBool::new(true),
             history_lost: AtomicBool::new(false),
             reports_capacity: AtomicBool::new(false),
+            storage: Mutex::new(Storage::Arbitrary),
             crash_at: AtomicU64::new(0),
             slew_ppm: AtomicI64::new(0),
             clock_jump_ms: AtomicI64::new(0),

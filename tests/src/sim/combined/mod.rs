@@ -14,7 +14,6 @@ mod named_rows;
 mod nodes;
 mod quotas;
 
-use super::cluster::DISK_BYTES;
 use super::redis_workload::REDIS_FROM;
 use super::run::{HEAL_MS_MAX, INITIAL_NODES, Run};
 use super::snapshot_workload;
@@ -384,7 +383,9 @@ impl Run {
                 let ips = || self.sim.hosts.iter().map(|host| host.ip);
                 ips().for_each(|one| ips().for_each(|other| self.sim.net.heal(one, other)));
             }
-            MachineStep::FreeDisks => self.cluster.nodes.iter().for_each(|node| node.disk.set_capacity(DISK_BYTES)),
+            MachineStep::FreeDisks => {
+                self.cluster.nodes.iter().for_each(|node| node.disk.set_capacity(self.cluster.disk_bytes));
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ mod endless_writes;
 mod etcd;
 mod expiry;
 mod fairness;
+mod full_disks;
 mod idempotency;
 mod late_attempts;
 mod leaders;
@@ -33,6 +34,7 @@ pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_UNDER_ENDLESS_WRIT
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
+pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
@@ -56,7 +58,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 44] = [
+pub const ALL: [Scenario; 45] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -70,6 +72,7 @@ pub const ALL: [Scenario; 44] = [
     SNAPSHOTS,
     RESTART_AFTER_SNAPSHOT,
     CORRUPTED_LOG,
+    FULL_DISKS,
     RESHARDS_UNDER_WRITES,
     RESHARD_WITH_LATE_MAP,
     LATE_TARGETS,

@@ -5,9 +5,11 @@
 //!
 //! A block is the byte [`RAW`] and its rows, or the byte [`LZ4`] and *chunks* of its rows. A get decompresses only one
 //! chunk. A chunk has the form of a row: its key is the key of its last row, and empty in the last chunk; in place of the
-//! stored row it has the length of its rows as u32, and these rows in LZ4's block format.
+//! stored row it has the length of its rows as u32, and these rows in LZ4's block format. Other first bytes start a
+//! [short block](short_block).
 
 use super::limits::Limits;
+use super::short_block;
 use bytes::{Buf, Bytes};
 use shkv_proto::limits::FRAME_BYTES_MAX;
 use std::ops::Range;
@@ -75,7 +77,7 @@ impl<'a> Iterator for PackedRows<'a> {
 
 /// Rows that are appended in ascending order of their keys.
 #[derive(Debug, Default)]
-pub struct RowBuffer(Vec<u8>);
+pub struct RowBuffer(pub(super) Vec<u8>);
 
 impl RowBuffer {
     /// Appends a row whose stored form `write` appends to its argument. Returns that stored form.
@@ -99,14 +101,19 @@ impl RowBuffer {
 }
 
 /// Passes the rows of `older` and `newer` to `emit` in order, each with whether it is from `newer`. A row of `newer`
-/// hides the same key in `older`.
+/// hides the same key in `older`; that row is passed to `hide`, with the newer stored row.
 #[inline]
-pub(super) fn merge(mut older: PackedRows<'_>, newer: PackedRows<'_>, mut emit: impl FnMut(PackedRow<'_>, bool)) {
+pub(super) fn merge(
+    mut older: PackedRows<'_>,
+    newer: PackedRows<'_>,
+    mut emit: impl FnMut(PackedRow<'_>, bool),
+    mut hide: impl FnMut(PackedRow<'_>, &[u8]),
+) {
     for row in newer {
         while let Some(old) = older.peek() {
             match old.key.cmp(row.key) {
                 std::cmp::Ordering::Less => emit(old, false),
-                std::cmp::Ordering::Equal => {}
+                std::cmp::Ordering::Equal => hide(old, row.stored),
                 std::cmp::Ordering::Greater => break,
             }
             older.next();
@@ -164,8 +171,9 @@ fn compress(rows: &[u8], out: &mut Vec<u8>) {
 pub struct InvalidBlock;
 
 /// Returns all rows of a block, of which there is at least one.
-pub(super) fn decode(block: &[u8]) -> Result<Vec<u8>, InvalidBlock> {
+pub(super) fn decode(last_key: &[u8], block: &[u8]) -> Result<Vec<u8>, InvalidBlock> {
     match block {
+        _ if short_block::is_short(block) => short_block::decode(last_key, block),
         [RAW, rows @ ..] if is_complete(rows) => Ok(rows.to_vec()),
         [LZ4, chunks @ ..] if is_complete(chunks) => {
             let mut rows = Vec::new();
@@ -197,7 +205,10 @@ pub(super) struct Chunks {
 }
 
 impl Chunks {
-    pub(super) fn of(mut block: Bytes) -> Result<Self, InvalidBlock> {
+    pub(super) fn of(last_key: &[u8], mut block: Bytes) -> Result<Self, InvalidBlock> {
+        if short_block::is_short(&block) {
+            return Ok(Self { bytes: short_block::decode(last_key, &block)?.into(), is_compressed: false });
+        }
         let is_compressed = match &block[..] {
             [kind @ (RAW | LZ4), rest @ ..] if is_complete(rest) => *kind == LZ4,
             _ => return Err(InvalidBlock),
@@ -257,14 +268,14 @@ fn is_complete(bytes: &[u8]) -> bool {
 /// If the rows exceed their bound, or change.
 #[cfg(debug_assertions)]
 pub fn check_any_block(bytes: &[u8]) {
-    let chunks_of = |block: &[u8]| Chunks::of(Bytes::copy_from_slice(block));
-    let Ok(rows) = decode(bytes) else {
+    let chunks_of = |block: &[u8]| Chunks::of(b"", Bytes::copy_from_slice(block));
+    let Ok(rows) = decode(b"", bytes) else {
         let _ = chunks_of(bytes).map(|mut chunks| [false, true].map(|reverse| chunks.pop(reverse)));
         return;
     };
     assert!(rows.len() <= bytes.len() * LZ4_RATIO_MAX, "{} bytes have become {}", bytes.len(), rows.len());
     let block = encode(PackedRows(&rows), Limits::SMALL);
-    assert_eq!(decode(&block).as_ref(), Ok(&rows));
+    assert_eq!(decode(b"", &block).as_ref(), Ok(&rows));
     for block in [bytes, &block] {
         let mut chunks = chunks_of(block).expect("the block is valid");
         let mut popped =
@@ -302,23 +313,23 @@ mod tests {
     fn blocks_keep_their_bytes() {
         let raw = [0, 1, 0, 2, 0, 0, 0, b'a', 7, 8, 2, 0, 0, 0, 0, 0, b'b', b'c'];
         assert_eq!(encode(rows(&[7, 8]).rows(), Limits::USUAL), raw);
-        assert_eq!(decode(&raw).unwrap(), rows(&[7, 8]).rows().0);
+        assert_eq!(decode(b"", &raw).unwrap(), rows(&[7, 8]).rows().0);
 
         // One chunk without a key: 8 literals, a match of 39 bytes at distance 1, and 8 literals.
         let head = [1, 0, 0, 25, 0, 0, 0, 55, 0, 0, 0, 0x8f, 1, 0, 40, 0, 0, 0, b'a', 7, 1, 0, 20, 0x80];
         let compressed = [&head[..], &raw[10..]].concat();
-        assert_eq!(decode(&compressed).unwrap(), rows(&[7; 40]).rows().0);
+        assert_eq!(decode(b"", &compressed).unwrap(), rows(&[7; 40]).rows().0);
     }
 
     #[test]
     fn block_with_a_wrong_length_is_invalid() {
         let block = encode(rows(&[7; 400]).rows(), Limits::USUAL);
         let with_length = |length: u32| [&block[..7], &length.to_le_bytes(), &block[11..]].concat();
-        assert!(decode(&with_length(415)).is_ok());
+        assert!(decode(b"", &with_length(415)).is_ok());
         for length in [0, 414, 416, u32::MAX] {
-            assert_eq!(decode(&with_length(length)), Err(InvalidBlock), "{length}");
+            assert_eq!(decode(b"", &with_length(length)), Err(InvalidBlock), "{length}");
         }
-        (0..block.len()).for_each(|length| assert_eq!(decode(&block[..length]), Err(InvalidBlock), "{length}"));
+        (0..block.len()).for_each(|length| assert_eq!(decode(b"", &block[..length]), Err(InvalidBlock), "{length}"));
     }
 
     #[test]
@@ -329,7 +340,7 @@ mod tests {
         check_any_block(&block);
         for key in 0..=201_u8 {
             for reverse in [false, true] {
-                let mut chunks = Chunks::of(block.clone()).unwrap();
+                let mut chunks = Chunks::of(b"", block.clone()).unwrap();
                 if reverse {
                     chunks.skip_after(&[key]);
                 } else {
@@ -344,6 +355,6 @@ mod tests {
     #[test]
     fn largest_value_of_one_byte_is_decompressed() {
         let rows = rows(&vec![0; shkv_proto::limits::VALUE_BYTES_MAX]);
-        assert!(decode(&encode(rows.rows(), Limits::USUAL)).unwrap() == rows.rows().0);
+        assert!(decode(b"", &encode(rows.rows(), Limits::USUAL)).unwrap() == rows.rows().0);
     }
 }

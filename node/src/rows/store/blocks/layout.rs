@@ -4,26 +4,23 @@ use super::block::{PackedRows, ROW_HEAD_BYTES};
 use super::filter;
 use super::filter::KeyHash;
 use super::limits::Limits;
+use super::tree::Tree;
 use crate::rows::store::error::StoreError;
 use crate::rows::store::page_checksums::PAGE_BYTES;
 use crate::rows::store::sizes::ShardSize;
-use crate::rows::store::tables::STAGED;
-use redb::{ReadTransaction, TableDefinition, TableError};
+use redb::{ReadTransaction, TableError};
 use serde::{Deserialize, Serialize};
-use shkv_proto::{ShardId, codec};
+use shkv_proto::codec;
 use std::ops::Range;
-
-/// For each shard whose rows are in blocks, its encoded [`Layout`].
-pub const LAYOUTS: TableDefinition<'static, u32, &'static [u8]> = TableDefinition::new("layouts");
 
 /// The number of the base among the runs of a shard.
 pub(super) const BASE: u32 = 0;
 /// Number of runs of one tier that are merged into one of the next tier.
 const TIER_RUNS: usize = 4;
-/// Number of runs from which all are merged before they are swept between flushes.
+/// Number of runs from which all are merged before they are compacted between flushes.
 const IDLE_MERGE_RUNS_MIN: usize = 3;
 /// With this many runs, merges are no longer paced.
-const RUNS_MAX: usize = 16;
+pub(super) const RUNS_MAX: usize = 16;
 /// Bytes that redb needs in a leaf with one entry.
 pub(super) const LEAF_HEAD_BYTES: usize = 12;
 /// Unless a flush reads all replaced rows, it reads them for one in this many keys, to estimate the number of rows.
@@ -96,7 +93,7 @@ pub(super) struct Run {
     pub(super) size: RunSize,
 }
 
-/// The tables that have the rows of a shard.
+/// The tables of a [`Tree`].
 ///
 /// # Invariants
 /// * The base has no tombstones, and no key of the plain table.
@@ -109,8 +106,8 @@ pub struct Layout {
     pub(super) plain: Option<ShardSize>,
     /// From old to new.
     pub(super) runs: Vec<Run>,
-    /// The key after which the sweep continues.
-    pub(super) swept_to: Option<Vec<u8>>,
+    /// The key after which compaction continues.
+    pub(super) compacted_to: Option<Vec<u8>>,
     /// The size of the rows that no newer row hides.
     pub(super) size: ShardSize,
     /// Whether each row in the runs was counted against the row that it hides. Otherwise `size` is an estimate.
@@ -121,6 +118,12 @@ pub struct Layout {
     /// Bytes that steps may move before the next rows are flushed.
     #[serde(skip)]
     pub(super) credit_bytes: i64,
+    /// How often compaction has reached the last key since rows were last written.
+    #[serde(skip)]
+    pub(super) rounds: u32,
+    /// Number of rows that deletes and overwrites have removed from the plain table since the start.
+    #[serde(skip)]
+    pub(super) removed_plain_rows: u64,
 }
 
 /// Returns the weight of a key in the sample; 0 if it is not sampled. The same keys are always chosen, so
@@ -146,17 +149,28 @@ pub enum FlushGoal {
     /// The runs disappear, because a quota needs an exact size.
     NoRuns,
     /// The flush needs about as much disk space as its rows, because the disk is nearly full. Pages that it replaces
-    /// are reused only after it, so the base is left to the sweep between flushes, whose steps are small.
+    /// are reused only after it, so the base is left to compaction between flushes, whose steps are small.
     FewPages,
 }
 
 /// One transaction that moves rows into an older run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Moves the next key range of all runs and of the plain table into the base.
-    Sweep,
+    /// Moves rows of the next key range into the base.
+    Compact(Moved),
     /// Moves the first rows of these runs into the run before them.
     Merge(Range<usize>),
+}
+
+/// What a step of compaction moves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Moved {
+    /// The rows of all runs and of the plain table.
+    Everything,
+    /// The rows of all runs. They may split blocks of the base.
+    Runs,
+    /// Their tombstones, which only free space.
+    Tombstones,
 }
 
 impl Layout {
@@ -172,13 +186,14 @@ impl Layout {
         Self { plain: Some(size), size, is_size_exact: true, ..Self::default() }
     }
 
-    /// Returns the stored layout of a shard; `None` if it has only a plain table.
-    pub fn read(read: &ReadTransaction, shard: ShardId) -> Result<Option<Self>, StoreError> {
-        let table = match read.open_table(LAYOUTS) {
+    /// Returns the stored layout of a tree; `None` if it has only a plain table.
+    pub fn read(read: &ReadTransaction, tree: Tree) -> Result<Option<Self>, StoreError> {
+        let Some((table, key)) = tree.layout_entry() else { return Ok(None) };
+        let table = match read.open_table(table) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             opened => opened.map_err(StoreError::of)?,
         };
-        let stored = table.get(shard.0).map_err(StoreError::of)?;
+        let stored = table.get(key).map_err(StoreError::of)?;
         stored.map(|stored| codec::decode(stored.value()).map_err(|_| StoreError::invalid("a layout"))).transpose()
     }
 
@@ -188,8 +203,8 @@ impl Layout {
     }
 
     /// Returns the names of the tables of all runs and of the base.
-    pub fn table_names(&self, shard: ShardId) -> impl Iterator<Item = String> {
-        self.runs.iter().map(|run| run.number).chain([BASE]).flat_map(move |run| run_names(shard, run))
+    pub fn table_names(&self, tree: Tree) -> impl Iterator<Item = String> {
+        self.runs.iter().map(|run| run.number).chain([BASE]).flat_map(move |run| tree.run_names(run))
     }
 
     /// Returns the estimated bytes of all pages. Of the plain table only the bytes of the rows count.
@@ -234,26 +249,26 @@ impl Layout {
             let weight = runs.bytes + runs.tombstones * (bytes / settled.rows.max(1));
             weight > (bytes * limits.runs_percent / 100).max(limits.step_bytes as u64)
         });
-        let sweeps = match goal {
+        let compacts = match goal {
             FlushGoal::Speed => is_heavy,
             FlushGoal::NoRuns => is_heavy || self.credit_bytes > 0,
-            FlushGoal::FewPages => false,
+            FlushGoal::FewPages => return None,
         };
-        if sweeps {
-            return Some(Step::Sweep);
+        if compacts {
+            return Some(Step::Compact(Moved::Everything));
         }
         self.next_merge().filter(|_| self.credit_bytes > 0 || self.runs.len() >= RUNS_MAX).map(Step::Merge)
     }
 
     /// Returns the runs that are merged into the oldest one when flushes have stopped. Reads gain most from that, and it
-    /// costs a fraction of the sweep.
+    /// costs a fraction of compaction.
     pub(super) fn idle_merge(&self) -> Option<Range<usize>> {
         let is_due = self.runs.len() >= IDLE_MERGE_RUNS_MIN || self.runs.get(1).is_some_and(|run| run.is_merging);
         is_due.then_some(1..self.runs.len())
     }
 
     /// Returns the runs to merge next. Newer runs come first, because merging them is quickest.
-    fn next_merge(&self) -> Option<Range<usize>> {
+    pub(super) fn next_merge(&self) -> Option<Range<usize>> {
         let runs = &self.runs[..self.runs.len() - usize::from(self.is_newest_open)];
         let is_merging = |at: usize| runs.get(at).is_some_and(|run| run.is_merging);
         let sources_of = |target: usize| {
@@ -269,14 +284,4 @@ impl Layout {
         };
         (0..runs.len()).rev().find_map(sources_of)
     }
-}
-
-/// Returns the names of the tables of a run: its blocks, and their filters.
-pub(super) fn run_names(shard: ShardId, run: u32) -> [String; 2] {
-    ["blocks", "filters"].map(|kind| format!("{kind}/{shard}/{run}"))
-}
-
-/// Returns the names of the tables of the base that a snapshot is received into.
-pub fn staged_names(shard: ShardId) -> [String; 2] {
-    run_names(shard, BASE).map(|name| format!("{STAGED}{name}"))
 }

@@ -14,10 +14,18 @@ pub struct Limits {
     /// Bytes of rows that a step moves, and number of blocks that it rewrites in the run that receives them.
     pub step_bytes: usize,
     pub(super) step_blocks: usize,
-    /// The sweep keeps the runs below this percentage of the base.
+    /// Bytes of pages that a step writes at most, unless it converts a row of several megabytes.
+    pub step_disk_bytes: u64,
+    /// Rewriting this many blocks is always cheaper than one more run.
+    pub(super) dense_blocks: usize,
+    /// Whether the feature level allows [short blocks](super::short_block).
+    pub(super) has_short_blocks: bool,
+    /// Compaction keeps the runs below this percentage of the base.
     pub(super) runs_percent: u64,
     /// Bytes that a step of a rewrite of the file copies.
     pub copied_bytes: usize,
+    /// The highest feature level whose forms are written.
+    pub level_max: u32,
     /// Whether decisions are arbitrary instead of economical, so that a few rows take every path.
     pub is_arbitrary: bool,
 }
@@ -30,8 +38,12 @@ impl Limits {
         chunk_rows: 4,
         step_bytes: 1 << 20,
         step_blocks: 512,
+        step_disk_bytes: 8 << 20,
+        dense_blocks: 16,
+        has_short_blocks: false,
         runs_percent: 25,
         copied_bytes: 4 << 20,
+        level_max: u32::MAX,
         is_arbitrary: false,
     };
 
@@ -42,10 +54,33 @@ impl Limits {
         chunk_rows: 1,
         step_bytes: 200,
         step_blocks: 3,
+        step_disk_bytes: 128 << 10,
+        dense_blocks: 1,
+        has_short_blocks: false,
         runs_percent: 300,
         copied_bytes: 2 << 10,
+        level_max: u32::MAX,
         is_arbitrary: true,
     };
+
+    /// Returns the limits of this process.
+    #[must_use]
+    pub fn of_process() -> Self {
+        #[cfg(debug_assertions)]
+        if let Some(host) = shkv_net::platform::sim::here() {
+            use shkv_net::platform::sim::Storage;
+            return match *host.storage.lock() {
+                // One node keeps a plain expiry index, which must agree with the lazy ones.
+                Storage::Arbitrary if matches!(host.ip, std::net::IpAddr::V4(ip) if ip.octets()[3] == 1) => {
+                    Self { level_max: shkv_proto::Feature::Blocks.level(), ..Self::SMALL }
+                }
+                Storage::Arbitrary => Self::SMALL,
+                Storage::SmallBlocks => Self { is_arbitrary: false, ..Self::SMALL },
+                Storage::Usual => Self::USUAL,
+            };
+        }
+        if cfg!(test) { Self::SMALL } else { Self::USUAL }
+    }
 
     /// Returns the credit that rewriting a block takes.
     pub(super) fn block_cost_bytes(self) -> usize {

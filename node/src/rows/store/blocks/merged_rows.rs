@@ -64,6 +64,8 @@ pub struct MergedRows {
     /// The bound at which the iteration ends. Blocks may extend beyond it.
     limit: Bound<Vec<u8>>,
     reverse: bool,
+    /// Bytes of the rows that were skipped because newer ones hide them.
+    pub(super) hidden_bytes: usize,
     /// Last, so that it is dropped after the sources.
     file: Arc<RowsFile>,
 }
@@ -83,7 +85,7 @@ impl MergedRows {
     /// Iterates over a range of a table with one entry per row, in ascending order.
     pub fn of_plain(rows: PlainRange, tables: &RowTables) -> Self {
         let sources = [Source { rows: SourceRows::Plain(rows), head: None }].into();
-        Self { sources, limit: Unbounded, reverse: false, file: tables.file.clone() }
+        Self { sources, limit: Unbounded, reverse: false, hidden_bytes: 0, file: tables.file.clone() }
     }
 
     /// Iterates over a range of all tables of a shard.
@@ -102,7 +104,7 @@ impl MergedRows {
         reverse: bool,
     ) -> Result<Self, StoreError> {
         let limit = if reverse { range.0 } else { range.1 }.map(<[u8]>::to_vec);
-        let mut merged = Self { sources: SmallVec::new(), limit, reverse, file: tables.file.clone() };
+        let mut merged = Self { sources: SmallVec::new(), limit, reverse, hidden_bytes: 0, file: tables.file.clone() };
         tables.runs[runs].iter().rev().try_for_each(|run| merged.add_run(run, range))?;
         Ok(merged)
     }
@@ -148,7 +150,10 @@ impl MergedRows {
             let Some(row) = head else { continue };
             match first.as_deref().and_then(Option::as_ref).map(|first| row.key().cmp(first.key())) {
                 // A newer source hides this row, even if a later source turns out to have an earlier one.
-                Some(Ordering::Equal) => *head = None,
+                Some(Ordering::Equal) => {
+                    self.hidden_bytes += row.key().len() + row.stored().len();
+                    *head = None;
+                }
                 Some(order) if order != earlier => {}
                 Some(_) | None => first = Some(head),
             }
@@ -211,7 +216,7 @@ impl BlockRange {
     fn open_block(&mut self, reverse: bool, file: &RowsFile) -> Result<(), StoreError> {
         let entry = self.blocks.as_mut().and_then(|blocks| if reverse { blocks.next_back() } else { blocks.next() });
         match entry.transpose().map_err(StoreError::of)? {
-            Some((_, block)) => self.block = BlockRows::of(block, file)?,
+            Some((last_key, block)) => self.block = BlockRows::of(last_key.value(), block, file)?,
             None => self.blocks = None,
         }
         Ok(())

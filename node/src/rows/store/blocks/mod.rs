@@ -13,6 +13,9 @@
 //!
 //! The base is run 0. The *plain* table `rows/SHARD` of earlier levels has one entry per row. It lies between the base
 //! and the runs until steps have moved all its rows into the base.
+//!
+//! Since level 6 the expiry index of a shard is a second [`Tree`] of the same form. Its tables are
+//! `blocks/expiries/SHARD/RUN`, `filters/expiries/SHARD/RUN`, `expiry layouts`, and the plain `expiries/SHARD`.
 
 pub mod block;
 mod filter;
@@ -22,9 +25,11 @@ mod merged_rows;
 mod packer;
 mod reading;
 mod run_writer;
+mod short_block;
 pub(super) mod steps;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod writing;
 
 use super::error::StoreError;
@@ -32,14 +37,18 @@ use super::tables::STAGED;
 use super::transaction::Transaction;
 use block::RowBuffer;
 use bytes::Bytes;
-pub(super) use layout::{CountedRows, FlushGoal, LAYOUTS, Layout, RunSize, Step, sample_weight, staged_names};
+pub(super) use layout::{CountedRows, FlushGoal, Layout, RunSize, sample_weight};
+pub use layout::{Moved, Step};
 pub use limits::Limits;
 pub use merged_rows::BaseRow;
 pub(super) use merged_rows::MergedRows;
 use packer::Packer;
+pub(super) use packer::row_disk_bytes;
 pub(super) use reading::{RowTables, SortedLookup};
 use run_writer::{Change, RunWriter};
 use shkv_proto::ShardId;
+pub use tree::Tree;
+pub(super) use tree::{EXPIRY_LAYOUTS, LAYOUTS, staged_names};
 
 /// Returns whether a table has the blocks or the filters of a run.
 pub(super) fn is_table_of_run(name: &str) -> bool {
@@ -58,5 +67,5 @@ pub(super) fn stage(
     let mut buffer = RowBuffer::default();
     rows.iter().for_each(|(key, stored)| _ = buffer.push(key, |out| out.extend_from_slice(stored)));
     let packer = Packer::new(size, limits);
-    RunWriter::open(txn, &staged_names(shard), size, packer)?.apply_all(buffer.rows(), Change::PutIntoBase)
+    RunWriter::open(txn, &staged_names(shard), size, packer, None)?.apply_all(buffer.rows(), Change::PutIntoBase)
 }

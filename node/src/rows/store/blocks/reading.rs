@@ -2,14 +2,14 @@
 
 use super::block::{Chunks, PackedRows};
 use super::filter::{self, KeyHash};
-use super::layout::{BASE, Layout, run_names};
+use super::layout::{BASE, Layout};
+use super::tree::Tree;
 use crate::rows::store::error::StoreError;
 use crate::rows::store::rows_file::RowsFile;
-use crate::rows::store::tables::{Rows, rows_name, rows_named};
+use crate::rows::store::tables::{Rows, rows_named};
 use crate::rows::store::transaction::{ByteSlice, BytesKey, bytes_table};
 use bytes::{Buf, Bytes};
-use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata};
-use shkv_proto::ShardId;
+use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata, TableError};
 use std::io;
 use std::ops::Bound::{self, Included};
 use std::sync::Arc;
@@ -50,25 +50,33 @@ pub struct RowTables {
 }
 
 impl RowTables {
-    /// Opens the tables of a shard in a transaction of `file`.
-    pub fn open(file: &Arc<RowsFile>, read: &ReadTransaction, shard: ShardId) -> Result<Self, StoreError> {
-        let open_plain = || read.open_table(rows_named(&rows_name(shard))).map_err(StoreError::of);
+    /// Opens the tables of a tree in a transaction of `file`. Returns `None` if it has none.
+    pub fn open(
+        file: &Arc<RowsFile>,
+        read: &ReadTransaction,
+        tree: Tree,
+        layout: Option<&Layout>,
+    ) -> Result<Option<Self>, StoreError> {
+        let open_plain = || read.open_table(rows_named(&tree.plain_name()));
         let open_run = |number: u32| {
-            let [blocks, filters] = run_names(shard, number).map(|name| read.open_table(bytes_table(&name)));
+            let [blocks, filters] = tree.run_names(number).map(|name| read.open_table(bytes_table(&name)));
             Ok(RunTables { blocks: blocks.map_err(StoreError::of)?, filters: filters.map_err(StoreError::of)? })
         };
-        let Some(layout) = Layout::read(read, shard)? else {
-            let plain = open_plain()?;
+        let Some(layout) = layout else {
+            let plain = match open_plain() {
+                Err(TableError::TableDoesNotExist(_)) => return Ok(None),
+                opened => opened.map_err(StoreError::of)?,
+            };
             let rows = plain.len().map_err(StoreError::of)?;
-            return Ok(Self { runs: vec![], plain: Some(plain), base: None, rows, file: file.clone() });
+            return Ok(Some(Self { runs: vec![], plain: Some(plain), base: None, rows, file: file.clone() }));
         };
-        Ok(Self {
+        Ok(Some(Self {
             runs: layout.runs.iter().map(|run| open_run(run.number)).collect::<Result<_, StoreError>>()?,
-            plain: layout.plain.map(|_| open_plain()).transpose()?,
+            plain: layout.plain.map(|_| open_plain()).transpose().map_err(StoreError::of)?,
             base: (!layout.base.is_empty()).then(|| open_run(BASE)).transpose()?,
             rows: layout.size.rows,
             file: file.clone(),
-        })
+        }))
     }
 
     /// Returns the number of rows, which is an estimate while there are runs.
@@ -87,8 +95,20 @@ impl RowTables {
         // The filter of the base is skipped: it would cost a page, like the block itself.
         self.find(key, in_run, |base| {
             let next = base.blocks.range(key..).map_err(StoreError::of)?.next().transpose().map_err(StoreError::of)?;
-            next.map_or(Ok(None), |(_, block)| BlockRows::of(block, &self.file)?.find(key, &self.file))
+            next.map_or(Ok(None), |(last_key, block)| {
+                BlockRows::of(last_key.value(), block, &self.file)?.find(key, &self.file)
+            })
         })
+    }
+
+    /// Returns the newest stored row or tombstone of a key in the runs.
+    pub fn get_in_runs(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let hash = KeyHash::of(key);
+        self.runs
+            .iter()
+            .rev()
+            .find_map(|run| RunLookup::default().get(run, key, hash, &self.file).transpose())
+            .transpose()
     }
 
     /// Looks for a key from the newest table to the oldest.
@@ -136,7 +156,7 @@ impl<'a> SortedLookup<'a> {
         Self { tables, runs: tables.runs.iter().map(|_| RunLookup::default()).collect(), base: RunLookup::default() }
     }
 
-    /// Returns the stored row of a key that is greater than all earlier ones.
+    /// Returns the stored row of a key that is not lower than any earlier one.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<FoundRow>, StoreError> {
         let Self { tables, runs, base } = self;
         let in_run = |at: usize, hash: KeyHash| runs[at].get(&tables.runs[at], key, hash, &tables.file);
@@ -175,7 +195,11 @@ impl RunLookup {
             Some(rows) => rows,
             unread => {
                 let block = run.blocks.get(last_key.value()).map_err(StoreError::of)?;
-                unread.insert(BlockRows::of(block.ok_or_else(|| report_invalid("a filter", file))?, file)?)
+                unread.insert(BlockRows::of(
+                    last_key.value(),
+                    block.ok_or_else(|| report_invalid("a filter", file))?,
+                    file,
+                )?)
             }
         };
         rows.find(key, file)
@@ -192,8 +216,8 @@ pub(super) struct BlockRows {
 }
 
 impl BlockRows {
-    pub(super) fn of(block: Guard, file: &RowsFile) -> Result<Self, StoreError> {
-        let chunks = Chunks::of(Bytes::from_owner(FoundRow::Plain(block)));
+    pub(super) fn of(last_key: &[u8], block: Guard, file: &RowsFile) -> Result<Self, StoreError> {
+        let chunks = Chunks::of(last_key, Bytes::from_owner(FoundRow::Plain(block)));
         Ok(Self { chunks: chunks.map_err(|_| report_invalid("a block", file))?, rows: Bytes::new() })
     }
 

@@ -1,14 +1,35 @@
 //! Writes sorted rows into one run, or removes them from it. Only the blocks that change are read and replaced.
 
-use super::block::{self, PackedRows};
+use super::block::{self, PackedRow, PackedRows};
 use super::filter::{self, Fill, KeyHash};
 use super::layout::RunSize;
-use super::packer::{NewBlock, Packer};
+use super::packer::{NewBlock, Packer, leaf_bytes};
 use crate::rows::store::error::StoreError;
+use crate::rows::store::expiries::ExpiringRow;
 use crate::rows::store::transaction::{Table, Transaction};
 use crate::yielding::yield_thread;
 use redb::ReadableTable;
 use std::ops::Bound::{Excluded, Included};
+
+/// Pages that a group may rewrite besides its blocks: a leaf of the filters, and a branch of each table.
+const GROUP_PAGES: u64 = 3;
+
+/// What a transaction may still rewrite.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Allowance {
+    pub(super) blocks: usize,
+    pub(super) disk_bytes: u64,
+}
+
+impl Allowance {
+    fn is_spent(self) -> bool {
+        self.blocks == 0 || self.disk_bytes == 0
+    }
+
+    fn spend(&mut self, disk_bytes: u64) {
+        self.disk_bytes = self.disk_bytes.saturating_sub(disk_bytes);
+    }
+}
 
 /// What to do with rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +61,8 @@ pub(super) struct RunWriter<'a> {
     filters: Table<'a, false>,
     size: &'a mut RunSize,
     packer: Packer,
+    /// Collects the entries of a lazy expiry index whose rows are removed.
+    outdated: Option<&'a mut Vec<ExpiringRow>>,
 }
 
 /// Adjacent blocks that are replaced together, so that only the last of the new ones are partly filled.
@@ -58,8 +81,9 @@ impl<'a> RunWriter<'a> {
         [blocks, filters]: &[String; 2],
         size: &'a mut RunSize,
         packer: Packer,
+        outdated: Option<&'a mut Vec<ExpiringRow>>,
     ) -> Result<Self, StoreError> {
-        Ok(Self { blocks: txn.table(blocks)?, filters: txn.table(filters)?, size, packer })
+        Ok(Self { blocks: txn.table(blocks)?, filters: txn.table(filters)?, size, packer, outdated })
     }
 
     /// Returns whether at most `count` blocks end within the range of these rows. Reads only filters.
@@ -71,34 +95,35 @@ impl<'a> RunWriter<'a> {
 
     /// Applies a change for all these rows.
     pub(super) fn apply_all(&mut self, mut rows: PackedRows<'_>, change: Change) -> Result<(), StoreError> {
-        self.apply(&mut rows, change, usize::MAX).map(drop)
+        self.apply(&mut rows, change, &mut Allowance { blocks: usize::MAX, disk_bytes: u64::MAX })
     }
 
-    /// Applies a change for the leading rows, until it has reached `blocks_max` blocks, and removes them from `rows`.
-    /// Returns the number of blocks.
+    /// Applies a change for the leading rows, until the allowance is spent, and removes them from `rows`.
     pub(super) fn apply(
         &mut self,
         rows: &mut PackedRows<'_>,
         change: Change,
-        blocks_max: usize,
-    ) -> Result<usize, StoreError> {
-        let mut blocks_left = blocks_max;
-        while let Some(first) = rows.peek().filter(|_| blocks_left > 0) {
+        allowance: &mut Allowance,
+    ) -> Result<(), StoreError> {
+        while let Some(first) = rows.peek().filter(|_| !allowance.is_spent()) {
             let mut group = Group::default();
-            if change.writes(first.stored) {
+            if change != Change::Remove {
                 self.repack_low_block_before(first.key, &mut group)?;
             }
-            self.repack_blocks(rows, change, &mut blocks_left, &mut group)?;
+            self.repack_blocks(rows, change, allowance, &mut group)?;
             let new = self.packer.finish(group.is_end_of_run);
+            let written_bytes: u64 = new.iter().map(|block| block.size.disk_bytes).sum();
+            allowance.spend(written_bytes + GROUP_PAGES * leaf_bytes(2 * first.key.len()) as u64);
             self.size.combine(group.replaced_size, u64::saturating_sub);
             new.iter().for_each(|block| self.size.combine(block.size, u64::saturating_add));
             replace(&mut self.blocks, &group, &new, |block| &block.block)?;
             replace(&mut self.filters, &group, &new, |block| &block.filter)?;
         }
-        Ok(blocks_max - blocks_left)
+        Ok(())
     }
 
-    /// Adds the last block before a key to the group if it has room. Otherwise each small append would be a block.
+    /// Adds the last block before a key to the group if it has room. Otherwise each small append would be a block,
+    /// and scattered deletes would free no page.
     fn repack_low_block_before(&mut self, key: &[u8], group: &mut Group) -> Result<(), StoreError> {
         let before = self.filters.upper_bound(Excluded(key)).and_then(|mut gap| gap.peek_prev());
         if let Some((last_key, filter)) = before.map_err(StoreError::of)?
@@ -114,24 +139,33 @@ impl<'a> RunWriter<'a> {
         &mut self,
         rows: &mut PackedRows<'_>,
         change: Change,
-        blocks_left: &mut usize,
+        allowance: &mut Allowance,
         group: &mut Group,
     ) -> Result<(), StoreError> {
         let Some(first) = rows.peek() else { return Ok(()) };
         let mut filters = self.filters.lower_bound(Included(first.key)).map_err(StoreError::of)?;
         let mut pack = |old: &[u8], new: PackedRows<'_>| {
-            block::merge(PackedRows(old), new, |row, is_new| {
+            let emit = |row: PackedRow<'_>, is_new: bool| {
                 if !is_new || change.writes(row.stored) {
                     self.packer.push(row);
                 }
+            };
+            block::merge(PackedRows(old), new, emit, |older, newer| {
+                if let Some(outdated) = &mut self.outdated {
+                    outdated.extend(ExpiringRow::of_replaced(older.key, older.stored, newer));
+                }
             });
         };
+        let mut has_begun = false;
         while let Some((last_key, filter)) = filters.next().map_err(StoreError::of)? {
             let (last_key, filter) = (last_key.value(), filter.value());
-            if *blocks_left == 0 || rows.peek().is_none_or(|next| last_key < next.key) {
+            let is_full =
+                allowance.blocks == 0 || (has_begun && group.replaced_size.disk_bytes >= allowance.disk_bytes);
+            has_begun = true;
+            if is_full || rows.peek().is_none_or(|next| last_key < next.key) {
                 return Ok(());
             }
-            *blocks_left -= 1;
+            allowance.blocks -= 1;
             let mut own = rows.split_while(|key| key <= last_key);
             if filter::has_fill(filter, Fill::LargeRow) {
                 pack(&[], own.split_while(|key| key < last_key));
@@ -152,7 +186,7 @@ impl Group {
     /// Adds the next block, and returns its rows.
     fn add(&mut self, blocks: &Table<'_, false>, last_key: &[u8]) -> Result<Vec<u8>, StoreError> {
         let block = blocks.get(last_key).map_err(StoreError::of)?.ok_or_else(|| StoreError::invalid("a filter"))?;
-        let rows = block::decode(block.value()).map_err(|_| StoreError::invalid("a block"))?;
+        let rows = block::decode(last_key, block.value()).map_err(|_| StoreError::invalid("a block"))?;
         let size = RunSize::of_block(PackedRows(&rows), last_key, block.value().len());
         self.replaced_size.combine(size, u64::saturating_add);
         let (_, last) = self.replaced.get_or_insert_with(|| (last_key.to_vec(), vec![]));
@@ -178,8 +212,13 @@ fn replace(
         }
         table.remove_range((Included(first), Included(last)), |_, _| {})?;
     }
-    let Some(first) = new.first() else { return Ok(()) };
+    // A gap would rewrite the page of its neighbour, which may be a row of many megabytes. An insert leaves that alone.
+    for outer in new.first().into_iter().chain(new.last().filter(|_| new.len() > 1)) {
+        table.insert(&outer.last_key, value(outer)).map_err(StoreError::of)?;
+    }
+    let [_, inner @ .., _] = new else { return Ok(()) };
+    let Some(first) = inner.first() else { return Ok(()) };
     let mut gap = table.gap(Excluded(&first.last_key))?;
-    new.iter().try_for_each(|block| gap.push(&block.last_key, value(block)))?;
+    inner.iter().try_for_each(|block| gap.push(&block.last_key, value(block)))?;
     gap.close()
 }

@@ -1,67 +1,88 @@
-//! Steps: transactions that move rows from newer tables of a shard into an older one.
+//! Steps of compaction: transactions that move rows from newer tables of a tree into an older one.
 //!
 //! A step never changes the rows that reads see. So it need not be durable, a crash loses only its work, and cached
 //! rows stay valid.
 
-use super::block::{PackedRows, RowBuffer};
-use super::layout::{FlushGoal, Layout, RunSize, Step};
+use super::block::{PackedRows, ROW_HEAD_BYTES, RowBuffer};
+use super::layout::{Layout, Moved, RUNS_MAX, Step};
 use super::merged_rows::MergedRows;
-use super::reading::RowTables;
-use super::run_writer::Change;
+use super::packer::leaf_bytes;
+use super::reading::{RowTables, SortedLookup};
+use super::run_writer::{Allowance, Change};
+use super::tree::Tree;
+use super::writing::TreeWriter;
 use crate::rows::store::Store;
 use crate::rows::store::error::StoreError;
+use crate::rows::store::expiries::{ExpiringRow, expiry_of};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
-use shkv_proto::ShardId;
+use shkv_proto::Feature;
 use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
 
-/// Bytes of pages that a step writes at most, unless it moves a row of several megabytes.
-pub const STEP_BYTES_MAX: u64 = 8 << 20;
+/// A step reads rows for this fraction of its disk space, and rewrites blocks of its target for half of it.
+const READ_DIVISOR: u64 = 8;
+/// Converting a plain table frees space once one row was removed for this many that remain.
+const THINNED_DIVISOR: u64 = 7;
 
-/// On a low disk a step rewrites this fraction of the usual blocks, because it takes new pages for them.
-const LOW_DISK_DIVISOR: usize = 4;
+/// What decides the steps of a tree between flushes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TreeState {
+    pub tree: Tree,
+    /// Number of rows and tombstones in its runs.
+    pub run_rows: u64,
+    /// Number of tombstones that compaction has not passed yet.
+    pub new_tombstones: u64,
+    /// The runs that must be merged because there are too many, and those that reads would gain from.
+    pub urgent_merge: Option<Range<usize>>,
+    pub idle_merge: Option<Range<usize>>,
+    /// Whether a quota waits for the end of its runs.
+    pub lacks_exact_size: bool,
+    /// Whether it has a plain table, and whether converting that frees space.
+    pub has_plain: bool,
+    pub is_plain_thinned: bool,
+}
 
-/// Number of syncs of steps that a read snapshot may outlast before the steps wait for its end.
-const PINNED_SYNCS_MAX: usize = 4;
-
-/// Steps that no flush depends on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Background {
-    /// A shard has a plain table, or runs that it should not have.
-    Urgent(ShardId),
-    /// A shard has several runs, and reads would be faster with one.
-    Mergeable(ShardId),
-    /// A shard has runs, without which reads would be faster.
-    Optional(ShardId),
+/// The rows that a step may move.
+struct StepRows {
+    buffer: RowBuffer,
+    /// The last key that was read; `None` at the end of the sources.
+    last_key: Option<Vec<u8>>,
 }
 
 impl Store {
-    /// Returns the step that must precede the next rows of a shard's flush.
-    pub(in crate::rows::store) fn due_step(&self, shard: ShardId) -> Option<Step> {
-        let goal = self.flush_goal(shard);
-        self.layouts.lock().get(&shard)?.due_step(self.limits, goal)
-    }
-
-    /// Returns a shard that has rows in a plain table.
-    pub(super) fn next_plain_shard(&self) -> Option<ShardId> {
-        let layouts = self.layouts.lock();
-        let has_plain = |shard: &ShardId, rows: u64| layouts.get(shard).map_or(rows > 0, |it| it.plain.is_some());
-        self.sizes.all().into_iter().find(|(shard, size)| has_plain(shard, size.rows)).map(|(shard, _)| shard)
-    }
-
-    /// Returns the shard to [sweep](Store::sweep_runs) or [merge](Store::merge_runs) next between flushes.
+    /// Returns the step that must precede the next rows of a tree.
     #[must_use]
-    pub fn background(&self) -> Option<Background> {
-        let in_runs = |(shard, layout): (&ShardId, &Layout)| (*shard, layout.runs_size());
-        let mut with_runs: Vec<(ShardId, RunSize)> = self.layouts.lock().iter().map(in_runs).collect();
-        with_runs.retain(|(_, runs)| !runs.is_empty());
-        // Flushes may add runs to a shard as fast as they are swept, which must not keep the others waiting.
-        let draining = with_runs.iter().filter(|(shard, _)| self.flush_goal(*shard) != FlushGoal::Speed);
-        let draining = draining.max_by_key(|(_, runs)| runs.rows + runs.tombstones).map(|(shard, _)| *shard);
-        let urgent = draining.or_else(|| self.may_use_blocks.then(|| self.next_plain_shard())?);
-        let mergeable = self.layouts.lock().iter().find_map(|(shard, layout)| layout.idle_merge().map(|_| *shard));
-        let optional = with_runs.first().map(|(shard, _)| Background::Optional(*shard));
-        urgent.map(Background::Urgent).or(mergeable.map(Background::Mergeable)).or(optional)
+    pub fn due_step(&self, tree: Tree) -> Option<Step> {
+        let goal = self.flush_goal(tree);
+        self.layouts.lock().get(&tree)?.due_step(self.limits, goal)
+    }
+
+    /// Returns the trees that have rows outside their base.
+    #[must_use]
+    pub fn trees(&self) -> Vec<TreeState> {
+        let layouts = self.layouts.lock();
+        let sizes = self.sizes.all().into_iter().filter(|(_, size)| size.rows > 0 && self.has(Feature::Blocks));
+        let plain = sizes.filter(|(shard, _)| !layouts.contains_key(&Tree::Rows(*shard)));
+        let plain = plain.map(|(shard, size)| self.state_of(Tree::Rows(shard), &Layout::of_plain(size)));
+        let unfinished = layouts.iter().filter(|(_, layout)| !layout.runs.is_empty() || layout.plain.is_some());
+        unfinished.map(|(tree, layout)| self.state_of(*tree, layout)).chain(plain).collect()
+    }
+
+    fn state_of(&self, tree: Tree, layout: &Layout) -> TreeState {
+        let runs = layout.runs_size();
+        let is_thinned = layout.plain.is_some_and(|plain| plain.rows <= THINNED_DIVISOR * layout.removed_plain_rows);
+        TreeState {
+            tree,
+            run_rows: runs.rows + runs.tombstones,
+            // The first round may have started in the middle. Tombstones that newer rows hide remain after the second.
+            new_tombstones: if layout.rounds < 2 { runs.tombstones } else { 0 },
+            urgent_merge: layout.next_merge().filter(|_| layout.runs.len() >= RUNS_MAX),
+            idle_merge: layout.idle_merge(),
+            lacks_exact_size: self.lacks_exact_size(tree, layout),
+            has_plain: layout.plain.is_some(),
+            is_plain_thinned: is_thinned && self.has(Feature::ShortBlocks), // other blocks can take twice the space
+        }
     }
 
     /// Makes the steps between flushes durable, so that redb can reuse the pages that they have replaced.
@@ -73,114 +94,172 @@ impl Store {
         self.sync()
     }
 
-    /// Returns whether an old read snapshot, such as one that is sent to a follower, keeps those pages from being
-    /// reused. Further steps would only let the file grow, up to twice its size.
+    /// Returns the number of calls of [`Store::sync_steps`] since the oldest read snapshot was taken. That snapshot, such
+    /// as one that is sent to a follower, keeps their pages from being reused.
     #[must_use]
-    pub fn are_steps_pinned(&self) -> bool {
-        self.current.generations.count() > PINNED_SYNCS_MAX
+    pub fn pinned_syncs(&self) -> usize {
+        self.current.generations.count().saturating_sub(1)
     }
 
-    /// Returns whether a read snapshot from before the last [`Store::sync_steps`] exists.
-    #[must_use]
-    pub fn is_last_step_pinned(&self) -> bool {
-        self.current.generations.count() > 1
-    }
-
-    /// Takes a step of merging all runs of a shard, outside of a flush. Returns whether no step is left.
+    /// Takes a step outside of a flush, which writes about `disk_bytes` at most. Returns whether a table has ended.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn merge_runs(&self, shard: ShardId) -> Result<bool, StoreError> {
-        self.layout(shard).idle_merge().map_or(Ok(()), |sources| self.take_step(shard, &Step::Merge(sources)))?;
-        let layout = self.layout(shard);
-        self.sizes.set(shard, layout.size);
-        Ok(layout.idle_merge().is_none())
-    }
-
-    /// Takes a step of a shard's sweep, outside of a flush. Returns whether the sweep is complete.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn sweep_runs(&self, shard: ShardId) -> Result<bool, StoreError> {
-        self.take_step(shard, &Step::Sweep)?;
-        let layout = self.layout(shard);
-        self.sizes.set(shard, layout.size);
-        Ok(layout.runs.is_empty() && layout.plain.is_none())
+    pub fn compact(&self, tree: Tree, step: &Step, disk_bytes: u64) -> Result<bool, StoreError> {
+        let tables = |layout: &Layout| layout.runs.len() + usize::from(layout.plain.is_some());
+        let tables_before = tables(&self.layout(tree)?);
+        self.take_step(tree, step, disk_bytes)?;
+        let layout = self.layout(tree)?;
+        if let Tree::Rows(shard) = tree {
+            self.sizes.set(shard, layout.size);
+        }
+        Ok(tables(&layout) < tables_before)
     }
 
     /// Writes the newest version of some rows into the target of a step, and removes their keys from its sources.
-    pub(in crate::rows::store) fn take_step(&self, shard: ShardId, step: &Step) -> Result<(), StoreError> {
-        let had_plain = self.layout(shard).plain.is_some();
-        self.move_rows(shard, step)?;
+    pub(in crate::rows::store) fn take_step(&self, tree: Tree, step: &Step, disk_bytes: u64) -> Result<(), StoreError> {
+        let layout = self.layout(tree)?;
+        let tables = RowTables::open(&self.current, &self.current.begin_read()?, tree, Some(&layout))?;
+        let tables = tables.ok_or_else(|| StoreError::invalid("a layout"))?;
+        self.write_unsynced(disk_bytes, |txn| {
+            // The read snapshot ends before the commit, which can then reuse its pages.
+            self.change_blocks(txn, tree, move |writer| match step {
+                Step::Compact(moved) => self.move_into_base(writer, &tables, *moved, disk_bytes),
+                Step::Merge(sources) => self.merge(writer, &tables, sources.clone(), disk_bytes),
+            })
+        })?;
         #[cfg(debug_assertions)]
         if reached(match step {
             Step::Merge(_) => Point::RunsMerged,
-            Step::Sweep if had_plain => Point::RowsConverted,
-            Step::Sweep => Point::RunsSwept,
+            Step::Compact(Moved::Everything) if layout.plain.is_some() => Point::RowsConverted,
+            Step::Compact(_) => Point::RunsCompacted,
         }) {
             return Err(StoreError::stopped());
         }
-        if had_plain && self.layout(shard).plain.is_none() {
+        if let Tree::Rows(shard) = tree
+            && layout.plain.is_some()
+            && self.layout(tree)?.plain.is_none()
+        {
             tracing::info!(%shard, "converted the rows of a replica to compressed blocks");
         }
         Ok(())
     }
 
-    fn move_rows(&self, shard: ShardId, step: &Step) -> Result<(), StoreError> {
-        let (buffer, is_end) = self.read_step(shard, step)?;
-        let divisor = if self.redb_space().is_low() { LOW_DISK_DIVISOR } else { 1 };
-        let blocks_max = self.limits.step_blocks.div_ceil(divisor);
-        self.write_unsynced(STEP_BYTES_MAX, |txn| {
-            self.change_blocks(txn, shard, |writer| {
-                let (target, sources, change) = match step {
-                    Step::Sweep => (None, 0..writer.layout.runs.len(), Change::PutIntoBase),
-                    Step::Merge(sources) => (Some(sources.start - 1), sources.clone(), Change::Put),
-                };
-                #[cfg(debug_assertions)]
-                let change = if planted(Bug::TombstoneDroppedEarly) { Change::PutIntoBase } else { change };
+    fn move_into_base(
+        &self,
+        writer: &mut TreeWriter<'_>,
+        tables: &RowTables,
+        moved: Moved,
+        disk_bytes: u64,
+    ) -> Result<(), StoreError> {
+        let runs = 0..writer.layout.runs.len();
+        let range = (writer.layout.compacted_to.as_deref().map_or(Unbounded, Excluded), Unbounded);
+        let mut sources = MergedRows::of_runs(tables, read_runs(runs.clone()), range, false)?;
+        if moved == Moved::Everything {
+            sources.add_plain(tables, range)?;
+        }
+        let removes_singly = moved != Moved::Everything && writer.layout.plain.is_some();
+        let read = self.read_step(sources, moved, removes_singly, disk_bytes)?;
+        let rows = self.move_rows(writer, read.buffer.rows(), None, runs, disk_bytes)?;
+        if removes_singly { writer.remove_from_plain(rows) } else { writer.remove_range_from_plain(rows) }?;
 
-                let mut unmoved = buffer.rows();
-                let blocks = writer.run(target)?.apply(&mut unmoved, change, blocks_max)?;
-                let moved = PackedRows(&buffer.rows().0[..buffer.rows().0.len() - unmoved.0.len()]);
-                writer.remove_from_runs(moved, sources.clone())?;
-                writer.layout.credit_bytes -= moved.0.len().max(blocks * self.limits.block_cost_bytes()) as i64;
-
-                match target {
-                    Some(target) if !writer.layout.runs[sources.start].is_merging => {
-                        writer.layout.runs[target].tier += 1;
-                        writer.layout.runs[sources].iter_mut().for_each(|run| run.is_merging = true);
-                    }
-                    Some(_) => {}
-                    None => {
-                        writer.remove_range_from_plain(moved)?;
-                        let is_round_complete = is_end && unmoved.0.is_empty();
-                        writer.layout.swept_to = moved.last().filter(|_| !is_round_complete).map(|it| it.key.to_vec());
-                    }
-                }
-                Ok(())
-            })
-        })
+        let has_moved_all = rows.0.len() == read.buffer.rows().0.len();
+        let layout = &mut writer.layout;
+        layout.compacted_to = if has_moved_all { read.last_key } else { rows.last().map(|row| row.key.to_vec()) };
+        layout.rounds += u32::from(layout.compacted_to.is_none());
+        Ok(())
     }
 
-    /// Returns the next rows of the sources of a step, and whether these are the last ones.
-    fn read_step(&self, shard: ShardId, step: &Step) -> Result<(RowBuffer, bool), StoreError> {
-        let layout = self.layout(shard);
-        let tables = RowTables::open(&self.current, &self.current.begin_read()?, shard)?;
-        let (runs, start) = match step {
-            Step::Sweep => (0..layout.runs.len(), layout.swept_to.as_deref().map_or(Unbounded, Excluded)),
-            Step::Merge(sources) => (sources.clone(), Unbounded),
-        };
-        #[cfg(debug_assertions)]
-        let runs = runs.start..runs.end - usize::from(runs.len() > 1 && planted(Bug::StepSkipsRun));
-        let mut rows = MergedRows::of_runs(&tables, runs, (start, Unbounded), false)?;
-        if *step == Step::Sweep {
-            rows.add_plain(&tables, (start, Unbounded))?;
+    fn merge(
+        &self,
+        writer: &mut TreeWriter<'_>,
+        tables: &RowTables,
+        mut sources: Range<usize>,
+        disk_bytes: u64,
+    ) -> Result<(), StoreError> {
+        let target = sources.start - 1;
+        let mut read_from = sources.clone();
+        let has_newer_runs = sources.end < writer.layout.runs.len();
+        if !writer.layout.runs[sources.start].is_merging {
+            // A new target fills its blocks. In an old one, a few rows could split all of them.
+            if self.saves_space() {
+                writer.insert_run(target, writer.layout.runs[target].tier);
+                read_from.start -= 1;
+                sources.end += 1;
+            }
+            writer.layout.runs[target].tier += 1;
+            writer.layout.runs[sources.clone()].iter_mut().for_each(|run| run.is_merging = true);
         }
+        let rows = MergedRows::of_runs(tables, read_runs(read_from), (Unbounded, Unbounded), false)?;
+        let read = self.read_step(rows, Moved::Runs, false, disk_bytes)?;
+        self.move_rows(writer, read.buffer.rows(), Some(target), sources, disk_bytes)?;
+        writer.outdated.as_mut().filter(|_| has_newer_runs).map_or(Ok(()), |outdated| keep_reused(outdated, tables))
+    }
+
+    /// Returns the next rows of the sources of a step. With `removes_singly`, each rewrites a page of the plain table.
+    fn read_step(
+        &self,
+        mut sources: MergedRows,
+        moved: Moved,
+        removes_singly: bool,
+        disk_bytes: u64,
+    ) -> Result<StepRows, StoreError> {
+        let bytes_max = self.limits.step_bytes.min((disk_bytes / READ_DIVISOR) as usize);
         let mut buffer = RowBuffer::default();
-        while buffer.rows().0.len() < self.limits.step_bytes {
-            let Some(row) = rows.next()? else { return Ok((buffer, true)) };
-            buffer.push(row.key(), |out| out.extend_from_slice(row.stored()));
+        let mut bytes = 0;
+        while let Some(row) = sources.next()? {
+            bytes += ROW_HEAD_BYTES + row.key().len() + row.stored().len();
+            if moved != Moved::Tombstones || row.stored().is_empty() {
+                buffer.push(row.key(), |out| out.extend_from_slice(row.stored()));
+                bytes += if removes_singly { leaf_bytes(row.key().len()) / 2 } else { 0 };
+            }
+            if bytes + sources.hidden_bytes >= bytes_max {
+                return Ok(StepRows { buffer, last_key: Some(row.key().to_vec()) });
+            }
         }
-        Ok((buffer, false))
+        Ok(StepRows { buffer, last_key: None })
     }
+
+    /// Moves the leading rows from some runs into another, or into the base. Returns those rows.
+    fn move_rows<'a>(
+        &self,
+        writer: &mut TreeWriter<'_>,
+        rows: PackedRows<'a>,
+        target: Option<usize>,
+        sources: Range<usize>,
+        disk_bytes: u64,
+    ) -> Result<PackedRows<'a>, StoreError> {
+        let change = if target.is_some() { Change::Put } else { Change::PutIntoBase };
+        #[cfg(debug_assertions)]
+        let change = if planted(Bug::TombstoneDroppedEarly) { Change::PutIntoBase } else { change };
+        let mut allowance = Allowance { blocks: self.limits.step_blocks, disk_bytes: disk_bytes / 2 };
+        let mut unmoved = rows;
+        writer.run(target)?.apply(&mut unmoved, change, &mut allowance)?;
+        let moved = PackedRows(&rows.0[..rows.0.len() - unmoved.0.len()]);
+        writer.remove_from_runs(moved, sources)?;
+        let blocks = self.limits.step_blocks - allowance.blocks;
+        writer.layout.credit_bytes -= moved.0.len().max(blocks * self.limits.block_cost_bytes()) as i64;
+        Ok(moved)
+    }
+}
+
+/// Returns the runs that a step reads.
+fn read_runs(sources: Range<usize>) -> Range<usize> {
+    #[cfg(debug_assertions)]
+    if sources.len() > 1 && planted(Bug::StepSkipsRun) {
+        return sources.start..sources.end - 1;
+    }
+    sources
+}
+
+/// Keeps those entries in the expiry index that a newer run needs, because its row has the same expiry as a removed one.
+fn keep_reused(outdated: &mut Vec<ExpiringRow>, tables: &RowTables) -> Result<(), StoreError> {
+    outdated.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+    let mut newest = SortedLookup::new(tables);
+    for entry in std::mem::take(outdated) {
+        if newest.get(entry.key())?.is_none_or(|row| expiry_of(row.as_ref()) != entry.expires()) {
+            outdated.push(entry);
+        }
+    }
+    Ok(())
 }

@@ -1,16 +1,16 @@
 //! Tests of blocks, runs, steps and rewrites: against a map with crashes, and with the limits of a node.
 
 use super::block::PackedRows;
-use super::layout::{BASE, Layout, RunSize, run_names};
+use super::layout::{BASE, Layout, Moved, RunSize, Step};
 use super::limits::Limits;
-use super::steps::Background;
+use super::tree::Tree;
 use crate::disk::{Disk, LocalDisk};
 use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::sizes::ShardSize;
 use crate::rows::store::stored_row::encode_row;
 use crate::rows::store::tables::rows_named;
-use crate::rows::store::tests::{SHARD, meta};
+use crate::rows::store::tests::{PLAIN_LEVEL, SHARD, meta};
 use crate::rows::store::{FlushedRows, RewriteProgress, ShardFlush, Store};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use redb::ReadableTable;
+use shkv_proto::feature::level;
 use shkv_proto::message::NEVER;
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -31,6 +32,7 @@ type Model = BTreeMap<Vec<u8>, (u64, u64, Vec<u8>)>;
 /// A key with its new expiry time and value, or `None` to delete it.
 type Write = (Vec<u8>, Option<(u64, Vec<u8>)>);
 
+const TREE: Tree = Tree::Rows(SHARD);
 const CACHE_BYTES: usize = 4 << 20;
 
 struct Fixture {
@@ -40,12 +42,12 @@ struct Fixture {
     version: u64,
 }
 
-fn open(folder: &Path, cache_bytes: usize, limits: Limits, may_use_blocks: bool) -> Store {
+fn open(folder: &Path, cache_bytes: usize, limits: Limits, level: u32) -> Store {
     let disk = LocalDisk(folder.to_owned());
     let (mut store, _) = Store::open(&disk, cache_bytes).unwrap();
     store.checksums().begin(&disk);
     store.limits = limits;
-    store.may_use_blocks = may_use_blocks;
+    store.level = level;
     store
 }
 
@@ -67,7 +69,7 @@ fn expected(model: &Model) -> impl DoubleEndedIterator<Item = (Vec<u8>, Vec<u8>)
 impl Fixture {
     fn new(limits: Limits, may_use_blocks: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let store = open(folder.path(), CACHE_BYTES, limits, may_use_blocks);
+        let store = open(folder.path(), CACHE_BYTES, limits, if may_use_blocks { level() } else { PLAIN_LEVEL });
         store.create_replica(SHARD, &meta()).unwrap();
         Self { folder, store, model: Model::new(), version: 0 }
     }
@@ -116,23 +118,27 @@ impl Fixture {
 
     fn reopen(self, cache_bytes: usize) -> Self {
         let Self { folder, store, model, version } = self;
-        let (limits, may_use_blocks) = (store.limits, store.may_use_blocks);
+        let Store { limits, level, .. } = store;
         store.current.file.set_read_only();
         drop(store);
-        Self { store: open(folder.path(), cache_bytes, limits, may_use_blocks), folder, model, version }
+        Self { store: open(folder.path(), cache_bytes, limits, level), folder, model, version }
     }
 
-    fn sweep_once(&self) -> bool {
-        match self.store.background() {
-            Some(Background::Urgent(shard) | Background::Optional(shard)) => self.store.sweep_runs(shard).unwrap(),
-            Some(Background::Mergeable(shard)) => self.store.merge_runs(shard).unwrap(),
-            None => return false,
-        };
+    /// Takes a step of the first tree that has any, or with `is_last` of the last one.
+    fn step(&self, moved: Option<Moved>, is_last: bool) -> bool {
+        let trees = self.store.trees();
+        let Some(tree) = (if is_last { trees.last() } else { trees.first() }) else { return false };
+        let step = moved.map(Step::Compact).or(tree.idle_merge.clone().map(Step::Merge));
+        self.store.compact(tree.tree, &step.unwrap_or(Step::Compact(Moved::Everything)), 1 << 20).unwrap();
         true
     }
 
-    fn sweep_all(&self) {
-        assert!((0..10_000).any(|_| !self.sweep_once()), "the sweep does not end");
+    fn compact_once(&self) -> bool {
+        self.step(None, false)
+    }
+
+    fn compact_all(&self) {
+        assert!((0..10_000).any(|_| !self.compact_once()), "compaction does not end");
         self.store.sync().unwrap();
     }
 
@@ -143,7 +149,7 @@ impl Fixture {
     }
 
     fn layout(&self) -> Layout {
-        self.store.layout(SHARD)
+        self.store.layout(TREE).unwrap()
     }
 
     fn exact_size(&self) -> ShardSize {
@@ -158,7 +164,10 @@ impl Fixture {
         expiring.retain(|(expires, ..)| *expires != NEVER);
         expiring.sort();
         let index = base.expired(&[], NEVER, usize::MAX).unwrap();
-        assert_eq!(index.iter().map(|it| (it.expires(), it.key().to_vec(), it.version)).collect::<Vec<_>>(), expiring);
+        assert_eq!(
+            index.iter().filter_map(|it| Some((it.expires(), it.key().to_vec(), it.version?))).collect::<Vec<_>>(),
+            expiring
+        );
         if self.layout().is_size_exact {
             assert_eq!(self.store.sizes().of(SHARD), self.exact_size());
         }
@@ -170,11 +179,11 @@ impl Fixture {
         let read = self.store.current.begin_read().unwrap();
         let runs = layout.runs.iter().map(|run| (run.number, run.size)).chain([(BASE, layout.base)]);
         for (number, size) in runs.filter(|(_, size)| !size.is_empty()) {
-            let [blocks, filters] = run_names(SHARD, number).map(|name| read.open_table(rows_named(&name)).unwrap());
+            let [blocks, filters] = TREE.run_names(number).map(|name| read.open_table(rows_named(&name)).unwrap());
             let mut filters = filters.iter().unwrap().map(Result::unwrap);
             let mut sum = RunSize::default();
             for (last_key, block) in blocks.iter().unwrap().map(Result::unwrap) {
-                let rows = super::block::decode(block.value()).unwrap();
+                let rows = super::block::decode(last_key.value(), block.value()).unwrap();
                 assert_eq!(PackedRows(&rows).last().unwrap().key, last_key.value());
                 assert_eq!(filters.next().unwrap().0.value(), last_key.value());
                 let block_size = RunSize::of_block(PackedRows(&rows), last_key.value(), block.value().len());
@@ -192,7 +201,8 @@ enum Action {
     /// Crashes after this many transactions of a flush, or after the flush.
     CrashInFlush(Vec<Write>, usize),
     Crash,
-    Sweep(usize),
+    Compact(usize, Option<Moved>, bool),
+    ReturnPages,
     Rewrite(usize),
     /// Receives the rows as a snapshot, in parts of this many rows.
     Snapshot(usize),
@@ -214,18 +224,20 @@ fn actions(expiry_weight: u32) -> impl Strategy<Value = Vec<Action>> {
         10 => (any::<u8>(), 0_usize..60).prop_map(|(byte, length)| vec![byte; length]),
         1 => prop::collection::vec(0_u8..2, 150..400),
     ];
-    let expires = prop_oneof![5 => Just(NEVER), expiry_weight => 1_u64..20];
+    let expires = prop_oneof![5 => Just(NEVER), expiry_weight => 1_u64..4];
     let write = ((0..KEYS).prop_map(key_of), prop::option::weighted(0.7, (expires, value)));
     let writes = || prop::collection::vec(write.clone(), 0..24);
     let bound = || {
         let key = || (0..KEYS).prop_map(key_of);
         prop_oneof![1 => Just(Unbounded), 2 => key().prop_map(Included), 2 => key().prop_map(Excluded)]
     };
+    let moved = prop::sample::select(vec![None, Some(Moved::Everything), Some(Moved::Runs), Some(Moved::Tombstones)]);
     let action = prop_oneof![
         30 => writes().prop_map(Action::Flush),
         2 => (writes(), 0_usize..12).prop_map(|(writes, transactions)| Action::CrashInFlush(writes, transactions)),
         2 => Just(Action::Crash),
-        4 => (1_usize..6).prop_map(Action::Sweep),
+        8 => (1_usize..6, moved, any::<bool>()).prop_map(|(steps, moved, last)| Action::Compact(steps, moved, last)),
+        4 => Just(Action::ReturnPages),
         8 => (1_usize..8).prop_map(Action::Rewrite),
         1 => (1_usize..20).prop_map(Action::Snapshot),
         8 => Just(Action::RaiseLevel),
@@ -252,16 +264,17 @@ fn run(actions: Vec<Action>) {
                 earlier = None;
                 fixture = fixture.crash();
             }
-            Action::Sweep(steps) => {
-                (0..steps).for_each(|_| _ = fixture.sweep_once());
-                fixture.store.sweep().unwrap();
+            Action::ReturnPages => fixture.store.return_pages(u64::MAX),
+            Action::Compact(steps, moved, is_last) => {
+                (0..steps).for_each(|_| _ = fixture.step(moved, is_last));
+                fixture.store.remove_dropped().unwrap();
             }
             Action::Rewrite(steps) => {
                 let disk = fixture.disk();
                 let store = &mut fixture.store;
                 if store.has_replaced_file() {
                     store.free_replaced_file();
-                } else if store.is_rewriting() || (store.may_use_blocks && store.begin_rewrite(disk)) {
+                } else if store.is_rewriting() || (store.level > PLAIN_LEVEL && store.begin_rewrite(disk)) {
                     let _ = (0..steps).any(|_| fixture.rewrite_step() == RewriteProgress::Complete);
                 }
             }
@@ -271,8 +284,8 @@ fn run(actions: Vec<Action>) {
                 rows.chunks(part).for_each(|rows| fixture.store.stage(SHARD, rows, false).unwrap());
                 fixture.store.install(SHARD, &meta(), &[]).unwrap();
             }
-            Action::RaiseLevel => fixture.store.use_blocks(),
-            Action::SetLowDisk(is_low) => fixture.store.redb_space().set_low(is_low),
+            Action::RaiseLevel => fixture.store.raise_level(level().min(fixture.store.level + 1)),
+            Action::SetLowDisk(is_low) => fixture.store.save_space(is_low),
             Action::SetQuota(has_quota) => {
                 fixture.store.sizes().require_exact(has_quota.then_some(SHARD).into_iter().collect());
             }
@@ -298,8 +311,8 @@ fn run(actions: Vec<Action>) {
             assert_eq!(rows_in(&base, (Unbounded, Unbounded), false), expected(&model).collect::<Vec<_>>());
         }
     }
-    fixture.store.use_blocks();
-    fixture.sweep_all();
+    fixture.store.raise_level(level());
+    fixture.compact_all();
     fixture.assert_rows();
     assert_eq!((fixture.layout().runs.len(), fixture.store.sizes().of(SHARD)), (0, fixture.exact_size()));
 }
@@ -313,7 +326,7 @@ proptest! {
     }
 
     #[test]
-    fn blocks_with_expiring_rows_match_a_map(actions in actions(2)) {
+    fn blocks_with_expiring_rows_match_a_map(actions in actions(15)) {
         run(actions);
     }
 }
@@ -375,30 +388,53 @@ fn scattered_rows_keep_runs_few_and_small() {
 }
 
 #[test]
-fn idle_shard_merges_its_runs_before_it_sweeps() {
+fn idle_merge_leaves_one_run_and_the_same_base() {
     let rng = &mut SmallRng::seed_from_u64(9);
     let mut fixture = loaded(true, rng);
     (0..3).for_each(|_| fixture.flush((0..150).map(|_| put(rng.random_range(0..ROWS), rng))));
     let Layout { base, runs, .. } = fixture.layout();
-    while fixture.store.background() == Some(Background::Mergeable(SHARD)) {
-        fixture.sweep_once();
+    while fixture.layout().idle_merge().is_some() {
+        fixture.compact_once();
     }
     assert_eq!((runs.len(), fixture.layout().runs.len(), fixture.layout().base), (3, 1, base));
-    assert_eq!(fixture.store.background(), Some(Background::Optional(SHARD)));
     fixture.assert_rows();
 }
 
 #[test]
-fn steps_wait_for_the_end_of_an_old_read_snapshot() {
+fn old_read_snapshot_pins_the_later_syncs() {
     let fixture = Fixture::new(Limits::USUAL, true);
     let old = fixture.store.base(SHARD).unwrap();
-    fixture.store.sync_steps().unwrap();
-    assert!(!fixture.store.are_steps_pinned());
     (0..4).for_each(|_| fixture.store.sync_steps().unwrap());
     let _new = fixture.store.base(SHARD).unwrap();
-    assert!(fixture.store.are_steps_pinned());
+    assert_eq!(fixture.store.pinned_syncs(), 4);
     drop(old);
-    assert!(!fixture.store.are_steps_pinned());
+    assert_eq!(fixture.store.pinned_syncs(), 0);
+}
+
+#[test]
+fn index_stays_small_while_keys_are_renewed() {
+    let rng = &mut SmallRng::seed_from_u64(10);
+    let mut fixture = loaded(true, rng);
+    let entries = |fixture: &Fixture| fixture.store.base(SHARD).unwrap().expired(&[], NEVER, usize::MAX).unwrap().len();
+    for expires in 1..=200 {
+        fixture.flush((0..100).map(|number| (put(number * 300, rng).0, Some((expires, vec![])))));
+        assert!(entries(&fixture) <= 2_000, "{} entries after {expires} renewals", entries(&fixture));
+    }
+    assert!(entries(&fixture) > 100, "flushes leave outdated entries");
+    fixture.assert_rows();
+    fixture.compact_all();
+    assert_eq!(entries(&fixture), 100);
+}
+
+#[test]
+fn merge_keeps_the_entry_that_a_newer_run_needs() {
+    let rng = &mut SmallRng::seed_from_u64(11);
+    let mut fixture = loaded(true, rng);
+    for expires in [5, 6, 5] {
+        fixture.flush((0..100).map(|number| (put(number * 300, rng).0, Some((expires, vec![])))));
+    }
+    assert!(fixture.store.compact(TREE, &Step::Merge(1..2), 1 << 20).unwrap());
+    fixture.assert_rows();
 }
 
 #[test]
@@ -409,7 +445,7 @@ fn quota_makes_the_size_exact_under_writes() {
     flush(&mut fixture);
     assert!(!fixture.layout().is_size_exact);
     fixture.store.sizes().require_exact([SHARD].into());
-    assert_eq!(fixture.store.background(), Some(Background::Urgent(SHARD)));
+    assert!(fixture.store.trees()[0].lacks_exact_size);
     (0..10).for_each(|_| flush(&mut fixture));
     assert!(fixture.layout().is_size_exact && !fixture.layout().runs.is_empty());
     fixture.assert_rows();
@@ -421,13 +457,13 @@ fn scattered_deletes_on_a_low_disk_need_little_space() {
         let rng = &mut SmallRng::seed_from_u64(8);
         let mut fixture = loaded(is_converted, rng);
         let before = disk_bytes(&fixture);
-        fixture.store.use_blocks();
+        fixture.store.raise_level(level());
         fixture.store.limits.step_blocks = 16;
-        fixture.store.redb_space().set_low(true);
+        fixture.store.save_space(true);
         fixture.flush((0..ROWS).step_by(4).map(|number| (put(number, rng).0, None)));
-        assert_eq!(fixture.store.background(), Some(Background::Urgent(SHARD)));
+        assert_eq!(fixture.store.trees()[0].new_tombstones, u64::from(ROWS / 4));
         let mut most = disk_bytes(&fixture);
-        while fixture.sweep_once() {
+        while fixture.compact_once() {
             fixture.store.sync().unwrap();
             most = most.max(disk_bytes(&fixture));
         }
@@ -440,9 +476,9 @@ fn scattered_deletes_on_a_low_disk_need_little_space() {
 fn conversion_needs_no_second_copy() {
     let mut fixture = loaded(false, &mut SmallRng::seed_from_u64(4));
     let before = disk_bytes(&fixture);
-    assert_eq!((fixture.store.background(), fixture.store.usage().unwrap().used_bytes), (None, None));
-    fixture.store.use_blocks();
-    while fixture.sweep_once() {
+    assert_eq!((fixture.store.trees(), fixture.store.usage().unwrap().used_bytes), (vec![], None));
+    fixture.store.raise_level(level());
+    while fixture.compact_once() {
         fixture.store.sync().unwrap();
     }
     assert!(disk_bytes(&fixture) < before + before / 5, "{} bytes after {before}", disk_bytes(&fixture));
@@ -502,7 +538,7 @@ fn flipped_bit_in_a_block_or_filter_is_never_returned() {
     assert!(fixture.store.begin_rewrite(fixture.disk()));
     while fixture.rewrite_step() != RewriteProgress::Complete {}
     let path = fixture.folder.path().join("rows.redb");
-    for name in [BASE, fixture.layout().runs[0].number].into_iter().flat_map(|run| run_names(SHARD, run)) {
+    for name in [BASE, fixture.layout().runs[0].number].into_iter().flat_map(|run| TREE.run_names(run)) {
         let entry = {
             let table = fixture.store.current.begin_read().unwrap().open_table(rows_named(&name)).unwrap();
             table.iter().unwrap().nth(2).unwrap().unwrap().1.value().to_vec()

@@ -1,20 +1,23 @@
 //! Changes the tables of a shard in one transaction, and writes the rows of a flush into its base or into a run.
 
-use super::block::PackedRows;
+use super::block::{PackedRow, PackedRows};
 use super::filter::KeyHash;
-use super::layout::{BASE, CountedRows, FlushGoal, LAYOUTS, Layout, Run, RunSize, run_names, staged_names};
+use super::layout::{BASE, CountedRows, FlushGoal, Layout, Run, RunSize};
 use super::limits::Limits;
-use super::packer::Packer;
+use super::packer::{Packer, pages_for};
+use super::reading::RowTables;
 use super::run_writer::{Change, RunWriter};
+use super::tree::{Tree, staged_names};
 use crate::rows::store::Store;
 use crate::rows::store::error::StoreError;
+use crate::rows::store::expiries::ExpiringRow;
 use crate::rows::store::page_checksums::PAGE_BYTES;
 use crate::rows::store::sizes::ShardSize;
-use crate::rows::store::tables::rows_name;
 use crate::rows::store::transaction::{Table, Transaction, yield_every_few_rows};
+use crate::rows::store::unused_space::EXPIRY_BYTES;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::{ShardId, codec};
+use shkv_proto::{Feature, ShardId, codec};
 use std::ops::Bound::Included;
 use std::ops::Range;
 
@@ -23,105 +26,152 @@ use std::ops::Range;
 const DENSE_FACTOR: usize = 5;
 /// Rows are also dense with this many tombstones per block. In a run those would slow down scans, as of a queue.
 const DENSE_TOMBSTONES: usize = 4;
-/// Rewriting this many blocks is always cheaper than one more run.
-const DENSE_BLOCKS_MIN: usize = 16;
+/// To save space, rows go into the base only if that rewrites at most this fraction of their bytes.
+const FEW_PAGES_DIVISOR: usize = 8;
+/// Larger rows always go into the base. Moving one later could need more space than a step has.
+const RUN_ROW_BYTES_MAX: usize = 64 << 10;
 /// Steps may move this multiple of the bytes that are flushed: once for each tier, and once to catch up.
 const CREDIT_FACTOR: i64 = 4;
 /// Credit that is not used is kept for this many steps at most.
 const CREDIT_STEPS_MAX: i64 = 4;
 
-/// The tables of a shard in a write transaction.
-pub(super) struct ShardWriter<'a> {
+/// The tables of a tree in a write transaction.
+pub(super) struct TreeWriter<'a> {
     txn: &'a Transaction,
-    shard: ShardId,
+    tree: Tree,
     pub(super) layout: Layout,
     limits: Limits,
+    /// The entries of the rows that were removed, if the tree has a lazy expiry index.
+    pub(super) outdated: Option<Vec<ExpiringRow>>,
 }
 
 impl Store {
     /// Returns whether a flush writes the rows of a shard as blocks.
-    pub(in crate::rows::store) fn writes_blocks(&self, shard: ShardId) -> bool {
+    #[must_use]
+    pub fn writes_blocks(&self, shard: ShardId) -> bool {
         // With arbitrary limits the first rows stay plain, so that each shard is converted.
         let starts_plain = self.limits.is_arbitrary && self.sizes.of(shard).rows == 0;
-        self.layouts.lock().contains_key(&shard) || (self.may_use_blocks && !starts_plain)
+        self.layouts.lock().contains_key(&Tree::Rows(shard)) || (self.has(Feature::Blocks) && !starts_plain)
     }
 
-    /// Returns what a flush of a shard aims at.
-    pub(in crate::rows::store) fn flush_goal(&self, shard: ShardId) -> FlushGoal {
-        let is_estimated = self.layouts.lock().get(&shard).is_some_and(|layout| !layout.is_size_exact);
-        if self.redb_space().is_low() {
+    /// Returns the limits for new blocks.
+    pub(in crate::rows::store) fn block_limits(&self) -> Limits {
+        Limits { has_short_blocks: self.has(Feature::ShortBlocks), ..self.limits }
+    }
+
+    /// Returns what a flush of a tree aims at.
+    pub(in crate::rows::store) fn flush_goal(&self, tree: Tree) -> FlushGoal {
+        if self.saves_space() {
             FlushGoal::FewPages
-        } else if is_estimated && self.sizes.must_be_exact(shard) {
+        } else if self.layouts.lock().get(&tree).is_some_and(|layout| self.lacks_exact_size(tree, layout)) {
             FlushGoal::NoRuns
         } else {
             FlushGoal::Speed
         }
     }
 
-    /// Returns the layout of a shard, or the one that it would get.
-    pub(super) fn layout(&self, shard: ShardId) -> Layout {
-        let layout = self.layouts.lock().get(&shard).cloned();
-        layout.unwrap_or_else(|| Layout::of_plain(self.sizes.of(shard)))
+    /// Returns whether a quota needs the size of a tree, and its runs make that an estimate.
+    pub(super) fn lacks_exact_size(&self, tree: Tree, layout: &Layout) -> bool {
+        !layout.is_size_exact && matches!(tree, Tree::Rows(shard) if self.sizes.must_be_exact(shard))
     }
 
-    /// Lets `work` change the tables of a shard, and stores the resulting layout. It is visible before `txn` commits;
+    /// Returns the number of entries of a tree's plain table.
+    pub(in crate::rows::store) fn plain_rows(&self, tree: Tree) -> Result<u64, StoreError> {
+        Ok(RowTables::open(&self.current, &self.current.begin_read()?, tree, None)?.map_or(0, |table| table.len()))
+    }
+
+    /// Returns the layout of a tree, or the one that it would get.
+    pub(super) fn layout(&self, tree: Tree) -> Result<Layout, StoreError> {
+        if let Some(layout) = self.layouts.lock().get(&tree) {
+            return Ok(layout.clone());
+        }
+        Ok(Layout::of_plain(match tree {
+            Tree::Rows(shard) => self.sizes.of(shard),
+            Tree::Expiries(_) | Tree::StagedExpiries(_) => {
+                self.plain_rows(tree).map(|rows| ShardSize { rows, bytes: Some(rows * EXPIRY_BYTES) })?
+            }
+        }))
+    }
+
+    /// Lets `work` change the tables of a tree, and stores the resulting layout. It is visible before `txn` commits;
     /// if that fails, the node stops.
     pub(super) fn change_blocks(
         &self,
         txn: &Transaction,
-        shard: ShardId,
-        work: impl FnOnce(&mut ShardWriter<'_>) -> Result<(), StoreError>,
+        tree: Tree,
+        work: impl FnOnce(&mut TreeWriter<'_>) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let mut writer = ShardWriter { txn, shard, layout: self.layout(shard), limits: self.limits };
-        let before = writer.layout.disk_bytes();
+        let index = if let Tree::Rows(shard) = tree { Some(Tree::Expiries(shard)) } else { None };
+        let outdated = (index.is_some() && self.has(Feature::ExpiryBlocks)).then(Vec::new);
+        #[cfg(debug_assertions)]
+        let outdated = outdated.filter(|_| !planted(Bug::ExpiryStale));
+        let mut writer = TreeWriter { txn, tree, layout: self.layout(tree)?, limits: self.block_limits(), outdated };
         work(&mut writer)?;
         writer.remove_empty_tables()?;
         let mut layout = writer.layout;
-        let counted = Some(layout.size).filter(|size| layout.is_size_exact && size.bytes.is_some());
+        let counted = Some(layout.size).filter(|size| index.is_some() && layout.is_size_exact && size.bytes.is_some());
         layout.update_size();
         #[cfg(debug_assertions)]
         let counted = counted.filter(|_| !Bug::OF_BLOCKS.into_iter().any(planted));
         debug_assert!(counted.is_none_or(|size| size == layout.size), "{counted:?} were counted in {layout:?}");
-        let after = layout.disk_bytes();
-        self.redb_space().record_flush(after.saturating_sub(before), before.saturating_sub(after));
-        self.put_layout(txn, shard, layout)
+        self.put_layout(txn, tree, layout)?;
+        index.zip(writer.outdated).map_or(Ok(()), |(index, outdated)| self.change_index(txn, index, outdated))
     }
 
-    fn put_layout(&self, txn: &Transaction, shard: ShardId, layout: Layout) -> Result<(), StoreError> {
-        txn.by_shard(LAYOUTS)?.insert(shard.0, &codec::encode(&layout)?[..]).map_err(StoreError::of)?;
-        self.layouts.lock().insert(shard, layout);
+    fn put_layout(&self, txn: &Transaction, tree: Tree, layout: Layout) -> Result<(), StoreError> {
+        if let Some((table, key)) = tree.layout_entry() {
+            txn.by_shard(table)?.insert(key, &codec::encode(&layout)?[..]).map_err(StoreError::of)?;
+        }
+        self.layouts.lock().insert(tree, layout);
         Ok(())
+    }
+
+    /// Drops the tables and the layout of a tree.
+    pub(in crate::rows::store) fn drop_tree(&self, txn: &Transaction, tree: Tree) -> Result<(), StoreError> {
+        self.dropped_tables.add(txn, &tree.plain_name())?;
+        let Some(layout) = self.layouts.lock().remove(&tree) else { return Ok(()) };
+        if let Some((table, key)) = tree.layout_entry() {
+            txn.by_shard(table)?.remove(key).map_err(StoreError::of)?;
+        }
+        layout.table_names(tree).try_for_each(|name| self.dropped_tables.add(txn, &name))
     }
 
     /// Writes rows of a flush, which follow the rows of earlier calls for the same flush.
     pub(in crate::rows::store) fn put_blocks(
         &self,
         txn: &Transaction,
-        shard: ShardId,
-        rows: PackedRows<'_>,
+        tree: Tree,
+        mut rows: PackedRows<'_>,
         counted: CountedRows,
     ) -> Result<(), StoreError> {
-        let goal = self.flush_goal(shard);
-        self.change_blocks(txn, shard, |writer| {
+        let goal = self.flush_goal(tree);
+        self.change_blocks(txn, tree, |writer| {
             let layout = &mut writer.layout;
             layout.size.rows = layout.size.rows.saturating_add_signed(counted.rows);
             layout.size.bytes = layout.size.bytes.map(|bytes| bytes.saturating_add_signed(counted.bytes));
             layout.is_size_exact &= counted.is_exact;
             let unused = layout.credit_bytes.min(CREDIT_STEPS_MAX * self.limits.step_bytes as i64);
             layout.credit_bytes = unused + CREDIT_FACTOR * rows.0.len() as i64;
-            if !writer.belongs_in_base(rows, goal)? {
-                return writer.append_to_newest_run(rows);
+            layout.rounds = 0;
+            if writer.belongs_in_base(rows, goal)? {
+                return writer.put_into_base(rows);
             }
-            writer.run(None)?.apply_all(rows, Change::PutIntoBase)?;
-            writer.remove_from_runs(rows, 0..writer.layout.runs.len())?;
-            writer.remove_from_plain(rows)
+            while let Some(first) = rows.peek() {
+                let is_large = |row: &PackedRow<'_>| row.packed.len() > RUN_ROW_BYTES_MAX;
+                let bytes = rows.take_while(|row| is_large(row) == is_large(&first)).map(|row| row.packed.len()).sum();
+                let (part, rest) = rows.0.split_at(bytes);
+                let write = if is_large(&first) { TreeWriter::put_into_base } else { TreeWriter::append_to_newest_run };
+                write(writer, PackedRows(part))?;
+                rows = PackedRows(rest);
+            }
+            Ok(())
         })
     }
 
-    /// Ends the flush of a shard. Returns its size, if it has a layout.
-    pub(in crate::rows::store) fn close_newest_run(&self, shard: ShardId) -> Option<ShardSize> {
+    /// Ends the flush of a tree. Returns its size, if it has a layout.
+    pub(in crate::rows::store) fn close_newest_run(&self, tree: Tree) -> Option<ShardSize> {
         let mut layouts = self.layouts.lock();
-        let layout = layouts.get_mut(&shard)?;
+        let layout = layouts.get_mut(&tree)?;
         layout.is_newest_open = false;
         Some(layout.size)
     }
@@ -133,20 +183,32 @@ impl Store {
         shard: ShardId,
         layout: Layout,
     ) -> Result<(), StoreError> {
-        for (staged, name) in staged_names(shard).iter().zip(run_names(shard, BASE)) {
+        for (staged, name) in staged_names(shard).iter().zip(Tree::Rows(shard).run_names(BASE)) {
             txn.rename(staged, &name)?;
         }
-        self.put_layout(txn, shard, layout)
+        self.put_layout(txn, Tree::Rows(shard), layout)
+    }
+
+    /// Makes the staged expiry index that of a shard. The caller has dropped the old one.
+    pub(in crate::rows::store) fn install_index(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
+        let staged = Tree::StagedExpiries(shard);
+        let tree = Tree::Expiries(shard);
+        txn.rename(&staged.plain_name(), &tree.plain_name())?;
+        let Some(layout) = self.layouts.lock().remove(&staged) else { return Ok(()) };
+        for (staged, name) in layout.table_names(staged).zip(layout.table_names(tree)) {
+            txn.rename(&staged, &name)?;
+        }
+        self.put_layout(txn, tree, layout)
     }
 
     /// Returns the estimated disk space of all blocks; `None` while rows are in plain tables.
     pub(in crate::rows::store) fn blocks_disk_bytes(&self) -> Option<u64> {
-        let is_converted = self.may_use_blocks && self.next_plain_shard().is_none();
+        let is_converted = self.has(Feature::Blocks) && self.trees().iter().all(|tree| !tree.has_plain);
         is_converted.then(|| self.layouts.lock().values().map(Layout::disk_bytes).sum())
     }
 }
 
-impl ShardWriter<'_> {
+impl TreeWriter<'_> {
     /// Opens the run at this position, or the base.
     pub(super) fn run(&mut self, at: Option<usize>) -> Result<RunWriter<'_>, StoreError> {
         let like = self.layout.base;
@@ -155,40 +217,56 @@ impl ShardWriter<'_> {
             None => (BASE, &mut self.layout.base),
         };
         let packer = Packer::new(if size.is_empty() { &like } else { size }, self.limits);
-        RunWriter::open(self.txn, &run_names(self.shard, number), size, packer)
+        RunWriter::open(self.txn, &self.tree.run_names(number), size, packer, self.outdated.as_mut())
     }
 
     fn belongs_in_base(&mut self, rows: PackedRows<'_>, goal: FlushGoal) -> Result<bool, StoreError> {
         let blocks_max = match goal {
             FlushGoal::NoRuns => return Ok(true),
-            FlushGoal::Speed | FlushGoal::FewPages if self.limits.is_arbitrary => {
+            FlushGoal::Speed if self.limits.is_arbitrary => {
                 return Ok(KeyHash::of(rows.0).0.is_multiple_of(4));
             }
             FlushGoal::Speed => self.dense_blocks_max(rows),
-            // Removing a row from the plain table rewrites a page, too.
+            // Removing a row from a run or from the plain table rewrites a page, too.
+            FlushGoal::FewPages if !self.layout.runs.is_empty() => return Ok(false),
             FlushGoal::FewPages if self.layout.plain.is_some_and(|plain| plain.rows > 0) => return Ok(false),
-            FlushGoal::FewPages => rows.0.len() / PAGE_BYTES + 1,
+            FlushGoal::FewPages => {
+                let block_bytes = rows.map(|row| pages_for(row.key.len())).max().unwrap_or(1) * PAGE_BYTES;
+                rows.0.len() / block_bytes / FEW_PAGES_DIVISOR
+            }
         };
         Ok(rows.count() <= blocks_max || self.run(None)?.has_at_most(blocks_max, rows)?)
     }
 
     /// Returns the number of blocks of the base up to which rewriting them is cheaper than a run with these rows.
     fn dense_blocks_max(&self, rows: PackedRows<'_>) -> usize {
-        let block_bytes = self.layout.base.page_rows_bytes().clamp(PAGE_BYTES, self.limits.block_rows_bytes);
+        let block_bytes = self.layout.base.page_rows_bytes().max(PAGE_BYTES).min(self.limits.block_rows_bytes);
+        let pages = rows.peek().map_or(1, |first| pages_for(first.key.len()));
         let tombstones = rows.filter(|row| row.stored.is_empty()).count();
         // A tombstone counts like the row whose space it frees.
         let bytes = rows.0.len() + tombstones * (self.layout.base.bytes / self.layout.base.rows.max(1)) as usize;
-        DENSE_BLOCKS_MIN + (DENSE_FACTOR * bytes / block_bytes).max(tombstones / DENSE_TOMBSTONES)
+        (self.limits.dense_blocks + (DENSE_FACTOR * bytes / block_bytes).max(tombstones / DENSE_TOMBSTONES)) / pages
+    }
+
+    fn put_into_base(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
+        self.run(None)?.apply_all(rows, Change::PutIntoBase)?;
+        self.remove_from_runs(rows, 0..self.layout.runs.len())?;
+        self.remove_from_plain(rows)
+    }
+
+    /// Inserts an empty run at this position.
+    pub(super) fn insert_run(&mut self, at: usize, tier: u32) {
+        let runs = &mut self.layout.runs;
+        let number = (BASE + 1..).find(|number| runs.iter().all(|run| run.number != *number));
+        let number = number.expect("a tree has few runs");
+        runs.insert(at, Run { number, tier, is_merging: false, size: RunSize::default() });
     }
 
     fn append_to_newest_run(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
-        let runs = &mut self.layout.runs;
         if !std::mem::replace(&mut self.layout.is_newest_open, true) {
-            let number = (BASE + 1..).find(|number| runs.iter().all(|run| run.number != *number));
-            let number = number.expect("a shard has few runs");
-            runs.push(Run { number, tier: 0, is_merging: false, size: RunSize::default() });
+            self.insert_run(self.layout.runs.len(), 0);
         }
-        let newest = runs.len() - 1;
+        let newest = self.layout.runs.len() - 1;
         self.run(Some(newest))?.apply_all(rows, Change::Put)
     }
 
@@ -198,33 +276,43 @@ impl ShardWriter<'_> {
     }
 
     /// Removes the keys of these rows from the plain table.
-    fn remove_from_plain(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
+    pub(super) fn remove_from_plain(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
         let Some(size) = self.layout.plain.as_mut().filter(|size| size.rows > 0) else { return Ok(()) };
-        let mut plain: Table<'_> = self.txn.table(&rows_name(self.shard))?;
+        let mut plain: Table<'_> = self.txn.table(&self.tree.plain_name())?;
         for (number, row) in rows.enumerate() {
             yield_every_few_rows(number);
             if let Some(stored) = plain.remove(row.key).map_err(StoreError::of)? {
                 subtract(size, row.key, stored.value());
+                self.layout.removed_plain_rows += 1;
+                if let Some(outdated) = &mut self.outdated {
+                    outdated.extend(ExpiringRow::of_replaced(row.key, stored.value(), row.stored));
+                }
             }
         }
         Ok(())
     }
 
-    /// Removes all keys from the first to the last of these rows from the plain table.
-    pub(super) fn remove_range_from_plain(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
+    /// Like [`TreeWriter::remove_from_plain`], but faster, for rows that include all its keys in their range.
+    pub(super) fn remove_range_from_plain(&mut self, mut rows: PackedRows<'_>) -> Result<(), StoreError> {
         let (Some(size), Some((first, last))) = (&mut self.layout.plain, rows.ends()) else { return Ok(()) };
-        let mut plain: Table<'_> = self.txn.table(&rows_name(self.shard))?;
-        plain.remove_range((Included(first), Included(last)), |key, stored| subtract(size, key, stored))
+        let mut plain: Table<'_> = self.txn.table(&self.tree.plain_name())?;
+        plain.remove_range((Included(first), Included(last)), |key, stored| {
+            subtract(size, key, stored);
+            if let Some(outdated) = &mut self.outdated {
+                let newer = rows.find(|row| row.key == key).map_or(stored, |row| row.stored);
+                outdated.extend(ExpiringRow::of_replaced(key, stored, newer));
+            }
+        })
     }
 
     fn remove_empty_tables(&mut self) -> Result<(), StoreError> {
         let layout = &mut self.layout;
         if layout.plain.take_if(|size| size.rows == 0).is_some() {
-            self.txn.delete(&rows_name(self.shard))?;
+            self.txn.delete(&self.tree.plain_name())?;
         }
         layout.is_newest_open &= layout.runs.last().is_some_and(|newest| !newest.size.is_empty());
         for run in layout.runs.extract_if(.., |run| run.size.is_empty()) {
-            run_names(self.shard, run.number).iter().try_for_each(|name| self.txn.delete(name))?;
+            self.tree.run_names(run.number).iter().try_for_each(|name| self.txn.delete(name))?;
         }
         if let Some(oldest) = layout.runs.first_mut() {
             oldest.is_merging = false; // its target was removed, so it becomes the target

@@ -1,0 +1,191 @@
+//! Keeps an owner's memtables small enough for the disk, so that their flush gets its reservation.
+//!
+//! Above the budget, shards neither propose nor apply entries until a flush has ended. So deletes cannot outrun the flush
+//! that frees their space, not even when a start applies the log again.
+//!
+//! One large entry, or another program that fills the disk, can still leave a memtable that does not fit. Its shard is
+//! *stalled*: the rows stay in memory, where deletes can remove them, and the budget does not apply to it.
+
+use super::{Owner, Shard};
+use crate::admission::only_deletes;
+use crate::disk::space::{DiskSpace, FlushStall, Purpose, Reservation};
+use crate::rows::flusher::LogHold;
+use crate::rows::store::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
+use shkv_proto::{Feature, ShardId, etcd};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A flush, the next one and their log may each take this fraction of the free space.
+const FREE_SPACE_DIVISOR: u64 = 3;
+/// Bytes on disk for a byte in memory where each row rewrites a page: in plain tables, which levels below 6 have.
+const PLAIN_FACTOR: u64 = 48;
+/// Etcd events of up to this fraction of a flush are written like other rows, so that the log is released.
+const SMALL_EVENTS_DIVISOR: usize = 16;
+/// Time in nanoseconds after which a full follower accepts entries that its leader cannot commit without it.
+const NEEDED_AFTER: u64 = 1_000_000_000;
+/// Time in nanoseconds without progress after which a low disk keeps no log for a follower.
+const FOLLOWER_WAIT_MAX: u64 = 10_000_000_000;
+
+/// The stalled shards of an owner.
+#[derive(Default)]
+pub(super) struct Stalls {
+    shards: BTreeSet<u32>,
+    /// Bytes of their memtables.
+    bytes: usize,
+    /// Whether one of them is an etcd keyspace.
+    has_events: bool,
+    report: Option<FlushStall>,
+}
+
+impl Stalls {
+    pub(super) fn exist(&self) -> bool {
+        !self.shards.is_empty()
+    }
+
+    pub(super) fn set(&mut self, shard: u32, is_stalled: bool) {
+        if is_stalled {
+            self.shards.insert(shard)
+        } else {
+            self.shards.remove(&shard)
+        };
+    }
+
+    /// Returns whether the budget does not apply to a shard. Every remedy for a full disk may need the system shard.
+    pub(super) fn is_exempt(&self, shard: u32) -> bool {
+        shard == ShardId::SYSTEM.0 || self.shards.contains(&shard)
+    }
+
+    /// Returns the memory that rows may use beyond their usual limits. One etcd delete copies all its values into events.
+    /// If the disk has no space for them, only the entries of a compaction free that memory.
+    pub(super) fn events_bytes_max(&self) -> usize {
+        if self.has_events { 2 * etcd::KEYS_BYTES_MAX as usize } else { 0 }
+    }
+}
+
+/// The position of entries that a leader sends.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SentEntries {
+    pub(super) shard: u32,
+    pub(super) last_index: u64,
+    pub(super) commit: u64,
+}
+
+/// The leader's commit index when a follower first refused entries beyond it, and the time of that.
+#[derive(Clone, Copy, Debug)]
+pub struct RefusedEntries {
+    commit: u64,
+    since: u64,
+}
+
+/// The log that a leader on a low disk keeps for its slowest follower.
+#[derive(Default)]
+pub struct FollowerLog {
+    /// The last entry that all followers have, and when they last made progress or lacked nothing.
+    index: u64,
+    progressed_at: u64,
+    hold: Option<Arc<LogHold>>,
+}
+
+impl Owner {
+    /// Keeps the log for followers that make progress, although a low disk retains none. Their disks are probably as low,
+    /// so a snapshot would not fit.
+    pub(super) fn hold_log_for_followers(&mut self, now: u64) {
+        let is_needed = !self.shared.space.admits(Purpose::Optional) && self.shared.space.admits(Purpose::Copy);
+        for (number, Shard { replica, follower_log: log, .. }) in self.shards.iter_mut() {
+            if !is_needed || !replica.leads() {
+                log.hold = None;
+                continue;
+            }
+            let index = replica.needed_by_followers();
+            let has_advanced = std::mem::replace(&mut log.index, index) != index;
+            if has_advanced || index >= replica.committed() {
+                log.progressed_at = now;
+            }
+            let is_useful = now - log.progressed_at < FOLLOWER_WAIT_MAX && index + 1 >= replica.log_bounds().0;
+            let unchanged = log.hold.take().filter(|_| !has_advanced);
+            log.hold =
+                is_useful.then(|| unchanged.unwrap_or_else(|| self.shared.flusher.hold_log(ShardId(number), index)));
+        }
+    }
+
+    /// Returns the bytes of log after which the disk requires a flush.
+    pub(super) fn unflushed_log_bytes_max(&self) -> u64 {
+        self.share.of(self.shared.space.last_free_bytes() / FREE_SPACE_DIVISOR)
+    }
+
+    /// Returns by how many bytes the memtables may grow before a flush; negative above the budget.
+    pub(super) fn disk_budget_bytes(&self) -> isize {
+        let disk_bytes = self.shared.space.last_free_bytes() / FREE_SPACE_DIVISOR;
+        let bytes_max = if Feature::ExpiryBlocks.is_in(self.shared.levels.cluster()) {
+            disk_bytes / FLUSHED_FACTOR
+        } else {
+            let beyond_file = disk_bytes.saturating_sub(self.shared.space.redb_space().disk_bytes());
+            (beyond_file / FLUSHED_FACTOR).max(disk_bytes / PLAIN_FACTOR)
+        };
+        #[cfg(debug_assertions)]
+        let bytes_max = if planted(Bug::ApplyOutrunsDisk) { u64::from(u32::MAX) } else { bytes_max };
+        self.share.of(bytes_max) as isize - self.active_bytes.saturating_sub(self.stalls.bytes) as isize
+    }
+
+    /// Updates what is derived from the stalled shards.
+    pub(super) fn update_stalls(&mut self) {
+        let Stalls { shards, bytes, has_events, report } = &mut self.stalls;
+        *bytes = 0;
+        *has_events = false;
+        shards.retain(|number| {
+            let Some(shard) = self.shards.get(*number).filter(|it| it.unflushed_since.is_some()) else { return false };
+            let view = shard.replica_view.view.read();
+            *bytes += view.active.bytes();
+            *has_events |= view.state.etcd.is_some();
+            true
+        });
+        *report = shards.first().map(|_| report.take().unwrap_or_else(|| FlushStall::begin(&self.shared.space)));
+    }
+
+    /// Compacts stalled etcd keyspaces once they exceed the memtables, or the log that they retain has used up the margin.
+    pub(super) fn free_stalled_events(&mut self) {
+        let is_urgent = self.active_bytes > self.table_bytes_max() || !self.shared.space.admits(Purpose::Maintain);
+        #[cfg(debug_assertions)]
+        let is_urgent = is_urgent && !planted(Bug::EtcdHistoryKept);
+        for number in self.stalls.shards.iter().filter(|_| is_urgent) {
+            self.shards.get_mut(*number).into_iter().for_each(Shard::start_history_release);
+        }
+    }
+
+    /// Returns whether the disk can take these entries of a leader, which sends dropped ones again.
+    pub(super) fn has_disk_for<'a>(
+        &mut self,
+        sent: SentEntries,
+        mut data: impl Iterator<Item = &'a [u8]>,
+        now: u64,
+    ) -> bool {
+        let is_above_budget = self.disk_budget_bytes() < 0 && !self.stalls.is_exempt(sent.shard);
+        let Some(shard) = self.shards.get_mut(sent.shard) else { return true };
+        if is_above_budget && shard.replica.has_unapplied_commits() {
+            return false;
+        }
+        if self.shared.space.admits(Purpose::Maintain) || sent.shard == ShardId::SYSTEM.0 || data.all(only_deletes) {
+            return true;
+        }
+        // The leader has more space. But if a majority is full, its last puts must be committed before any delete can be.
+        let earlier = shard.refused.filter(|refused| refused.commit == sent.commit);
+        let refused = earlier.unwrap_or(RefusedEntries { commit: sent.commit, since: now });
+        shard.refused = (sent.last_index > sent.commit).then_some(refused);
+        shard.refused.is_some() && now >= refused.since + NEEDED_AFTER
+    }
+}
+
+impl Shard {
+    /// Reserves the space of a flush of the active memtable. `unit_bytes` is the least size of a usual flush.
+    pub(super) fn reserve_flush(&self, space: &Arc<DiskSpace>, unit_bytes: usize) -> Option<Reservation> {
+        let view = self.replica_view.view.read();
+        // No admission limits etcd events, because they come from deletes.
+        let has_events = view.state.etcd.as_ref().is_some_and(|state| state.has_history())
+            && view.active.flushed_bytes() > unit_bytes / SMALL_EVENTS_DIVISOR;
+        let purpose = if has_events { Purpose::Copy } else { Purpose::Flush };
+        let reserve = |bytes: u64| space.reserve(purpose, bytes + 2 * view.base.shard_state().len() as u64);
+        reserve(rough_flush_bytes_max(&view.active)).or_else(|| reserve(flush_bytes_max(&view.active)))
+    }
+}
