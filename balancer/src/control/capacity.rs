@@ -36,11 +36,14 @@ pub(super) fn check(
     if needed <= free {
         return Ok(());
     }
-    let gb = |bytes: u64| bytes as f64 / 1e9;
+    let size = |bytes: u64| match bytes {
+        ..1_000_000_000 => format!("{:.1} MB", bytes as f64 / 1e6),
+        _ => format!("{:.1} GB", bytes as f64 / 1e9),
+    };
     let text = format!(
-        "rows are kept twice until the new shards serve: each node needs {:.1} GB for that, and {name} has {:.1} GB free",
-        gb(needed),
-        gb(free)
+        "rows are kept twice until the new shards serve: each node needs {} for that, and {name} has {} free",
+        size(needed),
+        size(free)
     );
     Err(Failure::refusal(RefusalCode::Conflict, text))
 }

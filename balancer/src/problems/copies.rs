@@ -195,7 +195,7 @@ fn state_of_lagging(evidence: &Evidence<'_>, node: NodeId, lags: &[Lag]) -> &'st
     let is_full =
         evidence.status.nodes.iter().any(|(id, status)| *id == node && status.as_ref().is_ok_and(|it| it.disk_full));
     if is_full {
-        "is behind, because its disk is full (unless deletes end that, add space, or stop it and empty its directory)"
+        "is behind, because its disk is full (unless deletes end that, add space, or add a node and drain it)"
     } else if evidence.stalling_disks.contains(&node) {
         "is behind, because its disk is slow or hangs"
     } else if evidence.links.broken.iter().any(|(one, other)| [*one, *other].contains(&node)) {
