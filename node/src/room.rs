@@ -1,14 +1,14 @@
 //! Finds what [`admit`] needs to know: the limits that a shard has reached, and the rows that a write replaces.
 
 use crate::admission::{Limit, Room, Stored, admit};
-use crate::disk::space::Purpose;
+use crate::disk::space::{DiskSpace, Purpose};
 use crate::reads::read_blocking;
 use crate::replica_view::{ReplicaView, disk_full};
 use crate::rows::store::StoreError;
 use crate::shared::Shared;
 use shkv_proto::message::{Failure, RefusalCode};
 use shkv_proto::reserved::HiddenRow;
-use shkv_proto::{Frame, ShardId};
+use shkv_proto::{Frame, Kind, ShardId};
 use std::sync::Arc;
 
 impl Shared {
@@ -47,41 +47,55 @@ impl Room {
     ///
     /// # Errors
     /// The refusal of a limit, or a failure to read a row.
-    pub async fn check(self, replica_view: &Arc<ReplicaView>, frame: &Frame) -> Result<(), Failure> {
+    pub async fn check(
+        self,
+        space: &Arc<DiskSpace>,
+        replica_view: &Arc<ReplicaView>,
+        frame: &Frame,
+    ) -> Result<(), Failure> {
         let mut small_value = Vec::new();
         let without_delay = |key: &[u8]| {
             small_value.clear();
             let lookup = replica_view.try_get(key, &mut small_value).ok().flatten().ok_or(())?;
-            Ok(lookup.found.map(|(.., large_value)| large_value.map_or(small_value.len(), |value| value.len())))
+            Ok(lookup.found.map(|(.., large)| self.stored(space, frame, key, large.as_deref().unwrap_or(&small_value))))
         };
         if let Ok::<_, ()>(admitted) = self.admit_with(replica_view, frame, without_delay) {
             return admitted;
         }
+        let space = space.clone();
         let replica_view = replica_view.clone();
         let frame = frame.clone();
         let from_disk = move || -> Result<_, StoreError> {
-            self.admit_with(&replica_view, &frame, |key| Ok(replica_view.get(key)?.found.map(|row| row.value.len())))
+            let read =
+                |key: &[u8]| Ok(replica_view.get(key)?.found.map(|row| self.stored(&space, &frame, key, &row.value)));
+            self.admit_with(&replica_view, &frame, read)
         };
         read_blocking(from_disk).await?
     }
 
-    /// Calls [`admit`] with the lengths that `value_bytes` returns, unless that fails.
+    /// Returns what a row counts for. Without the margin of the disk only renewals may replace it, because another
+    /// value of its length may compress less well.
+    fn stored(&self, space: &DiskSpace, frame: &Frame, key: &[u8], value: &[u8]) -> Stored {
+        let keeps_value = frame.tail[..] == *value || (frame.header.kind == Kind::Change && frame.tail.is_empty());
+        let may_replace = self.disk.as_ref().is_none_or(|disk| disk.has_margin)
+            || HiddenRow::Outcome.has_key(key)
+            || (keeps_value && space.admits_renewal(key, value.len()));
+        if may_replace { Stored::Row(value.len()) } else { Stored::Frozen }
+    }
+
+    /// Calls [`admit`] with the rows that `read` returns, unless that fails.
     fn admit_with<E>(
         &self,
         replica_view: &ReplicaView,
         frame: &Frame,
-        mut value_bytes: impl FnMut(&[u8]) -> Result<Option<usize>, E>,
+        mut read: impl FnMut(&[u8]) -> Result<Option<Stored>, E>,
     ) -> Result<Result<(), Failure>, E> {
         let mut error = None;
         let admitted = admit(frame, self, |key| {
             if error.is_some() || !(replica_view.part.contains(key) || HiddenRow::Outcome.has_key(key)) {
                 return Stored::Elsewhere;
             }
-            // A value can take more space than one of the same length, which may have been compressed.
-            if self.disk.as_ref().is_some_and(|disk| !disk.has_margin) && !HiddenRow::Outcome.has_key(key) {
-                return Stored::Nothing;
-            }
-            value_bytes(key).map_err(|failed| error = Some(failed)).ok().flatten().map_or(Stored::Nothing, Stored::Row)
+            read(key).map_err(|failed| error = Some(failed)).ok().flatten().unwrap_or(Stored::Nothing)
         });
         error.map_or(Ok(admitted), Err)
     }

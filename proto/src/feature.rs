@@ -107,6 +107,7 @@ features! {
     Blocks = 5, Users, "compressed rows and returned disk space" need;
 
     SnapshotBackups = 6, Users, "backups that end under any writes, with bounded size and a metric of their age," need;
+    SnapshotPauses = 6, Members, "a pause of the sender after a refused snapshot" needs;
     ShortBlocks = 6, Members, "blocks without their last key" need;
     ExpiryBlocks = 6, Members, "an expiry index in blocks" needs;
 }

@@ -47,6 +47,8 @@ pub enum Stored {
     Nothing,
     /// A row whose value has this many bytes.
     Row(usize),
+    /// A row that can only be removed: the disk has no room for another version of it.
+    Frozen,
     /// The key belongs to another shard, whose leader admits that part of the batch.
     Elsewhere,
 }
@@ -170,7 +172,7 @@ fn of_ops(ops: &[BatchOp<'_>], id: Option<RetryId>, mut stored: impl FnMut(&[u8]
         BatchOp::Read { key } => match stored(key) {
             Stored::Nothing => 0,
             Stored::Row(bytes) => bytes,
-            Stored::Elsewhere => SMALL_RECORD_BYTES_MAX + 1,
+            Stored::Frozen | Stored::Elsewhere => SMALL_RECORD_BYTES_MAX + 1,
         },
         BatchOp::ReadShared { .. } | BatchOp::ReadRange { .. } => SMALL_RECORD_BYTES_MAX + 1,
         _ => 0,
@@ -188,7 +190,7 @@ fn of_ops(ops: &[BatchOp<'_>], id: Option<RetryId>, mut stored: impl FnMut(&[u8]
     for op in ops.iter().filter(|op| op.is_write()) {
         let key_bytes = op.key().len();
         let before = match stored(op.key()) {
-            Stored::Nothing => 0,
+            Stored::Nothing | Stored::Frozen => 0,
             Stored::Row(bytes) => key_bytes + bytes,
             Stored::Elsewhere => continue,
         };
@@ -224,7 +226,8 @@ fn of_change(change: &Change<'_>, tail_bytes: usize, stored: Stored) -> Effects 
         ChangeOp::Remove => None,
         ChangeOp::Expire { .. } | ChangeOp::Read | ChangeOp::RefusePrefix { .. } => length,
     });
-    let effect = if after <= before { Effect::Frees } else { Effect::Grows };
+    let rewrites_frozen = stored == Stored::Frozen && change.ops.iter().any(|op| matches!(op, ChangeOp::Expire { .. }));
+    let effect = if after <= before && !rewrites_frozen { Effect::Frees } else { Effect::Grows };
     let reads = change.ops.iter().filter(|op| **op == ChangeOp::Read).count();
     // A value that is read and removed only moves into the record.
     let moved_bytes = if after.is_none() { before.unwrap_or(0) } else { 0 };

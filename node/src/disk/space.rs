@@ -6,6 +6,8 @@
 use crate::Tuning;
 use crate::disk::data_dir::DataDir;
 use crate::disk::redb_space::RedbSpace;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -15,6 +17,8 @@ pub const RESERVE_BYTES_DEFAULT: u64 = 128 << 20;
 /// Bytes that the commits of a flush and one small step of compaction need, and one more for this many bytes of the file.
 const COMMITS_BYTES: u64 = 320 << 10;
 const FILE_BYTES_PER_COMMITS_BYTE: u64 = 4 << 10;
+/// Bytes that a renewal needs for a byte of its row: each run may have a version of it, and entries of the expiry index.
+const RENEWAL_FACTOR: usize = 64;
 
 /// What space is used for, from the least urgent to the most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,7 +55,10 @@ pub struct DiskSpace {
     free: AtomicU64,
     reserved: AtomicU64,
     stalls: AtomicU64,
+    /// The keys that were renewed below the floor of [`Purpose::Maintain`], and the bytes of their rows.
+    renewed: Mutex<(BTreeSet<Vec<u8>>, usize)>,
     was_full: AtomicBool,
+    is_freeing: AtomicBool,
     has_stopped_flushes: AtomicBool,
 }
 
@@ -108,6 +115,8 @@ impl DiskSpace {
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
+            renewed: Mutex::default(),
+            is_freeing: AtomicBool::new(false),
             was_full: AtomicBool::new(false),
             has_stopped_flushes: AtomicBool::new(false),
         }
@@ -145,6 +154,17 @@ impl DiskSpace {
         self.last_free_bytes() >= self.floor_bytes(purpose) && !self.redb.is_waiting()
     }
 
+    /// Returns whether a row may be written again below the floor of [`Purpose::Maintain`], where its versions stay in
+    /// runs. There is room for that of locks, but not for that of all sessions.
+    pub fn admits_renewal(&self, key: &[u8], value_bytes: usize) -> bool {
+        let (keys, bytes) = &mut *self.renewed.lock();
+        let with_row = *bytes + key.len() + value_bytes;
+        if (RENEWAL_FACTOR * with_row) as u64 <= self.floor_bytes(Purpose::Maintain) && keys.insert(key.to_vec()) {
+            *bytes = with_row;
+        }
+        keys.contains(key)
+    }
+
     /// Returns whether puts are refused.
     pub fn is_full(&self) -> bool {
         !self.admits(Purpose::Grow) || self.stalls.load(Ordering::Relaxed) > 0
@@ -165,9 +185,22 @@ impl DiskSpace {
         }
     }
 
+    /// Records whether the disk is short of space that the flusher can free.
+    pub fn set_freeing(&self, is_freeing: bool) {
+        self.is_freeing.store(is_freeing, Ordering::Relaxed);
+    }
+
+    /// Returns that. Long read snapshots would keep the pages in use, so none should start meanwhile.
+    pub fn is_freeing(&self) -> bool {
+        self.is_freeing.load(Ordering::Relaxed)
+    }
+
     /// Reads the free space.
     pub fn refresh(&self) {
         self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
+        if self.admits(Purpose::Maintain) {
+            *self.renewed.lock() = (BTreeSet::new(), 0);
+        }
     }
 
     /// Logs whether puts are refused, if that has changed since the last call.

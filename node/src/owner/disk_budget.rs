@@ -6,15 +6,14 @@
 //! One large entry, or another program that fills the disk, can still leave a memtable that does not fit. Its shard is
 //! *stalled*: the rows stay in memory, where deletes can remove them, and the budget does not apply to it.
 
+use super::disk_state::{RefusedEntries, SentEntries, Stalls};
 use super::{Owner, Shard};
 use crate::admission::only_deletes;
 use crate::disk::space::{DiskSpace, FlushStall, Purpose, Reservation};
-use crate::rows::flusher::LogHold;
 use crate::rows::store::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::{Feature, ShardId, etcd};
-use std::collections::BTreeSet;
+use shkv_proto::{Feature, ShardId};
 use std::sync::Arc;
 
 /// A flush, the next one and their log may each take this fraction of the free space.
@@ -27,66 +26,6 @@ const SMALL_EVENTS_DIVISOR: usize = 16;
 const NEEDED_AFTER: u64 = 1_000_000_000;
 /// Time in nanoseconds without progress after which a low disk keeps no log for a follower.
 const FOLLOWER_WAIT_MAX: u64 = 10_000_000_000;
-
-/// The stalled shards of an owner.
-#[derive(Default)]
-pub(super) struct Stalls {
-    shards: BTreeSet<u32>,
-    /// Bytes of their memtables.
-    bytes: usize,
-    /// Whether one of them is an etcd keyspace.
-    has_events: bool,
-    report: Option<FlushStall>,
-}
-
-impl Stalls {
-    pub(super) fn exist(&self) -> bool {
-        !self.shards.is_empty()
-    }
-
-    pub(super) fn set(&mut self, shard: u32, is_stalled: bool) {
-        if is_stalled {
-            self.shards.insert(shard)
-        } else {
-            self.shards.remove(&shard)
-        };
-    }
-
-    /// Returns whether the budget does not apply to a shard. Every remedy for a full disk may need the system shard.
-    pub(super) fn is_exempt(&self, shard: u32) -> bool {
-        shard == ShardId::SYSTEM.0 || self.shards.contains(&shard)
-    }
-
-    /// Returns the memory that rows may use beyond their usual limits. One etcd delete copies all its values into events.
-    /// If the disk has no space for them, only the entries of a compaction free that memory.
-    pub(super) fn events_bytes_max(&self) -> usize {
-        if self.has_events { 2 * etcd::KEYS_BYTES_MAX as usize } else { 0 }
-    }
-}
-
-/// The position of entries that a leader sends.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SentEntries {
-    pub(super) shard: u32,
-    pub(super) last_index: u64,
-    pub(super) commit: u64,
-}
-
-/// The leader's commit index when a follower first refused entries beyond it, and the time of that.
-#[derive(Clone, Copy, Debug)]
-pub struct RefusedEntries {
-    commit: u64,
-    since: u64,
-}
-
-/// The log that a leader on a low disk keeps for its slowest follower.
-#[derive(Default)]
-pub struct FollowerLog {
-    /// The last entry that all followers have, and when they last made progress or lacked nothing.
-    index: u64,
-    progressed_at: u64,
-    hold: Option<Arc<LogHold>>,
-}
 
 impl Owner {
     /// Keeps the log for followers that make progress, although a low disk retains none. Their disks are probably as low,
@@ -161,7 +100,7 @@ impl Owner {
         mut data: impl Iterator<Item = &'a [u8]>,
         now: u64,
     ) -> bool {
-        let is_above_budget = self.disk_budget_bytes() < 0 && !self.stalls.is_exempt(sent.shard);
+        let is_above_budget = self.stalls.budget_of(sent.shard, self.disk_budget_bytes(), &self.shared.space) < 0;
         let Some(shard) = self.shards.get_mut(sent.shard) else { return true };
         if is_above_budget && shard.replica.has_unapplied_commits() {
             return false;

@@ -9,6 +9,7 @@ mod batching;
 pub mod budgets;
 mod change;
 mod disk_budget;
+mod disk_state;
 mod election_timeout;
 mod expiry;
 mod flush;
@@ -24,6 +25,7 @@ mod sim_status;
 pub mod snapshot_stream;
 mod snapshot_transfer;
 mod snapshots;
+mod stopping;
 mod throttle;
 mod tick_state;
 mod ticks;
@@ -39,7 +41,7 @@ use crate::by_shard::ByShard;
 use crate::log::records::RecordBatch;
 use crate::log::writer::LogWriteId;
 use crate::machine::{self, Answers, EntryBuilder, only_frees_events};
-use crate::replica::{ELECTION_STEP, ELECTION_TIME, Outgoing, Output, Replica, TICK};
+use crate::replica::{ELECTION_STEP, Outgoing, Output, Replica, TICK};
 use crate::rows::flusher::FlusherEvent;
 use crate::rows::history::HistoryBudget;
 use crate::rows::memtable::Memtable;
@@ -51,7 +53,7 @@ use crate::testing::faults::{self, Bug, planted};
 use crate::yielding::WaitingWriters;
 use batching::ProposalBatch;
 use bytes::Bytes;
-use disk_budget::{SentEntries, Stalls};
+use disk_state::{SentEntries, Stalls};
 use flush::MemoryState;
 use parking_lot::RwLockReadGuard;
 use peer_batches::PeerBatches;
@@ -78,11 +80,6 @@ const PREFETCHED: usize = 64;
 const GATHER_YIELDS_MAX: usize = 4;
 /// Interval at which throttled writes are checked again.
 const THROTTLE_CHECK_EVERY: Duration = Duration::from_millis(2);
-/// How long a stopping node waits for its leadership transfers. Raft aborts a transfer after this time, for example because the
-/// other node is stopping as well.
-const TRANSFER_TIME_MAX: Duration = ELECTION_TIME;
-/// How long a stopping node waits for writes in progress.
-const DRAIN_TIME_MAX: Duration = Duration::from_millis(1500);
 
 /// A snapshot that the flusher is installing.
 struct Install {
@@ -452,7 +449,7 @@ impl Owner {
             let Some(shard) = self.shards.get_mut(number) else { continue };
             debug_assert!(shard.dirty, "a shard is listed exactly if its flag is set");
             shard.dirty = false;
-            round.table_growth_max = if self.stalls.is_exempt(number) { isize::MAX } else { disk_budget_bytes };
+            round.table_growth_max = self.stalls.budget_of(number, disk_budget_bytes, &self.shared.space);
             if let Err(error) = shard.advance(&mut self.tokens, &mut round) {
                 self.shared.budgets.add_changes(round.history.written - changes_before);
                 return self.shared.fail(&format!("shard {number}: {error}"));
@@ -605,41 +602,6 @@ impl Owner {
                 }
             });
         }
-    }
-
-    fn transfer_all_leaderships(&mut self) {
-        for (number, shard) in self.shards.iter_mut() {
-            if shard.replica.leads()
-                && let Some(to) = shard.replica.transfer_target()
-            {
-                shard.transfer_to(to, self.shared.clock.now());
-            }
-            shard.mark_dirty(number, &mut self.dirty);
-        }
-    }
-
-    /// Continues stopping: first all leaderships are transferred, then all applied entries are flushed. Returns `None` when complete.
-    fn continue_stop(&mut self, mut stopping: Stopping) -> Option<Stopping> {
-        let is_led = |shard: &Shard| shard.replica.leads() && shard.meta.state.voters.len() > 1;
-        let leads = self.shards.iter().any(|(_, shard)| is_led(shard));
-        let is_busy = self.shards.iter().any(|(_, shard)| shard.is_busy());
-        let waited = Duration::from_nanos(self.shared.clock.now() - stopping.began);
-        if (leads && waited < TRANSFER_TIME_MAX) || (is_busy && waited < DRAIN_TIME_MAX) {
-            return Some(stopping);
-        }
-        if self.shared.space.has_stopped_flushes() {
-            let _ = stopping.done.send(()); // the caller may have stopped waiting
-            return None;
-        }
-        if self.flushing || !self.installs.is_empty() {
-            return Some(stopping);
-        }
-        let before = *stopping.flushed_before.get_or_insert(self.applied_bytes);
-        if self.longest_unflushed().is_some_and(|(_, since)| since <= before) && self.flush() {
-            return Some(stopping);
-        }
-        let _ = stopping.done.send(()); // the caller may have stopped waiting
-        None
     }
 }
 

@@ -1,5 +1,6 @@
 //! The state of one shard in its owner: the replica, queued writes, entries in flight and waiting reads.
 
+mod configuration;
 mod copies;
 mod etcd;
 mod history_release;
@@ -11,13 +12,13 @@ mod transfer;
 mod waiters;
 
 use super::change::PendingChange;
+use super::disk_state::{FollowerLog, RefusedEntries};
 use super::expiry::ExpiryState;
 use super::{PendingReads, RecoveryTask, Round, Waiter, WriteJob};
 use crate::log::{EntryId, LogEntry};
 use crate::machine::{self, BadEntry, Done, EntryOrigin, NotDone, WriteKind};
-use crate::replica::change::Configured;
 use crate::replica::lease::Lease;
-use crate::replica::{LEASE, Outgoing, Replica, ReplicaError, Tick, is_member};
+use crate::replica::{LEASE, Outgoing, Replica, ReplicaError, Tick};
 use crate::replica_view::ReplicaView;
 use crate::rows::shard_state::{Rules, ShardState};
 use crate::rows::store::ReplicaMeta;
@@ -135,8 +136,8 @@ pub struct Shard {
     /// Whether the shard is in the owner's list of shards with held-back writes.
     pub is_blocked: bool,
     /// Set while a full disk refuses uncommitted entries.
-    pub(super) refused: Option<super::disk_budget::RefusedEntries>,
-    pub(super) follower_log: super::disk_budget::FollowerLog,
+    pub(super) refused: Option<RefusedEntries>,
+    pub(super) follower_log: FollowerLog,
     queue: VecDeque<WriteJob>,
     queued_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
@@ -206,7 +207,7 @@ impl Shard {
             dirty: true,
             is_blocked: false,
             refused: None,
-            follower_log: super::disk_budget::FollowerLog::default(),
+            follower_log: FollowerLog::default(),
             history_release: None,
             is_copied: false,
             queue: VecDeque::new(),
@@ -653,44 +654,6 @@ impl Shard {
         }
         (self.meta.state.index, self.meta.state.term) = (last.index, last.term);
         self.replica.applied_to(last.index);
-        Ok(())
-    }
-
-    /// Applies a configuration change.
-    fn configure(&mut self, entry: &LogEntry) -> Result<(), ApplyError> {
-        let me = self.replica.id();
-        let Configured { state, added } = self.replica.apply_configuration(entry)?;
-        let mut replica_nodes = std::mem::take(&mut self.meta.replica_nodes);
-        let mut removed = vec![];
-        for (id, node) in added {
-            if replica_nodes.iter().all(|(other, _)| *other != id) {
-                replica_nodes.push((id, node));
-            }
-        }
-        replica_nodes.retain(|replica_node| {
-            let is_kept = replica_node.0 == me || is_member(&state, replica_node.0);
-            if !is_kept {
-                removed.push(*replica_node);
-            }
-            is_kept
-        });
-        self.meta.replica_nodes = replica_nodes;
-        self.published = None;
-        #[cfg(debug_assertions)]
-        faults::configured(self.replica_view.shard, me, &self.meta.state, |id| is_member(&state, id));
-        // Messages to removed replicas are still sent in this round, and their vote requests are answered.
-        removed.into_iter().for_each(|(id, node)| self.learn_node(id, node));
-        if !is_member(&state, me) {
-            if is_member(&self.meta.state, me) {
-                tracing::info!(
-                    shard = self.replica_view.shard.0,
-                    replica = me.0,
-                    "the replica is no longer a member of its group"
-                );
-            }
-            self.fail_in_flight("the replica was removed from its group");
-        }
-        self.meta.state = state;
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use shkv_proto::limits::{KEY_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 use shkv_proto::message::{
     Failure, RaftMessage, RefusalCode, Role, SnapshotBegin, SnapshotChunk, SnapshotEnd, Welcome,
 };
-use shkv_proto::{Frame, Header, Kind, NodeId, ShardId};
+use shkv_proto::{Feature, Frame, Header, Kind, NodeId, ShardId};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +28,24 @@ use tokio::io::AsyncWriteExt;
 /// Timeout of one step of a transfer. A receiver that has lost power never responds, and no other snapshot is sent to that follower until
 /// this transfer is aborted.
 const STEP_TIME_MAX: Duration = Duration::from_secs(15);
-/// Delay of the refusal of a snapshot that does not fit. The leader sends the next one at once.
-const NO_SPACE_PAUSE: Duration = Duration::from_secs(5);
+/// Pause after a snapshot that does not fit.
+pub const NO_SPACE_PAUSE: Duration = Duration::from_secs(5);
+
+/// Why a snapshot was not sent.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    /// The receiver's refusal.
+    #[error("{0}")]
+    NoSpace(Failure),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for SendError {
+    fn from(text: String) -> Self {
+        Self::Other(text)
+    }
+}
 
 /// Sends a snapshot. While the receiver stores a chunk the next one is read and sent, so at most two are in memory.
 ///
@@ -42,11 +58,11 @@ pub async fn send(
     message: RaftMessage,
     meta: ReplicaMeta,
     base: FlushedRows,
-) -> Result<(), String> {
+) -> Result<(), SendError> {
     let shard = message.shard;
     let session = session::connect(addr, shared.peers.connect_options()).await.map_err(|error| error.to_string())?;
     if session.peer.role != Role::Node(node) {
-        return Err(format!("expected node {node} at {addr}, but {:?} answered", session.peer.role));
+        return Err(format!("expected node {node} at {addr}, but {:?} answered", session.peer.role).into());
     }
     let mut stream = OutgoingSnapshot { session, shard, unanswered: 0 };
     let begin = SnapshotBegin {
@@ -85,7 +101,7 @@ struct OutgoingSnapshot {
 
 impl OutgoingSnapshot {
     /// Sends the rows of a table in frames of this kind, and returns their number.
-    async fn table(&mut self, kind: Kind, mut range: FlushedRange) -> Result<u64, String> {
+    async fn table(&mut self, kind: Kind, mut range: FlushedRange) -> Result<u64, SendError> {
         let mut rows = 0;
         while !range.is_without_table() {
             let read = move || {
@@ -107,12 +123,12 @@ impl OutgoingSnapshot {
     }
 
     /// Sends rows, and waits until the previous chunk is stored.
-    async fn chunk(&mut self, kind: Kind, rows: Vec<(u32, u32)>, bytes: Bytes) -> Result<(), String> {
+    async fn chunk(&mut self, kind: Kind, rows: Vec<(u32, u32)>, bytes: Bytes) -> Result<(), SendError> {
         self.put(kind, &SnapshotChunk { rows }, bytes).await?;
         self.answered_to(1).await
     }
 
-    async fn put<T: serde::Serialize>(&mut self, kind: Kind, head: &T, tail: Bytes) -> Result<(), String> {
+    async fn put<T: serde::Serialize>(&mut self, kind: Kind, head: &T, tail: Bytes) -> Result<(), SendError> {
         let head = codec::encode(head).map_err(|error| error.to_string())?;
         let frame = Frame::new(Header { shard: self.shard, ..Header::new(kind) }, head, tail);
         let mut bytes = BytesMut::with_capacity(frame.wire_bytes());
@@ -122,27 +138,32 @@ impl OutgoingSnapshot {
     }
 
     /// Waits until at most `most` frames have no response.
-    async fn answered_to(&mut self, most: usize) -> Result<(), String> {
+    async fn answered_to(&mut self, most: usize) -> Result<(), SendError> {
         let mut answers = Vec::new();
         while self.unanswered > most {
             if !with_timeout(self.session.reader.next_batch(&mut answers)).await? {
-                return Err("the receiver closed the connection".into());
+                return Err("the receiver closed the connection".to_owned().into());
             }
             for answer in answers.drain(..) {
                 if answer.header.kind != Kind::Done {
-                    return Err(failure_of(&answer).to_string());
+                    return Err(match failure_of(&answer) {
+                        failure @ Failure::Refusal { code: RefusalCode::DiskFull, .. } => SendError::NoSpace(failure),
+                        failure => failure.to_string().into(),
+                    });
                 }
-                self.unanswered =
-                    self.unanswered.checked_sub(1).ok_or("received more responses than frames were sent")?;
+                self.unanswered = self
+                    .unanswered
+                    .checked_sub(1)
+                    .ok_or_else(|| "received more responses than frames were sent".to_owned())?;
             }
         }
         Ok(())
     }
 }
 
-async fn with_timeout<T, E: std::fmt::Display>(step: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+async fn with_timeout<T, E: std::fmt::Display>(step: impl Future<Output = Result<T, E>>) -> Result<T, SendError> {
     let result = tokio::time::timeout(STEP_TIME_MAX, step).await.map_err(|_| "timed out".to_owned())?;
-    result.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string().into())
 }
 
 /// An incoming snapshot.
@@ -271,7 +292,10 @@ pub async fn receive(
                 StageOutcome::Superseded => Err(Failure::refusal(RefusalCode::Conflict, "the replica was deleted")),
                 StageOutcome::NoSpace => {
                     *transfer = None;
-                    tokio::time::sleep(NO_SPACE_PAUSE).await;
+                    // Earlier releases send the next one at once.
+                    if !Feature::SnapshotPauses.is_in(shared.levels.cluster()) {
+                        tokio::time::sleep(NO_SPACE_PAUSE).await;
+                    }
                     let text =
                         "the receiver's disk has no space for it next to the old rows: add space, or delete rows";
                     Err(Failure::refusal(RefusalCode::DiskFull, text))

@@ -2,8 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: snapshots are streamed concurrently")]
 
-use super::snapshot_stream::{self, Staged};
-use super::snapshot_transfer::Transfer;
+use super::snapshot_stream::{self, NO_SPACE_PAUSE, SendError, Staged};
+use super::snapshot_transfer::{SharedHold, Transfer};
 use super::{Install, Message, Owner};
 use crate::disk::space::Purpose;
 use crate::log::EntryId;
@@ -22,6 +22,9 @@ impl Owner {
     pub(super) fn send_snapshot(&mut self, message: RaftMessage, node: NodeId) {
         let Some(shard) = self.shards.get_mut(message.shard.0) else { return };
         let to = message.to;
+        if self.shared.space.is_freeing() && message.shard != ShardId::SYSTEM {
+            return shard.replica.snapshot_sent(to, false);
+        }
         let snapshot = {
             let view = shard.replica_view.view.read();
             (shard.flushed_meta.clone(), view.base.clone())
@@ -38,13 +41,19 @@ impl Owner {
         faults::reached(faults::Point::SnapshotOffered);
         let key = (message.shard.0, to);
         let term = message.term;
-        let log = self.shared.flusher.hold_log(message.shard, head.index);
+        let log = SharedHold::new(Some(self.shared.flusher.hold_log(message.shard, head.index)).into());
+        let released = log.clone();
         let (shared, me) = (self.shared.clone(), self.me);
         let stream = tokio::spawn(boxed(async move {
             let shard = message.shard;
             let result = snapshot_stream::send(&shared, &addr, node, message, snapshot.0, snapshot.1).await;
             if let Err(error) = &result {
                 tracing::warn!(shard = shard.0, %node, "sending a snapshot failed: {error}");
+            }
+            // raft-rs sends the next one as soon as it has the result.
+            if matches!(result, Err(SendError::NoSpace(_))) {
+                released.lock().take();
+                tokio::time::sleep(NO_SPACE_PAUSE).await;
             }
             shared.send(me, Message::SnapshotSent(shard, to, result.is_ok())).await;
         }));
@@ -64,10 +73,16 @@ impl Owner {
     }
 
     /// Releases the log once the receivers have caught up. Aborts the snapshots of earlier terms: their receivers would
-    /// discard them at the end, and refuse the new leader's until then.
+    /// discard them at the end, and refuse the new leader's until then. Aborts all when their read snapshots and their log
+    /// would use up the disk.
     pub(super) fn end_transfers(&mut self, now: u64) {
-        self.sending.retain(|(number, _), transfer| {
-            let Some(shard) = self.shards.get(*number) else { return false };
+        let must_give_way = self.shared.space.is_freeing() && !self.shared.space.admits(Purpose::Maintain);
+        self.sending.retain(|(number, to), transfer| {
+            let Some(shard) = self.shards.get_mut(*number) else { return false };
+            if must_give_way && transfer.catch_up_until.is_none() && *number != ShardId::SYSTEM.0 {
+                shard.replica.snapshot_sent(*to, false);
+                return false;
+            }
             let needs_log = |until| {
                 now < until
                     && shard.replica.needed_by_followers() < shard.flushed

@@ -267,7 +267,7 @@ impl Connection {
         });
         if scope.is_ok()
             && let Some(room) = self.shared.room_of(&replica_view)
-            && let Err(failure) = Box::pin(room.check(&replica_view, &frame)).await
+            && let Err(failure) = Box::pin(room.check(&self.shared.space, &replica_view, &frame)).await
         {
             return Err((reply, failure));
         }

@@ -189,7 +189,7 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
         replica_view.check_serves(keyspace, epoch)?;
     }
     if let Some(room) = shared.room_of(&replica_view) {
-        Box::pin(room.check(&replica_view, &frame)).await?;
+        Box::pin(room.check(&shared.space, &replica_view, &frame)).await?;
     }
     match propose(shared, replica_view.shard, kind, frame.head, frame.tail, Some(deadline)).await? {
         Done::Prepare(done, values) => encoded(codec::encode(&done), values),

@@ -130,7 +130,11 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, super::snapshot_workload::CHANGED, INDEX_DIFFERS]).long()
         }
         Bug::FreePagesKept => aimed(directed::FULL_DISKS, &["full disk: "]).long(),
-        Bug::ApplyOutrunsDisk => aimed(directed::FULL_DISKS, &["full disk: "]).long(),
+        Bug::ApplyOutrunsDisk => Detection {
+            first_seed: 5, // overwrites and renewals
+            seed_step: directed::FULL_DISK_KINDS,
+            ..aimed(directed::FULL_DISKS, &["full disk: "]).long()
+        },
         Bug::ExpiryStale | Bug::HiddenExpiryTrusted => aimed(directed::EXPIRY_OVERWRITES, &[INDEX_DIFFERS]).long(),
 
         // Snapshots.

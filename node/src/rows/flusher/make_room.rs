@@ -1,6 +1,7 @@
 //! Gets the disk space of a job: takes the steps that must precede it, and waits for its reservation.
 
 use super::policy::{Task, Urgency};
+use super::upkeep::StepPages;
 use super::{FlusherThread, sleep};
 use crate::disk::space::{FlushStall, Purpose, Reservation};
 use crate::rows::store::{ShardFlush, StoreError};
@@ -85,6 +86,7 @@ impl FlusherThread {
                 let step_bytes = self.step_bytes();
                 let reservation = self.wait_for_space(step_bytes).await?;
                 next = self.store.remove_replaced_expiries(flush, next, step_bytes)?;
+                self.upkeep.step_pages = StepPages::Sync;
                 self.release_pages().await?;
                 drop(reservation);
                 #[cfg(debug_assertions)]
@@ -100,13 +102,16 @@ impl FlusherThread {
     /// Makes the pages free that earlier transactions have replaced, unless a long read keeps them. redb frees them in
     /// the first commit after they are durable and no read snapshot has them.
     pub(super) async fn release_pages(&mut self) -> Result<(), StoreError> {
-        self.upkeep.has_replaced_pages = true;
-        self.store.sync_steps()?;
-        self.renew_snapshots(&[], BTreeMap::new())?;
-        self.wait_for_readers().await;
+        // A second start would wait for newer readers, and among overlapping reads it would never end.
+        if std::mem::replace(&mut self.upkeep.step_pages, StepPages::Readers) != StepPages::Readers {
+            self.upkeep.has_replaced_pages = false;
+            self.store.sync_steps()?;
+            self.renew_snapshots(&[], BTreeMap::new())?;
+            self.wait_for_readers().await;
+        }
         if self.store.pinned_syncs() == 0 && self.reserve(Purpose::Free, 0).is_some() {
             self.store.sync()?;
-            self.upkeep.has_replaced_pages = false;
+            self.upkeep.step_pages = StepPages::Nothing;
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use crate::disk::space::Purpose;
 use crate::rows::store::{Moved, Step, Tree, TreeState};
+use shkv_proto::ShardId;
 use std::time::Duration;
 
 /// Time since the last flush after which runs are compacted. While flushes are frequent, that would rewrite a page for
@@ -21,6 +22,8 @@ pub(super) struct UpkeepState {
     pub(super) has_free_pages: bool,
     /// Whether transactions have replaced pages that no commit lists as free yet.
     pub(super) has_replaced_pages: bool,
+    /// Whether the last step is among those transactions.
+    pub(super) is_step_unreleased: bool,
     /// See [`Store::pinned_syncs`](crate::rows::store::Store::pinned_syncs).
     pub(super) pinned_syncs: usize,
     pub(super) has_dropped_tables: bool,
@@ -88,13 +91,24 @@ pub(super) fn decide(state: &UpkeepState) -> Option<(Task, Urgency)> {
         let merge = urgent_merge(state).filter(|_| room <= Purpose::Maintain).map(|task| (task, before_flush));
         return merge.or(Some((Task::WaitForReaders, urgency)));
     }
-    if state.has_replaced_pages {
+    if state.is_step_unreleased {
         return Some((Task::ReleasePages, before_flush));
     }
     match removal(state).or_else(|| urgent_merge(state)) {
         Some(task) => Some((task, before_flush)),
-        None => freeing_compaction(&state.trees, room).map(|task| (task, urgency)),
+        None => {
+            let release = state.has_replaced_pages.then_some((Task::ReleasePages, before_flush));
+            freeing_compaction(&state.trees, room).map(|task| (task, urgency)).or(release)
+        }
     }
+}
+
+/// Returns whether puts lack space, and further steps will free that of clients' rows.
+pub(super) fn is_freeing(state: &UpkeepState) -> bool {
+    let of_clients = state.trees.iter().filter(|tree| !Tree::all_of(ShardId::SYSTEM).contains(&tree.tree));
+    let has_steps =
+        |room| removal(state).or_else(|| freeing_compaction(&Vec::from_iter(of_clients.cloned()), room)).is_some();
+    state.room.filter(|room| *room > Purpose::Grow).is_some_and(has_steps)
 }
 
 /// Returns the next step on a disk that has space for optional work.
@@ -155,7 +169,6 @@ fn compact(tree: &TreeState, moved: Moved) -> Task {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shkv_proto::ShardId;
 
     const TREE: TreeState = TreeState {
         tree: Tree::Rows(ShardId(1)),

@@ -55,6 +55,16 @@ pub(super) struct Upkeep {
     cannot_rewrite: bool,
     /// See [`UpkeepState::has_replaced_pages`].
     pub(super) has_replaced_pages: bool,
+    pub(super) step_pages: StepPages,
+}
+
+/// What the pages that the last step has replaced wait for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum StepPages {
+    Sync,
+    /// The end of older read snapshots, and then a commit.
+    Readers,
+    Nothing,
 }
 
 /// A step with its space.
@@ -76,6 +86,7 @@ impl Upkeep {
             unused: None,
             cannot_rewrite: false,
             has_replaced_pages: true,
+            step_pages: StepPages::Sync,
         }
     }
 
@@ -150,11 +161,12 @@ impl FlusherThread {
         let (room, reservation) =
             purposes.into_iter().find_map(|it| Some((it, self.space.reserve(it, bytes)?))).unzip();
         self.store.save_space(room != Some(Purpose::Optional));
-        let (task, urgency) = policy::decide(&UpkeepState {
+        let state = UpkeepState {
+            is_step_unreleased: self.upkeep.step_pages != StepPages::Nothing,
             room,
             wants_pages: self.wanted_bytes() > 0,
             has_free_pages: self.store.may_return_pages(),
-            has_replaced_pages: self.upkeep.has_replaced_pages,
+            has_replaced_pages: self.upkeep.has_replaced_pages || self.upkeep.step_pages != StepPages::Nothing,
             pinned_syncs: self.store.pinned_syncs(),
             has_dropped_tables: !self.store.has_no_dropped_tables(),
             has_old_history: !self.store.history().is_trimmed(),
@@ -163,14 +175,19 @@ impl FlusherThread {
             can_free_replaced_file: self.store.can_free_replaced_file(),
             quiet: self.upkeep.now() - self.upkeep.flushed_at,
             trees: self.store.trees(),
-        })?;
+        };
+        self.space.set_freeing(policy::is_freeing(&state));
+        let (task, urgency) = policy::decide(&state)?;
         Some(PlannedStep { task, urgency, disk_bytes, reservation })
     }
 
     pub(super) async fn take_step(&mut self, step: PlannedStep) -> Result<(), StoreError> {
         let PlannedStep { task, disk_bytes, reservation: _reservation, .. } = step;
         tracing::debug!(?task, disk_bytes, free = self.space.last_free_bytes(), "takes a step");
-        self.upkeep.has_replaced_pages |= matches!(task, Task::RemoveDropped | Task::TrimHistory | Task::Compact(..));
+        if matches!(task, Task::RemoveDropped | Task::TrimHistory | Task::Compact(..)) {
+            self.upkeep.has_replaced_pages = true;
+            self.upkeep.step_pages = StepPages::Sync;
+        }
         match task {
             Task::ReturnPages => self.store.return_pages(self.wanted_bytes()),
             Task::ReleasePages => self.release_pages().await?,

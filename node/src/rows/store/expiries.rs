@@ -11,66 +11,15 @@
 //! * For each entry, some table of the shard has a row with that key and expiry. So the index has no more entries than the
 //!   tables have rows, and an entry is current unless a run has another row for its key.
 
-use super::Store;
-use super::blocks::block::RowBuffer;
-use super::blocks::{CountedRows, MergedRows, RowTables, Tree};
+use super::blocks::{MergedRows, RowTables, Tree};
 use super::error::StoreError;
+use super::expiring_row::{ExpiringRow, expiry_of};
 use super::stored_row::{StoredRow, split_row};
 use super::transaction::{Table, Transaction};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use bytes::Bytes;
 use shkv_proto::message::NEVER;
-use shkv_proto::{Feature, ShardId};
 use std::ops::Bound;
-
-/// Size of the expiry time at the start of an index key, in bytes.
-const EXPIRY_BYTES: usize = 8;
-
-/// An entry of the index.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ExpiringRow {
-    position: Vec<u8>,
-    /// The version of the row that expires; `None` if that row was replaced or deleted.
-    pub version: Option<u64>,
-}
-
-impl ExpiringRow {
-    pub(super) fn new(key: &[u8], expires: u64, version: Option<u64>) -> Self {
-        Self { position: [&expires.to_be_bytes(), key].concat(), version }
-    }
-
-    /// Returns the entry that must leave the index when the stored row `newer` takes the place of `older`.
-    #[inline]
-    pub(super) fn of_replaced(key: &[u8], older: &[u8], newer: &[u8]) -> Option<Self> {
-        let expires = expiry_of(older);
-        (expires != NEVER && expires != expiry_of(newer)).then(|| Self::new(key, expires, None))
-    }
-
-    /// Returns the entry's key in the index, after which a later read can continue.
-    #[must_use]
-    pub fn position(&self) -> &[u8] {
-        &self.position
-    }
-
-    /// Returns the key of the row.
-    #[must_use]
-    pub fn key(&self) -> &[u8] {
-        &self.position[EXPIRY_BYTES..]
-    }
-
-    /// Returns the expiry time, in milliseconds since 1970.
-    #[must_use]
-    pub fn expires(&self) -> u64 {
-        self.position.first_chunk().map_or(NEVER, |expires| u64::from_be_bytes(*expires))
-    }
-}
-
-/// Returns the expiry time of a stored row; [`NEVER`] for a tombstone.
-#[inline]
-pub(super) fn expiry_of(stored: &[u8]) -> u64 {
-    if stored.is_empty() { NEVER } else { split_row(stored).map_or(NEVER, |row| row.expires) }
-}
 
 /// Returns up to `count` entries that expire at or before `until`, sorted by expiry time, starting after the position
 /// `after`. Outdated entries and tombstones count, so that the time is bounded.
@@ -141,58 +90,5 @@ impl<'a> PlainIndex<'a> {
         }
         let removed = self.table()?.remove(&[&expires.to_be_bytes(), key].concat()[..]).map_err(StoreError::of)?;
         Ok(removed.is_some())
-    }
-}
-
-impl Store {
-    /// Returns whether the entries of a shard's index leave with compaction, instead of with the flush.
-    pub(super) fn has_lazy_index(&self, shard: ShardId) -> bool {
-        self.has(Feature::ExpiryBlocks) && self.writes_blocks(shard)
-    }
-
-    /// Adds the entries with a version to a lazy index, and removes the others from it.
-    pub(super) fn change_index(
-        &self,
-        txn: &Transaction,
-        tree: Tree,
-        mut entries: Vec<ExpiringRow>,
-    ) -> Result<(), StoreError> {
-        if entries.is_empty() {
-            return Ok(());
-        }
-        entries.sort_unstable_by(|one, other| one.position.cmp(&other.position));
-        entries.dedup();
-        let mut buffer = RowBuffer::default();
-        for ExpiringRow { position, version } in &entries {
-            buffer.push(position, |out| out.extend(version.iter().flat_map(|version| version.to_le_bytes())));
-        }
-        self.put_blocks(txn, tree, buffer.rows(), CountedRows::default())?;
-        self.close_newest_run(tree);
-        Ok(())
-    }
-
-    /// Adds the expiring rows of a received snapshot to the staged index.
-    pub(super) fn stage_expiries(
-        &self,
-        txn: &Transaction,
-        shard: ShardId,
-        rows: &[(Bytes, Bytes)],
-        is_lazy: bool,
-    ) -> Result<(), StoreError> {
-        #[cfg(debug_assertions)]
-        if planted(Bug::ExpiriesNotSent) {
-            return Ok(());
-        }
-        let tree = Tree::StagedExpiries(shard);
-        if !is_lazy {
-            let mut index = PlainIndex::new(txn, tree);
-            return rows.iter().try_for_each(|(key, stored)| index.add(key, stored));
-        }
-        let mut entries = Vec::new();
-        for (key, stored) in rows {
-            let StoredRow { version, expires, .. } = split_row(stored)?;
-            entries.extend((expires != NEVER).then(|| ExpiringRow::new(key, expires, Some(version))));
-        }
-        self.change_index(txn, tree, entries)
     }
 }

@@ -3,7 +3,8 @@
 use super::blocks::block::RowBuffer;
 use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, Tree, sample_weight};
 use super::error::StoreError;
-use super::expiries::{ExpiringRow, PlainIndex};
+use super::expiries::PlainIndex;
+use super::expiring_row::ExpiringRow;
 use super::flushed_history::FlushedHistory;
 use super::history_table::OldRowWriter;
 use super::page_checksums::PAGE_BYTES;

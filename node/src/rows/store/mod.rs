@@ -12,6 +12,8 @@ mod branch_cache;
 mod dropped_tables;
 mod error;
 mod expiries;
+mod expiring_row;
+mod expiry_writes;
 mod flush_space;
 mod flushed_history;
 mod flushing;
@@ -52,8 +54,7 @@ pub use base::{FlushedRange, FlushedRows, ReadSnapshot, SharedSnapshot};
 use blocks::Layout;
 #[cfg(debug_assertions)]
 pub use blocks::block::check_any_block;
-pub use blocks::steps::TreeState;
-pub use blocks::{BaseRow, Limits, Moved, Step, Tree};
+pub use blocks::{BaseRow, Limits, Moved, Step, Tree, TreeState};
 use bytes::Bytes;
 use dropped_tables::DroppedTables;
 pub use error::StoreError;

@@ -4,7 +4,7 @@
 use super::{ClientResult, NODES, Scenario, restart, run_directed};
 use crate::sim::run::Run;
 use crate::sim::workload::connect;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -45,16 +45,19 @@ enum Circumstance {
     Restarts,
     History,
     /// The values compress well until the disk is full, and are then overwritten by others of the same length.
+    /// After that all rows are renewed.
     Overwrites,
     /// This many nodes have a smaller disk.
     SmallerDisks(usize),
+    /// One disk is too small even for half of the rows, so its node keeps refusing snapshots.
+    TinyDisk,
     /// The disks are filled at the level before this feature, and then the cluster is upgraded.
     UpgradeTo(Feature),
     /// The cluster stays at the level before this feature.
     Without(Feature),
 }
 
-const CIRCUMSTANCES: [Circumstance; 9] = [
+const CIRCUMSTANCES: [Circumstance; 10] = [
     Circumstance::None,
     Circumstance::Restarts,
     Circumstance::SmallerDisks(1),
@@ -64,6 +67,7 @@ const CIRCUMSTANCES: [Circumstance; 9] = [
     Circumstance::SmallerDisks(2),
     Circumstance::UpgradeTo(Feature::ExpiryBlocks),
     Circumstance::Without(Feature::ExpiryBlocks),
+    Circumstance::TinyDisk,
 ];
 
 /// The shape of the rows. A row is derived from its number.
@@ -108,8 +112,11 @@ fn fill_and_free(run: &mut Run) {
     run.invariants_every_ms = 20;
     let circumstance = circumstance(run);
     for at in NODES {
-        let is_smaller = matches!(circumstance, Circumstance::SmallerDisks(count) if at < count);
-        run.cluster.nodes[at].disk.set_capacity(if is_smaller { SMALLER_DISK_BYTES } else { DISK_BYTES });
+        run.cluster.nodes[at].disk.set_capacity(match circumstance {
+            Circumstance::SmallerDisks(count) if at < count => SMALLER_DISK_BYTES,
+            Circumstance::TinyDisk if at == 0 => RESERVE_BYTES * 3 / 2,
+            _ => DISK_BYTES,
+        });
     }
     let rng = &mut run.sim.rng;
     let key_bytes = *[16, 200, 1_100, KEY_BYTES_MAX].choose(rng).expect("there are sizes");
@@ -143,7 +150,11 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
             run.stop_delaying_reads();
             run.wait_for("the level has risen", Run::has_newest_level);
         }
-        Circumstance::None | Circumstance::History | Circumstance::SmallerDisks(_) | Circumstance::Without(_) => {}
+        Circumstance::None
+        | Circumstance::TinyDisk
+        | Circumstance::History
+        | Circumstance::SmallerDisks(_)
+        | Circumstance::Without(_) => {}
     }
     run_part(run, "deleting", filler.clone().delete_half(), |run| {
         if filler.circumstance == Circumstance::Restarts {
@@ -153,6 +164,9 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
         }
     })?;
     run_part(run, "the next put", filler.clone().put_and_check(), |_| ())?;
+    if filler.circumstance == Circumstance::TinyDisk {
+        run.cluster.nodes[0].disk.set_capacity(DISK_BYTES);
+    }
     if !run.run_until(PART_MS_MAX, |run| run.is_fully_replicated() && run.is_converged()) {
         return Err("a replica stays behind".into());
     }
@@ -211,7 +225,7 @@ impl Filler {
 
     async fn create(self: Arc<Self>) -> ClientResult {
         let client = connect(&self.addrs).await;
-        let mut creation = client.create_keyspace(KEYSPACE).shards(1);
+        let mut creation = client.create_keyspace(KEYSPACE).shards(platform::rng().random_range(1..=3));
         if self.circumstance == Circumstance::History {
             creation = creation.history(Duration::from_secs(3_600));
         }
@@ -246,6 +260,10 @@ impl Filler {
         numbers.shuffle(&mut platform::rng());
         for numbers in numbers[..numbers.len() / 2].chunks(self.batch_rows()) {
             let _ = self.put(&keyspace, numbers, false).await; // the rows exist whatever its outcome is
+        }
+        for numbers in numbers.chunks(WRITERS * self.batch_rows()) {
+            let renew = |number: &u64| keyspace.change(self.key(*number)).expire_after(Duration::from_secs(7_200));
+            join_all(numbers.iter().map(renew).map(IntoFuture::into_future)).await;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ mod packer;
 mod reading;
 mod run_writer;
 mod short_block;
-pub(super) mod steps;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -47,8 +47,8 @@ pub(super) use packer::row_disk_bytes;
 pub(super) use reading::{RowTables, SortedLookup};
 use run_writer::{Change, RunWriter};
 use shkv_proto::ShardId;
-pub use tree::Tree;
 pub(super) use tree::{EXPIRY_LAYOUTS, LAYOUTS, staged_names};
+pub use tree::{Tree, TreeState};
 
 /// Returns whether a table has the blocks or the filters of a run.
 pub(super) fn is_table_of_run(name: &str) -> bool {

@@ -5,7 +5,7 @@ use super::filter::{self, Fill, KeyHash};
 use super::layout::RunSize;
 use super::packer::{NewBlock, Packer, leaf_bytes};
 use crate::rows::store::error::StoreError;
-use crate::rows::store::expiries::ExpiringRow;
+use crate::rows::store::expiring_row::ExpiringRow;
 use crate::rows::store::transaction::{Table, Transaction};
 use crate::yielding::yield_thread;
 use redb::ReadableTable;

@@ -9,11 +9,11 @@ use super::merged_rows::MergedRows;
 use super::packer::leaf_bytes;
 use super::reading::{RowTables, SortedLookup};
 use super::run_writer::{Allowance, Change};
-use super::tree::Tree;
+use super::tree::{Tree, TreeState};
 use super::writing::TreeWriter;
 use crate::rows::store::Store;
 use crate::rows::store::error::StoreError;
-use crate::rows::store::expiries::{ExpiringRow, expiry_of};
+use crate::rows::store::expiring_row::{ExpiringRow, expiry_of};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
 use shkv_proto::Feature;
@@ -24,24 +24,6 @@ use std::ops::Range;
 const READ_DIVISOR: u64 = 8;
 /// Converting a plain table frees space once one row was removed for this many that remain.
 const THINNED_DIVISOR: u64 = 7;
-
-/// What decides the steps of a tree between flushes.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TreeState {
-    pub tree: Tree,
-    /// Number of rows and tombstones in its runs.
-    pub run_rows: u64,
-    /// Number of tombstones that compaction has not passed yet.
-    pub new_tombstones: u64,
-    /// The runs that must be merged because there are too many, and those that reads would gain from.
-    pub urgent_merge: Option<Range<usize>>,
-    pub idle_merge: Option<Range<usize>>,
-    /// Whether a quota waits for the end of its runs.
-    pub lacks_exact_size: bool,
-    /// Whether it has a plain table, and whether converting that frees space.
-    pub has_plain: bool,
-    pub is_plain_thinned: bool,
-}
 
 /// The rows that a step may move.
 struct StepRows {

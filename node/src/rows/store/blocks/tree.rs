@@ -4,6 +4,7 @@ use super::layout::BASE;
 use crate::rows::store::tables::{STAGED, rows_name};
 use redb::TableDefinition;
 use shkv_proto::ShardId;
+use std::ops::Range;
 
 type LayoutTable = TableDefinition<'static, u32, &'static [u8]>;
 
@@ -37,7 +38,8 @@ impl Tree {
         }
     }
 
-    pub(in crate::rows::store) fn plain_name(self) -> String {
+    #[must_use]
+    pub fn plain_name(self) -> String {
         match self {
             Self::Rows(shard) => rows_name(shard),
             Self::Expiries(shard) => format!("expiries/{shard}"),
@@ -53,6 +55,24 @@ impl Tree {
             Self::StagedExpiries(shard) => format!("{STAGED}{kind}/expiries/{shard}/{run}"),
         })
     }
+}
+
+/// What decides the steps of a tree between flushes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TreeState {
+    pub tree: Tree,
+    /// Number of rows and tombstones in its runs.
+    pub run_rows: u64,
+    /// Number of tombstones that compaction has not passed yet.
+    pub new_tombstones: u64,
+    /// The runs that must be merged because there are too many, and those that reads would gain from.
+    pub urgent_merge: Option<Range<usize>>,
+    pub idle_merge: Option<Range<usize>>,
+    /// Whether a quota waits for the end of its runs.
+    pub lacks_exact_size: bool,
+    /// Whether it has a plain table, and whether converting that frees space.
+    pub has_plain: bool,
+    pub is_plain_thinned: bool,
 }
 
 /// Returns the names of the tables of the base that a snapshot is received into.

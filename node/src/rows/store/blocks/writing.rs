@@ -10,7 +10,7 @@ use super::run_writer::{Change, RunWriter};
 use super::tree::{Tree, staged_names};
 use crate::rows::store::Store;
 use crate::rows::store::error::StoreError;
-use crate::rows::store::expiries::ExpiringRow;
+use crate::rows::store::expiring_row::ExpiringRow;
 use crate::rows::store::page_checksums::PAGE_BYTES;
 use crate::rows::store::sizes::ShardSize;
 use crate::rows::store::transaction::{Table, Transaction, yield_every_few_rows};

@@ -1,0 +1,48 @@
+//! The orderly stop of an owner.
+
+use super::{Owner, Shard, Stopping};
+use crate::replica::ELECTION_TIME;
+use std::time::Duration;
+
+/// How long a stopping node waits for its leadership transfers. Raft aborts a transfer after this time, for example because the
+/// other node is stopping as well.
+const TRANSFER_TIME_MAX: Duration = ELECTION_TIME;
+/// How long a stopping node waits for writes in progress.
+const DRAIN_TIME_MAX: Duration = Duration::from_millis(1500);
+
+impl Owner {
+    pub(super) fn transfer_all_leaderships(&mut self) {
+        for (number, shard) in self.shards.iter_mut() {
+            if shard.replica.leads()
+                && let Some(to) = shard.replica.transfer_target()
+            {
+                shard.transfer_to(to, self.shared.clock.now());
+            }
+            shard.mark_dirty(number, &mut self.dirty);
+        }
+    }
+
+    /// Continues stopping: first all leaderships are transferred, then all applied entries are flushed. Returns `None` when complete.
+    pub(super) fn continue_stop(&mut self, mut stopping: Stopping) -> Option<Stopping> {
+        let is_led = |shard: &Shard| shard.replica.leads() && shard.meta.state.voters.len() > 1;
+        let leads = self.shards.iter().any(|(_, shard)| is_led(shard));
+        let is_busy = self.shards.iter().any(|(_, shard)| shard.is_busy());
+        let waited = Duration::from_nanos(self.shared.clock.now() - stopping.began);
+        if (leads && waited < TRANSFER_TIME_MAX) || (is_busy && waited < DRAIN_TIME_MAX) {
+            return Some(stopping);
+        }
+        if self.shared.space.has_stopped_flushes() {
+            let _ = stopping.done.send(()); // the caller may have stopped waiting
+            return None;
+        }
+        if self.flushing || !self.installs.is_empty() {
+            return Some(stopping);
+        }
+        let before = *stopping.flushed_before.get_or_insert(self.applied_bytes);
+        if self.longest_unflushed().is_some_and(|(_, since)| since <= before) && self.flush() {
+            return Some(stopping);
+        }
+        let _ = stopping.done.send(()); // the caller may have stopped waiting
+        None
+    }
+}
