@@ -290,7 +290,7 @@ impl IntoFuture for Change {
 }
 
 /// Sends modifications of a row. The request has a write id, so a retry does not apply them twice.
-pub(crate) async fn change(
+async fn change(
     keyspace: &Keyspace,
     key: &[u8],
     ops: &[ChangeOp],

@@ -1,6 +1,6 @@
 //! Operations on one row: get, put, delete.
 
-use crate::change::{self, ExpiringRow, expiry_after};
+use crate::change::{ExpiringRow, expiry_after};
 use crate::check::{Check, check_condition};
 use crate::connection::RequestOptions;
 use crate::error::Error;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use shkv_proto::ids::KeyspaceId;
 use shkv_proto::limits::Limits;
 use shkv_proto::merge::Row;
-use shkv_proto::message::{ChangeOp, ExpireIf, RefusalCode};
+use shkv_proto::message::RefusalCode;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
@@ -219,13 +219,15 @@ impl IntoFuture for Put {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             check_value(self.keyspace.inner().limits(), &self.value)?;
-            if let Some(ttl) = self.ttl {
-                let set = ChangeOp::Set { value_bytes: self.value.len() as u32 };
-                let ops = [set, ChangeOp::Expire { expiry: expiry_after(ttl), only: ExpireIf::Always }];
-                let changing = change::change(&self.keyspace, &self.key, &ops, self.value, &self.check, self.timeout);
-                return Ok(Written { version: Box::pin(changing).await?.done.revision, removed: 0 });
-            }
-            write(&self.keyspace, &self.key, Some(self.value), &self.check, self.timeout).await
+            let Self { keyspace, key, value, check, timeout, ttl } = self;
+            let Some(ttl) = ttl else { return write(&keyspace, &key, Some(value), &check, timeout).await };
+            check_key(keyspace.inner().limits(), &key)?;
+            check_condition(&check)?;
+            let options = keyspace.options(timeout);
+            let id = keyspace.id(options.deadline).await?;
+            let connection = keyspace.connection();
+            let put = connection.put_until(id, &key, (&value, expiry_after(ttl)), check.condition(), &options);
+            Ok(Written { version: Box::pin(put).await?.revision, removed: 0 })
         })
     }
 }

@@ -1,15 +1,17 @@
 //! Requests for one row.
 
-use super::{Connection, Request, RequestOptions, RequestTarget, Response};
+use super::{Connection, Op, Request, RequestOptions, RequestTarget, Response};
+use crate::check::Check;
 use crate::collections::encoding::MARK;
 use crate::collections::hidden::check_write;
 use crate::collections::whole::Root;
 use bytes::Bytes;
 use shkv_proto::codec;
-use shkv_proto::limits::CHANGE_OPS_MAX;
+use shkv_proto::limits::{CHANGE_OPS_MAX, GROUP_BYTES_MAX};
 use shkv_proto::merge::Row;
 use shkv_proto::message::{
-    Change, ChangeDone, ChangeOp, Condition, Consistency, Failure, Get, GetDone, GetWithExpiryDone, Write, WriteDone,
+    Change, ChangeDone, ChangeOp, Condition, Consistency, ExpireIf, Expiry, Failure, Get, GetDone, GetWithExpiryDone,
+    Write, WriteDone,
 };
 use shkv_proto::{Frame, KeyspaceId, Kind, ShardId};
 use std::time::Duration;
@@ -185,6 +187,31 @@ impl Connection {
         let Response { head, shard, .. }: Response<WriteDone> = self.call(&request, options).await?;
         self.observe(shard, head.revision);
         Ok(WriteOutcome { shard, revision: head.revision, removed: head.removed })
+    }
+
+    /// Writes a row that expires. Fails with [`Failure::Condition`] if the condition does not hold.
+    pub async fn put_until(
+        &self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        (value, expiry): (&Bytes, Expiry),
+        condition: Condition<'_>,
+        options: &RequestOptions,
+    ) -> Result<WriteOutcome, Failure> {
+        // A change reads the old row at each replica, and a batch does not. But an idempotency key may have the outcome of
+        // a change, from an earlier release.
+        if condition == Condition::Always && options.request_key.is_none() && value.len() <= GROUP_BYTES_MAX {
+            let key = Bytes::copy_from_slice(key);
+            let put = [Op::PutUntil { key, value: value.clone(), condition: Check::Always, expiry }];
+            return match self.batch(keyspace, &put, options).await?.revisions[..] {
+                [(shard, revision)] => Ok(WriteOutcome { shard, revision, removed: 0 }),
+                _ => Err(Failure::unknown("the row was written, but the response does not name its shard")),
+            };
+        }
+        let ops =
+            [ChangeOp::Set { value_bytes: value.len() as u32 }, ChangeOp::Expire { expiry, only: ExpireIf::Always }];
+        let ChangeOutcome { shard, done, .. } = self.change(keyspace, key, (&ops, value), condition, options).await?;
+        Ok(WriteOutcome { shard, revision: done.revision, removed: 0 })
     }
 
     /// Applies all operations to one row atomically. `values` holds the concatenated values of the operations. Fails with

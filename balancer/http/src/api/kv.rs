@@ -26,7 +26,7 @@ use serde_json::json;
 use shkv_client::Consistency;
 use shkv_client::connection::{RequestOptions, RowRead, WriteOutcome};
 use shkv_proto::limits::KEY_BYTES_MAX;
-use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure};
+use shkv_proto::message::{Condition, Expiry, Failure};
 use shkv_proto::{KeyspaceId, ShardId};
 use tokio::time::Instant;
 
@@ -193,10 +193,7 @@ async fn write_conditionally(
         let done = match value {
             Some((value, None)) => front.store.put(keyspace, key, value.clone(), condition, options).await,
             Some((value, Some(expiry))) => {
-                let set = ChangeOp::Set { value_bytes: value.len() as u32 };
-                let ops = [set, ChangeOp::Expire { expiry, only: ExpireIf::Always }];
-                let changed = front.store.change(keyspace, key, (&ops, value), condition, options).await;
-                changed.map(|it| WriteOutcome { shard: it.shard, revision: it.done.revision, removed: 0 })
+                front.store.put_until(keyspace, key, (value, expiry), condition, options).await
             }
             None => front.store.delete(keyspace, key, condition, options).await,
         };
