@@ -12,7 +12,7 @@ const PAUSE_MAX: u64 = 400_000_000;
 /// The node counts as idle if at most this many requests arrive between two pages.
 const IDLE_REQUESTS_MAX: u64 = 8;
 
-/// The state of all copies from a node. Pauses count only the node's own work, and pass while a page is on its way.
+/// The state of all copies from a node. Pauses count only the node's own work, and pass while a page is in flight.
 #[derive(Debug, Default)]
 pub struct Copies {
     /// The memory of changed keys.

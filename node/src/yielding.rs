@@ -1,4 +1,4 @@
-//! When threads yield the processor: those that serve requests before they sleep, and the flusher during its work.
+//! When threads yield the processor: request threads before they sleep, and the flusher during its work.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,7 +39,7 @@ pub fn count_requests(requests: usize, others: usize) {
 
 /// Yields to other threads if this thread has served several requests. Called before the thread sleeps.
 ///
-/// If all processors are busy, more requests arrive meanwhile, and are handled together. With 64 clients that each keep
+/// If all processors are busy, more requests arrive in that time, and are handled together. With 64 clients that each keep
 /// one request in flight, this increases the throughput by a fifth. A single client would only be delayed.
 pub fn yield_before_sleep() {
     if had_several() {
@@ -78,7 +78,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "reads the clock: there is no other way to make an instant")]
+    #[expect(clippy::disallowed_methods, reason = "reads the clock: an instant has no other constructor")]
     fn yields_take_at_most_half_of_the_time() {
         let clock = Cell::new(Instant::now());
         let pass = |us| clock.set(clock.get() + Duration::from_micros(us));

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct OpenCopy {
     writer: Writer,
     progress: CopyProgress,
-    /// Whether it is known to have no key twice.
+    /// Whether its keys are guaranteed to be unique.
     is_distinct: bool,
 }
 

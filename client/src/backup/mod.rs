@@ -101,7 +101,7 @@ impl Backup {
     /// Waits for the time of the next moment. A backup without snapshots has to copy changes until then.
     ///
     /// # Errors
-    /// Only those of the store. The next moment reports an error of the cluster that lasts.
+    /// Only errors of the store. The next moment reports an error of the cluster that lasts.
     pub async fn follow<S: CopyStore>(&self, store: &S, until: Instant) -> Result<(), S::Error> {
         while !self.without_snapshot.is_empty() && Instant::now() + FOLLOW_EVERY < until {
             sleep(FOLLOW_EVERY).await;

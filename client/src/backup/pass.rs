@@ -80,7 +80,7 @@ impl<'a, S: CopyStore> Pass<'a, S> {
                 }
             }
         }
-        // Then those that it lacks.
+        // Then the rows that it lacks.
         while let Some(start) = progress.copied_before {
             let page = self.read(shard, RowsToCopy::From(start)).await?;
             self.store.append(shard, &page).map_err(BackupError::Store)?;

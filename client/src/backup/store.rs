@@ -13,7 +13,7 @@ pub trait CopyStore: Sync {
     /// Why a copy cannot be read or written.
     type Error: Send;
 
-    /// Returns the progress of the last page of a shard's copy. Starts a copy if there is none.
+    /// Returns the progress of the last page of a shard's copy. Starts a copy if none is in progress.
     fn progress(&self, shard: ShardOfKeyspace) -> Result<CopyProgress, Self::Error>;
 
     /// Abandons a copy that cannot be continued, and starts an empty one.

@@ -107,7 +107,7 @@ impl Connection {
         Ok(versions)
     }
 
-    /// Deletes the pages of trees, whose ids ascend. Keeps those of trees that were created between them.
+    /// Deletes the pages of trees, whose ids ascend. Keeps the pages of trees that were created between them.
     async fn delete_adjacent_pages(
         &self,
         keyspace: KeyspaceId,

@@ -155,7 +155,7 @@ impl DiskSpace {
     }
 
     /// Returns whether a row may be written again below the floor of [`Purpose::Maintain`], where its versions stay in
-    /// runs. There is room for that of locks, but not for that of all sessions.
+    /// runs. There is room for the renewals of locks, but not of all sessions.
     pub fn admits_renewal(&self, key: &[u8], value_bytes: usize) -> bool {
         let (keys, bytes) = &mut *self.renewed.lock();
         let with_row = *bytes + key.len() + value_bytes;
@@ -190,7 +190,7 @@ impl DiskSpace {
         self.is_freeing.store(is_freeing, Ordering::Relaxed);
     }
 
-    /// Returns that. Long read snapshots would keep the pages in use, so none should start meanwhile.
+    /// Returns whether the flusher is freeing space. A long read snapshot would keep those pages in use.
     pub fn is_freeing(&self) -> bool {
         self.is_freeing.load(Ordering::Relaxed)
     }

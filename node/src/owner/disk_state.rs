@@ -1,4 +1,4 @@
-//! What an owner and its shards remember for the [disk budget](super::disk_budget).
+//! The state of an owner and its shards for the [disk budget](super::disk_budget).
 
 use crate::disk::space::{DiskSpace, FlushStall};
 use crate::rows::flusher::LogHold;
@@ -30,7 +30,7 @@ impl Stalls {
         };
     }
 
-    /// Returns the budget of a shard, given that of its owner. Every remedy for a full disk may need the system shard.
+    /// Returns the budget of a shard, given its owner's budget. Every remedy for a full disk may need the system shard.
     pub(super) fn budget_of(&self, shard: u32, budget_bytes: isize, space: &DiskSpace) -> isize {
         match self.shards.contains(&shard) {
             _ if shard == ShardId::SYSTEM.0 => isize::MAX,

@@ -12,7 +12,7 @@ const CATCH_UP_FACTOR: u64 = 4;
 /// The log of a transfer. Its task releases it early if the receiver has no space.
 pub(super) type SharedHold = Arc<Mutex<Option<Arc<LogHold>>>>;
 
-/// A snapshot that is being sent, or whose receiver still needs the entries that were written meanwhile.
+/// A snapshot that is being sent, or whose receiver still needs the entries that were written since.
 pub(super) struct Transfer {
     pub(super) term: u64,
     began: u64,

@@ -82,7 +82,7 @@ pub struct PageBuilder<'a> {
 }
 
 impl<'a> PageBuilder<'a> {
-    /// Starts an empty page of the current rows, or of those of a snapshot.
+    /// Starts an empty page of the current rows, or of a snapshot's rows.
     pub fn new(
         replica_view: &'a ReplicaView,
         snapshot: Option<SnapshotId>,
@@ -218,7 +218,7 @@ pub fn changed_keys(
     let bytes_max = if platform::is_simulated() { SIMULATED_KEYS_BYTES } else { KEYS_BYTES };
     let read = index.read(after.unwrap_or(revision), &view.history, bytes_max);
     let (keys, are_all) = read.ok_or_else(|| changes_lost(replica_view))?;
-    // The shard's revision can be higher than that of its last change.
+    // The shard's revision can be higher than the revision of its last change.
     let upto = keys.last().filter(|_| !are_all).map_or(revision, |(_, last)| *last);
     Ok(ListChangedDone { keys, upto, revision })
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const BYTES_MAX: usize = 48 << 20;
 /// Memory that a key takes in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 160;
-/// Nanoseconds without a request after which a reader is forgotten.
+/// Nanoseconds without a request after which a reader is dropped.
 const READER_IDLE_MAX: u64 = 60_000_000_000;
 /// Nanoseconds for which a page limits the writers, so that a reader that has failed does not stop them.
 const LIMIT_TIME_MAX: u64 = 1_500_000_000;
@@ -43,7 +43,7 @@ struct Reader {
     read_at: u64,
     /// The revisions that it lacked after its last page.
     lag: u64,
-    /// Number of pages that have gained too little, less those that have gained enough.
+    /// Number of pages that have gained too little, less the pages that have gained enough.
     slow_pages: u32,
     /// The revisions that writers get for each of its pages.
     allowance: u64,
@@ -54,7 +54,7 @@ struct Reader {
 /// A page that a reshard has read.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadPage {
-    /// Number of changed keys that it has passed, also those of other targets.
+    /// Number of changed keys that it has passed, also the keys of other targets.
     pub keys: u64,
     /// The revision that it has reached.
     pub upto: u64,
@@ -129,7 +129,7 @@ impl ChangedKeys {
         while self.remove_oldest(unneeded) {}
     }
 
-    /// Forgets the readers that have stopped. Returns whether any remain.
+    /// Drops the readers that have stopped. Returns whether any remain.
     pub fn expire_readers(&mut self, now: u64) -> bool {
         self.readers.retain(|_, reader| now < reader.read_at + READER_IDLE_MAX);
         !self.readers.is_empty()

@@ -30,7 +30,7 @@ impl Mark {
 }
 
 impl View {
-    /// Returns a mark that shows the current rows to a reader that begins before the view is released.
+    /// Returns a mark that shows the current rows to a reader that starts before the view is released.
     #[must_use]
     pub fn present(&self) -> Mark {
         let ShardState { clock_ms, version_min, .. } = self.state;

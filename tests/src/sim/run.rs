@@ -133,7 +133,7 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn new(setup: Setup) -> Self {
-        // Tests of real processes run beside it, and have timeouts. Only Linux has a priority for each thread.
+        // Tests of real processes run concurrently, and have timeouts. Only Linux has a priority for each thread.
         if cfg!(target_os = "linux") {
             let niceness = rustix::process::getpriority_process(None).unwrap_or(0).max(SIMULATION_NICENESS);
             let _ = rustix::process::setpriority_process(None, niceness); // a simulation is correct at any priority

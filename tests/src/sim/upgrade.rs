@@ -92,7 +92,7 @@ impl Run {
         self.check_all();
     }
 
-    /// Restarts the initial members as processes of this build, one after the other.
+    /// Restarts the initial members as processes of this build, sequentially.
     pub(super) fn upgrade_all(&mut self) {
         let nodes = (0..usize::from(super::run::INITIAL_NODES)).map(Member::Node);
         nodes.chain((0..self.cluster.balancers.len()).map(Member::Balancer)).for_each(|it| self.restart(it, LEVEL));

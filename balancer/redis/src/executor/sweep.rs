@@ -40,7 +40,7 @@ const PAGE_ROWS: u32 = 1_000;
 /// Rest for each checked tree after a page of owners, and after a sweep. They limit the load of checking trees in use.
 const PAGE_REST_PER_TREE: Duration = Duration::from_micros(500);
 const SWEEP_REST_PER_TREE: Duration = Duration::from_millis(5);
-/// There is no rest if one in this many trees has something to delete.
+/// The sweep does not rest if one in this many trees has something to delete.
 const BACKLOG_ONE_IN: u32 = 4;
 /// Time without progress after which a load of a tree counts as interrupted.
 const LOAD_SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -161,7 +161,7 @@ impl Schedule {
     }
 }
 
-/// The number of checked trees, and of those that were unused or had expired fields.
+/// The number of checked trees, and how many of them were unused or had expired fields.
 #[derive(Clone, Copy, Default)]
 struct Findings {
     trees: u32,

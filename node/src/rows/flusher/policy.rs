@@ -86,7 +86,7 @@ pub(super) fn decide(state: &UpkeepState) -> Option<(Task, Urgency)> {
         return Some((if state.is_rewriting { Task::Rewrite } else { Task::FreeReplacedFile }, before_flush));
     }
     let room = state.room?;
-    // Each step takes new pages, so it starts only when those that the last one has replaced are free.
+    // Each step takes new pages, so it starts only when the pages replaced by the last one are free.
     if state.pinned_syncs > 0 {
         let merge = urgent_merge(state).filter(|_| room <= Purpose::Maintain).map(|task| (task, before_flush));
         return merge.or(Some((Task::WaitForReaders, urgency)));
@@ -103,7 +103,7 @@ pub(super) fn decide(state: &UpkeepState) -> Option<(Task, Urgency)> {
     }
 }
 
-/// Returns whether puts lack space, and further steps will free that of clients' rows.
+/// Returns whether puts lack space, and further steps will free the space of clients' rows.
 pub(super) fn is_freeing(state: &UpkeepState) -> bool {
     let of_clients = state.trees.iter().filter(|tree| !Tree::all_of(ShardId::SYSTEM).contains(&tree.tree));
     let has_steps =

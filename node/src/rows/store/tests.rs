@@ -155,7 +155,7 @@ fn store_in_memory(level: u32, cache_bytes: usize) -> (Store, Arc<Written>) {
 #[test]
 fn blocks_take_at_most_a_tenth_more_than_plain_rows() {
     for key_bytes in [16, 36, 128, 600] {
-        // The worst sizes are those of which a page has an exact number in a plain table.
+        // The worst sizes fill the pages of a plain table exactly.
         let filling = |page: usize, rows: usize| ((page - 4) / rows).checked_sub(17 + key_bytes);
         let small = [1, 2, 3, 5, 9].map(|rows| filling(PAGE_BYTES, rows));
         let large = [2, 4, 8, 16].map(|pages| filling(pages * PAGE_BYTES, 1));

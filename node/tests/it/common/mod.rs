@@ -38,7 +38,7 @@ pub struct Group {
     pub tuning: Tuning,
     pub nodes: Vec<Option<(Node, Link)>>,
     pub ids: Vec<NodeId>,
-    /// Addresses that replace those of some nodes.
+    /// Replacements for the addresses of some nodes.
     pub proxies: BTreeMap<NodeId, String>,
     /// Hook for the steps of transactions.
     pub steps: Steps,

@@ -41,7 +41,7 @@ struct Writer {
     stop: AtomicBool,
 }
 
-/// Runs a job beside the writer, and then checks the rows.
+/// Runs a job concurrently with the writer, and then checks the rows.
 fn beside_writer(run: &mut Run, job: impl FnOnce(&mut Run, Arc<Writer>)) {
     run.stop_usual_clients();
     run.stop_delaying_reads();

@@ -97,7 +97,7 @@ async fn write_batches(keyspace: &Keyspace, writer: usize) -> ClientResult {
     }
 }
 
-/// Writes expiring rows one after the other, and waits until a watch reports the removal of each.
+/// Writes expiring rows sequentially, and waits until a watch reports the removal of each.
 async fn check_lag(client: &Client, keyspace: &Keyspace, probes: usize) -> ClientResult {
     let mut events = keyspace.watch(..).prefix("probe").events();
     while events.next().await? != WatchEvent::Ready {}
@@ -164,7 +164,7 @@ async fn write_collections(redis_addr: &str, writer: usize) -> ClientResult {
     }
 }
 
-/// Checks that of the pages at one time, exactly those in `kept` remain [`PAGES_LAG_MAX`] later.
+/// Checks that, of the current pages, exactly the ones in `kept` remain [`PAGES_LAG_MAX`] later.
 async fn check_pages(keyspace: &Keyspace, kept: &BTreeSet<Bytes>) -> ClientResult {
     sleep(PAGES_LAG_MAX).await;
     let earlier = hidden_keys(keyspace).await?;

@@ -65,7 +65,7 @@ pub struct TreeState {
     pub run_rows: u64,
     /// Number of tombstones that compaction has not passed yet.
     pub new_tombstones: u64,
-    /// The runs that must be merged because there are too many, and those that reads would gain from.
+    /// The runs that must be merged because there are too many, and the runs that reads would gain from.
     pub urgent_merge: Option<Range<usize>>,
     pub idle_merge: Option<Range<usize>>,
     /// Whether a quota waits for the end of its runs.

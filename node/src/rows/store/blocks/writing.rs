@@ -189,7 +189,7 @@ impl Store {
         self.put_layout(txn, Tree::Rows(shard), layout)
     }
 
-    /// Makes the staged expiry index that of a shard. The caller has dropped the old one.
+    /// Installs the staged expiry index of a shard. The caller has dropped the old one.
     pub(in crate::rows::store) fn install_index(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
         let staged = Tree::StagedExpiries(shard);
         let tree = Tree::Expiries(shard);
