@@ -80,8 +80,8 @@ def draw_growth() -> None:
     records = figures.read("growth")
     rows = [record["rows"] for record in records]
     speed, memory = figure.subplots(1, 2)
-    for field, label, colour in (("gets_per_s", "gets", COLOURS[SHKV]), ("puts_per_s", "puts", COLOURS[ETCD])):
-        speed.plot(rows, [record[field] for record in records], marker="o", color=colour, label=label)
+    for label, colour in (("gets", COLOURS[SHKV]), ("puts", COLOURS[ETCD]), ("sessions", COLOURS[VALKEY])):
+        speed.plot(rows, [record[f"{label}_per_s"] for record in records], marker="o", color=colour, label=label)
     speed.set(ylabel="per second", yscale="log")
     speed.yaxis.set_major_formatter(EngFormatter())
     speed.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))

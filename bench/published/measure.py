@@ -229,10 +229,16 @@ class Benchmark:
                 run("bash", "-o", "pipefail", "-c", line, "load", *arguments)
                 disk_bytes = cluster.disk_bytes()
                 options = ["--keys", rows, "--secs", 6 * TURN_S]
-                gets = self.load(cluster, ("get", 1, 256), *options, warmup_s=2 * TURN_S)[0]
+                self.load(cluster, ("get", 1, 256), "--keys", rows, "--secs", 2 * TURN_S)
+                read_before = cluster.read_bytes()
+                gets = self.load(cluster, ("get", 1, 256), *options, warmup_s=0)[0]
+                get_bytes = round((cluster.read_bytes() - read_before) / (gets["ops_per_sec"] * 6 * TURN_S))
                 puts = self.load(cluster, ("put", 1, 256), *options, warmup_s=GROWTH_WARMUP_S)[0]
+                options += ["--ttl-secs", 86_400]
+                sessions = self.load(cluster, ("put", 1, 256), *options, warmup_s=GROWTH_WARMUP_S)[0]
                 rates = {"gets_per_s": gets["ops_per_sec"], "puts_per_s": puts["ops_per_sec"]}
-                sizes = {"disk_bytes": disk_bytes, "memory_bytes": cluster.memory_bytes()}
+                rates["sessions_per_s"] = sessions["ops_per_sec"]
+                sizes = {"disk_bytes": disk_bytes, "memory_bytes": cluster.memory_bytes(), "get_bytes": get_bytes}
                 figures.write("growth", rows=rows, put_p99_us=puts["p99_us"], **rates, **sizes)
                 print(f"growth: {rows:,} rows", file=sys.stderr)
 

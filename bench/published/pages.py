@@ -94,10 +94,12 @@ def comparison(section: str) -> str:
 
 def growth() -> str:
     def row(record: Record) -> list[str]:
-        speeds = [rate(record["gets_per_s"]), rate(record["puts_per_s"]), f"{record['put_p99_us'] / 1000:.0f} ms"]
+        speeds = [rate(record[f"{it}_per_s"]) for it in ("gets", "puts", "sessions")]
+        speeds += [f"{record['put_p99_us'] / 1000:.0f} ms", f"{record['get_bytes']:,} bytes"]
         return [count(record["rows"]), *speeds, *(f"{record[it] >> 20:,} MiB" for it in ("memory_bytes", "disk_bytes"))]
 
-    head = ["rows", "gets per second", "puts per second", "p99 of puts", "memory of a member", "its `rows.redb`"]
+    head = ["rows", "gets per second", "puts", "sessions", "p99 of puts", "read from disk for a get"]
+    head += ["memory of a member", "its `rows.redb`"]
     return table(head, map(row, figures.read("growth")))
 
 

@@ -144,6 +144,11 @@ class Shkv(Cluster):
         )
         return max(int(line.split()[1]) << 10 for line in lines if line.startswith("VmHWM"))
 
+    def read_bytes(self) -> int:
+        """Returns the bytes that all members have read from the disk, past the page cache."""
+        lines = (line for it in self.processes.values() for line in Path(f"/proc/{it.pid}/io").read_text().split("\n"))
+        return sum(int(line.split()[1]) for line in lines if line.startswith("read_bytes"))
+
     def disk_bytes(self) -> int:
         """Returns the disk space of the largest file of rows."""
         return max(file.stat().st_blocks * 512 for file in self.folder.rglob("rows.redb"))
