@@ -50,7 +50,8 @@ conda_create() {
 
 # run_tests ARGUMENT...: runs end-to-end tests. Fails if the arguments select none.
 run_tests() {
-    # The default of .cargo/config.toml is too high for tests that run other programs.
-    RUST_TEST_THREADS=6 cargo test --workspace --locked --test it -- "$@" | tee "$scratch/tests"
+    # The default of .cargo/config.toml is too high for tests that run other programs: on two cores, four browsers
+    # keep a server from starting. Steps with idle priority use the time that is left.
+    RUST_TEST_THREADS=3 cargo test --workspace --locked --test it -- "$@" | tee "$scratch/tests"
     grep -q '^test result: ok\. [1-9]' "$scratch/tests" || fail "no test matches: $*"
 }

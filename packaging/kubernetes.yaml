@@ -1,11 +1,13 @@
-# A cluster of three members on Kubernetes 1.30 or later. Build the image with `docker build -t shkv .`, push it to your registry, and set
-# its name below. Then: kubectl apply -f packaging/kubernetes.yaml
+# Three members and a backup job, for Kubernetes 1.30 or later. docs/operate/kubernetes.md has the addresses for
+# clients, and describes updates and restores. Push the image to your registry, and set its name twice below. Then:
 #
-# Pods connect to shkv-client:7400, or with HTTP to shkv-client:8080. docs/operate/containers.md describes how to add and remove members.
-#
-# Without a secret, every program that can reach the members can use the cluster. To close it, create a secret, and uncomment the lines below
-# that use it:
 #   shkv secret | kubectl create secret generic shkv --from-file=secret=/dev/stdin
+#   kubectl apply -f packaging/kubernetes.yaml
+#
+# Without that Secret, every program that can reach the members can use the cluster.
+#
+# Before each update, run `kubectl exec shkv-0 -- /shkv status --wait`: Kubernetes restarts the first pod even while
+# another member is down.
 
 apiVersion: apps/v1
 kind: StatefulSet
@@ -24,6 +26,7 @@ spec:
       labels: {app: shkv}
     spec:
       terminationGracePeriodSeconds: 40
+      automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -31,9 +34,18 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints: # members run on different machines if possible
+      # A member on a shared machine is better than one that cannot start. `shkv status` warns of it, by --domain.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: shkv}
+      topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: shkv}
@@ -44,22 +56,44 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            - name: SHKV_SECRET
+              valueFrom:
+                secretKeyRef: {name: shkv, key: secret, optional: true}
+            # With this line, members do not start without the secret, and read a changed one without a restart.
             # - {name: SHKV_SECRET_FILE, value: /run/secrets/shkv/secret}
           # The same for all members, including later ones: --join has the addresses of the first three.
+          # --http-host adds names to the certificate.
           args:
             - serve
             - --bootstrap
             - --join=shkv-0.shkv:7400,shkv-1.shkv:7400,shkv-2.shkv:7400
             - --name=$(POD_NAME)
-            - --advertise=$(POD_NAME).shkv:7401
+            - --advertise=$(POD_NAME).shkv.$(NAMESPACE).svc:7401
+            - --domain=$(NODE_NAME)
             - --data=/data
             - --listen=0.0.0.0:7400
             - --node-listen=0.0.0.0:7401
             - --http=0.0.0.0:8080
+            - --redis=0.0.0.0:6379
+            - --sentinel=0.0.0.0:26379
+            - --etcd=0.0.0.0:2379
+            - --http-host=shkv-client,shkv-client.$(NAMESPACE)
+            - --http-host=shkv-client.$(NAMESPACE).svc,shkv-client.$(NAMESPACE).svc.cluster.local
+            - --http-host=$(POD_NAME).shkv,$(POD_NAME).shkv.$(NAMESPACE),$(POD_NAME).shkv.$(NAMESPACE).svc.cluster.local
+            # - --redis-password-file=/run/secrets/shkv/redis-password
           ports:
             - {name: balancer, containerPort: 7400}
             - {name: node, containerPort: 7401}
             - {name: http, containerPort: 8080}
+            - {name: redis, containerPort: 6379}
+            - {name: sentinel, containerPort: 26379}
+            - {name: etcd, containerPort: 2379}
           startupProbe: # a member reads its log before it responds
             httpGet: {path: /livez, port: http}
             periodSeconds: 2
@@ -84,9 +118,9 @@ spec:
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: data, mountPath: /data}
-            # - {name: secret, mountPath: /run/secrets/shkv, readOnly: true}
-      # volumes:
-      #   - {name: secret, secret: {secretName: shkv, defaultMode: 0440}}
+            - {name: secret, mountPath: /run/secrets/shkv, readOnly: true}
+      volumes:
+        - {name: secret, secret: {secretName: shkv, defaultMode: 0440, optional: true}}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -108,6 +142,9 @@ spec:
   ports:
     - {name: balancer, port: 7400}
     - {name: node, port: 7401}
+    - {name: redis, port: 6379}
+    - {name: sentinel, port: 26379}
+    - {name: etcd, port: 2379}
 ---
 # For clients: distributes connections over the members that are ready.
 apiVersion: v1
@@ -120,6 +157,9 @@ spec:
   ports:
     - {name: balancer, port: 7400}
     - {name: http, port: 8080}
+    - {name: redis, port: 6379}
+    - {name: sentinel, port: 26379}
+    - {name: etcd, port: 2379}
 ---
 # Only one machine with a member is drained at a time.
 apiVersion: policy/v1
@@ -130,3 +170,63 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app: shkv}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: shkv-backup
+  labels: {app: shkv-backup}
+spec:
+  schedule: "17 */6 * * *"
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      activeDeadlineSeconds: 21000 # a job that hangs must not block the next one
+      template:
+        metadata:
+          labels: {app: shkv-backup} # the services and the disruption budget must not select it
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            seccompProfile: {type: RuntimeDefault}
+          containers:
+            - name: backup
+              image: shkv
+              env:
+                - {name: SHKV_ADDR, value: "shkv-client:7400"}
+                - name: SHKV_SECRET
+                  valueFrom:
+                    secretKeyRef: {name: shkv, key: secret, optional: true}
+              envFrom: # the AWS variables, if the destination is s3://BUCKET/PATH
+                - secretRef: {name: shkv-backup, optional: true}
+              args:
+                - backup
+                - /backup/shkv
+                - --keep=8
+              securityContext:
+                allowPrivilegeEscalation: false
+                readOnlyRootFilesystem: true
+                capabilities: {drop: [ALL]}
+              resources:
+                requests: {cpu: 100m, memory: 256Mi}
+                limits: {memory: 1Gi}
+              volumeMounts:
+                - {name: backup, mountPath: /backup}
+          volumes:
+            - {name: backup, persistentVolumeClaim: {claimName: shkv-backup}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: shkv-backup
+  labels: {app: shkv-backup}
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 100Gi}

@@ -10,6 +10,7 @@ use crate::control::admin;
 use crate::{Bootstrap, OwnNode, StartError, layout, node_probe, pre_bootstrap, system};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
+use shkv_net::distance::PeerTime;
 use shkv_net::link::{CallError, Link};
 use shkv_net::platform::net::TcpListener;
 use shkv_net::session::{ConnectOptions, Session};
@@ -39,7 +40,7 @@ const FIND_PAUSE: Duration = Duration::from_millis(100);
 /// Time limit for creating a cluster.
 const BOOTSTRAP_TIME_MAX: Duration = Duration::from_secs(30);
 /// Timeout of a request for a node's copy of the map.
-const MAP_TIME_MAX: Duration = Duration::from_millis(500);
+const MAP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(500), 4);
 /// Pause between two attempts to read the first map.
 const ROUND_PAUSE: Duration = Duration::from_millis(20);
 
@@ -422,7 +423,7 @@ pub(crate) async fn create_cluster(cluster: &Arc<Cluster>, plan: &CreationPlan) 
         get_first_map(cluster, Some(plan)).await;
         let map = cluster.routes().map().clone();
         let creations = all_replicas(&map).filter(|(_, create)| create.shard != ShardId::SYSTEM).collect();
-        system::create_all(cluster, creations).await.map_err(|error| StartError::Bootstrap(error.to_string()))
+        system::create_all(cluster, creations, 0).await.map_err(|error| StartError::Bootstrap(error.to_string()))
     };
     match tokio::time::timeout(BOOTSTRAP_TIME_MAX, work).await {
         Ok(result) => result,
@@ -455,8 +456,8 @@ async fn create_system_shard(cluster: &Arc<Cluster>, plan: &CreationPlan) -> Res
     let map = layout::first_map(cluster.id, &plan.nodes, plan.layout);
     let mut rest: Vec<_> = all_replicas(&map).filter(|(_, create)| create.shard == ShardId::SYSTEM).collect();
     let one = rest.pop(); // not the first replica: it campaigns at once and needs the votes of the others
-    system::create_all(cluster, one.into_iter().collect()).await?;
-    system::create_all(cluster, rest).await?;
+    system::create_all(cluster, one.into_iter().collect(), 0).await?;
+    system::create_all(cluster, rest, 0).await?;
     Ok(())
 }
 
@@ -482,8 +483,7 @@ pub(crate) async fn get_first_map(cluster: &Arc<Cluster>, plan: Option<&Creation
                     tokio::time::sleep(FIND_PAUSE).await;
                     continue;
                 };
-                let map = layout::first_map(cluster.id, &plan.nodes, plan.layout);
-                if let Err(error) = system::write_first(cluster, &map).await {
+                if let Err(error) = system::write_first(cluster, &plan.nodes, plan.layout).await {
                     cluster.set_not_ready_reason(Some(error.to_string())); // the next attempt reads whether the map was written
                 }
             }
@@ -503,7 +503,7 @@ pub(crate) async fn discover_nodes(cluster: &Cluster) {
     let mut probes = JoinSet::new();
     for links in cluster.pool.nodes().values() {
         let (link, frame) = (links.link(0).clone(), Frame::new(Header::new(Kind::Map), vec![], vec![]));
-        probes.spawn(boxed(async move { link.ask::<MapDone>(frame, Instant::now() + MAP_TIME_MAX).await }));
+        probes.spawn(boxed(async move { link.ask::<MapDone>(frame, Instant::now() + MAP_TIME_MAX.get()).await }));
     }
     while let Some(probed) = probes.join_next().await {
         let Ok(Ok((MapDone { map, .. }, _))) = probed else { continue };

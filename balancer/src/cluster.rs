@@ -16,6 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
 use shkv_net::directory::SharedDirectory;
+use shkv_net::distance::{self, Observer};
 use shkv_net::local::{BalancerReadiness, ClusterReadiness};
 use shkv_net::platform;
 use shkv_net::platform::notify::{Notifier, Subscription};
@@ -105,6 +106,8 @@ pub struct Setup {
     pub(crate) addr: String,
     /// The node of the same process, if any. It is reached locally, whichever address it advertises.
     pub(crate) own_node: Option<NodeId>,
+    /// Its listeners for Redis and etcd clients.
+    pub(crate) listeners: shkv_proto::message::StatusListeners,
     /// Starts and stops nodes.
     pub(crate) provisioner: Arc<dyn Provisioner>,
     /// How long a node must be silent before it is replaced.
@@ -252,7 +255,9 @@ impl Cluster {
             if map.epoch <= routes.map().epoch {
                 return;
             }
-            *routes = Arc::new(Routes::new(map, Some(&routes)).with_swaps(swaps));
+            *routes = Arc::new(
+                Routes::new(map, Some(&routes)).with_swaps(swaps).with_near(Vec::from_iter(self.setup.own_node)),
+            );
             routes.clone()
         };
         for node in &nodes {
@@ -289,12 +294,16 @@ impl Cluster {
         self.changes.subscribe()
     }
 
-    /// Processes a node's answer to the heartbeat that was sent at `sent_ms`, in milliseconds since 1970.
-    pub(crate) fn record_heartbeat(&self, node: NodeId, status: NodeStatus, tail: HeartbeatDoneTail, sent_ms: u64) {
+    /// Processes a node's answer to a heartbeat.
+    pub(crate) fn record_heartbeat(&self, node: NodeId, status: NodeStatus, tail: HeartbeatDoneTail, sent_at: Instant) {
+        let now = Instant::now();
+        let took = now - sent_at;
+        let received_ms = unix_ms();
         let epoch = status.epoch;
         let leaders = {
             let mut health = self.health.lock();
-            health.record_levels(node, tail.levels, (sent_ms, unix_ms()));
+            health.record_levels(node, tail.levels, (received_ms.saturating_sub(took.as_millis() as u64), received_ms));
+            health.distances.record(node, took, &tail.round_trips_us.unwrap_or_default(), now);
             health.record_load(node, tail.load);
             health.record_notice(node, tail.notice.unwrap_or_default());
             health.record_details(node, tail.details);
@@ -302,8 +311,10 @@ impl Cluster {
             health.record_keyspaces(node, tail.keyspaces);
             health.record_short_histories(node, tail.short_histories);
             health.record_capacity(node, tail.capacity);
+            health.direct_requests.insert(node, tail.direct_requests);
+            health.shard_clock_leads_ms.insert(node, tail.shard_clock_lead_ms.unwrap_or(0));
             health.record_storage(node, tail.storage);
-            health.record_status(node, status, Instant::now())
+            health.record_status(node, status, now)
         };
         if !self.has_map() {
             self.note_system_shard();
@@ -312,7 +323,7 @@ impl Cluster {
         for shard in leaders {
             routes.note_leader(shard, node);
         }
-        if epoch > routes.map().epoch || self.nodes_with_new_addr(routes.map()).next().is_some() {
+        if epoch > routes.map().epoch || routes.map().node(node).and_then(|info| self.with_new_addr(info)).is_some() {
             self.map_read_requested.notify_one();
         }
         self.changes.notify();
@@ -322,6 +333,7 @@ impl Cluster {
     pub(crate) fn note_heartbeats_sent(&self, nodes: impl Iterator<Item = NodeId>) {
         let (now, mut health) = (Instant::now(), self.health.lock());
         health.begin_round(now);
+        distance::publish(Observer::Balancer, health.round_trip);
         nodes.for_each(|node| health.note_heartbeat_sent(node, now));
     }
 
@@ -381,17 +393,17 @@ impl Cluster {
     /// Returns the nodes that answer at an address that differs from the map's, each with its new address, unless this balancer has already
     /// written that address into the map. The node of this process is excluded: it registers with the address that it advertises.
     pub(crate) fn nodes_with_new_addr<'a>(&'a self, map: &'a Map) -> impl Iterator<Item = NodeInfo> + 'a {
-        map.nodes.iter().filter(|node| self.setup.own_node != Some(node.id)).filter_map(|node| {
-            let links = self.pool.get(node.id)?;
-            let moved = NodeInfo { addr: self.addr_for_others(node.id, &links), ..node.clone() };
-            // An address that only works on this machine must not replace one that is temporarily unreachable.
-            let is_usable = addr::check(&moved.addr).is_ok()
-                && (!addr::is_loopback(&moved.addr)
-                    || addr::is_loopback(&node.addr)
-                    || addr::check(&node.addr).is_err());
-            let is_wrong = moved.addr != node.addr && is_usable;
-            (is_wrong && links.links_up() > 0 && !self.is_corrected(&moved)).then_some(moved)
-        })
+        map.nodes.iter().filter_map(|node| self.with_new_addr(node))
+    }
+
+    fn with_new_addr(&self, node: &NodeInfo) -> Option<NodeInfo> {
+        let links = self.pool.get(node.id).filter(|_| self.setup.own_node != Some(node.id))?;
+        let moved = NodeInfo { addr: self.addr_for_others(node.id, &links), ..node.clone() };
+        // An address that only works on this machine must not replace one that is temporarily unreachable.
+        let is_usable = addr::check(&moved.addr).is_ok()
+            && (!addr::is_loopback(&moved.addr) || addr::is_loopback(&node.addr) || addr::check(&node.addr).is_err());
+        let is_wrong = moved.addr != node.addr && is_usable;
+        (is_wrong && links.links_up() > 0 && !self.is_corrected(&moved)).then_some(moved)
     }
 
     /// Returns the advertised addresses of the nodes. Balancers may reach a node under different names, but their heartbeats should all
@@ -552,6 +564,7 @@ impl Cluster {
             balancer_id: 1,
             addr: String::new(),
             own_node: None,
+            listeners: Default::default(),
             provisioner: Arc::new(crate::provision::NoProvisioner),
             replace_after: Duration::ZERO,
             shard_bytes: 1,

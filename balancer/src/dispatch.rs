@@ -7,7 +7,8 @@ use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
-use shkv_proto::message::{Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan};
+use shkv_proto::etcd::FROM_ANY_REPLICA;
+use shkv_proto::message::{Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan, WITH_EXPIRING_ROWS};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
 
@@ -33,7 +34,8 @@ pub(crate) fn start(
         }
         Ok(Destination::Merged(scan, shards)) => {
             let Request { frame, deadline, link_index, .. } = request;
-            let read = MultiShardRead { header: frame.header, scan, deadline, link_index };
+            let counts_expiring = frame.header.kind == Kind::Count && frame.tail == WITH_EXPIRING_ROWS;
+            let read = MultiShardRead { header: frame.header, scan, counts_expiring, deadline, link_index };
             cluster.tasks.spawn(boxed(async move {
                 let cluster = completion.cluster().clone();
                 completion.complete(Box::pin(scan::read_shards(&cluster, read, shards)).await);
@@ -56,6 +58,9 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
             if header.shard == ShardId::UNROUTED =>
         {
             (lowest_shard(routes, &codec::decode_borrowed(head).map_err(malformed)?)?, Consistency::Linearizable)
+        }
+        Kind::EtcdRead if frame.tail == FROM_ANY_REPLICA && header.shard != ShardId::UNROUTED => {
+            (header.shard, Consistency::Eventual)
         }
         Kind::Scan | Kind::Count => {
             let scan: Scan = codec::decode(head).map_err(malformed)?;

@@ -8,6 +8,7 @@
 
 use crate::cluster::Cluster;
 use shkv_net::call::{self, AttemptError, RetryKind, Span};
+use shkv_net::distance::PeerTime;
 use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
@@ -24,7 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// How long one attempt waits for a newer map before it continues with the current one.
-const MAP_TIME_MAX: Duration = Duration::from_millis(200);
+const MAP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(200), 3);
 
 /// How the shard of a request is selected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -309,7 +310,7 @@ async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: Call
 async fn wait_for_map(cluster: &Cluster, epoch: Epoch, deadline: Instant) {
     let own_epoch = cluster.routes().map().epoch;
     if epoch > own_epoch {
-        let until = deadline.min(Instant::now() + MAP_TIME_MAX);
+        let until = deadline.min(Instant::now() + MAP_TIME_MAX.get());
         cluster.newer_map(own_epoch, until).await;
     } else {
         cluster.heartbeat_requested.notify_one();

@@ -7,6 +7,7 @@ pub(crate) mod links;
 
 use crate::clock_skew::ClockSkew;
 use crate::control::plan::NodeReport;
+use crate::distances::Distances;
 use crate::node_metrics::NodeMetrics;
 use copies::LeaderReports;
 use links::FailingLinks;
@@ -46,6 +47,9 @@ pub struct Health {
     /// The shard statistics that each node last reported.
     loads: BTreeMap<NodeId, Arc<NodeLoad>>,
     clocks: ClockSkew,
+    pub(crate) distances: Distances,
+    /// The longest round trip, as of the last round of heartbeats.
+    pub(crate) round_trip: Duration,
     /// The last notices of each node.
     notices: BTreeMap<NodeId, NodeNotice>,
     /// The last details of each node that reports them.
@@ -60,6 +64,10 @@ pub struct Health {
     short_histories: BTreeMap<NodeId, Vec<KeyspaceId>>,
     /// The last capacity of each node that reports it.
     capacities: BTreeMap<NodeId, NodeCapacity>,
+    /// The last count of direct requests of each node.
+    pub(crate) direct_requests: BTreeMap<NodeId, Option<u64>>,
+    /// How far the latest shard clock of each node is ahead of the time of day.
+    pub(crate) shard_clock_leads_ms: BTreeMap<NodeId, u64>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
     earlier_sync_us: BTreeMap<NodeId, u32>,
     /// Nodes without an open connection when this was last checked.
@@ -94,6 +102,8 @@ impl Health {
             levels: BTreeMap::new(),
             loads: BTreeMap::new(),
             clocks: ClockSkew::default(),
+            distances: Distances::default(),
+            round_trip: Duration::ZERO,
             notices: BTreeMap::new(),
             details: BTreeMap::new(),
             histories: BTreeMap::new(),
@@ -101,6 +111,8 @@ impl Health {
             keyspaces: BTreeMap::new(),
             short_histories: BTreeMap::new(),
             capacities: BTreeMap::new(),
+            direct_requests: BTreeMap::new(),
+            shard_clock_leads_ms: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
             first_sent: BTreeMap::new(),
@@ -115,6 +127,7 @@ impl Health {
     pub(crate) fn begin_round(&mut self, now: Instant) {
         self.leader_reports.forget_old(now);
         self.update_links(now);
+        self.round_trip = self.distances.longest(|node| self.is_live(node, now));
     }
 
     /// Records that a node is being sent a heartbeat.
@@ -158,6 +171,7 @@ impl Health {
             load: self.loads.get(&node).cloned(),
             options: self.details.get(&node).map(|details| details.options.clone()),
             capacity: self.capacities.get(&node).copied(),
+            direct_requests: self.direct_requests.get(&node).copied().flatten(),
         }
     }
 
@@ -185,7 +199,7 @@ impl Health {
         match levels {
             Some(levels) => {
                 self.levels.insert(node, levels);
-                self.clocks.record(node, levels.unix_ms, local_times_ms);
+                self.clocks.record(node, levels.unix_ms, local_times_ms, self.round_trip);
             }
             None => {
                 self.levels.remove(&node);
@@ -213,6 +227,12 @@ impl Health {
             Some(details) => drop(self.details.insert(node, details)),
             None => drop(self.details.remove(&node)),
         }
+    }
+
+    /// Returns the live nodes that report details, each with the random id of its process.
+    pub(crate) fn live_processes(&self, now: Instant) -> Vec<(NodeId, u64)> {
+        let live = self.details.iter().filter(|(node, _)| self.is_live(**node, now));
+        live.map(|(node, details)| (*node, details.run)).collect()
     }
 
     /// Records what a node reported about snapshots and histories. Earlier releases report nothing.
@@ -371,6 +391,12 @@ impl Health {
     /// Returns how far the clock of each live node is ahead of their median, in milliseconds.
     pub fn clocks_ahead(&self, now: Instant) -> BTreeMap<NodeId, i64> {
         self.clocks.ahead(|node| self.is_live(node, now))
+    }
+
+    /// Returns how far the latest shard clock of the live nodes is ahead of the time of day, in milliseconds.
+    pub(crate) fn shard_clock_lead_ms(&self, now: Instant) -> u64 {
+        let live = self.shard_clock_leads_ms.iter().filter(|(node, _)| self.is_live(**node, now));
+        live.map(|(_, lead_ms)| *lead_ms).max().unwrap_or(0)
     }
 
     /// Returns the feature levels that a node last reported.

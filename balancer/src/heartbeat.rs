@@ -6,7 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
 use crate::clock_skew::LOGGED_SKEW_MS;
-use crate::cluster::{Cluster, unix_ms};
+use crate::cluster::Cluster;
 use crate::health::{HEARTBEAT_TIME_MAX, Health};
 use bytes::Bytes;
 use shkv_net::link::{Link, LinkError, done_or_failure};
@@ -32,6 +32,13 @@ const HEARTBEAT_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
 const LAGGING_ROUNDS_MAX: u32 = 10;
 /// Minimum time between two heartbeats, however often one is requested.
 const HEARTBEAT_SPACING: Duration = Duration::from_millis(10);
+/// Number of nodes up to which every heartbeat has all addresses. With a balancer in each member, their traffic grows
+/// with the third power of that number.
+const SMALL_CLUSTER_NODES: usize = 16;
+/// In a larger cluster, the time that each further node adds to [`HEARTBEAT_SPACING`].
+const SPACING_PER_NODE: Duration = Duration::from_millis(2);
+/// There, the addresses are sent for this time after they have changed or a node has reconnected.
+const ADDRS_REPEATED_FOR: Duration = Duration::from_secs(2);
 /// A heartbeat that is this late shows that the process itself was paused.
 const PAUSE_TIME_MIN: Duration = Duration::from_secs(1);
 /// After this long without an answer on an open connection the connection is replaced.
@@ -42,9 +49,10 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut last = Instant::now();
     let (mut down, mut skewed) = (BTreeSet::new(), BTreeSet::new());
     let mut disconnected_at = BTreeMap::new();
+    let mut addrs = SentAddrs { all: vec![], changed_at: last };
     let mut lagging_rounds = 0u32;
     loop {
-        send_heartbeats(&cluster, &mut disconnected_at);
+        send_heartbeats(&cluster, &mut disconnected_at, &mut addrs);
         cluster.note_links();
         log_lost_nodes(&cluster, &mut down);
         log_clock_skew(&cluster, &mut skewed);
@@ -64,7 +72,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             () = cluster.heartbeat_requested.notified() => {}
             () = tokio::time::sleep(pause) => {}
         }
-        tokio::time::sleep_until(last + HEARTBEAT_SPACING).await;
+        let further_nodes = routes.map().nodes.len().saturating_sub(SMALL_CLUSTER_NODES) as u32;
+        tokio::time::sleep_until(last + HEARTBEAT_EVERY.min(HEARTBEAT_SPACING + SPACING_PER_NODE * further_nodes))
+            .await;
         if last.elapsed() > pause + PAUSE_TIME_MIN {
             tracing::warn!(
                 "this process was paused for {:?}: nodes that did not answer during the pause do not count as down",
@@ -98,17 +108,27 @@ fn log_clock_skew(cluster: &Cluster, skewed: &mut BTreeSet<NodeId>) {
         if ahead_ms.abs() <= LOGGED_SKEW_MS / 2 && skewed.remove(&node) {
             tracing::info!(%node, ahead_ms, "a node's clock is right again");
         } else if ahead_ms.abs() > LOGGED_SKEW_MS && skewed.insert(node) {
-            tracing::warn!(%node, ahead_ms, "a node's clock differs from the others: rows in shards that it leads expire early or late");
+            tracing::warn!(%node, ahead_ms, "a node's clock differs from the others: rows in shards that it leads may expire early or late");
         }
     }
 }
 
+/// The addresses of the nodes in the last heartbeats.
+struct SentAddrs {
+    all: Vec<(NodeId, String)>,
+    changed_at: Instant,
+}
+
 /// `disconnected_at` holds the last time at which a node had no connection.
-fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId, Instant>) {
+fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId, Instant>, addrs: &mut SentAddrs) {
     let routes = cluster.routes();
     let epoch = routes.map().epoch;
-    let encode_heartbeat =
-        |map| codec::encode(&Heartbeat { addrs: cluster.advertised_addrs(), map, retired: None }).map(Bytes::from);
+    let all = cluster.advertised_addrs();
+    if all != addrs.all {
+        *addrs = SentAddrs { all, changed_at: Instant::now() };
+    }
+    let encode = |addrs, map| codec::encode(&Heartbeat { addrs, map, retired: None }).map(Bytes::from);
+    let encode_heartbeat = |map| encode(addrs.all.clone(), map);
     let state = cluster.state();
     let removed = state.iter().flat_map(|state| &state.removed_nodes);
     let removed: BTreeMap<NodeId, &str> = removed.map(|removed| (removed.id, removed.reason.as_str())).collect();
@@ -119,11 +139,11 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
     };
     // The first release, feature level 1, sends no tail.
     let tail = if Feature::Levels.is_in_this_build() { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };
-    let (Ok(without_map), Ok(tail)) = (encode_heartbeat(None), tail) else {
+    let (Ok(without_map), Ok(without_addrs), Ok(tail)) = (encode_heartbeat(None), encode(vec![], None), tail) else {
         return tracing::error!("the list of addresses or of revoked tokens is too large for a frame");
     };
     let mut with_map: Option<Bytes> = None;
-    let (now, sent_ms) = (Instant::now(), unix_ms());
+    let now = Instant::now();
     let links_by_node = cluster.pool.nodes();
     cluster.note_heartbeats_sent(links_by_node.keys().copied());
     disconnected_at.retain(|node, _| links_by_node.contains_key(node));
@@ -146,6 +166,10 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
             cluster.reconnect(node, links.addr.clone());
             continue;
         }
+        // A node that has restarted reports no map yet, and so gets the addresses however briefly it was disconnected.
+        let has_addrs = addrs.all.len() > SMALL_CLUSTER_NODES
+            && epoch != Epoch::NONE
+            && now > opened.max(addrs.changed_at) + ADDRS_REPEATED_FOR;
         let head = match node_epoch {
             Some(node_epoch) if node_epoch < epoch && epoch != Epoch::NONE => {
                 if with_map.is_none() {
@@ -153,11 +177,12 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
                 }
                 with_map.clone().unwrap_or_else(|| without_map.clone())
             }
+            Some(_) if has_addrs => without_addrs.clone(),
             Some(_) | None => without_map.clone(),
         };
         let frame = Frame::new(Header::new(Kind::Heartbeat), head, tail.clone());
         let receiver = cluster.clone();
-        let done = move |result| handle_answer(&receiver, node, result, sent_ms);
+        let done = move |result| handle_answer(&receiver, node, result, now);
         submit(&cluster.tasks, links.heartbeat_link(), frame, now, done);
     }
 }
@@ -211,9 +236,9 @@ pub(crate) fn decode_answer(result: Result<Frame, LinkError>) -> Result<(NodeSta
     Ok((status, HeartbeatDoneTail::decode(&answer.tail)))
 }
 
-fn handle_answer(cluster: &Cluster, node: NodeId, result: Result<Frame, LinkError>, sent_ms: u64) {
+fn handle_answer(cluster: &Cluster, node: NodeId, result: Result<Frame, LinkError>, sent_at: Instant) {
     match decode_answer(result) {
-        Ok((status, tail)) if status.id == node => cluster.record_heartbeat(node, status, tail, sent_ms),
+        Ok((status, tail)) if status.id == node => cluster.record_heartbeat(node, status, tail, sent_at),
         Ok((status, _)) => cluster.record_heartbeat_error(node, format!("node {} answers at its address", status.id)),
         Err(error) => cluster.record_heartbeat_error(node, error),
     }

@@ -8,6 +8,7 @@ use crate::control::placement::{self, NodeLoads};
 use shkv_proto::limits::{BATCH_OPS_MAX, MAP_NODES_MAX, MAP_SHARDS_MAX, REPLICAS_MAX};
 use shkv_proto::map::{DEFAULT_KEYSPACE, KeyspaceInfo, NodeInfo, Part, ShardInfo};
 use shkv_proto::message::CreateReplica;
+use shkv_proto::slots::FIRST_WITH_SLOTS;
 use shkv_proto::{ClusterId, KeyspaceId, Map, NodeId, ReplicaId, ShardId};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -68,6 +69,13 @@ pub(crate) fn first_map(cluster: ClusterId, nodes: &[NodeInfo], layout: Bootstra
     map.shards = vec![ShardInfo::new(ShardId::SYSTEM, KeyspaceId::SYSTEM, Part::all(), &system_nodes(nodes, copies))];
     map.shards.extend(shards);
     map
+}
+
+/// Partitions the default keyspace of a [first map](first_map) by slots.
+pub(crate) fn with_slots(mut map: Map) -> Map {
+    map.keyspaces[0].id = FIRST_WITH_SLOTS;
+    map.shards[1..].iter_mut().for_each(|shard| shard.keyspace = FIRST_WITH_SLOTS);
+    Map { next_keyspace: KeyspaceId(FIRST_WITH_SLOTS.0 + 1), ..map }
 }
 
 /// Returns the nodes of the system shard: the first by id, but one of each failure domain before a second of any.

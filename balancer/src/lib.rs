@@ -13,6 +13,7 @@ pub mod cluster;
 mod control;
 mod directory;
 mod dispatch;
+mod distances;
 mod duplicate_cluster;
 mod foreign_members;
 mod forward;
@@ -206,6 +207,7 @@ pub async fn start(
         balancer_id: platform::rng().random_range(1..=u64::MAX),
         addr: config.addr,
         own_node: config.own.map(|own| own.id),
+        listeners: config.published.for_status(),
         provisioner: config.provisioner,
         replace_after: config.replace_after,
         shard_bytes: config.shard_bytes.max(1),

@@ -20,6 +20,7 @@ use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, Nod
 use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -129,6 +130,22 @@ impl LocalBalancer for Local {
         self.cluster.leader_of(keyspace)
     }
 
+    fn shard_leaders(&self, keyspace: KeyspaceId) -> BTreeMap<ShardId, NodeId> {
+        self.cluster.note_links();
+        let routes = self.cluster.routes();
+        let shards = || routes.map().shards_of(keyspace).map(|shard| shard.id);
+        let leaders: BTreeMap<_, _> =
+            self.cluster.health(|health, now| shards().filter_map(|id| Some((id, health.leader(id, now)?))).collect());
+        if leaders.len() < shards().count() {
+            self.cluster.heartbeat_requested.notify_one();
+        }
+        leaders
+    }
+
+    fn is_connected(&self, node: NodeId) -> bool {
+        self.cluster.pool.get(node).is_some_and(|links| links.links_up() > 0)
+    }
+
     fn refuses_puts(&self, keyspace: KeyspaceId) -> bool {
         let quota = self.cluster.keyspaces().and_then(|keyspaces| keyspaces.quota(keyspace));
         let has_full_leader = |shard| {
@@ -172,6 +189,7 @@ impl LocalBalancer for Local {
             start_errors: pending.filter_map(|(name, pending)| Some((name.clone(), pending.error.clone()?))).collect(),
             leaving_names: leaving_names.cloned().collect(),
             storage: cluster.health(|health, now| health.storage(now)),
+            domains: status::domains(cluster),
             can_start_nodes: cluster.setup.provisioner.can_start(),
         }
     }
@@ -242,7 +260,8 @@ impl MapEditor for StateEditor<'_> {
     }
 
     fn create_growing(&mut self, keyspace: &str, replicas: u32) -> Result<(), Failure> {
-        let (observed, id) = (control::observe(self.cluster, self.state), self.state.map.next_keyspace);
+        let observed = control::observe(self.cluster, self.state);
+        let id = admin::new_keyspace_id(&self.state.map, keyspace);
         let shards: Vec<_> = Part::hash_split(1).into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
         admin::create_keyspace(self.state, &observed, keyspace, replicas, &shards)?;
         auto_sharding::enable(self.state, id)

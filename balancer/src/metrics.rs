@@ -22,7 +22,7 @@ const KINDS: [&str; 9] = ["get", "put", "delete", "batch", "scan", "count", "map
 /// The metrics of a balancer.
 #[derive(Debug)]
 pub struct Metrics {
-    registry: Registry,
+    registry: Mutex<Registry>,
     node_registry: Registry,
     /// Counters by kind, then by outcome. Unlike a lookup in a `Family`, access to this array needs no lock.
     requests: Vec<[Counter; OUTCOMES.len()]>,
@@ -154,7 +154,7 @@ impl Metrics {
             answer_age: Family::default(),
             last_backup: LastBackup::default(),
             node_metrics: AllNodeMetrics::default(),
-            registry: Registry::default(),
+            registry: Mutex::default(),
             node_registry: Registry::default(),
         };
         registry.register("requests", "Requests answered", by_label);
@@ -180,7 +180,12 @@ impl Metrics {
         registry.register_collector(Box::new(metrics.last_backup.clone()));
         let mut node_registry = Registry::with_prefix("shkv_node");
         node_registry.register_collector(Box::new(metrics.node_metrics.clone()));
-        Self { registry, node_registry, ..metrics }
+        Self { registry: Mutex::new(registry), node_registry, ..metrics }
+    }
+
+    /// Adds the metrics of a front end.
+    pub fn register(&self, collector: Box<dyn Collector>) {
+        self.registry.lock().register_collector(collector);
     }
 
     /// Replaces the metrics of the nodes.
@@ -221,7 +226,7 @@ impl Metrics {
     /// Encodes all metrics in the OpenMetrics text format.
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut text = String::new();
-        encode_registry(&mut text, &self.registry)?;
+        encode_registry(&mut text, &self.registry.lock())?;
         encode_registry(&mut text, &self.node_registry)?;
         encode_eof(&mut text)?;
         Ok(text)

@@ -5,6 +5,7 @@
 use crate::cluster::Cluster;
 use crate::heartbeat::decode_answer;
 use shkv_net::access::Keyring;
+use shkv_net::distance::PeerTime;
 use shkv_net::link::Link;
 use shkv_net::session::ConnectOptions;
 use shkv_proto::map::NodeInfo;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout of a probe, including its connection.
-const PROBE_TIME_MAX: Duration = Duration::from_secs(2);
+const PROBE_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 8);
 /// Time after which a node should register again if its predecessor is stopping, in milliseconds.
 const STOPPING_RETRY_MS: u32 = 200;
 
@@ -25,7 +26,7 @@ pub(crate) async fn describe(
     addr: &str,
     keyring: Option<Arc<Keyring>>,
 ) -> Result<(NodeStatus, HeartbeatDoneTail), String> {
-    let deadline = Instant::now() + PROBE_TIME_MAX;
+    let deadline = Instant::now() + PROBE_TIME_MAX.get();
     let head =
         codec::encode(&Heartbeat { addrs: vec![], map: None, retired: None }).map_err(|error| error.to_string())?;
     let link = Link::open(addr.to_owned(), ConnectOptions::new(None, Role::Balancer, keyring), |_| Ok(()));

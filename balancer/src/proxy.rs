@@ -13,6 +13,7 @@ use crate::forward::{Completion, Request};
 use crate::read_mode;
 use crate::status;
 use crate::system;
+use crate::system_rows::SystemState;
 use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::outbox::{Outbox, SharedStream};
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
@@ -28,9 +29,10 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest, LevelRequest, MapDone,
-    ReadModeRequest, RefusalCode, Role, SetQuota, Welcome,
+    PreferDomains, ReadModeRequest, RefusalCode, Role, SetQuota, Welcome, counted_kind,
 };
 use shkv_proto::route::Routes;
+use shkv_proto::slots::check_routing;
 use shkv_proto::tail::AdminTail;
 use shkv_proto::{Epoch, Frame, Header, Kind};
 use std::sync::Arc;
@@ -232,6 +234,7 @@ impl ProxyConnection {
         let map = Some(routes.map()).filter(|map| map.epoch != Epoch::NONE);
         self.caller.check(&frame, map)?;
         header.kind.check_sender(self.role)?;
+        check_routing(self.build_info.level, routes.map(), header.shard)?;
         if header.kind == Kind::Status {
             let head = status::head(&self.cluster);
             let mut answer = done(header, &head)?;
@@ -345,6 +348,15 @@ impl ProxyConnection {
                 self.answer_later(header, async move { control::place_leaders(&cluster, request).await });
                 return Ok(None);
             }
+            Kind::PreferDomains => {
+                let PreferDomains { domains } = codec::decode(&frame.head).map_err(malformed)?;
+                tracing::info!(target: "shkv::audit", by = self.caller.name(), ?domains, "an operator sets the domains of leaders");
+                let cluster = self.cluster.clone();
+                let change =
+                    move |state: &mut SystemState| state.leaders.prefer(&domains, &state.map, state.level.level);
+                self.answer_later(header, async move { control::update_state(&cluster, change).await });
+                return Ok(None);
+            }
             Kind::SetQuota => {
                 let request: SetQuota = codec::decode(&frame.head).map_err(malformed)?;
                 tracing::info!(target: "shkv::audit", by = self.caller.name(), ?request, "an operator sets a quota");
@@ -376,6 +388,7 @@ impl ProxyConnection {
             | Kind::Heartbeat
             | Kind::UseReadMode
             | Kind::Announce
+            | Kind::Ping
             | Kind::CreateReplica
             | Kind::CopyShards
             | Kind::FetchRows
@@ -403,6 +416,7 @@ impl ProxyConnection {
                 return Err(Failure::refusal(RefusalCode::NotAllowed, text));
             }
         }
+        let header = Header { kind: counted_kind(&frame), ..header };
         let completion =
             ForwardedRequest { connection: self.clone(), header, map_epoch: routes.map().epoch, _permit: permit };
         dispatch::start(

@@ -6,8 +6,10 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
 use crate::cluster::Cluster;
+use crate::health::Health;
 use crate::system::{self, SystemError};
 use serde::{Deserialize, Serialize};
+use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{
@@ -24,8 +26,11 @@ use tokio::time::Instant;
 const KEY: &[u8] = b"reads";
 /// Pause between two checks of the nodes' modes. A restarted node uses no leases for about this long.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// Pause after all nodes have confirmed the mode, unless one starts or stops. A change does not wait for it: the
+/// balancer that stores a mode passes it on.
+const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 /// Timeout of a request to a node.
-const NODE_TIME_MAX: Duration = Duration::from_secs(1);
+const NODE_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 4);
 /// Time after which a client should retry if the system shard cannot be read, in milliseconds.
 const RETRY_MS: u32 = 100;
 
@@ -39,11 +44,16 @@ struct StoredMode {
 /// Passes the mode to nodes that have started, or have missed a change, until the balancer stops.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let distribute_repeatedly = async {
+        // The processes that were live when all nodes last confirmed the mode, and that time.
+        let mut confirmed: Option<(_, Instant)> = None;
         loop {
-            if Feature::QuorumReads.is_in(cluster.level())
-                && let Err(error) = distribute(&cluster).await
-            {
-                tracing::debug!(%error, "cannot read the read mode");
+            let processes = cluster.health(Health::live_processes);
+            confirmed.take_if(|(known, at)| *known != processes || at.elapsed() >= CONFIRMED_FOR);
+            if confirmed.is_none() && Feature::QuorumReads.is_in(cluster.level()) {
+                match distribute(&cluster).await {
+                    Ok(done) => confirmed = done.pending.is_empty().then(|| (processes, Instant::now())),
+                    Err(error) => tracing::debug!(%error, "cannot read the read mode"),
+                }
             }
             tokio::time::sleep(CHECK_EVERY).await;
         }
@@ -108,7 +118,7 @@ async fn distribute(cluster: &Arc<Cluster>) -> Result<ReadModeDone, SystemError>
 
 /// Sends a request to each node concurrently. Returns the responses that arrive in time.
 async fn call_nodes(cluster: &Cluster, requests: Vec<(NodeId, UseReadMode)>) -> BTreeMap<NodeId, UseReadModeDone> {
-    let deadline = Instant::now() + NODE_TIME_MAX;
+    let deadline = Instant::now() + NODE_TIME_MAX.get();
     let mut calls = JoinSet::new();
     for (node, request) in requests {
         let (Some(links), Ok(head)) = (cluster.pool.get(node), codec::encode(&request)) else { continue };

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use shkv_net::platform;
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{CopyShards, ReshardStatus};
+use shkv_proto::slots::HashFunction;
 use shkv_proto::{KeyspaceId, Map, ShardId};
 
 /// Seconds for which source shards remain after the target shards have started to serve.
@@ -157,7 +158,9 @@ pub(crate) struct AutoSharding {
 /// leaders may have to report the outcome of batches that still lock keys elsewhere. Earlier builds treat an unlisted keyspace as
 /// unreachable.
 pub(crate) fn retire(map: &mut Map, is_retired: impl Fn(&ShardInfo) -> bool) {
-    let retired_keyspace = map.next_keyspace;
+    // All are of one keyspace. A replica that is created later must hash their keys in the same way.
+    let Some(first) = map.shards.iter().find(|shard| is_retired(shard)) else { return };
+    let retired_keyspace = HashFunction::of(first.keyspace).next_id(map);
     for shard in map.shards.iter_mut().filter(|shard| is_retired(shard)) {
         shard.keyspace = retired_keyspace;
         shard.pinned.clear();

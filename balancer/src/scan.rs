@@ -16,7 +16,7 @@ use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::limits::{MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use shkv_proto::merge::{self, MERGED_TIME_MAX, Merge, Row, rows_per_shard};
-use shkv_proto::message::{Consistency, CountDone, Failure, RowHead, Scan, ScanDone};
+use shkv_proto::message::{Consistency, CountDone, Failure, RowHead, Scan, ScanDone, WITH_EXPIRING_ROWS};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, Kind, NodeId, ShardId, keys};
 use std::collections::BTreeMap;
@@ -36,6 +36,8 @@ pub(crate) struct MultiShardRead {
     pub(crate) header: Header,
     /// The keyspace, the range, and the limits of the page.
     pub(crate) scan: Scan,
+    /// Whether a count also returns the number of rows that expire.
+    pub(crate) counts_expiring: bool,
     /// When the client stops waiting.
     pub(crate) deadline: Instant,
     /// Selects one of the links to each node.
@@ -58,9 +60,10 @@ pub(crate) async fn read_shards(
     let header = read.header.answer(Kind::Done);
     let encoding = |error| Failure::malformed(&error);
     if read.header.kind == Kind::Count {
-        let rows = count(cluster, &read, &shards).await?;
+        let RowCounts { rows, expiring } = count(cluster, &read, &shards).await?;
         let head = codec::encode(&CountDone { rows, next: None }).map_err(encoding)?;
-        return Ok(Frame::new(header, head, Bytes::new()));
+        let tail = if read.counts_expiring { expiring.to_le_bytes().to_vec() } else { vec![] };
+        return Ok(Frame::new(header, head, tail));
     }
     let mut revisions = BTreeMap::new();
     let (mut page, tail) = page(cluster, &read, &shards, &mut revisions).await?;
@@ -226,8 +229,14 @@ async fn fetch(
     Ok(())
 }
 
-async fn count(cluster: &Arc<Cluster>, read: &MultiShardRead, shards: &[ShardId]) -> Result<u64, Failure> {
-    let mut sum = 0;
+#[derive(Default)]
+struct RowCounts {
+    rows: u64,
+    expiring: u64,
+}
+
+async fn count(cluster: &Arc<Cluster>, read: &MultiShardRead, shards: &[ShardId]) -> Result<RowCounts, Failure> {
+    let mut sum = RowCounts::default();
     for chunk in shards.chunks(FETCHES_MAX) {
         let mut counts = JoinSet::new();
         for shard in chunk {
@@ -235,23 +244,26 @@ async fn count(cluster: &Arc<Cluster>, read: &MultiShardRead, shards: &[ShardId]
             counts.spawn(boxed(async move { count_shard(&cluster, &read, shard).await }));
         }
         while let Some(counted) = counts.join_next().await {
-            sum += counted.map_err(|error| busy(error.to_string()))??;
+            let counted = counted.map_err(|error| busy(error.to_string()))??;
+            sum.rows += counted.rows;
+            sum.expiring += counted.expiring;
         }
     }
     Ok(sum)
 }
 
 /// Counts the rows of one shard. Each request continues where the previous one stopped; the deadline bounds their number.
-async fn count_shard(cluster: &Arc<Cluster>, read: &MultiShardRead, shard: ShardId) -> Result<u64, Failure> {
+async fn count_shard(cluster: &Arc<Cluster>, read: &MultiShardRead, shard: ShardId) -> Result<RowCounts, Failure> {
     let mut rest = read.scan.clone();
-    let mut rows = 0;
+    let mut sum = RowCounts::default();
     loop {
         let answer = forward::forward(cluster, &cluster.routes(), request(read, &rest, shard)?).await?;
         let counted: CountDone =
             codec::decode(&answer.head).map_err(|error| busy(format!("a node's count cannot be decoded: {error}")))?;
-        rows += counted.rows;
+        sum.rows += counted.rows;
+        sum.expiring += answer.tail[..].try_into().map_or(0, u64::from_le_bytes);
         match counted.next {
-            None => return Ok(rows),
+            None => return Ok(sum),
             Some(next) => rest = rest.resumed(next),
         }
     }
@@ -259,8 +271,9 @@ async fn count_shard(cluster: &Arc<Cluster>, read: &MultiShardRead, shard: Shard
 
 fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request, Failure> {
     let head = codec::encode(scan).map_err(|error| Failure::malformed(&error))?;
+    let tail = if read.counts_expiring { WITH_EXPIRING_ROWS } else { &[] };
     Ok(Request {
-        frame: Frame::new(Header::new(read.header.kind), head, Bytes::new()),
+        frame: Frame::new(Header::new(read.header.kind), head, Bytes::from_static(tail)),
         selector: ShardSelector::Shard(shard, scan.consistency),
         received: Instant::now(),
         is_internal: false,

@@ -9,8 +9,8 @@ use crate::problems::{self, Evidence};
 use crate::reshards::Reshard;
 use shkv_proto::codec::CodecError;
 use shkv_proto::message::{
-    Problem, StatusClocks, StatusDone, StatusHistories, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
-    StatusSeparators, StatusStorage,
+    Problem, StatusClocks, StatusDomains, StatusDone, StatusHistories, StatusLoads, StatusNotices, StatusProblems,
+    StatusReshards, StatusSeparators, StatusStorage,
 };
 use shkv_proto::tail::StatusTail;
 use shkv_proto::{Epoch, NodeId};
@@ -56,6 +56,8 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
         keyspaces,
         warnings,
         storage: StatusStorage { nodes: cluster.health(Health::storage) },
+        domains: domains(cluster),
+        listeners: Some(cluster.setup.listeners.clone()),
     }
     .encode()
 }
@@ -85,9 +87,22 @@ pub(crate) fn warnings(cluster: &Cluster) -> Vec<Problem> {
 fn warnings_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let state = cluster.state();
     let postponed = state.iter().flat_map(|state| &state.autos).filter(|it| it.is_postponed).map(|it| it.keyspace);
+    let bottleneck = state.as_ref().and_then(|state| state.leaders.bottleneck.clone());
     let clocks = BTreeMap::new();
     let notices = StatusNotices::default();
-    problems::warnings(&Evidence::new(status, &clocks, &notices).with_postponed_splits(postponed.collect()))
+    problems::warnings(
+        &Evidence::new(status, &clocks, &notices)
+            .with_postponed_splits(postponed.collect())
+            .with_shard_clock_lead(cluster.health(Health::shard_clock_lead_ms))
+            .with_bottleneck(bottleneck),
+    )
+}
+
+/// Returns the preferred domains, and the round trips between domains.
+pub(crate) fn domains(cluster: &Cluster) -> StatusDomains {
+    let Some(state) = cluster.state() else { return StatusDomains::default() };
+    let round_trips = cluster.health(|health, _| health.distances.between_domains(&state.map));
+    StatusDomains { preferred: state.leaders.preferred.clone(), round_trips }
 }
 
 fn notices(cluster: &Cluster) -> StatusNotices {

@@ -2,20 +2,27 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
+use crate::Bootstrap;
 use crate::access_tokens;
 use crate::cluster::Cluster;
 use crate::control::{self, lease};
 use crate::forward::{self, Request, ShardSelector};
+use crate::layout::{first_map, with_slots};
 use crate::system_rows::{self, BACKUP, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, SystemRow, SystemState};
 use bytes::Bytes;
+use rand::RngExt;
 use shkv_net::call::{self, Attempt, AttemptError, RetryKind, Span};
+use shkv_net::distance::PeerTime;
 use shkv_net::link::{self, CallError};
+use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::map::NodeInfo;
 use shkv_proto::merge::{Page, Row};
+use shkv_proto::message::ListenerKind;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, FirstRevision, Get, GetDone,
-    RecordBackup, Scan,
+    RecordBackup, RetryId, Scan, WriteId,
 };
 use shkv_proto::{Epoch, Feature, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
@@ -24,7 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Timeout of a request to the system shard.
-const SYSTEM_TIME_MAX: Duration = Duration::from_secs(2);
+const SYSTEM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 10);
 /// Pause between two attempts to read the newest epoch.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of attempts to read all rows at one revision.
@@ -175,7 +182,12 @@ pub(crate) async fn write(
         tracing::error!("{error}");
         return Err(error);
     }
-    match request(cluster, Kind::Batch, head, tail).await {
+    // The controller reads the state again in its next round, so it needs no outcome.
+    let written = match as_controller {
+        Some(_) => request(cluster, Kind::Batch, head, tail).await,
+        None => write_once(cluster, &head, &tail).await,
+    };
+    match written {
         Ok(_) => Ok(WriteResult::Done),
         Err(Failure::Condition { operation: 0, .. }) if as_controller.is_some() => Ok(WriteResult::Deposed),
         Err(Failure::Condition { .. }) => Ok(WriteResult::Stale),
@@ -183,11 +195,43 @@ pub(crate) async fn write(
     }
 }
 
+/// Sends a batch with a write id, so that it can be repeated when the leader fails or is silent.
+async fn write_once(cluster: &Arc<Cluster>, head: &[u8], tail: &[u8]) -> Result<Frame, Failure> {
+    let started = Instant::now();
+    let first = WriteId { client: platform::rng().random_range(1..=u64::MAX), sequence: 1, answered: 0, age_ms: 0 };
+    let send = |id: WriteId| async move {
+        let id = Some(RetryId::Write(id));
+        let head = codec::decode_borrowed(head).and_then(|batch| codec::encode(&Batch { id, ..batch }));
+        request(cluster, Kind::Batch, head.map_err(|error| Failure::malformed(&error))?, tail.to_vec()).await
+    };
+    let unknown = match send(first).await {
+        Err(unknown @ Failure::Unknown { .. }) => unknown,
+        known => return known,
+    };
+    match send(WriteId { age_ms: 1 + started.elapsed().as_millis() as u32, ..first }).await {
+        known @ (Ok(_) | Err(Failure::Condition { .. })) => known,
+        Err(_) => Err(unknown),
+    }
+}
+
 /// Writes the first map, with the highest feature level that all its nodes support. An existing map is kept.
-pub(crate) async fn write_first(cluster: &Arc<Cluster>, map: &Map) -> Result<(), SystemError> {
+pub(crate) async fn write_first(
+    cluster: &Arc<Cluster>,
+    nodes: &[NodeInfo],
+    mut layout: Bootstrap,
+) -> Result<(), SystemError> {
     let empty = SystemState::of(Map::empty(cluster.id));
+    let mut map = first_map(cluster.id, nodes, layout);
+    let level = cluster.health(|health, now| control::feature_level::supported_level(health, &map, now)).level;
+    if Feature::Slots.is_in(level) && cluster.setup.listeners.all.iter().any(|it| it.kind == ListenerKind::RedisCluster)
+    {
+        if cluster.setup.is_default_auto {
+            layout.shards = layout.shards.max(nodes.len() as u32);
+        }
+        map = with_slots(first_map(cluster.id, nodes, layout));
+    }
     let mut first = SystemState::of(map.clone());
-    first.level.level = cluster.health(|health, now| control::feature_level::supported_level(health, map, now)).level;
+    first.level.level = level;
     // A cluster of level 1 has no automatic sharding, and keeps its shards.
     if cluster.setup.is_default_auto
         && let Some(keyspace) = map.keyspaces.first()
@@ -199,9 +243,12 @@ pub(crate) async fn write_first(cluster: &Arc<Cluster>, map: &Map) -> Result<(),
 }
 
 /// Reads the rows of the controller lease and the current holder.
-pub(crate) async fn lease(cluster: &Arc<Cluster>) -> Result<(lease::LeaseRows, Option<Controller>), SystemError> {
-    let controller_row = get(cluster, CONTROLLER).await?;
-    let lease_row = get(cluster, LEASE).await?;
+pub(crate) async fn lease(
+    cluster: &Arc<Cluster>,
+    consistency: Consistency,
+) -> Result<(lease::LeaseRows, Option<Controller>), SystemError> {
+    let (controller_row, lease_row) =
+        tokio::try_join!(get_with(cluster, CONTROLLER, consistency), get_with(cluster, LEASE, consistency))?;
     let controller = controller_row.as_ref().map(system_rows::value_of::<Controller>).transpose()?;
     let held =
         controller.as_ref().zip(controller_row.as_ref()).map(|(controller, row)| (controller.balancer, row.version));
@@ -210,8 +257,16 @@ pub(crate) async fn lease(cluster: &Arc<Cluster>) -> Result<(lease::LeaseRows, O
 
 /// Reads a row; `None` if it does not exist.
 pub(crate) async fn get(cluster: &Arc<Cluster>, key: &[u8]) -> Result<Option<SystemRow>, SystemError> {
-    let get = Get { keyspace: KeyspaceId::SYSTEM, key, consistency: Consistency::Linearizable };
-    let answer = request(cluster, Kind::Get, codec::encode(&get)?, vec![]).await?;
+    get_with(cluster, key, Consistency::Linearizable).await
+}
+
+async fn get_with(
+    cluster: &Arc<Cluster>,
+    key: &[u8],
+    consistency: Consistency,
+) -> Result<Option<SystemRow>, SystemError> {
+    let head = codec::encode(&Get { keyspace: KeyspaceId::SYSTEM, key, consistency })?;
+    let answer = send(cluster, Frame::new(Header::new(Kind::Get), head, vec![]), consistency).await?;
     let done: GetDone = codec::decode(&answer.head)?;
     Ok(done.version.map(|version| SystemRow { key: key.to_vec(), version, value: answer.tail.to_vec() }))
 }
@@ -273,12 +328,16 @@ pub(crate) async fn conditional(
 }
 
 async fn request(cluster: &Arc<Cluster>, kind: Kind, head: Vec<u8>, tail: Vec<u8>) -> Result<Frame, Failure> {
+    send(cluster, Frame::new(Header::new(kind), head, tail), Consistency::Linearizable).await
+}
+
+async fn send(cluster: &Arc<Cluster>, frame: Frame, consistency: Consistency) -> Result<Frame, Failure> {
     let request = Request {
-        frame: Frame::new(Header::new(kind), head, tail),
-        selector: ShardSelector::Shard(ShardId::SYSTEM, Consistency::Linearizable),
+        frame,
+        selector: ShardSelector::Shard(ShardId::SYSTEM, consistency),
         is_internal: true,
         received: Instant::now(),
-        deadline: Instant::now() + SYSTEM_TIME_MAX,
+        deadline: Instant::now() + SYSTEM_TIME_MAX.get(),
         link_index: 0,
         resolved_at: None,
         is_tentative: false,
@@ -292,13 +351,18 @@ async fn request(cluster: &Arc<Cluster>, kind: Kind, head: Vec<u8>, tail: Vec<u8
 pub(crate) async fn create_all(
     cluster: &Arc<Cluster>,
     creations: Vec<(NodeId, CreateReplica)>,
+    revision: u64,
 ) -> Result<(), CallError> {
     let (last, first) = creations.into_iter().partition(|(_, create)| create.campaign);
-    create_concurrently(cluster, first).await?;
-    create_concurrently(cluster, last).await
+    create_concurrently(cluster, first, revision).await?;
+    create_concurrently(cluster, last, revision).await
 }
 
-async fn create_concurrently(cluster: &Arc<Cluster>, creations: Vec<(NodeId, CreateReplica)>) -> Result<(), CallError> {
+async fn create_concurrently(
+    cluster: &Arc<Cluster>,
+    creations: Vec<(NodeId, CreateReplica)>,
+    revision: u64,
+) -> Result<(), CallError> {
     let mut creations = creations.into_iter();
     let mut in_flight = JoinSet::new();
     loop {
@@ -306,7 +370,7 @@ async fn create_concurrently(cluster: &Arc<Cluster>, creations: Vec<(NodeId, Cre
             && let Some((node, create)) = creations.next()
         {
             let cluster = cluster.clone();
-            in_flight.spawn(boxed(async move { create_one(&cluster, node, &create, 0).await }));
+            in_flight.spawn(boxed(async move { create_one(&cluster, node, &create, revision).await }));
         }
         match in_flight.join_next().await {
             None => return Ok(()),

@@ -43,7 +43,8 @@ pub async fn run(addrs: &[String], keyspace: &str, kills: u32) -> anyhow::Result
         let shards: Vec<&ShardInfo> = map.shards_of(id).collect();
         let shard = shards[kill as usize % shards.len()];
         ensure!(shard.voters().count() > 1, "shard {} has only one replica, so it cannot fail over", shard.id);
-        let shard_key = (0..).map(key).find(|key| shard.part.contains(key)).context("the shard has no keys")?;
+        let shard_key =
+            (0..).map(key).find(|key| shard.part.has_key(shard.keyspace, key)).context("the shard has no keys")?;
         rows.put(&shard_key[..], "before").await?;
         let leader = leader_of(&status, shard.id).context("the shard has no leader")?;
         let pid = i32::try_from(leader.process).ok().and_then(Pid::from_raw).context("invalid process id")?;

@@ -61,7 +61,7 @@ pub async fn with_cause<T>(
     let status = tokio::time::timeout(STATUS_TIME_MAX, client.status()).await;
     let outage = status.ok().and_then(Result::ok).and_then(|status| {
         let keyspace = status.map.as_ref()?.keyspace(&global.keyspace)?.id;
-        let has_key = |shard: &ShardInfo| key.is_none_or(|key| shard.part.contains(key));
+        let has_key = |shard: &ShardInfo| key.is_none_or(|key| shard.part.has_key(shard.keyspace, key));
         health::outage(&status, |shard| shard.keyspace == keyspace && has_key(shard))
     });
     let with_outage = |text: String| outage.map_or(text.clone(), |outage| format!("{outage} ({text})"));

@@ -7,10 +7,12 @@ mod cluster;
 mod connection;
 mod keyspaces;
 mod load;
+mod migrate;
 mod rows;
 mod server;
 mod status;
 mod terminal;
+mod tls_files;
 
 use args::{Cli, ClusterCommand, Command};
 use cluster::{access, admin, feature_level, hashing, leaders, read_mode};
@@ -107,6 +109,7 @@ async fn dispatch(cli: Cli) -> Result<Outcome, CliError> {
             Some(address) => Box::pin(backup::etcd_import::run(global, address, &args)).await,
             None => load::run(global, args).await,
         },
+        Command::Migrate(args) => Box::pin(migrate::run(global, args)).await,
         Command::Backup(args) => backup::run(global, args).await,
         Command::Restore(args) => backup::restore::run(global, args).await,
         Command::Recover(args) => backup::recover::run(global, &args),

@@ -226,6 +226,13 @@ impl Client {
         Ok((status, tail.clocks.ahead_ms.into_iter().collect()))
     }
 
+    /// Returns the listeners of the responding balancer; `None` from a node or an earlier release. For the tools of the
+    /// same release.
+    #[doc(hidden)]
+    pub async fn listeners(&self) -> Result<Option<shkv_proto::message::StatusListeners>, Error> {
+        Ok(self.status_and_tail().await?.1.listeners)
+    }
+
     /// Returns the status, and the parts that newer releases add to it.
     pub(crate) async fn status_and_tail(&self) -> Result<(StatusDone, StatusTail), Error> {
         let (inner, span) = (&self.inner, span_of(self.inner.config.deadline));

@@ -95,7 +95,7 @@ impl Inner {
         let (cluster, links_per_node) = (Some(found.map.cluster), config.links_per_node);
         // A client works with nodes of any feature level.
         let connector = Connector { role: Role::Client, cluster, credentials, links_per_node, level: Arc::new(|| 1) };
-        let view = View::new(found.map, &found.leaders, &connector, None);
+        let view = View::new(found.map, &found.leaders, &connector, &seeds, None);
         Self {
             seed: AtomicUsize::new(0),
             view: RwLock::new(Arc::new(view)),
@@ -266,7 +266,7 @@ impl Inner {
         let mut current = self.view.write();
         // A map with the same epoch is used, too: it may have newer addresses.
         if done.map.epoch >= current.routes.map().epoch {
-            *current = Arc::new(View::new(done.map, &done.leaders, &self.connector, Some(&current)));
+            *current = Arc::new(View::new(done.map, &done.leaders, &self.connector, &self.seeds, Some(&current)));
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::error::Error;
 use shkv_proto::Kind;
-use shkv_proto::message::{LeaderMode, LeaderPlacement, LeadersRequest};
+use shkv_proto::message::{LeaderMode, LeaderPlacement, LeadersRequest, PreferDomains, StatusDomains};
 
 impl Client {
     /// Returns which keyspaces have their leaders spread over the nodes, after setting the mode unless `set` is `None`.
@@ -21,5 +21,27 @@ impl Client {
     /// ```
     pub async fn leaders(&self, set: Option<LeaderMode>) -> Result<LeaderPlacement, Error> {
         self.call_balancer(Kind::Leaders, &LeadersRequest { set }).await
+    }
+
+    /// Places leaders in the first of these failure domains that can lead. An empty list ends that, as does
+    /// [`LeaderMode::Auto`]. It needs the right `admin`.
+    ///
+    /// # Errors
+    /// The same as [`Client::admin`]; [`Error::Refused`] for a domain without a node, and below feature level 6.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.prefer_domains(vec!["east".into(), "west".into()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn prefer_domains(&self, domains: Vec<String>) -> Result<(), Error> {
+        self.call_balancer(Kind::PreferDomains, &PreferDomains { domains }).await
+    }
+
+    /// Returns the preferred domains, and the round trips between domains. Only balancers report them.
+    #[doc(hidden)]
+    pub async fn domains(&self) -> Result<StatusDomains, Error> {
+        Ok(self.status_and_tail().await?.1.domains)
     }
 }

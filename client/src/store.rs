@@ -118,6 +118,15 @@ impl Store {
         find_cached()
     }
 
+    /// Returns the id of a keyspace, or `None` if the caller may try to create it. That attempt also finds a keyspace
+    /// that the cached map lacks, so the latest map is read only before a refusal.
+    async fn find_before_creation(&self, name: &str, options: &RequestOptions) -> Result<Option<KeyspaceId>, Failure> {
+        match options.caller.check_creation(name) {
+            Ok(()) => Ok(self.local.routes()?.map().keyspace(name).map(|keyspace| keyspace.id)),
+            Err(refusal) => self.find_keyspace(name, options).await?.ok_or(refusal).map(Some),
+        }
+    }
+
     /// Returns the id of a keyspace, and creates it with `shards` hash-partitioned shards if it does not exist.
     pub async fn ensure_hashed(
         &self,
@@ -138,10 +147,9 @@ impl Store {
         replicas: u32,
         options: &RequestOptions,
     ) -> Result<KeyspaceId, Failure> {
-        if let Some(found) = self.find_keyspace(name, options).await? {
+        if let Some(found) = self.find_before_creation(name, options).await? {
             return Ok(found);
         }
-        options.caller.check_creation(name)?;
         let command = Admin::CreateKeyspace { name: name.to_owned(), replicas, shards: shards() };
         match self.admin_until(command, AdminOptions::default(), options.deadline).await {
             Ok(_) | Err(Failure::Refusal { code: RefusalCode::Exists, .. }) => self.keyspace(name, options).await,
@@ -159,10 +167,9 @@ impl Store {
         if !self.has(Feature::AutoSharding) {
             return self.ensure_hashed(name, SHARDS_DEFAULT, replicas, options).await; // it could not be split
         }
-        if let Some(found) = self.find_keyspace(name, options).await? {
+        if let Some(found) = self.find_before_creation(name, options).await? {
             return Ok(found);
         }
-        options.caller.check_creation(name)?;
         loop {
             match self.balancer().edit_map(&mut |editor| editor.create_growing(name, replicas)).await {
                 Ok(()) | Err(Failure::Refusal { code: RefusalCode::Exists, .. }) => {

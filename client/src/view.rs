@@ -2,6 +2,7 @@
 //! to nodes whose addresses are unchanged are kept.
 
 use parking_lot::Mutex;
+use shkv_net::addr;
 use shkv_net::link::Link;
 use shkv_net::pool::{Connector, NodeLinks};
 use shkv_proto::ids::{NodeId, ShardId};
@@ -47,7 +48,13 @@ pub(crate) struct Peer {
 
 impl View {
     /// Creates the view of `map`. Reuses connections and cached leaders of the view `before`.
-    pub(crate) fn new(map: Map, leaders: &[(ShardId, NodeId)], connector: &Connector, before: Option<&Self>) -> Self {
+    pub(crate) fn new(
+        map: Map,
+        leaders: &[(ShardId, NodeId)],
+        connector: &Connector,
+        seeds: &[Link],
+        before: Option<&Self>,
+    ) -> Self {
         let mut peers = BTreeMap::new();
         for info in &map.nodes {
             let addrs: Vec<String> = std::iter::once(&info.addr).chain(&info.addr_outside).cloned().collect();
@@ -66,7 +73,10 @@ impl View {
             });
             peers.insert(info.id, peer);
         }
-        let routes = Routes::new(map, before.map(|view| &view.routes));
+        // The machines that a client was given are the only sign of where it runs.
+        let is_of_seed = |addr: &String| seeds.iter().any(|seed| addr::split(seed.addr()).0 == addr::split(addr).0);
+        let near = peers.values().filter(|peer| peer.addrs.iter().any(is_of_seed)).map(|peer| peer.node).collect();
+        let routes = Routes::new(map, before.map(|view| &view.routes)).with_near(near);
         // `leaders` overrides the cached leaders: it is newer, and a map is fetched when a cached leader was wrong.
         for (shard, node) in leaders {
             routes.note_leader(*shard, *node);

@@ -88,7 +88,7 @@ mod tests {
     fn number_and_size_of_announcements_are_limited() {
         let table = Announcements::default();
         let from = announcer(1);
-        let last = (1..100).rev().map(|process| exchange(&table, process, &from, 0)).last().unwrap();
+        let last = (1..300).rev().map(|process| exchange(&table, process, &from, 0)).last().unwrap();
         assert_eq!(last, Vec::from_iter((1..=ANNOUNCEMENTS_MAX as u64).map(|process| (process, true))));
         assert!(table.exchange(&[0; ANNOUNCEMENT_BYTES_MAX + 1], &from, 0).is_err());
         assert!(table.exchange(&[1], &from, 0).is_err());

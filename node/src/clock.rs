@@ -1,11 +1,10 @@
 //! The node's monotonic clock, by which leases are measured, and the time of day of a shard, by which its rows expire.
 
 use parking_lot::Mutex;
-use shkv_net::platform;
+use shkv_net::{agreed_time, platform};
+use shkv_proto::limits::SHARD_CLOCK_SLOWDOWN;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-
-/// A shard clock that is ahead of the time of day runs slower by 1/16: a lead of one hour disappears in 16 hours.
-const AHEAD_SLOWDOWN: u64 = 16;
 
 /// A clock that counts nanoseconds since the node started, including time in which the system was suspended.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +28,7 @@ impl Clock {
 
 /// The time of day of a shard between two log entries that set its clock.
 ///
-/// The shard clock is monotonic, so it is ahead of the time of day after a leader's system clock was set back. The shard clock must keep
+/// The shard clock is monotonic, so it is ahead of the time of day after most system clocks were set back. The shard clock must keep
 /// running while it is ahead. Otherwise a row that expires in 3 seconds would exist until the time of day has caught up.
 #[derive(Debug, Default)]
 pub struct ShardTime {
@@ -40,10 +39,16 @@ pub struct ShardTime {
 }
 
 impl ShardTime {
+    /// Returns the time of day and the shard's time, if the shard was ahead at the last call of [`ShardTime::now_ms`].
+    #[must_use]
+    pub fn skipped_ms(&self, clock_ms: u64) -> Option<Range<u64>> {
+        self.is_ahead.load(Ordering::Relaxed).then(|| agreed_time::now_ms()..self.now_ms(clock_ms))
+    }
+
     /// Returns the time in milliseconds since 1970. It is at least `clock_ms`, the value to which the log last set the shard clock.
     #[must_use]
     pub fn now_ms(&self, clock_ms: u64) -> u64 {
-        let unix_ms = platform::unix_time().as_millis() as u64;
+        let unix_ms = agreed_time::now_ms();
         if clock_ms <= unix_ms && !self.is_ahead.load(Ordering::Relaxed) {
             return unix_ms;
         }
@@ -54,7 +59,7 @@ impl ShardTime {
         let mut reference = self.reference.lock();
         let now = |(clock, at): (u64, u64)| {
             let elapsed = boot_ms.saturating_sub(at);
-            clock.saturating_add(elapsed - elapsed / AHEAD_SLOWDOWN)
+            clock.saturating_add(elapsed - elapsed / SHARD_CLOCK_SLOWDOWN)
         };
         if now(*reference) < clock_ms {
             *reference = (clock_ms, boot_ms);

@@ -5,6 +5,7 @@
 //! Some of these frames are large, and use the connection for entries: a link with a wrong MTU passes only small packets.
 
 use crate::peers::Peers;
+use crate::round_trips::RoundTrips;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
@@ -30,6 +31,7 @@ const FULL_MESH_NODES_MAX: usize = 16;
 /// The contacts of a node with its peers.
 #[derive(Debug, Default)]
 pub struct Contacts {
+    pub round_trips: RoundTrips,
     /// For each node that has connected.
     received: Mutex<BTreeMap<NodeId, Received>>,
     monitored: Mutex<BTreeMap<NodeId, Contact>>,
@@ -106,6 +108,8 @@ impl Contacts {
     }
 
     fn end_interval(&self, peers: &Peers) {
+        peers.clocks.end_interval();
+        let pinged = self.round_trips.measure(&peers.opened(), &peers.clocks);
         let mut monitored = self.monitored.lock();
         for (node, contact) in monitored.iter_mut() {
             let received = self.received_from(*node);
@@ -119,7 +123,9 @@ impl Contacts {
             let works = level_of(peers, *node).is_some_and(|level| has_received || !Feature::NodeDetails.is_in(level));
             contact.has_worked |= works;
             contact.silent_intervals = if works { 0 } else { contact.silent_intervals.saturating_add(1) };
-            peers.probe(*node);
+            if !pinged.contains(node) {
+                peers.probe(*node);
+            }
             // A peer that has just returned waits for the first large probe, too.
             contact.large_probe_in = contact.large_probe_in.saturating_sub(1);
             let is_due = contact.large_probe_in == 0 || contact.small_intervals > LARGE_PROBE_INTERVALS;

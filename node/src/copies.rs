@@ -1,9 +1,10 @@
-//! What the backups and reshards that read from a node share: memory for changed keys, and a part of its time. Pure.
+//! What the backups and reshards that read from a node share: memory for changed keys, and a part of its time.
 
 use crate::rows::changed_keys::KeyMemory;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// While a node serves clients, it reads pages for at most one part in this many of its time.
 const TIME_DIVISOR: u64 = 2;
@@ -13,7 +14,7 @@ const PAUSE_MAX: u64 = 400_000_000;
 const IDLE_REQUESTS_MAX: u64 = 8;
 
 /// The state of all copies from a node. Pauses count only the node's own work, and pass while a page is in flight.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Copies {
     /// The memory of changed keys.
     pub key_memory: KeyMemory,
@@ -21,9 +22,26 @@ pub struct Copies {
     paused_until: AtomicU64,
     /// The node's number of requests at the last page.
     requests: AtomicU64,
+    turns: Semaphore,
 }
 
 impl Copies {
+    /// Creates the state of a node with this number of shard threads.
+    pub fn new(threads: usize) -> Self {
+        Self {
+            key_memory: KeyMemory::default(),
+            paused_until: AtomicU64::new(0),
+            requests: AtomicU64::new(0),
+            turns: Semaphore::new(threads),
+        }
+    }
+
+    /// Waits until fewer pages of reshards are being read than the node has shard threads. All targets of a split read
+    /// from one node. With a thread for each, they would take its processors from heartbeats and the log.
+    pub async fn turn(&self) -> SemaphorePermit<'_> {
+        self.turns.acquire().await.expect("the semaphore is never closed")
+    }
+
     /// Returns how long the next page must wait.
     pub fn pause(&self, now: u64) -> Option<Duration> {
         let until = self.paused_until.load(Ordering::Relaxed);
@@ -46,7 +64,7 @@ mod tests {
 
     #[test]
     fn pause_counts_the_work_of_a_busy_node() {
-        let copies = Copies::default();
+        let copies = Copies::new(1);
         copies.record_page(0..10, 1, false);
         assert_eq!(copies.pause(10), None, "the node is idle");
         copies.record_page(10..20, 100, false);

@@ -4,14 +4,17 @@
 //! connection that works or was opened recently.
 
 use crate::level::Levels;
+use crate::peer_clocks::PeerClocks;
 use crate::replica::{DropReason, Outgoing};
+use crate::round_trips::{ping, responds_to_pings};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use shkv_net::access::Keyring;
+use shkv_net::distance::PeerTime;
 use shkv_net::link::Link;
-use shkv_net::pool::{Connector, NodeLinks, Pool};
-use shkv_net::session::{ConnectOptions, LARGE_PACKET_BYTES};
+use shkv_net::pool::{Connector, LinksByNode, NodeLinks, Pool};
+use shkv_net::session::ConnectOptions;
 use shkv_proto::codec;
 use shkv_proto::message::{RaftMessage, Role};
 use shkv_proto::{ClusterId, Frame, Header, Kind, NodeId};
@@ -31,7 +34,7 @@ const FRAME_DATA_BYTES: usize = 2 << 20;
 const HEAD_BYTES_ESTIMATE: usize = 64;
 /// Minimum time for a connection attempt before another address is tried. Balancers send addresses up to 20 times a second. If two of
 /// them use different addresses for a node, no attempt would complete without this limit.
-const CONNECT_TIME_MIN: Duration = Duration::from_secs(1);
+const CONNECT_TIME_MIN: PeerTime = PeerTime::new(Duration::from_secs(1), 5);
 
 /// The other nodes of the cluster.
 ///
@@ -41,6 +44,8 @@ const CONNECT_TIME_MIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Peers {
     me: NodeId,
+    /// Their clocks.
+    pub clocks: Arc<PeerClocks>,
     /// The secrets of the cluster; `None` if the cluster is open.
     keyring: Option<Arc<Keyring>>,
     pool: Pool,
@@ -61,7 +66,13 @@ impl Peers {
     pub fn new(me: NodeId, cluster: Option<ClusterId>, keyring: Option<Arc<Keyring>>, levels: Arc<Levels>) -> Self {
         let (credentials, level) = (keyring.clone().into(), Arc::new(move || levels.cluster()));
         let connector = Connector { role: Role::Node(me), cluster, credentials, links_per_node: 1, level };
-        Self { me, keyring, pool: Pool::default(), inner: Mutex::new(PeerAddrs { connector, addrs: BTreeMap::new() }) }
+        Self {
+            me,
+            clocks: Arc::default(),
+            keyring,
+            pool: Pool::default(),
+            inner: Mutex::new(PeerAddrs { connector, addrs: BTreeMap::new() }),
+        }
     }
 
     /// Returns the secrets that authenticate this node and its peers.
@@ -111,9 +122,25 @@ impl Peers {
         let Some(links) = self.links(node) else {
             return messages.iter().for_each(|message| on_dropped(&message.head, DropReason::Disconnected));
         };
-        let urgent: Vec<Outgoing> = messages.extract_if(.., |message| message.is_heartbeat_or_vote()).collect();
+        let mut urgent: Vec<Outgoing> = messages.extract_if(.., |message| message.is_heartbeat_or_vote()).collect();
+        self.read_clock_before_votes(node, links.heartbeat_link(), &mut urgent);
         send_frames(links.heartbeat_link(), &urgent, &mut on_dropped);
         send_frames(links.link(0), &messages, &mut on_dropped);
+    }
+
+    /// Takes the requests for votes from `messages` if the peer's clock is not known, and sends them after a ping. A node
+    /// that starts with a wrong clock thus knows the clocks of its voters before it leads. Raft repeats lost requests.
+    fn read_clock_before_votes(&self, node: NodeId, link: &Link, messages: &mut Vec<Outgoing>) {
+        if !messages.iter().any(Outgoing::requests_vote) || self.clocks.knows(node) || !responds_to_pings(link) {
+            return;
+        }
+        let requests: Vec<Outgoing> = messages.extract_if(.., |message| message.requests_vote()).collect();
+        let sender = link.clone();
+        ping(node, link, self.clocks.clone(), move |round_trip| {
+            if round_trip.is_some() {
+                send_frames(&sender, &requests, &mut |_, _| {});
+            }
+        });
     }
 
     /// Sends the tail of a [`Kind::AppendEntries`] frame to a node.
@@ -134,10 +161,9 @@ impl Peers {
 
     /// Like [`Peers::probe`], with a frame that fills a packet, on the connection for entries. Returns whether it was sent.
     pub fn probe_with_large_frame(&self, node: NodeId) -> bool {
-        static PADDING: [u8; LARGE_PACKET_BYTES] = [0; LARGE_PACKET_BYTES];
         let no_messages = codec::encode(&Heads(&[])).unwrap_or_default();
-        let frame = Frame::new(Header::new(Kind::Raft), no_messages, &PADDING[..]);
-        self.links(node).is_some_and(|links| links.link(0).send_one_way(&frame, PROBE_BACKLOG_BYTES_MAX))
+        let frame = Frame::new(Header::new(Kind::Raft), no_messages, Bytes::new());
+        self.links(node).is_some_and(|links| links.link(0).send_padded(frame, PROBE_BACKLOG_BYTES_MAX))
     }
 
     /// Connects to nodes before messages are sent, because messages sent while a connection is down are dropped.
@@ -146,6 +172,11 @@ impl Peers {
         for link in links {
             let _ = link.connected(deadline).await; // Raft repeats messages to a peer that is unreachable now
         }
+    }
+
+    /// Returns the connections that were opened so far.
+    pub fn opened(&self) -> Arc<LinksByNode> {
+        self.pool.nodes()
     }
 
     /// Returns the nodes to which the connection is lost.
@@ -172,7 +203,7 @@ impl Peers {
         let inner = self.inner.lock();
         let addr = inner.addrs.get(&node)?;
         if let Some(links) = self.pool.get(node)
-            && (links.links_up() > 0 || links.addr == *addr || links.opened.elapsed() < CONNECT_TIME_MIN)
+            && (links.links_up() > 0 || links.addr == *addr || links.opened.elapsed() < CONNECT_TIME_MIN.get())
         {
             return Some(links);
         }

@@ -306,6 +306,12 @@ impl ReplicaView {
         Some(NodeId(self.leader.load(Ordering::Relaxed))).filter(|node| node.0 != 0)
     }
 
+    /// Returns whether a key is in the shard's part.
+    #[must_use]
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.part.has_key(self.keyspace(), key)
+    }
+
     /// Checks that the shard serves a key.
     ///
     /// # Errors
@@ -313,7 +319,7 @@ impl ReplicaView {
     pub fn check_owns_key(&self, keyspace: KeyspaceId, key: &[u8], epoch: Epoch) -> Result<(), Failure> {
         check_key(key)?;
         self.check_serves(keyspace, epoch)?;
-        if self.part.contains(key) { Ok(()) } else { Err(Failure::WrongShard { epoch }) }
+        if self.has_key(key) { Ok(()) } else { Err(Failure::WrongShard { epoch }) }
     }
 
     /// Checks that a row of a backup belongs to the shard.
@@ -322,7 +328,7 @@ impl ReplicaView {
     /// A refusal for an invalid key; [`Failure::WrongShard`].
     pub fn check_restored_key(&self, keyspace: KeyspaceId, key: &[u8], epoch: Epoch) -> Result<(), Failure> {
         check_key(key)?;
-        let is_in_shard = keyspace == self.keyspace() && !self.is_retired() && self.part.contains(key);
+        let is_in_shard = keyspace == self.keyspace() && !self.is_retired() && self.has_key(key);
         if is_in_shard { Ok(()) } else { Err(Failure::WrongShard { epoch }) }
     }
 

@@ -46,8 +46,24 @@ impl Room {
     /// Admits a valid write to a shard.
     ///
     /// # Errors
-    /// The refusal of a limit, or a failure to read a row.
+    /// The refusal of a limit, or a failure to read a row; [`Failure::Busy`] instead if the rows may be outdated.
     pub async fn check(
+        self,
+        space: &Arc<DiskSpace>,
+        replica_view: &Arc<ReplicaView>,
+        frame: &Frame,
+    ) -> Result<(), Failure> {
+        // A new leader may not have applied the row that the write replaces. Without any space it may never do so.
+        let is_catching_up = replica_view.term().is_none() && self.disk.as_ref().is_none_or(|disk| disk.has_margin);
+        match self.check_rows(space, replica_view, frame).await {
+            Err(_) if is_catching_up => {
+                Err(Failure::Busy { retry_after_ms: 20, text: "the new leader has not applied its log yet".into() })
+            }
+            checked => checked,
+        }
+    }
+
+    async fn check_rows(
         self,
         space: &Arc<DiskSpace>,
         replica_view: &Arc<ReplicaView>,
@@ -92,7 +108,7 @@ impl Room {
     ) -> Result<Result<(), Failure>, E> {
         let mut error = None;
         let admitted = admit(frame, self, |key| {
-            if error.is_some() || !(replica_view.part.contains(key) || HiddenRow::Outcome.has_key(key)) {
+            if error.is_some() || !(replica_view.has_key(key) || HiddenRow::Outcome.has_key(key)) {
                 return Stored::Elsewhere;
             }
             read(key).map_err(|failed| error = Some(failed)).ok().flatten().unwrap_or(Stored::Nothing)

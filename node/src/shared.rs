@@ -115,6 +115,8 @@ pub struct Shared {
     txn_numbers: AtomicU64,
     /// Number of frames received, except Raft messages of other nodes.
     client_frames: AtomicU64,
+    /// The number of those frames that came from clients without a balancer.
+    pub direct_requests: AtomicU64,
     /// Number of reads that were answered without a socket.
     #[cfg(debug_assertions)]
     pub direct_reads: AtomicU64,
@@ -180,12 +182,13 @@ impl Shared {
             retired: CancellationToken::new(),
             replica_guards: ReplicaGuards::default(),
             reshard_targets: ReshardTargets::default(),
-            copies: Copies::default(),
+            copies: Copies::new(owners.len()),
             write_pause: WritePause::default(),
             snapshot_queues: SnapshotQueues::default(),
             txns: Mutex::default(),
             txn_numbers: AtomicU64::new(1),
             client_frames: AtomicU64::new(0),
+            direct_requests: AtomicU64::new(0),
             #[cfg(debug_assertions)]
             direct_reads: AtomicU64::new(0),
             watchers: AtomicU64::new(0),

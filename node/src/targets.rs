@@ -1,8 +1,10 @@
 //! Reshard targets on this node: shards that copy rows from source shards and then take over from them, with their progress.
 
 use parking_lot::Mutex;
+use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::ShardId;
+use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::message::{CopyShardsDone, FetchRowsDone};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ const COPIES_MAX: usize = 1;
 const COPY_EVERY: Duration = Duration::from_millis(100);
 /// How long a target counts as ready after it has received all changes of a source. The round-trip time of the request is added, because a
 /// target always lags behind a distant source by that time.
-const READY_WITHIN: Duration = Duration::from_millis(400);
+const READY_WITHIN: PeerTime = PeerTime::new(Duration::from_millis(400), 4);
 /// Time within which a target that has all rows must gain on the writers.
 const GAIN_WITHIN: Duration = Duration::from_secs(10);
 /// Number of times that the rows of a source are copied again before that counts as an error.
@@ -115,6 +117,8 @@ struct SourceProgress {
     rows_copied: u64,
     rows_total: u64,
     restarts: u32,
+    /// How far its clock was ahead of the time of day at its last page.
+    clock_lead_ms: Option<u64>,
     /// While only changes are missing: their number of revisions at the last comparison, and the time of that.
     lag: Option<(u64, Instant)>,
     /// Whether the lag had not shrunk at that comparison.
@@ -152,7 +156,7 @@ impl TargetProgress {
         let has_all_rows = done.progress.copied_before.is_none();
         let lag = done.revision.saturating_sub(done.progress.upto);
         if has_all_rows && lag == 0 {
-            progress.caught_up_until = Some(now + READY_WITHIN + now.saturating_duration_since(requested_at));
+            progress.caught_up_until = Some(now + READY_WITHIN.get() + now.saturating_duration_since(requested_at));
         }
         if !has_all_rows || lag == 0 {
             progress.lag = None;
@@ -160,6 +164,11 @@ impl TargetProgress {
         } else if progress.lag.is_none_or(|(_, compared_at)| now >= compared_at + GAIN_WITHIN) {
             progress.is_outrun = progress.lag.replace((lag, now)).is_some_and(|(before, _)| lag >= before);
         }
+    }
+
+    /// Records how far the clock of a source is ahead of the time of day.
+    pub fn record_clock_lead(&self, from: ShardId, lead_ms: u64) {
+        self.from.lock().entry(from).or_default().clock_lead_ms = Some(lead_ms);
     }
 
     /// Records that all rows of a source are copied again.
@@ -179,14 +188,27 @@ impl TargetProgress {
     pub fn status(&self, now: Instant) -> CopyShardsDone {
         let all = self.from.lock();
         let is_caught_up = |progress: &SourceProgress| progress.caught_up_until.is_some_and(|until| now <= until);
+        let clocks = differing_clocks(&all);
         CopyShardsDone {
             rows_scanned: self.rows_before + all.values().map(|progress| progress.rows_copied).sum::<u64>(),
             rows_total: all.values().map(|progress| progress.rows_total).sum(),
-            is_ready: !all.is_empty() && all.values().all(is_caught_up),
+            is_ready: !all.is_empty() && all.values().all(is_caught_up) && clocks.is_none(),
             is_open: false,
-            error: all.iter().find_map(|(shard, it)| Some(format!("shard {shard}: {}", it.problem()?))),
+            error: all.iter().find_map(|(shard, it)| Some(format!("shard {shard}: {}", it.problem()?))).or(clocks),
         }
     }
+}
+
+/// Returns why the sources cannot be merged, if their clocks differ: the target takes the latest one.
+fn differing_clocks(sources: &BTreeMap<ShardId, SourceProgress>) -> Option<String> {
+    let leads = || sources.iter().filter_map(|(shard, source)| Some((source.clock_lead_ms?, shard)));
+    let ((least_ms, behind), (most_ms, ahead)) = (leads().min()?, leads().max()?);
+    (most_ms - least_ms > SHARD_CLOCK_LEAD_MS_MAX).then(|| {
+        let seconds = (most_ms - least_ms) / 1_000;
+        format!(
+            "the clock of shard {ahead} is {seconds} s ahead of that of shard {behind}, whose rows would expire early"
+        )
+    })
 }
 
 #[cfg(test)]

@@ -108,8 +108,12 @@ features! {
 
     SnapshotBackups = 6, Users, "backups that end under any writes, with bounded size and a metric of their age," need;
     SnapshotPauses = 6, Members, "a pause of the sender after a refused snapshot" needs;
+    ExpiryCounts = 6, Members, "counts of expiring rows" need;
     ShortBlocks = 6, Members, "blocks without their last key" need;
     ExpiryBlocks = 6, Members, "an expiry index in blocks" needs;
+    RoundTrips = 6, Members, "measured round trips" need;
+    PreferredDomains = 6, Users, "preferred domains for leaders" need;
+    Slots = 6, Users, "failover of Redis Cluster clients, and keyspaces with slots," need;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

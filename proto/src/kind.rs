@@ -181,6 +181,8 @@ kinds! {
     SetQuota = 45: Quotas, Anyone(Admin), Command, Slow;
     /// Publishes a balancer's listeners, and reads those of the others.
     Announce = 46: Discovery, Members, Command, Slow;
+    /// Measures the round trip to a node.
+    Ping = 47: RoundTrips, Nodes, Query, Slow;
     /// Raft messages of many shards, without a response.
     Raft = 48: Rows, Nodes, OneWay, Slow;
     /// Start of a snapshot stream.
@@ -199,6 +201,8 @@ kinds! {
     AppendEntries = 55: Rows, Nodes, OneWay, Slow;
     /// Lists, records and revokes access tokens.
     Access = 56: AccessTokens, Anyone(Admin), Command, Slow;
+    /// Sets the failure domains in which leaders are placed. Repeating it has no further effect.
+    PreferDomains = 57: PreferredDomains, Anyone(Admin), Query, Slow;
     /// Atomic operations on one row.
     Change = 60: Changes, Anyone(Key), Write(IdInChange), Prompt;
     /// Reads a row with its expiry.

@@ -29,4 +29,4 @@ pub use feature::Feature;
 pub use frame::{Frame, Header, Kind};
 pub use ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId, SnapshotId};
 pub use routing::map::Map;
-pub use routing::{hashing, map, merge, partition, repartition, ring, route};
+pub use routing::{hashing, map, merge, partition, repartition, ring, route, slots};

@@ -50,6 +50,11 @@ pub const MERGED_SHARDS_MAX: usize = 128;
 pub const COUNT_ROWS_MAX: usize = 200_000;
 /// Number of rows that a range delete removes in one step.
 pub const REMOVED_ROWS_MAX: usize = 2_000;
+/// Time by which a shard clock may be ahead of the time of day, or of another shard's, before operations that would lose
+/// rows by the difference are refused.
+pub const SHARD_CLOCK_LEAD_MS_MAX: u64 = 5_000;
+/// A shard clock that is ahead of the time of day runs slower by 1/16: a lead of one hour disappears in 16 hours.
+pub const SHARD_CLOCK_SLOWDOWN: u64 = 16;
 /// Maximum length of the name of a node or a keyspace.
 pub const NAME_BYTES_MAX: usize = 128;
 /// Maximum number of nodes in a map.
@@ -144,4 +149,5 @@ impl Limits {
 /// Maximum size of an [`Announcement`](crate::message::Announcement).
 pub const ANNOUNCEMENT_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of announcements that a node relays.
-pub const ANNOUNCEMENTS_MAX: usize = 64;
+pub const ANNOUNCEMENTS_MAX: usize = 256;
+const _: () = assert!(HEAD_BYTES_MAX > ANNOUNCEMENTS_MAX * (ANNOUNCEMENT_BYTES_MAX + 1));

@@ -129,6 +129,17 @@ pub const REDIS_CURSORS: &str = "redis-cursors";
 pub const REDIS_FUNCTIONS: &str = "redis-functions";
 /// The keyspace in which the balancers take turns at busy Redis keys.
 pub const REDIS_TURNS: &str = "redis-turns";
+/// Keyspaces that hold the Redis databases 0 to 15. All but `default` are created at their first write.
+pub const REDIS_DATABASES: [&str; 16] = [
+    "default", "db1", "db2", "db3", "db4", "db5", "db6", "db7", "db8", "db9", "db10", "db11", "db12", "db13", "db14",
+    "db15",
+];
+
+/// Returns whether Redis clients use the keyspace with this name.
+#[must_use]
+pub fn is_used_by_redis(name: &str) -> bool {
+    REDIS_DATABASES.contains(&name) || [REDIS_CHANNELS, REDIS_CURSORS, REDIS_FUNCTIONS, REDIS_TURNS].contains(&name)
+}
 
 #[cfg(test)]
 mod tests {

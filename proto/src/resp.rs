@@ -1,4 +1,6 @@
 //! Client side of RESP2, the protocol of Redis: encodes commands, and decodes the elements of replies. Pure.
+//!
+//! Of RESP3 it decodes what `CLIENT TRACKING` needs: nulls, and maps and pushes as arrays.
 
 use bytes::{Buf, Bytes, BytesMut};
 use std::io::Write;
@@ -61,6 +63,9 @@ pub fn take_element(input: &mut BytesMut) -> Result<Option<Element>, MalformedRe
         }
         b'-' => Element::Error(String::from_utf8_lossy(text).into_owned()),
         b':' => Element::Integer(number()?),
+        b'_' => Element::Null,
+        b'>' => Element::Array(usize::try_from(number()?).map_err(|_| malformed())?),
+        b'%' => Element::Array(usize::try_from(number()?).map_err(|_| malformed())?.saturating_mul(2)),
         b'$' | b'*' => match (usize::try_from(number()?), kind) {
             (Err(_), _) if text == b"-1" => Element::Null,
             (Ok(count), b'*') => Element::Array(count),

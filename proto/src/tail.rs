@@ -6,11 +6,11 @@
 use crate::Feature;
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
-use crate::ids::KeyspaceId;
+use crate::ids::{KeyspaceId, NodeId};
 use crate::message::{
     AdminOptions, HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeKeyspaces, NodeLoad,
-    NodeNotice, NodeStorage, PartitionRule, Quota, StatusClocks, StatusHistories, StatusKeyspaces, StatusLoads,
-    StatusNotices, StatusProblems, StatusReshards, StatusSeparators, StatusStorage,
+    NodeNotice, NodeStorage, PartitionRule, Quota, StatusClocks, StatusDomains, StatusHistories, StatusKeyspaces,
+    StatusListeners, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators, StatusStorage,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -70,6 +70,10 @@ pub struct StatusTail {
     pub warnings: StatusProblems,
     /// Rows and their disk space; since level 5.
     pub storage: StatusStorage,
+    /// Preferred domains and round trips; since level 6.
+    pub domains: StatusDomains,
+    /// The listeners for Redis and etcd clients; `None` before level 6.
+    pub listeners: Option<StatusListeners>,
 }
 
 impl StatusTail {
@@ -78,8 +82,20 @@ impl StatusTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { clocks, reshards, loads, notices, separators, problems, histories, keyspaces, warnings, storage } =
-            self;
+        let Self {
+            clocks,
+            reshards,
+            loads,
+            notices,
+            separators,
+            problems,
+            histories,
+            keyspaces,
+            warnings,
+            storage,
+            domains,
+            listeners,
+        } = self;
         let mut tail = Encoder::default();
         tail.push(Some(clocks))?;
         tail.push(Some(reshards))?;
@@ -91,6 +107,8 @@ impl StatusTail {
         tail.push(problems.as_ref().map(|_| keyspaces))?;
         tail.push(problems.as_ref().map(|_| warnings))?;
         tail.push(problems.as_ref().map(|_| storage))?;
+        tail.push(problems.as_ref().map(|_| domains))?;
+        tail.push(listeners.as_ref())?;
         Ok(tail.bytes)
     }
 
@@ -109,6 +127,8 @@ impl StatusTail {
             keyspaces: parts.next().unwrap_or_default(),
             warnings: parts.next().unwrap_or_default(),
             storage: parts.next().unwrap_or_default(),
+            domains: parts.next().unwrap_or_default(),
+            listeners: parts.next(),
         }
     }
 }
@@ -203,6 +223,12 @@ pub struct HeartbeatDoneTail {
     pub short_histories: Vec<KeyspaceId>,
     /// Its rows and their disk space; since level 5.
     pub storage: Option<NodeStorage>,
+    /// Its round trips to other nodes, in microseconds; since level 6.
+    pub round_trips_us: Option<Vec<(NodeId, u32)>>,
+    /// The number of requests that it has received from clients without a balancer; since level 6.
+    pub direct_requests: Option<u64>,
+    /// How far the latest clock of its shards is ahead of the time of day, in milliseconds; since level 6.
+    pub shard_clock_lead_ms: Option<u64>,
 }
 
 impl HeartbeatDoneTail {
@@ -211,7 +237,20 @@ impl HeartbeatDoneTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { levels, load, notice, details, history, keyspaces, capacity, short_histories, storage } = self;
+        let Self {
+            levels,
+            load,
+            notice,
+            details,
+            history,
+            keyspaces,
+            capacity,
+            short_histories,
+            storage,
+            round_trips_us,
+            direct_requests,
+            shard_clock_lead_ms,
+        } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
         tail.push(load.as_ref())?;
@@ -223,6 +262,9 @@ impl HeartbeatDoneTail {
             tail.push(Some(capacity))?;
             tail.push(Some(short_histories))?;
             tail.push(storage.as_ref())?;
+            tail.push(round_trips_us.as_ref())?;
+            tail.push(direct_requests.as_ref())?;
+            tail.push(shard_clock_lead_ms.as_ref())?;
         } else {
             tail.push(capacity.as_ref())?;
         }
@@ -244,6 +286,9 @@ impl HeartbeatDoneTail {
             capacity: if has_optional_capacity(levels) { parts.next().flatten() } else { parts.next() },
             short_histories: parts.next().unwrap_or_default(),
             storage: parts.next(),
+            round_trips_us: parts.next(),
+            direct_requests: parts.next(),
+            shard_clock_lead_ms: parts.next(),
         }
     }
 }

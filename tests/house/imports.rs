@@ -179,6 +179,8 @@ const NODE_PARTS: [(usize, &[&str]); 13] = [
             "snapshot_queues",
             "peers",
             "contacts",
+            "round_trips",
+            "peer_clocks",
             "copies",
             "read_mode",
             "replica_view",

@@ -7,8 +7,10 @@ use crate::status::{Code, Status};
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
+use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
 use shkv_net::access::{AccessCheck, Keyring, Proof};
+use shkv_net::distance::PeerTime;
 use shkv_net::tls::WebClient;
 use shkv_proto::Feature;
 use shkv_proto::access::{Caller, Rights};
@@ -22,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Timeout of each request to the shard; the same as etcd's.
-const TIMEOUT: Duration = Duration::from_secs(7);
+const TIMEOUT: PeerTime = PeerTime::new(Duration::from_secs(7), 24);
 /// The term that clients see. It is constant, because Patroni distrusts a term that falls, as it would after a restore.
 pub(crate) const TERM: u64 = 2;
 
@@ -87,6 +89,11 @@ impl Peer {
     }
 }
 
+/// Returns the id of the etcd cluster that a keyspace appears as.
+pub(crate) fn cluster_id(cluster: shkv_proto::ClusterId, keyspace: &str) -> u64 {
+    keyspace.bytes().fold(cluster.0 as u64, |id, byte| id.wrapping_mul(31) ^ u64::from(byte))
+}
+
 /// A call whose client is authenticated, and has some right in the keyspace.
 #[derive(Clone)]
 pub(crate) struct Call {
@@ -111,7 +118,7 @@ impl Call {
         if store.routes().map().keyspace(name).is_none() || !store.has(Feature::Etcd) {
             Box::pin(create_keyspace(&peer.server, name, may_create, access.as_ref())).await?;
         }
-        let routes = store.routes_without_swap(name, RequestOptions::within(TIMEOUT).deadline).await?;
+        let routes = store.routes_without_swap(name, RequestOptions::within(TIMEOUT.get()).deadline).await?;
         let map = routes.map();
         let keyspace = map.keyspace(name).ok_or(Status::LEADER_CHANGED)?.id;
         if map.shards_of(keyspace).nth(1).is_some() {
@@ -119,7 +126,7 @@ impl Call {
             return Err(Status::own(Code::FailedPrecondition, text));
         }
         let shard = EtcdShard { server: peer.server.clone(), keyspace, resolved_at: map.epoch, may_create };
-        let cluster_id = name.bytes().fold(map.cluster.0 as u64, |id, byte| id.wrapping_mul(31) ^ u64::from(byte));
+        let cluster_id = cluster_id(map.cluster, name);
         let call = Self { shard, name: name.to_owned(), access, cluster_id };
         call.check_valid()?; // only now, because the revoked tokens are read together with the map
         Ok(call)
@@ -206,7 +213,7 @@ async fn create_keyspace(
     may_create: bool,
     access: Option<&AccessCheck>,
 ) -> Result<(), Status> {
-    let (store, options) = (&server.store, RequestOptions::within(TIMEOUT));
+    let (store, options) = (&server.store, RequestOptions::within(TIMEOUT.get()));
     store.catch_up(&options).await?;
     check_valid(access)?;
     Feature::Etcd.check(store.balancer().level()).map_err(|refusal| Status::own(Code::Unavailable, refusal))?;
@@ -229,7 +236,7 @@ pub(crate) struct EtcdShard {
 
 impl EtcdShard {
     fn options(&self) -> RequestOptions {
-        RequestOptions { resolved_at: Some(self.resolved_at), ..RequestOptions::within(TIMEOUT) }
+        RequestOptions { resolved_at: Some(self.resolved_at), ..RequestOptions::within(TIMEOUT.get()) }
     }
 
     /// Runs a command once, however often it must be sent.
@@ -240,7 +247,10 @@ impl EtcdShard {
 
     /// Like [`EtcdShard::write`], but leaves the command's error in the result.
     pub(crate) async fn try_write(&self, command: &EtcdCommand<'_>) -> Result<EtcdWriteDone, Status> {
-        let write = async || self.server.store.etcd_write(self.keyspace, command, &self.options()).await;
+        let write = async || {
+            let done = self.server.store.etcd_write(self.keyspace, command, &self.options()).await;
+            done.inspect(|done| self.server.note_revision(self.keyspace, done.revision))
+        };
         let done = write().await?;
         if done.error != Some(EtcdError::NotEnabled) {
             return Ok(done);
@@ -259,11 +269,22 @@ impl EtcdShard {
     pub(crate) async fn try_read(&self, query: EtcdQuery<'_>, waits: bool) -> Result<(EtcdReadDone, Bytes), Status> {
         let read = async || self.server.store.etcd_read(self.keyspace, query, waits, &self.options()).await;
         let page = read().await?;
+        self.server.note_revision(self.keyspace, page.0.revision);
         if page.0.error != Some(EtcdError::NotEnabled) {
             return Ok(page);
         }
         Box::pin(self.enable()).await?;
         Ok(Box::pin(read()).await?)
+    }
+
+    /// Reads a page from the nearest replica, if local reads are on. Returns `None` if the leader must be asked: the
+    /// read has failed, or the replica lacks a revision that a client of this balancer may have seen.
+    pub(crate) async fn read_locally(&self, query: EtcdQuery<'_>) -> Option<(EtcdReadDone, Bytes)> {
+        let seen = *self.server.seen_revisions.as_ref()?.lock().get(&self.keyspace)?;
+        let options = RequestOptions { consistency: Consistency::Eventual, ..self.options() };
+        let page = self.server.store.etcd_read(self.keyspace, query, false, &options).await.ok()?;
+        self.server.note_revision(self.keyspace, page.0.revision);
+        (page.0.error.is_none() && page.0.revision >= seen).then_some(page)
     }
 
     /// Returns the current revision.

@@ -31,8 +31,8 @@ const ENDED_TTL_S: i64 = 1;
 const PASSES_MAX: u32 = 20;
 /// gRPC's status for a revision that is compacted.
 const OUT_OF_RANGE: u32 = 11;
-/// gRPC's status for a login while authentication is not enabled.
-const FAILED_PRECONDITION: u32 = 9;
+/// gRPC's status for a login while authentication is not enabled, and for the grant of a lease that exists.
+pub(crate) const FAILED_PRECONDITION: u32 = 9;
 
 /// Why a call has failed.
 #[derive(Clone, Debug)]
@@ -55,7 +55,11 @@ pub trait Transport {
     fn post(&self, path: &str, body: Vec<u8>) -> impl Future<Output = Result<Bytes, CallError>>;
 }
 
-async fn call<M: Message>(transport: &impl Transport, method: &str, request: &impl Message) -> Result<M, CallError> {
+pub(crate) async fn call<M: Message>(
+    transport: &impl Transport,
+    method: &str,
+    request: &impl Message,
+) -> Result<M, CallError> {
     let body = transport.post(&format!("/etcdserverpb.{method}"), Encoding::Grpc.encode(request, false)).await?;
     match body.split_first_chunk::<PREFIX_BYTES>() {
         Some(([0, length @ ..], rest)) if u32::from_be_bytes(*length) as usize == rest.len() => {

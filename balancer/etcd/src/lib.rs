@@ -5,6 +5,7 @@
 
 mod budget;
 mod call;
+pub mod export;
 mod health;
 mod http2;
 pub mod import;

@@ -9,12 +9,13 @@ use hyper::HeaderMap;
 use hyper::header::HOST;
 use hyper::http::request::Parts;
 use shkv_net::addr;
+use shkv_net::distance::PeerTime;
 use shkv_proto::message::{Announcement, ListenerKind, ListenerTls};
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
 /// Time for which `MemberList` waits for the current announcements, before it uses the last ones.
-const REFRESH_TIME_MAX: Duration = Duration::from_millis(500);
+const REFRESH_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(500), 4);
 /// The only error after which Go's client repeats a write, at its next endpoint.
 const NOT_SENT: &str = "there is no connection available";
 
@@ -76,7 +77,8 @@ impl<'a> Reach<'a> {
 pub(crate) async fn list(call: &Call, peer: &Peer, head: &Parts) -> Result<MemberListResponse, Status> {
     let store = &peer.server.store;
     let shared = store.balancer().directory();
-    let directory = tokio::time::timeout(REFRESH_TIME_MAX, shared.refreshed()).await.unwrap_or_else(|_| shared.get());
+    let directory =
+        tokio::time::timeout(REFRESH_TIME_MAX.get(), shared.refreshed()).await.unwrap_or_else(|_| shared.get());
     let reach = Reach::of(call, peer);
     // In HTTP/2 the last `host` is the authority.
     let named = head.uri.authority().map(|authority| authority.as_str());

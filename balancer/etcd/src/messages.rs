@@ -80,7 +80,7 @@ messages! {
         5 value: Bytes = [bytes = "bytes"],
         6 lease: i64 = [int64],
     }
-    /// Reads keys. `serializable` is omitted, because every read is linearizable.
+    /// Reads keys.
     RangeRequest {
         1 key: Bytes = [bytes = "bytes"],
         2 range_end: Bytes = [bytes = "bytes"],
@@ -88,6 +88,7 @@ messages! {
         4 revision: i64 = [int64],
         5 sort_order: i32 = [int32] in SORT_ORDERS,
         6 sort_target: i32 = [int32] in SORT_TARGETS,
+        7 serializable: bool = [bool],
         8 keys_only: bool = [bool],
         9 count_only: bool = [bool],
         10 min_mod_revision: i64 = [int64],

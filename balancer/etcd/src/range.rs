@@ -88,7 +88,13 @@ pub(crate) async fn read(
     loop {
         let page_keys = Keys { key: next.as_deref().unwrap_or(keys.key), ..keys };
         let (detail, rows_max) = selection.next_page();
-        let (page, values) = shard.read(EtcdQuery::Range { keys: page_keys, before, detail, rows_max }).await?;
+        let query = EtcdQuery::Range { keys: page_keys, before, detail, rows_max };
+        let local =
+            if request.serializable && in_txn.is_none() { Box::pin(shard.read_locally(query)).await } else { None };
+        let (page, values) = match local {
+            Some(page) => page,
+            None => shard.read(query).await?,
+        };
         if revision.is_none() && in_txn.is_none() && (1..page.compacted).contains(&request.revision) {
             return Err(Status::COMPACTED);
         }

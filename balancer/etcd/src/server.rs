@@ -3,8 +3,11 @@
 use crate::budget::Budget;
 use crate::range::Counts;
 use crate::watch::Feeds;
+use parking_lot::Mutex;
 use shkv_client::store::Store;
 use shkv_net::tls::WebTls;
+use shkv_proto::KeyspaceId;
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -50,6 +53,8 @@ pub struct Server {
     pub(crate) budget: Budget,
     pub(crate) counts: Counts,
     pub(crate) feeds: Feeds,
+    /// The highest revision of each keyspace in any response; `None` unless serializable reads are local.
+    pub(crate) seen_revisions: Option<Mutex<BTreeMap<KeyspaceId, i64>>>,
     /// Has a permit for each call that may wait for a lock or an election.
     pub(crate) candidates: Arc<Semaphore>,
     pub(crate) is_own_host: HostCheck,
@@ -58,7 +63,7 @@ pub struct Server {
 impl Server {
     /// Creates the front end. With `tls`, clients on other machines must use TLS.
     #[must_use]
-    pub fn new(store: Store, tls: Option<Arc<WebTls>>, is_own_host: HostCheck) -> Arc<Self> {
+    pub fn new(store: Store, tls: Option<Arc<WebTls>>, is_own_host: HostCheck, has_local_reads: bool) -> Arc<Self> {
         let member_id = crate::members::member_id(&store.balancer().directory().get().own);
         Arc::new(Self {
             store,
@@ -67,8 +72,16 @@ impl Server {
             budget: Budget::default(),
             counts: Counts::default(),
             feeds: Feeds::default(),
+            seen_revisions: has_local_reads.then(Mutex::default),
             candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
             is_own_host,
         })
+    }
+
+    /// Records that a client may see this revision, so that no later local read returns an earlier one.
+    pub(crate) fn note_revision(&self, keyspace: KeyspaceId, revision: i64) {
+        if let Some(revisions) = &self.seen_revisions {
+            revisions.lock().entry(keyspace).and_modify(|seen| *seen = revision.max(*seen)).or_insert(revision);
+        }
     }
 }

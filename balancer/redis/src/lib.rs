@@ -4,32 +4,33 @@
 //! runs the commands: it reads their rows (`storage`), computes the results (`commands`, `script`), and writes the rows
 //! back if they have not changed. Plain GETs and SETs bypass it. `channels` delivers published messages,
 //! and `tracking` invalidates the caches of clients. `sentinel` is a second listener, which tells clients which
-//! balancer to use.
+//! balancer to use. `cluster` adapts connections to clients of Redis Cluster.
 
 mod channels;
+mod cluster;
 mod commands;
 mod connection;
 mod executor;
 pub mod library_rows;
+mod monitoring;
+mod passwords;
 mod resp;
 mod script;
 mod sentinel;
 mod storage;
 mod tracking;
 
-pub use connection::listen::serve;
+pub use connection::listen::{Ports, serve};
 pub use connection::server::Server;
+pub use passwords::{Passwords, PasswordsError};
 pub use sentinel::{SentinelEndpoint, serve_sentinel};
+use shkv_net::distance::PeerTime;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::reserved::PREFIX as HIDDEN_PREFIX;
+pub use shkv_proto::reserved::REDIS_DATABASES as DATABASES;
 use std::time::Duration;
 pub use storage::{encoding, import};
 
-/// Keyspaces that hold the Redis databases 0 to 15. All but `default` are created at their first write.
-pub const DATABASES: [&str; 16] = [
-    "default", "db1", "db2", "db3", "db4", "db5", "db6", "db7", "db8", "db9", "db10", "db11", "db12", "db13", "db14",
-    "db15",
-];
 /// Maximum number of arguments of a command.
 const ARGUMENTS_MAX: usize = 1 << 20;
 /// Maximum size of a command, and of a transaction.
@@ -38,4 +39,6 @@ const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (1 << 20);
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Timeout of a command, except those that read or remove all keys ([`commands::databases::LONG_COMMAND_TIMEOUT`]). Clients retry after their own timeout
 /// (go-redis after 3 seconds, redis-py after 5), and a retried `INCR` counts twice, so the balancer has to reply earlier.
-const COMMAND_TIMEOUT: Duration = Duration::from_millis(2_500);
+const COMMAND_TIMEOUT: PeerTime = PeerTime::new(Duration::from_millis(2_500), 16);
+/// Replaces it for a command that changes the shard map: `SWAPDB`, and the first use of a keyspace.
+const MAP_CHANGE_TIMEOUT: PeerTime = COMMAND_TIMEOUT.with_round_trips(28);

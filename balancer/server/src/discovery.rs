@@ -7,11 +7,19 @@ use shkv_proto::message::{Listener, ListenerKind, ListenerTls};
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-/// The listener for Sentinel's clients, and the addresses of listeners that cannot be derived.
+/// The listeners for clients of Sentinel and Redis Cluster, and the addresses of listeners that cannot be derived.
 #[derive(Clone, Debug, Default)]
 pub struct Discovery {
+    /// `host:port` of the listener for clients of Redis Cluster. With it, a new cluster partitions database 0 by slots.
+    pub redis_cluster: Option<String>,
+    /// Where clients reach it.
+    pub advertise_redis_cluster: Option<Advertised>,
     /// The listener that answers as Redis Sentinel does. It needs [`BalancerConfig::redis`].
     pub sentinel: Option<SentinelEndpoint>,
+    /// Whether the Redis listener reports the role of a replica while Sentinel names another one.
+    pub sentinel_roles: bool,
+    /// Whether the nearest replica answers the serializable reads of etcd clients.
+    pub etcd_local_reads: bool,
     /// Where clients reach the Redis listener.
     pub advertise_redis: Option<Advertised>,
     /// Where clients reach the Sentinel listener.
@@ -53,18 +61,25 @@ impl FromStr for Advertised {
     }
 }
 
-/// Returns the listeners that a balancer publishes. Its Redis listener is among them only if it has Sentinel.
+/// Returns the listeners that a balancer publishes. Its Redis listener is announced only if it has Sentinel.
 pub(crate) fn published(config: &BalancerConfig, open: &Listeners) -> Published {
-    let Discovery { sentinel, advertise_redis, advertise_sentinel, advertise_etcd } = &config.discovery;
+    let Discovery { sentinel, advertise_redis, advertise_sentinel, advertise_etcd, .. } = &config.discovery;
     let mut listeners = Vec::new();
+    let mut unannounced = config.redis.as_ref().zip(open.redis.as_ref()).map(|(redis, (_, bound))| {
+        let addr = client_addr(redis, *bound, advertise_redis.as_ref());
+        Listener { kind: ListenerKind::Redis, addr, keyspace: None }
+    });
     if let Some((sentinel, (_, sentinel_addr))) = sentinel.as_ref().zip(open.sentinel.as_ref())
-        && let Some((redis, (_, redis_addr))) = config.redis.as_ref().zip(open.redis.as_ref())
+        && let Some(redis) = unannounced.take()
     {
-        let addr = client_addr(redis, *redis_addr, advertise_redis.as_ref());
-        listeners.push(Listener { kind: ListenerKind::Redis, addr, keyspace: None });
+        listeners.push(redis);
         let same_host = advertise_redis.clone().map(|redis| Advertised { port: None, ..redis });
         let addr = client_addr(&sentinel.addr, *sentinel_addr, advertise_sentinel.as_ref().or(same_host.as_ref()));
         listeners.push(Listener { kind: ListenerKind::Sentinel, addr, keyspace: None });
+    }
+    if let Some((configured, (_, bound))) = config.discovery.redis_cluster.as_ref().zip(open.redis_cluster.as_ref()) {
+        let addr = client_addr(configured, *bound, config.discovery.advertise_redis_cluster.as_ref());
+        listeners.push(Listener { kind: ListenerKind::RedisCluster, addr, keyspace: None });
     }
     for (at, (endpoint, (_, bound))) in config.etcd.iter().zip(&open.etcd).enumerate() {
         let addr = client_addr(&endpoint.addr, *bound, advertise_etcd.get(at).or(advertise_etcd.last()));
@@ -75,7 +90,7 @@ pub(crate) fn published(config: &BalancerConfig, open: &Listeners) -> Published 
         Some(tls) if tls.is_also_plain() => ListenerTls::Optional,
         Some(_) => ListenerTls::Required,
     };
-    Published { listeners, tls }
+    Published { listeners, unannounced, tls }
 }
 
 /// Returns the address of a listener for clients. The configured host is kept, because certificates are valid for it.

@@ -11,7 +11,9 @@ use shkv_balancer::provision::{NoProvisioner, Provisioner};
 pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, problems, provision};
 use shkv_balancer::{CoreConfig, Local};
 use shkv_client::store::Store;
-pub use shkv_etcd::{Endpoint as EtcdEndpoint, KEYSPACE_DEFAULT as ETCD_KEYSPACE_DEFAULT, import as etcd_import};
+pub use shkv_etcd::{
+    Endpoint as EtcdEndpoint, KEYSPACE_DEFAULT as ETCD_KEYSPACE_DEFAULT, export as etcd_export, import as etcd_import,
+};
 pub use shkv_http::{
     CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable, range_token,
 };
@@ -24,8 +26,8 @@ use shkv_net::tls::WebTls;
 use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
 pub use shkv_redis::{
-    DATABASES as REDIS_DATABASES, SentinelEndpoint, encoding as redis_collections, import as redis_import,
-    library_rows as redis_libraries,
+    DATABASES as REDIS_DATABASES, Passwords as RedisPasswords, SentinelEndpoint, encoding as redis_collections,
+    import as redis_import, library_rows as redis_libraries,
 };
 use std::io;
 use std::net::SocketAddr;
@@ -60,6 +62,8 @@ pub struct BalancerConfig {
     pub http: Option<String>,
     /// `host:port` of the listener for Redis clients, if any.
     pub redis: Option<String>,
+    /// Passwords that this listener accepts besides access tokens. They need `keyring`.
+    pub redis_passwords: Option<Arc<RedisPasswords>>,
     /// The listeners for etcd clients.
     pub etcd: Vec<EtcdEndpoint>,
     /// How clients of Redis and etcd find the balancers.
@@ -117,6 +121,7 @@ impl BalancerConfig {
             listen: listen.into(),
             http: None,
             redis: None,
+            redis_passwords: None,
             etcd: vec![],
             discovery: Discovery::default(),
             nodes: vec![],
@@ -150,6 +155,7 @@ pub struct Listeners {
     addr: SocketAddr,
     http: Option<(TcpListener, SocketAddr)>,
     redis: Option<(TcpListener, SocketAddr)>,
+    redis_cluster: Option<(TcpListener, SocketAddr)>,
     sentinel: Option<(TcpListener, SocketAddr)>,
     etcd: Vec<(TcpListener, SocketAddr)>,
 }
@@ -172,6 +178,10 @@ impl Listeners {
             Some(addr) => Some(bind(addr).await?),
             None => None,
         };
+        let redis_cluster = match &config.discovery.redis_cluster {
+            Some(addr) => Some(bind(addr).await?),
+            None => None,
+        };
         let sentinel = match &config.discovery.sentinel {
             Some(endpoint) => Some(bind(&endpoint.addr).await?),
             None => None,
@@ -180,7 +190,7 @@ impl Listeners {
         for endpoint in &config.etcd {
             etcd.push(bind(&endpoint.addr).await?);
         }
-        Ok(Self { listener, addr, http, redis, sentinel, etcd })
+        Ok(Self { listener, addr, http, redis, redis_cluster, sentinel, etcd })
     }
 
     /// Returns the address of the native listener.
@@ -203,6 +213,7 @@ pub struct Balancer {
     addr: SocketAddr,
     http_addr: Option<SocketAddr>,
     redis_addr: Option<SocketAddr>,
+    redis_cluster_addr: Option<SocketAddr>,
     sentinel_addr: Option<SocketAddr>,
     etcd_addrs: Vec<SocketAddr>,
     front: Front,
@@ -240,10 +251,11 @@ impl Balancer {
 
     async fn run(config: BalancerConfig, listeners: Listeners) -> Result<Self, StartError> {
         let published = discovery::published(&config, &listeners);
-        let Listeners { listener, addr, http, redis, sentinel, etcd } = listeners;
+        let Listeners { listener, addr, http, redis, redis_cluster, sentinel, etcd } = listeners;
         let sentinel_addr = sentinel.as_ref().map(|(_, addr)| *addr);
         let http_addr = http.as_ref().map(|(_, addr)| *addr);
         let redis_addr = redis.as_ref().map(|(_, addr)| *addr);
+        let redis_cluster_addr = redis_cluster.as_ref().map(|(_, addr)| *addr);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let stop_guard = stop.clone().drop_guard();
 
@@ -279,7 +291,12 @@ impl Balancer {
         let cluster = Box::pin(shkv_balancer::start(core_config, listener, tasks, tokens)).await?;
         let store = Store::new(Arc::new(Local::new(cluster.clone())));
         let is_own_host = Box::new(move |host: &str| config.web_access.is_own_host(host));
-        let etcd_server = shkv_etcd::Server::new(store.clone(), config.web_tls.clone(), is_own_host);
+        let etcd_server = shkv_etcd::Server::new(
+            store.clone(),
+            config.web_tls.clone(),
+            is_own_host,
+            config.discovery.etcd_local_reads,
+        );
         let etcd_addrs = etcd.iter().map(|(_, addr)| *addr).collect();
         for ((listener, _), endpoint) in etcd.into_iter().zip(config.etcd) {
             cluster.tasks.spawn(boxed(shkv_etcd::serve(
@@ -289,18 +306,37 @@ impl Balancer {
                 kill.clone(),
             )));
         }
-        if let Some((listener, addr)) = redis {
-            let server = shkv_redis::Server::new(store.clone(), addr, config.web_tls);
+        if let Some(addr) = redis_addr.or(redis_cluster_addr) {
+            let server = shkv_redis::Server::new(
+                store.clone(),
+                addr,
+                config.web_tls,
+                config.redis_passwords,
+                config.discovery.sentinel_roles,
+            );
+            cluster.metrics.register(server.metrics());
             if let Some(((listener, _), endpoint)) = sentinel.zip(config.discovery.sentinel) {
                 let serving = shkv_redis::serve_sentinel(server.clone(), listener, endpoint.name, kill.clone());
                 cluster.tasks.spawn(boxed(serving));
             }
-            cluster.tasks.spawn(boxed(shkv_redis::serve(server, listener, kill.clone())));
+            let ports = shkv_redis::Ports { standalone: redis.map(|it| it.0), cluster: redis_cluster.map(|it| it.0) };
+            cluster.tasks.spawn(boxed(shkv_redis::serve(server, ports, kill.clone())));
         }
         let front = http.open(store);
-        tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?sentinel_addr, ?etcd_addrs, "the balancer is running");
+        tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?redis_cluster_addr, ?sentinel_addr, ?etcd_addrs, "the balancer is running");
         kill_guard.disarm();
-        Ok(Self { cluster, addr, http_addr, redis_addr, sentinel_addr, etcd_addrs, front, kill, _stop: stop_guard })
+        Ok(Self {
+            cluster,
+            addr,
+            http_addr,
+            redis_addr,
+            redis_cluster_addr,
+            sentinel_addr,
+            etcd_addrs,
+            front,
+            kill,
+            _stop: stop_guard,
+        })
     }
 
     /// Returns the address of the native listener.
@@ -319,6 +355,12 @@ impl Balancer {
     #[must_use]
     pub fn redis_addr(&self) -> Option<SocketAddr> {
         self.redis_addr
+    }
+
+    /// Returns the address of the listener for clients of Redis Cluster, if any.
+    #[must_use]
+    pub fn redis_cluster_addr(&self) -> Option<SocketAddr> {
+        self.redis_cluster_addr
     }
 
     /// Returns the address of the listener for clients of Sentinel, if any.

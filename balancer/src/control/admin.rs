@@ -2,6 +2,7 @@
 //!
 //! Any balancer may write such a change, not only the controller: the write fails if the state has changed since it was read.
 
+use super::homes;
 use super::placement::{self, NodeLoads};
 use super::plan::{Observations, free_instance};
 use super::{auto_sharding, capacity, pins};
@@ -16,6 +17,8 @@ use shkv_proto::map::{DEFAULT_KEYSPACE, KeyspaceInfo, NodeInfo, NodeState, Part,
 use shkv_proto::message::{Failure, Join, NewShard, NodeHealth, NodeOptions, PartitionRule, RefusalCode};
 use shkv_proto::names::check_name;
 use shkv_proto::partition::Separator;
+use shkv_proto::reserved::{REDIS_DATABASES, is_used_by_redis};
+use shkv_proto::slots::HashFunction;
 use shkv_proto::{KeyspaceId, Map, NodeId, ShardId};
 
 /// Delay after which a node retries its registration if it would replace a node that may still be alive, in milliseconds.
@@ -131,6 +134,11 @@ pub(crate) fn transfer(
     Ok((node.name.clone(), *replica))
 }
 
+/// Returns the id that a new keyspace with this name gets.
+pub(crate) fn new_keyspace_id(map: &Map, name: &str) -> KeyspaceId {
+    HashFunction::for_new(name, map).next_id(map)
+}
+
 /// Creates a keyspace. Its shards are placed on nodes that are up, with as many copies as these nodes allow.
 ///
 /// # Errors
@@ -160,8 +168,15 @@ pub(crate) fn create_keyspace(
         let text = format!("a cluster has at most {MAP_KEYSPACES_MAX} keyspaces and {MAP_SHARDS_MAX} shards");
         return refuse(RefusalCode::Conflict, text);
     }
-    let id = map.next_keyspace;
-    let mut after = add_shards(state, observed, map.clone(), id, replicas, shards)?;
+    let id = new_keyspace_id(map, name);
+    let mut after = add_shards(state, observed, map.clone(), id, replicas, shards, &[])?;
+    let database_0 = map
+        .keyspace(REDIS_DATABASES[0])
+        .filter(|_| is_used_by_redis(name) && observed.reason_to_spread_all(state).is_none());
+    let wanted = database_0.and_then(|keyspace| observed.leader_of(map.shards_of(keyspace.id).next()?.id));
+    for shard in after.shards.iter_mut().filter(|shard| shard.keyspace == id && shard.pinned.is_empty()) {
+        homes::choose_first_leader(shard, wanted, state, &observed.round_trips);
+    }
     after.keyspaces.push(KeyspaceInfo { id, name: name.to_owned(), replicas });
     after.next_keyspace = KeyspaceId(id.0 + 1);
     if let Err(error) = after.check() {
@@ -200,7 +215,7 @@ pub(crate) fn create_partitioned(
     let one_shard = [NewShard { part: Part::all(), pinned: vec![] }];
     let shards = if shards.is_empty() { &one_shard[..] } else { shards };
     check_partitions(name, Some(&rule.separator), shards)?;
-    let id = state.map.next_keyspace;
+    let id = new_keyspace_id(&state.map, name);
     let names = create_keyspace(state, observed, name, replicas, shards)?;
     state.separators.insert(id, rule.separator.clone());
     if rule.auto {
@@ -229,14 +244,16 @@ fn add_shards(
     id: KeyspaceId,
     replicas: u32,
     shards: &[NewShard],
+    sources: &[ShardId],
 ) -> Result<Map, Failure> {
     let map = &state.map;
     let is_up = |node: &&NodeInfo| {
         node.state == NodeState::Up
             && observed.nodes.get(&node.id).is_some_and(|report| report.health == NodeHealth::Up)
     };
-    let mut loads =
-        NodeLoads::of(&after, map.nodes.iter().filter(is_up)).with_full_disks(|node| observed.has_full_disk(node));
+    let mut loads = NodeLoads::of(&after, map.nodes.iter().filter(is_up))
+        .without(map, sources)
+        .with_full_disks(|node| observed.has_full_disk(node));
     for (at, new) in shards.iter().enumerate() {
         let pinned = pinned_names(state, at, &new.pinned)?;
         let count = placement::replication_factor(&pinned, replicas);
@@ -298,7 +315,7 @@ pub fn replace_shards(
     if after.shards.len() + shards.len() > MAP_SHARDS_MAX {
         return refuse(RefusalCode::Conflict, format!("a cluster has at most {MAP_SHARDS_MAX} shards"));
     }
-    let after = add_shards(state, observed, after, keyspace.id, keyspace.replicas, shards)?;
+    let after = add_shards(state, observed, after, keyspace.id, keyspace.replicas, shards, &[])?;
     if let Err(error) = after.check() {
         return refuse(RefusalCode::Malformed, format!("keyspace {name:?}: {error}"));
     }
@@ -357,7 +374,9 @@ pub(super) fn reshard_automatically(
     }
     let count = new_shards.len();
     let text = match reshard(state, observed, name, new_shards) {
-        Ok(_) => format!("keyspace {name} is resharded to {count} shards, because of its load and size"),
+        Ok(_) => {
+            format!("keyspace {name} is resharded to {count} shards, because of its load and size, or for new nodes")
+        }
         Err(failure) => format!("keyspace {name} needs {count} shards, but cannot be resharded: {failure}"),
     };
     state.note(observed.unix_s, text);
@@ -392,9 +411,9 @@ pub(crate) fn reshard(
         return refuse(RefusalCode::Conflict, format!("a cluster has at most {MAP_SHARDS_MAX} shards"));
     }
     capacity::check(map, observed, &old, new.len(), keyspace.replicas)?;
-    let staging = map.next_keyspace;
+    let staging = HashFunction::of(id).next_id(map);
     let first = map.next_shard;
-    let mut after = add_shards(state, observed, map.clone(), staging, keyspace.replicas, &new)?;
+    let mut after = add_shards(state, observed, map.clone(), staging, keyspace.replicas, &new, &old)?;
     after.next_keyspace = KeyspaceId(staging.0 + 1);
     let new = after.shards.iter().filter(|info| info.id >= first).map(|info| info.id).collect();
     let reshard = Reshard::new(id, staging, (old, new), observed.unix_s);

@@ -3,16 +3,21 @@
 //! Shards spread load over threads and nodes, but each one costs throughput. The number therefore doubles only when the rows exceed the
 //! limit per shard or when one shard alone saturates a thread, and it is halved only when half as many shards would have sufficed for a
 //! day. Partitioned keyspaces are split shard by shard instead, and never merged: see [`super::partition_splits`].
+//!
+//! A keyspace gets one shard for each node if that relieves a [saturated](super::saturation) one. With slots it does so
+//! without any load, while it is small enough to be copied quickly.
 
 use super::admin;
 use super::partition_splits::PartitionSplits;
 use super::plan::{NodeReport, Observations};
+use super::saturation::{Remedy, Saturation};
 use crate::reshards::{AutoSharding, Reshard};
 use crate::system_rows::SystemState;
 use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
-use shkv_proto::map::{KeyspaceInfo, Part};
+use shkv_proto::map::{KeyspaceInfo, NodeState, Part};
 use shkv_proto::message::{Failure, NewShard, NodeHealth, NodeLoad, RefusalCode};
+use shkv_proto::slots::HashFunction;
 use shkv_proto::{KeyspaceId, NodeId, ShardId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,6 +33,8 @@ const BUSY_PERCENT: u64 = 90;
 const IDLE_PERCENT: u64 = 25;
 /// Minimum number of seconds between two automatic reshards of a keyspace.
 const CHANGE_PAUSE_S: u64 = 600;
+/// The same before a reshard that gives each node a shard. Only further nodes cause another one.
+const GROWTH_PAUSE_S: u64 = 30;
 /// Seconds for which a keyspace must have been small and all threads idle before the number of shards is halved.
 const SHRINK_AFTER_S: u64 = 24 * 3600;
 /// Maximum number of shards for each thread of the nodes.
@@ -66,6 +73,7 @@ pub(crate) struct LoadSamples {
     is_idle: bool,
     /// Where the shards of partitioned keyspaces can be split.
     pub(super) splits: PartitionSplits,
+    saturation: Saturation,
 }
 
 impl LoadSamples {
@@ -106,7 +114,9 @@ impl LoadSamples {
         let is_continuous = elapsed_s <= CHECK_GAP_S_MAX;
         if !is_continuous {
             current.busy = BTreeMap::new();
+            self.saturation = Saturation::default();
         }
+        current.saturation = std::mem::take(&mut self.saturation);
         current.splits = std::mem::take(&mut self.splits);
         *self = current;
         is_continuous
@@ -125,13 +135,32 @@ impl LoadSamples {
         found
     }
 
+    /// Returns the numbers of shards that would relieve saturated nodes, and stores the advice for other ones.
+    fn relieving_shards(&mut self, state: &mut SystemState, observed: &Observations) -> BTreeMap<KeyspaceId, usize> {
+        let mut counts = BTreeMap::new();
+        state.leaders.bottleneck = None;
+        if Feature::Slots.is_in(state.level.level) {
+            for remedy in self.saturation.check(state, observed) {
+                match remedy {
+                    Remedy::Shards(keyspace, count) => _ = counts.insert(keyspace, count),
+                    Remedy::Advice(text) => state.leaders.bottleneck = Some(text),
+                }
+            }
+        }
+        counts
+    }
+
     /// Starts a reshard in `state` for a keyspace that needs more or fewer shards: one at a time, and only while all nodes are up and no
     /// other reshard makes progress.
     pub(crate) fn reshard(&mut self, state: &mut SystemState, observed: &Observations, shard_bytes: u64) {
         abort_for_past(state, observed);
-        if state.autos.is_empty() || !self.sample(observed) {
+        if Feature::Slots.is_in(state.level.level) {
+            self.saturation.sample(observed);
+        }
+        if !self.sample(observed) {
             return;
         }
+        let relieving = self.relieving_shards(state, observed);
         self.splits.expire(state, observed);
         let is_up = |node: NodeId| observed.nodes.get(&node).is_some_and(|report| report.health == NodeHealth::Up);
         let is_stable =
@@ -150,7 +179,9 @@ impl LoadSamples {
             };
             let shards: Vec<ShardId> = state.map.shards_of(keyspace.id).map(|info| info.id).collect();
             let is_resharded = state.reshards.iter().any(|it| it.keyspace == keyspace.id && it.opened_unix_s.is_none());
-            let may_change = is_stable && !is_resharded && observed.unix_s >= auto.changed_unix_s + CHANGE_PAUSE_S;
+            let may_change_after =
+                |pause_s| is_stable && !is_resharded && observed.unix_s >= auto.changed_unix_s + pause_s;
+            let may_change = may_change_after(CHANGE_PAUSE_S);
             let has_past = observed.keyspaces_with_past.contains(&keyspace.id);
             state.autos[at].is_postponed =
                 has_past && shards.len() < shards_max && !self.overloaded(&shards, observed, shard_bytes).is_empty();
@@ -167,25 +198,33 @@ impl LoadSamples {
                 continue;
             }
             let bytes: u64 = shards.iter().filter_map(|shard| observed.bytes_of(*shard)).sum();
-            let is_small = shards.len() > SHARDS_DEFAULT as usize
-                && self.is_idle
-                && bytes < shards.len() as u64 * (shard_bytes / 4);
+            let masters = match HashFunction::of(keyspace.id) {
+                HashFunction::Slots => state.map.nodes.iter().filter(|node| node.state == NodeState::Up).count(),
+                HashFunction::WholeKey => 0,
+            };
+            let shards_min = masters.max(SHARDS_DEFAULT as usize);
+            let is_small = shards.len() > shards_min && self.is_idle && bytes < shards.len() as u64 * (shard_bytes / 4);
             state.autos[at].small_since_unix_s = is_small.then(|| auto.small_since_unix_s.unwrap_or(observed.unix_s));
-            if !may_change {
+            let for_nodes = relieving.get(&keyspace.id).copied().or((bytes <= shard_bytes).then_some(masters));
+            let for_nodes = for_nodes.filter(|count| *count > shards.len() && may_change_after(GROWTH_PAUSE_S));
+            if !may_change && for_nodes.is_none() {
                 continue;
             }
             let is_busy = shards.iter().any(|shard| self.is_busy(*shard));
-            let mut count = if is_busy { shards.len() * 2 } else { shards.len() };
+            let mut count = for_nodes.unwrap_or(if is_busy { shards.len() * 2 } else { shards.len() });
             while bytes > count as u64 * shard_bytes {
                 count *= 2;
             }
             count = count.min(shards_max.max(shards.len()));
             let may_shrink = auto.small_since_unix_s.is_some_and(|since| observed.unix_s >= since + SHRINK_AFTER_S);
             if count <= shards.len() && may_shrink && is_small {
-                count = (shards.len() / 2).max(SHARDS_DEFAULT as usize);
+                count = (shards.len() / 2).max(shards_min);
             }
             if count != shards.len() {
                 start_reshard(state, observed, &keyspace, count);
+                if relieving.contains_key(&keyspace.id) {
+                    state.leaders.overloaded.insert(keyspace.id, "it was split for a saturated node".into());
+                }
                 state.autos[at] = AutoSharding {
                     keyspace: keyspace.id,
                     changed_unix_s: observed.unix_s,

@@ -12,6 +12,7 @@ use crate::system_rows::{PendingNode, SystemState};
 use crate::{layout, system};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use shkv_net::distance::PeerTime;
 use shkv_net::link::{CallError, LinkError};
 use shkv_net::task::boxed;
 use shkv_proto::message::{ChangeReplicas, CopyShardsDone, RemoveReplica, TransferLeader};
@@ -30,14 +31,14 @@ const LIST_EVERY: Duration = Duration::from_secs(1);
 /// How long a started node may take to join before its instance is removed and started again.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
 /// Minimum time between two transfers of a shard's leadership.
-const TRANSFER_PAUSE: Duration = Duration::from_secs(2);
+const TRANSFER_PAUSE: PeerTime = PeerTime::new(Duration::from_secs(2), 8);
 /// Pause after the first failed start of a node. It doubles with each failure up to [`START_PAUSE_MAX`].
 const START_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum pause between two attempts to start a node.
 const START_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// How long the reported progress of a target shard remains valid.
-const PROGRESS_AGE_MAX: Duration = Duration::from_secs(1);
+const PROGRESS_AGE_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 8);
 
 /// The object of a step. Only one step with the same key runs at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -108,7 +109,7 @@ impl Executor {
     /// Returns the recently reported progress of target shards.
     pub(super) fn copy_progress(&self) -> BTreeMap<ShardId, CopyShardsDone> {
         let mut reports = self.copy_progress.lock();
-        reports.retain(|_, (at, _)| at.elapsed() <= PROGRESS_AGE_MAX);
+        reports.retain(|_, (at, _)| at.elapsed() <= PROGRESS_AGE_MAX.get());
         reports.iter().map(|(shard, (_, progress))| (*shard, progress.clone())).collect()
     }
 
@@ -235,7 +236,7 @@ impl Executor {
                     return;
                 }
                 self.transfer_pauses.retain(|_, until| now < *until);
-                self.transfer_pauses.insert(shard, now + TRANSFER_PAUSE);
+                self.transfer_pauses.insert(shard, now + TRANSFER_PAUSE.get());
                 self.spawn(StepKey::Group(shard), async move { request_transfer(&cluster, shard, leader, to).await });
             }
             Step::Remove(shard, node, replica) => {

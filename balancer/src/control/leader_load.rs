@@ -7,11 +7,13 @@ use crate::leaders::TRANSFER_KEPT_S;
 use crate::system_rows::SystemState;
 use shkv_proto::map::KeyspaceInfo;
 use shkv_proto::message::{NodeCapacity, NodeHealth};
+use shkv_proto::reserved::REDIS_DATABASES;
 use shkv_proto::{KeyspaceId, Map, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// Utilisation in percent from which a node is a bottleneck.
-const BUSY_PERCENT: u32 = 90;
+pub(super) const BUSY_PERCENT: u32 = 90;
 /// Seconds for which a node must be a bottleneck before leaders are spread.
 const BUSY_S_MIN: u32 = 5;
 /// Utilisation in percent up to which a node has capacity for more leaders.
@@ -20,6 +22,8 @@ const SPARE_PERCENT: u32 = 75;
 const SHARED_SPARE_PERCENT: u32 = 200;
 /// Utilisation in percent that a node may be expected to have after leaders are gathered on it.
 const GATHERED_PERCENT_MAX: u32 = 60;
+/// Share of the requests to the Redis databases at a bottleneck with which one of them leaves it, in percent.
+const LEAVING_PERCENT: RangeInclusive<u64> = 5..=80;
 /// Seconds of low load after which leaders are gathered again.
 const CALM_S_MIN: u32 = 3_600;
 
@@ -41,19 +45,19 @@ struct Bottleneck {
 }
 
 /// Returns the utilisation of a node's busiest resource in percent, and the name of that resource.
-fn utilisation(capacity: NodeCapacity) -> (u32, &'static str) {
+pub(super) fn utilisation(capacity: NodeCapacity) -> (u32, &'static str) {
     let used = u64::from(capacity.total_percent.saturating_sub(capacity.spare_percent));
     let processors = (100 * used).checked_div(capacity.total_percent.into()).unwrap_or(0) as u32;
     (processors, "processors").max((capacity.thread_percent, "thread")).max((capacity.disk_wait_percent, "disk"))
 }
 
 /// Returns whether a node can take load from the bottleneck `busy`.
-fn can_relieve(other: NodeCapacity, busy: NodeCapacity) -> bool {
+pub(super) fn can_relieve(other: NodeCapacity, busy: NodeCapacity) -> bool {
     let has_idle_processors = busy.thread_percent >= BUSY_PERCENT && other.spare_percent >= SHARED_SPARE_PERCENT;
     utilisation(other).0 <= SPARE_PERCENT && (other.pool != busy.pool || has_idle_processors)
 }
 
-fn capacity_of(observed: &Observations, node: NodeId) -> Option<NodeCapacity> {
+pub(super) fn capacity_of(observed: &Observations, node: NodeId) -> Option<NodeCapacity> {
     observed.nodes.get(&node).filter(|report| report.health == NodeHealth::Up)?.capacity
 }
 
@@ -135,7 +139,8 @@ impl LeaderLoad {
     }
 }
 
-/// Returns the keyspace with the most requests at a bottleneck, among those with several gathered leaders there.
+/// Returns the keyspace with the most requests at a bottleneck. Only keyspaces count that can use another node: they have
+/// several gathered leaders there, or are gathered with other busy Redis databases.
 fn busiest_keyspace<'a>(
     state: &'a SystemState,
     observed: &Observations,
@@ -154,8 +159,17 @@ fn busiest_keyspace<'a>(
         let count = |requests: &BTreeMap<KeyspaceId, u64>| requests.get(&counted_as).copied().unwrap_or(0);
         count(&requests).saturating_sub(count(&bottleneck.requests))
     };
-    let candidates = state.map.keyspaces.iter().filter(|keyspace| {
-        led.get(&keyspace.id).is_some_and(|count| *count > 1) && !state.leaders.overloaded.contains_key(&keyspace.id)
-    });
+    let gathered = || {
+        let keyspaces = state.map.keyspaces.iter().filter(|keyspace| led.contains_key(&keyspace.id));
+        keyspaces.filter(|keyspace| state.leaders.reason_to_spread(keyspace.id).is_none())
+    };
+    let databases = gathered().filter(|keyspace| REDIS_DATABASES.contains(&&keyspace.name[..]));
+    let redis_requests: u64 = databases.map(|keyspace| recent(keyspace.id)).sum();
+    // Database 0 stays with Sentinel's clients. A database that has nearly all the load would only take it elsewhere.
+    let can_leave = |keyspace: &KeyspaceInfo| {
+        let percent = 100 * recent(keyspace.id) / redis_requests.max(1);
+        REDIS_DATABASES[1..].contains(&&keyspace.name[..]) && LEAVING_PERCENT.contains(&percent)
+    };
+    let candidates = gathered().filter(|keyspace| led[&keyspace.id] > 1 || can_leave(keyspace));
     candidates.filter(|keyspace| recent(keyspace.id) > 0).max_by_key(|keyspace| recent(keyspace.id))
 }

@@ -99,6 +99,17 @@ impl Lease {
         }
     }
 
+    /// Returns whether rows from a follower show that the known holder renews in time. Anything else must be read from
+    /// the leader, because the follower may be behind.
+    pub(crate) fn continues(&self, rows: LeaseRows, now: Duration) -> bool {
+        let Some((seen, since)) = self.seen else { return false };
+        let is_held = rows
+            .controller
+            .is_some_and(|(holder, version)| holder != NO_BALANCER && self.version().is_none_or(|own| own == version));
+        let is_recent = rows.lease == seen.lease && now.saturating_sub(since) < ACT_WITHIN;
+        is_held && rows.controller == seen.controller && (rows.lease > seen.lease || is_recent)
+    }
+
     fn should_hand_over(&self, now: Duration) -> bool {
         self.is_cut_off && self.handed_over_at.is_none_or(|at| now.saturating_sub(at) >= HAND_OVER_EVERY)
     }
@@ -195,5 +206,17 @@ mod tests {
         assert_eq!(lease.version(), Some(10));
         lease.lost();
         assert_eq!(lease.version(), None);
+    }
+
+    #[test]
+    fn follower_is_believed_only_about_renewals() {
+        let rows = |holder, renewal| LeaseRows { controller: Some((holder, holder)), lease: Some(renewal) };
+        let mut lease = Lease::new(1);
+        assert!(!lease.continues(rows(2, 10), Duration::ZERO));
+        lease.decide(rows(2, 10), Duration::ZERO);
+        assert!(lease.continues(rows(2, 10), RENEW_EVERY) && lease.continues(rows(2, 11), TAKE_AFTER));
+        for (rows, now) in [(rows(2, 10), ACT_WITHIN), (rows(2, 9), RENEW_EVERY), (rows(3, 11), RENEW_EVERY)] {
+            assert!(!lease.continues(rows, now), "{rows:?}");
+        }
     }
 }

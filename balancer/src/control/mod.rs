@@ -8,6 +8,7 @@ pub(crate) mod auto_sharding;
 mod capacity;
 mod executor;
 pub(crate) mod feature_level;
+pub(crate) mod homes;
 mod key_scan;
 mod leader_load;
 pub(crate) mod lease;
@@ -18,6 +19,7 @@ pub(crate) mod placement;
 pub(crate) mod plan;
 pub mod removal;
 pub(crate) mod retiring;
+mod saturation;
 pub(crate) mod swap;
 
 use crate::clock_skew::LEADER_SKEW_MS_MAX;
@@ -35,13 +37,15 @@ use lease::{Lease, LeaseAction};
 use outages::Outages;
 use plan::{Observations, Step};
 use rand::RngExt;
+use shkv_net::distance::{self, PeerTime};
 use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
+use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{
-    Admin, AdminDone, BuildInfo, Control, Controller, Failure, Join, JoinProcess, LeaderPlacement, LeadersRequest,
-    NodeHealth, RefusalCode, Role, SetQuota,
+    Admin, AdminDone, BuildInfo, Consistency, Control, Controller, Failure, Join, JoinProcess, LeaderMode,
+    LeaderPlacement, LeadersRequest, NodeHealth, RefusalCode, Role, SetQuota,
 };
 use shkv_proto::tail::AdminTail;
 use shkv_proto::{NodeId, ShardId, codec};
@@ -53,13 +57,13 @@ use tokio::time::Instant;
 /// Interval between two iterations of the controller.
 const ITERATION_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which the lease is read.
-const LEASE_CHECK_EVERY: Duration = Duration::from_millis(500);
+const LEASE_CHECK_EVERY: PeerTime = PeerTime::new(Duration::from_millis(500), 5);
 /// Maximum number of attempts to write a change when concurrent changes conflict with it.
 const ATTEMPTS_MAX: u32 = 20;
 /// How long a joining node may take to answer at its advertised address.
-const ADDRESS_CHECK_TIME_MAX: Duration = Duration::from_secs(2);
+const ADDRESS_CHECK_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 8);
 /// Time limit for a transfer of leadership that an operator requests.
-const TRANSFER_TIME_MAX: Duration = Duration::from_secs(4);
+const TRANSFER_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(4), 14);
 /// Interval at which such a transfer is checked.
 const TRANSFER_CHECK_EVERY: Duration = Duration::from_millis(50);
 
@@ -89,7 +93,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             }
             pending_swaps.cancel_stalled(&cluster).await; // every balancer does this, because a new controller takes seconds
             closing.cancel_stalled(&cluster).await;
-            if lease_checked_at.is_none_or(|at| at.elapsed() >= LEASE_CHECK_EVERY) {
+            if lease_checked_at.is_none_or(|at| at.elapsed() >= LEASE_CHECK_EVERY.get()) {
                 lease_checked_at = Some(Instant::now());
                 if let Err(error) = check_lease(&cluster, &mut lease).await {
                     tracing::debug!(%error, "cannot read the lease");
@@ -110,7 +114,20 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 
 async fn check_lease(cluster: &Arc<Cluster>, lease: &mut Lease) -> Result<(), SystemError> {
     let requested_at = platform::boot_time();
-    let (rows, controller) = system::lease(cluster).await?;
+    let has_replica = |node| {
+        cluster.with_routes(|routes| {
+            routes.map().shard(ShardId::SYSTEM).is_some_and(|shard| shard.voters().any(|it| it.node == node))
+        })
+    };
+    let local = if cluster.setup.own_node.is_some_and(has_replica) {
+        system::lease(cluster, Consistency::Eventual).await.ok()
+    } else {
+        None
+    };
+    let (rows, controller) = match local.filter(|(rows, _)| lease.continues(*rows, requested_at)) {
+        Some(read) => read,
+        None => system::lease(cluster, Consistency::Linearizable).await?,
+    };
     cluster.set_controller(controller.clone());
     lease.is_cut_off = !cluster.health(Health::link_faults).unreached.is_empty();
     match lease.decide(rows, requested_at) {
@@ -234,6 +251,8 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
             .chain(cluster.health(Health::slow_disks))
             .chain(broken_links.into_iter().flat_map(<[NodeId; 2]>::from))
             .collect(),
+        round_trips: cluster.health(|health, _| health.distances.for_placement()),
+        longest_round_trip: distance::round_trip(),
         lagging: lagging.into_iter().map(|copy| (copy.shard, copy.replica.id)).collect(),
         etcd_keyspaces: cluster.health(|health, _| health.etcd_keyspaces()),
         keyspaces_with_past: cluster.health(Health::keyspaces_with_past),
@@ -247,17 +266,44 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
 /// The refusal of `change`, or [`Failure::Busy`] or [`Failure::Unknown`] if the write fails.
 pub async fn update_state<T>(
     cluster: &Arc<Cluster>,
+    change: impl FnMut(&mut SystemState) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    update_state_from(cluster, None, change).await
+}
+
+/// Like [`update_state`], but a creation or a swap of keyspaces starts from the cached state, which saves a read while
+/// a client waits. It depends only on the map, so its write fails if that state is outdated.
+async fn update_keyspaces<T>(
+    cluster: &Arc<Cluster>,
+    mut change: impl FnMut(&mut SystemState) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let cached = cluster.state().map(|state| SystemState::clone(&state)).filter(|before| {
+        let mut after = before.clone();
+        change(&mut after).is_ok()
+            && (after.map.keyspaces.len() > before.map.keyspaces.len() || after.swaps != before.swaps)
+    });
+    update_state_from(cluster, cached, change).await
+}
+
+/// Like [`update_state`]. The first attempt starts from `recent`, a state that the caller has just read.
+async fn update_state_from<T>(
+    cluster: &Arc<Cluster>,
+    mut recent: Option<SystemState>,
     mut change: impl FnMut(&mut SystemState) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let busy = |text: String| Failure::Busy { retry_after_ms: 100, text };
     for _ in 0..ATTEMPTS_MAX {
-        let state = system::read(cluster).await.map_err(|error| busy(error.to_string()))?;
+        let state = match recent.take() {
+            None => system::read(cluster).await.map_err(|error| busy(error.to_string()))?,
+            recent => recent,
+        };
         let Some(before) = state else { return Err(busy("the cluster is being created".into())) };
         let mut after = before.clone();
         let result = change(&mut after)?;
         match system::write(cluster, &before, &after, None).await {
             Ok(WriteResult::Nothing) => return Ok(result),
             Ok(WriteResult::Done) => {
+                create_new_keyspace(cluster, &before, &after);
                 let _ = reload_state(cluster).await; // on failure the periodic read follows
                 return Ok(result);
             }
@@ -267,6 +313,19 @@ pub async fn update_state<T>(
         }
     }
     Err(busy("the map kept changing".into()))
+}
+
+/// Starts to create the replicas of a new keyspace with one shard, for which a client's first write usually waits. The
+/// controller does the same, but learns of the keyspace about six round trips later.
+fn create_new_keyspace(cluster: &Arc<Cluster>, before: &SystemState, after: &SystemState) {
+    let Some(keyspace) = after.map.keyspaces.last().filter(|last| last.id >= before.map.next_keyspace) else { return };
+    let [shard] = Vec::from_iter(after.map.shards_of(keyspace.id))[..] else { return };
+    let creations =
+        shard.voters().filter_map(|it| Some((it.node, crate::layout::creation(cluster.id, shard, it.node)?))).collect();
+    let revision = after.first_revisions.of_shard(shard.id);
+    let creator = cluster.clone();
+    let create = async move { drop(system::create_all(&creator, creations, revision).await) };
+    cluster.tasks.spawn(boxed(cluster.stop.clone().run_until_cancelled_owned(create)));
 }
 
 /// Executes an admin command.
@@ -306,7 +365,7 @@ pub(crate) async fn execute_admin_command(
                 Some(rule) => admin::create_partitioned(state, &observed(state), name, *replicas, shards, rule),
                 None => admin::create_keyspace(state, &observed(state), name, *replicas, shards),
             };
-            update_state(cluster, create).await?
+            update_keyspaces(cluster, create).await?
         }
         Admin::DropKeyspace { name } => {
             let drop = |state: &mut SystemState| admin::drop_keyspace(state, name);
@@ -337,7 +396,9 @@ pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersReques
         let change = |state: &mut SystemState| {
             Feature::GatheredLeaders.check(state.level.level)?;
             // Earlier decisions end, so that an operator can gather the leaders without waiting for an hour.
-            state.leaders = LeaderPolicy { mode, ..LeaderPolicy::default() };
+            let preferred =
+                if mode == LeaderMode::Auto { vec![] } else { std::mem::take(&mut state.leaders.preferred) };
+            state.leaders = LeaderPolicy { mode, preferred, ..LeaderPolicy::default() };
             Ok(())
         };
         update_state(cluster, change).await?;
@@ -382,7 +443,7 @@ async fn transfer(cluster: &Arc<Cluster>, shard: ShardId, node: &str) -> Result<
         };
         update_state(cluster, record).await?;
     }
-    let until = Instant::now() + TRANSFER_TIME_MAX;
+    let until = Instant::now() + TRANSFER_TIME_MAX.get();
     let mut last_error = "the shard has no leader".to_owned();
     loop {
         match cluster.health(|health, now| health.leader(shard, now)) {
@@ -476,7 +537,8 @@ pub(crate) async fn join(
 pub(crate) async fn check_address(cluster: &Cluster, node: NodeId, addr: &str) -> Result<(), Failure> {
     let conflict = |text: String| Err(Failure::refusal(RefusalCode::Conflict, text));
     let hello = ConnectOptions::new(None, Role::Balancer, cluster.setup.keyring.clone());
-    match tokio::time::timeout(ADDRESS_CHECK_TIME_MAX, shkv_net::session::connect(addr, hello)).await {
+    let timeout = ADDRESS_CHECK_TIME_MAX.get();
+    match tokio::time::timeout(timeout, shkv_net::session::connect(addr, hello)).await {
         Ok(Ok(session)) => match session.peer.role {
             Role::Node(found) if found == node => Ok(()),
             other => conflict(format!(
@@ -493,7 +555,7 @@ pub(crate) async fn check_address(cluster: &Cluster, node: NodeId, addr: &str) -
             cluster.setup.addr
         )),
         Err(_) => conflict(format!(
-            "{addr} does not respond within {ADDRESS_CHECK_TIME_MAX:?}; set --advertise to an address that others can reach"
+            "{addr} does not respond within {timeout:?}; set --advertise to an address that others can reach"
         )),
     }
 }

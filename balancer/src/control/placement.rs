@@ -35,6 +35,8 @@ pub(crate) struct NodeLoads {
     replicas: BTreeMap<NodeId, (u64, u64)>,
     /// Nodes whose disks are full. Replicas may move away from them, and are placed on them only if no other node qualifies.
     full: BTreeSet<NodeId>,
+    /// The replicas of new shards among them.
+    new: BTreeMap<NodeId, u64>,
 }
 
 impl NodeLoads {
@@ -50,7 +52,14 @@ impl NodeLoads {
                 *count += 1;
             }
         }
-        Self { replicas, full: BTreeSet::new() }
+        Self { replicas, full: BTreeSet::new(), new: BTreeMap::new() }
+    }
+
+    /// Omits the source shards of a reshard, so that the loads are even after it.
+    pub(crate) fn without(mut self, map: &Map, sources: &[ShardId]) -> Self {
+        let replicas = sources.iter().filter_map(|id| map.shard(*id)).flat_map(|shard| &shard.replicas);
+        replicas.filter(|replica| replica.role != ReplicaRole::Leaving).for_each(|replica| self.remove(replica.node));
+        self
     }
 
     /// Marks the nodes whose disks are full.
@@ -140,6 +149,8 @@ pub(crate) fn best_node(map: &Map, shard: &ShardInfo, loads: &NodeLoads, preferr
             loads.full.contains(node),
             domain_replicas,
             loads.fullness(*node, 1),
+            // The node with the most replicas of a busy keyspace limits its writes.
+            loads.new.get(node),
             u64::MAX - weight(shard.id, *node),
             *node,
         )
@@ -157,7 +168,10 @@ pub(crate) fn choose_nodes(map: &Map, shard: &ShardInfo, count: usize, loads: &m
         placed.replicas.push(ReplicaInfo { id, node, role: ReplicaRole::Voter });
         nodes.push(node);
     }
-    nodes.iter().for_each(|node| loads.add(*node));
+    for node in &nodes {
+        loads.add(*node);
+        *loads.new.entry(*node).or_default() += 1;
+    }
     nodes
 }
 

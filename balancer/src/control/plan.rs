@@ -19,6 +19,7 @@ pub(crate) use instances::{free_instance, instance_of};
 
 use super::placement::{self, NodeLoads};
 use super::{admin, pins};
+use crate::distances::PairTimes;
 use crate::system_rows::{PendingNode, SystemState};
 use shkv_proto::map::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::{
@@ -59,6 +60,8 @@ pub(crate) struct NodeReport {
     pub(crate) capacity: Option<NodeCapacity>,
     /// The disk space of its rows; earlier releases report none.
     pub(crate) rows_disk_bytes: Option<u64>,
+    /// The number of requests that it has received without a balancer; earlier releases report none.
+    pub(crate) direct_requests: Option<u64>,
 }
 
 /// The planner's input apart from the state of the system shard.
@@ -75,6 +78,9 @@ pub struct Observations {
     /// Nodes that should not lead: their clock is wrong, so rows would expire at the wrong time; their disk is slow; or some
     /// member cannot reach them.
     pub(crate) unfit_leaders: BTreeSet<NodeId>,
+    /// The round trips by which leaders are placed.
+    pub(crate) round_trips: PairTimes,
+    pub(crate) longest_round_trip: Duration,
     /// Replicas that are not complete copies.
     pub(crate) lagging: BTreeSet<(ShardId, ReplicaId)>,
     /// The recently reported progress of target shards.
@@ -97,6 +103,13 @@ impl Observations {
     pub(crate) fn reason_to_spread_all(&self, state: &SystemState) -> Option<&'static str> {
         let up = self.nodes.values().filter(|report| report.health == NodeHealth::Up);
         state.leaders.reason_to_spread_all(state.level.level, up.map(|report| report.capacity))
+    }
+
+    /// Returns a node that is up, and has last reported that it leads a shard.
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
+        let leads = |status: &NodeStatus| status.replicas.iter().any(|replica| replica.shard == shard && replica.leads);
+        let mut up = self.nodes.iter().filter(|(_, report)| report.health == NodeHealth::Up);
+        up.find(|(_, report)| report.status.as_ref().is_some_and(leads)).map(|(node, _)| *node)
     }
 
     /// Returns the bytes of a shard's rows, if a node reports them.
@@ -616,12 +629,15 @@ impl<'a> Planner<'a> {
         {
             return;
         }
+        let copying = self.after.reshards.iter().filter(|reshard| !reshard.is_switched);
+        let sources: Vec<ShardId> = copying.flat_map(|reshard| reshard.old.iter().copied()).collect();
         while catching_up.values().sum::<usize>() < MOVES_MAX {
-            let mut loads = self.loads();
+            let mut loads = self.loads().without(&self.after.map, &sources);
             let full_nodes: Vec<NodeId> =
                 loads.nodes().filter(|node| catching_up.get(node).is_some_and(|n| *n >= MOVES_PER_NODE_MAX)).collect();
             let is_stable = |shard: &ShardInfo| {
                 !self.before.map.is_retired(shard)
+                    && !sources.contains(&shard.id)
                     && shard.replicas.iter().all(|replica| replica.role == ReplicaRole::Voter)
                     && self.leader_report(shard).is_some()
             };

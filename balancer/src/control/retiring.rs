@@ -13,12 +13,13 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
-use super::{observe, update_state};
+use super::{observe, update_keyspaces, update_state, update_state_from};
 use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use crate::heartbeat::HEARTBEAT_EVERY;
 use crate::system_rows::SystemState;
 use crate::versions;
+use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
@@ -32,15 +33,15 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Time for which step 1 waits for a shard: several elections, but less than the default deadline of a command.
-const QUORUM_TIME_MAX: Duration = Duration::from_secs(3);
+const QUORUM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(3), 10);
 /// Replaces [`QUORUM_TIME_MAX`] if shards without a quorum may be discarded.
-const LOST_TIME_MAX: Duration = Duration::from_secs(1);
+const LOST_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 5);
 /// Time limit for steps 3 and 4; longer than a usual failover.
-const CLOSE_TIME_MAX: Duration = Duration::from_millis(1_500);
+const CLOSE_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 14);
 /// Time after which a mark is removed, because its balancer may have failed.
-const MARK_TIME_MAX: Duration = Duration::from_millis(1_800);
+const MARK_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_800), 17);
 /// Time after which the new map is no longer awaited at a silent node.
-const MAP_TIME_MAX: Duration = HEARTBEAT_EVERY.saturating_mul(2);
+const MAP_TIME_MAX: PeerTime = PeerTime::new(HEARTBEAT_EVERY.saturating_mul(2), 4);
 /// Retry delay in milliseconds for a change that has met another one.
 const RETRY_MS: u32 = 20;
 /// Number of shards that a refusal names.
@@ -70,11 +71,12 @@ pub(crate) async fn update<T>(
         }
         Ok(result)
     };
-    let result = update_state(cluster, change_if_harmless).await?;
+    let result = update_keyspaces(cluster, change_if_harmless).await?;
     let Some((before, shards)) = probed else { return Ok(result) };
 
     let revisions =
-        probe(cluster, &before, &shards, if without_quorum { LOST_TIME_MAX } else { QUORUM_TIME_MAX }).await;
+        probe(cluster, &before, &shards, if without_quorum { LOST_TIME_MAX.get() } else { QUORUM_TIME_MAX.get() })
+            .await;
     let is_probed = before.has(Kind::Advance.feature());
     let silent: BTreeSet<ShardId> = shards.iter().filter(|shard| !revisions.contains_key(shard)).copied().collect();
     let is_unchecked = platform::has_fault(platform::FAULT_DROP_NOT_CLOSED);
@@ -86,7 +88,7 @@ pub(crate) async fn update<T>(
     let result = if !before.has(Feature::FinalDrops) || is_unchecked {
         update_state(cluster, |state| retirement.apply_unclosed(&before, state)).await?
     } else {
-        retirement.close_and_apply().await?
+        retirement.close_and_apply(&before).await?
     };
     if !is_unchecked {
         // Reads that need no leader end only with the map, and so do all requests to shards that are not closed.
@@ -110,18 +112,20 @@ struct Retirement<'a, F> {
 
 impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
     /// Runs steps 2 to 4.
-    async fn close_and_apply(&mut self) -> Result<T, Failure> {
+    async fn close_and_apply(&mut self, before: &SystemState) -> Result<T, Failure> {
         let set_mark = |state: &mut SystemState| match state.closing {
             Some(_) => Err(busy("other shards are being dropped")),
             None => Ok(*state.closing.insert(state.map.epoch)),
         };
-        let mark = update_state(self.cluster, set_mark).await.map_err(|failure| match failure {
-            Failure::Unknown { text } => busy(text), // a mark that was written is removed as stalled
-            failure => failure,
-        })?;
-        let deadline = Instant::now() + CLOSE_TIME_MAX;
+        let mark =
+            update_state_from(self.cluster, Some(before.clone()), set_mark).await.map_err(|failure| match failure {
+                Failure::Unknown { text } => busy(text), // a mark that was written is removed as stalled
+                failure => failure,
+            })?;
+        let deadline = Instant::now() + CLOSE_TIME_MAX.get();
+        let mut marked = self.cluster.state().filter(|state| state.closing == Some(mark));
         let failure = loop {
-            match self.attempt(mark, deadline).await {
+            match self.attempt(marked.take(), mark, deadline).await {
                 Ok(Some(result)) => return Ok(result),
                 Ok(None) if Instant::now() < deadline => {}
                 Ok(None) => break busy("the map kept changing"),
@@ -133,8 +137,13 @@ impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
     }
 
     /// Runs steps 3 and 4. Returns `None` if another change of the map was written between them.
-    async fn attempt(&mut self, mark: Epoch, deadline: Instant) -> Result<Option<T>, Failure> {
-        let closed = update_state(self.cluster, |state| Ok(state.clone())).await?;
+    async fn attempt(
+        &mut self,
+        recent: Option<Arc<SystemState>>,
+        mark: Epoch,
+        deadline: Instant,
+    ) -> Result<Option<T>, Failure> {
+        let closed = update_state_from(self.cluster, recent.as_deref().cloned(), |state| Ok(state.clone())).await?;
         if closed.closing != Some(mark) {
             return Err(busy("closing the shards has taken too long"));
         }
@@ -155,7 +164,7 @@ impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
             state.closing = None;
             self.apply(state).map(Some)
         };
-        update_state(cluster, apply_if_next).await
+        update_state_from(cluster, Some(closed.clone()), apply_if_next).await
     }
 
     /// Applies the change in a cluster that cannot close shards. They were probed in the state `before`.
@@ -269,7 +278,7 @@ fn last_known_revision(cluster: &Cluster, state: &SystemState, shards: &[ShardId
 
 /// Waits until all `nodes` have reported this balancer's map or a newer one, for at most [`MAP_TIME_MAX`].
 async fn wait_for_newer_maps(cluster: &Cluster, nodes: &BTreeSet<NodeId>) {
-    let until = Instant::now() + MAP_TIME_MAX;
+    let until = Instant::now() + MAP_TIME_MAX.get();
     let epoch = cluster.routes().map().epoch;
     let mut changes = cluster.subscribe();
     let has_map = |node: &NodeId| cluster.health(|health, _| health.status(*node).is_some_and(|it| it.epoch >= epoch));
@@ -299,7 +308,7 @@ impl ClosingWatch {
     pub(super) async fn cancel_stalled(&mut self, cluster: &Arc<Cluster>) {
         let mark = cluster.state().and_then(|state| state.closing);
         self.0 = mark.map(|mark| self.0.filter(|(seen, _)| *seen == mark).unwrap_or((mark, Instant::now())));
-        if let Some((mark, _)) = self.0.filter(|(_, since)| since.elapsed() >= MARK_TIME_MAX) {
+        if let Some((mark, _)) = self.0.filter(|(_, since)| since.elapsed() >= MARK_TIME_MAX.get()) {
             remove_mark(cluster, mark).await;
         }
     }

@@ -9,11 +9,12 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
 use super::admin::refuse;
-use super::{unix_s, update_state};
+use super::{unix_s, update_keyspaces, update_state};
 use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use crate::system_rows::SystemState;
 use crate::versions;
+use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode, Renumber, WriteDone};
@@ -26,9 +27,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Time limit for fencing the shards; longer than a usual failover.
-const FENCE_TIME_MAX: Duration = Duration::from_millis(1_500);
+const FENCE_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 10);
 /// Time after which a pending swap is cancelled, because its balancer may have failed. Shorter than the timeout of the commands that wait.
-const PENDING_TIME_MAX: Duration = Duration::from_millis(1_800);
+const PENDING_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_800), 15);
 /// Pause before a swap tries again to start.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -62,21 +63,21 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: In
         }
     };
     let swap = loop {
-        match update_state(cluster, start_unless_etcd).await {
+        match update_keyspaces(cluster, start_unless_etcd).await {
             Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < deadline => {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             started => break started.map_err(not_started)?,
         }
     };
-    if let Err(failure) = fence_shards(cluster, &swap, deadline.min(Instant::now() + FENCE_TIME_MAX)).await {
+    if let Err(failure) = fence_shards(cluster, &swap, deadline.min(Instant::now() + FENCE_TIME_MAX.get())).await {
         cancel(cluster, swap.fence).await;
         return Err(match failure {
             Failure::Refusal { code: RefusalCode::Conflict, .. } => failure, // an etcd keyspace
             _ => busy(format!("a shard of the keyspaces is not available: {failure}")),
         });
     }
-    update_state(cluster, |state| finish(state, &swap, unix_s())).await
+    update_keyspaces(cluster, |state| finish(state, &swap, unix_s())).await
 }
 
 fn busy(text: String) -> Failure {
@@ -186,7 +187,7 @@ impl PendingSwaps {
         let pending = state.iter().flat_map(|state| state.swaps.values()).filter(|swap| swap.is_pending);
         self.0 = pending.map(|swap| (swap.fence, self.0.get(&swap.fence).copied().unwrap_or(now))).collect();
         for (fence, since) in &self.0 {
-            if now >= *since + PENDING_TIME_MAX {
+            if now >= *since + PENDING_TIME_MAX.get() {
                 cancel(cluster, *fence).await;
             }
         }

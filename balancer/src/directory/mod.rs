@@ -7,19 +7,24 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
 mod primary;
+mod relays;
+mod seen;
 
 use crate::cluster::Cluster;
+use crate::control::homes;
 use primary::{Leadership, Selection};
+use relays::Relays;
+use seen::SeenBalancers;
 use shkv_net::addr;
 use shkv_net::directory::Directory;
+use shkv_net::distance::{self, PeerTime};
 use shkv_net::task::boxed;
 use shkv_proto::map::DEFAULT_KEYSPACE;
-use shkv_proto::message::{AnnounceDone, Announcement, Listener, ListenerKind, ListenerTls, Relayed};
-use shkv_proto::{Feature, Frame, Header, Kind, ShardId, codec, hashing};
+use shkv_proto::message::{AnnounceDone, Announcement, Listener, ListenerKind, ListenerTls, Relayed, StatusListeners};
+use shkv_proto::{Feature, NodeId, hashing};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Interval between rounds.
@@ -28,18 +33,16 @@ const ROUND_EVERY: Duration = Duration::from_millis(250);
 const ROUND_EVERY_UNSETTLED: Duration = Duration::from_millis(50);
 /// Minimum time between two rounds, however often one is requested.
 const ROUND_SPACING: Duration = Duration::from_millis(10);
-/// Timeout of a round.
-const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
 /// Time for which a balancer that is no longer ready keeps its clients. It is not ready during each failover of a leader.
-const UNREADY_TIME_MAX: Duration = Duration::from_secs(1);
+const UNREADY_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 8);
 /// Further time until it closes their connections. They must not be sent back by a balancer that has yet to notice.
-const DISMISSAL_DELAY: Duration = Duration::from_millis(500);
+const DISMISSAL_DELAY: PeerTime = PeerTime::new(Duration::from_millis(500), 3);
 /// Maximum time between two rounds that counts towards a dismissal. A process that was paused finds its leaders first.
-const ROUND_GAP_MAX: Duration = Duration::from_millis(600);
+const ROUND_GAP_MAX: PeerTime = PeerTime::new(Duration::from_millis(600), 4);
 /// Time after a period without readiness in which other balancers are listed although they have yet to recover, too.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
 /// Time without a successful round after which the last primary may have been replaced.
-const PRIMARY_VALID_FOR: Duration = Duration::from_millis(1_500);
+const PRIMARY_VALID_FOR: PeerTime = PeerTime::new(Duration::from_millis(1_500), 6);
 /// Time without a successful round after which a ready balancer names itself. One that is cut off is unready by then.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 
@@ -48,7 +51,15 @@ const ALONE_AFTER: Duration = Duration::from_secs(5);
 pub struct Published {
     /// The listeners. A wildcard in an address stands for the advertised host of the balancer.
     pub listeners: Vec<Listener>,
+    /// A Redis listener without Sentinel, which only the status names.
+    pub unannounced: Option<Listener>,
     pub tls: ListenerTls,
+}
+
+impl Published {
+    pub(crate) fn for_status(&self) -> StatusListeners {
+        StatusListeners { tls: self.tls, all: self.listeners.iter().chain(&self.unannounced).cloned().collect() }
+    }
 }
 
 /// Stores the first directory of a balancer, and starts the rounds if it has listeners to publish.
@@ -61,6 +72,7 @@ pub(crate) fn start(cluster: &Arc<Cluster>, published: Published) {
         member,
         node: setup.own_node,
         tls: published.tls,
+        listeners: with_advertised_host(cluster, &published.listeners),
         ..Announcement::default()
     };
     let directory = Directory { own, ..Directory::default() };
@@ -71,6 +83,8 @@ pub(crate) fn start(cluster: &Arc<Cluster>, published: Published) {
             listeners: published.listeners,
             directory,
             selection: Selection::default(),
+            relays: Relays::default(),
+            seen: SeenBalancers::default(),
             ready_at: None,
             unready_for: Duration::ZERO,
             checked_at: Instant::now(),
@@ -87,9 +101,11 @@ struct Rounds {
     listeners: Vec<Listener>,
     directory: Directory,
     selection: Selection,
+    relays: Relays,
+    seen: SeenBalancers,
     /// When the balancer was last seen to be ready.
     ready_at: Option<Instant>,
-    /// The time since then in which its process has run; zero if it never was ready.
+    /// The time since then, or since its start, in which its process has run.
     unready_for: Duration,
     /// When the last round started.
     checked_at: Instant,
@@ -103,13 +119,15 @@ impl Rounds {
     async fn run(mut self) {
         let cluster = self.cluster.clone();
         let repeat = async {
+            let mut is_routine = false;
             loop {
                 let started = Instant::now();
                 cluster.directory.start_round();
-                let is_settled = self.round(started).await;
+                let is_settled = self.round(started, is_routine).await;
                 cluster.directory.publish(self.directory.clone());
                 let pause = if is_settled { ROUND_EVERY } else { ROUND_EVERY_UNSETTLED };
-                let _ = tokio::time::timeout_at(started + pause, cluster.directory.round_requested()).await;
+                let requested = tokio::time::timeout_at(started + pause, cluster.directory.round_requested()).await;
+                is_routine = is_settled && requested.is_err();
                 tokio::time::sleep_until(started + ROUND_SPACING).await;
             }
         };
@@ -117,14 +135,19 @@ impl Rounds {
         // Clients can move while the requests in flight finish.
         self.directory.own.sequence += 1;
         self.directory.own.is_ready = false;
-        exchange(&cluster, &self.directory.own).await;
+        self.relays.exchange(&cluster, &self.directory.own, |_| true).await;
     }
 
     /// Updates the directory. Returns `false` if the next round should follow soon.
-    async fn round(&mut self, started: Instant) -> bool {
-        self.update_own(started);
-        self.update_cut_off();
-        let responses = exchange(&self.cluster, &self.directory.own).await;
+    async fn round(&mut self, started: Instant, is_routine: bool) -> bool {
+        let sequence = self.directory.own.sequence;
+        let readiness = self.cluster.own_readiness();
+        self.update_own(readiness.ready, started);
+        self.update_cut_off(readiness.cluster.map_missing || readiness.trouble.is_some());
+        if is_routine && sequence == self.directory.own.sequence && self.is_confirmed_locally(started).await {
+            return true;
+        }
+        let responses = self.relays.exchange(&self.cluster, &self.directory.own, |_| true).await;
         // A client that syncs its endpoints once would keep a short list.
         let others = responses.map(|responses| join(&self.directory.own, responses, started < self.recovering_until));
         let now = Instant::now();
@@ -135,14 +158,28 @@ impl Rounds {
         let primary = match others {
             Some(others) => {
                 self.succeeded_at = started;
+                let routes = self.cluster.routes();
+                directory.missing = self.seen.update(own, &others, routes.map(), now);
+                let unseen = routes
+                    .map()
+                    .nodes
+                    .iter()
+                    .filter(|it| own.node.is_some_and(|own| own != it.id) && !self.seen.has(it.id));
+                directory.unseen_members =
+                    self.cluster.health(|health, now| unseen.filter(|it| !health.is_live(it.id, now)).count());
                 directory.others = others;
+                self.selection.round_trip = distance::round_trip();
                 let leadership = has_sentinel.then(|| leadership(&self.cluster));
+                self.selection.home = leadership.and_then(|_| home(&self.cluster));
                 leadership.and_then(|leadership| self.selection.update(own, &directory.others, leadership, now))
             }
             None if !Feature::Discovery.is_in(self.cluster.level()) || silent_for > ALONE_AFTER => {
                 own.is_ready.then_some(own)
             }
-            None => directory.primary.as_ref().filter(|_| directory.is_primary_ready && silent_for < PRIMARY_VALID_FOR),
+            None => directory
+                .primary
+                .as_ref()
+                .filter(|_| directory.is_primary_ready && silent_for < PRIMARY_VALID_FOR.get()),
         };
         let primary = primary.cloned();
         directory.is_primary_ready = primary.is_some();
@@ -160,34 +197,52 @@ impl Rounds {
         self.directory.own.is_ready && !is_vacant && !is_claim_new
     }
 
+    /// Returns whether the last round has reached a majority, and the relay in this process has no news since. That
+    /// relay notices the end of a balancer as soon as the others, so every second round needs no network.
+    async fn is_confirmed_locally(&self, now: Instant) -> bool {
+        if now - self.succeeded_at >= ROUND_EVERY * 3 / 2 {
+            return false;
+        }
+        let Directory { own, others, .. } = &self.directory;
+        let responses = self.relays.exchange(&self.cluster, own, |node| Some(node) == own.node).await;
+        responses.is_some_and(|responses| join(own, responses, now < self.recovering_until) == *others)
+    }
+
     /// Prepares the next announcement.
-    fn update_own(&mut self, now: Instant) {
+    fn update_own(&mut self, is_ready: bool, now: Instant) {
         let gap = now - std::mem::replace(&mut self.checked_at, now);
-        if self.cluster.own_readiness().ready {
+        if is_ready {
             self.ready_at = Some(now);
             self.unready_for = Duration::ZERO;
-        } else if self.ready_at.is_some() {
-            self.unready_for += gap.min(ROUND_GAP_MAX);
+        } else {
+            self.unready_for += gap.min(ROUND_GAP_MAX.get());
         }
         let own = &mut self.directory.own;
-        own.is_ready = self.ready_at.is_some_and(|at| now - at <= UNREADY_TIME_MAX);
+        let before = own.clone();
+        own.is_ready = self.ready_at.is_some_and(|at| now - at <= UNREADY_TIME_MAX.get());
         if !own.is_ready {
             self.selection.resign();
             self.recovering_until = now + RECOVERY_TIME;
         }
-        own.sequence += 1;
         own.term = self.selection.term();
         own.listeners = with_advertised_host(&self.cluster, &self.listeners);
+        own.sequence += u64::from(*own != before);
     }
 
-    fn update_cut_off(&mut self) {
-        let Directory { own, others, is_cut_off, dismissed, .. } = &mut self.directory;
+    /// Decides whether clients are sent away. With `has_trouble`, most of their requests would fail.
+    fn update_cut_off(&mut self, has_trouble: bool) {
+        let Directory { own, others, missing, is_primary_ready, is_cut_off, is_absent, dismissed, .. } =
+            &mut self.directory;
         let is_offered = |other: &Listener| {
             own.listeners.iter().any(|listener| listener.kind == other.kind && listener.keyspace == other.keyspace)
         };
-        let has_alternative = others.iter().flat_map(|other| &other.listeners).any(is_offered);
+        let has_alternative = others.iter().chain(&*missing).flat_map(|other| &other.listeners).any(is_offered);
         let was_cut_off = *is_cut_off;
-        *is_cut_off = has_alternative && self.unready_for > UNREADY_TIME_MAX + DISMISSAL_DELAY;
+        let has_lasted = self.unready_for > UNREADY_TIME_MAX.get() + DISMISSAL_DELAY.get();
+        *is_cut_off = has_alternative && has_lasted && self.ready_at.is_some();
+        // A new member serves while its replicas are filled, and all members do while a few shards are unavailable.
+        *is_absent = own.addr(ListenerKind::Sentinel).is_some()
+            && ((has_lasted && has_trouble) || (*is_cut_off && *is_primary_ready));
         if *is_cut_off && !was_cut_off {
             tracing::warn!("this balancer is cut off; it closes the connections of clients that can find another one");
             let token = std::mem::take(dismissed);
@@ -211,7 +266,18 @@ fn with_advertised_host(cluster: &Cluster, listeners: &[Listener]) -> Vec<Listen
         }
         Some(_) | None => listener.clone(),
     };
-    listeners.iter().map(replace).collect()
+    // A relay of an earlier release could not decode the announcement.
+    let is_known = |it: &&Listener| it.kind != ListenerKind::RedisCluster || Feature::Slots.is_in(cluster.level());
+    listeners.iter().filter(is_known).map(replace).collect()
+}
+
+fn home(cluster: &Cluster) -> Option<NodeId> {
+    let state = cluster.state()?;
+    let shard = state.map.shards_of(state.map.keyspace(DEFAULT_KEYSPACE)?.id).next()?;
+    cluster.health(|health, now| {
+        let live = Vec::from_iter(shard.voters().map(|voter| voter.node).filter(|node| health.is_live(*node, now)));
+        homes::only_home(&live, shard, &state, &health.distances.for_placement())
+    })
 }
 
 fn leadership(cluster: &Cluster) -> Leadership {
@@ -224,28 +290,6 @@ fn leadership(cluster: &Cluster) -> Leadership {
     let mut shards = routes.map().shards_of(keyspace.id);
     let is_electing = cluster.health(|health, now| shards.any(|shard| health.leader(shard.id, now).is_none()));
     if is_electing { Leadership::Electing } else { Leadership::Spread }
-}
-
-/// Sends an announcement. Returns the responses of a majority of the relays; `None` if there are fewer.
-async fn exchange(cluster: &Cluster, own: &Announcement) -> Option<Vec<AnnounceDone>> {
-    let routes = cluster.routes();
-    let system = routes.map().shard(ShardId::SYSTEM).filter(|_| Feature::Discovery.is_in(cluster.level()))?;
-    let frame = Frame::new(Header::new(Kind::Announce), codec::encode(own).ok()?, vec![]);
-    let deadline = Instant::now() + ROUND_TIME_MAX;
-    let mut calls = JoinSet::new();
-    for links in system.voters().filter_map(|replica| cluster.pool.get(replica.node)) {
-        let link = links.heartbeat_link().clone();
-        let frame = frame.clone();
-        calls.spawn(boxed(async move { link.ask::<AnnounceDone>(frame, deadline).await }));
-    }
-    let mut responses = Vec::new();
-    while responses.len() <= system.voters().count() / 2 {
-        if let Ok(Ok((response, _))) = calls.join_next().await? {
-            responses.push(response);
-        }
-    }
-    calls.detach_all(); // the other relays must receive the announcement, too
-    Some(responses)
 }
 
 /// Returns the newest announcement of each other balancer, with the listeners that this machine can reach. Omits

@@ -3,13 +3,14 @@
 //! Every balancer serves every client correctly, so two primaries cost only speed, and no consensus is needed. A
 //! balancer claims the role in its announcements, and the highest claim of a ready balancer wins.
 
+use shkv_net::distance::PeerTime;
 use shkv_proto::NodeId;
 use shkv_proto::message::{Announcement, ListenerKind};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time that each candidate has to claim a vacant role, before the next one does.
-const CLAIM_TIME: Duration = Duration::from_secs(1);
+const CLAIM_TIME: PeerTime = PeerTime::new(Duration::from_secs(1), 7);
 /// Time for which a balancer's node must lead database 0 before the balancer replaces a ready primary.
 const LEADS_TIME_MIN: Duration = Duration::from_secs(10);
 /// Minimum time between two such handovers. Clients reconnect at each, and may repeat their commands in flight.
@@ -29,6 +30,10 @@ pub(super) enum Leadership {
 /// The selection, as one balancer sees it.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
+    /// The longest round trip between members.
+    pub(super) round_trip: Duration,
+    /// The node that is about to lead database 0, whichever one wins its election.
+    pub(super) home: Option<NodeId>,
     /// The term that this balancer claims; 0 if none.
     term: u64,
     /// The highest term that it has seen.
@@ -80,11 +85,13 @@ impl Selection {
             }
             None => {
                 // The leader of database 0 comes first. During its election, its turn is kept free.
-                let order = |balancer: &Announcement| (!leads(balancer), balancer.process);
+                // Clients stay with the member that they find now, so a far winner of that election must not precede.
+                let is_home = |balancer: &Announcement| self.home.is_some() && balancer.node == self.home;
+                let order = |balancer: &Announcement| (!is_home(balancer), !leads(balancer), balancer.process);
                 let earlier = candidates.iter().filter(|other| order(other) < order(own)).count();
                 let may_lead = candidates.iter().any(|balancer| balancer.node.is_some());
-                let turn = earlier as u32 + u32::from(leadership == Leadership::Electing && may_lead);
-                has_lasted(self.vacant_since, CLAIM_TIME * turn)
+                let turn = earlier as u32 + u32::from(leadership == Leadership::Electing && may_lead && !is_home(own));
+                has_lasted(self.vacant_since, CLAIM_TIME.at(self.round_trip) * turn)
             }
         };
         if claims && is_candidate(&own) {
@@ -160,6 +167,13 @@ mod tests {
         assert_eq!(members.run(200, Leadership::At(NodeId(3))), [3]);
         members.is_up[1] = true;
         assert_eq!(members.run(100_000, Leadership::At(NodeId(3))), [3], "the old claim is void");
+    }
+
+    #[test]
+    fn far_winner_of_an_election_is_not_named() {
+        let mut members = Members::new();
+        members.selections.iter_mut().for_each(|selection| selection.home = Some(NodeId(2)));
+        assert_eq!(members.run(6_000, Leadership::At(NodeId(3))), [2]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! applied everything that was committed about one heartbeat earlier.
 
 use super::{HEARTBEAT_TIME_MAX, Health, LIVE_WITHIN};
+use shkv_net::distance::ROUND_TRIP_MAX;
 use shkv_net::platform;
 use shkv_proto::map::ReplicaInfo;
 use shkv_proto::message::{NodeStatus, ReplicaStatus};
@@ -91,7 +92,9 @@ impl LeaderReports {
 
 impl ShardReports {
     /// Returns the index that a complete copy has reached in a report that is received at `at`.
-    fn due_at(&self, at: Instant) -> u64 {
+    fn due_at(&self, at: Instant, round_trip: Duration) -> u64 {
+        // A far replica receives the commit index late, and its report travels back.
+        let at = at.checked_sub(round_trip.min(ROUND_TRIP_MAX)).unwrap_or(at);
         let age = |sampled_at: Instant| at.saturating_duration_since(sampled_at);
         let recent = || self.samples.iter().filter(|(sampled_at, _)| age(*sampled_at) <= SAMPLE_AGE_MAX);
         // Without a sample that is old enough, a younger one is used. That can only make a copy seem incomplete.
@@ -100,7 +103,7 @@ impl ShardReports {
     }
 
     /// Returns why a replica is incomplete. `own` is its status in the report of its node, which was received at `own_at`.
-    fn lag_of(&self, id: ReplicaId, own: Option<&ReplicaStatus>, own_at: Instant) -> Option<Lag> {
+    fn lag_of(&self, id: ReplicaId, own: Option<&ReplicaStatus>, own_at: Instant, round_trip: Duration) -> Option<Lag> {
         let progress = self.matched.iter().find(|(other, ..)| *other == id);
         let (Some(own), Some(&(_, matched, matched_since))) = (own, progress) else { return Some(Lag::CatchingUp) };
         if platform::has_fault(platform::FAULT_LAG_IN_ENTRIES) {
@@ -110,7 +113,7 @@ impl ShardReports {
         if own_at >= matched_since + HEARTBEAT_TIME_MAX && own.log_last < matched.min(self.committed) {
             return Some(Lag::LostEntries);
         }
-        if matched < self.due_at(self.at) {
+        if matched < self.due_at(self.at, round_trip) {
             // A snapshot is acknowledged only at its end.
             let needs_snapshot = matched + 1 < self.log_first;
             let is_stalled = self.at - matched_since >= STALLED_AFTER && !needs_snapshot;
@@ -118,7 +121,7 @@ impl ShardReports {
         }
         // A replica that has just started may have all entries, but cannot lead before it has applied them.
         let has_leader = own.leads || own.leader.is_some();
-        (!has_leader || own.applied < self.due_at(own_at)).then_some(Lag::CatchingUp)
+        (!has_leader || own.applied < self.due_at(own_at, round_trip)).then_some(Lag::CatchingUp)
     }
 }
 
@@ -131,7 +134,8 @@ impl Health {
             for replica in &shard.replicas {
                 let Some((own_at, status)) = self.live_answer(replica.node, now) else { continue };
                 let own = replica_in(status, shard.id).filter(|own| own.replica == replica.id);
-                let lag = reports.map_or(Some(Lag::CatchingUp), |reports| reports.lag_of(replica.id, own, own_at));
+                let lag = reports
+                    .map_or(Some(Lag::CatchingUp), |reports| reports.lag_of(replica.id, own, own_at, self.round_trip));
                 lagging.extend(lag.map(|lag| LaggingCopy { shard: shard.id, replica: *replica, lag }));
             }
         }

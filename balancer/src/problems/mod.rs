@@ -51,7 +51,12 @@ const CHECKS: [(&str, Check); 19] = [
 ];
 
 /// The kinds of warnings. They concern more than the stop of one member, so the cluster can be well with them.
-const WARNINGS: [(&str, Check); 2] = [("domain_loss", copies::stopped_by_domain), ("split", postponed_splits)];
+const WARNINGS: [(&str, Check); 4] = [
+    ("domain_loss", copies::stopped_by_domain),
+    ("shard_clock", nodes::shard_clocks_ahead),
+    ("split", postponed_splits),
+    ("bottleneck", |evidence| Vec::from_iter(evidence.bottleneck.clone())),
+];
 
 /// The facts from which problems are derived.
 #[derive(Debug)]
@@ -72,6 +77,8 @@ pub struct Evidence<'a> {
     short_histories: BTreeMap<KeyspaceId, NodeId>,
     /// The keyspaces whose automatic split is postponed.
     postponed_splits: Vec<KeyspaceId>,
+    bottleneck: Option<String>,
+    shard_clock_lead_ms: u64,
 }
 
 impl<'a> Evidence<'a> {
@@ -90,6 +97,8 @@ impl<'a> Evidence<'a> {
             etcd_keyspaces: BTreeSet::new(),
             short_histories: BTreeMap::new(),
             postponed_splits: vec![],
+            bottleneck: None,
+            shard_clock_lead_ms: 0,
         }
     }
 
@@ -119,6 +128,16 @@ impl<'a> Evidence<'a> {
     /// Adds the keyspaces whose automatic split is postponed.
     pub(crate) fn with_postponed_splits(self, postponed_splits: Vec<KeyspaceId>) -> Self {
         Self { postponed_splits, ..self }
+    }
+
+    /// Adds why the controller cannot relieve a saturated node.
+    pub(crate) fn with_bottleneck(self, bottleneck: Option<String>) -> Self {
+        Self { bottleneck, ..self }
+    }
+
+    /// Adds how far the latest shard clock is ahead of the time of day.
+    pub(crate) fn with_shard_clock_lead(self, shard_clock_lead_ms: u64) -> Self {
+        Self { shard_clock_lead_ms, ..self }
     }
 
     /// Adds the progress of copies, for a balancer that does not report problems. `earlier` is its status from a heartbeat before.

@@ -3,6 +3,7 @@
 use super::{Evidence, delete_advice, join_names, outage};
 use crate::health::links::NodePair;
 use shkv_proto::NodeId;
+use shkv_proto::limits::{SHARD_CLOCK_LEAD_MS_MAX, SHARD_CLOCK_SLOWDOWN};
 use shkv_proto::message::NodeHealth;
 use std::collections::BTreeSet;
 
@@ -92,8 +93,20 @@ pub(super) fn wrong_clocks(evidence: &Evidence<'_>) -> Vec<String> {
         let seconds = ahead.unsigned_abs() as f64 / 1_000.0;
         let name = evidence.name(*node);
         format!(
-            "the clock of {name} is {seconds:.1} s {direction} the others: rows in shards that it leads expire {when}"
+            "the clock of {name} is {seconds:.1} s {direction} the others: rows in shards that it leads may expire {when}"
         )
     };
     evidence.clocks.iter().filter(|(_, ahead)| ahead.abs() > CLOCK_SKEW_MS_MAX).map(describe).collect()
+}
+
+/// Describes shard clocks that are ahead of the time of day.
+pub(super) fn shard_clocks_ahead(evidence: &Evidence<'_>) -> Vec<String> {
+    let lead_s = evidence.shard_clock_lead_ms / 1_000;
+    Vec::from_iter((evidence.shard_clock_lead_ms > SHARD_CLOCK_LEAD_MS_MAX).then(|| {
+        format!(
+            "shard clocks are up to {lead_s} s ahead, because system clocks were set back: for {} more minutes, fixed \
+             expiry times come early, and what would lose rows by that is refused; wait, or use a new keyspace",
+            (lead_s * SHARD_CLOCK_SLOWDOWN).div_ceil(60)
+        )
+    }))
 }

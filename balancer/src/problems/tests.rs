@@ -184,7 +184,7 @@ fn wrong_clock_is_reported() {
     let status = status(&[NodeHealth::Up; 3]);
     let ahead = (1..=3).zip([-2_500, 0, 999]).map(|(n, ahead)| (NodeId(n << 60), ahead)).collect();
     let text = all_faults(&status, &ahead, &StatusNotices::default());
-    assert_eq!(text, ["the clock of Server1 is 2.5 s behind the others: rows in shards that it leads expire late"]);
+    assert_eq!(text, ["the clock of Server1 is 2.5 s behind the others: rows in shards that it leads may expire late"]);
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub enum ClusterCommand {
     Level(Level),
     /// Show or set whether linearizable reads rely on the clocks of the nodes
     Reads(Reads),
-    /// Show or set whether the leaders of a keyspace are gathered on few nodes
+    /// Show or set where leaders are placed
     Leaders(Leaders),
 }
 
@@ -32,6 +32,9 @@ pub enum ClusterCommand {
 pub struct Leaders {
     /// The new mode; without it, the placement and its reason are shown
     pub mode: Option<LeadersMode>,
+    /// For `prefer`: failure domains, the most preferred first
+    #[arg(value_name = "DOMAIN", required_if_eq("mode", "prefer"))]
+    pub domains: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -40,6 +43,8 @@ pub enum LeadersMode {
     Auto,
     /// Keep the leaders spread evenly over all nodes
     Spread,
+    /// Place the leaders in the first of the given domains that can lead, until `auto` ends that
+    Prefer,
 }
 
 #[derive(Debug, Args)]

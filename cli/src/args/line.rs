@@ -23,6 +23,7 @@ fn uses(command: &str, option: &str) -> bool {
     match option {
         "consistency" => is(&["get", "range", "count"]),
         "token" => is(&ROW_COMMANDS) && !is(&["load", "watch"]),
+        "keyspace" if command == "migrate" => true,
         "keyspace" | "through_balancer" => is(&ROW_COMMANDS),
         "addr" | "timeout" | "access_token_file" => {
             !is(&["up", "node", "balancer", "serve", "secret", "hashing", "completion", "man"])

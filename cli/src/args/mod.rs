@@ -6,6 +6,7 @@ mod cluster;
 mod dialects;
 mod keyspaces;
 mod line;
+mod migrate;
 mod rows;
 mod servers;
 mod snapshots;
@@ -17,6 +18,7 @@ pub use cluster::{ClusterCommand, Leaders, LeadersMode, Level, Reads, ReadsMode,
 pub use dialects::Dialects;
 pub use keyspaces::{HistoryLength, KeyspaceCommand, KeyspaceQuota, ReshardKeyspace, ShardCount};
 pub use line::{command, parse_line};
+pub use migrate::{CopyOptions, Migrate, OtherServer};
 pub use rows::*;
 pub use servers::*;
 pub use snapshots::{Moment, Snapshot};
@@ -191,6 +193,9 @@ pub enum Command {
     /// Load the rows of a file, of Redis or etcd, or a dump of etcd or Consul
     #[command(visible_alias = "import")]
     Load(Load),
+    /// Move a running Redis to this cluster, compare the two, or move to Redis or etcd
+    #[command(subcommand)]
+    Migrate(Migrate),
     /// Copy all keyspaces to a directory or bucket, as of one moment
     Backup(Backup),
     /// Restore the rows of a backup in empty keyspaces

@@ -75,6 +75,9 @@ pub struct Lock {
     /// How long to wait for another holder, before the exit code is 5 [default: without limit]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub wait: Option<Duration>,
+    /// Release the lock when the command itself ends, and let its background processes continue without it
+    #[arg(long)]
+    pub leave_background: bool,
     /// Only run the command, for a holder of the lock whose orders arrive in this pipe
     #[arg(long, hide = true)]
     pub supervise: Option<PathBuf>,

@@ -46,6 +46,8 @@ pub struct Up {
     pub etcd: Vec<EtcdEndpoint>,
     #[command(flatten)]
     pub discovery: Discovery,
+    #[command(flatten)]
+    pub redis_password: RedisPassword,
     /// Give each node an HTTP listener: the first at this address, the others at the following ports, or at any free port with port 0
     #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub node_http: Option<String>,
@@ -66,14 +68,29 @@ pub struct Up {
 
 /// How clients of Redis and etcd find the members.
 #[derive(Debug, Clone, Args)]
+#[command(group = clap::ArgGroup::new("redis_listener").args(["redis", "redis_cluster"]).multiple(true))]
 pub struct Discovery {
+    /// Address of a listener for clients of Redis Cluster, such as 127.0.0.1:7000. A cluster that is created with it
+    /// divides database 0 among all members
+    #[arg(long, value_parser = address, value_name = "HOST:PORT", help_heading = NETWORK)]
+    pub redis_cluster: Option<String>,
     /// Address of a listener that answers as Redis Sentinel does, such as 127.0.0.1:26379, and the name of its master
     /// [default name: mymaster]
     #[arg(long, requires = "redis", value_name = "HOST:PORT[=NAME]", help_heading = NETWORK)]
     pub sentinel: Option<SentinelEndpoint>,
+    /// Report the role of a replica while Sentinel names another member, and disconnect Redis clients when it names a
+    /// new one. StackExchange.Redis needs this to keep its commands in order
+    #[arg(long, requires = "sentinel", help_heading = NETWORK)]
+    pub sentinel_roles: bool,
+    /// Answer etcd's serializable reads from the nearest replica, as etcd does; they can then miss recent writes
+    #[arg(long, help_heading = NETWORK)]
+    pub etcd_local_reads: bool,
     /// Address of the Redis listener that Sentinel gives to clients [default: where it listens; for 0.0.0.0 the host of --advertise]
     #[arg(long, requires = "sentinel", value_name = "HOST[:PORT]", help_heading = NETWORK)]
     pub advertise_redis: Option<Advertised>,
+    /// Address of the Redis Cluster listener that members give to clients [default: derived like the Redis listener's]
+    #[arg(long, requires = "redis_cluster", value_name = "HOST[:PORT]", help_heading = NETWORK)]
+    pub advertise_redis_cluster: Option<Advertised>,
     /// Address of the Sentinel listener that other members give to clients [default: derived like the Redis listener's]
     #[arg(long, requires = "sentinel", value_name = "HOST[:PORT]", help_heading = NETWORK)]
     pub advertise_sentinel: Option<Advertised>,
@@ -84,23 +101,33 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Returns the address of the Sentinel listener.
-    pub fn listen_addr(&self) -> Option<&str> {
-        self.sentinel.as_ref().map(|endpoint| &endpoint.addr[..])
+    /// Returns the addresses of the listeners for Sentinel and Redis Cluster.
+    pub fn listen_addrs(&self) -> impl Iterator<Item = &str> + Clone {
+        self.sentinel.iter().map(|endpoint| &endpoint.addr[..]).chain(self.redis_cluster.as_deref())
     }
 
     /// Returns the advertised hosts, as addresses, for which the certificate must be valid.
     pub fn hosts(&self) -> Vec<String> {
         let all = self.advertise_redis.iter().chain(&self.advertise_sentinel).chain(&self.advertise_etcd);
-        all.map(|advertised| format!("{}:0", advertised.host)).collect()
+        all.chain(&self.advertise_redis_cluster).map(|advertised| format!("{}:0", advertised.host)).collect()
     }
+}
+
+/// The password of Redis clients.
+#[derive(Debug, Clone, Args)]
+pub struct RedisPassword {
+    /// Passwords for the Redis databases of a closed cluster, one on each line; read again when the file changes. They
+    /// also work without TLS, and Sentinel then answers without one
+    #[arg(long, requires = "redis_listener", value_name = "FILE", help_heading = SECURITY)]
+    pub redis_password_file: Option<PathBuf>,
 }
 
 /// Initial layout of a new cluster.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = NEW_CLUSTER)]
 pub struct Layout {
-    /// Shards of the default keyspace [default: 8; with --redis one, which is split automatically as it grows]
+    /// Shards of the default keyspace [default: 8; with --redis one, with --redis-cluster one for each node, which
+    /// are split automatically]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub shards: Option<u32>,
     /// Replicas of each shard [default: 3]; fewer while there are fewer nodes
@@ -317,6 +344,8 @@ pub struct Balancer {
     pub etcd: Vec<EtcdEndpoint>,
     #[command(flatten)]
     pub discovery: Discovery,
+    #[command(flatten)]
+    pub redis_password: RedisPassword,
     /// How the balancer starts nodes
     #[arg(long, default_value = "none", value_name = "HOW")]
     pub spawn: Provision,
@@ -421,6 +450,8 @@ pub struct Serve {
     pub etcd: Vec<EtcdEndpoint>,
     #[command(flatten)]
     pub discovery: Discovery,
+    #[command(flatten)]
+    pub redis_password: RedisPassword,
     #[command(flatten)]
     pub healing: Healing,
     #[command(flatten)]

@@ -14,7 +14,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("keyspaces", "keyspace"),
     ("state of the cluster", "status top nodes shards ping"),
     ("changes of the cluster", "add rm drain transfer cluster"),
-    ("backup", "backup restore recover"),
+    ("backup and migration", "backup restore recover migrate"),
     ("access to a closed cluster", "secret access"),
     ("start servers, and the rest", "up serve node balancer prompt hashing completion"),
 ];

@@ -8,6 +8,7 @@ use crate::args::{Global, Load};
 use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
+use crate::tls_files::TlsFiles;
 use bytes::Bytes;
 use serde_json::json;
 use shkv_client::Client;
@@ -42,7 +43,9 @@ pub async fn run(global: &Global, address: &str, args: &Load) -> Result<Outcome,
     if args.table.key.is_some() {
         outcome::warn(global.output, "--key is ignored: an import from etcd keeps its keys");
     }
-    let source = Source::connect(address, &args.etcd).await?;
+    let tls = &args.etcd;
+    let tls = TlsFiles::read(&tls.etcd_cacert, tls.etcd_cert.iter().chain(&tls.etcd_key))?;
+    let source = Source::connect(address, &tls).await?;
     let failed = |error: CallError| CliError::Failed(format!("cannot copy {}: {}", source.origin(), error.text));
     let began = Instant::now();
     let mut import = Import::start(&source).await.map_err(failed)?;

@@ -1,10 +1,9 @@
-//! The connection of an import to etcd: gRPC, TLS, the login, and retries.
+//! The connection of an import or a migration to etcd: gRPC, TLS, the login, and retries.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, and waits before a retry")]
 
-use crate::args::EtcdTls;
-use crate::cluster::access::read_text_file;
 use crate::terminal::outcome::CliError;
+use crate::tls_files::TlsFiles;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
@@ -32,7 +31,7 @@ const UNAUTHENTICATED: u32 = 16;
 const OLD_TOKEN_TEXT: &str = "etcdserver: revision of auth store is old";
 
 /// An etcd, with the credentials for it.
-pub(super) struct Source {
+pub struct Source {
     connection: Connection,
     /// The name and the password of the user.
     user: Option<(String, String)>,
@@ -50,13 +49,13 @@ struct Connection {
 
 impl Source {
     /// Parses the address, and logs in if it has a user.
-    pub(super) async fn connect(address: &str, tls: &EtcdTls) -> Result<Self, CliError> {
+    pub async fn connect(address: &str, tls: &TlsFiles) -> Result<Self, CliError> {
         let usage = || {
             CliError::Usage("expected etcd://[USER:PASSWORD@]HOST[:PORT], or etcds:// for TLS; in a password, write / as %2F, # as %23 and ? as %3F".into())
         };
         let url = url::Url::parse(address).ok().filter(|url| ["", "/"].contains(&url.path()) && url.query().is_none());
         let url = url.ok_or_else(usage)?;
-        let is_tls = url.scheme() == "etcds" || tls.etcd_cacert.is_some() || tls.etcd_cert.is_some();
+        let is_tls = url.scheme() == "etcds" || tls.authorities.is_some() || tls.identity.is_some();
         let scheme = if is_tls { "https" } else { "http" };
         let origin = format!("{scheme}://{}:{}", url.host_str().ok_or_else(usage)?, url.port().unwrap_or(PORT_DEFAULT));
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
@@ -73,7 +72,7 @@ impl Source {
     }
 
     /// Returns the URL without credentials.
-    pub(super) fn origin(&self) -> &str {
+    pub fn origin(&self) -> &str {
         &self.connection.origin
     }
 
@@ -147,16 +146,13 @@ fn check_status(fields: &HeaderMap) -> Result<(), CallError> {
     Err(CallError { status: Some(status), text })
 }
 
-fn http_client(tls: &EtcdTls) -> Result<reqwest::Client, String> {
+fn http_client(tls: &TlsFiles) -> Result<reqwest::Client, String> {
     shkv_net::tls::install_default_provider();
     let mut builder = reqwest::Client::builder().http2_prior_knowledge().no_proxy();
-    let identity = tls.etcd_cert.iter().chain(&tls.etcd_key).map(|file| read_text_file(file));
-    let identity = Some(identity.collect::<Result<Vec<_>, _>>()?.join("\n")).filter(|_| tls.etcd_cert.is_some());
-    if let Some(file) = &tls.etcd_cacert {
-        let config =
-            shkv_net::tls::client_config(read_text_file(file)?.as_bytes(), identity.as_deref().map(str::as_bytes));
+    if let Some(authorities) = &tls.authorities {
+        let config = shkv_net::tls::client_config(authorities.as_bytes(), tls.identity.as_deref().map(str::as_bytes));
         builder = builder.tls_backend_preconfigured(config.map_err(|error| error.to_string())?);
-    } else if let Some(identity) = identity {
+    } else if let Some(identity) = &tls.identity {
         let identity = reqwest::Identity::from_pem(identity.as_bytes());
         builder = builder.identity(identity.map_err(|_| shkv_net::tls::ForeignTlsError::NoIdentity.to_string())?);
     }

@@ -8,7 +8,7 @@ mod bucket;
 mod copy_dir;
 mod create;
 pub mod etcd_import;
-mod etcd_source;
+pub mod etcd_source;
 mod files;
 mod format;
 mod open_backup;

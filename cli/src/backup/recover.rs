@@ -18,6 +18,7 @@ use shkv_proto::message::{CopyProgress, FetchRowsDone};
 use shkv_proto::partition::Separator;
 use shkv_proto::reserved::ETCD_MARKER;
 use shkv_proto::reserved::is_hidden;
+use shkv_proto::slots::FIRST_WITH_SLOTS;
 use shkv_proto::{KeyspaceId, ShardId};
 use shkv_server::offline_system::{OfflineState, decode};
 use std::collections::BTreeMap;
@@ -203,7 +204,11 @@ fn derive_keyspaces(copies: &BTreeMap<ShardId, ShardCopy>) -> Vec<RecoveredKeysp
     let recovered_keyspace = |(id, mut parts): (KeyspaceId, Vec<_>)| {
         let gaps = gaps(parts.iter().map(|(part, _)| part).collect());
         parts.extend(gaps.into_iter().map(|gap| (gap, None)));
-        let name = if id == KeyspaceId(1) { DEFAULT_KEYSPACE.to_owned() } else { format!("keyspace-{id}") };
+        let name = if [KeyspaceId(1), FIRST_WITH_SLOTS].contains(&id) {
+            DEFAULT_KEYSPACE.to_owned()
+        } else {
+            format!("keyspace-{id}")
+        };
         RecoveredKeyspace { name, replicas: REPLICAS, auto: false, partition_by: None, quota_bytes: None, parts }
     };
     all.into_iter().map(recovered_keyspace).collect()

@@ -59,6 +59,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         );
         outcome::warn(global.output, &text);
     }
+    check_shard_clocks(&client, &folder, &targets).await?;
     super::access_records::restore(&client, &folder, global.output).await?; // before a revoked token can read any row
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
     for (backup, name) in &targets {
@@ -226,6 +227,36 @@ async fn close_all<'a>(
         }
     }
     Ok(closed)
+}
+
+/// Refuses to restore expiring rows into an open keyspace while shard clocks are ahead. Its shards would refuse such rows
+/// only after it was closed.
+async fn check_shard_clocks(
+    client: &Client,
+    folder: &BackupDir,
+    targets: &[(&Keyspace, String)],
+) -> Result<(), CliError> {
+    if !client.warnings().await.is_ok_and(|all| all.iter().any(|warning| warning.kind == "shard_clock")) {
+        return Ok(());
+    }
+    let map = client.newest_map().await?;
+    for (backup, name) in targets {
+        let Some(first) = map.keyspace(name).and_then(|info| map.shards_of(info.id).next()) else { continue };
+        let mut has_expiry = false;
+        for shard in &backup.shards {
+            folder.copy(&shard.copy)?.read_rows(shard.end(), &mut |row, _| {
+                has_expiry |= row.expires.is_some();
+                Ok(())
+            })?;
+        }
+        if has_expiry && client.restore_state((first.keyspace, first.id)).await?.is_none() {
+            return Err(CliError::Usage(format!(
+                "rows could expire early in keyspace {name}, because shard clocks are ahead: see `shkv status`; restore \
+                 them into a new keyspace with --only and --into"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Warns if a swap that was in progress when the keyspace was closed has given its rows another name.

@@ -65,7 +65,8 @@ impl SecretSource {
     }
 }
 
-fn keyring(global: &Global) -> Result<Arc<Keyring>, CliError> {
+/// Returns the keys of the cluster's secret.
+pub fn keyring(global: &Global) -> Result<Arc<Keyring>, CliError> {
     read_keyring(&secret_source(global)?)
 }
 

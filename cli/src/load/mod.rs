@@ -25,7 +25,8 @@ use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use crate::terminal::{sizes, waiting};
 use serde_json::json;
-use shkv_client::Client;
+use shkv_client::{Client, KeyRange, Keyspace};
+use shkv_server::REDIS_DATABASES;
 use std::fs::File;
 use std::io::{self, BufRead, Cursor, Read};
 use std::path::PathBuf;
@@ -47,8 +48,13 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         Some(file) => file,
         None => open_input(&args, feature_level(&client).await.map_err(CliError::Client)?)?,
     };
+    let warnings_of_target = match address {
+        Some(address) => check_import_target(address, &keyspace, &global.keyspace).await,
+        None => vec![],
+    };
     let began = Instant::now();
     let mut input = Input::new(file, &args, &client, global)?;
+    warnings_of_target.iter().for_each(|warning| outcome::warn(global.output, warning));
     let destination = Destination { keyspace, timeout: global.timeout, if_absent: args.if_absent };
     let mut writer = BatchWriter::new(client.clone(), destination, global, &input);
     let result = writer.write_all(&mut input).await;
@@ -99,6 +105,26 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         0 => json,
         count => Err(CliError::Failed(format!("{count} rows were left out, as listed above; all others are loaded"))),
     }
+}
+
+/// Returns the reasons why the keyspace will not be a copy of the Redis database at `address`.
+async fn check_import_target(address: &str, keyspace: &Keyspace, name: &str) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Ok(resp::Address { database, .. }) = resp::Address::parse(address)
+        && let Some(own) = REDIS_DATABASES.iter().position(|it| *it == name).filter(|own| *own != database as usize)
+    {
+        warnings.push(format!(
+            "database {database} is imported into keyspace {name}, which is database {own}; \
+             `shkv migrate from` copies each database into its own"
+        ));
+    }
+    if let Ok(Some(_)) = keyspace.scan(KeyRange::prefix("")).keys_only().limit(1).rows().next().await {
+        warnings.push(format!(
+            "keyspace {name} is not empty, and rows that are not in Redis remain; \
+             `shkv migrate from --replace` removes them"
+        ));
+    }
+    warnings
 }
 
 /// An open input.
@@ -184,6 +210,9 @@ impl Input {
         };
         let (mut reader, encoding) = text_input::decoded(source).map_err(error)?;
         let head = input_format::read_head(&mut reader).map_err(error)?;
+        if redis::is_rdb(&head) {
+            return Err(CliError::Usage("this is an RDB file of Redis; load it with `shkv migrate from FILE`".into()));
+        }
         let format = InputFormat::of(&head, args);
         let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
         let is_converted = format != InputFormat::Lines;

@@ -6,6 +6,7 @@ use crate::server::NOT_READY_LOG_EVERY;
 use crate::server::config::{bootstrap, discovery, http_limits, is_default_auto};
 use crate::server::own_nodes::OwnNodes;
 use crate::server::process::Signals;
+use crate::server::redis_passwords;
 use crate::server::security::Security;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::announce;
@@ -23,7 +24,7 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
     let advertised = args.discovery.hosts();
     let listen_addrs = [Some(&args.listen[..]), args.http.as_deref(), args.redis.as_deref()].into_iter().flatten();
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
-    let listen_addrs = listen_addrs.chain(args.discovery.listen_addr());
+    let listen_addrs = listen_addrs.chain(args.discovery.listen_addrs());
     let hosts = listen_addrs.clone().chain(args.advertise.as_deref());
     let hosts = hosts.chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
@@ -40,6 +41,7 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
     let config = BalancerConfig {
         http: args.http.clone(),
         redis: args.redis.clone(),
+        redis_passwords: redis_passwords::load(&args.redis_password, &security)?,
         etcd: args.etcd.clone(),
         discovery: discovery(&args.discovery, &args.etcd)?,
         http_limits: http_limits(1),
@@ -47,11 +49,16 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
         web_access: args.dialects.access(),
         nodes: args.nodes.clone(),
         advertise: args.advertise.clone(),
-        bootstrap: args.bootstrap.then(|| bootstrap(&args.layout, args.redis.as_deref())),
+        bootstrap: args
+            .bootstrap
+            .then(|| bootstrap(&args.layout, args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()))),
         expect: expect as usize,
         replace_after: args.healing.replace_after(args.spawn == Provision::None),
         shard_bytes: args.healing.shard_bytes,
-        is_default_auto: is_default_auto(&args.layout, args.redis.as_deref()),
+        is_default_auto: is_default_auto(
+            &args.layout,
+            args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()),
+        ),
         cluster: own_nodes.cluster().await?,
         provisioner: provisioner.clone(),
         keyring: security.keyring.clone(),
@@ -97,13 +104,15 @@ pub async fn serve(global: &Global, balancer: &Balancer, signals: &mut Signals) 
         Output::Text => {
             let http = http.map_or(String::new(), |http| format!(", HTTP at http://{http}"));
             let redis = redis.map_or(String::new(), |redis| format!(", Redis at redis://{redis}"));
+            let slots = balancer.redis_cluster_addr().map_or(String::new(), |addr| format!(", Redis Cluster at {addr}"));
             let sentinel = balancer.sentinel_addr().map_or(String::new(), |sentinel| format!(", Sentinel at {sentinel}"));
             let etcd: String = balancer.etcd_addrs().iter().map(|etcd| format!(", etcd at http://{etcd}")).collect();
-            format!("balancer of cluster {cluster} at {addr}{http}{redis}{sentinel}{etcd}; Ctrl-C stops it")
+            format!("balancer of cluster {cluster} at {addr}{http}{redis}{slots}{sentinel}{etcd}; Ctrl-C stops it")
         }
         Output::Json | Output::Jsonl => json!({
             "addr": addr.to_string(), "http": http.map(|http| http.to_string()), "redis": redis.map(|redis| redis.to_string()),
             "cluster": cluster.to_string(), "pid": std::process::id(), "etcd": balancer.etcd_addrs(), "sentinel": balancer.sentinel_addr(),
+            "redis_cluster": balancer.redis_cluster_addr(),
         })
         .to_string(),
     });

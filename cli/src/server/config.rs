@@ -50,7 +50,16 @@ pub fn bootstrap(layout: &args::Layout, redis: Option<&str>) -> Bootstrap {
 
 /// Returns how clients find a balancer with these etcd listeners.
 pub fn discovery(args: &args::Discovery, etcd: &[EtcdEndpoint]) -> Result<Discovery, CliError> {
-    let args::Discovery { sentinel, advertise_redis, advertise_sentinel, advertise_etcd } = args.clone();
+    let args::Discovery {
+        redis_cluster,
+        advertise_redis_cluster,
+        sentinel,
+        sentinel_roles,
+        etcd_local_reads,
+        advertise_redis,
+        advertise_sentinel,
+        advertise_etcd,
+    } = args.clone();
     let is_one_host = matches!(&advertise_etcd[..], [only] if only.port.is_none());
     if !advertise_etcd.is_empty() && advertise_etcd.len() != etcd.len() && !is_one_host {
         return Err(CliError::Usage(format!(
@@ -59,7 +68,16 @@ pub fn discovery(args: &args::Discovery, etcd: &[EtcdEndpoint]) -> Result<Discov
             etcd.len()
         )));
     }
-    Ok(Discovery { sentinel, advertise_redis, advertise_sentinel, advertise_etcd })
+    Ok(Discovery {
+        redis_cluster,
+        advertise_redis_cluster,
+        sentinel,
+        sentinel_roles,
+        etcd_local_reads,
+        advertise_redis,
+        advertise_sentinel,
+        advertise_etcd,
+    })
 }
 
 /// Returns the configuration of a node.

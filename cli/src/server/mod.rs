@@ -8,6 +8,7 @@ mod local_provisioner;
 pub mod node;
 mod own_nodes;
 pub mod process;
+mod redis_passwords;
 mod security;
 pub mod serve;
 mod supervisor;

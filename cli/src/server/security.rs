@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which the files are checked for changes.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+pub(super) const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// Credentials of a closed server; empty for an open one.
 #[derive(Clone, Debug, Default)]

@@ -6,6 +6,7 @@ use crate::server::balancer;
 use crate::server::config::{bootstrap, discovery, http_limits, is_default_auto, node_config};
 use crate::server::node::{local_addr, own_node, start_unless_stopped};
 use crate::server::process::Signals;
+use crate::server::redis_passwords;
 use crate::server::security::Security;
 use crate::terminal::outcome::{CliError, Outcome};
 use shkv_node::NodeConfig;
@@ -32,7 +33,7 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
     let listen_addrs =
         [&settings.listen[..], &settings.node_listen, &settings.http].into_iter().chain(args.redis.as_deref());
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
-    let listen_addrs = listen_addrs.chain(args.discovery.listen_addr());
+    let listen_addrs = listen_addrs.chain(args.discovery.listen_addrs());
     let hosts = listen_addrs.clone().chain(args.member.advertise.as_deref());
     let hosts = hosts.chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
@@ -42,6 +43,7 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         web_tls: security.web_tls.clone(),
         http: Some(settings.http.clone()),
         redis: args.redis.clone(),
+        redis_passwords: redis_passwords::load(&args.redis_password, &security)?,
         etcd: args.etcd.clone(),
         discovery: discovery(&args.discovery, &args.etcd)?,
         causal: settings.causal.clone(),
@@ -51,11 +53,21 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         web_access: args.dialects.access(),
         nodes: settings.join.clone(),
         advertise,
-        bootstrap: settings.bootstraps.then(|| bootstrap(&args.layout, args.redis.as_deref())),
+        bootstrap: settings.bootstraps.then(|| {
+            // The first member may create the cluster alone. The others then get slots without a reshard.
+            let members = args.discovery.redis_cluster.as_ref().map(|_| settings.join.len().max(1) as u32);
+            bootstrap(
+                &args::Layout { shards: args.layout.shards.or(members), ..args.layout.clone() },
+                args.redis.as_deref(),
+            )
+        }),
         creates_cluster: settings.creates_cluster,
         replace_after: args.healing.replace_after(settings.causal.is_none()), // a member of the causal store is replaced sooner
         shard_bytes: args.healing.shard_bytes,
-        is_default_auto: is_default_auto(&args.layout, args.redis.as_deref()),
+        is_default_auto: is_default_auto(
+            &args.layout,
+            args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()),
+        ),
         ..BalancerConfig::new(&settings.listen)
     };
     let listeners = Listeners::open(&config).await.map_err(|error| CliError::Failed(error.to_string()))?;

@@ -10,6 +10,7 @@ use crate::server::data_dir_lock::DataDirLock;
 use crate::server::local_provisioner::{LocalProvisioner, NodeDir, node_dirs};
 use crate::server::own_nodes::retry_start;
 use crate::server::process::Signals;
+use crate::server::redis_passwords;
 use crate::server::security::Security;
 use crate::server::supervisor::StartedNode;
 use crate::terminal::outcome::{CliError, Outcome};
@@ -68,7 +69,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
     let listen_addrs =
         [&args.listen[..], &args.http].into_iter().chain(args.node_http.as_deref()).chain(args.redis.as_deref());
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
-    let listen_addrs = listen_addrs.chain(args.discovery.listen_addr());
+    let listen_addrs = listen_addrs.chain(args.discovery.listen_addrs());
     let hosts = listen_addrs.clone().chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
     let security = Security::of(global, &args.security, hosts)?;
     security.warn_if_open(listen_addrs);
@@ -77,16 +78,20 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         web_tls: security.web_tls.clone(),
         http: Some(args.http.clone()),
         redis: args.redis.clone(),
+        redis_passwords: redis_passwords::load(&args.redis_password, &security)?,
         etcd: args.etcd.clone(),
         discovery: discovery(&args.discovery, &args.etcd)?,
         node_http: args.node_http.clone(),
         dialects: args.dialects.response_formats(),
         web_access: args.dialects.access(),
         http_limits: http_limits(1 + args.node_http.as_ref().map_or(0, |_| count)),
-        bootstrap: Some(bootstrap(&args.layout, args.redis.as_deref())),
+        bootstrap: Some(bootstrap(&args.layout, args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()))),
         replace_after: args.healing.replace_after(false),
         shard_bytes: args.healing.shard_bytes,
-        is_default_auto: is_default_auto(&args.layout, args.redis.as_deref()),
+        is_default_auto: is_default_auto(
+            &args.layout,
+            args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()),
+        ),
         ..BalancerConfig::new(&args.listen)
     };
     // Take the lock and open the listeners before any node starts, because either may fail.
@@ -330,6 +335,7 @@ fn ready_text(
             "addr": addr.to_string(), "http": http.map(|http| http.to_string()), "redis": redis.map(|redis| redis.to_string()),
             "cluster": cluster.to_string(), "pid": std::process::id(), "nodes": nodes,
             "created": !summary.is_existing, "rows": summary.rows, "etcd": balancer.etcd_addrs(), "sentinel": balancer.sentinel_addr(),
+            "redis_cluster": balancer.redis_cluster_addr(),
         })
         .to_string(),
         Output::Text => {
@@ -337,6 +343,7 @@ fn ready_text(
             lines.push(format!("  shkv protocol  {addr}"));
             lines.extend(http.map(|http| format!("  HTTP           http://{http}")));
             lines.extend(redis.map(|redis| format!("  Redis          redis://{redis}")));
+            lines.extend(balancer.redis_cluster_addr().map(|addr| format!("  Redis Cluster  {addr}")));
             lines.extend(balancer.sentinel_addr().map(|sentinel| format!("  Sentinel       {sentinel}")));
             lines.extend(balancer.etcd_addrs().iter().map(|etcd| format!("  etcd           http://{etcd}")));
             for node in nodes {

@@ -24,7 +24,7 @@ use shkv_client::{
 use shkv_net::addr;
 use shkv_proto::ids::{NodeId, ShardId};
 use shkv_proto::map::{Map, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
-use shkv_proto::message::{Control, NodeHealth, NodeHistory, NodeStorage};
+use shkv_proto::message::{Control, NodeHealth, NodeHistory, NodeStorage, StatusDomains};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -61,6 +61,7 @@ struct StatusDetails {
     histories: Vec<(NodeId, NodeHistory)>,
     /// What the nodes report about their rows and their disk space.
     storage: BTreeMap<NodeId, NodeStorage>,
+    domains: StatusDomains,
 }
 
 /// Runs the command `status`, `nodes` or `shards`.
@@ -88,8 +89,20 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
         let histories = client.histories().await.unwrap_or_default();
         let warnings = client.warnings().await.unwrap_or_default();
         let storage = client.storage().await.unwrap_or_default().into_iter().collect();
-        let details =
-            StatusDetails { builds, clocks, level, leaders, reshards, notices, problems, warnings, histories, storage };
+        let domains = client.domains().await.unwrap_or_default();
+        let details = StatusDetails {
+            builds,
+            clocks,
+            level,
+            leaders,
+            reshards,
+            notices,
+            problems,
+            warnings,
+            histories,
+            storage,
+            domains,
+        };
         // A problem may have appeared since the end of the wait.
         let is_healthy = first_unaccepted(&details.problems, args).is_none();
         if is_healthy || deadline.is_none_or(|deadline| Instant::now() >= deadline) {
@@ -101,7 +114,9 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
         Output::Text => out.bytes(text_output::text(&status, &details, view).as_bytes())?,
         Output::Json | Output::Jsonl => out.json_line(&match view {
             StatusView::All => as_json(&status, &details),
-            StatusView::Nodes => json!({ "nodes": nodes_json(&status, &details) }),
+            StatusView::Nodes => {
+                json!({ "nodes": nodes_json(&status, &details), "round_trips": details.domains.round_trips })
+            }
             StatusView::Shards => json!({ "shards": shards_json(&status) }),
         })?,
     }
@@ -268,7 +283,7 @@ fn as_json(status: &StatusDone, details: &StatusDetails) -> Value {
         "problems": details.problems,
         "warnings": details.warnings,
         "level": details.level.as_ref().map(feature_level::as_json),
-        "leaders": details.leaders.as_ref().map(|placement| leaders::as_json(placement, map)),
+        "leaders": details.leaders.as_ref().map(|placement| leaders::as_json(placement, &details.domains.preferred, map)),
         "answered_by": {"pid": status.process.0, "cpu_us": status.process.1},
         "keyspaces": keyspaces,
         "nodes": nodes_json(status, details),

@@ -2,6 +2,7 @@
 
 use super::{StatusDetails, StatusView, behind, leader, moves, replica, state_of};
 use crate::status::health::{healthy_summary, name_of};
+use crate::terminal::escapes::printable;
 use crate::terminal::sizes;
 use crate::terminal::terminal_table::{COLUMNS, table, wrap};
 use shkv_client::{ReshardStatus, StatusDone};
@@ -43,11 +44,25 @@ pub fn text(status: &StatusDone, details: &StatusDetails, view: StatusView) -> S
                 lines.push(String::new());
                 table(&mut lines, &sizes, 2);
             }
+            round_trips(details, &mut lines);
         }
         StatusView::Shards => shards(status, details, &mut lines),
     }
     lines.push(String::new());
     lines.join("\n")
+}
+
+/// Appends the round trips between domains, if there are any.
+fn round_trips(details: &StatusDetails, lines: &mut Vec<String>) {
+    let mut rows = vec![["BETWEEN", "AND", "ROUND TRIP"].map(String::from)];
+    for round_trip in &details.domains.round_trips {
+        let [one, other] = round_trip.domains.each_ref().map(|domain| printable(domain.as_bytes()));
+        rows.push([one, other, format!("{:.1} ms", f64::from(round_trip.time_us) / 1e3)]);
+    }
+    if rows.len() > 1 {
+        lines.push(String::new());
+        table(lines, &rows, 2);
+    }
 }
 
 /// Appends the controller, the nodes, the number of shards, changes in progress, and as many recent events as fit.
@@ -66,7 +81,7 @@ fn summary(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>
     lines.push(String::new());
     wrap(lines, &shard_counts(status), " ", 2);
     if let Some(placement) = &details.leaders {
-        wrap(lines, &crate::cluster::leaders::text(placement, status.map.as_ref()), " ", 2);
+        wrap(lines, &crate::cluster::leaders::text(placement, &details.domains.preferred, status.map.as_ref()), " ", 2);
     }
     storage_text(status, details).iter().for_each(|text| wrap(lines, text, " ", 2));
     history_text(status, details).iter().for_each(|text| wrap(lines, text, " ", 2));
@@ -238,6 +253,7 @@ fn reshard_text(map: Option<&Map>, reshard: &ReshardStatus) -> String {
     let progress = match &reshard.trouble {
         Some(problem) => format!("makes no progress: {problem}"),
         None if reshard.is_switched => "the new ones are taking over".to_owned(),
+        None if rows_total == 0 => "the new ones are starting".to_owned(),
         None => format!("{rows} of {rows_total} rows copied"),
     };
     let (from, to) = (reshard.from.len(), reshard.to.len());

@@ -228,13 +228,18 @@ pub fn report(result: Result<Outcome, CliError>, format: Output) -> ExitCode {
         Ok(Outcome::Interrupted) => return ExitCode::from(EXIT_INTERRUPTED),
         Err(error) => error,
     };
-    match (&error, format) {
+    print_error(&error, format);
+    ExitCode::from(error.exit_code())
+}
+
+/// Prints an error to standard error.
+pub fn print_error(error: &CliError, format: Output) {
+    match (error, format) {
         (CliError::ClosedPipe, _) => {}
         (CliError::NotPrinted(text), format) => warn(format, text),
         (_, Output::Text) => log::write_line(&format!("shkv: {}", error.text())),
         (_, Output::Json | Output::Jsonl) => log::write_line(&error.to_json().to_string()),
     }
-    ExitCode::from(error.exit_code())
 }
 
 /// Prints a usage error as JSON, and returns the exit code.

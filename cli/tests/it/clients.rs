@@ -6,6 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
+use crate::discovery::{Members, slots};
 use crate::external_tools::{installed, report_repetition, tool};
 use crate::redis_programs::redis_port;
 use parking_lot::Mutex;
@@ -210,6 +211,19 @@ fn tests_of_redis_py_5_pass() {
 #[ignore = "needs tools; .ci/run runs it"]
 fn tests_of_redis_py_8_pass() {
     check_redis_py(REDIS_PY_8, 552);
+}
+
+#[test]
+#[ignore = "needs tools; .ci/run runs it"]
+fn cluster_tests_of_redis_py_pass() {
+    let at = installed(&format!("clients/{REDIS_PY_5}"));
+    let members = Members::with_slots(slots::FLAGS);
+    let addr = members.cluster_port(0);
+    let mut tests = Command::new(at.join("env/bin/python"));
+    tests.current_dir(&at).args(["-m", "pytest", "tests/test_cluster.py", "--redis-cluster-nodes", "3"]);
+    tests.args(["--redis-url", &format!("redis://{addr}/0"), "-p", "no:cacheprovider"]);
+    tests.args(pytest_filter("redis-py cluster"));
+    pytest("redis-py cluster", 197, &mut tests);
 }
 
 #[test]

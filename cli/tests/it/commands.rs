@@ -55,11 +55,6 @@ fn error_of(output: &Output) -> Value {
     object["error"].clone()
 }
 
-async fn unused_addr() -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-    listener.local_addr().expect("the listener is bound").to_string()
-}
-
 #[tokio::test]
 async fn single_row_commands_set_exit_codes() {
     let shell = TestShell::new().await;
@@ -119,7 +114,7 @@ async fn usage_errors_use_selected_output_format() {
     assert_eq!((output.status.code(), &error_of(&output)["code"]), (Some(2), &"unknown_keyspace".into()));
     let output = shell.run(&["fly", "--output", "json"]).await;
     assert_eq!((output.status.code(), &error_of(&output)["kind"]), (Some(2), &"usage".into()));
-    let addr = unused_addr().await;
+    let addr = shkv_tests::free_addr();
     let output = run(&addr, &["get", "k", "--output", "json"]).await;
     assert_eq!((output.status.code(), &error_of(&output)["kind"]), (Some(3), &"unavailable".into()));
     let output = run(&addr, &["get", "k"]).await;

@@ -7,7 +7,7 @@ use crate::external_tools::{ToolProcess, tool};
 use crate::redis::{Redis, execute};
 use serde_json::{Value, json};
 use shkv_tests::http::Http;
-use shkv_tests::{Cluster, Frozen, TIMEOUT, node_statuses, wait_until};
+use shkv_tests::{Cluster, Frozen, TIMEOUT, free_port, node_statuses, wait_until};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
@@ -31,8 +31,9 @@ impl Browser {
     async fn open() -> Self {
         let driver = tool("chromedriver");
         let sign = "started successfully on port ";
-        let (running, port) =
-            tokio::task::block_in_place(|| ToolProcess::start(Command::new(driver).arg("--port=0"), sign));
+        // With port 0, the driver gets a port that is free for IPv6, and exits if a connection has it for IPv4.
+        let flag = format!("--port={}", free_port());
+        let (running, port) = tokio::task::block_in_place(|| ToolProcess::start(Command::new(driver).arg(flag), sign));
         let mut http = Http::new(format!("127.0.0.1:{port}"));
         let flags = ["--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--window-size=1100,900"];
         let capabilities = json!({"browserName": "chrome", "goog:chromeOptions": {"args": flags}, "unhandledPromptBehavior": "ignore"});
@@ -186,7 +187,7 @@ async fn console_shows_cluster_and_edits_rows() {
 
     // A new row keeps its value when the format is changed before it is saved.
     page.click("#new").await;
-    page.type_text("#key", "d").await; // appended to the prefix
+    page.type_text("#key", "d\n").await; // appended to the prefix; Enter saves no empty row
     page.type_text("#value", "new").await;
     page.click("#form option[value=hex]").await;
     assert_eq!(page.evaluate("document.getElementById('value').value").await, "6e 65 77");
@@ -452,4 +453,37 @@ async fn console_creates_a_keyspace_and_shows_its_past() {
     page.open_row("#rows a").await;
     assert_eq!(page.evaluate("document.getElementById('value').value").await, "first");
     assert_eq!(page.evaluate(BUTTONS).await, json!(["Show", "Close"]), "the past cannot be changed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tools; .ci/run runs it"]
+async fn console_lists_previews_under_a_prefix() {
+    let mut page = Browser::open().await;
+    let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    client.put("big/bytes", [&[b'a'; 200_000][..], &[255]].concat()).await.unwrap();
+    client.put("big/text", format!("a{}", "ü".repeat(100_000))).await.unwrap();
+    let addr = shkv_tests::free_addr();
+    let folders = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|name| format!("{name}_temp_path {name};"));
+    let config = format!(
+        "daemon off; master_process off; pid pid; error_log /dev/stdout notice; events {{}}
+         http {{ access_log off; {} server {{ listen {addr}; location /shkv/ {{ proxy_pass http://{}/; }} }} }}",
+        folders.concat(),
+        cluster.http()
+    );
+    std::fs::write(data.path().join("nginx.conf"), config).unwrap();
+    let mut nginx = Command::new("/usr/sbin/nginx");
+    let _nginx = ToolProcess::start(nginx.args(["-c", "nginx.conf", "-e", "stderr", "-p"]).arg(data.path()), "nginx/");
+
+    page.request("url", json!({"url": format!("http://{addr}/shkv/#data?keyspace=default&prefix=big/")})).await;
+    page.wait_for_table("rows", json!([["bytes"], ["text"]])).await;
+    page.wait_for("/195.*not text[^]*aüü/.test(document.getElementById('rows').innerText)").await;
+    let large =
+        "performance.getEntriesByType('resource').filter(it => /big/.test(it.name) && it.decodedBodySize > 2000)";
+    assert_eq!(page.evaluate(large).await, json!([]));
+    page.click("#new").await;
+    page.type_text("#key", "..//a").await;
+    page.click("#save").await;
+    page.wait_for("!document.getElementById('editor').open").await;
+    assert!(client.get("big/..//a").await.unwrap().is_some());
 }

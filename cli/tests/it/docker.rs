@@ -97,6 +97,16 @@ impl Deployment {
         names.lines().map(ToOwned::to_owned).collect()
     }
 
+    /// Prints the end of each container's log, which is its standard error.
+    fn print_logs(&self) {
+        let names = docker(&["ps", "--all", "--filter", &format!("name={}", self.name), "--format", "{{.Names}}"]);
+        for name in names.unwrap_or_default().lines() {
+            if let Ok(output) = Command::new("docker").args(["logs", "--tail", "20", name]).output() {
+                println!("{name}:\n{}", String::from_utf8_lossy(&output.stderr));
+            }
+        }
+    }
+
     async fn client(&self) -> Client {
         connect(&[self.addr()]).await
     }
@@ -105,8 +115,7 @@ impl Deployment {
 impl Drop for Deployment {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let balancer = format!("{}_spawner_1", self.name);
-            println!("{:?}", docker(&["logs", "--tail", "60", &balancer]));
+            self.print_logs();
         }
         // A running balancer would start the removed containers again.
         self.compose(&["--profile", "spawn", "stop", "--timeout", "5", "spawner"]);
@@ -222,7 +231,8 @@ async fn majority_of_stopped_containers_is_started_again() {
     wait_for_status(&client, |status| !is_fully_replicated(status, 3)).await;
     let after = wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
     assert_eq!(ids(&after), ids(&before), "the nodes must return with their data");
-    assert_eq!(deployment.client().await.get("row").await.unwrap().unwrap().value, "before");
+    let row = deployment.client().await.get("row").await.unwrap();
+    assert_eq!(row.unwrap().value, "before");
 }
 
 /// Faults of a container that runs a node.

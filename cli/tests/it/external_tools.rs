@@ -60,13 +60,15 @@ impl ToolProcess {
         drop(sender);
         let running = Self(child);
         let until = Instant::now() + TIMEOUT;
+        let mut printed = Vec::new();
         loop {
             let line = lines
                 .recv_timeout(until.saturating_duration_since(Instant::now()))
-                .expect("the program prints its ready line in time");
+                .unwrap_or_else(|error| panic!("{command:?} has not printed {sign:?} ({error}): {printed:#?}"));
             if let Some((_, rest)) = line.split_once(sign) {
                 return (running, rest.trim_end_matches('.').trim().to_owned());
             }
+            printed.push(line);
         }
     }
 }

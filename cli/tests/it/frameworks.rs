@@ -13,6 +13,8 @@
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
 use crate::external_tools::{installed, report_repetition, tools_dir};
+use crate::migrate::Follower;
+use crate::migrate::valkey::Valkey;
 use shkv_tests::{Cluster, TIMEOUT, is_fully_replicated, signal, wait_for_status, wait_for_within};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -252,4 +254,46 @@ async fn accepted_jobs_survive_a_killed_node() {
             remaining = round(&remaining, &tools, number == ROUNDS_MAX).await;
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "needs tools; .ci/run runs it"]
+async fn accepted_jobs_survive_a_migration() {
+    let sidekiq = FRAMEWORKS.iter().find(|framework| framework.name == "Sidekiq").unwrap();
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let old = Valkey::start("");
+    let mut before = [Run::start(sidekiq, &tools_dir(), folders[0].path(), &old.port.to_string())];
+    let (_data, cluster) = crate::backup::start(&["--nodes", "1", "--redis", "127.0.0.1:0"]);
+    let follower = Follower::start(&cluster, &format!("migrate from {} --follow", old.url));
+    run_phase(&mut before, "while the copy follows", |run| {
+        run.submit();
+        run.jobs("done").len() >= JOBS_BEFORE_KILL
+    })
+    .await;
+    drop(follower);
+
+    // As in the manual, the worker stops first, and the producer continues into the pause.
+    let mut worker = before[0].worker.take().unwrap();
+    signal(worker.0.id(), "TERM");
+    let mut submit_until_exit = async |program: &mut Child, phase| {
+        let step = |run: &mut Run| {
+            run.submit();
+            program.try_wait().unwrap().is_some() && run.undone().len() >= FIRST_JOBS
+        };
+        run_phase(&mut before, phase, step).await;
+    };
+    submit_until_exit(&mut worker.0, "while the worker stops").await;
+    let mut cut_over = cluster.command(&["migrate", "from", &old.url, "--replace", "--cut-over"]);
+    let mut cut_over = Program(cut_over.process_group(0).spawn().unwrap());
+    submit_until_exit(&mut cut_over.0, "during the cut-over").await;
+    assert!(cut_over.0.try_wait().unwrap().is_some_and(|status| status.success()));
+    judge(&before, true);
+
+    let port = cluster.ready()["redis"].as_str().unwrap().rsplit_once(':').unwrap().1;
+    let mut after = [Run::start(sidekiq, &tools_dir(), folders[1].path(), port)];
+    let has_done_the_rest =
+        |run: &mut Run| BTreeSet::from_iter(before[0].undone()).is_subset(&run.jobs("done").into_iter().collect());
+    run_phase(&mut after, "after the cut-over", has_done_the_rest).await;
+    judge(&after, true);
+    assert!(before[0].jobs("done").iter().all(|job| !after[0].jobs("done").contains(job)), "a finished job is back");
 }

@@ -420,7 +420,7 @@ async fn status_and_openapi_routes_respond() {
     ] {
         assert!(api["paths"].get(path).is_some(), "{path} is not described");
     }
-    for (path, requested) in [("/docs", "/openapi.json"), ("/console", "/v1/status")] {
+    for (path, requested) in [("/docs", "openapi.json"), ("/console", "/v1/status")] {
         let page = http.get(path).await;
         assert!(page.status == 200 && page.text().contains(requested));
         assert!(!page.text().contains("http://") && !page.text().contains("https://"), "{path} loads from other hosts");

@@ -124,6 +124,8 @@ fn lock_has_the_exit_codes_and_signals_of_timeout() {
     let folder = data.path();
     let code = |program: &str| cluster.command(&["lock", "job", "--", program]).output().unwrap().status.code();
     assert_eq!([code("no-such-program"), code("/")], [Some(127), Some(126)]);
+    let missing = cluster.command(&["lock", "job", "--output", "json", "--", "no-such-program"]).output().unwrap();
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&missing.stderr).unwrap()["error"]["kind"], "failed");
 
     // Tests may have been started in the background, where a shell makes them ignore SIGINT.
     let start_with = |signals: &str, script: &str| {
@@ -183,4 +185,14 @@ fn job_reads_the_terminal_and_gets_ctrl_c_once() {
     kill_process(holder, Signal::USR1).unwrap();
     assert_eq!(terminal.wait().unwrap().code(), Some(3));
     assert_eq!(std::fs::read_to_string(folder.join("seen")).unwrap(), "typed\nINT\n");
+}
+
+#[test]
+fn lock_can_leave_background_processes() {
+    let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let line = ["lock", "job", "--leave-background", "--", "sh", "-c", "sleep 600 & echo $! >work; exit 7"];
+    assert_eq!(cluster.command(&line).current_dir(data.path()).status().unwrap().code(), Some(7));
+    let work = process_in(data.path(), "work");
+    assert!(is_running(work) && !is_locked(&cluster));
+    kill_process(work, Signal::TERM).unwrap();
 }

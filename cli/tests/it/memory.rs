@@ -7,7 +7,7 @@ use base64::Engine;
 use bytes::BytesMut;
 use shkv_proto::message::{Condition, Consistency, Get, Hello, Role, Write as RowWrite};
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, codec};
-use shkv_tests::{free_port, wait_until};
+use shkv_tests::{free_port, wait_for};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -59,11 +59,11 @@ fn etcd_put(key: usize, value_bytes: usize) -> Vec<u8> {
 fn requests() -> [Vec<Vec<u8>>; 4] {
     let (keyspace, value) = (KeyspaceId(1), vec![b'v'; LARGE_BYTES]);
     let write = RowWrite { keyspace, key: b"large", condition: Condition::Always, id: None };
-    let get = Get { keyspace, key: b"large", consistency: Consistency::Linearizable };
+    let get = |key: &[u8]| frame(Kind::Get, &Get { keyspace, key, consistency: Consistency::Linearizable }, b"");
     let checks = format!("[{}0]", "0,".repeat(400_000));
     let script = b"local t = {} for i = 1, 200 do t[i] = string.rep(i, 500000) end return #t";
     [
-        (frame(Kind::Put, &write, &value), vec![frame(Kind::Get, &get, b"").repeat(100)]),
+        (frame(Kind::Put, &write, &value), vec![[get(b"large"), get(b"flushed")].concat().repeat(50)]),
         (
             http("PUT /v1/kv/default/large", &value),
             vec![http("GET /v1/kv/default/large", b""), http("POST /v1/txn", checks.as_bytes())],
@@ -108,10 +108,16 @@ async fn member_in_1_gib_survives_all_protocols_at_once() {
     );
     docker(&line.split(' ').collect::<Vec<_>>()).unwrap();
     let mut front = shkv_tests::http::Http::new(format!("127.0.0.1:{}", ports[1]));
-    let mut put = async |value: &[u8]| {
-        front.try_send("PUT", "/v1/kv/default/large", &[], value).await.is_ok_and(|it| it.status < 300)
+    let mut put = async |key: &str, event: &str| {
+        let path = format!("/v1/kv/default/{key}");
+        let value = vec![b'w'; LARGE_BYTES];
+        let send = async || front.try_send("PUT", &path, &[], &value).await.map(|it| (it.status, it.text()));
+        wait_for(event, send, |response| matches!(response, Ok((..300, _)))).await.unwrap();
     };
-    wait_until("the member takes a large value", async || put(&vec![b'v'; LARGE_BYTES]).await).await;
+    // Each read of a flushed value decompresses it, while reads of a memtable share one copy. A node flushes when it stops.
+    put("flushed", "the member takes a large value").await;
+    docker(&["restart", &container.0]).unwrap();
+    put("large", "the member has restarted").await;
     for key in 0..30 {
         let mut status = [0; 12];
         send(ports[3], false, &etcd_put(key, ETCD_VALUE_BYTES)).unwrap().read_exact(&mut status).unwrap();
@@ -142,6 +148,6 @@ async fn member_in_1_gib_survives_all_protocols_at_once() {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     println!("sent {} MiB; {:?}", sent_bytes.into_inner() >> 20, status.lines().find(|line| line.starts_with("VmHWM")));
     let ended = Instant::now();
-    wait_until("the memory is free again", async || put(&vec![b'w'; LARGE_BYTES]).await).await;
+    put("large", "the memory is free again").await;
     println!("a large value is accepted again after {:.1?}", ended.elapsed());
 }

@@ -55,6 +55,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/use/watches.md", "shkv put", On(0)),
     ("docs/use/redis.md", "shkv up", On(0)),
     ("docs/use/redis-databases.md", "redis-cli", On(0)),
+    ("docs/operate/redis-monitoring.md", "", On(0)),
     ("docs/reference/redis-commands.md", "", On(0)),
     ("docs/reference/command-line.md", "", On(0)),
     ("docs/reference/limits.md", "", On(0)),
@@ -84,7 +85,11 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/use/library.md", "", By("client/src/lib.rs")),
     ("docs/use/older-systems.md", "", By("documented_http_examples_work")),
     ("docs/use/watches.md", "curl", By("event_source_resumes_after_last_event")),
-    ("docs/use/redis.md", "shkv import", By("redis_import_keeps_expiries")),
+    ("docs/use/migrate.md", "shkv migrate from", By("documented_way_in_and_out_keeps_the_digest")),
+    ("docs/use/migrate.md", "redis-cli", By("documented_way_in_and_out_keeps_the_digest")),
+    ("docs/use/migrate.md", "shkv migrate to redis", By("documented_way_in_and_out_keeps_the_digest")),
+    ("docs/use/migrate.md", "shkv migrate verify", By("documented_way_in_and_out_keeps_the_digest")),
+    ("docs/use/migrate.md", "shkv migrate to etcd", By("export_copies_keys_and_leases")),
     ("docs/use/redis-caching.md", "", By("read_keys_are_invalidated_once")),
     ("docs/use/redis-channels.md", "$ redis-cli -h", By("messages_cross_balancers_and_survive_a_failover")),
     ("docs/use/redis-channels.md", "$ redis-cli CONFIG", By("notifications_and_messages_follow_access_rights")),
@@ -93,11 +98,13 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/operate/install.md", "sudo systemctl", Manually),
     ("docs/operate/machines.md", "", By("same_command_starts_every_member")),
     ("docs/operate/containers.md", "docker", By("compose_cluster_is_reachable_from_host")),
-    ("docs/operate/containers.md", "kubectl", Manually),
+    ("docs/operate/kubernetes.md", "", Manually),
     ("docs/operate/discovery.md", "", By("clients_continue_while_their_member_is_frozen")),
     ("docs/operate/haproxy.md", "", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
+    ("docs/operate/nginx.md", "", By("client/python/tests/test_nginx.py")),
     ("docs/operate/security.md", "curl", By("http_port_accepts_tls_and_tokens")),
     ("docs/operate/security.md", "shkv access certificate", By("redis_cli_connects_by_tls_with_a_token")),
+    ("docs/operate/security.md", "shkv serve", By("password_opens_the_redis_databases_only")),
     ("docs/operate/health.md", "", By("any_member_may_stop_when_all_is_well")),
     ("docs/operate/monitoring.md", "scrape_configs:", By("prometheus_scrapes_closed_members_and_alerts")),
     ("docs/operate/upgrade.md", "for member in", By("tests/upgrade")),
@@ -112,7 +119,7 @@ fn root() -> PathBuf {
 }
 
 /// Returns the blocks of commands of a page that start with `start`.
-fn blocks(page: &str, start: &str) -> Vec<String> {
+pub(crate) fn blocks(page: &str, start: &str) -> Vec<String> {
     let text = std::fs::read_to_string(root().join(page)).unwrap();
     let fenced = text.split("\n```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
     let commands = fenced.filter(|(language, _)| !NOT_COMMANDS.contains(language));

@@ -33,7 +33,7 @@ fn leaders_are_gathered_unless_the_operator_objects() {
         wait_for_blocking("the leaders have moved", nodes, |nodes| nodes.len() == count && !nodes.contains(&None))
     };
     let gathered_on = wait_for_nodes(1).pop_first().flatten().unwrap();
-    let gathered = json!({"mode": "auto", "keyspaces": [{"name": "default", "leaders": "gathered", "reason": null}]});
+    let gathered = json!({"mode": "auto", "preferred_domains": [], "keyspaces": [{"name": "default", "leaders": "gathered", "reason": null}]});
     assert_eq!(json_of(&cluster, &["status"])["leaders"], gathered);
 
     json_of(&cluster, &["transfer", "1", if gathered_on == "Server0" { "Server1" } else { "Server0" }]);

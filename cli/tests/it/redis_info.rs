@@ -13,7 +13,7 @@ const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 const FLAGS: [&str; 6] = ["--nodes", "1", "--shards", "2", "--redis", "127.0.0.1:0"];
 
 /// Returns the fields in the reply to a form of INFO.
-fn info(redis: &mut Redis, line: &str) -> BTreeMap<String, String> {
+pub(crate) fn info(redis: &mut Redis, line: &str) -> BTreeMap<String, String> {
     let reply = redis.command_line(line);
     let fields = reply.split("\\r\\n").filter_map(|line| line.split_once(':'));
     fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
@@ -51,6 +51,41 @@ fn info_reports_identity_statistics_and_keys() {
     let stats = info(&mut redis, "INFO stats");
     let counters = ["total_commands_processed", "keyspace_hits", "keyspace_misses"].map(|name| &stats[name][..]);
     assert_eq!(counters, ["4", "2", "3"]);
+}
+
+#[test]
+fn info_counts_the_keys_that_expire() {
+    let (_data, mut cluster) = start(&FLAGS);
+    let mut redis = Redis::connect(&cluster);
+    // Database 0 has two shards, and database 1 has one.
+    for database in [0, 1] {
+        execute(&mut redis, &format!("SELECT {database}"));
+        for line in
+            ["SET a 1 EX 900", "SET b 1", "SET c 1 EX 900", "SET d 1 EX 900", "SADD e 1", "EXPIRE e 900", "DEL a"]
+        {
+            execute(&mut redis, line);
+        }
+    }
+    let check = |redis: &mut Redis, expected: [&str; 2]| {
+        for line in ["INFO keyspace", "INFO"] {
+            let expected = expected.map(|counts| Some(format!("{counts},avg_ttl=0")));
+            let read = || {
+                let mut fields = info(redis, line);
+                ["db0", "db1"].map(|name| fields.remove(name))
+            };
+            wait_for_blocking(line, read, |counts| *counts == expected);
+        }
+    };
+    check(&mut redis, ["keys=4,expires=3"; 2]);
+
+    // After a restart, rows in memory replace rows on the disk.
+    cluster.terminate();
+    cluster.restart();
+    let mut redis = Redis::connect(&cluster);
+    for line in ["PERSIST c", "PEXPIRE d 1", "SWAPDB 0 1"] {
+        execute(&mut redis, line);
+    }
+    check(&mut redis, ["keys=4,expires=3", "keys=3,expires=1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -303,3 +303,32 @@ fn token_learns_only_its_own_keys() {
     };
     assert!((0..1_000).any(is_closed));
 }
+
+#[test]
+fn no_reply_overtakes_an_invalidation() {
+    let balancers = Balancers::start();
+    let mut writer = balancers.writer();
+    for options in ["", "BCAST"] {
+        let mut client = balancers.tracking(options);
+        for command in ["WATCH k", "PING", "GET other", "SET other 1"].repeat(10) {
+            cache(&mut client, "EXISTS k");
+            writer.check("SET k 1 => OK");
+            let first = client.command(command);
+            assert!(first.starts_with(">[invalidate"), "{command} {options}: {first}");
+            while client.read().starts_with('>') {}
+        }
+    }
+}
+
+#[test]
+fn client_that_resets_its_connection_stops_no_other() {
+    let balancers = Balancers::start();
+    for _ in 0..50 {
+        let mut client = std::net::TcpStream::connect(balancers.second.ready()["redis"].as_str().unwrap()).unwrap();
+        client.set_read_timeout(Some(shkv_tests::TIMEOUT)).unwrap();
+        client.write_all(b"CLIENT TRACKING ON\r\nGET k\r\n").unwrap();
+        client.peek(&mut [0]).unwrap(); // closing a socket with unread bytes resets it
+        client.write_all(b"MULTI\r\nSET k 1\r\nEXEC\r\n").unwrap();
+    }
+    assert_eq!(cache(&mut balancers.tracking(""), "PING"), "PONG");
+}

@@ -12,6 +12,7 @@ use rand::RngExt;
 use shkv_net::platform;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::reserved::RedisRow;
+use shkv_proto::slots::HashFunction;
 
 /// Maximum height of a tree. It limits the recursion if a root is forged.
 const HEIGHT_MAX: u8 = 48;
@@ -20,6 +21,8 @@ const COUNT_MAX: u64 = 1 << 40;
 /// Number of leading bits in which the hash of a page's key equals the hash of its collection's key. With up to a few hundred shards, both
 /// rows are then nearly always in the same shard, and a write needs no two-phase commit. Correctness does not depend on it.
 const SHARED_HASH_BITS: u32 = 10;
+/// Maximum number of attempts to find such a key. One in `1 << SHARED_HASH_BITS` succeeds.
+const ATTEMPTS_MAX: u64 = 32 << SHARED_HASH_BITS;
 
 /// An entry of a leaf. The items of a list have empty keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -289,12 +292,23 @@ pub fn load_marker_key(tree: u64) -> Bytes {
     page_key(tree, 0)
 }
 
+/// Returns a random id for the tree of `key`. With either hash function, the row of its owner is near that key; with
+/// slots, its pages are, too. So they stay near when the rows are restored into the other kind of keyspace.
+pub fn new_tree_id(key: &[u8]) -> u64 {
+    let random_bits = u64::MAX >> SHARED_HASH_BITS;
+    let random = platform::rng().random_range(1..random_bits - ATTEMPTS_MAX);
+    search_near(owners_prefix(), key_hash(key), (HashFunction::Slots.hash(key) & !random_bits) | random)
+}
+
 /// Returns a random number other than 0 which, appended to `prefix`, gives a key whose hash is near `hash`.
-pub fn number_near(mut prefix: Vec<u8>, hash: u64) -> u64 {
-    let (at, mut number) = (prefix.len(), platform::rng().random_range(1..u64::MAX / 2));
+pub fn number_near(prefix: Vec<u8>, hash: u64) -> u64 {
+    search_near(prefix, hash, platform::rng().random_range(1..u64::MAX / 2))
+}
+
+fn search_near(mut prefix: Vec<u8>, hash: u64, mut number: u64) -> u64 {
+    let at = prefix.len();
     prefix.resize(at + 8, 0);
-    // Each attempt succeeds with a probability of 2^-SHARED_HASH_BITS.
-    for _ in 0..32 << SHARED_HASH_BITS {
+    for _ in 0..ATTEMPTS_MAX {
         number += 1;
         prefix[at..].copy_from_slice(&number.to_be_bytes());
         if (key_hash(&prefix) ^ hash).leading_zeros() >= SHARED_HASH_BITS {

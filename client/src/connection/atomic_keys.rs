@@ -23,6 +23,13 @@ struct KeyState {
     is_contended: bool,
 }
 
+/// Whether the rows of a read are of one moment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Moments {
+    One,
+    Several,
+}
+
 /// Receives a row with the index of its key.
 type OnRow<'a> = &'a mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send);
 
@@ -49,8 +56,22 @@ impl Connection {
         options: &RequestOptions,
         on_row: &mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send),
     ) -> Result<(), Failure> {
+        // An older feature level promises no atomic reads, and each row is linearizable.
+        self.get_many_validated(keyspace, keys, with_expiry, options, on_row).await.map(drop)
+    }
+
+    /// Like [`Connection::get_many_atomic`], but returns whether the cluster can read atomically.
+    pub(super) async fn get_many_validated(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[Bytes],
+        with_expiry: bool,
+        options: &RequestOptions,
+        on_row: OnRow<'_>,
+    ) -> Result<Moments, Failure> {
         if keys.len() < 2 || !self.validates(options) {
-            return Box::pin(self.get_many(keyspace, keys, with_expiry, options, on_row)).await;
+            Box::pin(self.get_many(keyspace, keys, with_expiry, options, on_row)).await?;
+            return Ok(if keys.len() < 2 { Moments::One } else { Moments::Several });
         }
         let unread = KeyState {
             version: None,
@@ -66,7 +87,7 @@ impl Connection {
 }
 
 impl AtomicRead<'_> {
-    async fn run(mut self) -> Result<(), Failure> {
+    async fn run(mut self) -> Result<Moments, Failure> {
         let mut changed: Vec<usize> = (0..self.keys.len()).collect();
         let mut may_lock = true;
         let mut attempt = 1;
@@ -78,8 +99,7 @@ impl AtomicRead<'_> {
             if attempt > OPTIMISTIC_ATTEMPTS && may_lock {
                 locked = self.keys_to_lock();
                 may_lock = match Box::pin(self.read_locked(&locked)).await {
-                    // The feature level promises no atomic reads, and each row that was returned is linearizable.
-                    Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(()),
+                    Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(Moments::Several),
                     result => result?,
                 };
                 locked.retain(|_| may_lock);
@@ -87,13 +107,16 @@ impl AtomicRead<'_> {
             if locked.is_empty() {
                 self.read(&changed).await?;
                 if attempt == 1 && self.is_one_state() {
-                    return Ok(());
+                    return Ok(Moments::One);
                 }
             }
             // The other keys were read before the locks were taken. If they are still unchanged, they were so while the locks were held.
-            changed = self.validate_except(&locked).await?;
+            changed = match self.validate_except(&locked).await {
+                Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(Moments::Several),
+                changed => changed?,
+            };
             if changed.is_empty() {
-                return Ok(());
+                return Ok(Moments::One);
             }
             changed.extend(locked); // their revisions are unknown, so they cannot be validated without another read
             changed.iter().for_each(|index| self.states[*index].is_contended = true);

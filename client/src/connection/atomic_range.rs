@@ -26,6 +26,15 @@ pub struct FirstRows {
     pub bytes: usize,
 }
 
+/// Rows that are not validated yet.
+pub(super) struct ScannedRows {
+    pub(super) first: FirstRows,
+    /// The revision at which each shard was read first.
+    pub(super) revisions: BTreeMap<ShardId, u64>,
+    /// Whether the rows are one page of one shard, and so of one moment.
+    is_one_state: bool,
+}
+
 impl FirstRows {
     fn add(&mut self, row: Row) {
         self.bytes += row.key.len() + row.value.len();
@@ -66,7 +75,7 @@ impl Connection {
                     Ok(None) => {}
                     // The feature level promises no atomic reads.
                     Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => {
-                        return Ok(Box::pin(self.scan_pages(scan, rows_max, options)).await?.0);
+                        return Ok(Box::pin(self.scan_pages(scan, rows_max, options)).await?.first);
                     }
                     Err(failure) => return Err(failure),
                 }
@@ -74,22 +83,25 @@ impl Connection {
             if attempt > OPTIMISTIC_ATTEMPTS {
                 pause_after_conflict(options).await?;
             }
-            let (first, revisions) = Box::pin(self.scan_pages(scan, rows_max, options)).await?;
-            if !self.validates(options) || Box::pin(self.is_unchanged(scan, &first, revisions, options)).await? {
-                return Ok(first);
+            let scanned = Box::pin(self.scan_pages(scan, rows_max, options)).await?;
+            if scanned.is_one_state || !self.validates(options) {
+                return Ok(scanned.first);
             }
-            attempt += 1;
+            match Box::pin(self.is_unchanged(scan, &scanned, options)).await {
+                Ok(true) | Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(scanned.first),
+                Ok(false) => attempt += 1,
+                Err(failure) => return Err(failure),
+            }
         }
     }
 
-    /// Reads pages until `rows_max` is reached. Also returns the revision at which each shard was read first, unless the rows are one
-    /// page of one shard, which needs no validation.
-    async fn scan_pages(
+    /// Reads pages until `rows_max` is reached.
+    pub(super) async fn scan_pages(
         &self,
         scan: &Scan,
         rows_max: usize,
         options: &RequestOptions,
-    ) -> Result<(FirstRows, BTreeMap<ShardId, u64>), Failure> {
+    ) -> Result<ScannedRows, Failure> {
         let (mut first, mut revisions) = (FirstRows::default(), BTreeMap::new());
         let mut rest = scan.clone();
         loop {
@@ -114,25 +126,19 @@ impl Connection {
             page.rows.into_iter().for_each(|row| first.add(row));
             match page.next {
                 Some(next) if !first.is_full(rows_max) => rest = rest.resumed(next),
-                next => {
-                    revisions.retain(|_, _| !is_one_state);
-                    return Ok((FirstRows { next, ..first }, revisions));
-                }
+                next => return Ok(ScannedRows { first: FirstRows { next, ..first }, revisions, is_one_state }),
             }
         }
     }
 
     /// Returns whether no shard has changed in the keys that `first` covers, since it was read at its revision.
-    async fn is_unchanged(
+    pub(super) async fn is_unchanged(
         &self,
         scan: &Scan,
-        first: &FirstRows,
-        mut revisions: BTreeMap<ShardId, u64>,
+        ScannedRows { first, revisions, .. }: &ScannedRows,
         options: &RequestOptions,
     ) -> Result<bool, Failure> {
-        if revisions.is_empty() {
-            return Ok(true);
-        }
+        let mut revisions = revisions.clone();
         let range = span_of(scan, first.next.as_deref(), options);
         let mut counts: BTreeMap<ShardId, u32> = BTreeMap::new();
         self.with_routes(|routes| {

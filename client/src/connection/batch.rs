@@ -129,7 +129,7 @@ pub struct BatchOutcome {
     /// The results of the reads, adds and appends, in the order of the operations.
     pub rows: Vec<Option<StoredRow>>,
     /// The shard of each write, if the batch has an idempotency key; otherwise empty.
-    write_shards: Vec<ShardId>,
+    pub(super) write_shards: Vec<ShardId>,
 }
 
 impl Connection {
@@ -145,7 +145,13 @@ impl Connection {
             let mut writes = ops.iter().filter(|op| op.is_write() && !matches!(op, Op::Delete { .. }));
             writes.try_for_each(|op| check_write(op.key(), op.value().unwrap_or(&Bytes::new())))?;
         }
-        let mut outcome = self.batch_stored(keyspace, ops, options).await?;
+        // The outcome of an idempotency key must be stored.
+        let only_reads = !ops.is_empty() && !ops.iter().any(Op::is_write) && options.request_key.is_none();
+        let read = if only_reads { Box::pin(self.read_only(keyspace, ops, options)).await? } else { None };
+        let mut outcome = match read {
+            Some(outcome) => outcome,
+            None => self.batch_stored(keyspace, ops, options).await?,
+        };
         if options.hides_pages && outcome.rows.iter().flatten().any(StoredRow::is_root) {
             Box::pin(self.whole_batch_rows(keyspace, ops, &mut outcome.rows, options)).await?;
         }

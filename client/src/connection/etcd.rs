@@ -1,8 +1,9 @@
 //! Requests for an [etcd keyspace](shkv_proto::etcd).
 
 use super::{Connection, Request, RequestOptions, RequestTarget};
+use crate::Consistency;
 use bytes::Bytes;
-use shkv_proto::etcd::{EtcdCommand, EtcdQuery, EtcdRead, EtcdReadDone, EtcdWrite, EtcdWriteDone};
+use shkv_proto::etcd::{EtcdCommand, EtcdQuery, EtcdRead, EtcdReadDone, EtcdWrite, EtcdWriteDone, FROM_ANY_REPLICA};
 use shkv_proto::message::Failure;
 use shkv_proto::{Frame, KeyspaceId, Kind, codec};
 
@@ -36,7 +37,10 @@ impl Connection {
         let head = |_, _| codec::encode(&EtcdRead { keyspace, query });
         let keyspaces = [keyspace];
         let kind = if waits { Kind::EtcdWatch } else { Kind::EtcdRead };
-        let request = Request::new(kind, keyspace, RequestTarget::Keyspaces(&keyspaces), &head);
+        let mut request = Request::new(kind, keyspace, RequestTarget::Keyspaces(&keyspaces), &head);
+        if options.consistency == Consistency::Eventual && matches!(query, EtcdQuery::Range { .. }) {
+            request.tail = FROM_ANY_REPLICA.into();
+        }
         self.call(&request, options).await.map(|response| (response.head, response.tail))
     }
 }

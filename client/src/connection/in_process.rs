@@ -10,7 +10,7 @@ use shkv_net::cork::is_corked;
 use shkv_net::local::{LocalBalancer, LocalRequest};
 use shkv_net::write_ids::WriteIds;
 use shkv_proto::Feature;
-use shkv_proto::message::{Failure, RetryId};
+use shkv_proto::message::{Failure, RetryId, counted_kind};
 use shkv_proto::route::Routes;
 use shkv_proto::{Epoch, Frame, Kind, ShardId};
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl InProcess {
     ) -> Result<Frame, AttemptError> {
         let frame = self.checked_frame(request, options, id).map_err(AttemptError::Final)?;
         let link_index = self.requests.fetch_add(usize::from(!is_corked()), Ordering::Relaxed); // corked ones share a link
-        let counted_as = (request.kind, 1);
+        let counted_as = (counted_kind(&frame), 1);
         let RequestOptions { deadline, resolved_at, .. } = *options;
         let is_first = id.is_some_and(|id| !id.may_be_repeated());
         let (is_tentative, yields_to_locks) = (options.is_tentative && is_first, options.yields_to_locks && is_first);

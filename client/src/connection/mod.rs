@@ -14,6 +14,7 @@ mod in_process;
 mod network;
 mod point;
 mod range;
+mod read_only;
 mod request;
 mod snapshot;
 mod validate;

@@ -68,7 +68,7 @@ impl Connection {
 
     /// Returns the indexes of the reads whose rows may have changed. If there are none, all reads had their results at one moment.
     ///
-    /// If a node is too old to validate, all reads count as unchanged. If a shard cannot be reached, its reads count as changed: the next read
+    /// Fails with [`RefusalCode::Unsupported`] if a node is too old. If a shard cannot be reached, its reads count as changed: the next read
     /// then finds the new shard, or reports the failure.
     pub(super) async fn changed_reads(
         &self,
@@ -91,7 +91,6 @@ impl Connection {
             let Some((group, result)) = in_flight.next().await else { return Ok(changed) };
             let mut results = match result {
                 Ok(done) => done.changed.into_iter(),
-                Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(vec![]),
                 Err(failure @ (Failure::Refusal { .. } | Failure::Aborted { .. })) => return Err(failure),
                 Err(_) => vec![].into_iter(),
             };

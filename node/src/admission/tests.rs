@@ -2,13 +2,23 @@
 
 use super::effect::{Limit, Room, Stored, admit};
 use super::quotas::Quotas;
+use crate::Tuning;
+use crate::disk::data_dir::LocalDataDir;
+use crate::disk::space::DiskSpace;
+use crate::log::EntryId;
+use crate::replica_view::ReplicaView;
+use crate::rows::shard_state::ShardState;
+use crate::rows::store::FlushedRows;
+use crate::rows::view::View;
 use shkv_proto::etcd::{EtcdCommand, EtcdWrite, Keys, Step};
 use shkv_proto::idempotency::{RETENTION_MS, RequestKey};
+use shkv_proto::map::Part;
 use shkv_proto::message::{
     Batch, BatchOp, Change, ChangeOp, Condition, Effect, ExpireIf, Expiry, Failure, Quota, RefusalCode, RetryId, Write,
 };
 use shkv_proto::reserved::HiddenRow;
-use shkv_proto::{Frame, Header, KeyspaceId, Kind, codec};
+use shkv_proto::{Frame, Header, KeyspaceId, Kind, ReplicaId, ShardId, codec};
+use std::sync::Arc;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 const NEW_KEY: RequestKey = RequestKey { hash: 1, fingerprint: 1 };
@@ -154,4 +164,19 @@ fn margin_starts_at_the_size_that_reached_the_quota() {
     assert_eq!(has_margin(10, Some(51 * MIB)), Some(false));
     assert_eq!(has_margin(99, None), Some(false), "a new balancer has no sizes yet");
     assert_eq!(has_margin(100, Some(40 * MIB)), Some(true));
+}
+
+#[tokio::test]
+async fn leader_refuses_only_after_it_has_applied_its_log() {
+    let space =
+        Arc::new(DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &Tuning::default(), Box::new(drop)));
+    let view = View::new(FlushedRows::empty(), ShardState::default(), EntryId::default(), 0);
+    let replica_view = Arc::new(ReplicaView::new(ShardId(1), ReplicaId(1), KEYSPACE, Part::all(), view));
+    let put = async || {
+        let rows = Some(Limit { refusal: Failure::refusal(RefusalCode::DiskFull, "full"), has_margin: true });
+        Room { rows, ..Room::default() }.check(&space, &replica_view, &write(Kind::Put, b"lock", 1, None)).await
+    };
+    assert!(matches!(put().await, Err(Failure::Busy { .. })));
+    replica_view.set_term(1);
+    assert!(matches!(put().await, Err(Failure::Refusal { .. })));
 }

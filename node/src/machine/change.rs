@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::message::{
-    Batch, BatchOp, Change, ChangeDone, ChangeOp, Failure, NEVER, Prepare, RefusalCode, RetryId, Write,
+    Batch, BatchOp, Change, ChangeDone, ChangeOp, Expiry, Failure, NEVER, Prepare, RefusalCode, RetryId, Write,
 };
 
 /// Head of a [`WriteKind::Expire`].
@@ -56,6 +56,24 @@ pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::EtcdTick
         | WriteKind::RoutedBy => false,
     }
+}
+
+/// Returns the expiries that a client's write sets; none if its head is invalid.
+pub fn expiries(kind: WriteKind, head: &[u8]) -> Vec<Expiry> {
+    if kind == WriteKind::Change {
+        let ops = codec::decode_borrowed::<Change<'_>>(head).into_iter().flat_map(|change| change.ops);
+        return ops
+            .filter_map(|op| if let ChangeOp::Expire { expiry, .. } = op { Some(expiry) } else { None })
+            .collect();
+    }
+    let ops = match kind {
+        WriteKind::Batch | WriteKind::FillRows => codec::decode_borrowed::<Batch<'_>>(head).map(|batch| batch.ops),
+        WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).map(|prepare| prepare.ops),
+        WriteKind::Decide => codec::decode_borrowed::<super::Decide<'_>>(head).map(|decide| decide.ops),
+        _ => return vec![],
+    };
+    let ops = ops.into_iter().flatten();
+    ops.filter_map(|op| if let BatchOp::PutUntil { expiry, .. } = op { Some(expiry) } else { None }).collect()
 }
 
 /// A row to which changes are applied.

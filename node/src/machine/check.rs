@@ -191,8 +191,9 @@ pub fn check(
 
 /// Returns the scope of a write that has passed [`check`] with [`WriteScope::WithRanges`], in a shard with this part.
 #[must_use]
-pub fn scope_with_ranges(kind: WriteKind, head: &[u8], part: &Part) -> WriteScope {
-    let is_local = |op: &BatchOp<'_>| op.range().map_or_else(|| part.contains(op.key()), |range| range.is_within(part));
+pub fn scope_with_ranges(kind: WriteKind, head: &[u8], keyspace: KeyspaceId, part: &Part) -> WriteScope {
+    let is_local =
+        |op: &BatchOp<'_>| op.range().map_or_else(|| part.has_key(keyspace, op.key()), |range| range.is_within(part));
     if kind == WriteKind::Prepare
         || codec::decode_borrowed::<Batch<'_>>(head).is_ok_and(|batch| batch.ops.iter().all(is_local))
     {

@@ -20,7 +20,7 @@ mod tests;
 mod write_kind;
 
 pub use crate::rows::items::BadEntry;
-pub use change::{Expire, depends_on_clock};
+pub use change::{Expire, depends_on_clock, expiries};
 pub use check::{WriteScope, check, check_key, scope_with_ranges, takes_shared_locks};
 pub use etcd::{URGENT_TICK, only_for_etcd, only_frees_events};
 pub use ops::check_read_bytes;

@@ -37,16 +37,8 @@ pub fn check_condition(
 
 /// Returns an error if a condition does not hold for this version and value.
 pub fn check_condition_of(operation: u32, condition: Condition<'_>, found: Option<(u64, &[u8])>) -> Option<Failure> {
-    let holds = match (condition, found) {
-        (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => true,
-        (Condition::Version(expected), Some((version, _))) => expected == version,
-        (Condition::Value(expected), Some((_, value))) => expected == value,
-        (Condition::Absent, Some(_)) | (Condition::Present | Condition::Version(_) | Condition::Value(_), None) => {
-            false
-        }
-    };
     let version = found.map(|(version, _)| version);
-    (!holds).then_some(Failure::Condition { operation, version })
+    (!condition.holds(found)).then_some(Failure::Condition { operation, version })
 }
 
 /// What the results of a batch depend on besides its operations.

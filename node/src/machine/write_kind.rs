@@ -185,6 +185,18 @@ impl WriteKind {
         matches!(self, Self::Put | Self::Delete | Self::Change | Self::Batch | Self::Decide | Self::Etcd)
     }
 
+    /// Returns whether this kind of write changes how a leader builds later entries.
+    #[must_use]
+    pub fn is_barrier(self) -> bool {
+        match self {
+            Self::Rules | Self::Fence | Self::Close | Self::Restore | Self::Advance => true,
+            Self::ReshardBegin | Self::ReshardOpen | Self::ReshardClose => true,
+            Self::Put | Self::Delete | Self::Batch | Self::Change | Self::FillRows | Self::ReshardCopy => false,
+            Self::Prepare | Self::Finish | Self::Decide | Self::ForgetDecision | Self::RecordFailure => false,
+            Self::Clock | Self::Expire | Self::RoutedBy | Self::Marks | Self::Etcd | Self::EtcdTick => false,
+        }
+    }
+
     /// Returns whether an etcd keyspace may apply this kind of write. The allowed kinds keep its keys and their states consistent.
     pub(super) fn allowed_for_etcd(self) -> bool {
         match self {

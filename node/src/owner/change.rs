@@ -4,13 +4,17 @@ use super::{Owner, ResultSender, Shard};
 use crate::replica::ELECTION_TIME;
 use crate::replica::change::ChangeFailure;
 use crate::shared::Shared;
+use shkv_net::distance::PeerTime;
 use shkv_proto::message::{ChangeReplicas, Failure, ReplicaStatus};
 use shkv_proto::{ReplicaId, ShardId};
+use std::time::Duration;
 
 /// Retry delay in milliseconds for a request that has to wait for a new leader, for the new voters or for unfinished transactions.
 const RETRY_MS: u32 = 100;
-/// How long a change waits for responses of the new voters, in nanoseconds.
-const VOTERS_TIME_MAX: u64 = 500_000_000;
+/// How long a change waits for responses of the new voters.
+const VOTERS_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(500), 3);
+/// Time within which a voter that works has responded to its leader.
+const RESPONDED_WITHIN: PeerTime = PeerTime::new(ELECTION_TIME, 3);
 
 /// A configuration change that waits until a majority of the new voters has responded since the change was requested. The current voters
 /// commit the change; if the new voters were unreachable, the group could never commit anything again.
@@ -41,7 +45,7 @@ impl Owner {
         let (now, disconnected) = (self.shared.clock.now(), self.shared.peers.disconnected());
         let shard = self.leader_shard(shard)?;
         shard.replica.check_transfer_target(to)?;
-        let (me, since) = (shard.replica.id(), now.saturating_sub(ELECTION_TIME.as_nanos() as u64));
+        let (me, since) = (shard.replica.id(), now.saturating_sub(RESPONDED_WITHIN.get_ns()));
         // A balancer notices a dead node later than a leader does, and writes would wait until the transfer to it is aborted.
         let is_disconnected = shard.node_of(to).is_some_and(|node| disconnected.contains(&node));
         if is_disconnected || !shard.lease.has_majority_since(since, shard.replica.term(), me, &[to], now) {
@@ -131,7 +135,7 @@ impl Shard {
             Err(self.not_leader())
         } else if self.lease.has_majority_since(pending.since, term, me, &pending.voters, now) {
             self.change(&pending.step, now)
-        } else if now - pending.since > VOTERS_TIME_MAX {
+        } else if now - pending.since > VOTERS_TIME_MAX.get_ns() {
             let text = "too few of the new voters respond".into();
             Err(Failure::Busy { retry_after_ms: RETRY_MS, text })
         } else {

@@ -24,6 +24,8 @@ const PLAIN_FACTOR: u64 = 48;
 const SMALL_EVENTS_DIVISOR: usize = 16;
 /// Time in nanoseconds after which a full follower accepts entries that its leader cannot commit without it.
 const NEEDED_AFTER: u64 = 1_000_000_000;
+/// Time in nanoseconds after which a follower applies its entries before it accepts more, so that its log stays bounded.
+const UNFINISHED_TIME_MAX: u64 = 1_000_000_000;
 /// Time in nanoseconds without progress after which a low disk keeps no log for a follower.
 const FOLLOWER_WAIT_MAX: u64 = 10_000_000_000;
 
@@ -102,7 +104,8 @@ impl Owner {
     ) -> bool {
         let is_above_budget = self.stalls.budget_of(sent.shard, self.disk_budget_bytes(), &self.shared.space) < 0;
         let Some(shard) = self.shards.get_mut(sent.shard) else { return true };
-        if is_above_budget && shard.replica.has_unapplied_commits() {
+        let is_outrun = shard.unfinished_since.is_some_and(|since| now >= since + UNFINISHED_TIME_MAX);
+        if (is_above_budget || is_outrun) && shard.replica.has_unapplied_commits() {
             return false;
         }
         if self.shared.space.admits(Purpose::Maintain) || sent.shard == ShardId::SYSTEM.0 || data.all(only_deletes) {

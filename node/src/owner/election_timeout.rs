@@ -38,7 +38,7 @@ impl Default for ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// Records a round trip to the fastest follower, or the delay of a tick, in nanoseconds. A delay above the timeout is a fault, and is ignored.
+    /// Records a round trip or the delay of a tick, in nanoseconds. A delay above the timeout is a fault, and is ignored.
     pub(super) fn record(&mut self, delay: u64) {
         if delay <= self.timeout {
             self.peaks[0] = self.peaks[0].max(delay);

@@ -15,10 +15,14 @@ use crate::rows::view::View;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::codec;
+use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
+use shkv_proto::message::{Failure, RefusalCode};
 
 /// Minimum interval in nanoseconds between entries that are proposed only for expiry, unless expired rows remain. Reads
 /// that are not linearizable may return a row for this long after its expiry time.
 const ENTRY_EVERY: u64 = 100_000_000;
+/// Interval at which a shard clock that is far ahead is logged, in milliseconds.
+const LEAD_LOGGED_EVERY_MS: u64 = 1_000;
 /// Number of expired rows that an entry examines without a debt. Debug builds reach the limits with few rows.
 const ENTRY_ROWS: usize = if cfg!(debug_assertions) { 64 } else { 1_024 };
 /// Maximum number of expired rows that an entry examines. Reads of the shard wait while it is applied.
@@ -35,6 +39,8 @@ pub struct ExpiryState {
     pub is_due: bool,
     /// Whether the last proposed entry has left expired rows.
     is_behind: bool,
+    /// Index of the last proposed entry that has searched for expired rows and found some.
+    removal_index: u64,
     /// Number of expired rows to examine before further writes are proposed. It lapses when no expired row remains.
     debt_rows: usize,
     /// Whether a queued write needs the shard clock, which has not been set yet.
@@ -92,17 +98,25 @@ impl ExpiryState {
     pub fn reset(&mut self) {
         self.restart_scan();
         self.is_behind = false;
+        self.removal_index = 0;
         self.debt_rows = 0;
     }
 
     /// Records an applied entry that has written `expiring_rows` rows with an expiry.
-    pub fn record_applied(&mut self, expiring_rows: usize) {
-        self.is_due |= std::mem::take(&mut self.is_behind);
+    pub fn record_applied(&mut self, index: u64, expiring_rows: usize) {
+        if index >= self.removal_index {
+            self.is_due |= std::mem::take(&mut self.is_behind);
+        }
         self.debt_rows = self.debt_rows.saturating_add(DEBT_PER_ROW * expiring_rows);
         #[cfg(debug_assertions)]
         if planted(Bug::ExpiryOutpaced) {
             self.debt_rows = 0;
         }
+    }
+
+    /// Returns whether an entry in flight has left expired rows.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind
     }
 
     /// Returns whether the entry that is being built must leave the queued writes to a later one.
@@ -176,7 +190,14 @@ impl Shard {
         if self.replica.leads() { self.expiry.late_ms } else { 0 }
     }
 
-    /// Returns whether rows have expired and an entry should be proposed to remove them.
+    /// Refuses a write whose rows would expire at once only because the shard clock is ahead.
+    pub(super) fn check_expiries(&self, kind: WriteKind, head: &[u8]) -> Result<(), Failure> {
+        let Some(skipped_ms) = self.replica_view.time.skipped_ms(self.shard_clock) else { return Ok(()) };
+        let checked = machine::expiries(kind, head).iter().try_for_each(|expiry| expiry.check_not_skipped(&skipped_ms));
+        checked.map_err(|text| Failure::refusal(RefusalCode::Conflict, text))
+    }
+
+    /// Returns whether an entry should be proposed to remove expired rows, or to log the time.
     pub(super) fn check_expiry(&mut self, now: u64) -> bool {
         if self.shard_clock == 0 || !self.replica.leads() || !self.replica_view.expires_rows() {
             self.expiry.late_ms = 0;
@@ -194,11 +215,20 @@ impl Shard {
         drop(view);
         let now_ms = self.replica_view.time.now_ms(self.shard_clock);
         self.expiry.late_ms = now_ms.saturating_sub(oldest);
-        self.expiry.is_due = next <= now_ms;
+        self.expiry.is_due = next <= now_ms || self.has_unlogged_lead();
         if self.expiry.is_due {
             self.expiry.last = now;
         }
         self.expiry.is_due
+    }
+
+    /// Returns whether the shard clock is far ahead, and was not logged recently. The next leader cannot derive such a
+    /// clock from the time of day, and continues from the last entry.
+    fn has_unlogged_lead(&self) -> bool {
+        self.replica_view.time.skipped_ms(self.shard_clock).is_some_and(|skipped_ms| {
+            skipped_ms.end > skipped_ms.start + SHARD_CLOCK_LEAD_MS_MAX
+                && skipped_ms.end >= self.shard_clock + LEAD_LOGGED_EVERY_MS
+        })
     }
 
     /// Adds the current time and the removal of expired rows to an entry. Adds nothing unless the shard clock is in use
@@ -218,10 +248,16 @@ impl Shard {
         };
         add(WriteKind::Clock, codec::encode(&now));
         self.expiry.start_term(self.replica.term());
+        if self.has_in_flight() && self.meta.state.index < self.expiry.removal_index {
+            return; // a search would find the rows again that this entry in flight removes
+        }
         let view = self.replica_view.view.read();
         let expired = self.expiry.take_expired(&view, now).unwrap_or_default();
         let seen_revision = view.revision;
         drop(view);
+        if !expired.is_empty() || self.expiry.is_behind {
+            self.expiry.removal_index = self.replica.log_bounds().1 + 1;
+        }
         if !expired.is_empty() {
             let rows = expired.iter().map(|(key, version)| (&key[..], *version)).collect();
             add(WriteKind::Expire, codec::encode(&Expire { seen_revision, rows }));

@@ -6,7 +6,7 @@ use crate::machine::{Done, WriteKind};
 use crate::reply::Reply;
 use crate::rows::flusher::FlusherEvent;
 use bytes::Bytes;
-use shkv_proto::message::{ChangeReplicas, Failure, HoldDone, NewMarks, RaftMessage, ReplicaStatus, TxnId};
+use shkv_proto::message::{ChangeReplicas, Failure, HoldDone, NewMarks, RaftMessage, ReplicaStatus};
 use shkv_proto::{Epoch, NodeId, ReplicaId, ShardId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -100,19 +100,6 @@ pub fn send_blocking(owner: &mpsc::Sender<Message>, message: Message) {
         return;
     }
     let _ = owner.blocking_send(message);
-}
-
-/// An unfinished operation that this node must continue, because the task that started it may have stopped.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum RecoveryTask {
-    /// A transaction has held locks of a shard for a long time: find out its outcome.
-    ResolveLocks(ShardId, TxnId),
-    /// A transaction was decided in an earlier term: deliver the decision to these other shards.
-    SendDecision(TxnId, Vec<ShardId>),
-    /// A reshard target is not open yet: continue copying.
-    ResumeReshard(ShardId),
-    /// The next mark of a shard's history is due.
-    RecordHistory(ShardId),
 }
 
 /// A queued write.

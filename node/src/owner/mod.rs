@@ -19,6 +19,7 @@ mod peer_batches;
 mod pending_sync;
 pub mod reads;
 pub mod replica_guard;
+mod round;
 pub mod shard;
 #[cfg(debug_assertions)]
 mod sim_status;
@@ -31,19 +32,18 @@ mod tick_state;
 mod ticks;
 
 pub use message::{
-    HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, RecoveryTask, ResultSender, Waiter, WriteJob,
-    send_blocking,
+    HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, ResultSender, Waiter, WriteJob, send_blocking,
 };
 pub use reads::{PendingReads, ReadBarrier};
+pub use round::{RecoveryTask, Round};
 pub use shard::Shard;
 
 use crate::by_shard::ByShard;
 use crate::log::records::RecordBatch;
 use crate::log::writer::LogWriteId;
-use crate::machine::{self, Answers, EntryBuilder, only_frees_events};
+use crate::machine::{self, only_frees_events};
 use crate::replica::{ELECTION_STEP, Outgoing, Output, Replica, TICK};
 use crate::rows::flusher::FlusherEvent;
-use crate::rows::history::HistoryBudget;
 use crate::rows::memtable::Memtable;
 use crate::rows::store::ReplicaMeta;
 use crate::rows::view::View;
@@ -56,7 +56,6 @@ use bytes::Bytes;
 use disk_state::{SentEntries, Stalls};
 use flush::MemoryState;
 use parking_lot::RwLockReadGuard;
-use peer_batches::PeerBatches;
 use pending_sync::PendingSyncs;
 use replica_guard::ReplicaGuard;
 use shkv_net::platform;
@@ -73,6 +72,13 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Maximum number of messages in one round.
 const ROUND_MAX: usize = 512;
+/// Bytes of entries after which a shard applies the rest in the next round. A replica that catches up would otherwise
+/// block its thread for seconds, and miss heartbeats. It is at most this fraction of the memtables.
+const APPLIED_BYTES_MAX: usize = 128 << 10;
+const APPLIED_TABLE_DIVISOR: usize = 16;
+/// Bytes of a shard's entries in flight from which no other follows. It is at most this fraction of the memtables.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_TABLE_DIVISOR: usize = 8;
 /// Number of rows that are prefetched together.
 const PREFETCHED: usize = 64;
 /// Maximum number of times that the owner yields before a round, so that other tasks of this thread can add messages to the round. Calling
@@ -139,6 +145,8 @@ pub struct Owner {
     last_batch: ProposalBatch,
     /// Shards with writes that wait until proposals are allowed again.
     blocked_shards: Vec<u32>,
+    /// Shards whose committed entries have exceeded the last round.
+    unfinished_shards: Vec<u32>,
     /// Whether the owner has logged that a replica lacks entries that it had acknowledged.
     has_logged_loss: bool,
 }
@@ -175,6 +183,7 @@ impl Owner {
             round: Round::default(),
             last_batch: ProposalBatch::default(),
             blocked_shards: Vec::new(),
+            unfinished_shards: Vec::new(),
             has_logged_loss: false,
         };
         for shard in shards {
@@ -215,6 +224,7 @@ impl Owner {
                         }
                     }
                 }
+                () = std::future::ready(()), if !self.unfinished_shards.is_empty() => {}
             }
             for message in messages.drain(..) {
                 if let Message::Stop(done) = message {
@@ -225,6 +235,9 @@ impl Owner {
                 }
             }
             self.round();
+            if !self.unfinished_shards.is_empty() {
+                tokio::task::yield_now().await; // after a long round the next tick is due, so the loop would not yield
+            }
             if self.shards.is_empty() {
                 self.stop_ticks();
             }
@@ -437,11 +450,16 @@ impl Owner {
         if may_propose {
             self.unblock_proposals();
         }
+        for number in std::mem::take(&mut self.unfinished_shards) {
+            self.mark_dirty(number);
+        }
         self.prefetch();
         self.prepare_round(now);
         let mut round = std::mem::take(&mut self.round);
         let changes_before = round.history.written;
         round.may_propose = may_propose;
+        round.applied_bytes_max = APPLIED_BYTES_MAX.min(self.table_bytes_max() / APPLIED_TABLE_DIVISOR) as u64;
+        round.in_flight_bytes_max = IN_FLIGHT_BYTES_MAX.min(self.table_bytes_max() / IN_FLIGHT_TABLE_DIVISOR);
         round.proposed.reserve(self.dirty.len());
         round.log_waits.reserve(self.dirty.len());
         let mut dirty = std::mem::take(&mut self.dirty);
@@ -466,6 +484,7 @@ impl Owner {
         self.shared.budgets.add_changes(round.history.written - changes_before);
         self.unflushed.extend(round.unflushed);
         self.blocked_shards.append(&mut round.blocked_shards);
+        self.unfinished_shards = round.unfinished_shards;
         let Round { peer_batches, entry_builder, results, direct, .. } = round;
         let records = match round.records.is_empty() {
             true => std::mem::take(&mut round.records),
@@ -603,61 +622,6 @@ impl Owner {
             });
         }
     }
-}
-
-/// The work that the shards request in one round.
-#[derive(Default)]
-pub struct Round {
-    /// Start of the round in nanoseconds of the node's clock.
-    pub now: u64,
-    /// Number of the owner's last durable log write.
-    pub synced: u64,
-    /// Number of the log write of this round, if it has any records.
-    pub write: u64,
-    /// Age of the owner's oldest log write that is not durable, in milliseconds.
-    pub sync_wait_ms: u64,
-    /// The cluster's feature level.
-    pub level: u32,
-    /// Whether entries may be proposed: the previous batch is durable, and there is memory for more rows.
-    pub may_propose: bool,
-    /// Shards that have proposed entries.
-    pub proposed: Vec<u32>,
-    /// Shards with writes that may not be proposed yet.
-    pub blocked_shards: Vec<u32>,
-    /// Records for the log.
-    pub records: RecordBatch,
-    /// Shards that wait until a log write is durable, as (number of the write, shard).
-    pub log_waits: Vec<(u64, u32)>,
-    /// Acknowledgements to send when this round's log write is durable.
-    pub answers: Vec<(NodeId, Append)>,
-    /// Raft messages to send.
-    pub messages: Vec<Outgoing>,
-    /// Messages of the fast path, by node.
-    pub peer_batches: PeerBatches,
-    /// Whether any entry of this round was sent to followers.
-    pub has_followers: bool,
-    /// Buffer for a replica's messages of the fast path.
-    pub direct: Vec<Append>,
-    /// Buffer in which entries are encoded.
-    pub entry_builder: EntryBuilder,
-    /// Buffer for the results of an entry's writes.
-    pub results: Answers,
-    /// Snapshots to install.
-    pub installs: Vec<(u32, Output)>,
-    /// Change of the size of active memtables in bytes.
-    pub table_growth: isize,
-    /// The change above which the current shard must wait for a flush; see [`disk_budget`].
-    pub table_growth_max: isize,
-    /// Bytes of entries applied since the owner started.
-    pub applied_bytes: u64,
-    /// Memory budget for the change buffer of all shards.
-    pub history: HistoryBudget,
-    /// Shards that have applied their first unflushed entry in this round, with their [`Shard::unflushed_since`].
-    pub unflushed: Vec<(u32, u64)>,
-    /// Interrupted operations to complete.
-    pub recovery_tasks: Vec<RecoveryTask>,
-    /// Reshard targets that have opened.
-    pub opened_shards: Vec<u32>,
 }
 
 /// A stop in progress.

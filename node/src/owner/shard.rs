@@ -7,6 +7,7 @@ mod history_release;
 mod lock_watch;
 mod log_output;
 mod marks;
+mod proposals;
 mod stalls;
 mod transfer;
 mod waiters;
@@ -26,11 +27,9 @@ use crate::rows::store::ReplicaMeta;
 use crate::testing::faults;
 use crate::testing::txn_points::{Step, crash_at};
 use bytes::Bytes;
-use shkv_proto::codec;
-use shkv_proto::feature::is_behind;
-use shkv_proto::limits::{GROUP_BYTES_MAX, REPLICAS_MAX};
+use shkv_proto::limits::REPLICAS_MAX;
 use shkv_proto::message::{Failure, TxnId};
-use shkv_proto::{Epoch, NodeId, ReplicaId};
+use shkv_proto::{NodeId, ReplicaId};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,9 +37,6 @@ use std::time::Duration;
 
 /// Maximum bytes of writes that wait for one shard; further writes are refused as busy.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of a shard's entries in flight. At this limit, writes are collected for the next entry. With two,
-/// writes are no faster.
-const ENTRIES_IN_FLIGHT: usize = 1;
 
 /// Maximum number of elements in [`Shard::learned_nodes`].
 const LEARNED_NODES_MAX: usize = 2 * REPLICAS_MAX as usize;
@@ -72,6 +68,7 @@ pub(super) type Waiters = SmallVec<[Waiter; 1]>;
 struct InFlightEntry {
     entry: EntryId,
     waiters: Waiters,
+    bytes: usize,
     /// When it was proposed, for the checks of a simulation.
     #[cfg(debug_assertions)]
     proposed_ms: u64,
@@ -81,7 +78,7 @@ struct InFlightEntry {
 ///
 /// # Invariants
 /// * `queued_bytes` is the size of all writes in `queue` and `locked_writes`.
-/// * At most [`ENTRIES_IN_FLIGHT`] entries are in flight.
+/// * The entries in flight have one term and ascending indexes.
 /// * Entries are applied in order without gaps: the next one follows `meta.state.index`.
 /// * `flushed` never exceeds the applied index.
 /// * Messages in `unsynced_messages` are sorted by their log write, and are sent only when that write is durable.
@@ -125,8 +122,8 @@ pub struct Shard {
     pub reads: PendingReads,
     /// A configuration change that waits until the new voters have responded.
     pub pending_change: Option<PendingChange>,
-    /// Whether the replica campaigns at every tick until there is a leader. One attempt is not enough, because the other replicas of a new
-    /// group may not exist yet. The pre-vote phase makes repeated attempts harmless.
+    /// Whether the replica campaigns at every tick until it wins a pre-vote, or there is a leader. One attempt is not
+    /// enough, because the other replicas of a new group may not exist yet. Later ones would discard slow votes.
     pub campaigns: bool,
     /// Nodes of replicas that are not in the applied configuration: replicas added by entries that are not applied yet, and removed
     /// ones. Lost at a restart.
@@ -135,12 +132,16 @@ pub struct Shard {
     pub dirty: bool,
     /// Whether the shard is in the owner's list of shards with held-back writes.
     pub is_blocked: bool,
+    /// Since when each round has left committed entries for the next one.
+    pub unfinished_since: Option<u64>,
     /// Set while a full disk refuses uncommitted entries.
     pub(super) refused: Option<RefusedEntries>,
     pub(super) follower_log: FollowerLog,
     queue: VecDeque<WriteJob>,
     queued_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
+    /// Whether the last proposed entry must be applied before the next one is built.
+    has_barrier: bool,
     /// Writes that wait for a lock. Their bytes count as queued.
     locked_writes: Vec<LockedWrite>,
     lock_watch: lock_watch::LockWatch,
@@ -206,6 +207,7 @@ impl Shard {
             learned_nodes: VecDeque::new(),
             dirty: true,
             is_blocked: false,
+            unfinished_since: None,
             refused: None,
             follower_log: FollowerLog::default(),
             history_release: None,
@@ -213,6 +215,7 @@ impl Shard {
             queue: VecDeque::new(),
             queued_bytes: 0,
             in_flight: VecDeque::new(),
+            has_barrier: false,
             locked_writes: Vec::new(),
             lock_watch: lock_watch::LockWatch::default(),
             rules,
@@ -267,7 +270,7 @@ impl Shard {
         let leader = self.replica.leader();
         let ready = self.replica.tick(tick, is_disconnected, &mut round.direct) || self.replica.leader() != leader;
         self.send_direct(false, round);
-        self.campaigns &= self.replica.leader().is_none();
+        self.campaigns &= self.replica.leader().is_none() && !self.replica.is_candidate();
         if self.campaigns {
             self.replica.campaign(now);
         }
@@ -325,6 +328,7 @@ impl Shard {
         if !round.may_propose {
             self.block_writes(round);
         }
+        let applied_end = round.applied_bytes + round.applied_bytes_max;
         loop {
             let budget_bytes = u64::try_from(round.table_growth_max.saturating_sub(round.table_growth)).ok();
             if self.replica.leads() && !self.is_held(round.now) {
@@ -349,8 +353,8 @@ impl Shard {
             if budget_bytes.is_none() && self.replica.has_unapplied_commits() {
                 self.block(round);
             }
-            let committed =
-                budget_bytes.map(|bytes| self.replica.take_committed(bytes)).transpose()?.unwrap_or_default();
+            let bytes_max = budget_bytes.min(applied_end.checked_sub(round.applied_bytes));
+            let committed = bytes_max.map(|bytes| self.replica.take_committed(bytes)).transpose()?.unwrap_or_default();
             has_progress |= !committed.is_empty();
             self.apply(&committed, round)?;
             self.reads.applied(self.meta.state.index);
@@ -358,6 +362,9 @@ impl Shard {
                 break;
             }
         }
+        let is_unfinished = round.applied_bytes > applied_end && self.replica.has_unapplied_commits();
+        self.unfinished_since = is_unfinished.then(|| self.unfinished_since.unwrap_or(round.now));
+        round.unfinished_shards.extend(is_unfinished.then_some(self.replica_view.shard.0));
         self.wait_for_log(round);
         self.publish(round);
         self.watch_locks(round);
@@ -384,7 +391,10 @@ impl Shard {
     fn check_invariants(&self) {
         let has_queued = !self.queue.is_empty() || !self.locked_writes.is_empty();
         debug_assert!(has_queued || self.queued_bytes == 0, "only queued writes are counted");
-        debug_assert!(self.in_flight.len() <= ENTRIES_IN_FLIGHT, "the number of entries in flight is bounded");
+        debug_assert!(
+            self.in_flight.iter().is_sorted_by(|a, b| a.entry.term == b.entry.term),
+            "entries in flight have one term"
+        );
         debug_assert!(self.meta.state.index <= self.replica.committed(), "only committed entries are applied");
     }
 
@@ -480,74 +490,6 @@ impl Shard {
         time + now.saturating_sub(started) / 1_000_000
     }
 
-    /// Proposes the queued writes as one entry, up to its size limit, unless an entry is in flight.
-    fn propose(&mut self, round: &mut Round) {
-        while (!self.queue.is_empty() || self.expiry.is_due) && self.in_flight.len() < ENTRIES_IN_FLIGHT {
-            let entry_builder = &mut round.entry_builder;
-            entry_builder.begin(self.log_time(round.now));
-            let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));
-            if is_behind(self.rules.level(), round.level)
-                && let Ok(head) = codec::encode(&round.level)
-            {
-                entry_builder.add(WriteKind::Rules, &head, &[]);
-                waiters.push(Waiter::none());
-            }
-            self.add_marks(entry_builder, &mut waiters);
-            self.add_expiry(entry_builder, &mut waiters);
-            let (internal_writes, mut routed_by) = (waiters.len(), None);
-            let has_fence = self.replica_view.fence() != Epoch::NONE;
-            while let Some(job) = self.queue.front().filter(|_| !self.expiry.defers_writes()) {
-                let bytes = job.head.len() + job.tail.len();
-                // The first write is added regardless of its size, because it would not fit into a later entry either.
-                if waiters.len() > internal_writes && entry_builder.bytes() + bytes > GROUP_BYTES_MAX {
-                    break;
-                }
-                if has_fence
-                    && job.kind.is_fenced()
-                    && routed_by != Some(job.waiter.routed_by)
-                    && let Ok(head) = codec::encode(&job.waiter.routed_by)
-                {
-                    routed_by = Some(job.waiter.routed_by);
-                    entry_builder.add(WriteKind::RoutedBy, &head, &[]);
-                    waiters.push(Waiter::none());
-                }
-                entry_builder.add(job.kind, &job.head, &job.tail);
-                self.queued_bytes -= bytes;
-                waiters.extend(self.queue.pop_front().map(|job| {
-                    let was_locked = job.waiter.proposed.is_some();
-                    Waiter { proposed: Some((round.now, was_locked)), ..job.waiter }
-                }));
-            }
-            self.propose_entry(waiters, round);
-        }
-    }
-
-    /// Proposes the entry of the round's builder, which has one write for each waiter.
-    fn propose_entry(&mut self, mut waiters: Waiters, round: &mut Round) {
-        match self.replica.propose(round.entry_builder.finish(), round.now, &mut round.direct) {
-            Some(entry) => {
-                round.has_followers |= !round.direct.is_empty();
-                self.send_direct(true, round);
-                round.proposed.push(self.replica_view.shard.0);
-                self.in_flight.push_back(InFlightEntry {
-                    entry,
-                    waiters,
-                    #[cfg(debug_assertions)]
-                    proposed_ms: faults::now_ms(),
-                });
-            }
-            None => {
-                self.expiry.reset();
-                let failure = if self.replica.leads() {
-                    Failure::Busy { retry_after_ms: 50, text: "the shard's replicas do not keep up".into() }
-                } else {
-                    self.not_leader()
-                };
-                waiters.iter_mut().for_each(|waiter| waiter.failed(&failure));
-            }
-        }
-    }
-
     /// Adds the replica's messages of the fast path to the round, with the data of its last entry if `with_entry`.
     fn send_direct(&self, with_entry: bool, round: &mut Round) {
         let data = with_entry.then(|| self.replica.last_data());
@@ -598,7 +540,8 @@ impl Shard {
                     let expiring_before = view.active.expiring_puts();
                     view.history.begin(round.history);
                     machine::apply(&entry.data, origin, &mut view, waiters.as_ref().map(|_| &mut answers))?;
-                    self.expiry.record_applied(view.active.expiring_puts().saturating_sub(expiring_before));
+                    self.expiry
+                        .record_applied(entry.index, view.active.expiring_puts().saturating_sub(expiring_before));
                     round.history = view.history.end();
                     self.history_since = view.history.oldest();
                     round.table_growth += view.active.bytes() as isize - before as isize;

@@ -13,6 +13,7 @@ use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use bytes::{Bytes, BytesMut};
+use shkv_net::distance;
 use shkv_net::session::{self, Session, failure_of};
 use shkv_proto::codec;
 use shkv_proto::limits::{KEY_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
@@ -28,6 +29,10 @@ use tokio::io::AsyncWriteExt;
 /// Timeout of one step of a transfer. A receiver that has lost power never responds, and no other snapshot is sent to that follower until
 /// this transfer is aborted.
 const STEP_TIME_MAX: Duration = Duration::from_secs(15);
+/// Chunks in flight on a link without delay: the receiver stores one while the next is read and sent.
+const WINDOW_CHUNKS_MIN: usize = 2;
+/// The part of a round trip for which one more chunk is in flight. That suffices for 250 MiB/s.
+const TIME_PER_CHUNK: Duration = Duration::from_millis(4);
 /// Pause after a snapshot that does not fit.
 pub const NO_SPACE_PAUSE: Duration = Duration::from_secs(5);
 
@@ -47,7 +52,7 @@ impl From<String> for SendError {
     }
 }
 
-/// Sends a snapshot. While the receiver stores a chunk the next one is read and sent, so at most two are in memory.
+/// Sends a snapshot. Chunks in flight are in the buffers of TCP, so each side has one in its memory at any distance.
 ///
 /// # Errors
 /// The reason why the transfer failed.
@@ -122,10 +127,11 @@ impl OutgoingSnapshot {
         Ok(rows)
     }
 
-    /// Sends rows, and waits until the previous chunk is stored.
+    /// Sends rows, and waits until the window has room for more.
     async fn chunk(&mut self, kind: Kind, rows: Vec<(u32, u32)>, bytes: Bytes) -> Result<(), SendError> {
         self.put(kind, &SnapshotChunk { rows }, bytes).await?;
-        self.answered_to(1).await
+        let window = WINDOW_CHUNKS_MIN + distance::round_trip().div_duration_f32(TIME_PER_CHUNK) as usize;
+        self.answered_to(window - 1).await
     }
 
     async fn put<T: serde::Serialize>(&mut self, kind: Kind, head: &T, tail: Bytes) -> Result<(), SendError> {

@@ -2,13 +2,14 @@
 
 use super::{Owner, Shard, Stopping};
 use crate::replica::ELECTION_TIME;
+use shkv_net::distance::PeerTime;
 use std::time::Duration;
 
 /// How long a stopping node waits for its leadership transfers. Raft aborts a transfer after this time, for example because the
 /// other node is stopping as well.
-const TRANSFER_TIME_MAX: Duration = ELECTION_TIME;
+const TRANSFER_TIME_MAX: PeerTime = PeerTime::new(ELECTION_TIME, 4);
 /// How long a stopping node waits for writes in progress.
-const DRAIN_TIME_MAX: Duration = Duration::from_millis(1500);
+const DRAIN_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1500), 6);
 
 impl Owner {
     pub(super) fn transfer_all_leaderships(&mut self) {
@@ -28,7 +29,7 @@ impl Owner {
         let leads = self.shards.iter().any(|(_, shard)| is_led(shard));
         let is_busy = self.shards.iter().any(|(_, shard)| shard.is_busy());
         let waited = Duration::from_nanos(self.shared.clock.now() - stopping.began);
-        if (leads && waited < TRANSFER_TIME_MAX) || (is_busy && waited < DRAIN_TIME_MAX) {
+        if (leads && waited < TRANSFER_TIME_MAX.get()) || (is_busy && waited < DRAIN_TIME_MAX.get()) {
             return Some(stopping);
         }
         if self.shared.space.has_stopped_flushes() {

@@ -2,6 +2,7 @@
 
 use super::election_timeout::ElectionTimeout;
 use crate::replica::{TICK, Tick};
+use shkv_net::distance;
 use shkv_proto::NodeId;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -32,8 +33,10 @@ impl TickState {
     pub(super) fn next(&mut self, now: u64) -> Tick {
         let due = std::mem::replace(&mut self.last, now) + TICK.as_nanos() as u64;
         self.election_timeout.record(now.saturating_sub(due));
+        let round_trip = distance::round_trip().as_nanos() as u64;
+        self.election_timeout.record(round_trip);
         self.number += 1;
-        Tick { now, number: self.number, counts: self.election_timeout.tick(now) }
+        Tick { now, number: self.number, counts: self.election_timeout.tick(now), round_trip }
     }
 
     /// Returns whether a sync hangs here while the disks of other nodes work. If all disks are slow, other leaders would not be faster.

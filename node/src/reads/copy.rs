@@ -26,6 +26,8 @@ use std::ops::Range;
 const STEP: PageLimits = PageLimits { rows: 2_048, bytes: 256 << 10 };
 /// Maximum number of steps of a page, which bounds its time if most rows are deleted or belong to other targets.
 const STEPS_MAX: usize = 32;
+/// Number of a shard's readers that get that many steps. More readers divide them.
+const FULL_PAGES_MAX: usize = 2;
 /// Limits of a page in a simulation, where shards have few rows.
 const SIMULATED_PAGE: PageLimits = PageLimits { rows: 16, bytes: 16 << 10 };
 /// Size of a list of changed keys, and that size in a simulation.
@@ -48,14 +50,14 @@ pub enum CopyPurpose {
 
 impl CopyPurpose {
     /// Returns whether a copy of `part` includes a row. An outcome does not name the keys of its write, so every target gets it.
-    pub fn includes(self, part: &Part, key: &[u8]) -> bool {
+    pub fn includes(self, keyspace: shkv_proto::KeyspaceId, part: &Part, key: &[u8]) -> bool {
         #[cfg(debug_assertions)]
         if planted(Bug::KeyedOutcomesNotCopied) {
-            return part.contains(key) && (self == Self::Reshard || !is_hidden(key));
+            return part.has_key(keyspace, key) && (self == Self::Reshard || !is_hidden(key));
         }
         match self {
-            Self::Reshard => part.contains(key) || HiddenRow::Outcome.has_key(key),
-            Self::Backup => part.contains(key) && (!is_hidden(key) || BACKED_UP.contains(&key)),
+            Self::Reshard => part.has_key(keyspace, key) || HiddenRow::Outcome.has_key(key),
+            Self::Backup => part.has_key(keyspace, key) && (!is_hidden(key) || BACKED_UP.contains(&key)),
         }
     }
 }
@@ -75,6 +77,7 @@ pub struct PageBuilder<'a> {
     snapshot: Option<SnapshotId>,
     /// What may still be added.
     pub room: PageLimits,
+    steps_max: usize,
     /// The head of the response.
     pub head: FetchRowsDone,
     /// Its tail.
@@ -99,7 +102,12 @@ impl<'a> PageBuilder<'a> {
             rows_scanned: 0,
             rows_total: view.base.len() + view.active.len() as u64,
         };
-        Self { replica_view, snapshot, room, head, tail: vec![] }
+        Self { replica_view, snapshot, room, steps_max: STEPS_MAX, head, tail: vec![] }
+    }
+
+    /// Shortens the scan, so that many readers that take turns all get a page within the timeout of their requests.
+    pub fn share_with(&mut self, readers: usize) {
+        self.steps_max = STEPS_MAX.div_ceil(readers.div_ceil(FULL_PAGES_MAX).max(1));
     }
 
     /// Returns whether the page has reached a limit.
@@ -142,7 +150,7 @@ impl<'a> PageBuilder<'a> {
 
     /// Adds the next rows of `part` that the copy lacks, and advances its progress.
     pub fn add_next_rows(&mut self, part: &Part, purpose: CopyPurpose) -> Result<(), Failure> {
-        for _ in 0..STEPS_MAX {
+        for _ in 0..self.steps_max {
             let Some(before) = self.head.progress.copied_before.as_ref().filter(|_| !self.is_full()) else { break };
             self.replica_view.sort_memtables();
             let view = self.replica_view.view.read();
@@ -160,7 +168,7 @@ impl<'a> PageBuilder<'a> {
             drop(view);
             let mut scanned = PageLimits { rows: 0, bytes: 0 };
             let next = reader.visit(&scan, true, |key, RowAt { version, expires, value }| {
-                if purpose.includes(part, key) {
+                if purpose.includes(self.replica_view.keyspace(), part, key) {
                     self.add(key, version, expires, Some(value));
                     self.head.rows_scanned += 1;
                 }
@@ -236,10 +244,24 @@ pub async fn read_paced<T: Send + 'static>(
     is_written: bool,
     read: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let clock = shared.clock;
-    if let Some(pause) = shared.copies.pause(clock.now()) {
+    pause(shared).await;
+    read_timed(shared, is_written, read).await
+}
+
+/// Waits for the end of the pause for earlier pages.
+pub async fn pause(shared: &Shared) {
+    if let Some(pause) = shared.copies.pause(shared.clock.now()) {
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Like [`read_paced`], for a caller that has already [paused](pause).
+pub async fn read_timed<T: Send + 'static>(
+    shared: &Shared,
+    is_written: bool,
+    read: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let clock = shared.clock;
     let timed = move || {
         let timer = ThreadTimer::start();
         let began = clock.now();

@@ -21,7 +21,8 @@ use shkv_net::platform::is_simulated;
 use shkv_net::task::boxed;
 use shkv_proto::etcd::rows::{self, Event};
 use shkv_proto::etcd::{
-    Detail, EtcdError, EtcdQuery, EtcdRead, EtcdReadDone, KeyHead, KeyState, Keys, LeaseHead, Position,
+    Detail, EtcdError, EtcdQuery, EtcdRead, EtcdReadDone, FROM_ANY_REPLICA, KeyHead, KeyState, Keys, LeaseHead,
+    Position,
 };
 use shkv_proto::keys::prefix_end;
 use shkv_proto::limits::{PAGE_BYTES_DEFAULT, PAGE_ROWS_MAX};
@@ -173,7 +174,8 @@ async fn serve_slowly(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, frame
     };
     let state = |_: &Found| ReadState { revision: 0, is_locked: false, first_expiry: None };
     let longest = &mut reply.longest;
-    match read_consistent(&shared, &replica_view, Consistency::Linearizable, deadline, longest, read, state).await {
+    let consistency = if frame.tail == FROM_ANY_REPLICA { Consistency::Eventual } else { Consistency::Linearizable };
+    match read_consistent(&shared, &replica_view, consistency, deadline, longest, read, state).await {
         Ok(found) => respond(&replica_view, &frame, found, reply),
         Err(failure) => reply.failed(&failure),
     }

@@ -74,7 +74,7 @@ async fn rows(
 ) -> Result<(Mark, Vec<Option<OwnedRow>>), Failure> {
     let replica_view = replica_of(shared, frame.header.shard, keyspace)?;
     keys.iter().try_for_each(|key| check_key(key))?;
-    if !keys.iter().all(|key| replica_view.part.contains(key)) {
+    if !keys.iter().all(|key| replica_view.has_key(key)) {
         return Err(Failure::WrongShard { epoch: shared.epoch() });
     }
     let keys: Vec<_> = keys.iter().map(|key| frame.head.slice_ref(key)).collect();

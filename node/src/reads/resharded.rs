@@ -82,7 +82,7 @@ fn merge(mut rows: Vec<Row>, nexts: Vec<Vec<u8>>, part: &Part, scan: &Scan, limi
     rows.retain(|row| {
         let is_complete =
             next.as_ref().is_none_or(|next| if scan.reverse { row.key >= *next } else { row.key < *next });
-        is_complete && part.contains(&row.key)
+        is_complete && part.has_key(scan.keyspace, &row.key)
     });
     rows.sort_unstable_by(|a, b| if scan.reverse { b.key.cmp(&a.key) } else { a.key.cmp(&b.key) });
     let (mut page, mut bytes) = (Page::default(), 0);

@@ -18,7 +18,7 @@ use shkv_proto::limits::{
     COUNT_ROWS_MAX, KEY_BYTES_MAX, MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 };
-use shkv_proto::message::{Consistency, CountDone, Failure, RefusalCode, Scan};
+use shkv_proto::message::{Consistency, CountDone, Failure, RefusalCode, Scan, WITH_EXPIRING_ROWS};
 use shkv_proto::{Epoch, Frame, ShardId};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -260,12 +260,14 @@ pub async fn count(shared: Arc<Shared>, frame: Frame, reply: Reply) {
     let half_deadline = shared.clock.now() + timeout_of(&frame).as_nanos() as u64 / 2;
     let limits = PageLimits { rows: PAGE_ROWS_MAX, bytes: PAGE_BYTES_MAX };
     let mut rows = 0;
+    let mut expiring_rows = 0_u64;
     let next = loop {
         let page = match page(&shared, context, scan.clone(), limits, &mut reply.longest).await {
             Ok(page) => page,
             Err(failure) => return reply.failed(&failure),
         };
         rows += page.rows.len() as u64;
+        expiring_rows += page.expiring_rows;
         match page.next {
             Some(next) if rows < COUNT_ROWS_MAX as u64 && shared.clock.now() < half_deadline => {
                 scan = scan.resumed(next);
@@ -273,7 +275,8 @@ pub async fn count(shared: Arc<Shared>, frame: Frame, reply: Reply) {
             next => break next,
         }
     };
-    reply.done(&CountDone { rows, next });
+    let tail = expiring_rows.to_le_bytes();
+    reply.done_copied(&CountDone { rows, next }, if frame.tail == WITH_EXPIRING_ROWS { &tail } else { &[] });
 }
 
 async fn page(

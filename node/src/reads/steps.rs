@@ -2,7 +2,7 @@
 
 use crate::owner::Message;
 use crate::replica_view::{ReplicaView, read_failed};
-use crate::rows::store::{StoreError, predict_read_bytes, predict_row_bytes, readers};
+use crate::rows::store::{StoreError, lower_prediction, predict_read_bytes, predict_row_bytes, readers};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -10,10 +10,14 @@ use shkv_net::memory::Pool;
 use shkv_net::platform;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::LazyLock;
+use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 /// Maximum number of keys in a request: writes to the shard wait while they are looked up.
 const KEYS_MAX: usize = 1_000;
+/// Maximum time that a read waits for memory. Without it, the node would read large rows for minutes after their
+/// requests have timed out.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Memory for the results of blocking reads until their tasks have taken them, in KiB, for all nodes of the process. It is as large
 /// as the pool that the results enter next.
@@ -22,14 +26,16 @@ static READ_MEMORY: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(Pool::
 /// Runs a read on a thread that may block on the disk, once there is memory for its result.
 ///
 /// # Errors
-/// [`Failure::Busy`] if the disk cannot be read; [`Failure::Unknown`] if the node stops first.
+/// [`Failure::Busy`] if the disk cannot be read, or there is no memory in time;
+/// [`Failure::Unknown`] if the node stops first.
 pub async fn read_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Failure> {
     let memory = match platform::is_simulated() {
         true => None, // simulated processes must not affect each other
-        false => reserve(predict_read_bytes()).await,
+        false => Some(reserve(&READ_MEMORY, predict_read_bytes()).await?),
     };
+    lower_prediction();
     let read = platform::blocking(read).await;
     drop(memory);
     #[cfg(debug_assertions)]
@@ -48,11 +54,16 @@ pub(super) async fn read_row_blocking<T: Send + 'static>(
         return read_blocking(read).await;
     }
     let reserved_bytes = predict_row_bytes();
-    let memory = reserve(reserved_bytes).await;
+    let memory = reserve(&READ_MEMORY, reserved_bytes).await?;
     let (sender, receiver) = oneshot::channel();
     readers::submit(move || {
         // The reads before it may have found much larger rows.
-        let result = if predict_row_bytes() <= 2 * reserved_bytes { Ok(read()) } else { Err(read) };
+        let result = if predict_row_bytes() <= 2 * reserved_bytes {
+            lower_prediction();
+            Ok(read())
+        } else {
+            Err(read)
+        };
         let _ = sender.send(result); // fails if the node has stopped
     });
     let result = receiver.await.map_err(|_| Failure::unknown("the read of a row has panicked"))?;
@@ -63,8 +74,14 @@ pub(super) async fn read_row_blocking<T: Send + 'static>(
     }
 }
 
-async fn reserve(bytes: usize) -> Option<SemaphorePermit<'static>> {
-    READ_MEMORY.acquire_many((bytes.min(Pool::Responses.bytes()) >> 10) as u32).await.ok()
+async fn reserve(memory: &Semaphore, bytes: usize) -> Result<SemaphorePermit<'_>, Failure> {
+    let kib = (bytes.min(Pool::Responses.bytes()) >> 10) as u32;
+    match tokio::time::timeout(MEMORY_WAIT_MAX, memory.acquire_many(kib)).await {
+        Ok(Ok(permit)) => Ok(permit),
+        Ok(Err(_)) | Err(_) => {
+            Err(Failure::Busy { retry_after_ms: 100, text: "too many reads wait for the node's disk".into() })
+        }
+    }
 }
 
 /// Waits until the replica has confirmed that it leads, and has applied every write that was acknowledged before this call
@@ -86,4 +103,18 @@ pub(super) fn check_count(keys: usize) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::refusal(RefusalCode::BatchLimits, format!("{keys} keys; 1 to {KEYS_MAX} can be read in one request")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn read_is_refused_if_it_gets_no_memory_in_time() {
+        let memory = Semaphore::new(1 << 10);
+        let first = reserve(&memory, 1 << 20).await.unwrap();
+        assert!(matches!(reserve(&memory, 1 << 20).await, Err(Failure::Busy { .. })));
+        drop(first);
+        assert!(reserve(&memory, 1 << 20).await.is_ok());
+    }
 }

@@ -7,6 +7,7 @@
 use super::{ELECTION_TICKS, ELECTION_TIME, HEARTBEAT_TICKS, LEASE, Replica};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
+use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, INVALID_ID, StateRole};
 use shkv_proto::Feature;
 use shkv_proto::ReplicaId;
@@ -41,8 +42,11 @@ const SILENT_TICKS: usize = ELECTION_TICKS * 4 / 3;
 /// Interval at which [`Replica::advance_election`] must be called while [`Replica::is_electing`]. The first campaign waits for one
 /// step, so that the promises of the other followers have usually ended, too.
 pub const ELECTION_STEP: Duration = Duration::from_millis(10);
-/// Time between the campaigns of two voters, in nanoseconds: in the first round, and in later ones. It usually suffices for an election.
+/// Time between the campaigns of two voters, in nanoseconds: in the first round, and in later ones. A round trip is added, so that the second voter
+/// has received the request of the first.
 const SLOTS: [u64; 2] = [30_000_000, 50_000_000];
+/// Minimum number of slots in a round.
+const SLOTS_MIN: usize = 2;
 /// Number of rounds in which voters campaign early. If these rounds elect no leader, a quorum is probably missing, and the usual election
 /// timeout applies.
 const ROUNDS_MAX: usize = 10;
@@ -58,6 +62,8 @@ pub struct Tick {
     pub number: usize,
     /// Whether the tick counts towards election timeouts. Some do not while the machine or the network is slow.
     pub counts: bool,
+    /// The longest round trip between members, in nanoseconds.
+    pub round_trip: u64,
 }
 
 /// A follower's promise to vote for no other candidate, on which the lease of its leader relies.
@@ -119,7 +125,29 @@ pub(super) struct LostLeader {
     is_over: bool,
 }
 
+/// Keeps a replica from campaigning while the messages of an election are in flight. All times are in nanoseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ElectionPause {
+    round_trip: u64,
+    until: u64,
+}
+
 impl Replica {
+    /// Records that the replica sends a message. After a request for votes, or a vote, the next step of that election
+    /// arrives a round trip later.
+    pub(super) fn pause_for_election(&mut self, message: &Message, now: u64) {
+        let ElectionPause { round_trip, until } = &mut self.election_pause;
+        let pause = match message.get_msg_type() {
+            // Longer than the pause of the voters, or a candidate that receives nothing could silence them for ever.
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => 2 * *round_trip,
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse if !message.reject => {
+                *round_trip * 3 / 2
+            }
+            _ => return,
+        };
+        *until = (now + pause).max(*until);
+    }
+
     /// Sets the cluster's feature level. From level 4 on, no leader has the longer lease of an earlier release.
     pub fn set_level(&mut self, level: u32) {
         self.promise.length = if Feature::ShortestLeases.is_in(level) {
@@ -143,11 +171,18 @@ impl Replica {
     /// Advances Raft's logical clock by one tick. Returns whether there may be an output. Commit indexes for followers on the fast path are
     /// added to `direct`. `is_disconnected` is set if the connection to [`Replica::awaited_peer`] is lost.
     pub fn tick(&mut self, tick: Tick, is_disconnected: bool, direct: &mut Vec<Append>) -> bool {
+        self.election_pause.round_trip = tick.round_trip;
+        #[cfg(debug_assertions)]
+        if planted(Bug::ElectionIgnoresDistance) {
+            self.election_pause.round_trip = 0;
+        }
         if matches!(self.promise.since, PromiseStart::FirstTick) {
             self.promise.since = PromiseStart::At(tick.now);
         }
         self.promise.silent_ticks = self.promise.silent_ticks.saturating_add(usize::from(tick.counts));
-        if !tick.counts {
+        // Early campaigns wait for the first ticks, and must not be later on a slow network.
+        let is_awaited = self.lost_leader.is_some() && self.raft.raft.election_elapsed < DECISION_TICKS;
+        if !tick.counts && !is_awaited {
             self.raft.raft.election_elapsed = self.raft.raft.election_elapsed.saturating_sub(1); // raft-rs adds 1 below
         }
         #[cfg(debug_assertions)]
@@ -176,7 +211,9 @@ impl Replica {
             self.raft.raft.election_elapsed += 1;
             return false;
         }
-        let is_ready = if self.promise.holds(tick.now) {
+        // Between distant members the random timeout would end during the first round of the fixed order.
+        let is_in_order = self.lost_leader.is_some_and(|lost| lost.slot < SLOTS_MIN && !lost.is_over);
+        let is_ready = if self.promise.holds(tick.now) || tick.now < self.election_pause.until || is_in_order {
             // A candidate votes for itself, and the ticks of the shortest election timeout can pass before a promise ends.
             self.raft.raft.election_elapsed += 1;
             false
@@ -211,6 +248,12 @@ impl Replica {
         self.lost_leader.is_some_and(|lost| !lost.is_over)
     }
 
+    /// Returns whether the replica has started a term, and waits for votes.
+    #[must_use]
+    pub fn is_candidate(&self) -> bool {
+        self.raft.raft.state == StateRole::Candidate
+    }
+
     /// Campaigns if the leader is lost, its lease has expired, and it is this replica's turn. Returns whether the replica may have started
     /// to campaign.
     pub fn advance_election(&mut self, now: u64) -> bool {
@@ -224,19 +267,20 @@ impl Replica {
         }
         let raft = &self.raft.raft;
         let starts = *lost.slot_starts.get_or_insert(now + ELECTION_STEP.as_nanos() as u64 / 2);
-        let has_just_voted = raft.election_elapsed < DECISION_TICKS;
+        let has_just_voted = raft.election_elapsed < DECISION_TICKS || now < self.election_pause.until;
         let mut campaigns = false;
         if now >= starts && !has_just_voted {
             let mut voters: Vec<u64> = raft.prs().conf().voters().ids().iter().filter(|id| *id != lost.id).collect();
             voters.sort_unstable();
-            let (position, slots) = (voters.iter().position(|id| *id == self.id.0), voters.len().max(2));
+            let (position, slots) = (voters.iter().position(|id| *id == self.id.0), voters.len().max(SLOTS_MIN));
             let (round, slot) = (lost.slot / slots, lost.slot % slots);
             // The voter that campaigns first depends on the shard, so that the new leaders are spread over the nodes. From the second round
             // on, only one voter campaigns per round, because the clocks of two nodes may be offset so that their slots coincide.
             campaigns = position.is_some_and(|position| {
                 (position + self.shard.0 as usize) % slots == slot && (round == 0 || (round - 1) % slots == position)
             });
-            let slot_starts = Some(now + SLOTS[round.min(1)] - ELECTION_STEP.as_nanos() as u64 / 2);
+            let slot_time = SLOTS[round.min(1)] + self.election_pause.round_trip;
+            let slot_starts = Some(now + slot_time - ELECTION_STEP.as_nanos() as u64 / 2);
             let is_over = position.is_none() || lost.slot + 1 >= ROUNDS_MAX * slots;
             lost = LostLeader { slot: lost.slot + 1, slot_starts, is_over, ..lost };
         }
@@ -251,7 +295,8 @@ impl Replica {
     /// has just started an election, because a second one would discard the votes for the first.
     pub fn campaign(&mut self, now: u64) {
         let raft = &self.raft.raft;
-        let is_electing = raft.state == StateRole::Candidate && raft.election_elapsed < DECISION_TICKS;
+        let is_electing =
+            (self.is_candidate() && raft.election_elapsed < DECISION_TICKS) || now < self.election_pause.until;
         if raft.promotable() && self.is_log_complete() && !self.promise.holds(now) && !is_electing {
             tracing::debug!(shard = self.shard.0, term = self.term(), "starts an election");
             let _ = self.raft.campaign(); // an error means that it cannot campaign now

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use change::ChangeTracker;
 pub use convert::{is_member, is_valid};
 pub use elections::{ELECTION_STEP, Tick};
-use elections::{LostLeader, Promise};
+use elections::{ElectionPause, LostLeader, Promise};
 pub use flow_control::DropReason;
 use raft::eraftpb::MessageType;
 use raft::{CAMPAIGN_TRANSFER, Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
@@ -143,6 +143,7 @@ pub struct Replica {
     /// When the replica may vote for another leader.
     promise: Promise,
     lost_leader: Option<LostLeader>,
+    election_pause: ElectionPause,
     conf_changes: ChangeTracker,
     /// The highest commit index that the leader has sent to all followers.
     broadcast_index: u64,
@@ -256,6 +257,7 @@ impl Replica {
             heard_leader: false,
             promise: Promise::at_start(voted_before),
             lost_leader: None,
+            election_pause: ElectionPause::default(),
             conf_changes,
             broadcast_index: 0,
             raft_only: false,

@@ -19,6 +19,12 @@ impl Outgoing {
         kinds.map(|kind| kind as u8).contains(&self.head.kind) || self.is_pre_vote()
     }
 
+    /// Returns whether the message requests a vote or a pre-vote.
+    #[must_use]
+    pub fn requests_vote(&self) -> bool {
+        [MessageType::MsgRequestVote as u8, MessageType::MsgRequestPreVote as u8].contains(&self.head.kind)
+    }
+
     /// Returns whether the message belongs to a pre-vote, whose term is one that its sender has not started.
     #[must_use]
     pub fn is_pre_vote(&self) -> bool {
@@ -65,6 +71,7 @@ impl Replica {
             if self.is_repeated_ack(&message, now) {
                 continue;
             }
+            self.pause_for_election(&message, now);
             let stamp = match message.get_msg_type() {
                 MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => now,
                 MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse

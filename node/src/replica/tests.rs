@@ -44,7 +44,7 @@ struct Net {
 }
 
 fn tick_at(now: u64) -> Tick {
-    Tick { now, number: (now / TICK.as_nanos() as u64) as usize, counts: true }
+    Tick { now, number: (now / TICK.as_nanos() as u64) as usize, counts: true, round_trip: 0 }
 }
 
 fn ids(ids: &[u64]) -> Vec<ReplicaId> {
@@ -666,6 +666,8 @@ fn replica_does_not_campaign_while_installing_a_snapshot() {
     replica.persisted(1);
     try_all(replica);
     replica.applied_to(9);
-    replica.tick(tick_at(LATER), false, &mut vec![]);
-    assert_eq!(replica.raft.raft.state, StateRole::PreCandidate, "the election timeout has passed");
+    for number in 0..3 {
+        replica.tick(tick_at(LATER + number * TICK.as_nanos() as u64), false, &mut vec![]);
+    }
+    assert_eq!(replica.raft.raft.state, StateRole::PreCandidate, "its turn has come");
 }

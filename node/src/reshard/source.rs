@@ -23,7 +23,7 @@ use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
 use shkv_proto::hashing::key_hash;
-use shkv_proto::message::{Failure, FetchRows, ListChangedDone};
+use shkv_proto::message::{FROM_LEADER, Failure, FetchRows, ListChangedDone};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,12 +40,14 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// * [`Failure::WrongShard`], [`Failure::NotLeader`] or [`Failure::Behind`] if another replica must respond.
-/// * [`Failure::Busy`] while a backup is being restored, or if transactions are still unfinished at the deadline.
+/// * [`Failure::Busy`] while a backup is being restored, or if the deadline passes while the request waits for
+///   transactions or for its turn.
 /// * [`copy::changes_lost`] if the target must copy all rows again.
 pub async fn fetch(
     shared: &Arc<Shared>,
     shard: ShardId,
     mut request: FetchRows,
+    tail: &[u8],
     deadline: Instant,
 ) -> Result<SourcePage, Failure> {
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
@@ -55,11 +57,16 @@ pub async fn fetch(
     if replica_view.view.read().state.etcd.is_some() {
         return Err(machine::only_for_etcd());
     }
-    if request.close && !replica_view.view.read().state.is_closed {
+    let needs_leader = tail == FROM_LEADER;
+    #[cfg(debug_assertions)]
+    let needs_leader = needs_leader && !planted(Bug::CopiedFromFollower);
+    if (request.close || needs_leader) && !replica_view.view.read().state.is_closed {
         if replica_view.term().is_none() {
             return Err(Failure::NotLeader { hint: replica_view.leader().filter(|node| *node != shared.peers.me()) });
         }
-        close(shared, &replica_view, deadline).await?;
+        if request.close {
+            close(shared, &replica_view, deadline).await?;
+        }
     }
     request.include_rows = request.close
         || (request.include_rows && shared.reshard_targets.outgoing.may_copy(&shared.reshard_targets, Instant::now()));
@@ -72,11 +79,23 @@ pub async fn fetch(
     let is_behind = replica_view.view.read().changed_keys.lock().as_ref().is_some_and(|keys| keys.is_behind(reader));
     let is_urgent = is_behind || request.close || request.progress.copied_before.is_none();
     let is_written = replica_view.view.read().revision > request.progress.upto;
+    if !is_urgent {
+        copy::pause(shared).await;
+    }
+    // Clients wait for the last pages, so those do not queue.
+    let _turn = match request.close {
+        true => None,
+        false => Some(timeout_at(deadline, shared.copies.turn()).await.map_err(|_| no_turn())?),
+    };
     let read = {
         let shared = shared.clone();
         move || read_page(&shared, &replica_view, reader, &request)
     };
-    if is_urgent { read_blocking(move || Ok(read())).await? } else { copy::read_paced(shared, is_written, read).await }
+    if is_urgent { read_blocking(move || Ok(read())).await? } else { copy::read_timed(shared, is_written, read).await }
+}
+
+fn no_turn() -> Failure {
+    Failure::Busy { retry_after_ms: 50, text: "the node reads the pages of other new shards".into() }
 }
 
 /// Closes the shard: waits until it has no unfinished transactions, then proposes the entry after which it accepts no more writes.
@@ -150,7 +169,7 @@ fn read_page(
         let is_copied = progress.copied_before.as_ref().is_none_or(|before| key[..] < before[..]);
         #[cfg(debug_assertions)]
         let is_copied = is_copied && !planted(Bug::ChangesNotInherited);
-        if is_copied && CopyPurpose::Reshard.includes(part, key) {
+        if is_copied && CopyPurpose::Reshard.includes(replica_view.keyspace(), part, key) {
             if page.is_full() {
                 read.upto = changed_at - 1;
                 break;
@@ -166,6 +185,7 @@ fn read_page(
     read.omits_rows = !read.has_all_rows && page.tail.len() > 2 * PAGE_BYTES;
     if let Some(changed_keys) = &mut *replica_view.view.read().changed_keys.lock() {
         changed_keys.record_page(reader, read, shared.clock.now());
+        page.share_with(changed_keys.readers());
     }
 
     if !read.has_all_rows && request.include_rows && !read.omits_rows {

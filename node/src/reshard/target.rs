@@ -18,12 +18,15 @@ use crate::targets::TargetProgress;
 use crate::testing::faults;
 use crate::txn::call;
 use bytes::Bytes;
+use shkv_net::agreed_time;
+use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::limits::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{
-    CopiedRow, CopyProgress, CopyShards, CopyShardsDone, Failure, FetchRows, FetchRowsDone, RefusalCode, Scan,
+    CopiedRow, CopyProgress, CopyShards, CopyShardsDone, FROM_LEADER, Failure, FetchRows, FetchRowsDone, RefusalCode,
+    Scan,
 };
 use shkv_proto::{Kind, ShardId};
 use std::collections::BTreeSet;
@@ -37,7 +40,7 @@ use tokio::time::Instant;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 /// Timeout of the requests that go to all voters of a source if its leader no longer has the changes. A voter's node may be down without
 /// having closed its connections.
-const REPLICAS_TIME_MAX: Duration = Duration::from_secs(2);
+const REPLICAS_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 8);
 /// Interval at which changes are fetched once all rows are copied.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause after a failure.
@@ -121,6 +124,14 @@ struct FetchOptions {
     include_rows: bool,
 }
 
+/// The response of a source.
+struct FetchedPage {
+    page: SourcePage,
+    /// The progress from which it was requested.
+    requested: CopyProgress,
+    is_from_leader: bool,
+}
+
 impl Copier {
     /// Copies everything from all sources and opens the shard. Returns early if this node stops leading the shard; the next leader
     /// continues.
@@ -194,7 +205,7 @@ impl Copier {
             progress.record_error(source, "the disk is full".into());
             return RETRY_PAUSE;
         }
-        let ((mut done, tail), requested) =
+        let FetchedPage { page: (mut done, tail), requested, is_from_leader } =
             match self.fetch(source, &previous, FetchOptions { close, include_rows }).await {
                 Ok(page) => page,
                 Err(failure) => {
@@ -215,8 +226,11 @@ impl Copier {
                 }
             }
         }
+        progress.record_clock_lead(source, done.clock_ms.saturating_sub(agreed_time::now_ms()));
         let is_current = done.progress.copied_before.is_none() && done.progress.upto >= done.revision;
-        let summary = FetchRowsDone { rows: vec![], progress: done.progress.clone(), ..done };
+        // A follower may lag, so its page must not make the target ready.
+        let revision = if is_from_leader { done.revision } else { done.revision.saturating_add(1) };
+        let summary = FetchRowsDone { rows: vec![], progress: done.progress.clone(), revision, ..done };
         let (has_more_rows, CopyProgress { upto, is_recopy, .. }) =
             (done.progress.copied_before.is_some(), &done.progress);
         let (shard, revision, rows) = (self.replica_view.shard, done.revision, done.rows.len());
@@ -246,7 +260,7 @@ impl Copier {
         }
     }
 
-    /// Fetches the next page of a source, and returns it with the progress from which it was requested.
+    /// Fetches the next page of a source.
     ///
     /// If the source's leader no longer has the changes, for example after a restart, any voter that has them is used. If no voter has
     /// them, all rows are requested again from the first key.
@@ -255,7 +269,7 @@ impl Copier {
         source: ShardId,
         previous: &CopyProgress,
         options: FetchOptions,
-    ) -> Result<(SourcePage, CopyProgress), Failure> {
+    ) -> Result<FetchedPage, Failure> {
         let shared = &self.shared;
         let encode = |progress: &CopyProgress| {
             let FetchOptions { close, include_rows } = options;
@@ -265,13 +279,14 @@ impl Copier {
         };
         let head = encode(previous)?;
         let deadline = Instant::now() + REQUEST_TIME_MAX;
-        let response = call::leader_raw(shared, source, Kind::FetchRows, head.clone(), Bytes::new(), deadline).await;
+        let response =
+            call::leader_raw(shared, source, Kind::FetchRows, head.clone(), FROM_LEADER.into(), deadline).await;
         if !matches!(response, Err(Failure::Refusal { code: RefusalCode::Forgotten, .. })) {
-            return Ok((response?, previous.clone()));
+            return Ok(FetchedPage { page: response?, requested: previous.clone(), is_from_leader: true });
         }
         let routes = shared.routes();
         let info = routes.as_ref().and_then(|routes| routes.map().shard(source));
-        let (mut requests, until) = (JoinSet::new(), Instant::now() + REPLICAS_TIME_MAX);
+        let (mut requests, until) = (JoinSet::new(), Instant::now() + REPLICAS_TIME_MAX.get());
         for replica_node in info.into_iter().flat_map(ShardInfo::voters) {
             let (shared, head, node) = (shared.clone(), head.clone(), replica_node.node);
             requests.spawn(boxed(
@@ -280,7 +295,7 @@ impl Copier {
         }
         while let Some(response) = requests.join_next().await {
             if let Ok(Ok(page)) = response {
-                return Ok((page, previous.clone()));
+                return Ok(FetchedPage { page, requested: previous.clone(), is_from_leader: false });
             }
         }
         tracing::info!(shard = %self.replica_view.shard, %source, "no replica has the changes since the last page: all rows are copied again");
@@ -290,8 +305,8 @@ impl Copier {
         let (restart, deadline) =
             (CopyProgress { is_recopy: true, ..CopyProgress::default() }, Instant::now() + REQUEST_TIME_MAX);
         let response =
-            call::leader_raw(shared, source, Kind::FetchRows, encode(&restart)?, Bytes::new(), deadline).await;
-        Ok((response?, restart))
+            call::leader_raw(shared, source, Kind::FetchRows, encode(&restart)?, FROM_LEADER.into(), deadline).await;
+        Ok(FetchedPage { page: response?, requested: restart, is_from_leader: true })
     }
 
     /// Returns deletions for the rows that the target has but the source no longer has, in the key range of the page `done`,
@@ -316,7 +331,9 @@ impl Copier {
             let (replica_view, range) = (self.replica_view.clone(), scan.clone());
             let limits = PageLimits { rows: PAGE_ROWS_MAX, bytes: PAGE_BYTES_MAX };
             let page = read_blocking(move || read_page_blocking(&replica_view, &range, limits)).await?;
-            let rows = page.iter().filter(|(key, ..)| part.contains(key) && !present.contains(*key));
+            let rows = page
+                .iter()
+                .filter(|(key, ..)| part.has_key(self.replica_view.keyspace(), key) && !present.contains(*key));
             removed.extend(rows.map(|(key, version, _)| CopiedRow {
                 key: Bytes::copy_from_slice(key),
                 version,

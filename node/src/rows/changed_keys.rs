@@ -142,6 +142,9 @@ impl ChangedKeys {
         if after < self.after.min(buffer.first()) {
             return None;
         }
+        if after >= self.after {
+            return Some(self.read_indexed(after, bytes_max));
+        }
         let earlier = buffer.keys_after(after).take_while(|(revision, _)| *revision <= self.after);
         let indexed = self.by_revision.range(after.saturating_add(1)..).map(|(revision, key)| (*revision, &key[..]));
         let mut changes = earlier.chain(indexed);
@@ -158,6 +161,27 @@ impl ChangedKeys {
         let mut keys = Vec::from_iter(last_changes.into_iter().map(|(key, last)| (Bytes::copy_from_slice(key), last)));
         keys.sort_unstable_by_key(|(_, revision)| *revision);
         Some((keys, changes.next().is_none()))
+    }
+
+    /// Like [`ChangedKeys::read`], if the index has all changes. It blocks writes, so no key is copied or sorted.
+    fn read_indexed(&self, after: u64, bytes_max: usize) -> (Vec<(Bytes, u64)>, bool) {
+        let mut changes = self.by_revision.range(after.saturating_add(1)..);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        for (revision, key) in changes.by_ref().take(SCANNED_MAX) {
+            keys.push((key.clone(), *revision));
+            bytes += key.len();
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        (keys, changes.next().is_none())
+    }
+
+    /// Returns the number of readers.
+    #[must_use]
+    pub fn readers(&self) -> usize {
+        self.readers.len()
     }
 
     /// Records a page of a reshard. If that would not catch up otherwise, the writers get one revision for every two

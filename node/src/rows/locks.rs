@@ -60,6 +60,11 @@ impl Locks {
         self.prepared.is_empty()
     }
 
+    /// Returns the prepared transactions in ascending order.
+    pub fn txns(&self) -> impl Iterator<Item = TxnId> {
+        self.prepared.keys().copied()
+    }
+
     /// Returns the transaction that has locked a key exclusively.
     #[must_use]
     pub fn holder(&self, key: &[u8]) -> Option<TxnId> {

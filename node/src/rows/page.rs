@@ -41,6 +41,8 @@ pub struct Page {
     pub is_locked: bool,
     /// The earliest expiry time of the rows that were read from a shard.
     pub first_expiry: Option<u64>,
+    /// Number of rows that expire. It is 0 at a snapshot, and for a shard that a reshard has replaced.
+    pub expiring_rows: u64,
     /// The revision at which each shard was read.
     pub revisions: SmallVec<[u64; SHARDS_INLINE]>,
 }
@@ -151,8 +153,8 @@ pub struct PageReader {
     gaps: Vec<Gap>,
     now: u64,
     version_min: u64,
-    /// The earliest expiry time in `memory`, whose rows have none of their own.
-    first_expiry: u64,
+    /// The expiry time of each live row in `memory`, whose rows have none of their own.
+    expiries: Vec<u64>,
 }
 
 impl PageReader {
@@ -161,7 +163,8 @@ impl PageReader {
     pub fn begin(view: &View, scan: &Scan, limits: PageLimits) -> Self {
         let mut memory = Arena::default();
         let (mut rows, mut deleted, mut bytes) = (0, 0, 0);
-        let (mut truncated, mut first_expiry) = (false, NEVER);
+        let mut truncated = false;
+        let mut expiries = Vec::new();
         let gaps = gaps_for(view, scan);
         if let Some(range) = range_of(scan) {
             let empty = Memtable::default();
@@ -183,7 +186,7 @@ impl PageReader {
                 match slot {
                     Slot::Live { expires, .. } => {
                         rows += 1;
-                        first_expiry = first_expiry.min(expires);
+                        expiries.push(expires);
                     }
                     Slot::Tombstone => deleted += 1,
                 }
@@ -196,7 +199,7 @@ impl PageReader {
         }
         let (base, revision, locked) = (view.base.clone(), view.revision, first_locked_key(view, scan));
         let version_min = view.state.version_min;
-        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms, version_min, first_expiry }
+        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms, version_min, expiries }
     }
 
     /// Reads the page. A `keys_only` scan returns no values.
@@ -205,9 +208,9 @@ impl PageReader {
     /// [`StoreError`].
     pub fn read(&self, scan: &Scan, limits: PageLimits) -> Result<Page, StoreError> {
         let mut page = Page { revisions: SmallVec::from_slice(&[self.revision]), ..Page::default() };
-        page.note_expiry(self.first_expiry);
+        page.note_expiry(self.expiries.iter().copied().min().unwrap_or(NEVER));
         let Some(range) = range_of(scan) else { return Ok(page) };
-        let memory = Memory::Copied(&self.memory, self.memory.offsets(RowOffset::default()));
+        let memory = Memory::Copied(&self.memory, self.memory.offsets(RowOffset::default()), self.expiries.iter());
         let (gaps, now) = (self.gaps.clone(), self.now);
         let version_min = self.version_min;
         let source = RowSource { tables: None, base: &self.base, range, gaps, new_gaps: None, now, version_min };
@@ -294,17 +297,23 @@ pub(super) fn in_direction(a: &[u8], b: &[u8], reverse: bool) -> Ordering {
     if reverse { b.cmp(a) } else { a.cmp(b) }
 }
 
-/// Rows in memory: borrowed from the memtables, or copied.
+/// Rows in memory: borrowed from the memtables, or copied, with the expiry times of the live ones.
 enum Memory<'a> {
     Shared(MemoryRows<'a>),
-    Copied(&'a Arena, RowOffsets<'a>),
+    Copied(&'a Arena, RowOffsets<'a>, std::slice::Iter<'a, u64>),
 }
 
 impl<'a> Memory<'a> {
     fn next(&mut self) -> Option<Row<'a>> {
         match self {
             Self::Shared(rows) => rows.next(),
-            Self::Copied(rows, offsets) => offsets.next().map(|at| rows.row(at)),
+            Self::Copied(rows, offsets, expiries) => {
+                let mut row = rows.row(offsets.next()?);
+                if let Slot::Live { expires, .. } = &mut row.slot {
+                    *expires = *expiries.next().expect("each live row has an expiry time");
+                }
+                Some(row)
+            }
         }
     }
 }
@@ -460,6 +469,7 @@ impl<'a> ShardRows<'a> {
             self.finish_gap();
             self.skip_gaps()?;
             page.note_expiry(stored.expires);
+            page.expiring_rows += u64::from(stored.expires != NEVER);
             page.add(
                 row.key(),
                 stored.version.max(self.source.version_min),
@@ -471,6 +481,7 @@ impl<'a> ShardRows<'a> {
             Slot::Live { version, value, expires } => {
                 self.finish_gap();
                 page.note_expiry(expires);
+                page.expiring_rows += u64::from(expires != NEVER);
                 page.add(key, version.max(self.source.version_min), if keys_only { &[] } else { &value });
                 Advanced::Row
             }

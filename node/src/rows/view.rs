@@ -406,6 +406,21 @@ mod tests {
         assert_eq!(at_once(200), Some(Some(1)), "the row is cached now");
     }
 
+    #[test]
+    fn large_flushed_rows_are_left_to_other_threads() {
+        let (store, _) = Store::open_in(FaultyFile::new(Duration::ZERO), 64 << 20).unwrap();
+        store.create_replica(SHARD, &meta(0)).unwrap();
+        let mut view = view_of(store.base(SHARD).unwrap());
+        let value = Bytes::from(vec![7; 4 << 20]);
+        view.active.put(&[1], 1, &value, || value.clone());
+        view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
+        flush(&mut view, &store);
+        for _ in 0..50 {
+            assert!(view.get(&[1]).unwrap().is_some_and(|(_, found)| found == value));
+            assert!(view.get_if_fast(&[1], &mut vec![]).unwrap().is_none());
+        }
+    }
+
     #[tokio::test]
     async fn prefetched_row_is_read_without_the_disk() {
         let (store, _) = Store::open_in(FaultyFile::new(Duration::from_micros(500)), 64 << 10).unwrap();

@@ -18,6 +18,8 @@ use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_net::agreed_time;
+use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
@@ -38,7 +40,7 @@ use tokio::time::Instant;
 const REASON_CHARS_MAX: usize = 1024;
 /// Maximum time for which a new replica waits for connections to the other voters before it campaigns. If a vote request
 /// is lost, the next election starts only after an election timeout.
-const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
+const CONNECT_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(500), 4);
 
 /// Handles a heartbeat: stores the members' addresses, the map and the feature level, and replies with the node's status.
 pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply) {
@@ -114,8 +116,20 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
                 returnable_bytes: space.returnable_bytes(),
             });
         }
+        if Feature::RoundTrips.is_in_this_build() {
+            tail.round_trips_us = Some(shared.contacts.round_trips.report_us());
+            tail.direct_requests = Some(shared.direct_requests.load(Ordering::Relaxed));
+            tail.shard_clock_lead_ms = Some(shard_clock_lead_ms(&shared, &status));
+        }
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     }));
+}
+
+/// Returns how far the latest clock of the node's replicas is ahead of the time of day.
+fn shard_clock_lead_ms(shared: &Shared, status: &NodeStatus) -> u64 {
+    let replica_views = status.replicas.iter().filter_map(|replica| shared.replica_view(replica.shard));
+    let latest_ms = replica_views.map(|it| it.now_ms(it.view.read().state.clock_ms)).max();
+    latest_ms.unwrap_or(0).saturating_sub(agreed_time::now_ms())
 }
 
 /// Returns the etcd keyspaces of the node's replicas, and the sizes that count towards quotas.
@@ -208,7 +222,7 @@ async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, revision: u
     if create.campaign {
         shared
             .peers
-            .connect_ahead(meta.replica_nodes.iter().map(|(_, node)| *node), Instant::now() + CONNECT_TIME_MAX)
+            .connect_ahead(meta.replica_nodes.iter().map(|(_, node)| *node), Instant::now() + CONNECT_TIME_MAX.get())
             .await;
     }
     let opened = open_shard(shared, shard, meta, base, Recovered::default())

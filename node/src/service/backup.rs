@@ -78,7 +78,7 @@ async fn list_changed(shared: &Arc<Shared>, shard: ShardId, request: ListChanged
     let shared = shared.clone();
     let list = move || {
         let mut done = copy::changed_keys(&shared, &replica_view, ReaderId(request.reader), request.after)?;
-        done.keys.retain(|(key, _)| CopyPurpose::Backup.includes(&replica_view.part, key));
+        done.keys.retain(|(key, _)| CopyPurpose::Backup.includes(replica_view.keyspace(), &replica_view.part, key));
         Ok(done)
     };
     read_blocking(move || Ok(list())).await?
@@ -142,7 +142,8 @@ fn page_with_changes(replica_view: &ReplicaView, progress: &CopyProgress) -> Res
     let changed = match progress.copied_before.as_deref() {
         Some([]) => Some(ChangePage::default()),
         before => view.history.read_matching(progress.upto, page.room.bytes, |key| {
-            before.is_none_or(|before| key < before) && CopyPurpose::Backup.includes(&replica_view.part, key)
+            before.is_none_or(|before| key < before)
+                && CopyPurpose::Backup.includes(replica_view.keyspace(), &replica_view.part, key)
         }),
     };
     drop(view);

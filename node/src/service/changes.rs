@@ -6,16 +6,19 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts timers: for changes; reads the clock: for deadlines")]
 
-use crate::reads::{read_blocking, read_index};
+use crate::reads::{ReadState, read_blocking, read_consistent, read_index};
 use crate::replica_view::ReplicaView;
 use crate::reply::Reply;
+use crate::request_stats::LongestWait;
 use crate::rows::change_log::ChangeReader;
 use crate::rows::history::ChangePage;
 use crate::rows::past::read_changes;
 use crate::shared::Shared;
+use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX};
 use shkv_proto::message::{ChangeHead, Changes, ChangesDone, Consistency, Failure, NEVER, RefusalCode};
+use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -87,6 +90,21 @@ async fn behind(shared: &Shared, replica_view: &ReplicaView, consistency: Consis
     Failure::refusal(RefusalCode::Forgotten, text)
 }
 
+/// Confirms the leadership, and waits for the transactions that are prepared now, which may be committed already.
+async fn wait_for_earlier_writes(shared: &Shared, replica_view: &ReplicaView, until: Instant) -> Result<(), Failure> {
+    let prepared = || ready(Ok(Vec::from_iter(replica_view.view.read().state.locks.txns())));
+    let state = |is_locked| ReadState { revision: 0, is_locked, first_expiry: None };
+    let consistency = Consistency::Linearizable;
+    let longest = &mut LongestWait::default();
+    let earlier =
+        read_consistent(shared, replica_view, consistency, until, longest, prepared, |_| state(false)).await?;
+    if !earlier.is_empty() && !platform::has_fault(platform::FAULT_REVISION_IGNORES_LOCKS) {
+        let remains = |txns: &Vec<_>| state(txns.iter().any(|txn| earlier.binary_search(txn).is_ok()));
+        read_consistent(shared, replica_view, consistency, until, longest, prepared, remains).await?;
+    }
+    Ok(())
+}
+
 /// Reads the history until it has a matching change, or until the time `until`.
 async fn wait(
     shared: &Shared,
@@ -108,6 +126,14 @@ async fn wait(
         0 => PAGE_BYTES_DEFAULT,
         bytes => (bytes as usize).min(PAGE_BYTES_MAX),
     };
+    if request.after.is_none()
+        && request.wait
+        && request.consistency == Consistency::Linearizable
+        && !replica_view.is_retired()
+    {
+        check(shared, &replica_view, request)?;
+        Box::pin(wait_for_earlier_writes(shared, &replica_view, until)).await?;
+    }
     let watching = replica_view.watch_changes();
     let mut at = request.after;
     loop {

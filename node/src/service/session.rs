@@ -29,11 +29,12 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     Failure, FindOutcome, Get, Hello, MapDone, RaftMessage, RefusalCode, Resolve, Role, Scan, StatusDone,
-    WITH_EXPIRY_MARKS,
+    WITH_EXPIRY_MARKS, announcements_digest, counted_kind,
 };
 use shkv_proto::reserved;
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, Kind, ShardId, codec};
+use shkv_proto::slots::check_routing;
+use shkv_proto::{Frame, Header, Kind, ShardId, codec};
 use smallvec::SmallVec;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -74,6 +75,7 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<
         conn: conn.clone(),
         announcer: (peer.role == Role::Balancer).then(|| Arc::new(Announcer { source })),
         peer,
+        peer_level: build_info.level,
         caller,
         incoming: None,
         writes: vec![],
@@ -133,6 +135,8 @@ struct Connection {
     shared: Arc<Shared>,
     conn: Arc<Conn>,
     peer: Hello,
+    /// The feature level of the peer's build.
+    peer_level: u32,
     /// Set while the peer is a balancer whose connection is open.
     announcer: Option<Arc<Announcer>>,
     /// The peer's permissions.
@@ -157,13 +161,18 @@ impl Connection {
         if client_frames > 0 {
             self.shared.count_client_frames(client_frames as u64);
         }
+        if self.peer.role == Role::Client {
+            self.shared.direct_requests.fetch_add(client_frames as u64, Ordering::Relaxed);
+        }
         yielding::count_requests(client_frames, frames.len() - client_frames);
         if self.shared.write_pause.is_active() {
             self.wait_for_write_pause(frames).await;
         }
         self.prefetch(frames);
         (self.batch_received_at, self.batch_frames) = (self.shared.clock.now(), frames.len());
-        let routes = if self.caller.is_trusted() { None } else { self.shared.routes() };
+        let needs_map = !self.caller.is_trusted() || !shkv_proto::Feature::Slots.is_in(self.peer_level);
+        let routes = if needs_map { self.shared.routes() } else { None };
+        let map = routes.as_deref().map(Routes::map);
         for frame in frames.drain(..) {
             if frame.header.kind == Kind::Raft {
                 self.raft(&frame);
@@ -173,8 +182,11 @@ impl Connection {
                 self.append_entries(&frame.tail);
                 continue;
             }
-            let reply = self.conn.begin(frame.header, self.batch_received_at);
-            let has_right = self.caller.check(&frame, routes.as_deref().map(Routes::map));
+            let reply = self.conn.begin(Header { kind: counted_kind(&frame), ..frame.header }, self.batch_received_at);
+            let has_right = self
+                .caller
+                .check(&frame, map)
+                .and_then(|()| map.map_or(Ok(()), |map| check_routing(self.peer_level, map, frame.header.shard)));
             if let Err(failure) = has_right.and_then(|()| frame.header.kind.check_sender(self.peer.role)) {
                 reply.failed(&failure);
                 continue;
@@ -263,7 +275,7 @@ impl Connection {
         let scope = machine::check(kind, &frame.head, &frame.tail, level, check_key_owner).and_then(|scope| {
             let WriteScope::WithRanges(keyspace) = scope else { return Ok(scope) };
             replica_view.check_serves(keyspace, epoch)?;
-            Ok(machine::scope_with_ranges(kind, &frame.head, &replica_view.part))
+            Ok(machine::scope_with_ranges(kind, &frame.head, keyspace, &replica_view.part))
         });
         if scope.is_ok()
             && let Some(room) = self.shared.room_of(&replica_view)
@@ -392,12 +404,20 @@ impl Connection {
                 }));
             }
             Kind::Heartbeat => admin::heartbeat(shared.clone(), &self.peer, &frame, reply),
+            Kind::Ping => reply.done(&(shkv_net::platform::unix_time().as_millis() as u64)),
             Kind::UseReadMode => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 reply.done(&shared.read_mode.handle(&request));
             }
             Kind::Announce => match &self.announcer {
-                Some(from) => reply.result(shared.announcements.exchange(&frame.head, from, shared.clock.now())),
+                Some(from) => match shared.announcements.exchange(&frame.head, from, shared.clock.now()) {
+                    Ok(done)
+                        if codec::encode(&done).is_ok_and(|head| frame.tail[..] == announcements_digest(&head)) =>
+                    {
+                        reply.done(&());
+                    }
+                    result => reply.result(result),
+                },
                 None => reply.failed(&self.not_allowed(frame.header.kind)),
             },
             Kind::CreateReplica => admin::create(shared.clone(), &frame, reply),
@@ -430,7 +450,7 @@ impl Connection {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 tokio::spawn(boxed(async move {
-                    match source::fetch(&shared, context.shard, request, context.deadline).await {
+                    match source::fetch(&shared, context.shard, request, &frame.tail, context.deadline).await {
                         Ok((done, tail)) => reply.rows(&done, tail),
                         Err(failure) => reply.failed(&failure),
                     }
@@ -474,6 +494,7 @@ impl Connection {
             | Kind::Admin
             | Kind::Level
             | Kind::Leaders
+            | Kind::PreferDomains
             | Kind::ReadMode
             | Kind::Access) => reply.failed(&self.not_allowed(kind)),
         }

@@ -6,8 +6,9 @@ use super::{call_all, change_all, shards_of};
 use crate::shared::Shared;
 use crate::snapshot_queues::Wanted;
 use rand::RngExt;
-use shkv_net::platform;
+use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
+use shkv_net::{agreed_time, platform};
 use shkv_proto::message::{
     Failure, HistorySetting, HoldDone, MarkChange, MarkShard, NewMarks, ProbeDone, TakeSnapshotDone, TxnId, WriteDone,
 };
@@ -18,12 +19,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time limit of a hold. It doubles after each attempt whose hold has expired, up to [`HOLD_TIME_MAX`].
-const HOLD_TIME: Duration = Duration::from_millis(100);
+const HOLD_TIME: PeerTime = PeerTime::new(Duration::from_millis(100), 3);
 /// Like [`HOLD_TIME`], in a simulation: so short that holds often expire.
-const SIMULATED_HOLD_TIME: Duration = Duration::from_millis(8);
+const SIMULATED_HOLD_TIME: PeerTime = PeerTime::new(Duration::from_millis(8), 1);
 const HOLD_TIME_MAX: Duration = Duration::from_millis(shkv_proto::limits::HOLD_MS_MAX as u64);
 /// Timeout of the steps during which no writes wait.
-const STEP_TIME_MAX: Duration = Duration::from_millis(1_500);
+const STEP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 6);
 
 /// An attempt that several requests share.
 pub(super) struct Attempt<'a> {
@@ -55,7 +56,7 @@ impl<'a> Attempt<'a> {
         let wanted: Vec<Wanted> = wanted.collect();
         let ids =
             wanted.iter().map(|wanted| SnapshotId::new(platform::rng().random(), wanted.is_for_backup())).collect();
-        let first = if platform::is_simulated() { SIMULATED_HOLD_TIME } else { HOLD_TIME };
+        let first = if platform::is_simulated() { SIMULATED_HOLD_TIME.get() } else { HOLD_TIME.get() };
         let hold_time = (first * (1 << expired_holds.min(8))).min(HOLD_TIME_MAX);
         Self { shared, wanted, ids, hold_time, held: Duration::ZERO }
     }
@@ -68,7 +69,7 @@ impl<'a> Attempt<'a> {
     pub(super) async fn run(&mut self, keyspaces: &[KeyspaceId]) -> Result<Marked, Failure> {
         let shards = shards_of(self.shared, keyspaces)?;
         let is_only_history = self.wanted.iter().all(|wanted| *wanted == Wanted::History);
-        let probes = probe(self.shared, &shards, !is_only_history, Instant::now() + STEP_TIME_MAX).await?;
+        let probes = probe(self.shared, &shards, !is_only_history, Instant::now() + STEP_TIME_MAX.get()).await?;
         let history = match self.wanted.iter().position(|wanted| *wanted == Wanted::History) {
             Some(at) if self.needs_history_mark(&probes).await? => Some(self.ids[at]),
             Some(_) | None => None,
@@ -82,7 +83,7 @@ impl<'a> Attempt<'a> {
             let (shared, ids) = (self.shared.clone(), self.ids.clone());
             tokio::spawn(boxed(async move {
                 // If these requests fail, holds and marks expire.
-                let deadline = Instant::now() + STEP_TIME_MAX;
+                let deadline = Instant::now() + STEP_TIME_MAX.get();
                 let resumes = shards.iter().map(|shard| (*shard, MarkShard::Resume { attempt }));
                 let _ = call_all::<()>(&shared, resumes, deadline).await;
                 let _ = change_all(&shared, &shards, &MarkChange::Remove(ids), deadline).await;
@@ -96,7 +97,8 @@ impl<'a> Attempt<'a> {
         let setting = newest_setting(probes);
         let outdated = probes.iter().filter(|(_, probe)| probe.history != setting);
         let outdated: Vec<ShardId> = outdated.map(|(shard, _)| *shard).collect();
-        change_all(self.shared, &outdated, &MarkChange::SetHistory(setting), Instant::now() + STEP_TIME_MAX).await?;
+        change_all(self.shared, &outdated, &MarkChange::SetHistory(setting), Instant::now() + STEP_TIME_MAX.get())
+            .await?;
         let current_marks: BTreeSet<_> = probes.values().map(|probe| probe.current_mark).collect();
         Ok(setting.keep_ms > 0 && (current_marks.len() > 1 || current_marks.contains(&None)))
     }
@@ -121,11 +123,11 @@ impl<'a> Attempt<'a> {
         let hold = MarkShard::Hold { attempt, hold_ms: self.hold_time.as_millis() as u32 };
         let holds = shards.iter().map(|shard| (*shard, hold.clone()));
         // Later responses are still useful: shards without writes can be marked after their holds have expired.
-        let holds = call_all::<HoldDone>(self.shared, holds, started + self.hold_time + STEP_TIME_MAX).await;
+        let holds = call_all::<HoldDone>(self.shared, holds, started + self.hold_time + STEP_TIME_MAX.get()).await;
         self.held = started.elapsed().min(self.hold_time);
         let holds = holds?;
 
-        let unix_ms = platform::unix_time().as_millis() as u64;
+        let unix_ms = agreed_time::now_ms();
         let decided: BTreeSet<TxnId> = holds.values().flat_map(|hold| &hold.decided).copied().collect();
         let marks = holds.iter().map(|(shard, hold)| {
             let new = NewMarks {
@@ -140,7 +142,7 @@ impl<'a> Attempt<'a> {
             };
             (*shard, MarkShard::Change(MarkChange::Add(new)))
         });
-        let marked = call_all::<WriteDone>(self.shared, marks, Instant::now() + STEP_TIME_MAX).await?;
+        let marked = call_all::<WriteDone>(self.shared, marks, Instant::now() + STEP_TIME_MAX.get()).await?;
         Ok(Marked { unix_ms, revisions: marked.into_iter().map(|(shard, done)| (shard, done.revision)).collect() })
     }
 }

@@ -9,6 +9,7 @@ use crate::rows::marks::{Mark, Marks};
 use crate::shared::Shared;
 use crate::snapshot_queues::Wanted;
 use rand::RngExt;
+use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::message::{
     Failure, HistorySetting, KeyspaceHistory, MarkChange, NodeHistory, NodeStatus, RefusalCode, SetHistory,
@@ -21,7 +22,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout of a request for the next mark. The shard's owner makes one each second.
-const RECORD_TIME_MAX: Duration = Duration::from_secs(1);
+const RECORD_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 12);
 /// Number of marks that are tried for a time. A failed attempt can leave a mark in only some of the shards.
 const CANDIDATES_MAX: usize = 4;
 
@@ -29,7 +30,8 @@ const CANDIDATES_MAX: usize = 4;
 pub async fn record(shared: Arc<Shared>, shard: ShardId) {
     let Some(keyspace) = shared.replica_view(shard).map(|replica_view| replica_view.keyspace()) else { return };
     if check_coordinates(&shared, shard, &[keyspace]).is_ok()
-        && let Err(failure) = request(&shared, vec![keyspace], Wanted::History, Instant::now() + RECORD_TIME_MAX).await
+        && let Err(failure) =
+            request(&shared, vec![keyspace], Wanted::History, Instant::now() + RECORD_TIME_MAX.get()).await
     {
         tracing::debug!(%keyspace, "the history has no new mark: {failure}");
     }

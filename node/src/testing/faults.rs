@@ -246,6 +246,10 @@ pub enum Bug {
     OwnCalendar,
     /// The shard clock goes back when a leader with another clock takes over.
     CalendarBack,
+    /// A leader uses its system clock, although the other nodes contradict it.
+    OwnClockTrusted,
+    /// A node requests votes before it has read the clocks of the voters.
+    LedBeforeClocksCompared,
     /// An expired row is deleted without checking whether it was written again.
     ExpiredUnseen,
     /// An entry removes a fixed number of expired rows, however many rows clients write.
@@ -280,6 +284,8 @@ pub enum Bug {
     OpenTooEarly,
     /// A reshard source does not slow writers that are faster than its targets.
     WritersNotSlowed,
+    /// A follower of a reshard source returns the pages that a target requests from the leader.
+    CopiedFromFollower,
     /// Backups and reshards find changed keys only in the change buffer.
     ChangedKeysNotKept,
     /// A reshard source still serves requests after its targets have taken over.
@@ -342,6 +348,10 @@ pub enum Bug {
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
     ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
+    /// Replies to a Redis client do not wait for the invalidations of earlier writes.
+    RepliesOvertake = platform::FAULT_REPLIES_OVERTAKE,
+    /// Those replies do not wait for a transaction that a shard has yet to finish.
+    RevisionIgnoresLocks = platform::FAULT_REVISION_IGNORES_LOCKS,
     /// A shard takes a write for new if it has evicted its client, and the write states a low age.
     EvictedClientsForgotten = 300,
     /// Above a quota, all writes but plain deletes are refused.
@@ -364,6 +374,12 @@ pub enum Bug {
     FreePagesKept = 331,
     /// Entries are applied however little space their flush will have.
     ApplyOutrunsDisk = 332,
+    /// A leader proposes an entry only when the one before is applied.
+    OneEntryInFlight = 340,
+    /// A deposed leader keeps entries in flight until others with their indexes are applied.
+    OverwrittenEntriesAwaited = 341,
+    /// Voters campaign at fixed times, however long a round trip takes.
+    ElectionIgnoresDistance = 342,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -379,7 +395,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 94] = [
+    pub const ALL: [Self; 102] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -387,6 +403,9 @@ impl Bug {
         Self::HiddenExpiryTrusted,
         Self::FreePagesKept,
         Self::ApplyOutrunsDisk,
+        Self::OneEntryInFlight,
+        Self::OverwrittenEntriesAwaited,
+        Self::ElectionIgnoresDistance,
         Self::AckBeforeSync,
         Self::VoteForgotten,
         Self::LeaseWithoutClock,
@@ -419,6 +438,8 @@ impl Bug {
         Self::OtherRules,
         Self::OwnCalendar,
         Self::CalendarBack,
+        Self::OwnClockTrusted,
+        Self::LedBeforeClocksCompared,
         Self::ExpiredUnseen,
         Self::ExpiryOutpaced,
         Self::TreesSweptSingly,
@@ -437,6 +458,7 @@ impl Bug {
         Self::CloseSkipped,
         Self::OpenTooEarly,
         Self::WritersNotSlowed,
+        Self::CopiedFromFollower,
         Self::ChangedKeysNotKept,
         Self::EarlierAnswers,
         Self::MomentInBatch,
@@ -455,6 +477,8 @@ impl Bug {
         Self::ExecUnchecked,
         Self::UndeclaredKeysNotHeld,
         Self::ClaimsIgnored,
+        Self::RepliesOvertake,
+        Self::RevisionIgnoresLocks,
         Self::DropNotClosed,
         Self::EvictedClientsForgotten,
         Self::RemedyRefused,

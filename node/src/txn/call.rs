@@ -162,7 +162,7 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
         return match frame.header.kind {
             Kind::FetchRows => {
                 let request = codec::decode(&frame.head).map_err(malformed)?;
-                let (done, tail) = source::fetch(shared, shard, request, deadline).await?;
+                let (done, tail) = source::fetch(shared, shard, request, &frame.tail, deadline).await?;
                 encoded(codec::encode(&done), tail)
             }
             Kind::Scan => {

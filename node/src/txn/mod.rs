@@ -31,6 +31,7 @@ use crate::shared::Shared;
 use crate::testing::txn_points::Step;
 use bytes::Bytes;
 use partition::{GatheredReads, ShardBatch};
+use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::message::RefusalCode;
@@ -45,11 +46,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Maximum time for the participants to prepare. Their keys stay locked during this time.
-const PREPARE_TIME_MAX: Duration = Duration::from_secs(2);
+const PREPARE_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 8);
 /// Maximum time for which the reply to the client waits for the participants to finish, so that it can include their revisions.
-const FINISH_TIME_MAX: Duration = Duration::from_secs(1);
+const FINISH_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 5);
 /// Timeout of one request to a participant to finish.
-const FINISH_ATTEMPT_TIME_MAX: Duration = Duration::from_secs(1);
+const FINISH_ATTEMPT_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 5);
 /// Time before the client's deadline at which the coordinator stops waiting, so that the reply arrives in time.
 const REPLY_MARGIN: Duration = Duration::from_millis(20);
 /// Initial backoff after a failed attempt to finish; it doubles up to [`FINISH_BACKOFF_MAX`].
@@ -137,7 +138,7 @@ async fn coordinate(
         Ok((mut done, values, true)) => {
             debug_assert!(matches!(done.revisions[..], [(shard, _)] if shard == txn.shard), "{:?}", done.revisions);
             shared.steps.reach(Step::AfterDecide).await;
-            let until = (deadline - REPLY_MARGIN).min(Instant::now() + FINISH_TIME_MAX);
+            let until = (deadline - REPLY_MARGIN).min(Instant::now() + FINISH_TIME_MAX.get());
             let mut tasks = coordinator.finish_all();
             if frame.header.kind.ends_at_decision() {
                 // Until the participants have finished, their locks delay all linearizable reads of the rows. The yield lets
@@ -282,7 +283,7 @@ impl Coordinator {
         parts: &BTreeMap<ShardId, ShardBatch<'_>>,
         deadline: Instant,
     ) -> Result<Prepared, Failure> {
-        let deadline = (deadline - REPLY_MARGIN).min(Instant::now() + PREPARE_TIME_MAX);
+        let deadline = (deadline - REPLY_MARGIN).min(Instant::now() + PREPARE_TIME_MAX.get());
         let mut requests = JoinSet::new();
         for (shard, part) in parts {
             let head = codec::encode(&Prepare { txn: self.txn, keyspace: batch.keyspace, ops: part.ops.clone() });
@@ -370,7 +371,7 @@ impl Coordinator {
         for shard in self.participants.iter().copied() {
             let (shared, finish) = (self.shared.clone(), Finish { txn: self.txn, commit: false });
             tokio::spawn(boxed(async move {
-                let deadline = Instant::now() + FINISH_ATTEMPT_TIME_MAX;
+                let deadline = Instant::now() + FINISH_ATTEMPT_TIME_MAX.get();
                 let response =
                     call::leader::<FinishDone>(&shared, shard, Kind::Finish, &finish, Bytes::new(), deadline);
                 if let Err(failure) = response.await {
@@ -398,7 +399,7 @@ impl Coordinator {
         let mut backoff = FINISH_BACKOFF_MIN;
         let finish = Finish { txn: self.txn, commit: true };
         loop {
-            let deadline = Instant::now() + FINISH_ATTEMPT_TIME_MAX;
+            let deadline = Instant::now() + FINISH_ATTEMPT_TIME_MAX.get();
             match call::leader::<FinishDone>(shared, shard, Kind::Finish, &finish, Bytes::new(), deadline).await {
                 Ok((FinishDone { revision }, _)) => return Finished::At(shard, revision),
                 Err(failure) => tracing::debug!(%shard, "a transaction is not finished yet: {failure}"),

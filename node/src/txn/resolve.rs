@@ -6,6 +6,7 @@ use super::call;
 use crate::machine::WriteKind;
 use crate::shared::Shared;
 use bytes::Bytes;
+use shkv_net::distance::PeerTime;
 use shkv_proto::codec;
 use shkv_proto::message::{Failure, Finish, Resolve, ResolveDone, TxnId};
 use shkv_proto::{Kind, ShardId};
@@ -14,14 +15,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout of a request for an outcome. The owner sends another request if the lock is still held.
-const REQUEST_TIME_MAX: Duration = Duration::from_millis(400);
+const REQUEST_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(400), 3);
 
 /// Requests the outcome of a transaction that has locks in `shard`, which this node leads. Then commits or aborts it there, which
 /// releases the locks.
 ///
 /// Errors are only logged: the shard's owner calls this again while the locks are held.
 pub async fn resolve(shared: Arc<Shared>, shard: ShardId, txn: TxnId) {
-    let deadline = Instant::now() + REQUEST_TIME_MAX;
+    let deadline = Instant::now() + REQUEST_TIME_MAX.get();
     let response = call::leader(&shared, txn.shard, Kind::Resolve, &Resolve { txn }, Bytes::new(), deadline).await;
     let commit = match response {
         Ok((ResolveDone { commit }, _)) => commit,

@@ -16,12 +16,18 @@ pub struct Directory {
     /// The other ready balancers, with the listeners that this machine can reach. If no majority of the nodes responds,
     /// the last known ones. Shortly after this balancer has become ready, also the ones that are not ready yet.
     pub others: Vec<Announcement>,
+    /// The last announcements of the balancers that were among `others`, and may return.
+    pub missing: Vec<Announcement>,
+    /// The number of members that are down, and whose announcements this process has never received.
+    pub unseen_members: usize,
     /// The balancer that Sentinel names, or has named last.
     pub primary: Option<Announcement>,
     /// Whether the primary is known to be ready.
     pub is_primary_ready: bool,
     /// Whether this balancer has lost the cluster, while another one may serve its clients.
     pub is_cut_off: bool,
+    /// Whether it cannot serve the clients of Sentinel, and must look like a server that is down.
+    pub is_absent: bool,
     /// Cancelled the next time that the balancer is cut off, which closes the connections of clients.
     pub dismissed: CancellationToken,
 }
@@ -48,7 +54,7 @@ impl SharedDirectory {
     pub async fn refreshed(&self) -> Arc<Directory> {
         let mut rounds = self.rounds.subscribe();
         let last_started = self.rounds_started.load(Ordering::Acquire);
-        self.round_requested.notify_one();
+        self.request_round();
         loop {
             let (directory, round) = self.current.read().clone();
             if round > last_started {
@@ -58,12 +64,17 @@ impl SharedDirectory {
         }
     }
 
+    /// Starts the next round early.
+    pub fn request_round(&self) {
+        self.round_requested.notify_one();
+    }
+
     /// Subscribes to changes of the primary.
     pub fn subscribe_to_switches(&self) -> Subscription<'_> {
         self.switches.subscribe()
     }
 
-    /// Waits until [`SharedDirectory::refreshed`] is called. Cancel-safe.
+    /// Waits until a round is requested. Cancel-safe.
     pub async fn round_requested(&self) {
         self.round_requested.notified().await;
     }

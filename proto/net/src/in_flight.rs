@@ -1,6 +1,6 @@
 //! Requests in flight on a connection, and the waiters for their responses. Pure.
 
-use super::link::LinkError;
+use super::link_error::LinkError;
 use shkv_proto::frame::Frame;
 use std::time::Duration;
 use tokio::sync::oneshot;

@@ -12,12 +12,15 @@
 
 use crate::cork::is_corked;
 use crate::direct::{self, DirectReads};
+use crate::distance;
 use crate::in_flight::{
     CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter,
 };
+pub use crate::link_error::{CallError, LinkError};
 use crate::outbox::{Outbox, SharedStream, WRITE_BYTES_MIN};
+pub use crate::peer_silence::PeerSilence;
 use crate::platform::{self, notify::Notifier};
-use crate::session::{self, ConnectOptions, Session, SessionError, failure_of};
+use crate::session::{self, ConnectOptions, LARGE_PACKET_BYTES, Session, SessionError, failure_of};
 use crate::slow_node::SlowNode;
 use crate::task::boxed;
 use crate::tls::WriteHalf;
@@ -27,7 +30,7 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::limits::{CREDIT_REQUESTS, DEADLINE_MS_MAX};
 use shkv_proto::message::{BuildInfo, Failure, Role, Welcome};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
@@ -39,31 +42,6 @@ use tokio_util::task::AbortOnDropHandle;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum pause between two connection attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-
-/// Reason why a request got no response.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LinkError {
-    /// The request was not sent, so it was certainly not carried out.
-    #[error("not sent: {0}")]
-    NotSent(String),
-    /// The connection was lost after the request was sent. The outcome is unknown.
-    #[error("connection lost: {0}")]
-    Lost(String),
-    /// No response arrived before the deadline. The outcome is unknown.
-    #[error("no response before the deadline")]
-    Expired,
-}
-
-/// Error of a call.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
-    /// The connection failed.
-    #[error(transparent)]
-    Link(#[from] LinkError),
-    /// The peer responded with a failure.
-    #[error(transparent)]
-    Failure(#[from] Failure),
-}
 
 /// Connection to one address. Cloning it is cheap; the connection closes when the last clone is dropped.
 #[derive(Clone)]
@@ -87,28 +65,6 @@ struct LinkShared {
     sweep: Notify,
 }
 
-/// How long a peer has been silent on all links to it. Without it, a request that is sent again on another link would wait as long again.
-#[derive(Clone, Debug, Default)]
-pub struct PeerSilence(Arc<AtomicU64>);
-
-impl PeerSilence {
-    /// Records a sweep of a link that has been silent for `own` sweeps. Returns the sweeps for which the link counts as silent.
-    fn after_sweep(&self, own: u64) -> u64 {
-        // It grows by at most one, so that a single broken link does not make the others seem silent right after their responses.
-        let shared = self.0.load(Ordering::Relaxed);
-        if own > shared {
-            self.0.store(shared + 1, Ordering::Relaxed);
-        }
-        own.max(shared)
-    }
-
-    fn reset(&self) {
-        if self.0.load(Ordering::Relaxed) > 0 {
-            self.0.store(0, Ordering::Relaxed);
-        }
-    }
-}
-
 struct LinkState {
     phase: Phase,
     pending: PendingRequests,
@@ -128,8 +84,14 @@ struct LinkState {
 impl LinkState {
     /// Returns whether the node has not responded for [`SILENCE_MAX`], or longer if it is slow, although requests were in flight.
     fn is_silent(&self) -> bool {
-        self.silent_sweeps >= self.slow_node.silent_sweeps_max(Instant::now())
+        self.silent_sweeps >= self.slow_node.silent_sweeps_max(Instant::now()).max(sweeps_of_request())
     }
+}
+
+/// Returns the sweeps that a request may spend in round trips between members: those of a two-phase commit.
+fn sweeps_of_request() -> u64 {
+    const ROUND_TRIPS: u32 = 6;
+    ((distance::round_trip() * ROUND_TRIPS).as_millis() / SWEEP_EVERY.as_millis()) as u64
 }
 
 enum Phase {
@@ -141,6 +103,9 @@ enum Phase {
         build_info: Arc<BuildInfo>,
         /// The node, if it is in this process and may be read without a check of rights.
         own_node: Option<Weak<dyn DirectReads>>,
+        /// Bytes that fill one packet.
+        segment_bytes: usize,
+        has_sent_padding: bool,
     },
     Down {
         error: String,
@@ -399,6 +364,25 @@ impl Link {
         outbox.send(frame, &stream); // no other frames follow that could share the write
         true
     }
+
+    /// Like [`Link::send_one_way`], with a tail of zeros that fills a packet. The first one of a connection has
+    /// [`LARGE_PACKET_BYTES`], by which the peer recognises a connection with such frames.
+    pub fn send_padded(&self, mut frame: Frame, backlog_bytes_max: usize) -> bool {
+        static PADDING: [u8; LARGE_PACKET_BYTES] = [0; LARGE_PACKET_BYTES];
+        let mut state = self.shared.state.lock();
+        let Phase::Up { outbox, stream, segment_bytes, has_sent_padding, .. } = &mut state.phase else { return false };
+        if outbox.bytes() > backlog_bytes_max {
+            return false;
+        }
+        let is_first = !std::mem::replace(has_sent_padding, true);
+        let bytes = if is_first { LARGE_PACKET_BYTES } else { segment_bytes.saturating_sub(frame.wire_bytes()) };
+        frame.tail = PADDING[..bytes].into();
+        let outbox = outbox.clone();
+        let stream = stream.clone();
+        drop(state);
+        outbox.send(&frame, &stream);
+        true
+    }
 }
 
 /// Returns a successful response, or the failure that it carries.
@@ -544,6 +528,7 @@ impl LinkShared {
     /// Serves a connection until it ends; returns the reason.
     async fn run(&self, session: Session<Welcome>, own_role: Role) -> String {
         let Session { mut reader, writer, peer, build_info, .. } = session;
+        let segment_bytes = writer.segment_bytes().unwrap_or(usize::MAX).min(LARGE_PACKET_BYTES);
         let stream = SharedStream::new(writer);
         let outbox = Arc::new(Outbox::default());
         let mut writing = {
@@ -557,6 +542,8 @@ impl LinkShared {
         };
         self.enter(Phase::Up {
             own_node,
+            segment_bytes,
+            has_sent_padding: false,
             outbox: outbox.clone(),
             stream,
             welcome: Arc::new(peer),
@@ -633,7 +620,11 @@ impl LinkShared {
                 false if is_overdue => self.peer_silence.after_sweep(state.silent_sweeps + 1),
                 false => state.silent_sweeps,
             };
-            let unanswered = if state.is_silent() { state.pending.take_prompt(PROBE_SWEEPS) } else { vec![] };
+            let unanswered = if state.is_silent() {
+                state.pending.take_prompt(PROBE_SWEEPS.max(sweeps_of_request() / 3))
+            } else {
+                vec![]
+            };
             state.is_swept = state.pending.count > 0;
             (expired, unanswered, !state.is_swept)
         };

@@ -84,6 +84,12 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Returns the node that leads more than half of a keyspace's shards, if this balancer reaches it.
     fn leader_of(&self, keyspace: KeyspaceId) -> Option<NodeId>;
 
+    /// Returns the shards of a keyspace that have a live leader, with that node. Looks for the missing leaders.
+    fn shard_leaders(&self, keyspace: KeyspaceId) -> BTreeMap<ShardId, NodeId>;
+
+    /// Returns whether this balancer has a connection to a node.
+    fn is_connected(&self, node: NodeId) -> bool;
+
     /// Returns why the cluster is not well, the most severe problem first. Takes time in proportion to the number of shards.
     fn problems(&self) -> Vec<Problem>;
 
@@ -244,6 +250,8 @@ pub struct ClusterStatus {
     pub leaving_names: BTreeSet<String>,
     /// The rows and the disk space of each live node.
     pub storage: Vec<(NodeId, NodeStorage)>,
+    /// The preferred domains, and the round trips between domains.
+    pub domains: shkv_proto::message::StatusDomains,
     /// Whether this balancer has a provisioner.
     pub can_start_nodes: bool,
 }

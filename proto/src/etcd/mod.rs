@@ -204,7 +204,10 @@ pub enum EtcdError {
     TooManyKeys,
 }
 
-/// Head of [`crate::Kind::EtcdRead`] and [`crate::Kind::EtcdWatch`]. The read is linearizable.
+/// Tail of a [`crate::Kind::EtcdRead`] that a follower may answer. Earlier releases ignore it.
+pub const FROM_ANY_REPLICA: &[u8] = &[1];
+
+/// Head of [`crate::Kind::EtcdRead`] and [`crate::Kind::EtcdWatch`]. Without a tail, the read is linearizable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EtcdRead<'a> {
     /// The keyspace.

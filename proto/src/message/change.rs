@@ -37,6 +37,22 @@ impl Expiry {
             Self::At { unix_ms } => unix_ms,
         }
     }
+
+    /// Checks that the expiry is not between the time of day and a shard clock that is ahead of it. Times near the
+    /// shard clock pass, because they may have been computed from it.
+    ///
+    /// # Errors
+    /// The text of the refusal: the write would remove a row that should exist.
+    pub fn check_not_skipped(self, skipped_ms: &std::ops::Range<u64>) -> Result<(), String> {
+        let refused = skipped_ms.start + 1..skipped_ms.end.saturating_sub(crate::limits::SHARD_CLOCK_LEAD_MS_MAX);
+        match self {
+            Self::At { unix_ms } if refused.contains(&unix_ms) => Err(format!(
+                "the clock of the shard is {} s ahead, and has passed a fixed expiry time: see `shkv status`",
+                (skipped_ms.end - skipped_ms.start) / 1_000
+            )),
+            Self::At { .. } | Self::After { .. } | Self::Never => Ok(()),
+        }
+    }
 }
 
 /// Condition on the current expiry of a row, for setting a new one.

@@ -20,7 +20,9 @@ pub struct Changes {
     pub end: Option<Vec<u8>>,
     /// Returns changes after this revision; `None` only queries the current revision.
     pub after: Option<u64>,
-    /// If there is no change yet, waits for one, for up to half of the request's timeout.
+    /// If there is no change yet, waits for one, for up to half of the request's timeout. In a linearizable request without
+    /// `after`, waits until the revision includes every write that was acknowledged or read before. Nodes up to
+    /// 0.2.3 do not wait then.
     pub wait: bool,
     /// Size limit of the response in bytes; 0 for the default. The response may exceed it, because the changes of one transaction are never
     /// split.

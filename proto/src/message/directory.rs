@@ -12,6 +12,8 @@ pub enum ListenerKind {
     Sentinel,
     /// etcd's API.
     Etcd,
+    /// Redis's commands for clients of Redis Cluster; since level 6.
+    RedisCluster,
 }
 
 /// A port of a balancer.
@@ -37,12 +39,21 @@ pub enum ListenerTls {
     Required,
 }
 
+/// The listeners of the responding balancer; a part of a [`StatusTail`](crate::tail::StatusTail).
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StatusListeners {
+    /// Whether they accept TLS.
+    pub tls: ListenerTls,
+    /// The listeners. Their hosts may be wildcards.
+    pub all: Vec<Listener>,
+}
+
 /// Head of [`Kind::Announce`](crate::Kind::Announce).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Announcement {
     /// A random number that identifies the balancer's process.
     pub process: u64,
-    /// Increases with each announcement of the process.
+    /// Increases whenever the process changes another field.
     pub sequence: u64,
     /// Identifies the balancer to clients, also after a restart.
     pub member: u64,
@@ -80,4 +91,11 @@ pub struct Relayed {
 pub struct AnnounceDone {
     /// The current announcements, in the order of their `process`.
     pub balancers: Vec<Relayed>,
+}
+
+/// Returns the digest of an encoded [`AnnounceDone`]. As the tail of the next request, it asks for an empty response
+/// if nothing has changed. Earlier releases ignore it.
+#[must_use]
+pub fn announcements_digest(response: &[u8]) -> [u8; 8] {
+    crate::hashing::key_hash(response).to_le_bytes()
 }

@@ -1,5 +1,4 @@
-//! Placement of leaders by load: what nodes report about their processors, and where a balancer places leaders. Since
-//! level 4.
+//! Placement of leaders by load, since level 4, and by distance, since level 6.
 
 use crate::ids::KeyspaceId;
 use serde::{Deserialize, Serialize};
@@ -48,4 +47,29 @@ pub struct LeaderPlacement {
     pub all_spread: Option<String>,
     /// Otherwise the keyspaces whose leaders are spread, each with the reason. Those of the others are gathered.
     pub spread: Vec<(KeyspaceId, String)>,
+}
+
+/// Head of [`Kind::PreferDomains`](crate::Kind::PreferDomains).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PreferDomains {
+    /// Failure domains, the most preferred first.
+    pub domains: Vec<String>,
+}
+
+/// The round trip between two failure domains. A node without a domain counts as one that has the node's name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DomainRoundTrip {
+    /// The two domains, sorted.
+    pub domains: [String; 2],
+    /// The shortest recent round trip between their nodes, in microseconds.
+    pub time_us: u32,
+}
+
+/// What determines the domains in which leaders are placed; follows the [`StatusStorage`](super::StatusStorage).
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StatusDomains {
+    /// The domains of the last [`PreferDomains`].
+    pub preferred: Vec<String>,
+    /// The round trips that nodes have measured.
+    pub round_trips: Vec<DomainRoundTrip>,
 }

@@ -350,6 +350,10 @@ pub struct RowHead {
     pub value_bytes: u32,
 }
 
+/// Tail of a count that also requests the number of rows that expire. That is the tail of the response, in 8 bytes,
+/// little-endian. Since feature level 6.
+pub const WITH_EXPIRING_ROWS: &[u8] = &[1];
+
 /// Response head of a count.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CountDone {

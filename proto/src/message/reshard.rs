@@ -31,8 +31,11 @@ pub struct CopyShardsDone {
     pub error: Option<String>,
 }
 
+/// Tail of a [`FetchRows`] to which only the leader of an open source may respond. Releases before level 6 ignore it.
+pub const FROM_LEADER: &[u8] = &[1];
+
 /// Head of [`crate::Kind::FetchRows`], sent by the leader of a target shard to the source shard that the header names. Any replica
-/// that has reached the revision in `progress` may respond.
+/// that has reached the revision in `progress` may respond, unless the tail is [`FROM_LEADER`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FetchRows {
     /// Part of the keyspace that the target shard holds.

@@ -14,7 +14,7 @@ pub struct NodeStorage {
     pub returnable_bytes: u64,
 }
 
-/// The last [`NodeStorage`] of each live node; the last part of a [`StatusTail`](crate::tail::StatusTail).
+/// The last [`NodeStorage`] of each live node; a part of a [`StatusTail`](crate::tail::StatusTail).
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StatusStorage {
     /// The reports.

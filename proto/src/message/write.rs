@@ -4,9 +4,10 @@
 //! does nothing.
 
 use super::{Expiry, Failure, KeySpan, RetryId, RowsDigest};
-use crate::Feature;
 use crate::ids::{Epoch, KeyspaceId, ShardId};
+use crate::limits::KEY_BYTES_MAX;
 use crate::route::Routes;
+use crate::{Feature, Frame, Kind, codec};
 use serde::{Deserialize, Serialize};
 
 /// Condition on a row. It is checked when the write is applied, in log order, so no other write can come between check and write.
@@ -25,6 +26,20 @@ pub enum Condition<'a> {
     Value(&'a [u8]),
 }
 
+impl Condition<'_> {
+    /// Returns whether the condition holds for a row with this version and value.
+    #[must_use]
+    #[inline]
+    pub fn holds(self, row: Option<(u64, &[u8])>) -> bool {
+        match (self, row) {
+            (Self::Always, _) | (Self::Absent, None) | (Self::Present, Some(_)) => true,
+            (Self::Version(expected), Some((version, _))) => expected == version,
+            (Self::Value(expected), Some((_, value))) => expected == value,
+            (Self::Absent, Some(_)) | (Self::Present | Self::Version(_) | Self::Value(_), None) => false,
+        }
+    }
+}
+
 /// Head of [`crate::Kind::Put`] (the tail is the value) and of [`crate::Kind::Delete`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Write<'a> {
@@ -38,6 +53,20 @@ pub struct Write<'a> {
     pub condition: Condition<'a>,
     /// Makes a retry idempotent; without an id, a repeated request may apply twice.
     pub id: Option<RetryId>,
+}
+
+/// Returns the kind under which metrics count a request. A put with a time to live counts as a change, whichever of its
+/// two forms the client has sent.
+#[must_use]
+pub fn counted_kind(frame: &Frame) -> Kind {
+    let is_timed_put =
+        |batch: Batch<'_>| matches!(batch.ops[..], [BatchOp::PutUntil { condition: Condition::Always, .. }]);
+    let is_small_batch = frame.header.kind == Kind::Batch && frame.head.len() < 2 * KEY_BYTES_MAX;
+    if is_small_batch && codec::decode_borrowed(&frame.head).is_ok_and(is_timed_put) {
+        Kind::Change
+    } else {
+        frame.header.kind
+    }
 }
 
 /// Head of [`crate::Kind::Batch`]; the tail is the values of the puts, concatenated. The header names the lowest shard that the batch

@@ -2,9 +2,9 @@
 //!
 //! The system shard stores it; messages carry copies with their [`Epoch`]. Pure.
 
-use crate::hashing::key_hash;
 use crate::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use crate::limits::{CAPACITY_DEFAULT, MAP_KEYSPACES_MAX, MAP_NODES_MAX, MAP_SHARDS_MAX};
+use crate::slots::HashFunction;
 use serde::{Deserialize, Serialize};
 
 /// Keyspace that the command line and `Client` use by default.
@@ -118,7 +118,7 @@ pub enum Part {
         /// End of the range, exclusive.
         end: Option<Vec<u8>>,
     },
-    /// Keys whose [`key_hash`] is from `low` to `high`, inclusive.
+    /// Keys whose [hash](HashFunction) is from `low` to `high`, inclusive.
     Hash {
         /// Lowest hash.
         low: u64,
@@ -134,12 +134,18 @@ impl Part {
         Self::Range { start: Vec::new(), end: None }
     }
 
-    /// Returns whether the part contains `key`.
+    /// Returns whether the part contains `key`, in a keyspace without slots. [`Part::has_key`] is right for all keyspaces.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
+        self.has_key(KeyspaceId::SYSTEM, key)
+    }
+
+    /// Returns whether this part of `keyspace` contains `key`.
+    #[must_use]
+    pub fn has_key(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
         match self {
             Self::Range { start, end } => key >= &start[..] && end.as_deref().is_none_or(|end| key < end),
-            Self::Hash { low, high } => (*low..=*high).contains(&key_hash(key)),
+            Self::Hash { low, high } => (*low..=*high).contains(&HashFunction::of(keyspace).hash(key)),
         }
     }
 

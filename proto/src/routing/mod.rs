@@ -8,3 +8,4 @@ mod released_names;
 pub mod repartition;
 pub mod ring;
 pub mod route;
+pub mod slots;

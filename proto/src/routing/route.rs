@@ -6,6 +6,7 @@ use crate::hashing::{key_hash, rendezvous_order};
 use crate::ids::{Epoch, KeyspaceId, NodeId, ShardId};
 use crate::map::{Map, Part, ShardInfo};
 use crate::message::{Consistency, Failure};
+use crate::slots::HashFunction;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,6 +20,8 @@ pub struct Routes {
     /// Shards without a listed keyspace: sources of a reshard after its switch, targets before it, and shards of dropped keyspaces.
     unlisted: Vec<ShardId>,
     swaps: BTreeMap<KeyspaceId, Swap>,
+    /// The nodes that eventual reads try first.
+    near: Vec<NodeId>,
 }
 
 /// The last attempt to exchange the name of a keyspace with that of another one.
@@ -72,7 +75,13 @@ impl Routes {
         };
         let leaders = map.shards.iter().map(|shard| AtomicU64::new(guess(shard))).collect();
         let unlisted = map.shards.iter().filter(|shard| map.is_retired(shard)).map(|shard| shard.id).collect();
-        Self { map, by_keyspace, leaders, unlisted, swaps: BTreeMap::new() }
+        Self { map, by_keyspace, leaders, unlisted, swaps: BTreeMap::new(), near: Vec::new() }
+    }
+
+    /// Sets the nodes that eventual reads try first.
+    #[must_use]
+    pub fn with_near(self, near: Vec<NodeId>) -> Self {
+        Self { near, ..self }
     }
 
     /// Adds the swaps that were stored together with the map. Only balancers know them.
@@ -127,7 +136,7 @@ impl Routes {
     pub fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&ShardInfo> {
         let at = match self.by_keyspace.get(&keyspace)? {
             SortedShards::Hash(parts) => {
-                let hash = key_hash(key);
+                let hash = HashFunction::of(keyspace).hash(key);
                 parts[parts.partition_point(|(low, _)| *low <= hash).checked_sub(1)?].1
             }
             SortedShards::Range(parts) => {
@@ -182,7 +191,7 @@ impl Routes {
     ///
     /// Writes, linearizable reads and reads at a snapshot go to the leader or, while it is unknown, to each voter in turn. Other reads
     /// prefer the voter with the highest rendezvous weight for the key, so that requests for a key use the same cache; retries go to the
-    /// other voters.
+    /// other voters. For eventual reads, [near](Self::with_near) voters come before the rest.
     #[must_use]
     pub fn target(&self, shard: &ShardInfo, consistency: Consistency, key: &[u8], tries: u32) -> Option<NodeId> {
         let attempt = tries.saturating_sub(1) as usize;
@@ -193,7 +202,10 @@ impl Routes {
                 self.leader(shard.id).or_else(|| voters().nth(attempt % voters().count().max(1)).map(NodeId))
             }
             Consistency::Causal { .. } | Consistency::Eventual => {
-                let order = rendezvous_order(key_hash(key), &voters().collect::<Vec<u64>>());
+                let mut order = rendezvous_order(key_hash(key), &voters().collect::<Vec<u64>>());
+                if consistency == Consistency::Eventual {
+                    order.sort_by_key(|node| !self.near.contains(&NodeId(*node)));
+                }
                 order.get(attempt % order.len().max(1)).map(|node| NodeId(*node))
             }
         }

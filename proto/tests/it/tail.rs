@@ -1,7 +1,10 @@
 //! Tests that the tails of status responses and heartbeats keep the bytes of the releases, and have room for more.
 
 use shkv_proto::access::AccessId;
-use shkv_proto::message::{HeartbeatLevel, MemberLevels, NodeLoad, NodeNotice, NodeStorage, Problem, StatusProblems};
+use shkv_proto::message::{
+    DomainRoundTrip, HeartbeatLevel, Listener, ListenerKind, ListenerTls, MemberLevels, NodeLoad, NodeNotice,
+    NodeStorage, Problem, StatusListeners, StatusProblems,
+};
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail, StatusTail};
 use shkv_proto::{KeyspaceId, NodeId};
 
@@ -29,6 +32,14 @@ fn status_tail_of_each_release_is_decoded() {
     bytes.extend([1, 1, b'w', 1, b't', 1, 2, 30, 20, 10]);
     expected.storage.nodes = vec![(NodeId(2), NodeStorage { rows: 30, disk_bytes: 20, returnable_bytes: 10 })];
     expected.warnings = StatusProblems { all: vec![Problem::new("w", "t")] };
+    assert_eq!(StatusTail::decode(&bytes), expected, "level 5");
+
+    bytes.extend([1, 1, b'b', 1, 1, b'a', 1, b'b', 90]);
+    expected.domains.preferred = vec!["b".into()];
+    expected.domains.round_trips = vec![DomainRoundTrip { domains: ["a".into(), "b".into()], time_us: 90 }];
+    bytes.extend([2, 1, 0, 3, b'a', b':', b'1', 0]);
+    let redis = Listener { kind: ListenerKind::Redis, addr: "a:1".into(), keyspace: None };
+    expected.listeners = Some(StatusListeners { tls: ListenerTls::Required, all: vec![redis] });
     assert_eq!(expected.encode().unwrap(), bytes);
     assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
 }
@@ -36,8 +47,8 @@ fn status_tail_of_each_release_is_decoded() {
 #[test]
 fn status_tail_keeps_the_place_of_empty_parts() {
     let tail = StatusTail { problems: Some(StatusProblems::default()), ..StatusTail::default() };
-    assert_eq!(tail.encode().unwrap(), [0; 13]);
-    assert_eq!(StatusTail::decode(&[0; 13]), tail);
+    assert_eq!(tail.encode().unwrap(), [0; 15]);
+    assert_eq!(StatusTail::decode(&[0; 15]), tail);
 }
 
 #[test]
@@ -89,5 +100,12 @@ fn new_parts_reach_only_balancers_of_level_5() {
         let bytes = tail.encode().unwrap();
         assert_eq!(bytes, [&released[..], added].concat());
         assert_eq!(HeartbeatDoneTail::decode(&bytes) == tail, balancers == 5);
+        let with_round_trips = HeartbeatDoneTail {
+            round_trips_us: Some(vec![(NodeId(2), 90)]),
+            direct_requests: Some(7),
+            shard_clock_lead_ms: Some(8),
+            ..tail
+        };
+        assert_eq!(with_round_trips.encode().unwrap() == [&bytes[..], &[1, 2, 90, 7, 8]].concat(), balancers == 5);
     }
 }

@@ -93,6 +93,8 @@ pub struct SimCluster {
     pub etcd_port: Option<u16>,
     /// The port on which balancers answer as Sentinel, if they do. They need a Redis listener.
     pub sentinel_port: Option<u16>,
+    /// The port on which balancers serve clients of Redis Cluster, if they do.
+    pub redis_cluster_port: Option<u16>,
     /// The size of a disk that no fault has filled.
     pub disk_bytes: u64,
     initial_nodes: usize,
@@ -135,6 +137,7 @@ impl SimCluster {
             http_port: None,
             etcd_port: None,
             sentinel_port: None,
+            redis_cluster_port: None,
             disk_bytes: DISK_BYTES,
             initial_nodes: nodes.into(),
             requests: vec![],
@@ -355,7 +358,11 @@ impl SimCluster {
                 self.etcd_port
                     .map(|port| EtcdEndpoint { addr: format!("{}:{port}", sim.hosts[host].ip), keyspace: None }),
             ),
-            discovery: Discovery { sentinel, ..Discovery::default() },
+            discovery: Discovery {
+                sentinel,
+                redis_cluster: self.redis_cluster_port.map(|port| format!("{}:{port}", sim.hosts[host].ip)),
+                ..Discovery::default()
+            },
             ..BalancerConfig::new(Self::addr(sim, host))
         };
         let running = self.running_balancers[at].clone();

@@ -130,6 +130,11 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, super::snapshot_workload::CHANGED, INDEX_DIFFERS]).long()
         }
         Bug::FreePagesKept => aimed(directed::FULL_DISKS, &["full disk: "]).long(),
+        Bug::OneEntryInFlight => aimed(directed::ROUND_TRIPS, &["a SET beside other writers takes"]).long(),
+        Bug::OverwrittenEntriesAwaited => {
+            aimed(directed::OVERWRITTEN_ENTRIES, &["a leader that has returned accepts no write"]).long()
+        }
+        Bug::ElectionIgnoresDistance => aimed(directed::DISTANT_FAILOVER, &["a failover at"]).long(),
         Bug::ApplyOutrunsDisk => Detection {
             first_seed: 5, // overwrites and renewals
             seed_step: directed::FULL_DISK_KINDS,
@@ -192,7 +197,10 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::ChangeTwice => scenario(retry_after_reshard, &["1 was added to 1 once"]).long(),
         Bug::EvictedClientsForgotten => aimed(directed::LATE_ATTEMPTS, &["was applied twice"]),
         Bug::OwnCalendar => aimed(directed::TRANSFERS, &[REPLICAS_DIFFER]).long(),
-        Bug::CalendarBack => aimed(directed::TRANSFERS, &[r#""shard clock") has decreased"#]).long(),
+        Bug::OwnClockTrusted | Bug::LedBeforeClocksCompared => {
+            aimed(directed::ONE_WRONG_CLOCK, &["a wrong clock has changed the expiry"]).long()
+        }
+        Bug::CalendarBack => aimed(directed::FAST_LEADER_CLOCKS, &[r#""shard clock") has decreased"#]).long(),
         Bug::ExpiredUnseen => {
             aimed(directed::EXPIRY_OVERWRITES, &["overwritten without an expiry, but has expired", REPLICAS_DIFFER])
                 .long()
@@ -215,6 +223,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             aimed(directed::BUSY_RESHARD, &[NOT_LINEARIZABLE, "was acknowledged, but is missing"]).long()
         }
         Bug::WritersNotSlowed => aimed(directed::RESHARD_UNDER_ENDLESS_WRITES, &[RESHARD_STUCK]).long(),
+        Bug::CopiedFromFollower => aimed(directed::RESHARD_TO_OTHER_NODES, &[RESHARD_STUCK]).long(),
         Bug::ChangedKeysNotKept => {
             return vec![
                 aimed(directed::RESHARD_UNDER_ENDLESS_WRITES, &[RESHARD_STUCK, STARTED_AGAIN]).long(),
@@ -259,6 +268,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
             return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();
         }
+        Bug::RepliesOvertake | Bug::RevisionIgnoresLocks => aimed(directed::CACHES, &["a cache is stale"]),
         Bug::DropNotClosed => {
             return [directed::DROPS, directed::DROP_IN_PARTITION].map(|it| aimed(it, &["after a drop"])).into();
         }

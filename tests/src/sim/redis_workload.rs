@@ -329,7 +329,7 @@ async fn read(server: &mut BufReader<TcpStream>) -> io::Result<Result<Vec<String
     Ok(Ok(words))
 }
 
-async fn read_line(server: &mut BufReader<TcpStream>) -> io::Result<String> {
+pub(super) async fn read_line(server: &mut BufReader<TcpStream>) -> io::Result<String> {
     let mut line = String::new();
     server.read_line(&mut line).await?;
     match line.strip_suffix("\r\n") {

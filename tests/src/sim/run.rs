@@ -96,20 +96,7 @@ pub struct SeedReport {
 /// Runs a seed and checks it.
 #[must_use]
 pub fn run(setup: Setup) -> SeedReport {
-    let mut run = Run::new(setup);
-    // Most seeds have spread leaders, which exchange more messages.
-    if setup.seed % 7 < 2 {
-        run.sim.gather_leaders();
-    }
-    // Not the lowest bit, by which seeds select their workloads.
-    if setup.seed.count_ones() % 2 == 1 {
-        run.use_real_policy_on_small_disks();
-    }
-    match combined::are_in(setup.seed) {
-        true => run.run_combined(),
-        false => run.run_random_faults(),
-    }
-    run.into_report()
+    Run::new(setup).with_random_faults()
 }
 
 /// A running seed.
@@ -159,6 +146,23 @@ impl Run {
             watchers: Arc::default(),
             violations: vec![],
         }
+    }
+
+    /// Runs the workloads and the faults that the seed selects.
+    pub(super) fn with_random_faults(mut self) -> SeedReport {
+        // Most seeds have spread leaders, which exchange more messages.
+        if self.sim.seed % 7 < 2 {
+            self.sim.gather_leaders();
+        }
+        // Not the lowest bit, by which seeds select their workloads.
+        if self.sim.seed.count_ones() % 2 == 1 {
+            self.use_real_policy_on_small_disks();
+        }
+        match combined::are_in(self.sim.seed) {
+            true => self.run_combined(),
+            false => self.run_random_faults(),
+        }
+        self.into_report()
     }
 
     /// Sizes the disks so that puts pass, but optional work stops now and then.

@@ -22,8 +22,8 @@ const CHANGED_NODES: &str = r#"{"nodes":["Server4"]}"#;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/v1/nodes", Token, status::nodes)
-        .doc("Lists the nodes with their state and health", &[200])
-        .response(r#"{"nodes":[{"id":"000000000000000b","name":"Server0","addr":"127.0.0.1:7401","addr_outside":null,"domain":"","capacity":100,"state":"up|joining|draining|leaving|replaced","health":"up|suspect|down","clock_ahead_ms":null,"history_bytes":null,"rows_disk_bytes":null,"number":null,"shards":[1],"http":null}]}"#),
+        .doc("Lists the nodes with their state and health, and the round trips between their domains", &[200])
+        .response(r#"{"nodes":[{"id":"000000000000000b","name":"Server0","addr":"127.0.0.1:7401","addr_outside":null,"domain":"","capacity":100,"state":"up|joining|draining|leaving|replaced","health":"up|suspect|down","clock_ahead_ms":null,"history_bytes":null,"rows_disk_bytes":null,"number":null,"shards":[1],"http":null}],"round_trips":[{"domains":["east","west"],"time_us":2100}]}"#),
     route!(Native, POST, "/v1/nodes", Admin, add)
         .doc("Starts new nodes and adds them to the cluster, if the balancer has a provisioner", &[202, 400, 408, 409, 413, 501, 503, 507])
         .headers(&[DEADLINE])

@@ -23,7 +23,8 @@ fn describe(routes: &[Route]) -> Value {
         let path = paths.entry(route.path.replace("{*", "{")).or_insert_with(|| json!({}));
         path[route.method.to_lowercase()] = operation(route);
     }
-    let description = "A sharded, replicated, durable, ordered key-value store, with the APIs of five older systems";
+    let description = "A sharded, replicated, durable, ordered key-value store, with the APIs of five older systems. \
+        Each route of a row also exists as /v1/kv64/{keyspace}/{key}, with the key in base64url.";
     let info = json!({"title": "shkv", "description": description, "version": env!("CARGO_PKG_VERSION")});
     json!({"openapi": "3.1.0", "info": info, "paths": paths})
 }

@@ -22,7 +22,7 @@ use shkv_client::collections::display::ShownItems;
 use shkv_client::connection::{ATOMIC_RANGE_BYTES_MAX, FirstRows, RequestOptions, RowRead, StoredRow};
 use shkv_client::store::Store;
 use shkv_client::{KeyRange, RangeCheck, WrittenRow};
-use shkv_net::platform;
+use shkv_net::agreed_time;
 use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::keys::prefix_end;
@@ -44,13 +44,14 @@ pub(super) const ROUTES: &[Route] = &[
         .alias("/v1/kv/{keyspace}/")
         .doc(
             "Lists rows in key order, with a cursor for the next page. With `key` parameters, reads only those rows; \
-             `items` then replaces the value of a Redis collection by its first items",
+             `items` then replaces the value of a Redis collection by its first items, and `preview` cuts values \
+             to this many bytes",
             &[200, 400, 404, 410, 503],
         )
-        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry", "items", "check", "snapshot"])
+        .query(&["key", "prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "expiry", "items", "preview", "check", "snapshot"])
         .headers(&[CONSISTENCY, DEADLINE])
         .response(
-            r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","version":7,"shkv_ttl_ms?":60000,"collection?":{"type":"hash|set|zset|list|stream","count":1,"items":[[null]]}}],"cursor":null,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"}"#,
+            r#"{"rows":[{"key?":"a","key_b64?":"/w==","value?":"1","value_b64?":"/w==","value_bytes?":1,"version":7,"shkv_ttl_ms?":60000,"collection?":{"type":"hash|set|zset|list|stream","count":1,"items":[[null]]}}],"cursor":null,"range?":"shkvr1.ZGVmYXVsdA.AWEBAWIAAAA"}"#,
         ),
     route!(Native, DELETE, "/v1/kv/{keyspace}", Rows, remove)
         .alias("/v1/kv/{keyspace}/")
@@ -205,7 +206,11 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
         };
         return again_if_replaced(&front.store, &keyspace, list).await;
     }
-    let form = RowForm { with_expiry: flag(&mut query, "expiry")?, as_items: flag(&mut query, "items")? };
+    let form = RowForm {
+        with_expiry: flag(&mut query, "expiry")?,
+        as_items: flag(&mut query, "items")?,
+        preview_bytes: query.parsed("preview")?,
+    };
     check_keys(&keys, query)?;
     let keys: Vec<Bytes> = keys.into_iter().map(Bytes::from).collect();
     let get = |keyspace, options| get_by_keys(&front, keyspace, &keys, form, options);
@@ -277,11 +282,24 @@ struct RowForm {
     with_expiry: bool,
     /// Whether a Redis collection has its first items instead of its value.
     as_items: bool,
+    /// The length to which values are cut. Collections then have no items.
+    preview_bytes: Option<usize>,
+}
+
+/// Returns a row with the start of its value, and the length of the whole. Only the start of text is text.
+fn preview_json(key: &[u8], value: &[u8], version: u64, bytes_max: usize) -> Map<String, Value> {
+    let mut object = row_json(key, None, version);
+    match str::from_utf8(value) {
+        Ok(text) => object.insert("value".into(), json!(text[..text.floor_char_boundary(bytes_max)])),
+        Err(_) => object.insert("value_b64".into(), json!(STANDARD.encode(&value[..value.len().min(bytes_max)]))),
+    };
+    object.insert("value_bytes".into(), json!(value.len()));
+    object
 }
 
 /// Returns the first items of a value that is a Redis collection. A cell is text, or an object with base64.
-fn collection_json(value: &Bytes) -> Option<Value> {
-    let shown = ShownItems::of(value, ITEMS_MAX, platform::unix_time().as_millis() as u64)?;
+fn collection_json(value: &Bytes, items_max: usize) -> Option<Value> {
+    let shown = ShownItems::of(value, items_max, agreed_time::now_ms())?;
     let cell =
         |bytes: &Bytes| str::from_utf8(bytes).map_or_else(|_| json!({"b64": STANDARD.encode(bytes)}), Value::from);
     let items: Vec<Vec<Value>> = shown.items.iter().map(|item| item.iter().map(cell).collect()).collect();
@@ -293,7 +311,7 @@ async fn get_by_keys(
     front: &Front,
     keyspace: KeyspaceId,
     keys: &[Bytes],
-    RowForm { with_expiry, as_items }: RowForm,
+    RowForm { with_expiry, as_items, preview_bytes }: RowForm,
     options: RequestOptions,
 ) -> Result<Response, Failure> {
     let mut rows = vec![None; keys.len()];
@@ -311,8 +329,11 @@ async fn get_by_keys(
     let mut separator = "";
     for (key, row) in keys.iter().zip(rows) {
         let Some((value, version, ttl)) = row else { continue };
-        let collection = as_items.then(|| collection_json(&value)).flatten();
-        let mut object = row_json(key, collection.is_none().then_some(&value), version);
+        let collection = as_items.then(|| collection_json(&value, preview_bytes.map_or(ITEMS_MAX, |_| 0))).flatten();
+        let mut object = match preview_bytes.filter(|_| collection.is_none()) {
+            Some(bytes_max) => preview_json(key, &value, version, bytes_max),
+            None => row_json(key, collection.is_none().then_some(&value), version),
+        };
         drop(value);
         object.extend(collection.map(|collection| ("collection".to_owned(), collection)));
         object.extend(ttl.map(|ttl| ("shkv_ttl_ms".to_owned(), json!(ttl.as_millis() as u64))));

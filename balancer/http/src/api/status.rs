@@ -46,7 +46,7 @@ async fn history(State(front): State<Front>) -> Response {
 
 /// Handles `GET /v1/nodes`.
 pub(crate) async fn nodes(State(front): State<Front>) -> Response {
-    answer(&json!({"nodes": nodes_json(&front)}))
+    answer(&json!({"nodes": nodes_json(&front), "round_trips": front.store.balancer().status().domains.round_trips}))
 }
 
 fn nodes_json(front: &Front) -> Vec<Value> {

@@ -7,7 +7,7 @@ use crate::serve::authorization;
 use crate::serve::conditions;
 use crate::serve::cross_origin::OriginGuard;
 use crate::serve::extract::BODY_BYTES_MAX;
-use crate::serve::normalize_path;
+use crate::serve::normalize_path::{self, ENCODED_ROW_PATHS};
 use crate::serve::response::{ErrorFormat, empty_answer, text_answer};
 use crate::serve::response_budget::ResponseBudget;
 use crate::serve::route::{ResponseFuture, Route};
@@ -23,6 +23,7 @@ use bytes::Bytes;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use shkv_net::access::Keyring;
+use shkv_proto::limits::KEY_BYTES_MAX;
 use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
@@ -153,6 +154,10 @@ impl HttpService {
         if let Some(uri) = normalize_path::trim_slash(self.table, request.uri()) {
             *request.uri_mut() = uri;
         }
+        let has_encoded_key = request.uri().path().starts_with(ENCODED_ROW_PATHS);
+        if let Some(uri) = normalize_path::decode_key(request.uri()) {
+            *request.uri_mut() = uri;
+        }
         let client_id = request.headers().get(REQUEST_ID).filter(|id| id.len() <= REQUEST_ID_BYTES_MAX).cloned();
         let id = client_id.or_else(|| self.ids.next());
         let (method, uri) = (request.method().clone(), request.uri().clone());
@@ -180,6 +185,10 @@ impl HttpService {
         };
         answer = self.response_budget.admit(&method, route.error_format, answer);
         answer = format_error(route.error_format, &method, uri.path(), answer);
+        if has_encoded_key {
+            // Earlier releases refuse the unknown route with 403, too, and clients must tell that apart.
+            answer.headers_mut().insert("shkv-key-encoding", HeaderValue::from_static("base64url"));
+        }
         for (name, value) in cors_headers {
             answer.headers_mut().append(name, value);
         }
@@ -213,6 +222,12 @@ impl HttpService {
         if let Some(keyring) = &self.keyring {
             let caller = authorization::authenticate(keyring, route, method, uri.path(), headers)?;
             request.extensions_mut().insert(caller);
+        }
+        if request.uri().path().starts_with(ENCODED_ROW_PATHS) {
+            let text = format!(
+                "expected {ENCODED_ROW_PATHS}KEYSPACE/KEY, with a key of 1 to {KEY_BYTES_MAX} bytes in base64url"
+            );
+            return Err(Box::new(route.error_format.error(StatusCode::BAD_REQUEST, &text)));
         }
         unsupported::check(route, request.method(), request.uri(), request.headers())
     }

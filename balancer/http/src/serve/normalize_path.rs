@@ -1,9 +1,32 @@
-//! Normalizes paths with repeated or trailing slashes, which clients produce when they join a base URL and a path.
+//! Normalizes paths: those with repeated or trailing slashes, which clients produce when they join a base URL and a path,
+//! and those with a key in base64.
 
 use crate::serve::response::ErrorFormat;
 use crate::serve::table::Table;
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use std::fmt::Write;
+
+/// The start of the paths of rows whose key is in base64url, which no proxy or browser changes.
+pub(crate) const ENCODED_ROW_PATHS: &str = "/v1/kv64/";
+
+/// Returns the usual path of a row for one under [`ENCODED_ROW_PATHS`]; `None` for other paths, or an invalid key.
+pub(crate) fn decode_key(uri: &Uri) -> Option<Uri> {
+    let (keyspace, encoded) = uri.path().strip_prefix(ENCODED_ROW_PATHS)?.split_once('/')?;
+    let key = URL_SAFE_NO_PAD.decode(encoded.trim_end_matches('=')).ok().filter(|key| !key.is_empty())?;
+    let mut path = format!("/v1/kv/{keyspace}/");
+    // Escaped as by the Python package, so that both forms are the same request for an idempotency key.
+    for byte in key {
+        if byte.is_ascii_alphanumeric() || b"_-~".contains(&byte) {
+            path.push(byte.into());
+        } else {
+            write!(path, "%{byte:02X}").ok()?;
+        }
+    }
+    with_path(uri, &path)
+}
 
 /// Replaces repeated slashes in the path by one, except in keys. Returns `None` if the path has no repeated slashes.
 pub(crate) fn merge_slashes(uri: &Uri) -> Option<Uri> {

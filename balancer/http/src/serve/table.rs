@@ -127,7 +127,7 @@ async fn not_found(request: Request) -> Response {
     if path == "/" && method == Method::GET && accept.is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
     {
         let mut answer = empty_answer(StatusCode::SEE_OTHER);
-        answer.headers_mut().insert(header::LOCATION, HeaderValue::from_static("/console"));
+        answer.headers_mut().insert(header::LOCATION, HeaderValue::from_static("console")); // a proxy may add a prefix
         return answer;
     }
     match Route::of(request.extensions()).error_format {

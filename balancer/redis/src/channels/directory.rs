@@ -53,6 +53,8 @@ impl<T: Default + PartialEq> Topics<T> {
 pub(super) struct Directory {
     /// The setting `notify-keyspace-events`.
     pub(super) flags: EventFlags,
+    /// The hub of this balancer.
+    pub(super) own: Option<HubId>,
     /// Hubs that have a lease.
     hubs: BTreeSet<HubId>,
     subscribers: Topics<BTreeMap<HubId, u32>>,
@@ -82,6 +84,11 @@ impl Directory {
     /// Returns the number of subscribers of a topic.
     pub(super) fn subscribers(&self, kind: TopicKind, name: &[u8]) -> i64 {
         self.subscribers.get(kind, name).map_or(0, |by_hub| self.sum(by_hub))
+    }
+
+    /// Returns the number of a topic's subscribers at this balancer.
+    pub(super) fn own_subscribers(&self, kind: TopicKind, name: &[u8]) -> i64 {
+        self.subscribers.get(kind, name).and_then(|by_hub| by_hub.get(&self.own?)).map_or(0, |count| (*count).into())
     }
 
     /// Returns the sorted names of the topics of a kind that have subscribers.

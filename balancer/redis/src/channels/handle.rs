@@ -88,24 +88,34 @@ impl Channels {
         Ok(results)
     }
 
-    /// Returns the reply to `PUBSUB`. It omits channels that the caller may not read.
-    pub(crate) async fn query(&self, query: &ChannelQuery, options: &RequestOptions) -> Result<Reply, Failure> {
+    /// Returns the reply to `PUBSUB`. It omits channels that the caller may not read. With `only_own` it omits the
+    /// subscribers of other balancers, because clients of Redis Cluster add up the replies of all.
+    pub(crate) async fn query(
+        &self,
+        query: &ChannelQuery,
+        only_own: bool,
+        options: &RequestOptions,
+    ) -> Result<Reply, Failure> {
         if let ChannelQuery::Subscribers(_, names) = query {
             names.iter().try_for_each(|name| check_channel(&options.caller, name, false))?;
         }
         self.refresh(options).await?;
         let directory = self.directory.lock();
+        let count = |kind, name: &[u8]| {
+            if only_own { directory.own_subscribers(kind, name) } else { directory.subscribers(kind, name) }
+        };
+        let subscribed = |kind| directory.names(kind).filter(move |name| count(kind, name) > 0);
         Ok(match query {
             ChannelQuery::Names(kind, pattern) => {
                 let matches = |name: &&Bytes| pattern.as_ref().is_none_or(|pattern| pattern.matches(name));
-                let names = directory.names(*kind).filter(matches);
+                let names = subscribed(*kind).filter(matches);
                 Reply::bulks(names.filter(|name| is_allowed(&options.caller, 0, name, false)).cloned())
             }
             ChannelQuery::Subscribers(kind, names) => {
-                let pair = |name: &Bytes| [Reply::Bulk(name.clone()), Reply::Int(directory.subscribers(*kind, name))];
+                let pair = |name: &Bytes| [Reply::Bulk(name.clone()), Reply::Int(count(*kind, name))];
                 Reply::Array(names.iter().flat_map(pair).collect())
             }
-            ChannelQuery::Patterns => Reply::Int(directory.names(TopicKind::Pattern).count() as i64),
+            ChannelQuery::Patterns => Reply::Int(subscribed(TopicKind::Pattern).count() as i64),
         })
     }
 

@@ -22,6 +22,7 @@ use shkv_client::Check;
 use shkv_client::change_stream::ChangesPage;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
+use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::message::{Expiry, Failure};
 use std::collections::{BTreeMap, VecDeque};
@@ -42,7 +43,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Timeout of the start of a session, which may create the keyspace.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of the release of a lease, and time for which the hub still works after the balancer starts to stop.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: PeerTime = PeerTime::new(Duration::from_millis(500), 3);
 /// Size at which a batch takes no further request. It is also the size at which callers split their requests.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// Size that is counted for a row besides its name. It limits the number of rows of a batch.
@@ -141,7 +142,7 @@ impl Hub {
         let stop = self.store.process().stop.clone();
         let stopped = async {
             stop.cancelled().await;
-            tokio::time::sleep(2 * CLOSE_TIMEOUT).await;
+            tokio::time::sleep(2 * CLOSE_TIMEOUT.get()).await;
         };
         tokio::select! { // not cancel-safe, but the balancer stops: the lease expires
             biased;
@@ -175,9 +176,11 @@ impl Hub {
         let options = RequestOptions::within(OPEN_TIMEOUT);
         let creates = self.queue.iter().any(|request| request.operation.needs_keyspace());
         let Some(log) = Log::find(&self.store, creates, &options).await? else { return Ok(None) };
-        let (directory, position) = log.load(&options).await?;
+        let (mut directory, position) = log.load(&options).await?;
+        let session = HubSession::new(log, position);
+        directory.own = Some(session.id);
         *self.directory.lock() = directory;
-        Ok(Some(HubSession::new(log, position)))
+        Ok(Some(session))
     }
 }
 
@@ -264,7 +267,7 @@ impl HubSession {
         *hub.directory.lock() = Directory::default();
         if let Some(version) = self.version {
             let ops = [Op::Delete { key: RowKey::Hub(self.id).encode(), condition: Check::Version(version) }];
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.log.write(&ops)).await; // otherwise the lease expires
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT.get(), self.log.write(&ops)).await; // otherwise the lease expires
         }
     }
 

@@ -23,6 +23,11 @@ pub(crate) trait Output: std::fmt::Debug + Send + Sync {
 
     /// Closes the connection at once.
     fn disconnect(&self);
+
+    /// Returns whether the connection receives the keyspace notifications about a key.
+    fn is_notified_of(&self, _database: usize, _key: &[u8]) -> bool {
+        true
+    }
 }
 
 /// The state of a connection that affects its messages.
@@ -76,6 +81,8 @@ impl Message {
 /// A message that is encoded once for all its subscribers.
 pub(super) struct Delivery<'a> {
     is_sharded: bool,
+    /// Whether it is a notification about the key of `guard`.
+    is_event: bool,
     /// The channel and the payload as bulk strings.
     body: Bytes,
     /// The database and the key that a subscriber must be allowed to read.
@@ -88,7 +95,7 @@ impl<'a> Delivery<'a> {
         let mut body = BytesMut::with_capacity(message.bytes() + 32);
         put_bulk(&message.channel, &mut body);
         put_bulk(&message.payload, &mut body);
-        Self { is_sharded: message.is_sharded, body: body.freeze(), guard }
+        Self { is_sharded: message.is_sharded, is_event: message.channel != guard.1, body: body.freeze(), guard }
     }
 }
 
@@ -116,9 +123,13 @@ impl Subscriber {
 
     /// Sends a message if the client may read it. `pattern` is the pattern that has matched, if any.
     pub(super) fn deliver(&self, delivery: &Delivery<'_>, pattern: Option<&Bytes>) {
+        let (database, key) = delivery.guard;
+        if delivery.is_event && self.output.upgrade().is_some_and(|output| !output.is_notified_of(database, key)) {
+            return;
+        }
         let protocol = {
             let identity = self.identity.lock();
-            if !is_allowed(&identity.caller, delivery.guard.0, delivery.guard.1, false) {
+            if !is_allowed(&identity.caller, database, key, false) {
                 return;
             }
             identity.protocol

@@ -72,10 +72,11 @@ pub(crate) enum Command {
     Publish(Message),
     /// TIME in a transaction: a microsecond of its own, near the time by which its rows expire.
     Time,
-    /// The first half of a copy to another database. The reply is null, or the value and the expiry.
+    /// The first half of a copy to another database. The reply is null, or the value, the expiry and the lead of
+    /// the shard clock.
     Export { key: Bytes },
     /// The second half of such a copy.
-    Import { key: Bytes, row: Row, replaces: bool },
+    Import { key: Bytes, row: Row, clock_lead_ms: i64, replaces: bool },
     /// A reply that is computed before the transaction is executed, such as the reply to PING between MULTI and EXEC.
     Reply(Reply),
 }

@@ -1,7 +1,7 @@
 //! Commands that cannot be part of a transaction, because they concern whole databases or two of them.
 
 use super::command::Command;
-use super::keys;
+use super::keys::{self, KeyScope};
 use crate::connection::watch;
 use crate::executor::{Executor, Transaction};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
@@ -73,15 +73,15 @@ impl DatabaseCommand {
     /// Returns the timeout, which is long if the command reads or removes all keys.
     pub(crate) fn timeout(&self) -> Duration {
         match self {
-            Self::List(KeyListing::Scan { .. } | KeyListing::Random)
-            | Self::Copy { .. }
-            | Self::Move { .. }
-            | Self::Swap(_) => COMMAND_TIMEOUT,
+            Self::List(KeyListing::Scan { .. } | KeyListing::Random) | Self::Copy { .. } | Self::Move { .. } => {
+                COMMAND_TIMEOUT.get()
+            }
+            Self::Swap(_) => crate::MAP_CHANGE_TIMEOUT.get(),
             Self::List(KeyListing::Keys { .. } | KeyListing::Size) | Self::Flush { .. } => LONG_COMMAND_TIMEOUT,
         }
     }
 
-    /// Executes the command.
+    /// Executes the command. `scope` limits the keys that it lists or counts.
     ///
     /// # Errors
     /// [`Failure`].
@@ -89,10 +89,13 @@ impl DatabaseCommand {
         self,
         executor: &Arc<Executor>,
         database: usize,
+        scope: Option<&KeyScope>,
         options: &RequestOptions,
     ) -> Result<Reply, Failure> {
         match self {
-            Self::List(listing) => keys::list(listing, &executor.store, &executor.cursors, database, options).await,
+            Self::List(listing) => {
+                keys::list(listing, &executor.store, &executor.cursors, database, scope, options).await
+            }
             Self::Flush { all } => {
                 keys::flush(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)
             }
@@ -135,9 +138,10 @@ async fn import(
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
     match exported {
-        Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires)] = &parts[..] => {
+        Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires), Reply::Int(lead_ms)] = &parts[..] => {
             let row = Row { value: value.clone(), expires: *expires as u64 };
-            let transaction = Transaction::of(database, Command::Import { key, row, replaces });
+            let transaction =
+                Transaction::of(database, Command::Import { key, row, clock_lead_ms: *lead_ms, replaces });
             Ok(execute(executor, transaction, options).await?.unwrap_or(Reply::Null))
         }
         Reply::Null => Ok(Reply::from_bool(false)),

@@ -6,7 +6,7 @@ use crate::resp::numbers::{self, SumError, integer};
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
 use crate::storage::footprint::{Footprint, Validity};
-use crate::storage::rows::{Row, RowSet};
+use crate::storage::rows::{Row, RowSet, check_same_clock};
 use bytes::{Bytes, BytesMut};
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::message::{ExpireIf, Expiry, NEVER};
@@ -84,9 +84,10 @@ impl RowSet {
                 [self.time_us / 1_000_000, self.time_us % 1_000_000].into_iter().map(|part| part.to_string().into()),
             ),
             Command::Export { key } => self.export(key)?.map_or(Reply::Null, |Row { value, expires }| {
-                Reply::Array(vec![Reply::Bulk(value), Reply::Int(expires as i64)])
+                Reply::Array(vec![Reply::Bulk(value), Reply::Int(expires as i64), Reply::Int(self.clock_lead_ms())])
             }),
-            Command::Import { key, row, replaces } => {
+            Command::Import { key, row, clock_lead_ms, replaces } => {
+                check_same_clock(self.clock_lead_ms().abs_diff(*clock_lead_ms), [row]).map_err(Reply::error)?;
                 let is_done = *replaces || self.row(key).is_none();
                 if is_done {
                     self.import(key, row.clone())?;
@@ -210,6 +211,9 @@ impl RowSet {
             SetReply::Status | SetReply::Integer => Reply::Null,
         };
         let is_done = self.satisfies(key, only)?;
+        if !self.has_loaded && expiry.is_some_and(|expiry| expiry != Expiry::Never) {
+            self.read(key); // for the time of the shard: a script may have declared no key
+        }
         match expiry {
             _ if !is_done => {}
             Some(expiry) => self.put(key, value.clone(), expiry.at(self.now)),

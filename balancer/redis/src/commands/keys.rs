@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
-use super::cursors::Cursors;
+use super::cursors::{Cursors, Position};
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
@@ -10,22 +10,63 @@ use crate::storage::listing::KeyListing;
 use crate::storage::names;
 use crate::{DATABASES, HIDDEN_PREFIX};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::platform;
+use shkv_proto::access::Caller;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
-use shkv_proto::{KeyspaceId, keys};
+use shkv_proto::slots::{SLOTS, slot_of};
+use shkv_proto::{Feature, KeyspaceId, ShardId, keys};
+use std::ops::Range;
 use tokio::time::Instant;
 
 /// Byte comparisons after which the task yields.
 const YIELD_AFTER_COMPARISONS: usize = 4 << 20;
 /// Maximum size of the keys in a reply to KEYS.
 const KEYS_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of pages of SCAN whose cursors are stored ahead, and of the keys in them.
+const AHEAD_PAGES_MAX: u32 = 64;
+const AHEAD_ROWS_MAX: u32 = 2_000;
 /// Number of keys among which RANDOMKEY selects one.
 const RANDOM_KEY_ROWS: u32 = 1_000;
+
+/// The keys that one master of a Redis Cluster reports.
+#[derive(Debug)]
+pub(crate) struct KeyScope {
+    /// The slots whose keys it lists.
+    pub(crate) slots: Vec<Range<u16>>,
+    /// The shards whose keys it counts.
+    pub(crate) shards: Vec<ShardId>,
+}
+
+impl KeyScope {
+    pub(crate) fn has(&self, key: &[u8]) -> bool {
+        let slot = slot_of(key);
+        self.slots.iter().any(|slots| slots.contains(&slot))
+    }
+
+    /// Returns how many keys a page must read to list about `count`.
+    fn rows_for(&self, count: u32) -> u32 {
+        let slots = self.slots.iter().map(Range::len).sum::<usize>().clamp(1, SLOTS.into());
+        (count as usize * usize::from(SLOTS) / slots).min(PAGE_ROWS_MAX) as u32
+    }
+}
+
+/// Returns whether a database has no keys.
+pub(crate) async fn is_empty(store: &Store, database: usize, options: &RequestOptions) -> Result<bool, Failure> {
+    let keyspace = names::confirm(store, (database, b""), options).await?;
+    for range in keyspace.into_iter().flat_map(visible) {
+        let page = store.scan(&Scan { keys_only: true, rows_max: 1, ..range }, None, options).await?;
+        if !page.rows.is_empty() || page.next.is_some() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
 
 /// Executes a command that lists or counts keys.
 pub(crate) async fn list(
@@ -33,6 +74,7 @@ pub(crate) async fn list(
     store: &Store,
     cursors: &Cursors,
     database: usize,
+    scope: Option<&KeyScope>,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
     let prefix = match &listing {
@@ -40,21 +82,31 @@ pub(crate) async fn list(
         KeyListing::Random | KeyListing::Size => vec![],
     };
     let keyspace = names::confirm(store, (database, &prefix), options).await?;
-    let scan = keyspace.map(|keyspace| KeyspaceScan { store, keyspace, options });
+    let scan = keyspace.map(|keyspace| KeyspaceScan { store, keyspace, scope, options });
     Ok(match (listing, scan) {
         (KeyListing::Scan { cursor, pattern, count, kind }, scan) => {
+            let count = scope.map_or(count, |scope| scope.rows_for(count));
             let from = match cursor {
-                0 => vec![],
+                0 => Position::default(),
                 cursor => cursors.position(cursor, store, database, options).await?,
             };
-            let (keys, next) = match scan {
-                Some(scan) => scan.page(&pattern, from, count, kind.as_deref()).await?,
+            let (mut keys, end) = match scan {
+                Some(scan) => scan.page(&pattern, from.key.clone(), count, kind.as_deref()).await?,
                 None => (vec![], None),
             };
-            let next = match next {
-                Some(next) => cursors.issue((next, cursor), store, database, options).await,
-                None => 0,
-            };
+            let mut next = 0;
+            if let Some((scan, end)) = scan.zip(end) {
+                let position = match from.stored_up_to(&end) {
+                    Some(position) => position,
+                    None => {
+                        cursors
+                            .store(scan.page_starts(&pattern, &from, end, count).await, &from, store, database, options)
+                            .await
+                    }
+                };
+                keys.retain(|key| key[..] < position.key[..]);
+                next = cursors.issue(position, &from, database, &options.caller);
+            }
             Reply::Array(vec![Reply::Bulk(next.to_string().into()), bulks(keys)])
         }
         (KeyListing::Keys { .. }, None) => Reply::Array(vec![]),
@@ -71,7 +123,7 @@ fn bulks(keys: Vec<Bytes>) -> Reply {
 }
 
 /// Returns the ranges of the keys that are not hidden.
-fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
+pub(super) fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     let after = keys::prefix_end(HIDDEN_PREFIX).expect("the prefix has bytes other than 0xff");
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
 }
@@ -88,11 +140,18 @@ pub(crate) async fn flush(store: &Store, database: Option<usize>, options: &Requ
             DATABASES.iter().filter_map(|name| Some(routes.map().keyspace(name)?.id)).collect()
         }
     };
-    for (at, keyspace) in keyspaces.into_iter().enumerate() {
-        for range in visible(keyspace) {
-            match flush_range(store, range, options).await {
+    // In turn, the databases would outlast a client's timeout between regions. But a refusal must stop the command.
+    let in_turn = keyspaces.len() <= 2 || Box::pin(may_refuse(store, &keyspaces, options)).await;
+    let flush = |keyspace| async move {
+        let [before, after] = visible(keyspace).map(|range| flush_range(store, range, options));
+        let (before, after) = tokio::join!(Box::pin(before), Box::pin(after));
+        (keyspace, before.and(after))
+    };
+    for together in keyspaces.chunks(if in_turn { 1 } else { DATABASES.len() }) {
+        for (keyspace, flushed) in join_all(together.iter().copied().map(flush)).await {
+            match flushed {
                 // An etcd keyspace. A refusal would claim that nothing was done.
-                Err(Failure::Refusal { code: RefusalCode::Conflict, text, .. }) if at > 0 => {
+                Err(Failure::Refusal { code: RefusalCode::Conflict, text, .. }) if keyspace != keyspaces[0] => {
                     let routes = store.routes();
                     let info = routes.map().keyspaces.iter().find(|info| info.id == keyspace);
                     let name = info.map_or("a dropped one", |info| &info.name);
@@ -103,6 +162,21 @@ pub(crate) async fn flush(store: &Store, database: Option<usize>, options: &Requ
         }
     }
     Ok(())
+}
+
+/// Returns whether the caller lacks the right to flush some database, or one of them may be an etcd keyspace.
+async fn may_refuse(store: &Store, keyspaces: &[KeyspaceId], options: &RequestOptions) -> bool {
+    if let Caller::Token(grant) = &options.caller
+        && !DATABASES.iter().all(|name| grant.rights.cover(name, b"", None, true))
+    {
+        return true;
+    }
+    let routes = store.routes();
+    let trusted = RequestOptions::until(options.deadline);
+    let candidates =
+        keyspaces.iter().filter(|id| store.has(Feature::Etcd) && routes.map().shards_of(**id).count() == 1);
+    let checks = Vec::from_iter(candidates.map(|id| store.is_etcd(*id, &trusted)));
+    join_all(checks).await.into_iter().any(|is_etcd| is_etcd != Ok(false))
 }
 
 async fn flush_range(store: &Store, mut range: Scan, options: &RequestOptions) -> Result<(), Failure> {
@@ -124,6 +198,7 @@ async fn flush_range(store: &Store, mut range: Scan, options: &RequestOptions) -
 struct KeyspaceScan<'a> {
     store: &'a Store,
     keyspace: KeyspaceId,
+    scope: Option<&'a KeyScope>,
     options: &'a RequestOptions,
 }
 
@@ -151,7 +226,8 @@ impl KeyspaceScan<'_> {
                 comparisons = 0;
                 tokio::task::yield_now().await; // lets other tasks run
             }
-            if !key.starts_with(HIDDEN_PREFIX) && pattern.matches(&key) && is_kind(&value) {
+            let is_listed = !key.starts_with(HIDDEN_PREFIX) && self.scope.is_none_or(|scope| scope.has(&key));
+            if is_listed && pattern.matches(&key) && is_kind(&value) {
                 found.push(Bytes::copy_from_slice(&key)); // a slice would keep the whole page in memory
             }
         }
@@ -159,6 +235,22 @@ impl KeyspaceScan<'_> {
             if next.starts_with(HIDDEN_PREFIX) { keys::prefix_end(HIDDEN_PREFIX).unwrap_or(next) } else { next }
         });
         Ok((found, next.filter(|next| end.as_ref().is_none_or(|end| next < end))))
+    }
+
+    /// Returns the starts of the next page and of the following pages that are worth storing with it.
+    async fn page_starts(self, pattern: &Glob, from: &Position, next: Vec<u8>, count: u32) -> Vec<Vec<u8>> {
+        let pages = AHEAD_PAGES_MAX.min(AHEAD_ROWS_MAX / count.max(1));
+        let mut starts = vec![next.clone()];
+        if from.is_local() && !from.has_later() && pages > 0 {
+            let range = Scan::range(self.keyspace, next, keys::prefix_end(&pattern.prefix()));
+            let scan = Scan { keys_only: true, rows_max: pages * count, ..range };
+            let rows = self.store.scan(&scan, None, self.options).await.map(|page| page.rows).unwrap_or_default();
+            let last_keys = rows.chunks_exact(count.max(1) as usize).filter_map(<[Row]>::last).map(|row| &row.key);
+            starts.extend(
+                last_keys.filter(|key| !key.starts_with(HIDDEN_PREFIX)).map(|key| keys::bound_after(key, false)),
+            );
+        }
+        starts
     }
 
     async fn keys(self, pattern: &Glob) -> Result<Vec<Bytes>, Failure> {
@@ -179,8 +271,13 @@ impl KeyspaceScan<'_> {
     }
 
     async fn size(self) -> Result<u64, Failure> {
-        let [before, after] = visible(self.keyspace);
-        Ok(self.store.count(&before, None, self.options).await? + self.store.count(&after, None, self.options).await?)
+        let mut counts = Vec::new();
+        for shard in self.scope.map_or(vec![None], |scope| scope.shards.iter().copied().map(Some).collect()) {
+            for range in visible(self.keyspace) {
+                counts.push(async move { self.store.count(&range, shard, self.options).await });
+            }
+        }
+        join_all(counts).await.into_iter().sum()
     }
 
     /// Returns a random key. In a large database, keys that follow a gap in the key range are more likely to be selected. A uniform

@@ -2,6 +2,7 @@
 
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::sync::LazyLock;
 
 /// Description of a command.
 struct CommandSpec {
@@ -40,6 +41,7 @@ const fn spec(name: &'static str, arity: i64, flags: &'static [&'static str], ke
 const COMMANDS: &[CommandSpec] = &[
     spec("acl", -2, OTHER, NO_KEYS),
     spec("append", 3, WRITE, ONE),
+    spec("asking", 1, OTHER, NO_KEYS),
     spec("auth", -2, OTHER, NO_KEYS),
     spec("bitcount", -2, SLOW_READ, ONE),
     spec("bitfield", -2, SLOW_WRITE, ONE),
@@ -55,6 +57,7 @@ const COMMANDS: &[CommandSpec] = &[
     spec("bzpopmax", -3, REMOVE, (1, -2, 1)),
     spec("bzpopmin", -3, REMOVE, (1, -2, 1)),
     spec("client", -2, OTHER, NO_KEYS),
+    spec("cluster", -2, OTHER, NO_KEYS),
     spec("command", -1, OTHER, NO_KEYS),
     spec("config", -2, OTHER, NO_KEYS),
     spec("copy", -3, WRITE, TWO),
@@ -275,6 +278,57 @@ const COMMANDS: &[CommandSpec] = &[
     spec("zunionstore", -4, NUMBERED_WRITE, ONE),
 ];
 
+/// Number of slots of [`BY_NAME`]. Most are empty, so a search ends early.
+const SLOTS: usize = (4 * COMMANDS.len()).next_power_of_two();
+/// Number of bytes of a name that determine its slot.
+const HASHED_BYTES_MAX: usize = 16;
+
+/// A hash table of the commands, with linear probing. Every request is looked up in it.
+static BY_NAME: LazyLock<[Option<CommandId>; SLOTS]> = LazyLock::new(|| {
+    let mut slots = [None; SLOTS];
+    for command in CommandId::all() {
+        let free = slots_of(command.name().as_bytes()).find(|slot| slots[*slot].is_none());
+        slots[free.expect("there are more slots than commands")] = Some(command);
+    }
+    slots
+});
+
+/// Returns the slots in which a name is searched, whatever its case.
+fn slots_of(name: &[u8]) -> impl Iterator<Item = usize> {
+    let letters = name.iter().take(HASHED_BYTES_MAX).map(u8::to_ascii_lowercase);
+    let first = letters.fold(0, |hash, letter| (hash * 31 + usize::from(letter)) % SLOTS);
+    (first..first + SLOTS).map(|slot| slot % SLOTS)
+}
+
+/// The position of a command in the table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct CommandId(u16);
+
+impl CommandId {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        (0..COMMANDS.len() as u16).map(Self)
+    }
+
+    /// Returns the command with a name in any case.
+    pub(crate) fn find(name: &[u8]) -> Option<Self> {
+        let mut candidates = slots_of(name).map_while(|slot| BY_NAME[slot]);
+        candidates.find(|command| name.eq_ignore_ascii_case(command.name().as_bytes()))
+    }
+
+    pub(crate) fn index(self) -> usize {
+        self.0.into()
+    }
+
+    /// Returns the name in lower case.
+    pub(crate) fn name(self) -> &'static str {
+        COMMANDS[self.index()].name
+    }
+
+    pub(crate) fn arity(self) -> Arity {
+        Arity(COMMANDS[self.index()].arity)
+    }
+}
+
 /// The number of words that a command accepts, including its name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arity(i64);
@@ -290,15 +344,13 @@ impl Arity {
 /// Returns the arity of a command that has keys among its arguments. `name` is in upper case. Returns `None` for commands without keys and
 /// for unknown commands.
 pub(crate) fn arity(name: &str) -> Option<Arity> {
-    let lower = || name.bytes().map(|byte| byte.to_ascii_lowercase());
-    let at = COMMANDS.binary_search_by(|spec| spec.name.bytes().cmp(lower())).ok()?;
-    let CommandSpec { arity, flags, keys, .. } = &COMMANDS[at];
+    let CommandSpec { arity, flags, keys, .. } = &COMMANDS[CommandId::find(name.as_bytes())?.index()];
     (*keys != NO_KEYS || flags.contains(&"movablekeys")).then_some(Arity(*arity))
 }
 
 /// Returns whether a command exists.
 pub(crate) fn is_known(name: &str) -> bool {
-    COMMANDS.iter().any(|spec| name.eq_ignore_ascii_case(spec.name))
+    CommandId::find(name.as_bytes()).is_some()
 }
 
 /// Maximum number of bytes that an error message quotes of each word. Once the message is longer than this, it quotes no more arguments.
@@ -359,6 +411,7 @@ mod tests {
     #[test]
     fn command_table_matches_the_parsers() {
         assert!(COMMANDS.is_sorted_by_key(|spec| spec.name));
+        assert!(CommandId::all().all(|id| CommandId::find(id.name().to_uppercase().as_bytes()) == Some(id)));
         let mut count = 0;
         for CommandSpec { name, arity, keys, flags } in COMMANDS {
             let name = name.to_uppercase();

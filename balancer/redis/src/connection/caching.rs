@@ -1,10 +1,10 @@
-//! Executes the subcommands of `CLIENT` for client-side caching, and orders invalidations after replies.
+//! Executes the subcommands of `CLIENT` for client-side caching, and sends replies after the invalidations of earlier writes.
 
 use super::Connection;
 use crate::resp::reply::Reply;
-use crate::tracking::{Inbox, Invalidation, ReplyOrder, Route, Settings, Tracker};
+use crate::tracking::{Inbox, Invalidation, ReplyKeys, ReplyOrder, Route, Settings, Tracker};
 use shkv_proto::access::Caller;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// The part of a connection that sends and receives invalidations.
 #[derive(Debug)]
@@ -47,18 +47,57 @@ impl Caching {
         let route = Route::new(self.inbox.clone(), settings.redirect.map(find).transpose()?);
         let tracker = self.tracker().cloned().unwrap_or_else(|| Tracker::new(server.tracking.clone()));
         tracker.configure(settings, Arc::<Connection>::downgrade(connection), route.clone()).await?;
+        connection.pending.lock().tracker = Some(Arc::downgrade(&tracker));
         self.tracked = Some((tracker, route));
         Ok(())
     }
 
     /// Turns tracking off. All earlier commands must be answered.
-    pub(super) fn stop(&mut self) {
+    pub(super) fn stop(&mut self, connection: &Connection) {
         self.tracked.take().inspect(|(tracker, _)| tracker.stop());
+        connection.pending.lock().tracker = None;
+    }
+}
+
+impl Connection {
+    /// Records the keys of a command that is about to be answered.
+    pub(super) fn set_keys(&self, number: u64, keys: ReplyKeys) {
+        self.pending.lock().set_keys(number, keys);
+    }
+
+    /// Sends replies until none is ready.
+    pub(super) async fn send_tracked_replies(self: Arc<Self>, tracker: Weak<Tracker>) {
+        let send = |due: Vec<(Arc<Route>, _)>| due.into_iter().for_each(|(route, message)| route.send(message));
+        loop {
+            let ready = self.pending.lock().take_ready_keys();
+            if let Some(tracker) = tracker.upgrade() {
+                tracker.catch_up().await;
+            }
+            // Invalidations may go to this connection, so they are sent without its lock.
+            for (number, keys) in ready {
+                let before = self.pending.lock().invalidations.before(&keys);
+                send(before);
+                let mut pending = self.pending.lock();
+                self.append(&mut pending, 1);
+                let after = pending.invalidations.after(&keys, number + 1);
+                drop(pending);
+                send(after);
+            }
+            self.outbox.write_now(&self.stream);
+            let mut pending = self.pending.lock();
+            pending.has_sender = pending.has_next();
+            if std::mem::take(&mut pending.has_waiter) {
+                self.completed.notify_one();
+            }
+            if !pending.has_sender {
+                return;
+            }
+        }
     }
 }
 
 impl ReplyOrder for Connection {
-    fn after_replies(&self, route: &Arc<Route>, invalidation: Invalidation) {
+    fn place(&self, route: &Arc<Route>, invalidation: Invalidation) {
         let due = self.pending.lock().hold(route, invalidation);
         due.into_iter().for_each(|invalidation| route.send(invalidation));
     }

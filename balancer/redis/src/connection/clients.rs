@@ -83,6 +83,8 @@ impl Client {
     /// Returns whether `viewer` may list and close the connection: it has admin rights, or the same access token.
     fn is_visible_to(&self, viewer: &Caller) -> bool {
         match (viewer, &self.state.caller) {
+            // A killed connection stays registered until its task runs again.
+            _ if self.kill.is_cancelled() => false,
             (Caller::Trusted, _) => true,
             (Caller::Token(grant), _) if grant.rights == Rights::Admin => true,
             (Caller::Token(grant), Some(Caller::Token(own))) => grant.id == own.id,
@@ -195,6 +197,13 @@ impl Clients {
         self.0.lock().get(&id).into_iter().for_each(|client| client.kill.cancel());
     }
 
+    /// Closes the connections of some callers.
+    pub(crate) fn disconnect_callers(&self, matches: impl Fn(&Caller) -> bool) {
+        let all = self.0.lock();
+        let found = all.values().filter(|client| client.state.caller.as_ref().is_some_and(&matches));
+        found.for_each(|client| client.kill.cancel());
+    }
+
     /// Closes all connections.
     pub(crate) fn disconnect_all(&self) {
         self.0.lock().values().for_each(|client| client.kill.cancel());
@@ -286,5 +295,14 @@ mod tests {
         assert_eq!(kill("TYPE pubsub ID"), Err(syntax_error()));
         assert_eq!(kill("TYPE pubsub"), Ok((Reply::Int(1), false)));
         assert_eq!(tokens.each_ref().map(CancellationToken::is_cancelled), [false, false, true]);
+    }
+
+    #[test]
+    fn killed_connection_is_gone_before_its_task_ends() {
+        let clients = Clients::default();
+        let _registered = clients.register(2, None, CancellationToken::new());
+        let kill = || clients.kill(1, &Caller::Trusted, &["ID".into(), "2".into()]).unwrap().0;
+        assert_eq!([kill(), kill()], [Reply::Int(1), Reply::Int(0)]);
+        assert_eq!(clients.list(&Caller::Trusted, &[]), Ok(Reply::Bulk(Bytes::new())));
     }
 }

@@ -13,24 +13,34 @@ use super::{Connection, RequestKind, Target};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::change::Changes;
 use crate::commands::command::{AfterGet, Command, Set};
-use crate::commands::evaluate::needs_row;
+use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::executor::{Committed, Outcome, Request, Transaction, blind_puts, key_id};
+use crate::monitoring::Call;
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::names::Resolved;
 use crate::tracking::{Observation, Tracker};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::access::Caller;
+use shkv_proto::limits::CREDIT_REQUESTS;
 use shkv_proto::message::{Change, Condition, Failure, Write};
 use shkv_proto::route::Routes;
+use shkv_proto::slots::HashFunction;
 use shkv_proto::{Epoch, Frame, Header, Kind, codec};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Maximum number of commands that are started together.
 const SEGMENT_COMMANDS_MAX: usize = 256;
+/// Maximum number of pending commands behind which small `SET`s are started. A connection commits one batch in a round
+/// trip. Other commands have a lower limit, because their time and their replies are not known beforehand.
+const PENDING_SETS_MAX: usize = 5_120;
+/// Maximum bytes of the key and the value of such a `SET`.
+const SMALL_SET_BYTES_MAX: usize = 1 << 10;
 
 /// A command that was read.
 #[derive(Debug)]
@@ -60,6 +70,11 @@ impl Entry {
         if let Self::Command(Command::Get { key, then: AfterGet::Keep }) = self { Some(key) } else { None }
     }
 
+    fn is_small_set(&self) -> bool {
+        let set = self.plain_set().or_else(|| Some(as_timed_put(self.command()?)?.0));
+        set.is_some_and(|set| set.key.len() + set.value.len() <= SMALL_SET_BYTES_MAX)
+    }
+
     fn plain_set(&self) -> Option<&Set> {
         if let Self::Command(command @ Command::Set(set)) = self { (!needs_row(command)).then_some(set) } else { None }
     }
@@ -77,6 +92,8 @@ pub(crate) struct Segment {
     /// Whether the client may cache what the commands read.
     pub(crate) is_caching: bool,
     pub(crate) entries: Vec<Entry>,
+    /// The record of each entry, until the entries are started.
+    pub(crate) calls: Vec<Call>,
 }
 
 impl Segment {
@@ -88,15 +105,11 @@ impl Segment {
     /// Starts the commands, after waiting for pending commands that they could overtake.
     pub(crate) async fn start(&mut self, connection: &Arc<Connection>) {
         let Some(last) = self.entries.last() else { return };
+        debug_assert_eq!(self.calls.len(), self.entries.len());
         let (count, server) = (self.entries.len(), &connection.server);
-        if self.entries.iter().all(|entry| matches!(entry, Entry::Reply(_))) {
-            let first = connection.begin(count, None, self.protocol).await;
-            return connection.complete(
-                first,
-                self.entries
-                    .drain(..)
-                    .filter_map(|entry| if let Entry::Reply(reply) = entry { Some(reply) } else { None }),
-            );
+        if self.has_only_replies() {
+            let first = connection.begin(self.calls.drain(..), None, self.protocol).await;
+            return self.complete(connection, first);
         }
         if let Some(tracker) = self.tracker.as_ref().filter(|_| self.is_caching) {
             Box::pin(tracker.prepare(self.database)).await;
@@ -118,7 +131,9 @@ impl Segment {
             (false, true) => Path::Alone,
             (false, false) => Path::Queued,
         };
-        let first = connection.begin(count, Some(path), self.protocol).await;
+        let is_light = path == Path::Queued && self.entries.iter().all(Entry::is_small_set);
+        let pending_max = if is_light { PENDING_SETS_MAX } else { CREDIT_REQUESTS as usize };
+        let first = connection.begin_within(pending_max, self.calls.drain(..), Some(path), self.protocol).await;
         let resolved = Resolved::cached(&server.store, self.database);
         if resolved.as_ref().is_some_and(|resolved| resolved.epoch() == Epoch::NONE) {
             let loading = Reply::Error("LOADING the balancer does not know the cluster's shards yet".into());
@@ -144,9 +159,19 @@ impl Segment {
             {
                 self.send_gets(connection, &routes, &target, first);
             }
-            _ => self.submit(connection, path, first, &connection.request_options(&self.caller, COMMAND_TIMEOUT)),
+            _ => self.submit(connection, path, first, &connection.request_options(&self.caller, COMMAND_TIMEOUT.get())),
         }
         self.entries.clear();
+    }
+
+    fn has_only_replies(&self) -> bool {
+        self.entries.iter().all(|entry| matches!(entry, Entry::Reply(_)))
+    }
+
+    /// Completes commands whose replies are all known.
+    fn complete(&mut self, connection: &Arc<Connection>, first: u64) {
+        let reply_of = |entry| if let Entry::Reply(reply) = entry { Some(reply) } else { None };
+        connection.complete(first, self.entries.drain(..).filter_map(reply_of));
     }
 
     /// Returns the target of commands that bypass the executor; `None` if the database has no keyspace yet.
@@ -174,9 +199,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns the rows of [blind SETs](blind_puts), if they are in one shard and no other command uses their keys or the connection.
+    /// Returns the rows of [blind SETs](blind_puts) by shard, if no other command uses their keys or the connection.
     /// Without the queues, pipelines of 16 are faster by three tenths. Behind other commands they share a commit there.
-    fn direct_puts(&self, connection: &Connection) -> Option<Vec<Op>> {
+    fn direct_puts(&self, connection: &Connection) -> Option<Vec<Vec<Op>>> {
         let is_set = |entry: &Entry| matches!(entry, Entry::Reply(_) | Entry::Command(Command::Set(_)));
         if !self.entries.iter().all(is_set) || !connection.allows(Path::Alone) {
             return None;
@@ -187,27 +212,44 @@ impl Segment {
         let shard_of = |put: &Op| routes.shard_of(keyspace?, put.key()).map(|shard| shard.id);
         let shard = shard_of(&puts[0])?;
         let is_free = |put: &Op| executor.allows_direct_write(key_id(self.database, put.key()));
-        puts.iter().all(|put| shard_of(put) == Some(shard) && is_free(put)).then_some(puts)
+        if !puts.iter().all(is_free) {
+            return None;
+        }
+        if puts.iter().all(|put| shard_of(put) == Some(shard)) {
+            return Some(vec![puts]);
+        }
+        // Only clients of Redis Cluster do not rely on the order of different slots.
+        connection.slots.as_ref().filter(|_| keyspace.map(HashFunction::of) == Some(HashFunction::Slots))?;
+        let mut by_shard = BTreeMap::<_, Vec<Op>>::new();
+        puts.into_iter().for_each(|put| by_shard.entry(shard_of(&put)).or_default().push(put));
+        Some(by_shard.into_values().collect())
     }
 
-    /// Writes the rows of all commands in one batch. If that fails without any effect, the executor finds out which
+    /// Writes the rows of all commands. If a batch fails without any effect, the executor finds out which
     /// commands are refused.
-    fn send_puts(&mut self, connection: &Arc<Connection>, target: &Target, first: u64, puts: Vec<Op>) {
+    fn send_puts(&mut self, connection: &Arc<Connection>, target: &Target, first: u64, batches: Vec<Vec<Op>>) {
         let entries = Vec::from_iter(self.entries.drain(..));
-        let mut segment = Self { caller: self.caller.clone(), tracker: None, entries, ..*self };
-        let options = connection.request_options(&self.caller, COMMAND_TIMEOUT);
+        let mut segment = Self { caller: self.caller.clone(), tracker: None, entries, calls: Vec::new(), ..*self };
+        let options = connection.request_options(&self.caller, COMMAND_TIMEOUT.get());
         let guarded = RequestOptions { resolved_at: Some(target.resolved_at), ..options.clone() };
         let (keyspace, tasks, connection) = (target.keyspace, &connection.process().tasks, connection.clone());
         tasks.spawn(boxed(async move {
-            let reply = match connection.server.store.batch(keyspace, &puts, &guarded).await {
-                Ok(_) => Reply::OK,
-                Err(Failure::Refusal { .. } | Failure::Aborted { .. }) => {
-                    return segment.submit(&connection, Path::Queued, first, &options);
+            let results =
+                join_all(batches.iter().map(|puts| connection.server.store.batch(keyspace, puts, &guarded))).await;
+            for entry in &mut segment.entries {
+                let Entry::Command(Command::Set(set)) = entry else { continue };
+                let has_key = |puts: &Vec<Op>| puts.binary_search_by(|put| put.key()[..].cmp(&set.key[..])).is_ok();
+                match &results[batches[1..].iter().position(has_key).map_or(0, |at| at + 1)] {
+                    Ok(_) => *entry = Entry::Reply(Reply::OK),
+                    Err(Failure::Refusal { .. } | Failure::Aborted { .. }) => {}
+                    Err(failure) => *entry = Entry::Reply(Reply::from_failure(failure)),
                 }
-                Err(failure) => Reply::from_failure(&failure),
-            };
-            let reply_to = |entry| if let Entry::Reply(known) = entry { known } else { reply.clone() };
-            connection.complete(first, segment.entries.into_iter().map(reply_to));
+            }
+            if segment.has_only_replies() {
+                segment.complete(&connection, first);
+            } else {
+                segment.submit(&connection, Path::Queued, first, &options);
+            }
         }));
     }
 
@@ -304,7 +346,7 @@ struct Slot {
 impl Slot {
     fn complete(self, outcome: Outcome) {
         if let (Some(observation), Ok(Some(committed))) = (&self.observation, &outcome) {
-            observation.finish(committed);
+            self.connection.set_keys(self.number, observation.finish(committed));
         }
         let Committed { mut replies, messages, .. } = match outcome {
             Ok(Some(committed)) => committed,

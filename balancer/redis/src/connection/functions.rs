@@ -41,6 +41,8 @@ struct Stamped {
 pub(crate) struct FunctionContext<'a> {
     pub(crate) executor: &'a Executor,
     pub(crate) options: &'a RequestOptions,
+    /// Whether the client sends each change to all members. They share their libraries, so a repetition must succeed.
+    pub(crate) is_broadcast: bool,
 }
 
 fn failed(failure: &Failure) -> Reply {
@@ -107,7 +109,8 @@ impl Functions {
                 Err(Reply::error(format_args!("Unknown option given: {:.128}", option.escape_ascii().to_string())))
             }
             (b"DELETE", [name]) => {
-                let found = |all: &Libraries| all.get(name).map(|_| vec![delete(name)]);
+                let found =
+                    |all: &Libraries| all.get(name).map(|_| vec![delete(name)]).or(context.is_broadcast.then(Vec::new));
                 self.change(|all| found(all).ok_or_else(|| Reply::error("Library not found")), context).await?;
                 Ok(Reply::OK)
             }
@@ -134,6 +137,7 @@ impl Functions {
         let inspected = context.executor.on_thread(context.options.deadline, move || Library::inspect(&text)).await;
         let library = Arc::new(inspected.map_err(|failure| failed(&failure))??);
         let put = |all: &Libraries| match all.get(&library.name) {
+            Some(stored) if context.is_broadcast && stored.text == library.text => Ok(vec![]),
             Some(_) if !replaces => {
                 Err(Reply::error(format_args!("Library '{}' already exists", library.name.escape_ascii())))
             }

@@ -4,10 +4,11 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the age of the counts")]
 
 use crate::DATABASES;
-use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
+use crate::commands::databases::LONG_COMMAND_TIMEOUT;
+use crate::commands::info::DatabaseSize;
+use crate::commands::size;
 use crate::executor::Executor;
-use crate::resp::reply::Reply;
-use crate::storage::listing::KeyListing;
+use futures_util::future::join_all;
 use shkv_client::connection::RequestOptions;
 use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
@@ -31,7 +32,7 @@ pub(crate) struct KeyCounts(watch::Sender<Counts>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
-    keys: [u64; DATABASES.len()],
+    keys: [DatabaseSize; DATABASES.len()],
     /// A request until this time is answered by `keys`.
     valid_until: Option<Instant>,
     /// Start of the count that is running.
@@ -40,7 +41,7 @@ struct Counts {
 
 impl KeyCounts {
     /// Returns each database that has keys and that the caller may read, with their number.
-    pub(crate) async fn recent(&self, executor: &Arc<Executor>, caller: &Caller) -> Vec<(usize, u64)> {
+    pub(crate) async fn recent(&self, executor: &Arc<Executor>, caller: &Caller) -> Vec<(usize, DatabaseSize)> {
         let requested = Instant::now();
         let mut counts = self.0.subscribe();
         while counts.borrow_and_update().valid_until.is_none_or(|until| until < requested) {
@@ -49,12 +50,8 @@ impl KeyCounts {
                 break;
             }
         }
-        let may_read = |database: usize| match caller {
-            Caller::Trusted => true,
-            Caller::Token(grant) => grant.rights.cover(DATABASES[database], b"", None, false),
-        };
         let keys = counts.borrow().keys;
-        keys.into_iter().enumerate().filter(|(database, keys)| *keys > 0 && may_read(*database)).collect()
+        keys.into_iter().enumerate().filter(|(database, size)| size.keys > 0 && may_read(caller, *database)).collect()
     }
 
     /// Starts a count unless one is running. Returns the start of the running one.
@@ -79,17 +76,15 @@ async fn count(counts: watch::Sender<Counts>, executor: Arc<Executor>, started: 
     let mut keys = counts.borrow().keys;
     let mut has_failed = false;
     let routes = executor.store.routes();
-    for (database, name) in DATABASES.iter().enumerate() {
-        if routes.map().keyspace(name).is_none() {
-            keys[database] = 0;
-            continue;
-        }
-        match size(&executor, database, &RequestOptions::within(LONG_COMMAND_TIMEOUT)).await {
+    let exists = |database: usize| routes.map().keyspace(DATABASES[database]).is_some();
+    let sizes = sizes(&executor, exists, &RequestOptions::within(LONG_COMMAND_TIMEOUT)).await;
+    for (database, size) in sizes.into_iter().enumerate() {
+        match size {
             Some(size) => keys[database] = size,
             None => has_failed = true,
         }
     }
-    let valid_until = match keys.iter().sum() {
+    let valid_until = match keys.iter().map(|size| size.keys).sum() {
         _ if has_failed => Instant::now() + REUSE_TIME_MIN,
         0..=EXACT_KEYS_MAX => started,
         _ => Instant::now() + REUSE_TIME_MIN.max(started.elapsed() * REUSE_FACTOR),
@@ -97,18 +92,33 @@ async fn count(counts: watch::Sender<Counts>, executor: Arc<Executor>, started: 
     counts.send_replace(Counts { keys, valid_until: Some(valid_until), running_since: None });
 }
 
-async fn size(executor: &Arc<Executor>, database: usize, options: &RequestOptions) -> Option<u64> {
-    match DatabaseCommand::List(KeyListing::Size).run(executor, database, options).await {
-        Ok(Reply::Int(size)) => Some(size as u64),
-        _ => None,
+/// Counts the wanted databases concurrently. The others count as empty, and an unavailable one is `None`.
+async fn sizes(
+    executor: &Executor,
+    is_wanted: impl Fn(usize) -> bool,
+    options: &RequestOptions,
+) -> Vec<Option<DatabaseSize>> {
+    let count = |database| {
+        let is_wanted = is_wanted(database);
+        async move {
+            match is_wanted {
+                true => Box::pin(size::of_database(&executor.store, database, options)).await,
+                false => Some(DatabaseSize::default()),
+            }
+        }
+    };
+    join_all((0..DATABASES.len()).map(count)).await
+}
+
+fn may_read(caller: &Caller, database: usize) -> bool {
+    match caller {
+        Caller::Trusted => true,
+        Caller::Token(grant) => grant.rights.cover(DATABASES[database], b"", None, false),
     }
 }
 
 /// Like [`KeyCounts::recent`], but counts the keys now, however long that takes.
-pub(crate) async fn exact(executor: &Arc<Executor>, options: &RequestOptions) -> Vec<(usize, u64)> {
-    let mut keys = vec![];
-    for database in 0..DATABASES.len() {
-        keys.extend(size(executor, database, options).await.filter(|size| *size > 0).map(|size| (database, size)));
-    }
-    keys
+pub(crate) async fn exact(executor: &Arc<Executor>, options: &RequestOptions) -> Vec<(usize, DatabaseSize)> {
+    let sizes = sizes(executor, |database| may_read(&options.caller, database), options).await;
+    sizes.into_iter().map(Option::unwrap_or_default).enumerate().filter(|(_, size)| size.keys > 0).collect()
 }

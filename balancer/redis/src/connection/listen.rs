@@ -1,17 +1,21 @@
 //! Accepts Redis clients, up to the limit on connections, with TLS on the same port if the balancer's other listeners use TLS.
 
 use super::Connection;
+use super::login::Login;
 use super::reader::AUTHENTICATION_TIMEOUT;
 use super::server::Server;
+use crate::cluster::{ClusterSession, Slots};
+use futures_util::future::OptionFuture;
 use rand::RngExt;
 use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::platform;
-use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
+use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, local_addr};
 use shkv_net::task::boxed;
 use shkv_net::tls::Stream;
-use shkv_proto::message::Role;
+use shkv_proto::message::{ListenerKind, Role};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
@@ -20,24 +24,59 @@ use tokio_util::sync::CancellationToken;
 const FIRST_IDS: std::ops::Range<u64> = 1..1 << 40;
 /// Number of bits below that part.
 const FIRST_ID_SHIFT: u32 = 12;
+/// Time after the start of a balancer with Sentinel for which clients wait until it has found the cluster.
+const START_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The open listeners of a [`Server`].
+#[derive(Debug)]
+pub struct Ports {
+    /// For clients of a single Redis, and of Sentinel.
+    pub standalone: Option<TcpListener>,
+    /// For clients of Redis Cluster.
+    pub cluster: Option<TcpListener>,
+}
 
 /// Accepts clients until the balancer stops. Cancelling `kill` closes the connections that are still open.
-pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: CancellationToken) {
+pub async fn serve(server: Arc<Server>, ports: Ports, kill: CancellationToken) {
     let process = server.store.process();
     let executor = server.executor.clone();
     process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(async move {
         tokio::join!(Box::pin(crate::executor::sweep::run(&executor)), Box::pin(executor.keep_fair()))
     })));
+    if let Some(passwords) = server.passwords.clone() {
+        let server = server.clone();
+        process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(async move {
+            passwords.follow(|| server.clients.disconnect_callers(|caller| passwords.is_removed(caller))).await;
+        })));
+    }
+    let slots = ports.cluster.as_ref().map(|_| Slots::new(server.store.clone()));
+    if let Some(slots) = slots.clone() {
+        process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(slots.follow())));
+    }
+    tokio::join!(accept(&server, ports.standalone, None, &kill), accept(&server, ports.cluster, slots, &kill));
+}
+
+async fn accept(
+    server: &Arc<Server>,
+    listener: Option<TcpListener>,
+    slots: Option<Arc<Slots>>,
+    kill: &CancellationToken,
+) {
+    let Some(listener) = listener else { return };
+    let process = server.store.process();
     let mut id = platform::rng().random_range(FIRST_IDS) << FIRST_ID_SHIFT;
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a Redis client");
         let accepted = admission::accept(&listener, admission::handshake_permit(), report);
         let Some((stream, permit)) = process.stop.run_until_cancelled(accepted).await else { return };
         id += 1;
+        let cluster = slots
+            .clone()
+            .map(|slots| ClusterSession::new(slots, local_addr(&stream).unwrap_or(server.addr), is_remote(&stream)));
         let (server, kill) = (server.clone(), kill.child_token());
         process.tasks.spawn(boxed(async move {
             server.store.balancer().add_connections(1);
-            let connection = Box::pin(serve_connection(server.clone(), stream, permit, id, kill.clone()));
+            let connection = Box::pin(serve_connection(server.clone(), stream, permit, id, cluster, kill.clone()));
             if let Some(Err(error)) = kill.run_until_cancelled(connection).await {
                 tracing::debug!(%error, "a Redis client's connection ended");
             }
@@ -49,6 +88,8 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, kill: Cancellatio
 /// A connection that is within the limit on connections, after its TLS handshake.
 pub(crate) struct Admitted {
     pub(crate) stream: Stream,
+    /// Whether it lacks the TLS that access tokens require.
+    is_exposed: bool,
     /// Counts the connection until it is dropped.
     pub(crate) permit: ConnectionPermit,
 }
@@ -80,7 +121,7 @@ pub(crate) async fn admit(
         }
     };
     let stream = process.stop.run_until_cancelled(tls_handshake).await.transpose()?;
-    Ok(stream.map(|stream| Admitted { stream, permit }))
+    Ok(stream.map(|(stream, is_exposed)| Admitted { stream, is_exposed, permit }))
 }
 
 async fn serve_connection(
@@ -88,14 +129,22 @@ async fn serve_connection(
     stream: TcpStream,
     handshake: ConnectionPermit,
     id: u64,
+    cluster: Option<ClusterSession>,
     kill: CancellationToken,
 ) -> io::Result<()> {
     let peer_addr = stream.peer_addr().ok();
-    let Some(Admitted { stream, permit: _permit }) = admit(&server, stream, handshake).await? else { return Ok(()) };
+    let Some(Admitted { stream, is_exposed, permit: _permit }) = admit(&server, stream, handshake).await? else {
+        return Ok(());
+    };
+    let dismissed = cluster.as_ref().map(|_| server.store.balancer().directory().get().dismissed.clone());
+    if !is_present(&server, cluster.is_some()).await {
+        return Ok(());
+    }
     let process = server.store.process().clone();
     let (read, write) = stream.into_split();
     let _registration = server.clients.register(id, peer_addr, kill.clone());
-    let connection = Connection::new(server.clone(), write, id, peer_addr);
+    let slots = cluster.as_ref().filter(|cluster| cluster.sees_others()).map(|cluster| cluster.slots.clone());
+    let connection = Connection::new(server.clone(), write, id, peer_addr, slots);
     let writing = connection.clone();
     let mut writing = process.tasks.spawn(boxed(async move {
         match kill.run_until_cancelled(writing.write()).await {
@@ -104,23 +153,52 @@ async fn serve_connection(
             None => writing.shut_down(),
         }
     }));
+    let login = Login {
+        passwords: server.passwords.clone(),
+        guesses: server.guesses.clone(),
+        addr: peer_addr.map(|addr| addr.ip()),
+        is_exposed,
+        ..Login::default()
+    };
     tokio::select! { // commands that the first arm has started still run to completion; only their replies are dropped
         biased;
-        ended = connection.read(read) => ended,
+        ended = connection.read(read, login, cluster) => ended,
+        Some(()) = OptionFuture::from(dismissed.as_ref().map(CancellationToken::cancelled)) => {
+            server.clients.disconnect(id);
+            Ok(())
+        }
         _ = &mut writing => Ok(()), // replies can no longer be written; the writer has logged why
     }
 }
 
-/// Performs the TLS handshake if the client starts one.
+/// Returns `false` if a client of Sentinel or Redis Cluster should use another member. After a start it waits for the
+/// cluster, because StackExchange.Redis returns to a former master as soon as that completes a handshake.
+async fn is_present(server: &Server, is_cluster: bool) -> bool {
+    let shared = server.store.balancer().directory();
+    let until = server.started + START_WAIT_MAX;
+    loop {
+        let directory = shared.get();
+        let is_absent = directory.is_absent || (is_cluster && directory.is_cut_off);
+        let lacks_primary = directory.own.addr(ListenerKind::Sentinel).is_some() && directory.primary.is_none();
+        let is_starting = !is_absent && if is_cluster { !directory.own.is_ready } else { lacks_primary };
+        if !is_starting || tokio::time::timeout_at(until, shared.refreshed()).await.is_err() {
+            return !is_absent;
+        }
+    }
+}
+
+/// Performs the TLS handshake if the client starts one. Also returns whether the connection lacks the TLS that access
+/// tokens require.
 ///
 /// # Errors
 /// The handshake failed, or TLS is required and a remote client does not use it.
-async fn negotiate_tls(server: &Server, stream: TcpStream) -> io::Result<Stream> {
-    let Some(tls) = &server.tls else { return Ok(stream.into()) };
+async fn negotiate_tls(server: &Server, stream: TcpStream) -> io::Result<(Stream, bool)> {
+    let Some(tls) = &server.tls else { return Ok((stream.into(), false)) };
     let is_remote = is_remote(&stream);
     let (stream, is_tls) = tls.accept(stream).await?;
-    if is_tls || !is_remote || tls.is_also_plain() {
-        return Ok(stream);
+    let is_exposed = is_remote && !is_tls && !tls.is_also_plain();
+    if !is_exposed || server.passwords.is_some() {
+        return Ok((stream, is_exposed));
     }
     let (_, mut half) = stream.into_split();
     let text = "clients on other machines must use TLS: connect with rediss:// instead of redis://";

@@ -4,8 +4,10 @@ mod caching;
 pub(crate) mod clients;
 pub(crate) mod dispatch;
 mod functions;
+mod guesses;
 mod key_counts;
 pub(crate) mod listen;
+mod login;
 pub(crate) mod pending;
 pub(crate) mod pipeline;
 pub(crate) mod read_ahead;
@@ -19,12 +21,15 @@ pub(crate) mod watch;
 use super::COMMAND_TIMEOUT;
 use super::channels::Output;
 use super::executor::{Outcome, Request, Transaction, key_id};
+use crate::cluster::{ClusterSession, Slots};
 use crate::commands::change;
 use crate::commands::command::{AfterGet, Command, Set};
+use crate::connection::login::Login;
 use crate::connection::pending::{Path, Pending};
 use crate::connection::pipeline::{RowRequest, ShardBatch};
 use crate::connection::reader::Reader;
 use crate::connection::server::Server;
+use crate::monitoring::Call;
 use crate::resp::reply::{Protocol, Reply, bulk_header, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::{BufMut, Bytes};
@@ -34,6 +39,7 @@ use shkv_client::connection::RequestOptions;
 use shkv_net::local::{LocalRequest, Process};
 use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
 use shkv_net::response_budget;
+use shkv_net::task::boxed;
 use shkv_net::tls::{ReadHalf, WriteHalf};
 use shkv_net::write_ids::WriteTicket;
 use shkv_proto::access::Caller;
@@ -68,11 +74,19 @@ pub(super) struct Connection {
     pub(super) id: u64,
     /// Address of the client.
     pub(super) peer_addr: Option<SocketAddr>,
+    /// Set for a client of Redis Cluster that divides its commands among the members.
+    slots: Option<Arc<Slots>>,
 }
 
 impl Connection {
     /// Creates a connection from which nothing has been read yet.
-    pub(super) fn new(server: Arc<Server>, half: WriteHalf, id: u64, peer_addr: Option<SocketAddr>) -> Arc<Self> {
+    pub(super) fn new(
+        server: Arc<Server>,
+        half: WriteHalf,
+        id: u64,
+        peer_addr: Option<SocketAddr>,
+        slots: Option<Arc<Slots>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             server,
             outbox: Outbox::for_responses(),
@@ -81,6 +95,7 @@ impl Connection {
             completed: Notify::new(),
             id,
             peer_addr,
+            slots,
         })
     }
 
@@ -98,7 +113,7 @@ impl Connection {
             RequestKind::Batch(batch) => (Kind::Get, batch.len() as u64),
         };
         let (received, resolved_at) = (target.received, Some(target.resolved_at));
-        let (deadline, link_index, connection) = (received + COMMAND_TIMEOUT, self.id as usize, self.clone());
+        let (deadline, link_index, connection) = (received + COMMAND_TIMEOUT.get(), self.id as usize, self.clone());
         let request = LocalRequest {
             frame,
             received,
@@ -127,7 +142,7 @@ impl Connection {
             connection.complete(first, std::iter::repeat_n(reply, count));
         };
         let options =
-            RequestOptions { caller: target.caller, ..RequestOptions::until(target.received + COMMAND_TIMEOUT) };
+            RequestOptions { caller: target.caller, ..RequestOptions::until(target.received + COMMAND_TIMEOUT.get()) };
         self.server.executor.submit(vec![Request::new(Transaction::of(target.database, command), options, on_done)]);
     }
 
@@ -142,8 +157,13 @@ impl Connection {
     }
 
     /// Reads and starts commands until the client disconnects or violates the protocol, or the balancer stops. Then waits for the replies.
-    pub(super) async fn read(self: &Arc<Self>, half: ReadHalf) -> io::Result<()> {
-        let ended = Box::pin(Reader::new(self.clone()).read(half)).await;
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        half: ReadHalf,
+        login: Login,
+        cluster: Option<ClusterSession>,
+    ) -> io::Result<()> {
+        let ended = Box::pin(Reader::new(self.clone(), login, cluster).read(half)).await;
         self.wait_until_answered().await;
         self.outbox.close();
         ended
@@ -174,24 +194,40 @@ impl Connection {
         self.pending.lock().allows(path)
     }
 
-    /// Registers `count` commands as pending, and returns the sequence number of the first. First waits until few enough commands are pending,
+    /// Registers commands as pending, and returns the sequence number of the first. First waits until few enough commands are pending,
     /// and none on another path. `path` is `None` if the commands need no execution. Only the reader may call this.
-    pub(super) async fn begin(&self, count: usize, path: Option<Path>, protocol: Option<Protocol>) -> u64 {
-        self.wait_until(|pending| {
-            pending.len() < CREDIT_REQUESTS as usize && path.is_none_or(|path| pending.allows(path))
-        })
-        .await;
+    pub(super) async fn begin(
+        &self,
+        calls: impl IntoIterator<Item = Call>,
+        path: Option<Path>,
+        protocol: Option<Protocol>,
+    ) -> u64 {
+        self.begin_within(CREDIT_REQUESTS as usize, calls, path, protocol).await
+    }
+
+    /// Like [`Connection::begin`], with another limit of pending commands.
+    #[expect(clippy::disallowed_methods, reason = "reads the clock: for the latency of commands")]
+    pub(super) async fn begin_within(
+        &self,
+        pending_max: usize,
+        calls: impl IntoIterator<Item = Call>,
+        path: Option<Path>,
+        protocol: Option<Protocol>,
+    ) -> u64 {
+        self.wait_until(|pending| pending.len() < pending_max && path.is_none_or(|path| pending.allows(path))).await;
+        let now = Instant::now();
         let mut pending = self.pending.lock();
-        let first = pending.begin(path, protocol);
-        for _ in 1..count {
-            pending.begin(path, protocol);
+        let mut first = None;
+        for mut call in calls {
+            call.started.get_or_insert(now);
+            first.get_or_insert(pending.begin(call, path, protocol));
         }
-        first
+        first.expect("there is a command")
     }
 
     /// Waits until all commands are answered. Only the reader may call this.
     pub(super) async fn wait_until_answered(&self) {
-        self.wait_until(|pending| pending.unanswered() == 0).await;
+        self.wait_until(|pending| pending.unanswered() == 0 && !pending.has_sender).await;
     }
 
     /// Waits until the pending commands satisfy `condition`. Only the reader may call this.
@@ -214,30 +250,36 @@ impl Connection {
     }
 
     /// Completes consecutive commands. `first` is the sequence number of the first one.
-    pub(super) fn complete(&self, first: u64, replies: impl IntoIterator<Item = Reply>) {
+    pub(super) fn complete(self: &Arc<Self>, first: u64, replies: impl IntoIterator<Item = Reply>) {
         self.complete_all((first..).zip(replies));
     }
 
     /// Completes commands, each identified by its sequence number. Writes the replies that no longer wait for an earlier reply.
-    pub(super) fn complete_all(&self, replies: impl IntoIterator<Item = (u64, Reply)>) {
+    pub(super) fn complete_all(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
         let mut pending = self.pending.lock();
+        let mut recorder = self.server.recorder();
         let mut is_unavailable = false;
         for (number, reply) in replies {
             is_unavailable |= reply.is_unavailable();
+            pending.record(number, &reply, &mut recorder);
             pending.answer(number, reply);
         }
+        drop(recorder); // a client that has its reply finds the command in INFO
         if is_unavailable && MutexGuard::unlocked(&mut pending, || self.dismiss_if_cut_off()) {
             pending.is_muted = true;
         }
-        let has_next = pending.has_next();
+        let has_next = pending.has_next() && pending.tracker.is_none();
         if has_next {
-            self.append_all(&mut pending);
+            self.append(&mut pending, usize::MAX);
         }
+        let to_send = pending.tracker.clone().filter(|_| pending.has_next() && !pending.has_sender);
+        pending.has_sender |= to_send.is_some();
         let (all_answered, is_reading) = (pending.unanswered() == 0, pending.is_reading);
         let has_waiter = std::mem::take(&mut pending.has_waiter);
-        let invalidations = pending.release_invalidations();
         drop(pending);
-        invalidations.into_iter().for_each(|(route, invalidation)| route.send(invalidation));
+        if let Some(tracker) = to_send {
+            self.process().tasks.spawn(boxed(self.clone().send_tracked_replies(tracker)));
+        }
         match (has_next, is_reading) {
             (false, _) => {}
             (true, true) => {} // `end_reading` writes the replies together with later ones
@@ -249,27 +291,30 @@ impl Connection {
         }
     }
 
-    /// Closes the connection if the client should ask Sentinel for another member, and returns whether it has. Clients of
+    /// Closes the connection if the client should look for another member, and returns whether it has. Clients of
     /// Sentinel recover from a lost connection, but an error ends a worker of Celery.
     fn dismiss_if_cut_off(&self) -> bool {
         let balancer = self.server.store.balancer();
-        let dismisses =
-            balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some() && !balancer.readiness().ready;
+        let finds_others =
+            self.slots.is_some() || balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some();
+        let dismisses = finds_others && !balancer.readiness().ready;
         if dismisses {
             self.disconnect();
         }
         dismisses
     }
 
-    /// Moves replies to the outbox, in the order of the commands, up to the first command that is not complete.
-    fn append_all(&self, pending: &mut Pending) {
+    /// Moves at most `count` replies to the outbox, in the order of the commands, up to the first command that is not complete.
+    fn append(&self, pending: &mut Pending, count: usize) {
+        let mut replies = std::iter::from_fn(|| pending.next()).take(count);
         let mut large = None;
         loop {
+            let follows_large = large.take().is_some();
             self.outbox.append_raw(|out| {
-                if large.take().is_some() {
+                if follows_large {
                     out.put_slice(b"\r\n");
                 }
-                while let Some((reply, protocol)) = pending.next() {
+                for (reply, protocol) in replies.by_ref() {
                     let Some(protocol) = protocol else { continue };
                     match reply {
                         Reply::Bulk(bytes) if bytes.len() > TAIL_COPY_BYTES_MAX => {
@@ -283,7 +328,7 @@ impl Connection {
             });
             match &large {
                 Some(bytes) => self.outbox.append_piece(bytes.clone()),
-                None => return,
+                None => return replies.for_each(drop), // a closed outbox has taken none
             }
         }
     }
@@ -329,6 +374,10 @@ impl Output for Connection {
 
     fn disconnect(&self) {
         self.server.clients.disconnect(self.id);
+    }
+
+    fn is_notified_of(&self, database: usize, key: &[u8]) -> bool {
+        self.slots.as_ref().is_none_or(|slots| database == 0 && slots.notifies_of(key))
     }
 }
 

@@ -1,10 +1,11 @@
 //! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
 
+use crate::monitoring::{Call, Origin, Recorder};
 use crate::resp::reply::{Protocol, Reply};
-use crate::tracking::{HeldInvalidations, Invalidation, Route};
+use crate::tracking::{HeldInvalidations, Invalidation, ReplyKeys, Route, Tracker};
 use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// How a command is executed. All pending commands of a connection are on the same path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -24,11 +25,14 @@ struct ReplySlot {
     /// `None` if the reply is not sent, because of `CLIENT REPLY`.
     protocol: Option<Protocol>,
     reply: Option<Reply>,
+    call: Call,
+    may_write: bool,
+    keys: Option<Box<ReplyKeys>>,
 }
 
 /// Pending commands, and replies that are held until all earlier commands are answered.
 ///
-/// Invariant: the first slot has no reply, except while the caller drains replies by [`Pending::next`].
+/// Invariant: the first slot has no reply, except while the caller or the sender drains replies by [`Pending::next`].
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     /// Sequence number of the command in the first slot.
@@ -41,22 +45,42 @@ pub(crate) struct Pending {
     bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
     share: Share,
-    invalidations: HeldInvalidations,
+    pub(crate) invalidations: HeldInvalidations,
+    /// Set while tracking is on. A task then sends the replies, because they wait for invalidations.
+    pub(crate) tracker: Option<Weak<Tracker>>,
+    /// Whether that task runs.
+    pub(crate) has_sender: bool,
     /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
     pub(crate) is_reading: bool,
     /// Whether the reader waits for a command to complete.
     pub(crate) has_waiter: bool,
     /// Whether no further reply is sent, because the connection is being closed.
     pub(crate) is_muted: bool,
+    /// The connection, for the slow log.
+    pub(crate) origin: Origin,
 }
 
 impl Pending {
     /// Adds a command and returns its sequence number. `path` is `None` if the command needs no execution.
-    pub(crate) fn begin(&mut self, path: Option<Path>, protocol: Option<Protocol>) -> u64 {
-        self.slots.push_back(ReplySlot { protocol, reply: None });
+    pub(crate) fn begin(&mut self, call: Call, path: Option<Path>, protocol: Option<Protocol>) -> u64 {
+        self.slots.push_back(ReplySlot {
+            protocol,
+            reply: None,
+            call,
+            may_write: path.is_some_and(|path| path != Path::Read),
+            keys: None,
+        });
         self.unanswered += 1;
         self.path = path.unwrap_or(self.path);
         self.first + self.slots.len() as u64 - 1
+    }
+
+    /// Records a command that is about to be answered. Does nothing if it already has a reply.
+    pub(crate) fn record(&mut self, number: u64, reply: &Reply, recorder: &mut Recorder<'_>) {
+        if let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| slot.reply.is_none()) {
+            recorder.record(&slot.call, reply, &self.origin);
+            slot.call.forget_words();
+        }
     }
 
     /// Sets the reply of a command. Does nothing if it already has one.
@@ -86,18 +110,26 @@ impl Pending {
         Some((reply, protocol.filter(|_| !self.is_muted)))
     }
 
-    /// Holds an invalidation until the replies to all commands so far are sent. Returns it if they are sent already.
+    /// Holds an invalidation for the replies in flight. Returns it if it is also sent now, because the next reply cannot
+    /// have caused it.
     pub(crate) fn hold(&mut self, route: &Arc<Route>, invalidation: Invalidation) -> Option<Invalidation> {
-        if self.slots.is_empty() {
-            return Some(invalidation);
-        }
-        self.invalidations.push(self.first + self.slots.len() as u64, route, invalidation);
-        None
+        let Some(next) = self.slots.front() else { return Some(invalidation) };
+        let due = (!next.may_write).then(|| invalidation.clone());
+        self.invalidations.push(self.first + self.slots.len() as u64, route, invalidation, due.is_some());
+        due
     }
 
-    /// Removes and returns the invalidations that no longer wait for a reply.
-    pub(crate) fn release_invalidations(&mut self) -> Vec<(Arc<Route>, Invalidation)> {
-        self.invalidations.release(self.first)
+    /// Records the keys of a command that is about to be answered.
+    pub(crate) fn set_keys(&mut self, number: u64, keys: ReplyKeys) {
+        if let Some(slot) = self.slots.get_mut((number - self.first) as usize) {
+            slot.keys = Some(Box::new(keys));
+        }
+    }
+
+    /// Returns the numbers and the keys of the replies that wait for no earlier command.
+    pub(crate) fn take_ready_keys(&mut self) -> Vec<(u64, ReplyKeys)> {
+        let ready = self.slots.iter_mut().take_while(|slot| slot.reply.is_some());
+        (self.first..).zip(ready.map(|slot| slot.keys.take().map(|keys| *keys).unwrap_or_default())).collect()
     }
 
     /// Returns the number of commands whose replies are not sent yet.
@@ -128,7 +160,8 @@ mod tests {
     #[test]
     fn replies_are_sent_in_command_order() {
         let mut pending = Pending::default();
-        let numbers: Vec<u64> = (0..3).map(|_| pending.begin(Some(Path::Queued), Some(Protocol::Resp2))).collect();
+        let numbers: Vec<u64> =
+            (0..3).map(|_| pending.begin(Call::default(), Some(Path::Queued), Some(Protocol::Resp2))).collect();
         pending.answer(numbers[1], Reply::text("abc"));
         pending.answer(numbers[1], Reply::Null);
         assert_eq!((pending.next(), pending.bytes(), pending.unanswered()), (None, 3, 2));
@@ -136,7 +169,7 @@ mod tests {
         assert_eq!(pending.next(), Some((Reply::Int(1), Some(Protocol::Resp2))));
         assert_eq!(pending.next(), Some((Reply::text("abc"), Some(Protocol::Resp2))));
         assert_eq!((pending.next(), pending.bytes()), (None, 0));
-        let last = pending.begin(None, Some(Protocol::Resp3));
+        let last = pending.begin(Call::default(), None, Some(Protocol::Resp3));
         pending.answer(numbers[2], Reply::Int(3));
         pending.answer(last, Reply::Null);
         assert_eq!(pending.next(), Some((Reply::Int(3), Some(Protocol::Resp2))));
@@ -149,7 +182,7 @@ mod tests {
         let paths = [Path::Read, Path::Queued, Path::Alone];
         for (path, allowed) in paths.into_iter().zip([[true, false, false], [false, true, false], [false; 3]]) {
             let mut pending = Pending::default();
-            let number = pending.begin(Some(path), Some(Protocol::Resp2));
+            let number = pending.begin(Call::default(), Some(path), Some(Protocol::Resp2));
             assert_eq!(paths.map(|next| pending.allows(next)), allowed);
             pending.answer(number, Reply::OK);
             assert_eq!(paths.map(|next| pending.allows(next)), [true; 3]);

@@ -144,7 +144,7 @@ impl ShardBatch {
     }
 
     /// Completes all commands with the same error.
-    fn fail(&self, connection: &Connection, failure: &Failure) {
+    fn fail(&self, connection: &Arc<Connection>, failure: &Failure) {
         connection.complete_all(self.rows.iter().flat_map(|row| row.replies(Reply::from_failure(failure))));
     }
 }

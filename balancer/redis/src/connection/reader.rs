@@ -4,23 +4,28 @@
 
 use super::Connection;
 use super::caching::Caching;
-use super::clients::ClientState;
+use super::clients::{ClientState, check_writer};
 use super::dispatch::{Entry, Segment};
 use super::functions::FunctionContext;
+use super::login::Login;
 use super::pending::Path;
 use super::read_ahead::ReadAhead;
 use super::session::{Action, Session};
 use super::{key_counts, waiting, watch};
 use crate::channels::{ChannelCommand, Identity, Subscriptions};
+use crate::cluster::{ClusterSession, Position};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
+use crate::commands::config::{Config, EVENT_FLAGS};
 use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
-use crate::commands::info::{self, Config, ServerInfo};
+use crate::commands::info::{self, ServerInfo};
+use crate::commands::role::Role;
 use crate::executor::Transaction;
+use crate::monitoring::{Call, Origin};
 use crate::resp::parse::{Parser, Request};
 use crate::resp::reply::{Protocol, Reply};
 use crate::script::{self, Preparation};
-use crate::tracking::Settings;
+use crate::tracking::{ReplyKeys, Settings};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT, DATABASES};
 use bytes::{Bytes, BytesMut};
 use shkv_net::intake::{self, FREE_BYTES, Intake};
@@ -63,6 +68,8 @@ pub(crate) struct Reader {
     session: Session,
     /// Commands that are not started yet; none whenever the reader waits for the client.
     segment: Segment,
+    /// The record of the current command, until it has a place among the replies.
+    call: Call,
     /// Bytes of the replies that the reader has produced since the outbox was last below its soft limit.
     replied_bytes: usize,
     /// Bytes of the messages that were started since all commands were last answered.
@@ -73,24 +80,31 @@ pub(crate) struct Reader {
     /// `None` until the first command for subscriptions.
     subscriptions: Option<Subscriptions>,
     caching: Caching,
+    /// Set for a client of Redis Cluster.
+    cluster: Option<ClusterSession>,
 }
 
 impl Reader {
     /// Creates a reader for a connection from which nothing has been read yet.
-    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+    pub(crate) fn new(connection: Arc<Connection>, login: Login, cluster: Option<ClusterSession>) -> Self {
         let mut session = Session::new(connection.process().keyring.clone());
         session.scripts.cache = connection.server.scripts.clone();
+        session.login = login;
+        session.role = if cluster.is_some() { Role::Master } else { connection.server.role() };
+        session.is_cluster = cluster.is_some();
         let segment = Segment::default();
         let reader = Self {
             caching: Caching::new(&connection),
             connection,
             session,
             segment,
+            call: Call::default(),
             replied_bytes: 0,
             published_bytes: 0,
             started_bytes: 0,
             intake: Intake::default(),
             subscriptions: None,
+            cluster,
         };
         reader.share_state();
         reader
@@ -189,9 +203,14 @@ impl Reader {
     ) -> io::Result<bool> {
         let connection = self.connection.clone();
         self.intake.end_turn();
+        self.call.forget_words();
         connection.wait_until_answered().await;
         let caller = (self.caller(), self.session.token_check());
         let unblock = connection.server.clients.block(connection.id);
+        let mut keys = ReplyKeys::default();
+        if self.caching.tracker().is_some() && blocking.command.writes() {
+            blocking.command.each_key(|key| keys.written.extend([key.clone()]));
+        }
         let mut waiting = Box::pin(waiting::wait(
             blocking,
             connection.server.executor.clone(),
@@ -204,8 +223,10 @@ impl Reader {
             tokio::select! { // cancel-safe: bytes that were read are in the buffer
                 biased;
                 reply = &mut waiting => {
-                    self.reply(reply).await;
-                    self.segment.start(&connection).await;
+                    let call = std::mem::take(&mut self.call);
+                    let number = connection.begin([call], Some(Path::Alone), self.session.reply_protocol()).await;
+                    connection.set_keys(number, keys);
+                    connection.complete(number, [reply]);
                     return Ok(true);
                 }
                 () = connection.process().stop.cancelled() => return Ok(false),
@@ -222,6 +243,7 @@ impl Reader {
     async fn process_buffer(&mut self, parser: &mut Parser, buffer: &mut BytesMut) -> ReadOutcome {
         // All commands in the buffer were sent before the libraries are read, so once is enough for them.
         let mut has_libraries = false;
+        let mut is_first = true;
         loop {
             if self.replied_bytes > OUTBOX_BYTES_SOFT || (self.segment.is_full() && buffer.len() > READ_BYTES) {
                 return ReadOutcome::Backpressure;
@@ -247,7 +269,9 @@ impl Reader {
                         None => Ok(()),
                     };
                     let prepared = prepared.inspect_err(|_| self.session.refuse(&words));
-                    prepared.map_or_else(Action::Reply, |()| self.session.next_action(words))
+                    let action = prepared.map_or_else(Action::Reply, |()| self.session.next_action(&words));
+                    self.call = Call::new(words, self.session.caller());
+                    action
                 }
                 Request::TooLarge(bytes) => {
                     self.session.abort_transaction();
@@ -256,12 +280,14 @@ impl Reader {
                     )))
                 }
             };
+            let is_only = std::mem::take(&mut is_first) && buffer.is_empty();
+            let Some(action) = self.adapt(action, is_only) else { return ReadOutcome::Close };
             has_libraries &= !matches!(action, Action::Function(_));
             if matches!(action, Action::Hello | Action::Reset) {
                 self.caching.inbox.pause();
             }
-            if std::mem::take(&mut self.session.has_changed) {
-                self.share_state();
+            if std::mem::take(&mut self.session.has_changed) && !Box::pin(self.apply_change()).await {
+                return ReadOutcome::Close;
             }
             match action {
                 Action::Rows(command) => self.add(Entry::Command(command)).await,
@@ -279,13 +305,41 @@ impl Reader {
         }
     }
 
+    /// See [`ClusterSession::adapt`]. `is_only` is whether the command was the only one in the buffer.
+    #[inline]
+    fn adapt(&mut self, action: Action, is_only: bool) -> Option<Action> {
+        let Some(cluster) = &mut self.cluster else { return Some(action) };
+        let position =
+            if is_only && self.connection.allows(Path::Alone) { Position::Alone } else { Position::InPipeline };
+        cluster.adapt(action, &mut self.session, position)
+    }
+
+    /// Shares a change of the session, after the delay of a password. Returns false if the connection must be closed.
+    async fn apply_change(&mut self) -> bool {
+        if let Some(until) = self.session.login.delayed_until.take() {
+            self.intake.end_turn();
+            let stop = &self.connection.process().stop;
+            if stop.run_until_cancelled(tokio::time::sleep_until(until)).await.is_none() {
+                return false;
+            }
+        }
+        self.share_state();
+        // From now on the listener finds this connection if its password is removed.
+        let passwords = self.session.login.passwords.as_ref();
+        !passwords.zip(self.session.caller()).is_some_and(|(passwords, caller)| passwords.is_removed(caller))
+    }
+
     /// Does what parsing a call of a script needs, and must not do on this thread. An error is the reply to the command.
     async fn prepare(&mut self, preparation: Preparation, has_libraries: &mut bool) -> Result<(), Reply> {
         let (server, options) =
-            (&self.connection.server, self.connection.request_options(&self.caller(), COMMAND_TIMEOUT));
+            (&self.connection.server, self.connection.request_options(&self.caller(), COMMAND_TIMEOUT.get()));
         match preparation {
             Preparation::Libraries => {
-                let context = FunctionContext { executor: &server.executor, options: &options };
+                let context = FunctionContext {
+                    executor: &server.executor,
+                    options: &options,
+                    is_broadcast: self.cluster.is_some(),
+                };
                 server.functions.libraries(&context).await.map(|libraries| {
                     self.session.scripts.libraries = libraries;
                     *has_libraries = true;
@@ -327,6 +381,7 @@ impl Reader {
             self.published_bytes += message.payload.len();
         }
         self.segment.entries.push(entry);
+        self.segment.calls.push(std::mem::take(&mut self.call));
     }
 
     /// Sends a reply after the replies to all earlier commands.
@@ -340,12 +395,14 @@ impl Reader {
         self.segment.start(&self.connection).await;
         self.connection.wait_until_answered().await;
         self.published_bytes = 0;
+        self.call.started = self.call.started.map(|_| Instant::now());
     }
 
     /// Executes a transaction, or a command on the connection, the server or a whole database.
     async fn execute(&mut self, action: Action) {
         let connection = self.connection.clone();
         let server = self.connection.server.clone();
+        self.call.started = Some(Instant::now());
         match action {
             Action::Hello => {
                 let reply = self.server_info().hello();
@@ -357,14 +414,26 @@ impl Reader {
                 let reply = self.track(settings.map(|settings| *settings)).await.err().unwrap_or(Reply::OK);
                 self.reply(reply).await;
             }
-            Action::Client(_) | Action::Info(_) | Action::Wait { .. } => {
+            Action::Cluster(words) => {
+                // `shkv migrate` needs all keys at one member, also while slots move.
+                if matches!(&words[..], [word] if word.eq_ignore_ascii_case(b"STANDALONE")) {
+                    self.session.is_cluster = false;
+                    self.cluster = None;
+                }
+                self.reply(self.cluster.as_ref().map_or(Reply::OK, |it| it.reply(&words, server.tls.is_some()))).await;
+            }
+            Action::Client(_) | Action::Role | Action::Info(_) | Action::SlowLog(_) | Action::Wait { .. } => {
                 let reply = self.report(action).await;
                 self.reply(reply).await;
             }
             Action::Function(words) => {
                 self.finish_earlier().await;
-                let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT);
-                let context = FunctionContext { executor: &server.executor, options: &options };
+                let options = connection.request_options(&self.caller(), crate::MAP_CHANGE_TIMEOUT.get());
+                let context = FunctionContext {
+                    executor: &server.executor,
+                    options: &options,
+                    is_broadcast: self.cluster.is_some(),
+                };
                 let reply = server.functions.run(&words, &context).await.unwrap_or_else(|error| error);
                 self.reply(reply).await;
             }
@@ -379,8 +448,9 @@ impl Reader {
                 }
                 let reply = self.channels(command).await;
                 self.caching.inbox.resume();
-                if let Some(reply) = reply {
-                    self.reply(reply).await;
+                match reply {
+                    Some(reply) => self.reply(reply).await,
+                    None => server.recorder().record(&std::mem::take(&mut self.call), &Reply::OK, &self.origin()),
                 }
             }
             Action::Reset => {
@@ -393,7 +463,7 @@ impl Reader {
             }
             Action::Watch(keys) => {
                 self.finish_earlier().await;
-                let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT);
+                let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT.get());
                 let reply = match watch::read(&server.store, self.session.database, keys, &options).await {
                     Ok(watched) => {
                         self.session.watched.extend(watched);
@@ -424,14 +494,18 @@ impl Reader {
             Action::Database(command) => {
                 self.segment.start(&connection).await;
                 let path = if command.writes() { Path::Alone } else { Path::Read };
-                let first = connection.begin(1, Some(path), self.session.reply_protocol()).await;
+                let mut call = std::mem::take(&mut self.call);
+                call.started = None; // it still waits for earlier commands
+                let first = connection.begin([call], Some(path), self.session.reply_protocol()).await;
                 let (options, database) =
                     (connection.request_options(&self.caller(), command.timeout()), self.session.database);
+                let scope = self.cluster.as_mut().and_then(|cluster| cluster.scope(&command));
                 server.store.process().tasks.clone().spawn(boxed(async move {
                     let replaces_keys = matches!(command, DatabaseCommand::Flush { .. } | DatabaseCommand::Swap(_));
-                    let result = Box::pin(command.run(&server.executor, database, &options)).await;
+                    let result = Box::pin(command.run(&server.executor, database, scope.as_ref(), &options)).await;
                     if replaces_keys && result.is_ok() {
                         server.tracking.flush(); // the feeds report it later
+                        connection.set_keys(first, ReplyKeys { replaces_all: true, ..ReplyKeys::default() });
                     }
                     let reply = result.unwrap_or_else(|failure| Reply::from_failure(&failure));
                     connection.complete(first, [connection.within_budget(reply, 1)]);
@@ -446,7 +520,12 @@ impl Reader {
         match action {
             Action::Reply(reply) => reply,
             Action::Client(words) => self.client(&words).unwrap_or_else(|error| error),
+            Action::Role => self.server_info().role.reply(),
             Action::Info(sections) => self.info(&sections).await,
+            Action::SlowLog(words) => {
+                self.finish_earlier().await;
+                self.connection.within_budget(self.connection.server.slow_log.execute(&words, &self.caller()), 1)
+            }
             Action::Wait { is_for_disk } => {
                 let replicas =
                     Reply::Int(self.connection.server.acknowledging_replicas(DATABASES[self.session.database]));
@@ -462,7 +541,7 @@ impl Reader {
         let caller = self.caller();
         match &settings {
             Some(settings) => self.caching.start(&self.connection, &caller, settings).await?,
-            None => self.caching.stop(),
+            None => self.caching.stop(&self.connection),
         }
         self.segment.tracker = self.caching.tracker().cloned();
         self.session.tracking = settings;
@@ -474,7 +553,7 @@ impl Reader {
     async fn channels(&mut self, command: ChannelCommand) -> Option<Reply> {
         let (connection, identity) = (self.connection.clone(), self.identity());
         let (channels, options) =
-            (&connection.server.channels, connection.request_options(&identity.caller, COMMAND_TIMEOUT));
+            (&connection.server.channels, connection.request_options(&identity.caller, COMMAND_TIMEOUT.get()));
         let subscriptions = self.subscriptions.get_or_insert_with(|| {
             Subscriptions::new(
                 channels.clone(),
@@ -490,9 +569,12 @@ impl Reader {
                 subscriptions.unsubscribe(kind, names).await;
                 None
             }
-            ChannelCommand::Query(query) => {
-                Some(channels.query(&query, &options).await.unwrap_or_else(|failure| Reply::from_failure(&failure)))
-            }
+            ChannelCommand::Query(query) => Some(
+                channels
+                    .query(&query, connection.slots.is_some(), &options)
+                    .await
+                    .unwrap_or_else(|failure| Reply::from_failure(&failure)),
+            ),
         };
         self.session.subscriptions = subscriptions.counts();
         self.share_state();
@@ -516,15 +598,32 @@ impl Reader {
     async fn config(&mut self, config: Config) -> Result<Reply, Failure> {
         self.finish_earlier().await;
         let channels = &self.connection.server.channels;
-        let options = self.connection.request_options(&self.caller(), COMMAND_TIMEOUT);
+        let log = &self.connection.server.slow_log;
+        let options = self.connection.request_options(&self.caller(), COMMAND_TIMEOUT.get());
         match config {
-            Config::Reply(reply) => Ok(reply),
             Config::ResetStats => {
                 self.connection.server.stats.reset();
                 Ok(Reply::OK)
             }
-            Config::GetEventFlags(others) => Ok(info::with_event_flags(others, channels.event_flags(&options).await?)),
-            Config::SetEventFlags(flags) => channels.set_event_flags(flags, &options.caller).await.map(|()| Reply::OK),
+            Config::Get { fixed: mut found, slow_log, has_event_flags, .. } => {
+                for setting in slow_log {
+                    found.push((Reply::text(setting.name()), Reply::Bulk(log.get(setting).to_string().into())));
+                }
+                if has_event_flags {
+                    found.push((Reply::text(EVENT_FLAGS), Reply::Bulk(channels.event_flags(&options).await?.text())));
+                }
+                Ok(Reply::Map(found))
+            }
+            Config::Set { slow_log, event_flags } => {
+                if let Some(flags) = event_flags {
+                    channels.set_event_flags(flags, &options.caller).await?;
+                }
+                for (setting, value) in slow_log {
+                    check_writer(&options.caller, "configure the slow log")?;
+                    log.set(setting, value);
+                }
+                Ok(Reply::OK)
+            }
         }
     }
 
@@ -549,12 +648,17 @@ impl Reader {
         }
     }
 
+    fn origin(&self) -> Origin {
+        Origin { addr: self.connection.peer_addr, name: self.session.name.clone() }
+    }
+
     fn identity(&self) -> Identity {
         Identity { protocol: self.session.protocol, caller: self.caller(), token_check: self.session.token_check() }
     }
 
     /// Copies the state of the session to where other tasks read it.
     fn share_state(&self) {
+        self.connection.pending.lock().origin = self.origin();
         let Session { name, database, protocol, subscriptions, .. } = &self.session;
         let caller = self.session.caller().cloned();
         if let Some(subscribed) = self.subscriptions.as_ref().filter(|_| caller.is_some() && *subscriptions != [0; 3]) {
@@ -573,11 +677,14 @@ impl Reader {
         let server = &self.connection.server;
         ServerInfo {
             build: server.build.clone(),
+            cluster: server.store.routes().map().cluster,
             process_id: platform::process().0,
-            port: server.addr.port(),
+            port: self.cluster.as_ref().map_or(server.addr, |cluster| cluster.reached).port(),
             uptime: server.started.elapsed(),
             clients: server.store.balancer().add_connections(0),
             blocked: server.executor.waiters.count(),
+            role: self.cluster.as_ref().map_or_else(|| self.session.role.clone(), ClusterSession::role),
+            is_cluster: self.cluster.is_some(),
             id: self.connection.id,
             protocol: self.session.protocol,
         }

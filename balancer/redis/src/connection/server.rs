@@ -1,21 +1,27 @@
 //! State that all connections of a listener share.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: for the uptime")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the uptime, and the latency of commands")]
 
 use super::clients::Clients;
 use super::functions::Functions;
+use super::guesses::Guesses;
 use super::key_counts::KeyCounts;
 use super::read_ahead::ReadAheadBudget;
 use super::stats::Stats;
 use crate::channels::Channels;
+use crate::commands::role::Role;
 use crate::executor::Executor;
+use crate::monitoring::{Recorder, SlowLog};
+use crate::passwords::Passwords;
 use crate::script::ScriptCache;
 use crate::tracking::Tracking;
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
 use rand::RngExt;
 use shkv_client::store::Store;
 use shkv_net::platform;
 use shkv_net::tls::WebTls;
-use shkv_proto::message::BuildInfo;
+use shkv_proto::message::{BuildInfo, ListenerKind};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
@@ -47,17 +53,29 @@ pub struct Server {
     pub(crate) started: Instant,
     /// Counters for `INFO`.
     pub(super) stats: Stats,
+    pub(super) slow_log: SlowLog,
     /// Numbers of keys for `INFO`.
     pub(super) key_counts: KeyCounts,
     run_id: OnceLock<String>,
     /// Settings of TLS; `None` if the port accepts plain connections only.
     pub(crate) tls: Option<Arc<WebTls>>,
+    /// The passwords that a closed cluster accepts besides access tokens.
+    pub(crate) passwords: Option<Arc<Passwords>>,
+    pub(super) guesses: Arc<Mutex<Guesses>>,
+    /// Whether only the balancer that Sentinel names reports the role of a master.
+    pub(crate) has_roles: bool,
 }
 
 impl Server {
     /// Creates the state of a listener at `addr`. Without `tls` the port accepts plain connections only.
     #[must_use]
-    pub fn new(store: Store, addr: SocketAddr, tls: Option<Arc<WebTls>>) -> Arc<Self> {
+    pub fn new(
+        store: Store,
+        addr: SocketAddr,
+        tls: Option<Arc<WebTls>>,
+        passwords: Option<Arc<Passwords>>,
+        has_roles: bool,
+    ) -> Arc<Self> {
         let (channels, clients, read_ahead) = (Channels::start(&store), Clients::default(), ReadAheadBudget::default());
         let executor = Executor::new(store.clone(), channels.clone());
         let (build, started) = (BuildInfo::current().build, Instant::now());
@@ -74,10 +92,33 @@ impl Server {
             addr,
             started,
             stats: Stats::default(),
+            slow_log: SlowLog::default(),
             key_counts: KeyCounts::default(),
             run_id: OnceLock::new(),
             tls,
+            passwords,
+            guesses: Arc::default(),
+            has_roles,
         })
+    }
+
+    /// Returns the metrics of its commands.
+    #[must_use]
+    pub fn metrics(&self) -> Box<dyn Collector> {
+        Box::new(self.stats.by_command.clone())
+    }
+
+    /// Returns a recorder of commands that end now.
+    pub(super) fn recorder(&self) -> Recorder<'_> {
+        Recorder::new(&self.stats.by_command, &self.slow_log, Instant::now())
+    }
+
+    /// Returns the role for a new connection.
+    pub(super) fn role(&self) -> Role {
+        let directory = self.store.balancer().directory().get();
+        let other =
+            directory.primary.as_ref().filter(|primary| self.has_roles && primary.process != directory.own.process);
+        other.and_then(|primary| primary.addr(ListenerKind::Redis)).map_or(Role::Master, Role::replica_of)
     }
 
     /// Returns 40 random hexadecimal digits, by which clients notice a restart.

@@ -2,13 +2,17 @@
 //! not execute it.
 
 use super::clients::{check_writer, user_name};
+use super::login::Login;
 use crate::channels::ChannelCommand;
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
+use crate::commands::config::Config;
 use crate::commands::databases::DatabaseCommand;
-use crate::commands::info::{self, Config};
+use crate::commands::info;
+use crate::commands::role::Role;
 use crate::commands::{nested, table};
 use crate::executor::Watched;
+use crate::passwords::has_password;
 use crate::resp::arguments::{not_an_integer, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::{Protocol, Reply};
@@ -16,7 +20,7 @@ use crate::script::{Preparation, ScriptCommand, Scripts};
 use crate::tracking::Settings;
 use crate::{COMMAND_BYTES_MAX, DATABASES};
 use bytes::Bytes;
-use shkv_net::access::{AccessCheck, Keyring, Proof};
+use shkv_net::access::{AccessCheck, Keyring};
 use shkv_proto::access::Caller;
 use shkv_proto::limits::BATCH_OPS_MAX;
 use std::sync::Arc;
@@ -51,6 +55,11 @@ pub(crate) struct Session {
     pub(crate) has_changed: bool,
     /// Whether the connection has closed itself with CLIENT KILL.
     pub(crate) is_killed: bool,
+    /// The connection is closed when it changes.
+    pub(crate) role: Role,
+    /// Whether the client is one of Redis Cluster.
+    pub(crate) is_cluster: bool,
+    pub(crate) login: Login,
     reply_mode: ReplyMode,
     keyring: Option<Arc<Keyring>>,
     /// Identity of the client; `None` before it has authenticated.
@@ -93,6 +102,12 @@ pub(crate) enum Action {
     Hello,
     /// Reply to INFO with these sections.
     Info(Vec<Bytes>),
+    /// Reply to CLUSTER.
+    Cluster(Vec<Bytes>),
+    /// Reply to ROLE.
+    Role,
+    /// Execute SLOWLOG.
+    SlowLog(Vec<Bytes>),
     /// Reply to CLIENT.
     Client(Vec<Bytes>),
     /// Apply these settings of CLIENT TRACKING, or turn it off.
@@ -140,6 +155,9 @@ impl Session {
             tracking: None,
             has_changed: false,
             is_killed: false,
+            role: Role::Master,
+            is_cluster: false,
+            login: Login::default(),
             reply_mode: ReplyMode::On,
             keyring,
             caller: is_open.then_some(Caller::Trusted),
@@ -181,12 +199,12 @@ impl Session {
     }
 
     /// Returns how to execute the next command.
-    pub(crate) fn next_action(&mut self, mut words: Vec<Bytes>) -> Action {
+    pub(crate) fn next_action(&mut self, words: &[Bytes]) -> Action {
         let mut name = [0; COMMAND_NAME_BYTES_MAX];
-        let first = words.remove(0);
+        let (first, words) = words.split_first().expect("a command has a name");
         let name = match name.get_mut(..first.len()) {
             Some(name) => {
-                name.copy_from_slice(&first);
+                name.copy_from_slice(first);
                 name.make_ascii_uppercase();
                 std::str::from_utf8(name).unwrap_or_default()
             }
@@ -205,7 +223,7 @@ impl Session {
         }
         if self.subscriptions != [0; 3]
             && self.protocol == Protocol::Resp2
-            && let Some(reply) = ChannelCommand::reply_while_subscribed(name, &first, &words)
+            && let Some(reply) = ChannelCommand::reply_while_subscribed(name, first, words)
         {
             return Action::Reply(reply);
         }
@@ -217,29 +235,29 @@ impl Session {
             return Action::Reply(Reply::from_failure(&failure));
         }
         if self.txn.is_some() && !["EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"].contains(&name) {
-            return Action::Reply(self.queue(name, &first, &words));
+            return Action::Reply(self.queue(name, first, words));
         }
-        match Command::parse(name, &words) {
+        match Command::parse(name, words) {
             Ok(Some(command)) => return Action::Rows(command),
             Ok(None) => {}
             Err(reply) => return Action::Reply(reply),
         }
-        match ScriptCommand::parse(name, &words, &self.scripts) {
+        match ScriptCommand::parse(name, words, &self.scripts) {
             Ok(Some(ScriptCommand::Call(call))) => return Action::Rows(Command::Script(call)),
             Ok(None) => {}
             Ok(Some(ScriptCommand::Reply(reply))) | Err(reply) => return Action::Reply(reply),
         }
-        match BlockingCommand::parse(name, &words) {
+        match BlockingCommand::parse(name, words) {
             Ok(Some(blocking)) => return Action::Block(blocking),
             Ok(None) => {}
             Err(reply) => return Action::Reply(reply),
         }
-        match DatabaseCommand::parse(name, &words) {
+        match DatabaseCommand::parse(name, words) {
             Ok(Some(command)) => Action::Database(command),
-            Ok(None) => match ChannelCommand::parse(name, &words) {
+            Ok(None) => match ChannelCommand::parse(name, words) {
                 Ok(Some(command)) => Action::Channels(command),
                 Ok(None) => {
-                    let action = self.connection_command(name, &first, words);
+                    let action = self.connection_command(name, first, words.to_vec());
                     self.has_changed |= ["AUTH", "CLIENT", "HELLO", "RESET", "SELECT"].contains(&name);
                     action
                 }
@@ -372,6 +390,7 @@ impl Session {
             },
             ("SELECT", [number]) => match integer(number) {
                 None => Action::Reply(not_an_integer()),
+                Some(1..) if self.is_cluster => error("SELECT is not allowed in cluster mode"),
                 Some(number) => match usize::try_from(number).ok().filter(|number| *number < DATABASES.len()) {
                     None => error("DB index is out of range"),
                     Some(number) => {
@@ -410,7 +429,13 @@ impl Session {
             }
             ("CLIENT", _) => Action::Client(words),
             ("RESET", []) => {
-                *self = Self { scripts: self.scripts.clone(), ..Self::new(self.keyring.take()) };
+                *self = Self {
+                    scripts: self.scripts.clone(),
+                    role: self.role.clone(),
+                    is_cluster: self.is_cluster,
+                    login: std::mem::take(&mut self.login),
+                    ..Self::new(self.keyring.take())
+                };
                 Action::Reset
             }
             ("QUIT", _) => Action::Close,
@@ -418,17 +443,14 @@ impl Session {
                 Action::Reply(nested::keys_of(words))
             }
             ("COMMAND", _) => Action::Reply(table::command(&words)),
-            ("CONFIG", _) => info::config(&words).map_or_else(Action::Reply, Action::Config),
-            ("ACL" | "LATENCY" | "SLOWLOG", _) => {
-                Action::Reply(info::monitoring(name, &words, user_name(self.caller())))
-            }
+            ("CONFIG", _) => Config::parse(&words).map_or_else(Action::Reply, Action::Config),
+            ("SLOWLOG", _) => Action::SlowLog(words),
+            ("ACL" | "LATENCY", _) => Action::Reply(info::monitoring(name, &words, user_name(self.caller()))),
             // Every acknowledged write is on disk.
             ("LASTSAVE", []) => Action::Reply(Reply::Int(shkv_net::platform::unix_time().as_secs() as i64)),
             ("FUNCTION", _) => Action::Function(words),
             ("INFO", _) => Action::Info(words),
-            ("ROLE", []) => {
-                Action::Reply(Reply::Array(vec![Reply::text("master"), Reply::Int(0), Reply::Array(vec![])]))
-            }
+            ("ROLE", []) => Action::Role,
             ("READONLY" | "READWRITE", []) => Action::Reply(Reply::OK),
             ("WAIT" | "WAITAOF", [counts @ .., timeout]) if counts.len() == 1 + usize::from(name == "WAITAOF") => {
                 match integer(timeout).filter(|_| counts.iter().all(|count| integer(count) >= Some(0))) {
@@ -437,8 +459,10 @@ impl Session {
                     None => Action::Reply(not_an_integer()),
                 }
             }
+            ("ASKING", []) if self.is_cluster => Action::Reply(Reply::OK),
+            ("CLUSTER", _) if self.is_cluster => Action::Cluster(words),
             // Some clients use the cluster protocol unless they receive this error.
-            ("CLUSTER", _) => error("This instance has cluster support disabled"),
+            ("ASKING" | "CLUSTER", _) => error("This instance has cluster support disabled"),
             _ if is_connection_command(name) => Action::Reply(wrong_argument_count(name)),
             _ => Action::Reply(table::unknown_command(first, &words)),
         }
@@ -451,27 +475,18 @@ impl Session {
     }
 
     fn authenticate(&mut self, password: &Bytes) -> Result<(), Reply> {
+        if self.login.is_ignored {
+            return Ok(());
+        }
         let Some(keyring) = &self.keyring else {
             let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
             return Err(Reply::error(text));
         };
-        match keyring.verify(&String::from_utf8_lossy(password)) {
-            Ok(proof) => {
-                let caller = match proof {
-                    Proof::Token(grant, _) => Caller::Token(grant),
-                    Proof::Member(_) | Proof::Encrypted | Proof::Nothing => Caller::Trusted, // none of these is a token
-                };
-                self.token_check = Some(keyring.access_check(caller.clone()));
-                self.caller = Some(caller);
-                Ok(())
-            }
-            Err(error) => {
-                if let Some(not_logged) = keyring.count_refusal() {
-                    tracing::warn!(target: "shkv::audit", %error, untold = not_logged, "refused a Redis client");
-                }
-                Err(Reply::Error(format!("WRONGPASS {error}")))
-            }
-        }
+        let caller = self.login.check(keyring, password)?;
+        // A password does not depend on the cluster's secret, so it survives a change of that.
+        self.token_check = (!has_password(&caller)).then(|| keyring.access_check(caller.clone()));
+        self.caller = Some(caller);
+        Ok(())
     }
 
     /// Applies HELLO. Changes neither protocol version nor name if an argument is invalid.
@@ -567,7 +582,7 @@ fn stateless_reply(name: &str, words: &[Bytes]) -> Option<Reply> {
         ("PING", []) => Reply::Simple("PONG"),
         ("PING" | "ECHO", [word]) => Reply::Bulk(word.clone()),
         ("TIME", []) => {
-            let now = shkv_net::platform::unix_time();
+            let now = shkv_net::agreed_time::now();
             let part = |number: u64| Reply::Bulk(number.to_string().into());
             Reply::Array(vec![part(now.as_secs()), part(now.subsec_micros().into())])
         }
@@ -582,7 +597,7 @@ mod tests {
     use shkv_proto::access::{AccessId, Grant, Right, Rights};
 
     fn action_of(session: &mut Session, line: &str) -> Action {
-        session.next_action(line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect())
+        session.next_action(&Vec::from_iter(line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes()))))
     }
 
     fn reply_to(session: &mut Session, line: &str) -> String {

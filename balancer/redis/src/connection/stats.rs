@@ -1,9 +1,11 @@
 //! The counters of a listener that INFO reports, and the memory of the process.
 
 use crate::commands::info::Usage;
+use crate::monitoring::CommandCounters;
 use crate::resp::reply::Reply;
 use parking_lot::Mutex;
 use shkv_net::platform;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ pub(crate) struct Stats {
     hits: AtomicU64,
     misses: AtomicU64,
     rate: Mutex<Rate>,
+    pub(super) by_command: Arc<CommandCounters>,
 }
 
 /// The last measurement of the rate of commands.
@@ -54,6 +57,7 @@ impl Stats {
             counter.store(0, Ordering::Relaxed);
         }
         self.rate.lock().commands = 0;
+        self.by_command.reset();
     }
 
     /// Returns the current figures. The rate of commands is the average since an earlier call.
@@ -75,6 +79,7 @@ impl Stats {
             commands_per_second: rate.per_second,
             hits: self.hits.load(Ordering::Relaxed),
             misses: self.misses.load(Ordering::Relaxed),
+            report: self.by_command.report(),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Waits for the reply to a blocking command. Writes through this balancer wake the client; it polls to notice other writes.
+//! Waits for the reply to a blocking command. Writes through this balancer wake the client, and a watch of its keys
+//! reports the others. It also polls, because an attempt can fail, and a watch can hang at a leader that is cut off.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: polls until a timeout")]
 
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 /// Initial delay before the keys are polled again; it doubles with each poll.
 const POLL_DELAY_MIN: Duration = Duration::from_millis(20);
-/// Maximum delay between polls. An item that was written through another balancer or another protocol is noticed at the next poll.
+/// Maximum delay between polls.
 const POLL_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Removes a waiter when the client's future is dropped.
@@ -44,8 +45,14 @@ pub(crate) async fn wait(
     let ((keys, kind), timed_out, (reply_to, mut reply)) =
         (blocking.awaited(), blocking.timed_out(), oneshot::channel());
     let transaction = Transaction::of(database, blocking.into_first_attempt());
-    let ticket =
-        executor.add_waiter(Waiter { transaction, caller, token_check: token_check.clone(), keys, kind, reply_to });
+    let ticket = executor.add_waiter(Waiter {
+        transaction,
+        caller,
+        token_check: token_check.clone(),
+        keys: keys.clone(),
+        kind,
+        reply_to,
+    });
     let _guard = WaiterGuard { executor: &executor, ticket };
     let mut delay = POLL_DELAY_MIN;
     let (reply, instead_of_null) = loop {
@@ -64,6 +71,7 @@ pub(crate) async fn wait(
             executor.expire_waiter(ticket);
             break (reply.await, if is_revoked { not_authenticated() } else { timed_out });
         }
+        executor.watch_awaited(database, &keys); // only now, so that a busy queue needs no watch
         executor.poll_waiter(ticket);
         delay = (delay * 2).min(POLL_DELAY_MAX);
     };

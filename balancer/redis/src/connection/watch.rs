@@ -9,6 +9,7 @@ use bytes::Bytes;
 use shkv_client::change_stream::Source;
 use shkv_client::connection::{RequestOptions, RowRead};
 use shkv_client::store::Store;
+use shkv_net::distance::PeerTime;
 use shkv_proto::message::{Changes, Consistency, Failure};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ const SEARCHED_KEYS_MAX: usize = 32;
 /// Maximum number of requests for one key.
 const SEARCH_REQUESTS_MAX: usize = 8;
 /// Timeout of one request.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+const SEARCH_TIMEOUT: PeerTime = PeerTime::new(Duration::from_secs(1), 8);
 
 /// Reads the versions of rows.
 pub(crate) async fn read(
@@ -54,7 +55,7 @@ pub(crate) async fn was_created(store: &Store, watched: &[Watched]) -> bool {
             *read_at
         } else {
             // The database may have been created since, also at another balancer.
-            let resolved = names::resolve(store, *database, &RequestOptions::within(SEARCH_TIMEOUT)).await;
+            let resolved = names::resolve(store, *database, &RequestOptions::within(SEARCH_TIMEOUT.get())).await;
             let keyspace = resolved.ok()?.keyspace?;
             (keyspace, current_shard(keyspace)?, 0)
         };
@@ -65,7 +66,7 @@ pub(crate) async fn was_created(store: &Store, watched: &[Watched]) -> bool {
             }
             let (start, end, consistency) = (key.to_vec(), Some([&key[..], &[0]].concat()), Consistency::Linearizable);
             let changes = Changes { keyspace, start, end, after: Some(after), wait: false, bytes_max: 1, consistency };
-            let Ok(page) = store.changes(shard, changes, SEARCH_TIMEOUT).await else {
+            let Ok(page) = store.changes(shard, changes, SEARCH_TIMEOUT.get()).await else {
                 return is_replaced().then_some(());
             };
             if page.is_over

@@ -4,6 +4,7 @@ use super::Executor;
 use super::deadline::Deadline;
 use super::heavy::Heavy;
 use super::memory::Reservation;
+use super::shard_clocks::ShardClocks;
 use super::shared_commits::can_share;
 use super::transaction::{Committed, Request};
 use crate::channels::ChannelCommand;
@@ -24,7 +25,8 @@ use bytes::Bytes;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
-use shkv_net::platform;
+use shkv_net::distance::PeerTime;
+use shkv_net::{agreed_time, platform};
 use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX};
@@ -36,7 +38,7 @@ use tokio::time::Instant;
 /// Maximum total size of the rows and pages that a round reads, in bytes.
 const READ_BYTES_MAX: usize = 64 << 20;
 /// Minimum timeout of a request. A write that starts just before the deadline would otherwise have an unknown outcome.
-const REQUEST_TIME_MIN: Duration = Duration::from_millis(300);
+const REQUEST_TIME_MIN: PeerTime = PeerTime::new(Duration::from_millis(300), 4);
 /// Number of keys up to which DEL and MSET are atomic, if the feature level allows large batches.
 const ATOMIC_KEYS_MAX: usize = 100_000;
 /// Minimum size of a value for which a write sends only the changed part.
@@ -66,8 +68,7 @@ pub(super) struct Access<'a> {
     read_bytes: usize,
     /// Exceeds [`READ_BYTES_MAX`] by the size of the rows that were read in case a script needs them.
     read_bytes_max: usize,
-    /// Whether a shard has reported its time.
-    has_time: bool,
+    pub(super) clocks: ShardClocks,
     /// Whether the next read must return the rows of one moment, because no commit will check them.
     pub(super) reads_atomically: bool,
 }
@@ -83,7 +84,7 @@ impl<'a> Access<'a> {
     ) -> Result<Self, Failure> {
         let database = first.transaction.database;
         let options =
-            RequestOptions { deadline: request_deadline(deadline, REQUEST_TIME_MIN), ..first.options.clone() };
+            RequestOptions { deadline: request_deadline(deadline, REQUEST_TIME_MIN.get()), ..first.options.clone() };
         let resolved = names::resolve(&executor.store, database, &options).await?;
         Ok(Self {
             executor,
@@ -95,7 +96,7 @@ impl<'a> Access<'a> {
             resolved,
             read_bytes: 0,
             read_bytes_max: READ_BYTES_MAX,
-            has_time: false,
+            clocks: ShardClocks::default(),
             reads_atomically: false,
         })
     }
@@ -108,13 +109,13 @@ impl<'a> Access<'a> {
     pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
         self.heavy.set(rows, self.read_bytes + bytes);
         self.deadline.allow_size(rows, self.read_bytes + bytes);
-        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN);
+        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN.get());
     }
 
     /// Moves the deadline by the time of the evaluations.
     pub(super) fn set_worked(&mut self, worked: Duration) {
         self.deadline.worked = worked;
-        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN);
+        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN.get());
     }
 
     /// Reserves memory for the rows that were read, and for `bytes` more.
@@ -124,7 +125,7 @@ impl<'a> Access<'a> {
 
     /// Returns the first of the microseconds of `count` transactions.
     pub(super) fn draw_time(&self, shard_ms: u64, count: usize) -> u64 {
-        self.executor.clock.draw(shard_ms, platform::unix_time().as_micros() as u64, count)
+        self.executor.clock.draw(shard_ms, agreed_time::now().as_micros() as u64, count)
     }
 
     /// Returns the options for hidden rows. The right to a collection's key includes its pages.
@@ -136,6 +137,9 @@ impl<'a> Access<'a> {
     async fn create(&mut self) -> Result<KeyspaceId, Failure> {
         if self.resolved.keyspace.is_none() {
             let store = &self.executor.store;
+            let extra_time = crate::MAP_CHANGE_TIMEOUT.get().saturating_sub(crate::COMMAND_TIMEOUT.get());
+            self.deadline.due += extra_time;
+            self.options.deadline += extra_time;
             Box::pin(names::create(store, self.database, &self.options)).await?;
             self.resolved = names::resolve(store, self.database, &self.options).await?;
             self.options = self.resolved.guard(self.options.clone());
@@ -164,7 +168,7 @@ impl<'a> Access<'a> {
                 for op in &ops {
                     self.options.caller.check_key(self.resolved.routes.map(), keyspace, op.key(), true)?;
                 }
-                self.send_batch(keyspace, &ops, REQUEST_TIME_MIN).await?;
+                self.send_batch(keyspace, &ops, REQUEST_TIME_MIN.get()).await?;
                 vec![Reply::OK; count]
             }
             Command::Remove { keys } if count == 1 && keys.len() > 1 => {
@@ -306,9 +310,13 @@ impl<'a> Access<'a> {
     async fn read(&mut self, keys: &[Bytes], rows: &mut RowSet) -> Result<(), Failure> {
         self.memory.cover(self.read_bytes + (rows.states.len() + keys.len()) * ROW_STATE_BYTES)?;
         self.allow_size(rows.states.len() + keys.len(), 0);
-        for (key, read) in keys.iter().zip(self.read_each(keys, self.options.clone()).await?) {
+        let began = platform::boot_time();
+        let reads = self.read_each(keys, self.options.clone()).await?;
+        let boot_times = began..platform::boot_time();
+        for (key, read) in keys.iter().zip(reads) {
             if let Some(RowRead { now: now @ 1.., .. }) = read {
-                rows.now = if std::mem::replace(&mut self.has_time, true) { rows.now.max(now) } else { now };
+                rows.now = if self.clocks.has_time() { rows.now.max(now) } else { now };
+                self.clocks.record(now, &boot_times);
             }
             let revision = read.as_ref().map(|read| read.revision).filter(|_| rows.footprint.is_some());
             rows.load(key.clone(), read.and_then(stored_row));
@@ -367,9 +375,11 @@ impl<'a> Access<'a> {
     async fn list(&self, listing: &Listing) -> Result<Reply, Failure> {
         let Executor { store, cursors, channels, .. } = self.executor;
         match listing {
-            Listing::Keys(listing) => keys::list(listing.clone(), store, cursors, self.database, &self.options).await,
+            Listing::Keys(listing) => {
+                keys::list(listing.clone(), store, cursors, self.database, None, &self.options).await
+            }
             Listing::Channels(words) => match ChannelCommand::parse("PUBSUB", words) {
-                Ok(Some(ChannelCommand::Query(query))) => channels.query(&query, &self.options).await,
+                Ok(Some(ChannelCommand::Query(query))) => channels.query(&query, false, &self.options).await,
                 Ok(_) => unreachable!("PUBSUB is a query"),
                 Err(reply) => Ok(reply),
             },
@@ -427,7 +437,7 @@ impl<'a> Access<'a> {
         let values = rows.states.values().filter(|state| state.is_written).filter_map(|state| state.row.as_ref());
         let bytes = values.map(|row| &row.value).chain(hidden.values().flatten()).map(Bytes::len).sum();
         self.allow_size(rows.states.len() + hidden.len(), bytes);
-        let time_min = REQUEST_TIME_MIN + time_for_size(rows.states.len() + hidden.len(), bytes) / 2;
+        let time_min = REQUEST_TIME_MIN.get() + time_for_size(rows.states.len() + hidden.len(), bytes) / 2;
         self.options.deadline = request_deadline(self.deadline, time_min);
         let states: Vec<(&Bytes, &RowState)> =
             rows.states.iter().filter(|(_, state)| state.is_read || state.is_written).collect();
@@ -538,7 +548,7 @@ impl<'a> Access<'a> {
         // Redis has no versions, so the revisions of further shards are not worth a wait.
         let ends_at_decision = only_shard.is_none() && store.has(Feature::EarlyResponses);
         // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
-        let is_small_transaction = only_shard.is_none() && can_share(ops);
+        let is_small_transaction = only_shard.is_none() && can_share(ops) && ops.iter().any(Op::is_write);
         let batch_kind = if ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
         let mut options = RequestOptions { batch_kind, yields_to_locks: is_small_transaction, ..self.trusted() };
         if is_small_transaction {

@@ -72,6 +72,7 @@ pub(super) async fn evaluate(
             requests = &requests[..pass.outcomes.len()];
         }
         if rows.needed_capacity <= rows.capacity && !rows.is_incomplete() {
+            access.clocks.check(rows)?;
             let Some(text) = rows.abort.take() else {
                 access.reserve(rows, pass.bytes)?;
                 return Ok(Evaluated::Complete(pass.outcomes));
@@ -96,7 +97,7 @@ pub(super) async fn evaluate(
 }
 
 fn too_long() -> Failure {
-    let time = COMMAND_TIMEOUT + EXTRA_TIME_MAX;
+    let time = COMMAND_TIMEOUT.get() + EXTRA_TIME_MAX;
     Failure::refusal(RefusalCode::BatchLimits, format!("the command needs more than {time:?}; nothing was written"))
 }
 
@@ -165,7 +166,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
         let mut committed = Committed { replies: Vec::with_capacity(commands.len()), ..Committed::default() };
         let bytes_before = pass.bytes;
         let scripts = commands.iter().filter(|command| matches!(command, Command::Script(_))).count();
-        let time_for_commands = COMMAND_TIMEOUT + time_for_size(commands.len() + scripts * SCRIPT_COMMANDS, 0);
+        let time_for_commands = COMMAND_TIMEOUT.get() + time_for_size(commands.len() + scripts * SCRIPT_COMMANDS, 0);
         for command in commands {
             // Without this, a MULTI block of slow commands would occupy its thread for hours.
             let time_max = || time_for_commands + rows.time_for_size();

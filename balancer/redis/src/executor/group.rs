@@ -24,6 +24,7 @@ use crate::storage::names::Resolved;
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Pages;
 use bytes::Bytes;
+use shkv_net::agreed_time;
 use shkv_net::platform::{self, jitter};
 use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
@@ -207,7 +208,7 @@ impl Group {
 
     /// Returns the time by which the batch is ordered among those of other balancers.
     fn due(&self) -> Instant {
-        self.requests[0].options.deadline.min(self.started + COMMAND_TIMEOUT)
+        self.requests[0].options.deadline.min(self.started + COMMAND_TIMEOUT.get())
     }
 
     /// Finishes a request, unless it has another part.
@@ -220,7 +221,7 @@ impl Group {
                 (request.on_done)(outcome);
             }
             None => {
-                request.deadline = Deadline::new(Instant::now() + COMMAND_TIMEOUT);
+                request.deadline = Deadline::new(Instant::now() + COMMAND_TIMEOUT.get());
                 self.delay_followers(&request, request.deadline.due.saturating_duration_since(deadline.due));
                 self.requests.insert(index, request);
             }
@@ -279,7 +280,13 @@ impl Group {
             self.finish(index, Ok(None));
             return Ok(());
         }
-        access.reads_atomically = requests.iter().any(|request| request.transaction.is_read_of_several_keys());
+        // Blocks that only read are validated like MGET, so writers cannot make them start again.
+        let reads_blocks = requests.iter().all(|request| !request.transaction.writes())
+            && requests.iter().any(|request| request.transaction.needs_snapshot())
+            && first_script(requests).is_none()
+            && executor.store.has(Feature::AtomicReads);
+        access.reads_atomically =
+            reads_blocks || requests.iter().any(|request| request.transaction.is_read_of_several_keys());
         if let Some(committed) = access.read_strings(requests).await? {
             self.finish_all(vec![Some(committed)], access.deadline(), std::iter::empty());
             return Ok(());
@@ -299,7 +306,7 @@ impl Group {
             Box::pin(access.touch(&key)).await;
         }
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
-        let mut rows = RowSet::new(platform::unix_time().as_millis() as u64, 0, pages);
+        let mut rows = RowSet::new(agreed_time::now_ms(), 0, pages);
         rows.database = database;
         rows.is_flat_only = !executor.store.has(Feature::Trees);
         rows.dumps_released_format = !executor.store.has(Feature::CollectionDumps);
@@ -342,7 +349,8 @@ impl Group {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
         }
         // Rows that a command has not named, as with the patterns of SORT, were read later than the others.
-        let needs_snapshot = requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot())
+        let needs_snapshot = (!reads_blocks
+            && requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot()))
             || rows.states.iter().any(|(key, state)| state.is_read && keys.binary_search(key).is_err());
         let observer = only_writer(&requests[..outcomes.len()]);
         let mut version = None;

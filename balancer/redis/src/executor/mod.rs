@@ -30,6 +30,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits: ends requests that wait too long")]
 
+mod awaited_keys;
 mod clock;
 mod commit;
 mod contention;
@@ -41,6 +42,7 @@ mod heavy;
 mod memory;
 mod parts;
 mod queues;
+mod shard_clocks;
 mod shared_commits;
 pub(crate) mod sweep;
 mod transaction;
@@ -90,6 +92,7 @@ pub(crate) struct Executor {
     pub(crate) waiters: Waiters,
     /// Keys whose changes have bypassed the queues.
     pub(crate) direct_changes: DirectChanges,
+    awaited_keys: awaited_keys::AwaitedKeys,
     queues: Queues,
     shared_commits: SharedCommits,
     cache: Arc<PageCache>,
@@ -112,6 +115,7 @@ impl Executor {
             cursors: Cursors::default(),
             waiters: Waiters::default(),
             direct_changes: DirectChanges::default(),
+            awaited_keys: awaited_keys::AwaitedKeys::default(),
             queues: Queues::default(),
             shared_commits: SharedCommits::new(),
             cache: Arc::default(),

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of requests in a batch.
-const BATCH_REQUESTS_MAX: usize = 1_024;
+const BATCH_REQUESTS_MAX: usize = 4_096;
 /// Number of keys from which a batch takes no further request.
-const BATCH_KEYS_MAX: usize = 2_000;
+const BATCH_KEYS_MAX: usize = 4_100;
 /// Maximum difference between the deadlines in a batch. A batch works until its latest deadline.
 const DEADLINE_SPREAD_MAX: Duration = Duration::from_millis(250);
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
-use shkv_net::platform;
+use shkv_net::{agreed_time, platform};
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Failure, Scan};
 use shkv_proto::{KeyspaceId, keys};
@@ -219,7 +219,7 @@ impl Sweep<'_> {
         let keys: Vec<Bytes> = owners.iter().map(|row| row.value.clone()).collect();
         let mut is_unused = vec![false; keys.len()];
         let mut expired = Vec::new();
-        let now = platform::unix_time().as_millis() as u64;
+        let now = agreed_time::now_ms();
         store
             .get_many(self.keyspace, &keys, false, &options(), &mut |index, read| {
                 let used = read.row.as_ref().and_then(|row| Tree::id_in(&tree_in(&row.value)?));

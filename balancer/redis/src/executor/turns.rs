@@ -15,6 +15,7 @@ use rand::RngExt;
 use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
+use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
@@ -37,13 +38,13 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time after its last write for which a balancer polls.
 const POLL_TIME: Duration = Duration::from_secs(30);
 /// Time after which the other balancers have noticed a claim, and their writes in flight have ended.
-const NOTICE_TIME: Duration = Duration::from_millis(75);
+const NOTICE_TIME: PeerTime = PeerTime::new(Duration::from_millis(75), 2);
 /// Interval at which a claim is renewed, and timeout of all requests.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time to live of a claim, in milliseconds. It bounds the delay of others after a balancer has crashed.
-const CLAIM_TTL_MS: u64 = 1_500;
+const RENEWAL_INTERVAL: PeerTime = PeerTime::new(Duration::from_millis(500), 4);
+/// Time to live of a claim. It bounds the delay of others after a balancer has crashed.
+const CLAIM_TTL: PeerTime = PeerTime::new(Duration::from_millis(1_500), 12);
 /// Timeout of the creation of the keyspace.
-const CREATION_TIMEOUT: Duration = Duration::from_secs(2);
+const CREATION_TIMEOUT: PeerTime = PeerTime::new(Duration::from_secs(2), 16);
 
 /// The claims of the other balancers.
 #[derive(Debug)]
@@ -119,8 +120,8 @@ impl Turns {
                 tracing::debug!(%failure, "cannot claim contended keys");
             }
         }));
-        if let Ok(Ok(())) = timeout(RENEWAL_INTERVAL, is_written).await {
-            sleep(NOTICE_TIME).await;
+        if let Ok(Ok(())) = timeout(RENEWAL_INTERVAL.get(), is_written).await {
+            sleep(NOTICE_TIME.get()).await;
         }
         Claim { _ends: ends }
     }
@@ -154,7 +155,7 @@ impl Turns {
 
     /// Returns the claims of other balancers in the first page of rows, which has those that are due first.
     async fn read(&self, store: &Store, keyspace: KeyspaceId) -> Result<BTreeMap<u64, u64>, Failure> {
-        let options = RequestOptions::within(RENEWAL_INTERVAL);
+        let options = RequestOptions::within(RENEWAL_INTERVAL.get());
         let mut claimed = BTreeMap::new();
         for row in store.scan(&Scan::range(keyspace, vec![], None), None, &options).await?.rows {
             let ([due_us, balancer, _], []) = row.key.as_chunks::<8>() else { continue };
@@ -183,10 +184,10 @@ impl ClaimRow {
     /// Writes and renews the row until the sender of `ended` is dropped, and then deletes it.
     async fn keep(self, written: oneshot::Sender<()>, mut ended: oneshot::Receiver<()>) -> Result<(), Failure> {
         let Self { store, key, value } = self;
-        let options = || RequestOptions::within(RENEWAL_INTERVAL);
+        let options = || RequestOptions::within(RENEWAL_INTERVAL.get());
         let keyspace =
-            store.ensure_hashed(KEYSPACE, 1, REPLICAS_DEFAULT, &RequestOptions::within(CREATION_TIMEOUT)).await?;
-        let expiry = Expiry::After { ms: CLAIM_TTL_MS };
+            store.ensure_hashed(KEYSPACE, 1, REPLICAS_DEFAULT, &RequestOptions::within(CREATION_TIMEOUT.get())).await?;
+        let expiry = Expiry::After { ms: CLAIM_TTL.get().as_millis() as u64 };
         let put = [Op::PutUntil { key: key.clone(), value, condition: Check::Always, expiry }];
         let mut written = Some(written);
         loop {
@@ -194,7 +195,7 @@ impl ClaimRow {
                 Ok(_) => drop(written.take().map(|written| written.send(()))),
                 Err(failure) => tracing::debug!(%failure, "cannot write a claim of contended keys"),
             }
-            if timeout(RENEWAL_INTERVAL, &mut ended).await.is_ok() {
+            if timeout(RENEWAL_INTERVAL.get(), &mut ended).await.is_ok() {
                 return store.delete(keyspace, &key, Condition::Always, &options()).await.map(drop);
             }
         }

@@ -71,6 +71,11 @@ impl Waiters {
     pub(crate) fn count(&self) -> usize {
         self.0.lock().by_ticket.len()
     }
+
+    /// Returns whether a client blocks for a key.
+    pub(super) fn has(&self, key: u64) -> bool {
+        self.0.lock().waiting_for(key).next().is_some()
+    }
 }
 
 impl Waiter {
@@ -105,7 +110,7 @@ impl WaiterTable {
             }
             Attempt::Running { .. } | Attempt::Outdated | Attempt::Last => return None,
         }
-        let options = RequestOptions { caller: waiter.caller.clone(), ..RequestOptions::within(COMMAND_TIMEOUT) };
+        let options = RequestOptions { caller: waiter.caller.clone(), ..RequestOptions::within(COMMAND_TIMEOUT.get()) };
         let executor = executor.clone();
         let on_done = move |outcome| executor.finish_attempt(ticket, outcome);
         Some(Request { is_attempt: true, ..Request::new(waiter.transaction.clone(), options, on_done) })
@@ -124,7 +129,7 @@ impl Executor {
         ticket
     }
 
-    /// Looks for items that were written through another balancer. Of the clients that compete for the items of a key, only the first one
+    /// Looks for items that no watch has reported. Of the clients that compete for the items of a key, only the first one
     /// does that.
     pub(crate) fn poll_waiter(self: &Arc<Self>, ticket: u64) {
         let mut table = self.waiters.0.lock();

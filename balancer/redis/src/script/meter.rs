@@ -8,6 +8,10 @@ use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Processor time of an evaluation on a blocking thread. In a development build, the libraries that are written in Rust
+/// are not optimised, and scripts that are far below the limit of a release would exceed it.
+const TIME_MAX: Duration = Duration::from_secs(if cfg!(debug_assertions) { 8 } else { 2 });
+
 /// Limits of an evaluation. A step is about the work of one Lua instruction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Budget {
@@ -37,7 +41,7 @@ impl Budget {
             Capacity::Thread | Capacity::Large => Self {
                 steps: 500_000_000,
                 speculative_steps: 2_000_000,
-                time: Duration::from_secs(2),
+                time: TIME_MAX,
                 memory_bytes: capacity.memory_bytes(),
             },
         }

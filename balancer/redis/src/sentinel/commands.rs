@@ -12,14 +12,41 @@ use crate::resp::reply::{Protocol, Reply};
 use bytes::Bytes;
 use shkv_net::addr;
 use shkv_net::directory::Directory;
+use shkv_net::distance::PeerTime;
 use shkv_proto::message::ListenerKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Time for which a query waits for the next primary. That covers an election, and is below the timeouts of most clients.
-const PRIMARY_WAIT_MAX: Duration = Duration::from_millis(800);
+const PRIMARY_WAIT_MAX: PeerTime = PeerTime::new(Duration::from_millis(800), 6);
 /// Maximum length of a name that an error repeats.
 const SHOWN_BYTES_MAX: usize = 64;
+/// Time after its start in which a balancer lets queries wait although it is not ready.
+const START_TIME: Duration = Duration::from_secs(2);
+
+/// Returns a directory with a ready primary, after a short wait if an election or a start may bring one.
+pub(super) async fn directory_with_primary(server: &Server) -> Option<Arc<Directory>> {
+    let balancer = server.store.balancer();
+    let shared = balancer.directory();
+    let last = shared.get();
+    // A client that has just lost its connection must not be sent back to a member that was killed.
+    let node = last.primary.as_ref().and_then(|primary| primary.node);
+    if last.is_primary_ready && node.is_none_or(|node| balancer.is_connected(node)) {
+        shared.request_round(); // after other faults, its next query gets the news
+        return Some(last);
+    }
+    let with_primary = async {
+        let mut directory = shared.refreshed().await;
+        while !directory.is_primary_ready && (directory.own.is_ready || server.started.elapsed() < START_TIME) {
+            directory = shared.refreshed().await;
+        }
+    };
+    if !last.is_cut_off && !last.is_absent {
+        let time_max = PRIMARY_WAIT_MAX.get().max(START_TIME.saturating_sub(server.started.elapsed()));
+        let _ = tokio::time::timeout(time_max, with_primary).await; // the last directory decides
+    }
+    Some(shared.get()).filter(|directory| directory.is_primary_ready)
+}
 
 /// The state of a connection.
 pub(super) struct SentinelSession<'a> {
@@ -38,7 +65,10 @@ pub(super) struct SentinelSession<'a> {
 impl<'a> SentinelSession<'a> {
     pub(super) fn new(server: &'a Server, name: &'a str, place: ClientPlace, id: u64) -> Self {
         let primary = Topology { directory: &server.store.balancer().directory().get(), name, place }.primary();
-        let session = Session::new(server.store.process().keyring.clone());
+        // Clients of `requirepass` send Sentinel no password. One that is sent is not checked, so it cannot be guessed here.
+        let is_open = server.passwords.is_some();
+        let mut session = Session::new(server.store.process().keyring.clone().filter(|_| !is_open));
+        session.login.is_ignored = is_open;
         Self { server, name, place, id, session, subscriptions: Subscriptions::default(), primary, has_ended: false }
     }
 
@@ -68,22 +98,6 @@ impl<'a> SentinelSession<'a> {
         self.server.store.balancer().directory().get()
     }
 
-    /// Returns a new directory, if possible with a ready primary. A client that has just lost its connection must not
-    /// be sent to the same balancer again.
-    async fn refreshed_directory(&self) -> Arc<Directory> {
-        let shared = self.server.store.balancer().directory();
-        let with_primary = async {
-            let mut directory = shared.refreshed().await;
-            while !directory.is_primary_ready && directory.own.is_ready {
-                directory = shared.refreshed().await;
-            }
-        };
-        if !self.directory().is_cut_off {
-            let _ = tokio::time::timeout(PRIMARY_WAIT_MAX, with_primary).await; // the reply reports the master as down
-        }
-        self.directory()
-    }
-
     /// Returns the messages of `+switch-master` if the primary has changed.
     pub(super) fn report_switch(&mut self) -> Vec<Reply> {
         self.session.check_token();
@@ -107,7 +121,7 @@ impl<'a> SentinelSession<'a> {
         let is_for_session = matches!(name, "AUTH" | "HELLO" | "PING" | "ECHO" | "QUIT" | "RESET")
             || matches!(name, "SUBSCRIBE" | "PSUBSCRIBE" | "UNSUBSCRIBE" | "PUNSUBSCRIBE");
         if is_for_session {
-            return self.execute_in_session(words);
+            return self.execute_in_session(&words);
         }
         if self.is_unauthenticated() {
             return vec![not_authenticated()];
@@ -119,7 +133,11 @@ impl<'a> SentinelSession<'a> {
             return vec![reply];
         }
         vec![match (name, arguments) {
-            ("SENTINEL", [subcommand, arguments @ ..]) => self.sentinel(subcommand, arguments).await,
+            ("SENTINEL", [subcommand, arguments @ ..]) => {
+                let reply = self.sentinel(subcommand, arguments).await;
+                self.has_ended = reply.is_none();
+                return Vec::from_iter(reply);
+            }
             ("CLIENT", [subcommand, arguments @ ..]) => self.client(subcommand, arguments),
             ("INFO", sections) => self.info(sections),
             ("ROLE", []) => Reply::Array(vec![Reply::text("sentinel"), Reply::Array(vec![bulk(self.name)])]),
@@ -132,10 +150,10 @@ impl<'a> SentinelSession<'a> {
         }]
     }
 
-    fn execute_in_session(&mut self, words: Vec<Bytes>) -> Vec<Reply> {
+    fn execute_in_session(&mut self, words: &[Bytes]) -> Vec<Reply> {
         let replies = match self.session.next_action(words) {
             Action::Reply(reply) => vec![reply],
-            Action::Hello => vec![hello(self.protocol(), self.id, "sentinel")],
+            Action::Hello => vec![hello(self.protocol(), self.id, "sentinel", &self.session.role)],
             Action::Channels(ChannelCommand::Subscribe(kind, names)) => self.subscriptions.subscribe(kind, names),
             Action::Channels(ChannelCommand::Unsubscribe(kind, names)) => self.subscriptions.unsubscribe(kind, names),
             Action::Reset => {
@@ -152,32 +170,32 @@ impl<'a> SentinelSession<'a> {
         replies
     }
 
-    async fn sentinel(&self, subcommand: &Bytes, arguments: &[Bytes]) -> Reply {
+    /// Returns `None` if no master can be named. Clients take a null for an unknown name, and ask no other Sentinel.
+    async fn sentinel(&self, subcommand: &Bytes, arguments: &[Bytes]) -> Option<Reply> {
         // Valkey has a second name for each subcommand.
         let upper = String::from_utf8_lossy(subcommand).to_ascii_uppercase();
         let upper = upper.replace("PRIMARIES", "MASTERS").replace("PRIMARY", "MASTER").replace("SLAVES", "REPLICAS");
         let no_master = || Reply::error("No such master with that name");
-        match (&upper[..], arguments) {
+        Some(match (&upper[..], arguments) {
             ("GET-MASTER-ADDR-BY-NAME", [name]) if name != self.name => Reply::NullArray,
             ("MASTER" | "REPLICAS" | "SENTINELS" | "CKQUORUM", [name]) if name != self.name => no_master(),
             ("GET-MASTER-ADDR-BY-NAME", [_]) => {
-                let directory = self.refreshed_directory().await;
-                self.topology(&directory).primary_address()
+                let directory = directory_with_primary(self.server).await?;
+                self.topology(&directory).primary_address()?
             }
             ("MASTERS", []) => {
-                let directory = self.refreshed_directory().await;
+                let directory = directory_with_primary(self.server).await?;
                 Reply::Array(Vec::from_iter(self.topology(&directory).master()))
             }
             ("MASTER", [_]) => {
-                let directory = self.refreshed_directory().await;
+                let directory = directory_with_primary(self.server).await?;
                 self.topology(&directory).master().unwrap_or_else(no_master)
             }
-            // Clients check the role of a replica, and every balancer is a master. Without replicas they read from the master.
-            ("REPLICAS", [_]) => Reply::Array(vec![]),
+            ("REPLICAS", [_]) => self.topology(&self.directory()).replicas(),
             ("SENTINELS", [_]) => self.topology(&self.directory()).sentinels(),
             ("CKQUORUM", [_]) => {
                 let directory = self.directory();
-                let count = self.topology(&directory).sentinel_count();
+                let count = self.topology(&directory).usable_sentinels();
                 match directory.is_primary_ready {
                     true => Reply::Status(format!(
                         "OK {count} usable Sentinels. Quorum and failover authorization can be reached"
@@ -197,7 +215,7 @@ impl<'a> SentinelSession<'a> {
                 ))
             }
             _ => unknown_subcommand("SENTINEL", subcommand),
-        }
+        })
     }
 
     fn client(&mut self, subcommand: &Bytes, arguments: &[Bytes]) -> Reply {

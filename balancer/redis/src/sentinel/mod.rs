@@ -12,8 +12,9 @@ use crate::connection::server::Server;
 use crate::resp::parse::{Parser, Request};
 use crate::resp::reply::Reply;
 use bytes::BytesMut;
-use commands::SentinelSession;
+use commands::{SentinelSession, directory_with_primary};
 use shkv_net::admission::{self, ConnectionPermit};
+use shkv_net::distance::PeerTime;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, local_addr};
 use shkv_net::task::boxed;
 use std::io;
@@ -33,7 +34,7 @@ const NAME_BYTES_MAX: usize = 255;
 const COMMAND_BYTES_MAX: usize = 64 << 10;
 /// Delay of `+switch-master`. A client that has lost its connection finds the next primary first: an event during that
 /// search makes ioredis stop reconnecting.
-const SWITCH_DELAY: Duration = Duration::from_millis(300);
+const SWITCH_DELAY: PeerTime = PeerTime::new(Duration::from_millis(300), 3);
 /// Interval at which the access token of an idle client is checked.
 const TOKEN_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Interval at which a balancer that is cut off closes the connections of Redis clients again.
@@ -73,6 +74,9 @@ pub async fn serve_sentinel(server: Arc<Server>, listener: TcpListener, name: St
     let process = server.store.process();
     let name: Arc<str> = name.into();
     process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(dismiss_clients(server.clone()))));
+    if server.has_roles {
+        process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(renew_roles(server.clone()))));
+    }
     for id in 1.. {
         let report = |error| tracing::warn!(%error, "cannot accept a client of Sentinel");
         let accepted = admission::accept(&listener, admission::handshake_permit(), report);
@@ -95,9 +99,19 @@ async fn dismiss_clients(server: Arc<Server>) {
     loop {
         let dismissed = directory.get().dismissed.clone();
         // Subscribers and blocked clients that connect later would wait for as long as the balancer is cut off.
-        if tokio::time::timeout(DISMISS_EVERY, dismissed.cancelled()).await.is_ok() || directory.get().is_cut_off {
+        let is_dismissed = tokio::time::timeout(DISMISS_EVERY, dismissed.cancelled()).await.is_ok();
+        if is_dismissed || directory.get().is_cut_off || directory.get().is_absent {
             server.clients.disconnect_all();
         }
+    }
+}
+
+/// Closes the connections of the Redis listener at each switch, as Redis Sentinel does. Clients read the role when they connect.
+async fn renew_roles(server: Arc<Server>) {
+    let mut switches = server.store.balancer().directory().subscribe_to_switches();
+    loop {
+        switches.changed().await;
+        server.clients.disconnect_all();
     }
 }
 
@@ -109,9 +123,13 @@ async fn serve_connection(
     id: u64,
 ) -> io::Result<()> {
     let place = ClientPlace { is_remote: is_remote(&stream), reached: local_addr(&stream) };
-    let Some(Admitted { stream, permit: _permit }) = listen::admit(server, stream, handshake).await? else {
+    let Some(Admitted { stream, permit: _permit, .. }) = listen::admit(server, stream, handshake).await? else {
         return Ok(());
     };
+    // Lettuce asks only the first Sentinel that completes its handshake.
+    if directory_with_primary(server).await.is_none() {
+        return Ok(());
+    }
     let (mut reader, mut writer) = stream.into_split();
     let stop = server.store.process().stop.child_token();
     let directory = server.store.balancer().directory();
@@ -146,7 +164,7 @@ async fn serve_connection(
                     continue;
                 }
                 () = switches.changed() => {
-                    report_at.get_or_insert(Instant::now() + SWITCH_DELAY);
+                    report_at.get_or_insert(Instant::now() + SWITCH_DELAY.get());
                     continue;
                 }
                 () = tokio::time::sleep_until(report_at.unwrap_or(authentication_deadline)), if report_at.is_some() => {

@@ -56,26 +56,22 @@ impl Topology<'_> {
         )
     }
 
-    /// Returns the reply to `SENTINEL GET-MASTER-ADDR-BY-NAME`. After a null, clients ask the next Sentinel.
-    pub(super) fn primary_address(&self) -> Reply {
-        match self.primary().filter(|_| self.directory.is_primary_ready) {
-            Some(Address { host, port }) => Reply::bulks([host.into(), port.into()].into_iter()),
-            None => Reply::NullArray,
-        }
+    /// Returns the reply to `SENTINEL GET-MASTER-ADDR-BY-NAME`.
+    pub(super) fn primary_address(&self) -> Option<Reply> {
+        self.primary().map(|Address { host, port }| Reply::bulks([host.into(), port.into()].into_iter()))
     }
 
     /// Returns the reply to `SENTINEL MASTER`; `None` before the first primary.
     pub(super) fn master(&self) -> Option<Reply> {
         let primary = self.directory.primary.as_ref()?;
-        let flags = if self.directory.is_primary_ready { "master" } else { "s_down,master,disconnected" };
-        let mut fields = instance(self.name, self.primary()?, primary, flags);
+        let mut fields = instance(self.name, self.primary()?, primary, "master");
         fields.extend([
             ("info-refresh", "0".to_owned()),
             ("role-reported", "master".to_owned()),
             ("role-reported-time", "0".to_owned()),
             ("config-epoch", primary.term.to_string()),
             ("num-slaves", "0".to_owned()),
-            ("num-other-sentinels", self.other_sentinels().count().to_string()),
+            ("num-other-sentinels", (self.sentinel_count() - 1).to_string()),
             ("quorum", "1".to_owned()),
             ("failover-timeout", "5000".to_owned()),
             ("parallel-syncs", "1".to_owned()),
@@ -84,18 +80,53 @@ impl Topology<'_> {
     }
 
     fn other_sentinels(&self) -> impl Iterator<Item = (&Announcement, Address)> {
-        self.directory.others.iter().filter_map(|other| Some((other, self.reachable(other, ListenerKind::Sentinel)?)))
+        let others = self.directory.others.iter().chain(&self.directory.missing);
+        others.filter_map(|other| Some((other, self.reachable(other, ListenerKind::Sentinel)?)))
     }
 
-    /// Returns the number of Sentinels, including this one.
-    pub(super) fn sentinel_count(&self) -> usize {
-        1 + self.other_sentinels().count()
+    /// Returns the number of Sentinels, including this one and those that are down.
+    fn sentinel_count(&self) -> usize {
+        1 + self.other_sentinels().count() + self.directory.unseen_members
+    }
+
+    /// Returns the number of ready Sentinels, including this one.
+    pub(super) fn usable_sentinels(&self) -> usize {
+        1 + self.other_sentinels().filter(|(other, _)| other.is_ready).count()
     }
 
     /// Returns the reply to `SENTINEL SENTINELS`.
     pub(super) fn sentinels(&self) -> Reply {
-        let describe = |(other, address)| map_of(instance(&id_of(other), address, other, "sentinel"));
+        let describe = |(other, address)| {
+            let is_missing = self.directory.missing.contains(other);
+            let flags = if is_missing { "s_down,sentinel,disconnected" } else { "sentinel" };
+            map_of(instance(&id_of(other), address, other, flags))
+        };
         Reply::Array(self.other_sentinels().map(describe).collect())
+    }
+
+    /// Returns the reply to `SENTINEL REPLICAS`: the members that may become the primary. StackExchange.Redis keeps to
+    /// one master only among listed servers. They are marked as down, because other clients would read from them, and
+    /// refuse their role.
+    pub(super) fn replicas(&self) -> Reply {
+        let Directory { own, others, missing, .. } = self.directory;
+        let describe = |balancer| {
+            let primary = self.primary()?;
+            let address = self.reachable(balancer, ListenerKind::Redis).filter(|address| *address != primary)?;
+            let mut fields =
+                instance(balancer.addr(ListenerKind::Redis)?, address, balancer, "s_down,slave,disconnected");
+            fields.extend([
+                ("role-reported", "master".to_owned()),
+                ("master-link-status", "err".to_owned()),
+                ("master-host", primary.host),
+                ("master-port", primary.port),
+                ("slave-priority", "100".to_owned()),
+            ]);
+            let unmeasured =
+                ["s-down-time", "info-refresh", "role-reported-time", "master-link-down-time", "slave-repl-offset"];
+            fields.extend(unmeasured.map(|name| (name, "0".to_owned())));
+            Some(map_of(fields))
+        };
+        Reply::Array(others.iter().chain([own]).chain(missing).filter_map(describe).collect())
     }
 
     /// Returns the section `Sentinel` of `INFO`.
@@ -116,7 +147,7 @@ pub(super) fn id_of(balancer: &Announcement) -> String {
     format!("{:040x}", balancer.member)
 }
 
-/// Returns the fields that masters and Sentinels have in common. Times that shkv does not measure are 0.
+/// Returns the fields that masters, replicas and Sentinels have in common. Times that shkv does not measure are 0.
 fn instance(name: &str, address: Address, balancer: &Announcement, flags: &str) -> Vec<(&'static str, String)> {
     let mut fields = vec![
         ("name", name.to_owned()),

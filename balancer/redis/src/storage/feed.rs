@@ -100,7 +100,11 @@ pub(crate) fn is_visible(change: &Change) -> bool {
 }
 
 /// Waits until the database's keyspace in the cached map differs from `known`, and returns it.
-async fn wait_for_other_keyspace(store: &Store, database: usize, known: Option<KeyspaceId>) -> Option<KeyspaceId> {
+pub(crate) async fn wait_for_other_keyspace(
+    store: &Store,
+    database: usize,
+    known: Option<KeyspaceId>,
+) -> Option<KeyspaceId> {
     let mut map = store.balancer().subscribe();
     loop {
         let current = store.routes().map().keyspace(DATABASES[database]).map(|keyspace| keyspace.id);

@@ -12,7 +12,8 @@ use crate::storage::collections::fields::Fields;
 use crate::storage::collections::scores::Sorted;
 use crate::storage::listing::Listing;
 use bytes::Bytes;
-use shkv_proto::message::{Effect, NEVER};
+use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
+use shkv_proto::message::{Effect, Expiry, NEVER};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,6 +53,14 @@ impl Row {
     pub(crate) fn depends_on_time(&self) -> bool {
         self.expires != NEVER || first_field_expiry(&self.value).is_some()
     }
+}
+
+/// Checks that rows can be used with two shard clocks that differ by this time. The error is the text of the refusal.
+pub(crate) fn check_same_clock<'a>(difference_ms: u64, rows: impl IntoIterator<Item = &'a Row>) -> Result<(), String> {
+    if difference_ms <= SHARD_CLOCK_LEAD_MS_MAX || !rows.into_iter().any(Row::depends_on_time) {
+        return Ok(());
+    }
+    Err(format!("a key expires, and the clocks of the shards differ by {} s: see `shkv status`", difference_ms / 1_000))
 }
 
 /// A row before and after the commands.
@@ -97,6 +106,10 @@ pub(crate) struct RowSet {
     pub(crate) database: usize,
     /// Time of the evaluation, in milliseconds since 1970.
     pub(crate) now: u64,
+    /// The time of the balancer, which `now` has until a shard reports its own.
+    local_ms: u64,
+    /// Whether a row was loaded, and with it the time of its shard.
+    pub(crate) has_loaded: bool,
     /// Whether the cluster's feature level is too low for trees.
     pub(crate) is_flat_only: bool,
     /// Whether DUMP must return payloads that the releases below level 4 can restore.
@@ -148,7 +161,7 @@ pub(crate) struct RowSet {
 impl RowSet {
     /// Returns an empty set of rows.
     pub(crate) fn new(now: u64, seed: u64, pages: Pages) -> Self {
-        Self { now, time_us: now * 1_000, seed, pages, ..Self::default() }
+        Self { now, local_ms: now, time_us: now * 1_000, seed, pages, ..Self::default() }
     }
 
     /// Sets the seed and the time of the next commands.
@@ -178,6 +191,7 @@ impl RowSet {
 
     /// Adds a row that was read from its shard.
     pub(crate) fn load(&mut self, key: Bytes, stored: Option<(u64, Row)>) {
+        self.has_loaded = true;
         let (version, before) = stored.unzip();
         let row = before.clone().map(visible_row);
         let revision = version.unwrap_or(0);
@@ -295,8 +309,21 @@ impl RowSet {
         if self.decoded.contains_key(key) { None } else { self.row(key).map(|row| row.value.clone()) }
     }
 
+    /// Returns how far the time of the shards is ahead of the balancer's.
+    pub(crate) fn clock_lead_ms(&self) -> i64 {
+        self.now as i64 - self.local_ms as i64
+    }
+
+    /// Sets `abort` if an expiry time has passed only because the shard clock is ahead.
+    pub(crate) fn check_expiry(&mut self, unix_ms: u64) {
+        if let Err(text) = (Expiry::At { unix_ms }).check_not_skipped(&(self.local_ms..self.now)) {
+            self.abort = Some(text);
+        }
+    }
+
     /// Writes a row without reading it. A row that has expired is removed.
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, expires: u64) {
+        self.check_expiry(expires);
         self.decoded.remove(key);
         let state = self.states.entry(key.clone()).or_default();
         self.added_bytes += value.len().saturating_sub(state.row.as_ref().map_or(0, |row| row.value.len()));
@@ -321,6 +348,7 @@ impl RowSet {
 
     /// Sets the expiry of a row, if it exists.
     pub(crate) fn expire(&mut self, key: &Bytes, expires: u64) {
+        self.check_expiry(expires);
         if expires <= self.now {
             self.remove(key);
         } else if let RowState { row: Some(row), is_written, .. } = self.read(key) {

@@ -1,10 +1,11 @@
 //! The tasks that keep the table current: one for the changes of each database that clients track, and its timers.
 //!
-//! A feed waits silently while a shard is unreachable. So the task also asks each shard for its revision every second,
-//! and treats the feed as interrupted unless it reaches these revisions in time.
+//! A feed is late by milliseconds, and waits silently while a shard is unreachable. So the task also checks it, before
+//! replies and every second: it asks each shard for its revision, and reads the changes that are missing.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per tracked database; reads the clock")]
 
+use super::progress::Progress;
 use super::table::{FeedState, Key, Table};
 use crate::commands::collections::field_expiry::FieldExpiryOp;
 use crate::commands::command::Command;
@@ -12,16 +13,18 @@ use crate::executor::{Executor, Transaction};
 use crate::resp::reply::Reply;
 use crate::storage::collections::expiring::first_field_expiry;
 use crate::storage::feed::{Feed, is_visible, swapped};
-use crate::storage::names;
+use crate::storage::names::{self, Resolved};
 use crate::{DATABASES, HIDDEN_PREFIX};
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{join_all, try_join, try_join_all};
 use parking_lot::Mutex;
-use shkv_client::change_stream::{Change, ChangesPage, Source, Span};
+use shkv_client::change_stream::{Change, ChangesPage, Source};
 use shkv_client::connection::RequestOptions;
+use shkv_net::distance::PeerTime;
 use shkv_net::memory::Pool;
-use shkv_net::platform;
+use shkv_net::platform::notify::Notifier;
 use shkv_net::task::boxed;
+use shkv_net::{agreed_time, platform};
 use shkv_proto::keys::prefix_end;
 use shkv_proto::message::{Changes, Consistency, Failure, Scan};
 use shkv_proto::{KeyspaceId, ShardId};
@@ -31,19 +34,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// Timeout of the start of a feed. The first tracked read of a database waits for it.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum time between two checks of a feed, and between two starts.
+const OPEN_TIMEOUT: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
+/// Maximum pause between two checks of a feed, and minimum time between two starts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of a check, including its interval. A change that one check has just missed is covered by the next, so a cache
-/// is stale for at most twice this time.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a check. A change that one check has just missed is covered by the next, so the cache of an idle client is
+/// stale for at most twice this time and a pause.
+const CHECK_TIMEOUT: PeerTime = PeerTime::new(Duration::from_millis(2_500), 12);
+/// Time for which a reply waits for a check. Then it follows the invalidation of all keys.
+const REPLY_DELAY_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 10);
 /// Time without clients after which a feed stops.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
-/// Pause after which a check looks again at a feed that is behind.
-const BEHIND_PAUSE: Duration = Duration::from_millis(20);
+/// Pause after which a check looks again at a feed that has yet to find its new database.
+const BEHIND_PAUSE: Duration = Duration::from_millis(5);
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
 /// Interval at which a feed looks for new prefixes.
@@ -65,21 +70,24 @@ pub(crate) struct Tracking {
     /// The id of the next tracker.
     pub(super) next_id: AtomicU64,
     /// By database.
-    progress: [Mutex<Progress>; DATABASES.len()],
+    checks: [Checks; DATABASES.len()],
     executor: Arc<Executor>,
     /// Notified when a feed leaves [`FeedState::Starting`].
     started: Notify,
     has_timers: AtomicBool,
 }
 
-/// The changes that were applied to the table.
+/// The checks of a database's feed. One runs at a time, and serves all replies that were ready before its start.
 #[derive(Debug, Default)]
-struct Progress {
-    keyspace: Option<KeyspaceId>,
-    /// The position of the feed in each shard. It does not follow revisions without a visible change.
-    positions: BTreeMap<ShardId, u64>,
-    /// The revisions that the last check has reached.
-    checked: BTreeMap<ShardId, u64>,
+struct Checks {
+    /// `None` until the database exists. Lock order: before the table.
+    progress: Mutex<Option<Progress>>,
+    started: AtomicU64,
+    /// The number of the last check that has succeeded.
+    passed: AtomicU64,
+    requested: Notify,
+    /// Notified when a check has succeeded, or the feed has changed its state.
+    ended: Notifier,
 }
 
 impl Tracking {
@@ -89,7 +97,7 @@ impl Tracking {
         Arc::new(Self {
             table,
             next_id: AtomicU64::new(0),
-            progress: Default::default(),
+            checks: Default::default(),
             executor,
             started: Notify::new(),
             has_timers: AtomicBool::new(false),
@@ -130,6 +138,7 @@ impl Tracking {
     fn set_feed(&self, database: usize, state: FeedState) {
         self.table.lock().set_feed(database, state);
         self.started.notify_waiters();
+        self.checks[database].ended.notify();
     }
 
     /// Follows the changes of a database, again after each failure, until no client needs them.
@@ -162,30 +171,35 @@ impl Tracking {
     }
 
     async fn follow(&self, database: usize) -> Result<Infallible, Failure> {
-        let opened = timeout(OPEN_TIMEOUT, Feed::open(&self.executor.store, database)).await;
+        let opened = timeout(OPEN_TIMEOUT.get(), Feed::open(&self.executor.store, database)).await;
         let mut feed = opened.map_err(|_| late())??;
-        let progress = &self.progress[database];
-        *progress.lock() =
-            Progress { keyspace: feed.keyspace(), positions: feed.positions(), checked: BTreeMap::new() };
+        let Checks { progress, started, passed, requested, ended } = &self.checks[database];
+        let start_of =
+            |feed: &Feed| feed.keyspace().map(|keyspace| Progress::new(keyspace, self.executor.store.routes()));
+        *progress.lock() = start_of(&feed);
+        self.apply(database, vec![], feed.positions());
         self.set_feed(database, FeedState::Complete);
         let apply = async {
             loop {
-                self.apply(database, &feed.next(true).await?);
-                let mut progress = progress.lock();
-                progress.keyspace = feed.keyspace();
-                progress.positions = feed.positions();
+                let changes = feed.next(true).await?;
+                if self.keyspace(database).is_none() {
+                    *progress.lock() = start_of(&feed);
+                }
+                self.apply(database, changes, feed.positions());
             }
         };
         let check = async {
             loop {
-                let checked =
-                    timeout(CHECK_TIMEOUT, self.check(database, CHECK_INTERVAL)).await.map_err(|_| late())??;
-                progress.lock().checked = checked;
+                let _ = timeout(CHECK_INTERVAL, requested.notified()).await; // a check follows in either case
+                let number = started.fetch_add(1, Ordering::SeqCst) + 1;
+                timeout(CHECK_TIMEOUT.get(), self.check(database)).await.map_err(|_| late())??;
+                passed.store(number, Ordering::SeqCst);
+                ended.notify();
             }
         };
         let search = async {
             loop {
-                let keyspace = progress.lock().keyspace;
+                let keyspace = self.keyspace(database);
                 match keyspace.and_then(|keyspace| Some((keyspace, self.table.lock().begin_search(database)?))) {
                     Some((keyspace, prefix)) => self.search_expiring_fields(database, keyspace, &prefix).await,
                     None => sleep(SEARCH_INTERVAL).await,
@@ -200,10 +214,18 @@ impl Tracking {
         }
     }
 
-    fn apply(&self, database: usize, changes: &[Change]) {
+    fn keyspace(&self, database: usize) -> Option<KeyspaceId> {
+        self.checks[database].progress.lock().as_ref().map(|progress| progress.keyspace)
+    }
+
+    /// Applies the changes up to `positions` that the table lacks.
+    fn apply(&self, database: usize, mut changes: Vec<Change>, positions: BTreeMap<ShardId, u64>) {
+        let mut progress = self.checks[database].progress.lock();
+        let Some(progress) = &mut *progress else { return };
+        progress.advance(&mut changes, positions);
         let mut table = self.table.lock();
-        table.apply(database, changes);
-        for Change { key, value, .. } in changes {
+        table.apply(database, &changes);
+        for Change { key, value, .. } in &changes {
             value.iter().for_each(|value| time_fields(&mut table, database, key, value));
         }
     }
@@ -214,7 +236,8 @@ impl Tracking {
             Scan { rows_max: SEARCHED_ROWS_MAX, ..Scan::range(keyspace, prefix.to_vec(), prefix_end(prefix)) };
         while self.table.lock().is_search_needed(database, prefix) {
             let began = Instant::now();
-            let Ok(page) = self.executor.store.scan(&scan, None, &RequestOptions::within(CHECK_TIMEOUT)).await else {
+            let Ok(page) = self.executor.store.scan(&scan, None, &RequestOptions::within(CHECK_TIMEOUT.get())).await
+            else {
                 sleep(CHECK_INTERVAL).await; // if the failure lasts, the check ends the feed
                 continue;
             };
@@ -229,63 +252,96 @@ impl Tracking {
 
     /// Waits a moment for the changes before this call, so that a new prefix causes no messages about them.
     pub(super) async fn skip_earlier_changes(&self) {
-        let is_followed = |database: &usize| {
-            self.table.lock().feed(*database) == FeedState::Complete
-                && self.progress[*database].lock().keyspace.is_some()
-        };
-        let checks = (0..DATABASES.len()).filter(is_followed).map(|database| self.check(database, Duration::ZERO));
-        let _ = timeout(CHECK_INTERVAL, join_all(checks)).await; // the messages are unnecessary, but not wrong
+        let existing = (0..DATABASES.len()).filter(|database| self.keyspace(*database).is_some());
+        let checks = join_all(existing.map(|database| self.wait_for_check(database)));
+        let _ = timeout(REPLY_DELAY_MAX.get(), checks).await; // the messages are unnecessary, but not wrong
     }
 
-    /// Waits until all changes before this call were applied, and at least for `time_min`. Returns the revisions of the shards
-    /// up to which they were.
-    async fn check(&self, database: usize, time_min: Duration) -> Result<BTreeMap<ShardId, u64>, Failure> {
+    /// Waits until all keys that have changed before this call are invalidated, for a reply to the client `id`. That
+    /// includes the keys of other connections, because those of a pool share their cache.
+    pub(super) async fn catch_up(&self, id: u64) {
+        let cached = {
+            let table = self.table.lock();
+            Vec::from_iter((0..DATABASES.len()).filter(|database| table.is_cached(*database)))
+        };
+        if cached.is_empty() || platform::has_fault(platform::FAULT_REPLIES_OVERTAKE) {
+            return;
+        }
         let store = &self.executor.store;
-        let next = Instant::now() + time_min;
-        let progress = &self.progress[database];
-        let known = progress.lock().keyspace;
-        let checked = progress.lock().checked.clone();
-        let keyspace = names::confirm(store, (database, b""), &RequestOptions::within(CHECK_TIMEOUT)).await?;
-        if known.is_some() && known != keyspace {
-            return Err(swapped());
-        }
-        let Some(keyspace) = keyspace else {
-            sleep_until(next).await;
-            return Ok(checked);
+        let options = RequestOptions::within(REPLY_DELAY_MAX.get());
+        // Prefixes apply to all databases. One read of the map shows for all of them that they are still missing.
+        let is_missing = |database: &usize| {
+            self.keyspace(*database).is_none()
+                && Resolved::cached(store, *database).is_some_and(|it| it.keyspace.is_none())
         };
-        let shards = store.shards(keyspace, &Span::default())?;
-        if checked.keys().any(|shard| !shards.contains(shard)) {
-            return Err(resharded()); // a row that has expired is not copied, so no shard reports its removal
+        let has_map = cached.iter().any(is_missing) && store.catch_up(&options).await.is_ok();
+        let check = |database: usize| async move {
+            let checked = timeout_at(options.deadline, self.wait_for_check(database)).await;
+            checked.inspect_err(|_| self.table.lock().invalidate_database(database))
+        };
+        let checked =
+            join_all(cached.into_iter().filter(|database| !has_map || !is_missing(database)).map(check)).await;
+        let mut table = self.table.lock();
+        table.expire_keys(Instant::now());
+        if checked.contains(&Ok(false)) {
+            table.invalidate_prefixes(id); // no single keys are tracked without a feed
         }
-        let current = try_join_all(shards.iter().map(|shard| self.changes(keyspace, *shard, None))).await?;
-        sleep_until(next).await;
-        if progress.lock().keyspace != Some(keyspace) {
-            return Err(swapped());
-        }
-        let wait = async |shard: ShardId, revision: u64| {
-            let mut reached = checked.get(&shard).copied().unwrap_or(0);
-            loop {
-                reached = reached.max(progress.lock().positions.get(&shard).copied().unwrap_or(0));
-                if reached >= revision {
-                    return Ok::<_, Failure>((shard, revision));
-                }
-                let page = self.changes(keyspace, shard, Some(reached)).await?;
-                let is_missing = |change: &Change| is_visible(change) && change.version <= revision;
-                if page.first > reached || page.upto <= reached || page.changes.iter().any(is_missing) {
-                    sleep(BEHIND_PAUSE).await;
-                } else {
-                    reached = page.upto;
-                }
+    }
+
+    /// Waits for a check that starts after this call. Returns `false` if the feed is not complete.
+    async fn wait_for_check(&self, database: usize) -> bool {
+        let Checks { started, passed, requested, ended, .. } = &self.checks[database];
+        let mut ended = ended.subscribe();
+        let earlier = started.load(Ordering::SeqCst);
+        requested.notify_one();
+        while self.table.lock().feed(database) == FeedState::Complete {
+            if passed.load(Ordering::SeqCst) > earlier {
+                return true;
             }
-        };
-        let reached = try_join_all(shards.iter().zip(current).map(|(shard, page)| wait(*shard, page.upto))).await?;
-        Ok(reached.into_iter().collect())
+            ended.changed().await;
+        }
+        false
+    }
+
+    /// Applies all changes before this call.
+    async fn check(&self, database: usize) -> Result<(), Failure> {
+        let options = RequestOptions::within(CHECK_TIMEOUT.get());
+        loop {
+            let known = self.checks[database].progress.lock().as_ref().map(|it| (it.keyspace, it.shards()));
+            let confirming = names::confirm(&self.executor.store, (database, b""), &options);
+            if let Some((keyspace, shards)) = known {
+                let checks = try_join_all(shards.into_iter().map(|shard| self.check_shard(database, keyspace, shard)));
+                return if try_join(confirming, checks).await?.0 == Some(keyspace) { Ok(()) } else { Err(swapped()) };
+            }
+            if confirming.await?.is_none() {
+                return Ok(());
+            }
+            sleep(BEHIND_PAUSE).await;
+        }
+    }
+
+    async fn check_shard(&self, database: usize, keyspace: KeyspaceId, shard: ShardId) -> Result<(), Failure> {
+        let revision = self.changes(keyspace, shard, None).await?.upto;
+        loop {
+            let applied = self.checks[database].progress.lock().as_ref().map_or(0, |it| it.applied(shard));
+            if applied >= revision {
+                return Ok(());
+            }
+            let mut page = self.changes(keyspace, shard, Some(applied)).await?;
+            if page.first > applied {
+                return Err(late());
+            }
+            page.changes.retain(is_visible);
+            self.apply(database, page.changes, [(shard, page.upto)].into());
+        }
     }
 
     async fn changes(&self, keyspace: KeyspaceId, shard: ShardId, after: Option<u64>) -> Result<ChangesPage, Failure> {
         let consistency = Consistency::Linearizable;
-        let request = Changes { keyspace, start: vec![], end: None, after, wait: false, bytes_max: 0, consistency };
-        let page = self.executor.store.changes(shard, request, 2 * CHECK_TIMEOUT).await?;
+        let wait = after.is_none();
+        let request = Changes { keyspace, start: vec![], end: None, after, wait, bytes_max: 0, consistency };
+        let page = self.executor.store.changes(shard, request, 2 * CHECK_TIMEOUT.get()).await?;
+        // A row that has expired is not copied by a reshard, so no shard reports its removal.
         if page.is_over { Err(resharded()) } else { Ok(page) }
     }
 
@@ -322,7 +378,7 @@ impl Tracking {
 /// Sets the timer of a hash with expiring fields and a tracked prefix. Its clients may read through other connections.
 fn time_fields(table: &mut Table, database: usize, key: &[u8], value: &Bytes) {
     if let Some(at_ms) = first_field_expiry(value).filter(|_| table.has_prefix_of(key)) {
-        let ttl = Duration::from_millis(at_ms.saturating_sub(platform::unix_time().as_millis() as u64));
+        let ttl = Duration::from_millis(at_ms.saturating_sub(agreed_time::now_ms()));
         let key = (database, Bytes::copy_from_slice(key)); // it is a slice of a page
         table.set_field_timer(&key, ttl, Instant::now());
     }

@@ -1,16 +1,13 @@
-//! Delivers invalidations: after the replies that they invalidate, and to the connection that the client has selected.
+//! Delivers invalidations to the connection that the client has selected.
 
 use crate::channels::{Identity, Output, UNREAD_BYTES_MAX, is_allowed};
 use crate::resp::reply::{Protocol, Reply};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 /// The channel on which a RESP2 client receives invalidations.
 pub(crate) const CHANNEL: &str = "__redis__:invalidate";
-/// Maximum memory of the invalidations that wait for the replies of a connection. Above it, all keys are invalidated.
-const HELD_BYTES_MAX: usize = 256 << 10;
 
 /// A message to a client that caches keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,55 +18,6 @@ pub(crate) enum Invalidation {
     Matched(usize, Vec<Bytes>),
     /// All keys.
     All,
-}
-
-impl Invalidation {
-    fn bytes(&self) -> usize {
-        let keys = match self {
-            Self::Read(_, keys) | Self::Matched(_, keys) => &keys[..],
-            Self::All => &[],
-        };
-        size_of::<Self>() + keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
-    }
-}
-
-/// The order of a connection's replies.
-pub(crate) trait ReplyOrder: std::fmt::Debug + Send + Sync {
-    /// Sends an invalidation once the replies to all commands that were started are sent.
-    fn after_replies(&self, route: &Arc<Route>, invalidation: Invalidation);
-}
-
-/// Invalidations that wait for replies.
-#[derive(Debug, Default)]
-pub(crate) struct HeldInvalidations {
-    /// Each has the number of replies that must precede it. These numbers ascend.
-    queue: VecDeque<(u64, Arc<Route>, Invalidation)>,
-    bytes: usize,
-}
-
-impl HeldInvalidations {
-    /// Holds an invalidation until `replies` replies are sent.
-    pub(crate) fn push(&mut self, replies: u64, route: &Arc<Route>, mut invalidation: Invalidation) {
-        if self.bytes + invalidation.bytes() > HELD_BYTES_MAX {
-            // The oldest keeps its place, so that a pipeline without pauses cannot postpone all of them.
-            self.queue.truncate(1);
-            self.queue.iter_mut().for_each(|(.., oldest)| *oldest = Invalidation::All);
-            self.bytes = self.queue.len() * Invalidation::All.bytes();
-            invalidation = Invalidation::All;
-        }
-        self.bytes += invalidation.bytes();
-        self.queue.push_back((replies, route.clone(), invalidation));
-    }
-
-    /// Removes and returns the invalidations that may follow `replies` replies.
-    pub(crate) fn release(&mut self, replies: u64) -> Vec<(Arc<Route>, Invalidation)> {
-        let mut released = Vec::new();
-        while let Some((_, route, invalidation)) = self.queue.pop_front_if(|(needed, ..)| *needed <= replies) {
-            self.bytes -= invalidation.bytes();
-            released.push((route, invalidation));
-        }
-        released
-    }
 }
 
 /// A connection as a recipient of invalidations.
@@ -240,21 +188,5 @@ pub(super) mod tests {
     /// Returns a route that sends nothing.
     pub(in crate::tracking) fn closed_route() -> Arc<Route> {
         Route::new(Inbox::new(Weak::<Closed>::new()), None)
-    }
-
-    #[test]
-    fn held_invalidations_wait_and_are_bounded() {
-        let (mut held, route) = (HeldInvalidations::default(), closed_route());
-        let of = |bytes| Invalidation::Read(0, vec![vec![0; bytes].into()]);
-        let release = |held: &mut HeldInvalidations, replies| -> Vec<Invalidation> {
-            held.release(replies).into_iter().map(|(_, invalidation)| invalidation).collect()
-        };
-        (1..=3).for_each(|replies| held.push(replies, &route, of(1)));
-        assert_eq!(release(&mut held, 0), []);
-        assert_eq!(release(&mut held, 1), [of(1)]);
-        held.push(4, &route, of(HELD_BYTES_MAX));
-        assert_eq!(release(&mut held, 3), [Invalidation::All]);
-        assert_eq!(release(&mut held, 4), [Invalidation::All]);
-        assert_eq!(held.bytes, 0);
     }
 }

@@ -3,7 +3,8 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the expiry of keys")]
 
 use super::feeds::Tracking;
-use super::route::{Invalidation, ReplyOrder, Route};
+use super::order::{ReplyKeys, ReplyOrder};
+use super::route::{Invalidation, Route};
 use super::settings::{Mode, Settings};
 use super::table::ReadTicket;
 use crate::DATABASES;
@@ -73,6 +74,11 @@ impl Tracker {
         if self.databases.fetch_or(1 << database, Ordering::Relaxed) & (1 << database) == 0 {
             self.tracking.start_feeds(self.id, database..database + 1).await;
         }
+    }
+
+    /// Waits until all keys that have changed before this call are invalidated.
+    pub(crate) async fn catch_up(&self) {
+        self.tracking.catch_up(self.id).await;
     }
 
     /// Starts to observe a transaction. With `is_caching`, the keys that it reads will be tracked.
@@ -149,15 +155,18 @@ impl Observation {
     }
 
     /// Updates the table. Call it before the reply is sent.
-    pub(crate) fn finish(&self, Committed { replies, footprint, .. }: &Committed) {
+    pub(crate) fn finish(&self, Committed { replies, footprint, .. }: &Committed) -> ReplyKeys {
+        let mut keys = ReplyKeys::default();
         let (Tracker { tracking, id, .. }, now) = (&*self.tracker, Instant::now());
         if let (Some(ticket), Some(footprint)) = (self.ticket, footprint) {
             for (key, validity) in &footprint.read {
                 tracking.table.lock().track(*id, ticket, key, *validity, now);
+                keys.read.insert(key.clone());
             }
         }
         // A client must not read its cache's old value after its own write, so this does not wait for the feed.
-        let invalidate = |key: &Bytes| {
+        let mut invalidate = |key: &Bytes| {
+            keys.written.insert(key.clone());
             let is_affected = |reader, _| reader != *id || !self.hides_writes;
             tracking.table.lock().invalidate_readers(&(self.database, key.clone()), is_affected);
         };
@@ -168,6 +177,7 @@ impl Observation {
                 self.written.iter().filter(|(index, _)| is_done(*index)).for_each(|(_, key)| invalidate(key));
             }
         }
+        keys
     }
 }
 

@@ -11,7 +11,10 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 pub(super) struct GatheredShard {
     pub(super) id: ShardId,
+    /// The keyspace with which it is gathered: its own, or database 0 for all keyspaces of Redis clients.
     pub(super) keyspace: KeyspaceId,
+    /// Whether it belongs to that keyspace. Other shards follow these, as Sentinel does.
+    pub(super) is_own: bool,
     pub(super) leader: NodeId,
     /// The nodes that may lead it.
     pub(super) candidates: Vec<NodeId>,
@@ -46,7 +49,9 @@ fn cover(shards: Vec<&GatheredShard>) -> Vec<Group<'_>> {
     }
     let mut groups = Vec::new();
     // The groups do not depend on the current leaders: otherwise each transfer could change them.
-    while let Some((_, shards)) = can_lead.iter().max_by_key(|(node, shards)| (shards.len(), Reverse(**node))) {
+    while let Some((_, shards)) =
+        can_lead.iter().max_by_key(|(node, shards)| (weight(shards.values().copied()), Reverse(**node)))
+    {
         let shards: Vec<&GatheredShard> = shards.values().copied().collect();
         for shard in &shards {
             for node in &shard.candidates {
@@ -57,11 +62,16 @@ fn cover(shards: Vec<&GatheredShard>) -> Vec<Group<'_>> {
                 }
             }
         }
-        let led = |node: NodeId| shards.iter().filter(|shard| shard.leader == node).count();
+        let led = |node: NodeId| weight(shards.iter().copied().filter(|shard| shard.leader == node));
         let node = common_candidates(&shards).max_by_key(|node| (led(*node), Reverse(*node)));
         groups.push(Group { node: node.expect("the shards were listed for one node"), shards });
     }
     groups
+}
+
+/// Returns the number of shards that belong to their keyspace, and the total.
+fn weight<'a>(shards: impl Iterator<Item = &'a GatheredShard>) -> (usize, usize) {
+    shards.fold((0, 0), |(own, all), shard| (own + usize::from(shard.is_own), all + 1))
 }
 
 /// Returns the nodes that may lead all of the shards.

@@ -2,16 +2,19 @@
 
 use super::{Planner, Step};
 use crate::reshards::Reshard;
+use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::CopyShardsDone;
+use std::time::Duration;
 
 /// Seconds without progress after which a reshard is aborted.
 const STALLED_S_MAX: u64 = 30;
-/// Seconds after which a target shard without a leader is reported as a problem.
-const LEADER_WITHIN_S: u64 = 5;
-/// Interval in seconds at which the progress is written to the system shard.
-const PROGRESS_EVERY_S: u64 = 2;
+/// Time after which a target shard without a leader is reported as a problem.
+const LEADER_WITHIN: PeerTime = PeerTime::new(Duration::from_secs(5), 30);
+/// Interval at which the progress is written to the system shard. An iteration that writes starts no steps, so this
+/// must be much longer than one.
+const PROGRESS_EVERY: PeerTime = PeerTime::new(Duration::from_secs(2), 30);
 
 impl Planner<'_> {
     /// Returns whether a shard is a reshard target that has not taken over yet.
@@ -60,7 +63,8 @@ impl Planner<'_> {
         let are_all =
             |is: fn(&CopyShardsDone) -> bool| progress.len() == targets.len() && progress.iter().all(|shard| is(shard));
         // If a node is lost before it has created its replicas, a target shard may never have a majority.
-        let leaderless = match now > reshard.begun_unix_s + LEADER_WITHIN_S {
+        let leaderless = match now > reshard.begun_unix_s + LEADER_WITHIN.at(self.observed.longest_round_trip).as_secs()
+        {
             true => targets.iter().filter(|target| self.leader_report(target).is_none()).count(),
             false => 0,
         };
@@ -100,7 +104,9 @@ impl Planner<'_> {
                 reshard.old.len()
             ));
         }
-        if now >= reshard.progress_unix_s + PROGRESS_EVERY_S || after.is_switched {
+        if now >= reshard.progress_unix_s + PROGRESS_EVERY.at(self.observed.longest_round_trip).as_secs()
+            || after.is_switched
+        {
             let copied: u64 = progress.iter().map(|shard| shard.rows_scanned).sum();
             let total: u64 = reshard.old.iter().filter_map(|shard| self.observed.rows_of(*shard)).sum();
             after.rows = (copied, total.max(copied));

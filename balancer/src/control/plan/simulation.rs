@@ -7,6 +7,7 @@
 use super::*;
 use crate::Bootstrap;
 use crate::control::{admin, removal};
+use crate::distances::PairTimes;
 use crate::layout::first_map;
 use shkv_proto::message::{AdminOptions, Failure, Join};
 use shkv_proto::{ClusterId, Epoch, Map};
@@ -74,6 +75,7 @@ pub(in crate::control) struct Model {
     pub(in crate::control) unfinished: BTreeSet<ShardId>,
     pub(in crate::control) transfers: usize,
     pub(in crate::control) unfit_leaders: BTreeSet<NodeId>,
+    pub(in crate::control) round_trips: PairTimes,
     /// Number of progress requests for each target shard of a reshard.
     progress_requests: BTreeMap<ShardId, u32>,
     /// The last actions, for failure messages.
@@ -126,6 +128,7 @@ impl Model {
             unfinished: BTreeSet::new(),
             transfers: 0,
             unfit_leaders: BTreeSet::new(),
+            round_trips: PairTimes::default(),
             progress_requests: BTreeMap::new(),
             trace: vec![],
             state: SystemState::of(map.clone()),
@@ -166,6 +169,7 @@ impl Model {
                     options: None,
                     capacity: simulated.capacity,
                     rows_disk_bytes: None,
+                    direct_requests: None,
                 },
             )
         };
@@ -181,6 +185,8 @@ impl Model {
             can_start: self.can_start,
             replace_after: REPLACE_AFTER,
             unfit_leaders: self.unfit_leaders.clone(),
+            round_trips: self.round_trips.clone(),
+            longest_round_trip: Duration::ZERO,
             lagging: BTreeSet::new(),
             etcd_keyspaces: BTreeSet::new(),
             keyspaces_with_past: BTreeSet::new(),

@@ -2,6 +2,7 @@
 //! planner.
 
 mod full_disks;
+mod growth;
 mod leaders;
 mod pins;
 

@@ -10,8 +10,9 @@ pub mod etcd;
 pub mod json_array;
 pub mod json_records;
 pub mod redis;
-mod redis_stream;
+pub mod redis_stream;
 pub mod resp;
+pub mod resp_value;
 
 use crate::rows::row_format::row_json;
 use parking_lot::Mutex;

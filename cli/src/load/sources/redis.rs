@@ -1,7 +1,8 @@
 //! Imports the keys of a Redis database. Collections and streams are stored as the Redis listener stores them, or collections as JSON.
 
-use super::redis_stream::{Value, stream_of};
+use super::redis_stream::stream_of;
 use super::resp::{RespConnection, unexpected};
+use super::resp_value::{Info, Value};
 use super::{Out, Warnings, object, write_row};
 use crate::terminal::sizes;
 use bytes::Bytes;
@@ -17,6 +18,8 @@ use shkv_server::redis_import::{Field, Imported, ImportedRows, rows_of, rows_of_
 const SCAN_COUNT: &[u8] = b"500";
 /// Maximum number of fields whose expiries one command reads.
 const FIELDS_PER_COMMAND_MAX: usize = 10_000;
+/// The field of `INFO` that every write changes.
+const CHANGES_FIELD: &str = "rdb_changes_since_last_save";
 
 /// How values are stored.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +37,7 @@ pub struct Target {
 /// The address is invalid, the connection fails, or the server refuses a command.
 pub fn write(address: &str, target: Target, out: &mut Out, warnings: &Warnings) -> Result<(), String> {
     let mut redis = RespConnection::open(address)?;
+    let before = read_info(&mut redis)?;
     let mut cursor = Bytes::from_static(b"0");
     loop {
         redis.add(&[b"SCAN", &cursor, b"COUNT", SCAN_COUNT]);
@@ -43,9 +47,38 @@ pub fn write(address: &str, target: Target, out: &mut Out, warnings: &Warnings) 
         let keys = redis.strings(count)?;
         convert_rows(&mut redis, &keys, target, out, warnings)?;
         if cursor == "0" {
-            return Ok(());
+            break;
         }
     }
+    let after = read_info(&mut redis)?;
+    let others = Vec::from_iter(after.databases().filter(|it| it.0 != redis.database).map(|it| it.0.to_string()));
+    if !others.is_empty() {
+        warnings.add(format!(
+            "the keys of other databases ({}) are not imported; `shkv migrate from` copies all",
+            others.join(", ")
+        ));
+    }
+    if after.get("cluster_enabled") == "1" {
+        warnings.add("only this member of a Redis Cluster is imported; `shkv migrate from` copies all".into());
+    }
+    if before.get(CHANGES_FIELD) != after.get(CHANGES_FIELD) {
+        warnings.add("Redis was written to during the import, so changes may be missing; `shkv migrate from --follow` copies them".into());
+    }
+    Ok(())
+}
+
+fn read_info(redis: &mut RespConnection) -> Result<Info, String> {
+    redis.add(&[b"INFO"]);
+    Ok(Info::of(&Value::read(redis)?))
+}
+
+/// Returns whether a file starts like a snapshot of Redis or Valkey: a name, a version, and an opcode that is not UTF-8.
+pub fn is_rdb(head: &[u8]) -> bool {
+    let Some([magic @ .., 0xf5..=0xff]) = head.first_chunk::<10>() else { return false };
+    magic
+        .strip_prefix(b"REDIS")
+        .or(magic.strip_prefix(b"VALKEY"))
+        .is_some_and(|version| version.iter().all(u8::is_ascii_digit))
 }
 
 /// Returns the name and the code of each library of functions; none for a server before Redis 7.
@@ -55,11 +88,14 @@ pub fn write(address: &str, target: Target, out: &mut Out, warnings: &Warnings) 
 pub fn libraries(address: &str) -> Result<Vec<(Bytes, Bytes)>, String> {
     let mut redis = RespConnection::open(address)?;
     redis.add(&[b"FUNCTION", b"LIST", b"WITHCODE"]);
-    let list = match redis.element()? {
-        Element::Array(count) => Value::read_array(&mut redis, count)?,
-        Element::Error(text) if text.starts_with("ERR unknown command") => return Ok(vec![]),
-        other => return Err(unexpected(&other)),
-    };
+    libraries_of(&Value::read(&mut redis)?)
+}
+
+/// Parses the reply to `FUNCTION LIST WITHCODE`.
+pub fn libraries_of(list: &Value) -> Result<Vec<(Bytes, Bytes)>, String> {
+    if let Value::Error(text) = list {
+        return if text.starts_with("ERR unknown command") { Ok(vec![]) } else { Err(format!("Redis: {text}")) };
+    }
     let library = |it: &Value| Some((it.field("library_name")?.text()?, it.field("library_code")?.text()?));
     list.each(library).ok_or_else(|| "Redis: the list of libraries is malformed".into())
 }
@@ -201,7 +237,7 @@ fn convert_hashes(
     Ok(())
 }
 
-fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     platform::unix_time().as_millis() as u64
 }
 

@@ -125,6 +125,7 @@ fn start_supervisor(global: &Global, args: &Lock, guard: &LockGuard) -> io::Resu
     command.arg(format!("--supervise=/dev/fd/{}", reader.as_raw_fd()));
     command.arg(format!("--ttl={}", humantime::format_duration(args.ttl)));
     command.arg(if global.output == Output::Text { "--output=text" } else { "--output=json" });
+    command.args(args.leave_background.then_some("--leave-background"));
     command.args(["job", "--"]).args(&args.command).env("SHKV_FENCING_TOKEN", guard.fencing_token().to_string());
     Ok((command.spawn()?, orders))
 }

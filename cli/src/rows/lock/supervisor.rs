@@ -9,7 +9,7 @@ use super::job::{Job, Recipients};
 use super::orders::Order;
 use super::{exit_code, signals};
 use crate::args::{Lock, Output};
-use crate::terminal::outcome;
+use crate::terminal::outcome::{self, CliError};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, setpgid, wait};
 use shkv_net::platform::boot_time;
@@ -52,6 +52,8 @@ struct Supervisor {
     report_at: Option<Duration>,
     /// Whether SIGINT or SIGQUIT has arrived. Shells make background processes ignore these.
     is_interrupted: bool,
+    /// Whether the job ends with its command. One that is being stopped never does.
+    leaves_background: bool,
 }
 
 /// Runs the command, and returns its exit code when the whole job has ended.
@@ -80,14 +82,25 @@ pub(super) fn run(orders: &Path, args: &Lock, output: Output) -> io::Result<u8> 
     let job = match spawn(&args.command) {
         Ok(first) => Job::new(first),
         Err(error) => {
-            outcome::warn(output, &format!("cannot run {}: {error}", args.command[0].display()));
+            outcome::print_error(
+                &CliError::Failed(format!("cannot run {}: {error}", args.command[0].display())),
+                output,
+            );
             return Ok(if error.kind() == io::ErrorKind::NotFound { EXIT_NO_COMMAND } else { EXIT_NOT_EXECUTABLE });
         }
     };
     let _ = setpgid(None, None); // fails only for the leader of a session
     let next_stop = (Signal::TERM, stop_at);
-    let mut supervisor =
-        Supervisor { job, output, stop_time, next_stop, status: None, report_at: None, is_interrupted: false };
+    let mut supervisor = Supervisor {
+        job,
+        output,
+        stop_time,
+        next_stop,
+        status: None,
+        report_at: None,
+        is_interrupted: false,
+        leaves_background: args.leave_background,
+    };
     loop {
         if let Some(status) = supervisor.advance() {
             return Ok(exit_code(status));
@@ -124,6 +137,7 @@ impl Supervisor {
             Order::PassOn(signal) => (signal, Recipients::Command),
         };
         self.is_interrupted |= [Signal::INT, Signal::QUIT].contains(&signal);
+        self.leaves_background &= !signals::ENDING.contains(&signal);
         self.job.send(signal, recipients);
     }
 
@@ -144,12 +158,13 @@ impl Supervisor {
             }
         }
         let left = self.status.map(|_| self.job.processes());
-        if left.as_ref().is_some_and(Vec::is_empty) {
+        if left.as_ref().is_some_and(|left| left.is_empty() || self.leaves_background) {
             return self.status;
         }
         if let (signal, at) = self.next_stop
             && now >= at
         {
+            self.leaves_background = false;
             self.job.send(signal, Recipients::All);
             // After a suspension of the machine, the time to stop may have passed, too.
             let since = if at.is_zero() { now } else { at };
@@ -162,8 +177,10 @@ impl Supervisor {
         if let Some([process, ..]) = left.as_deref()
             && self.report_at.take_if(|at| now >= *at).is_some()
         {
-            let text =
-                format!("the command has ended; the lock is held while its other processes run, such as {process}");
+            let text = format!(
+                "the command has ended; the lock is held while its other processes run, such as {process}; \
+                 with --leave-background it would be released"
+            );
             outcome::warn(self.output, &text);
         }
         None

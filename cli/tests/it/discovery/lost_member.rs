@@ -1,4 +1,4 @@
-//! Runs redis-py, Celery and Sidekiq over Sentinel, and Vault and Patroni over etcd's API, while their member fails.
+//! Runs redis-py, Celery, Sidekiq and Predis over Sentinel, and Vault and Patroni over etcd's API, while their member fails.
 //!
 //! The members are simulated machines with the command of the manual. Each client in `tests/discovery/` writes without
 //! a pause, and appends `accepted NUMBER SECONDS` to its journal. At the end of its input it checks that all accepted
@@ -159,8 +159,12 @@ fn check_clients(fault: Fault, gap_s_max: f64) {
         clients.start("celery-worker", "python -m celery --app writer worker --concurrency 1 --queues work"),
         clients.start("sidekiq-worker", "sidekiq --require ./writer.rb --concurrency 1 --queue work"),
     ];
-    let mut writers = ["redis", "celery", "sidekiq", "vault", "patroni"].map(|name| {
-        let line = if name == "sidekiq" { "ruby writer.rb".into() } else { format!("python writer.py {name}") };
+    let mut writers = ["redis", "celery", "sidekiq", "predis", "vault", "patroni"].map(|name| {
+        let line = match name {
+            "sidekiq" => "ruby writer.rb".into(),
+            "predis" => "php writer.php".into(),
+            _ => format!("python writer.py {name}"),
+        };
         (name, clients.start(name, &line))
     });
     for (name, _) in &writers {

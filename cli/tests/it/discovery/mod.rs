@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 mod lost_member;
+pub(crate) mod slots;
 
 use crate::redis::{Redis, execute};
 use serde_json::{Value, json};
@@ -19,17 +20,40 @@ fn shkv(addr: &str, line: &str) -> Output {
     Command::new(SHKV).env("SHKV_ADDR", addr).args(line.split(' ')).output().unwrap()
 }
 
+/// Sends a command and `QUIT` over a new connection. Returns the words of the replies, or nothing if the listener
+/// closes the connection instead.
+fn ask(addr: &str, line: &str) -> String {
+    let mut stream = TcpStream::connect(addr).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut replies = String::new();
+    let asked =
+        stream.write_all(format!("{line}\r\nQUIT\r\n").as_bytes()).and_then(|()| stream.read_to_string(&mut replies));
+    assert!(!asked.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "{line} has timed out");
+    Vec::from_iter(replies.lines().filter(|line| !line.starts_with(['*', '$']) && *line != "+OK")).join(" ")
+}
+
+/// Connects to a Sentinel once it accepts clients.
+fn connect_when_present(addr: &str) -> Redis {
+    wait_for_blocking("Sentinel accepts clients", || ask(addr, "PING"), |reply| !reply.is_empty());
+    Redis::connect_to(addr)
+}
+
 /// Three members with listeners for Redis, Sentinel and etcd.
-struct Members {
+pub(crate) struct Members {
     running: Vec<Server>,
     addrs: Vec<String>,
     folder: tempfile::TempDir,
+    flags: &'static [&'static str],
 }
 
 impl Members {
     fn start() -> Self {
+        Self::start_with(&[])
+    }
+
+    fn start_with(flags: &'static [&'static str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let mut members = Self { running: vec![], addrs: (0..3).map(|_| free_addr()).collect(), folder };
+        let mut members = Self { running: vec![], addrs: (0..3).map(|_| free_addr()).collect(), folder, flags };
         members.running = std::thread::scope(|scope| {
             let members = &members;
             let starting: Vec<_> = (0..3).map(|at| scope.spawn(move || members.start_one(at))).collect();
@@ -39,20 +63,24 @@ impl Members {
         let shards = || serde_json::from_slice(&shkv(&members.addrs[0], "shards --output json").stdout).ok();
         wait_for_blocking("all members vote", shards, |found| found.as_ref().is_some_and(have_three_voters));
         assert!(shkv(&members.addrs[0], "status --wait 1m").status.success());
-        let sentinels = || members.sentinel(0).command_line("SENTINEL SENTINELS mymaster").matches("runid").count();
-        wait_for_blocking("the members know each other", sentinels, |count| *count == 2);
+        let sentinels =
+            || [0, 1, 2].map(|at| members.ask_sentinel(at, "SENTINEL SENTINELS mymaster").matches("runid").count());
+        wait_for_blocking("the members know each other", sentinels, |counts| *counts == [2; 3]);
         members
     }
 
     fn start_one(&self, at: usize) -> Server {
         let line = format!(
-            "serve --bootstrap --name m{at} --join {} --listen {} --node-listen 127.0.0.1:0 --http 127.0.0.1:0 --redis 127.0.0.1:0 \
-             --sentinel 127.0.0.1:0 --etcd 127.0.0.1:0 --etcd 127.0.0.1:0=own{at} --data",
+            "serve --bootstrap --name m{at} --domain zone{at} --join {} --listen {} --node-listen 127.0.0.1:0 --http 127.0.0.1:0 \
+             --redis 127.0.0.1:0 --sentinel 127.0.0.1:0 --etcd 127.0.0.1:0 --etcd 127.0.0.1:0=own{at} --data",
             self.addrs.join(","),
             self.addrs[at]
         );
         let data = self.folder.path().join(at.to_string());
-        Server::start(Path::new(SHKV), &line.split(' ').chain(data.to_str()).collect::<Vec<_>>())
+        Server::start(
+            Path::new(SHKV),
+            &line.split(' ').chain(data.to_str()).chain(self.flags.iter().copied()).collect::<Vec<_>>(),
+        )
     }
 
     fn listener(&self, at: usize, pointer: &str) -> String {
@@ -60,14 +88,19 @@ impl Members {
     }
 
     fn sentinel(&self, at: usize) -> Redis {
-        Redis::connect_to(&self.listener(at, "/sentinel"))
+        connect_when_present(&self.listener(at, "/sentinel"))
+    }
+
+    fn ask_sentinel(&self, at: usize, line: &str) -> String {
+        ask(&self.listener(at, "/sentinel"), line)
     }
 
     /// Waits until the Sentinels of these members name the same one of them, and returns it.
     fn primary(&self, of: &[usize]) -> usize {
         let read = || {
-            let named: Vec<String> = of.iter().map(|at| self.sentinel(*at).command_line(QUERY)).collect();
-            let is_named = |at: &usize| named.iter().all(|reply| *reply == as_reply(&self.listener(*at, "/redis")));
+            let named: Vec<String> = of.iter().map(|at| self.ask_sentinel(*at, QUERY)).collect();
+            let is_named =
+                |at: &usize| named.iter().all(|reply| *reply == self.listener(*at, "/redis").replace(':', " "));
             of.iter().copied().find(is_named)
         };
         wait_for_blocking("the Sentinels agree", read, Option::is_some).unwrap()
@@ -120,8 +153,15 @@ fn sentinel_announces_the_next_member() {
     assert!(subscriber.command_line("SENTINEL MASTERS").starts_with("ERR Can't execute 'sentinel'"));
     assert_eq!(execute(&mut Redis::connect_to(&members.listener(first, "/redis")), "SET kept 1"), "OK");
 
+    let replicas = members.ask_sentinel(others[0], "SENTINEL REPLICAS mymaster");
+
     signal(members.running[first].pid(), "KILL");
     let second = members.primary(&others);
+    // StackExchange.Redis must have known the next master, and no client may take it for a usable replica.
+    assert!(replicas.contains(&format!("name {} ", members.listener(second, "/redis"))), "{replicas}");
+    assert_eq!(replicas.matches("flags s_down,slave,disconnected").count(), 2, "{replicas}");
+    let master = members.ask_sentinel(second, "SENTINEL MASTER mymaster");
+    assert!(master.contains("num-other-sentinels 2"), "{master}");
     let [old, new] = [first, second].map(|at| members.listener(at, "/redis").replace(':', " "));
     let switch = subscriber.read_reply();
     assert!(switch.starts_with(&format!(r#"["message" "+switch-master" "mymaster {old} "#)), "{switch}");
@@ -136,6 +176,32 @@ fn sentinel_announces_the_next_member() {
 }
 
 #[test]
+fn only_the_named_member_has_the_role_of_master() {
+    let mut members = Members::start_with(&["--sentinel-roles"]);
+    let wait_for_roles = |members: &Members| {
+        let role = |at| ask(&members.listener(at, "/redis"), "ROLE\r\nINFO replication");
+        let read = || (members.primary(&[0, 1, 2]), [0, 1, 2].map(role));
+        let agree = |(primary, roles): &(usize, [String; 3])| {
+            let expected = (0..3).map(|at| if at == *primary { "master" } else { "slave" });
+            roles
+                .iter()
+                .zip(expected)
+                .all(|(text, role)| text.starts_with(role) && text.contains(&format!("role:{role}")))
+        };
+        wait_for_blocking("one member is the master", read, agree).0
+    };
+    let first = wait_for_roles(&members);
+    let mut at_replica = TcpStream::connect(members.listener((first + 1) % 3, "/redis")).unwrap();
+    at_replica.set_read_timeout(Some(TIMEOUT)).unwrap();
+    at_replica.write_all(b"PING\r\n").unwrap();
+    at_replica.peek(&mut [0]).unwrap();
+    signal(members.running[first].pid(), "KILL");
+    std::io::read_to_string(at_replica).expect("the switch closes the connection");
+    members.running[first] = members.start_one(first);
+    wait_for_roles(&members);
+}
+
+#[test]
 fn member_without_a_majority_dismisses_its_clients() {
     let members = Members::start();
     let alone = members.primary(&[0, 1, 2]);
@@ -146,20 +212,9 @@ fn member_without_a_majority_dismisses_its_clients() {
         connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         assert_eq!(connection.read(&mut [0]).unwrap(), 0);
     }
-    // A client that still comes is disconnected, too, without an error that it would not expect of Redis.
-    let late = ["GET key", "INCR key", "BRPOP list 0", "MULTI\r\nSET key 1\r\nEXEC"].map(|line| {
-        let mut late = TcpStream::connect(members.listener(alone, "/redis")).unwrap();
-        late.set_read_timeout(Some(TIMEOUT)).unwrap();
-        late.write_all(format!("{line}\r\n").as_bytes()).unwrap();
-        late
-    });
-    for replies in late.map(|connection| std::io::read_to_string(connection).unwrap()) {
-        assert!(!replies.contains('-'), "{replies}");
-    }
-    let mut sentinel = members.sentinel(alone);
-    assert_eq!(sentinel.command_line(QUERY), "none");
-    assert!(sentinel.command_line("SENTINEL MASTERS").contains(r#""flags" "s_down,master,disconnected""#));
-    assert!(sentinel.command_line("SENTINEL CKQUORUM mymaster").starts_with("NOQUORUM"));
+    // Lettuce and StackExchange.Redis stay with a listener that completes their handshake.
+    let handshakes = || ["/sentinel", "/redis"].map(|port| ask(&members.listener(alone, port), "HELLO 3"));
+    wait_for_blocking("the member looks absent", handshakes, |replies| *replies == ["", ""]);
     drop(frozen);
     members.primary(&[0, 1, 2]);
 }
@@ -203,7 +258,7 @@ fn member_list_has_the_ready_listeners_of_the_keyspace() {
 fn sentinel_answers_what_clients_ask() {
     let flags = "--redis 127.0.0.1:0 --sentinel 127.0.0.1:0=cache --advertise-redis db.example:7000 --nodes 1";
     let (_data, cluster) = crate::backup::start(&flags.split(' ').collect::<Vec<_>>());
-    let mut sentinel = Redis::connect_to(cluster.ready()["sentinel"].as_str().unwrap());
+    let mut sentinel = connect_when_present(cluster.ready()["sentinel"].as_str().unwrap());
     let query = || sentinel.command_line("sentinel GET-MASTER-ADDR-BY-NAME cache");
     wait_for_blocking("a member is named", query, |reply| *reply == as_reply("db.example:7000"));
     sentinel.check_replies(
@@ -235,7 +290,10 @@ fn sentinel_answers_what_clients_ask() {
         info.contains("redis_mode:sentinel") && info.contains("name=cache,status=ok,address=db.example:7000"),
         "{info}"
     );
-    assert!(sentinel.command_line("HELLO 3").contains(r#""proto" 3 "id" 1 "mode" "sentinel""#));
+    assert!(
+        sentinel.command_line("HELLO 3").contains(r#""proto" 3 "id""#)
+            && sentinel.command_line("HELLO").contains(r#""mode" "sentinel""#)
+    );
     assert_eq!(sentinel.command_line(QUERY), "nil");
     let many = format!("SUBSCRIBE{}", (0..200).map(|number| format!(" {number}")).collect::<String>());
     assert!(sentinel.command_line(&many).contains("at most 128 subscriptions"));
@@ -251,7 +309,7 @@ fn sentinel_of_a_closed_cluster_needs_a_token() {
     let (_data, cluster) = crate::backup::start(&flags);
     let access = |line: &str| shkv(&cluster.addr(), &format!("access {line} --secret-file {secret}"));
     let token = String::from_utf8(access("create web --read default").stdout).unwrap();
-    let mut sentinel = Redis::connect_to(cluster.ready()["sentinel"].as_str().unwrap());
+    let mut sentinel = connect_when_present(cluster.ready()["sentinel"].as_str().unwrap());
     for line in [QUERY, "INFO", "ROLE", "SUBSCRIBE +switch-master", "HELLO 3", "PING"] {
         assert!(sentinel.command_line(line).starts_with("NOAUTH"), "{line}");
     }
@@ -286,4 +344,23 @@ fn inconsistent_options_of_discovery_are_refused() {
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() == Some(2) && text.contains(error), "{flags}: {text}");
     }
+}
+
+#[test]
+fn sentinel_follows_the_preferred_domain() {
+    let members = Members::start();
+    let run = |line: &str| shkv(&members.addrs[0], line);
+    let json_of = |line: &str| serde_json::from_slice::<Value>(&run(&format!("{line} --output json")).stdout).unwrap();
+    for (words, cause) in [("prefer", "DOMAIN"), ("prefer zone3", "zone2"), ("spread zone1", "only `prefer`")] {
+        let refused = run(&format!("cluster leaders {words}"));
+        assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains(cause), "{refused:?}");
+    }
+    let wanted = (members.primary(&[0, 1, 2]) + 1) % 3;
+    let domain = format!("zone{wanted}");
+    assert_eq!(json_of(&format!("cluster leaders prefer {domain}"))["preferred_domains"], json!([domain]));
+    wait_for_blocking("Sentinel has followed", || members.primary(&[0, 1, 2]), |primary| *primary == wanted);
+
+    assert_eq!(json_of("nodes")["round_trips"][2]["domains"], json!(["zone1", "zone2"]));
+    assert!(String::from_utf8_lossy(&run("nodes").stdout).contains("ROUND TRIP"));
+    assert_eq!(json_of("cluster leaders auto")["preferred_domains"], json!([]));
 }

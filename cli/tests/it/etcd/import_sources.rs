@@ -15,7 +15,7 @@ fn start_with_tls(folder: &Path, flags: &[&str]) -> (ToolProcess, String) {
 }
 
 /// Writes `NAME.crt` and `NAME.key` as `openssl req -x509` does: the certificate is its own authority.
-fn write_self_signed(folder: &Path, name: &str) {
+pub(crate) fn write_self_signed(folder: &Path, name: &str) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

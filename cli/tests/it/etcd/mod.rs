@@ -5,10 +5,11 @@
 mod calls;
 mod closed;
 mod differential;
+mod export;
 mod full_disk;
 mod grpc;
 mod http2;
-mod import_sources;
+pub(crate) mod import_sources;
 mod keyspaces;
 mod locks;
 mod programs;

@@ -29,6 +29,12 @@ fn repeated_http_write_applies_once_under_faults() {
 }
 
 #[test]
+fn wrong_clocks_lose_no_rows() {
+    assert_directed_valid(directed::ONE_WRONG_CLOCK, 1);
+    assert_directed_valid(directed::SHARD_CLOCK_AHEAD, 1);
+}
+
+#[test]
 fn expiry_keeps_up_with_writers_that_never_stop() {
     assert_directed_valid(directed::BUSY_EXPIRY, 1);
 }

@@ -38,3 +38,13 @@ fn swap_of_databases_is_linearizable() {
 fn client_of_sentinel_writes_again_in_time() {
     assert_directed_valid(directed::SENTINEL, 2);
 }
+
+#[test]
+fn keyspace_with_slots_keeps_all_guarantees() {
+    assert_directed_valid(directed::SLOTS, 5);
+}
+
+#[test]
+fn ten_members_send_little_and_survive_one() {
+    assert_eq!((directed::SIZE.run)(10, None).violations, [""; 0]);
+}

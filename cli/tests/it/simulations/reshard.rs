@@ -77,3 +77,8 @@ fn reshard_to_pinned_nodes_ends_promptly() {
 fn reshard_ends_under_endless_writes() {
     assert_directed_valid(directed::RESHARD_UNDER_ENDLESS_WRITES, 2);
 }
+
+#[test]
+fn reshard_to_other_nodes_reads_from_the_leader() {
+    assert_directed_valid(directed::RESHARD_TO_OTHER_NODES, 2);
+}

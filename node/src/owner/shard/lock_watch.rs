@@ -4,18 +4,20 @@ use crate::machine::WriteKind;
 use crate::replica_view::ReplicaView;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
+use shkv_net::distance::PeerTime;
 use shkv_proto::codec;
 use shkv_proto::message::{BatchOp, Failure, Prepare, TxnId};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// Age of a lock in nanoseconds at which its transaction is resolved.
-const LOCK_AGE_MAX: u64 = 1_000_000_000;
-/// Age of a lock in nanoseconds at which its transaction is resolved if a request waits for a lock.
-const LOCK_AGE_WAITED_FOR: u64 = 200_000_000;
+/// Age of a lock at which its transaction is resolved.
+const LOCK_AGE_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_000), 8);
+/// Age of a lock at which its transaction is resolved if a request waits for a lock.
+const LOCK_AGE_WAITED_FOR: PeerTime = PeerTime::new(Duration::from_millis(200), 4);
 /// Interval in nanoseconds between attempts to resolve a transaction.
 const RESOLVE_INTERVAL: u64 = 500_000_000;
-/// Time in nanoseconds for which locks count as awaited after a request has waited for one.
-const AWAITED_TIME: u64 = 1_000_000_000;
+/// Time for which locks count as awaited after a request has waited for one.
+const AWAITED_TIME: PeerTime = PeerTime::new(Duration::from_millis(1_000), 8);
 
 /// What a leader knows about the locks of its shard.
 #[derive(Debug, Default)]
@@ -52,10 +54,16 @@ impl LockWatch {
         mut resolve: impl FnMut(TxnId),
     ) {
         let is_awaited = replica_view.take_lock_resolution_request() || has_waiting_writes;
-        self.awaited_until =
-            if is_awaited { Some(now + AWAITED_TIME) } else { self.awaited_until.filter(|until| now < *until) };
-        let age_max =
-            if std::mem::take(&mut self.has_aborted) || is_awaited { LOCK_AGE_WAITED_FOR } else { LOCK_AGE_MAX };
+        self.awaited_until = if is_awaited {
+            Some(now + AWAITED_TIME.get_ns())
+        } else {
+            self.awaited_until.filter(|until| now < *until)
+        };
+        let age_max = if std::mem::take(&mut self.has_aborted) || is_awaited {
+            LOCK_AGE_WAITED_FOR.get_ns()
+        } else {
+            LOCK_AGE_MAX.get_ns()
+        };
         let view = replica_view.view.read();
         self.locks.retain(|txn, _| view.state.locks.is_held_by(txn));
         for txn in view.state.locks.holders() {

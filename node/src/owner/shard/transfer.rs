@@ -6,10 +6,12 @@
 use super::{Offer, Shard};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
+use shkv_net::distance::PeerTime;
 use shkv_proto::ReplicaId;
+use std::time::Duration;
 
-/// Time from an offer until its term is ended, in nanoseconds. The target's election or another attempt usually comes sooner.
-const TERM_ENDS_AFTER: u64 = 1_000_000_000;
+/// Time from an offer until its term is ended. The target's election or another attempt usually comes sooner.
+const TERM_ENDS_AFTER: PeerTime = PeerTime::new(Duration::from_millis(1_000), 6);
 
 impl Shard {
     /// Starts a leadership transfer.
@@ -32,7 +34,7 @@ impl Shard {
     /// Campaigns for a new term if a transfer has failed, and a majority responds.
     pub(super) fn end_term_after_failed_transfer(&mut self, now: u64) {
         let Some(Offer { term, at }) = self.offer else { return };
-        if term != self.replica.term() || now < at + TERM_ENDS_AFTER {
+        if term != self.replica.term() || now < at + TERM_ENDS_AFTER.get_ns() {
             return;
         }
         #[cfg(debug_assertions)]

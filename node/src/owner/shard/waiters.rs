@@ -23,6 +23,7 @@ impl Shard {
         {
             return Err(Failure::aborted("a write waits for the shared locks of other transactions"));
         }
+        self.check_expiries(job.kind, &job.head)?;
         self.lock_watch.admit(&self.replica_view, job.kind, &job.head)
     }
 
@@ -109,10 +110,17 @@ impl Shard {
         }
     }
 
-    /// Returns the waiters for the writes of an entry. Any other entry in flight at or before its index was overwritten by another
-    /// leader, so its writes fail with `NotLeader`.
+    /// Returns the waiters for the writes of an entry. Any other entry in flight at or before its index, or of an earlier
+    /// term, can never be committed, so its writes fail with `NotLeader`.
     pub(super) fn take_waiters(&mut self, entry: &LogEntry) -> Option<Waiters> {
-        while self.in_flight.front().is_some_and(|pending| pending.entry.index <= entry.index) {
+        let term = entry.term;
+        #[cfg(debug_assertions)]
+        let term = if faults::planted(faults::Bug::OverwrittenEntriesAwaited) { 0 } else { term };
+        while self
+            .in_flight
+            .front()
+            .is_some_and(|pending| pending.entry.index <= entry.index || pending.entry.term < term)
+        {
             let mut pending = self.in_flight.pop_front()?;
             if pending.entry == (EntryId { index: entry.index, term: entry.term }) {
                 #[cfg(debug_assertions)]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const USUAL_BYTES: usize = 2 << 20;
 /// What a read of one row is assumed to need.
 const ROW_BYTES: usize = 64 << 10;
-/// Each prediction lowers the next one by 1 / `DECAY_DIVISOR`.
+/// Each read lowers the prediction by 1 / `DECAY_DIVISOR`.
 const DECAY_DIVISOR: usize = 256;
 
 /// The size of the largest row that this process has read lately.
@@ -26,9 +26,13 @@ pub fn predict_read_bytes() -> usize {
 
 /// Like [`predict_read_bytes`], for a read of one row.
 pub fn predict_row_bytes() -> usize {
+    RECENT_BYTES.load(Ordering::Relaxed).max(ROW_BYTES)
+}
+
+/// Lowers the prediction before a read runs. Reads that only wait must not lower it: their rows may all be large.
+pub fn lower_prediction() {
     let recent = RECENT_BYTES.load(Ordering::Relaxed);
     if recent > ROW_BYTES {
         RECENT_BYTES.store(recent - recent / DECAY_DIVISOR, Ordering::Relaxed); // a concurrent update may be lost
     }
-    recent.max(ROW_BYTES)
 }

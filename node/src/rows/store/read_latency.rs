@@ -1,7 +1,8 @@
 //! Average time that recent reads have waited for the disk.
 //!
 //! Reading a cached page costs less than handing the read to another thread. But a read that waits for the disk blocks all connections of
-//! its thread. The average predicts whether the next read will wait.
+//! its thread. The average predicts whether the next read will wait. Decompressing and copying a large row blocks them
+//! too, so it counts as a wait.
 
 use crate::clock::Clock;
 #[cfg(debug_assertions)]
@@ -14,6 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SLOW_MEAN_NS: u64 = 10_000;
 /// The weight of one read in the moving average is 1 / `WEIGHT_DIVISOR`.
 const WEIGHT_DIVISOR: u64 = 32;
+/// Size of rows from which the time to unpack them counts.
+const LARGE_BYTES_MIN: usize = 256 << 10;
+/// Approximate speed of unpacking. A clock would also count the time for which the thread was preempted.
+const UNPACKED_BYTES_PER_NS: usize = 4;
 
 /// Time that all reads of rows in this process have waited.
 static ALL_WAITED_NS: AtomicU64 = AtomicU64::new(0);
@@ -21,6 +26,8 @@ static ALL_WAITED_NS: AtomicU64 = AtomicU64::new(0);
 thread_local! {
     /// Time that the current read on this thread has waited.
     static WAITED_NS: Cell<u64> = const { Cell::new(0) };
+    /// Estimated time that it has spent on large rows.
+    static UNPACKED_NS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Moving average of the time that reads wait for the disk, in nanoseconds.
@@ -28,18 +35,20 @@ thread_local! {
 pub struct ReadLatency(Arc<AtomicU64>);
 
 impl ReadLatency {
-    /// Runs a read, and records the time that it spends in [`disk_wait`].
+    /// Runs a read, and records the time that it spends in [`disk_wait`] and on [large rows](unpacked).
     pub fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
         WAITED_NS.set(0);
+        UNPACKED_NS.set(0);
         let done = read();
-        self.record(WAITED_NS.get());
+        let waited_ns = WAITED_NS.get();
+        if waited_ns > 0 {
+            ALL_WAITED_NS.fetch_add(waited_ns, Ordering::Relaxed);
+        }
+        self.record(waited_ns + UNPACKED_NS.get());
         done
     }
 
     fn record(&self, ns: u64) {
-        if ns > 0 {
-            ALL_WAITED_NS.fetch_add(ns, Ordering::Relaxed);
-        }
         let mean = self.0.load(Ordering::Relaxed);
         if mean + ns > 0 {
             let mean = mean - mean.div_ceil(WEIGHT_DIVISOR) + ns / WEIGHT_DIVISOR;
@@ -66,6 +75,13 @@ pub fn disk_wait<T>(read: impl FnOnce() -> T) -> T {
         WAITED_NS.set(WAITED_NS.get() + clock.now());
         done
     })
+}
+
+/// Adds rows of this size to the current [`ReadLatency::measure`].
+pub fn unpacked(bytes: usize) {
+    if bytes >= LARGE_BYTES_MIN {
+        UNPACKED_NS.set(UNPACKED_NS.get() + (bytes / UNPACKED_BYTES_PER_NS) as u64);
+    }
 }
 
 /// Returns the time that reads of rows have waited for the disk since the process started.

@@ -20,7 +20,7 @@ pub struct Traffic {
     pub appends: AtomicU64,
     /// Entries in these messages.
     pub entries: AtomicU64,
-    /// Frames without Raft messages.
+    /// Frames without Raft messages, except pings, which a timer sends. A request and its response count as one.
     pub others: AtomicU64,
     /// Notified when the last frame of a snapshot arrives.
     pub snapshot_end: Notify,
@@ -41,7 +41,7 @@ impl Traffic {
             return;
         }
         if frame.header.kind != Kind::Raft {
-            self.others.fetch_add(1, Ordering::Relaxed);
+            self.others.fetch_add(u64::from(!matches!(frame.header.kind, Kind::Ping | Kind::Done)), Ordering::Relaxed);
             return;
         }
         let messages: Vec<RaftMessage> = codec::decode(&frame.head).unwrap();

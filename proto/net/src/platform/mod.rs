@@ -62,6 +62,12 @@ pub const FAULT_UNDECLARED_KEYS_NOT_HELD: u64 = 1_003;
 /// Fault for [`has_fault`]: the balancer writes keys that another one has claimed for a Redis command.
 pub const FAULT_CLAIMS_IGNORED: u64 = 1_004;
 
+/// Fault for [`has_fault`]: replies to a Redis client do not wait for the invalidations of earlier writes.
+pub const FAULT_REPLIES_OVERTAKE: u64 = 1_070;
+
+/// Fault for [`has_fault`]: the revision that those replies wait for lacks transactions that are not finished.
+pub const FAULT_REVISION_IGNORES_LOCKS: u64 = 1_071;
+
 /// Fault for [`has_fault`]: the balancer deletes the pages of one Redis collection at a time.
 pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
 

@@ -117,6 +117,20 @@ pub fn local_addr(stream: &TcpStream) -> Option<SocketAddr> {
     Some(SocketAddr::new(addr.ip().to_canonical(), addr.port())) // a listener at `[::]` also accepts IPv4
 }
 
+/// Returns the bytes that fill one packet of a connection, if the system reports them.
+#[cfg(unix)]
+pub(crate) fn segment_bytes(half: &OwnedWriteHalf) -> Option<usize> {
+    #[cfg(debug_assertions)]
+    let OwnedWriteHalf::Real(half) = half else { return Some(super::net_sim::ETHERNET_SEGMENT_BYTES) };
+    let stream: &SystemStream = half.as_ref();
+    socket2::SockRef::from(stream).tcp_mss().ok().map(|bytes| bytes as usize)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn segment_bytes(_: &OwnedWriteHalf) -> Option<usize> {
+    None
+}
+
 fn listen_at(addr: SocketAddr, backlog: u32) -> io::Result<StdListener> {
     let listener = listen_by_system(addr, backlog)?;
     #[cfg(debug_assertions)]

@@ -27,6 +27,9 @@ const SEGMENT_BYTES_MAX: usize = 16 << 10;
 /// First ephemeral port.
 const ANY_PORT_FROM: u16 = 20_000;
 
+/// The size of a full segment that connections report.
+#[cfg(unix)]
+pub(super) const ETHERNET_SEGMENT_BYTES: usize = 1_448;
 /// Size of the segments that pass a link with a wrong MTU.
 const SMALL_SEGMENT_BYTES: usize = 1_400;
 
@@ -75,6 +78,8 @@ struct NetworkState {
     now: u64,
     rng: SmallRng,
     default_link: Link,
+    /// Latencies that add to those of the links, and that no repair removes.
+    distances_ms: BTreeMap<(IpAddr, IpAddr), u64>,
     links: BTreeMap<(IpAddr, IpAddr), Link>,
     uplinks: BTreeMap<IpAddr, Uplink>,
     cut: BTreeSet<(IpAddr, IpAddr)>,
@@ -199,6 +204,7 @@ impl Net {
             rng: SmallRng::seed_from_u64(seed),
             default_link,
             links: BTreeMap::new(),
+            distances_ms: BTreeMap::new(),
             uplinks: BTreeMap::new(),
             cut: BTreeSet::new(),
             narrow: BTreeSet::new(),
@@ -238,6 +244,11 @@ impl Net {
             let event = first.remove();
             state.deliver(event, &self.trace);
         }
+    }
+
+    /// Lengthens all round trips between two hosts for the rest of the simulation.
+    pub fn set_distance(&self, one: IpAddr, other: IpAddr, round_trip_ms: u64) {
+        self.state.lock().distances_ms.extend([(one, other), (other, one)].map(|link| (link, round_trip_ms / 2)));
     }
 
     /// Sets the latency of a link; `None` restores the default.
@@ -406,7 +417,8 @@ impl NetworkState {
             uplink.busy_until_us = starts_us + bytes.len() as u64 * 1_000 / uplink.bytes_per_ms;
             leaves_at = uplink.busy_until_us / 1_000;
         }
-        let at = leaves_at + self.rng.random_range(link.delay_ms_min..=link.delay_ms_max).max(1);
+        let distance_ms = self.distances_ms.get(&direction).copied().unwrap_or(0);
+        let at = leaves_at + distance_ms + self.rng.random_range(link.delay_ms_min..=link.delay_ms_max).max(1);
         let number = self.next_event();
         self.events.insert((at, number), event);
     }

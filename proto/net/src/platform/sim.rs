@@ -4,6 +4,7 @@
 
 pub use super::net_sim::{ConnectionLoss, Link, Net, NetStats};
 
+use crate::agreed_time::OriginBounds;
 use crate::direct::OwnNodes;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -55,6 +56,8 @@ pub struct Host {
     /// The milliseconds by which the time of day was set forward, or back if negative. Monotonic clocks are unaffected.
     pub clock_jump_ms: AtomicI64,
     pub(crate) own_nodes: OwnNodes,
+    pub(crate) round_trips_us: [AtomicU64; 2],
+    pub(crate) origin_bounds: OriginBounds,
     crashed_at: AtomicU64,
     reports: Mutex<Vec<[u64; 6]>>,
     seed: u64,
@@ -97,6 +100,8 @@ impl Host {
             slew_ppm: AtomicI64::new(0),
             clock_jump_ms: AtomicI64::new(0),
             own_nodes: OwnNodes::default(),
+            round_trips_us: Default::default(),
+            origin_bounds: OriginBounds::unlimited(),
             crashed_at: AtomicU64::new(0),
             reports: Mutex::default(),
             seed,

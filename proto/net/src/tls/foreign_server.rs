@@ -1,5 +1,5 @@
-//! TLS to an etcd from which rows are imported. It accepts the certificates that etcd's own client accepts, and rustls by
-//! default does not: self-signed ones, keys on the curve P-521, and client certificates of X.509 version 1.
+//! TLS to an etcd or a Redis whose data is copied. It accepts the certificates that etcd's own client accepts, and rustls
+//! by default does not: self-signed ones, keys on the curve P-521, and client certificates of X.509 version 1.
 
 use super::certificates::PROVIDER;
 use p521::ecdsa::signature::Verifier;
@@ -15,6 +15,7 @@ use rustls::pki_types::{
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use std::io::{self, Read, Write};
 use std::sync::{Arc, LazyLock};
 
 /// Error of [`client_config`].
@@ -62,6 +63,22 @@ pub fn client_config(authorities: &[u8], identity: Option<&[u8]>) -> Result<Clie
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
+}
+
+/// Performs the handshake with `host` on a blocking stream, without offering an application protocol.
+///
+/// # Errors
+/// The name is invalid, or the handshake fails.
+pub fn connect_blocking<S: Read + Write>(
+    mut config: ClientConfig,
+    host: &str,
+    mut stream: S,
+) -> io::Result<impl Read + Write + use<S>> {
+    config.alpn_protocols.clear();
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let mut connection = rustls::ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
+    connection.complete_io(&mut stream)?;
+    Ok(rustls::StreamOwned::new(connection, stream))
 }
 
 fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {

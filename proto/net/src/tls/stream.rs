@@ -203,6 +203,14 @@ pub enum WriteHalf {
     Tls(Writer),
 }
 
+impl WriteHalf {
+    /// Returns the bytes that fill one packet, if the system reports them.
+    pub(crate) fn segment_bytes(&self) -> Option<usize> {
+        let (Self::Plain(half) | Self::Tls(Writer { half, .. })) = self;
+        crate::platform::net::segment_bytes(half)
+    }
+}
+
 /// Read half of a TLS connection.
 #[derive(Debug)]
 pub struct Reader {

@@ -48,6 +48,9 @@ const SWAP_OF: u32 = 20;
 const INVARIANTS_EVERY_MS: u64 = 10;
 /// Interval at which the clock of some server jumps.
 const CLOCK_JUMP_EVERY_MS: u64 = 1_300;
+/// One in this many seeds has its servers in zones, with two of these round trips between them.
+const DISTANT_OF: u64 = 4;
+const ROUND_TRIPS_MS: [u64; 6] = [2, 20, 40, 80, 150, 300];
 /// Delay of the requests of clients.
 const CLIENT_LINK: Link = Link { delay_ms_min: 10, delay_ms_max: 70 };
 
@@ -223,6 +226,9 @@ impl Run {
         let first_level = [2, LEVEL - 1, LEVEL, LEVEL][self.sim.rng.random_range(0..4)];
         // The balancers are upgraded already: after a restart of the controller, most of the phase would pass without one.
         self.cluster.nodes.iter().for_each(|node| self.sim.hosts[node.host].level = first_level);
+        if self.sim.seed % DISTANT_OF == DISTANT_OF - 1 {
+            self.separate_zones();
+        }
         if !self.start_cluster() {
             return;
         }
@@ -241,6 +247,19 @@ impl Run {
         self.nemesis.counts.extend(shared.outcomes.lock().iter().map(|(outcome, count)| (outcome.label(), *count)));
         if self.has_no_violations() && self.wait_for_recovery() {
             self.check_all();
+        }
+    }
+
+    /// Puts the servers into three zones. The third may be farther from the others than these are from each other.
+    fn separate_zones(&mut self) {
+        let mut times_ms = [(); 2].map(|()| ROUND_TRIPS_MS[self.sim.rng.random_range(0..ROUND_TRIPS_MS.len())]);
+        times_ms.sort_unstable();
+        let servers = self.cluster.nodes.iter().map(|node| node.host).chain(self.cluster.balancers.iter().copied());
+        let zones: Vec<_> = servers.map(|host| self.sim.hosts[host].ip).zip((0..3).cycle()).collect();
+        for (one, zone) in &zones {
+            for (other, _) in zones.iter().filter(|(_, other_zone)| other_zone < zone) {
+                self.sim.net.set_distance(*one, *other, times_ms[zone - 1]);
+            }
         }
     }
 

@@ -1,13 +1,15 @@
 //! Scenarios in which a backup or a reshard must end while writers never stop, with a change buffer of a few batches.
 
-use super::reshards::reshard;
-use super::{ClientResult, Scenario, run_directed};
+use super::reshards::{MEMBERS, add_members, reshard};
+use super::{ClientResult, NODES, Scenario, delay, run_directed};
 use crate::sim::backup_workload::{Copies, Rows};
 use crate::sim::run::Run;
 use crate::sim::workload::connect;
 use shkv_client::backup::Backup;
-use shkv_client::{Client, Error};
+use shkv_client::{Admin, Client, Error};
 use shkv_node::inspect::Point;
+use shkv_proto::ShardId;
+use shkv_proto::map::NodeState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,6 +26,12 @@ const WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 /// A shard is split under writes that are faster than its copy. No row is copied twice, and no write is lost.
 pub const RESHARD_UNDER_ENDLESS_WRITES: Scenario =
     Scenario { name: "reshard-under-endless-writes", run: |seed, bug| run_directed(seed, bug, configure, split) };
+
+/// The same, to nodes that have no replica of the source, and whose first guess of its leader is wrong.
+pub const RESHARD_TO_OTHER_NODES: Scenario = Scenario {
+    name: "reshard-to-other-nodes",
+    run: |seed, bug| run_directed(seed, bug, configure, split_to_other_nodes),
+};
 
 /// A backup reads each row once for a moment, and keeps its place between moments and when its snapshot ends early.
 pub const BACKUP_UNDER_ENDLESS_WRITES: Scenario =
@@ -91,6 +99,46 @@ fn split(run: &mut Run) {
     beside_writer(run, |run, _| reshard(run, &[vec![], vec![]]));
     if run.invariants.count(Point::RowsRecopied) > 0 {
         run.violations.push("the copy has started again".into());
+    }
+}
+
+fn split_to_other_nodes(run: &mut Run) {
+    const SOURCE: ShardId = ShardId(1);
+    run.stop_usual_clients();
+    let addrs = run.cluster.addrs(&run.sim);
+    let nodes = NODES.map(|at| run.cluster.nodes[at].name.clone()).collect();
+    prepare(run, "pinning the source", async move {
+        let client = connect(&addrs).await;
+        client.admin(&Admin::Pin { shard: SOURCE, nodes }).await?;
+        let map = client.newest_map().await?;
+        let last_voter = map.shard(SOURCE).and_then(|shard| map.node(shard.voters().last()?.node));
+        let node = last_voter.ok_or("the source has no voter")?.name.clone();
+        client.admin(&Admin::Transfer { shard: SOURCE, node }).await?;
+        Ok(())
+    });
+
+    add_members(run);
+    let addrs = run.cluster.addrs(&run.sim);
+    prepare(run, "adding nodes", async move {
+        let client = connect(&addrs).await;
+        while client.newest_map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count() < MEMBERS {
+            sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    });
+    let others = Vec::from_iter(NODES.end..MEMBERS);
+    for from in NODES.end..MEMBERS {
+        for to in (0..MEMBERS).filter(|to| *to != from) {
+            run.sim.net.set_link(run.node_ip(from), run.node_ip(to), delay(4..8));
+        }
+    }
+    beside_writer(run, |run, _| reshard(run, &[others.clone(), others]));
+}
+
+fn prepare(run: &mut Run, step: &str, task: impl Future<Output = ClientResult> + Send + 'static) {
+    let outcome = run.start_task(task);
+    if let Some(Err(error)) = run.finish_task(step, &outcome) {
+        run.violations.push(format!("{step}: {error}"));
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{NODES, Scenario, delay, other_nodes, restart, run_directed};
 use crate::sim::faults::replica_states;
 use crate::sim::run::Run;
+use crate::sim::workload::connect;
 use rand::RngExt;
 use shkv_client::Admin;
 use shkv_net::platform::sim::ConnectionLoss;
@@ -25,6 +26,10 @@ pub const DISCONNECTED_LEADER: Scenario = Scenario {
 /// A leader is frozen while responses of its followers are in flight, and reads them after it was replaced.
 pub const FROZEN_LEADER: Scenario =
     Scenario { name: "frozen-leader", run: |seed, bug| run_directed(seed, bug, |_| (), freeze_leader) };
+
+/// The leader of the system shard is cut off just before an admin command, so it serves the read but not the write.
+pub const COMMAND_IN_FAILOVER: Scenario =
+    Scenario { name: "command-in-failover", run: |seed, bug| run_directed(seed, bug, |_| (), isolate_before_command) };
 
 /// The nodes that have elected a leader restart before they receive its first entry.
 pub const RESTARTED_VOTERS: Scenario =
@@ -173,4 +178,23 @@ fn transfer(run: &mut Run, to: usize) {
         let states = replica_states(&run.sim, &run.cluster);
         states.iter().any(|(at, state)| *at == to && state.shard == SHARD && state.may_read)
     });
+}
+
+fn isolate_before_command(run: &mut Run) {
+    run.stop_delaying_reads();
+    run.stop_usual_clients();
+    let addrs = run.cluster.addrs(&run.sim);
+    let connecting = run.start_task(async move { connect(&addrs).await });
+    let Some(client) = run.finish_task("a connection", &connecting) else { return };
+    run.wait_for_leases();
+    let states = replica_states(&run.sim, &run.cluster);
+    let Some((leader, _)) = states.iter().find(|(_, state)| state.shard == 0 && state.may_read) else { return };
+    run.isolate_node(*leader);
+    let command = Admin::CreateKeyspace { name: "late".into(), replicas: 3, shards: vec![] };
+    let outcome = run.start_task(async move { client.admin(&command).await });
+    run.run_for(ELECTION_MS);
+    run.sim.net.heal_all();
+    if let Some(Err(error)) = run.finish_task("the command", &outcome) {
+        run.violations.push(format!("an admin command has failed in a failover: {error}"));
+    }
 }

@@ -6,10 +6,10 @@ use super::{NODES, Scenario};
 use crate::sim::cluster::SimCluster;
 use crate::sim::redis_workload;
 use crate::sim::run::Run;
-use shkv_server::{Balancer, BalancerConfig, OwnNode};
+use shkv_server::{Balancer, BalancerConfig, Discovery, OwnNode};
 
 /// Port of the balancer in a node's process.
-const PORT: u16 = 7402;
+pub(super) const PORT: u16 = 7402;
 /// Number of reads without a socket below which the scenario has not tested them.
 const DIRECT_READS_MIN: u64 = 50;
 
@@ -42,7 +42,7 @@ fn replace_leaders(run: &mut Run) {
 }
 
 /// Starts a balancer in the process of a node. Returns its addresses for native clients and for Redis clients.
-fn start_own_balancer(run: &mut Run, at: usize) -> (String, String) {
+pub(super) fn start_own_balancer(run: &mut Run, at: usize) -> (String, String) {
     let node = &run.cluster.nodes[at];
     let id = node.process.inspector.lock().as_ref().and_then(|inspector| inspector.node()).expect("the node runs");
     let node_addr = SimCluster::addr(&run.sim, node.host);
@@ -51,6 +51,8 @@ fn start_own_balancer(run: &mut Run, at: usize) -> (String, String) {
         nodes: run.cluster.addrs(&run.sim),
         own: Some(OwnNode { id, addr: node_addr.clone(), advertised_addr: node_addr }),
         redis: Some(redis_addr.clone()),
+        http: run.cluster.http_port.map(|port| format!("{}:{port}", run.node_ip(at))),
+        discovery: Discovery { etcd_local_reads: true, ..Discovery::default() },
         replace_after: run.cluster.replace_after,
         ..BalancerConfig::new(&addr)
     };

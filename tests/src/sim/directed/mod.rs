@@ -1,13 +1,17 @@
 //! Directed scenarios: the clients and checkers of a random cluster, with one kind of fault that is aimed at one mechanism. Most seeds of
 //! such a scenario find a [planted bug](super::planted) that random faults seldom find.
 
+mod caches;
 mod clients;
+mod clocks;
 mod endless_writes;
 mod etcd;
 mod expiry;
 mod fairness;
 mod full_disks;
+mod growth;
 mod idempotency;
+mod in_flight;
 mod late_attempts;
 mod leaders;
 mod members;
@@ -17,6 +21,7 @@ mod quotas;
 mod reshards;
 mod sentinel;
 mod storage;
+mod zones;
 
 use super::faults::replica_states;
 use super::run::{HEAL_MS_MAX, INITIAL_NODES, Run, SeedReport, Setup};
@@ -29,15 +34,21 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+pub use caches::CACHES;
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
-pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_UNDER_ENDLESS_WRITES};
+pub use clocks::{FAST_LEADER_CLOCKS, ONE_WRONG_CLOCK, SHARD_CLOCK_AHEAD};
+pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_TO_OTHER_NODES, RESHARD_UNDER_ENDLESS_WRITES};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS};
+pub use growth::{SIZE, SLOTS};
 pub use idempotency::IDEMPOTENCY_KEYS;
+pub use in_flight::{ENTRIES_IN_FLIGHT, OVERWRITTEN_ENTRIES};
 pub use late_attempts::LATE_ATTEMPTS;
-pub use leaders::{DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS};
+pub use leaders::{
+    COMMAND_IN_FAILOVER, DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS,
+};
 pub use members::MEMBERS;
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
@@ -47,6 +58,7 @@ pub use sentinel::SENTINEL;
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
 };
+pub use zones::{DISTANT_FAILOVER, FAR_MEMBER, FAR_REGIONS, ROUND_TRIPS};
 
 /// A simulation with the name by which `simulate --directed` selects it.
 #[derive(Clone, Copy, Debug)]
@@ -58,12 +70,13 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 45] = [
+pub const ALL: [Scenario; 59] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
     SLOW_READS,
     TRANSFERS,
+    COMMAND_IN_FAILOVER,
     FAILED_TRANSFER,
     POWER_FAILURES,
     FAILED_SYNCS,
@@ -79,11 +92,15 @@ pub const ALL: [Scenario; 45] = [
     BUSY_RESHARD,
     PINNED_RESHARD,
     RESHARD_UNDER_ENDLESS_WRITES,
+    RESHARD_TO_OTHER_NODES,
     BACKUP_UNDER_ENDLESS_WRITES,
     IDEMPOTENCY_KEYS,
     LATE_MAPS,
     EXPIRY_OVERWRITES,
     BUSY_EXPIRY,
+    ONE_WRONG_CLOCK,
+    SHARD_CLOCK_AHEAD,
+    FAST_LEADER_CLOCKS,
     BUSY_SWEEP,
     BACKUPS,
     RANGES,
@@ -102,8 +119,17 @@ pub const ALL: [Scenario; 45] = [
     SWAP_BEFORE_RESTORE,
     ETCD,
     ETCD_FULL_DISK,
+    CACHES,
     SENTINEL,
     MEMBERS,
+    ENTRIES_IN_FLIGHT,
+    OVERWRITTEN_ENTRIES,
+    ROUND_TRIPS,
+    DISTANT_FAILOVER,
+    FAR_MEMBER,
+    FAR_REGIONS,
+    SLOTS,
+    SIZE,
 ];
 
 /// The result of the clients of a scenario.
@@ -190,6 +216,15 @@ impl Run {
         for from in NODES {
             for to in other_nodes(from) {
                 self.sim.net.set_link(self.node_ip(from), self.node_ip(to), delay(ms.clone()));
+            }
+        }
+    }
+
+    /// Puts all nodes at a distance from each other.
+    fn separate_nodes(&self, round_trip_ms: u64) {
+        for from in NODES {
+            for to in other_nodes(from) {
+                self.sim.net.set_distance(self.node_ip(from), self.node_ip(to), round_trip_ms);
             }
         }
     }

@@ -17,7 +17,7 @@ const WRITE_MS_MAX: u64 = 3_000;
 /// Longest time from the command until all new shards serve and have their replicas, in milliseconds.
 const RESHARD_MS_MAX: u64 = 20_000;
 /// Nodes and rows of [`PINNED_RESHARD`].
-const MEMBERS: usize = 6;
+pub(super) const MEMBERS: usize = 6;
 const ROWS: usize = 600;
 
 /// Three shards become seven, and then two. No write may wait longer than 3 s.
@@ -113,14 +113,19 @@ fn delay_maps(run: &Run, at: usize) {
     }
 }
 
-fn reshard_to_pinned_nodes(run: &mut Run) {
-    run.stop_usual_clients();
+/// Starts further nodes, up to [`MEMBERS`].
+pub(super) fn add_members(run: &mut Run) {
     for at in NODES.end..MEMBERS {
         if at == run.cluster.nodes.len() {
             run.cluster.add_node(&mut run.sim, format!("Server{at}"), format!("Server{at}"));
         }
         run.cluster.start_node(&mut run.sim, at);
     }
+}
+
+fn reshard_to_pinned_nodes(run: &mut Run) {
+    run.stop_usual_clients();
+    add_members(run);
     let addrs = run.cluster.addrs(&run.sim);
     let prepared = run.start_task(async move { write_rows_and_wait_for_members(&connect(&addrs).await).await });
     match run.finish_task("writing the rows", &prepared) {

@@ -59,7 +59,8 @@ async fn put(addrs: Vec<String>, value: &'static str) -> ShardInfo {
         if client.put(KEY, value).await.is_ok()
             && let Ok(map) = client.newest_map().await
             && let Some(keyspace) = map.keyspace("default")
-            && let Some(shard) = map.shards_of(keyspace.id).find(|shard| shard.part.contains(KEY.as_bytes()))
+            && let Some(shard) =
+                map.shards_of(keyspace.id).find(|shard| shard.part.has_key(shard.keyspace, KEY.as_bytes()))
         {
             return shard.clone();
         }

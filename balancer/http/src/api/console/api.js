@@ -3,8 +3,9 @@
 const REQUEST_TIMEOUT_MS = 15000;
 const TOKEN_REFUSED = "The access token is refused: it may be revoked or expired. Reload the page to enter another";
 
-// Builds URLs from the origin, because fetch rejects relative URLs if the page's address contains credentials.
-const absoluteUrl = path => location.origin + path;
+// Builds URLs from the origin, because fetch rejects relative URLs if the page's address contains credentials. A proxy
+// may serve the page under a prefix.
+const absoluteUrl = path => location.origin + location.pathname.replace(/\/+[^/]*$/, "") + path;
 
 // Returns the text of a successful response. Other responses are thrown, with their `status`.
 const request = async (path, { timeoutMs = REQUEST_TIMEOUT_MS, ...options } = {}) => {

@@ -32,13 +32,13 @@ const mayWrite = ({ keyspace, at }, key) => {
 const readCluster = async () => {
   const options = { timeoutMs: POLL_TIMEOUT_MS };
   const needsHistory = !cluster || Date.now() - cluster.history.readAt >= HISTORY_EVERY_MS;
-  const [status, { nodes }, { shards }, metrics, history] = await Promise.all([
+  const [status, { nodes, round_trips: roundTrips = [] }, { shards }, metrics, history] = await Promise.all([
     getJson("/v1/status", options), getJson("/v1/nodes", options), getJson("/v1/shards", options),
     request("/metrics", options).then(parseMetrics),
     needsHistory ? getJson("/v1/history", options).then(it => ({ ...it, readAt: Date.now() })) : cluster.history,
   ]);
   nodes.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return { status, nodes, shards, metrics, history, readAt: Date.now() };
+  return { status, nodes, roundTrips, shards, metrics, history, readAt: Date.now() };
 };
 
 const progressOf = ({ status, shards }) => {

@@ -1,6 +1,6 @@
 // The view of the data: the folders and rows below a prefix, now or at an earlier time.
 
-const PREVIEW_CHARS = 200;
+const PREVIEW_BYTES = 300;
 const LIVE_PAUSE_MS = 300;
 
 // The folder that is listed: its `link`, its `entries`, the start of the `next` ones, and the number of its `request`.
@@ -23,8 +23,8 @@ const dataAddress = () => {
 
 const previewCell = row => {
   if (row.error || row.collection) return { text: row.error ?? summaryOf(row.collection), kind: "note" };
-  if (row.value === undefined) return { text: `${formatBytes(atob(row.value_b64).length)}, not text`, kind: "note" };
-  return row.value.slice(0, PREVIEW_CHARS).replace(/\s+/g, " ");
+  if (row.value === undefined) return { text: `${formatBytes(row.value_bytes)}, not text`, kind: "note" };
+  return row.value.replace(/\s+/g, " ");
 };
 
 // Returns the length of the part of a prefix that names whole folders.
@@ -56,7 +56,7 @@ const showFolder = async continues => {
     const { entries, next } = await readAsOf(address, async snapshot => {
       const count = continues ? FOLDER_ENTRIES : Math.max(FOLDER_ENTRIES, listed.entries.length);
       const page = await listFolder(address, continues ? listed.next : "", count, snapshot);
-      const rows = await readRows(address.keyspace, page.entries.flatMap(it => it.key ?? []), snapshot);
+      const rows = await readRows(address.keyspace, page.entries.flatMap(it => it.key ?? []), snapshot, PREVIEW_BYTES);
       const entries = page.entries.map(entry => ({ ...entry, row: rows.get(entry.key) }));
       return { ...page, entries: entries.filter(entry => entry.folder || entry.row) };
     });

@@ -145,15 +145,10 @@ const editedTtl = async () => {
 const sendWrite = (key, bytes, ttl) => {
   const { keyspace, version } = edited;
   const method = bytes === undefined ? "DELETE" : "PUT";
-  // Browsers remove "." and ".." from a path, also if they are percent-encoded. A path allows larger values.
-  if (key === "." || key === "..") {
-    const condition = version ? { if_version: version } : { if_absent: true };
-    const op = { op: method.toLowerCase(), key, value_b64: bytes && btoa(bytes), ttl, ...condition };
-    return sendJson("POST", "/v1/txn", { keyspace, ops: [op] });
-  }
   const headers = version ? { "if-match": `"${version}"` } : { "if-none-match": "*" };
   if (ttl) headers["shkv-ttl"] = ttl;
-  const path = `${rowsPath(keyspace)}/${percentEncoded(key).replaceAll("/", "%2f")}`;
+  // Browsers and proxies remove "." and ".." from a path, also if they are percent-encoded.
+  const path = `/v1/kv64/${encodeURIComponent(keyspace)}/${btoa(key).replaceAll("+", "-").replaceAll("/", "_")}`;
   return request(path, { method, headers, body: bytes && arrayOfBytes(bytes) });
 };
 
@@ -186,6 +181,11 @@ byId("form").onchange = () => {
     setText(byId("refused"), error.message);
     byId("form").value = edited.form;
   }
+};
+byId("key").onkeydown = event => {
+  if (event.key !== "Enter" || event.isComposing) return;
+  event.preventDefault(); // it would save the row before its value is typed
+  byId("value").focus();
 };
 byId("edit").onsubmit = event => {
   event.preventDefault();

@@ -97,7 +97,7 @@ const createCard = () => element("article", {},
   element("p", { className: "dim" }), element("div"), element("p", { className: "dim" }));
 
 const showNodes = cluster => {
-  const { status, nodes, shards, metrics } = cluster;
+  const { status, nodes, roundTrips, shards, metrics } = cluster;
   const byNode = new Map(nodes.map(node => [node.name, []]));
   for (const shard of shards) shard.replicas.forEach(replica => byNode.get(replica.node)?.push({ shard, replica }));
 
@@ -119,6 +119,9 @@ const showNodes = cluster => {
       button.onclick = () => changeNodes(change);
     });
   });
+  const times = roundTrips.map(({ domains, time_us }) => `${domains.join(" – ")}: ${(time_us / 1000).toFixed(1)} ms`);
+  byId("round-trips").hidden = !times.length;
+  setText(byId("round-trips"), `Round trips between domains: ${times.join(" · ")}`);
   byId("add").hidden = !mayAdminister(status) || !status.may.add_nodes;
 };
 

@@ -44,8 +44,9 @@ const listFolder = async ({ keyspace, prefix }, start, count, snapshot) => {
 };
 
 // Returns the existing rows of some keys, by key. A row that is refused, such as a huge collection, has an `error`.
-const readRows = async (keyspace, keys, snapshot) => {
-  const query = queryOf({ key: keys, snapshot, expiry: true, items: true });
+// With `preview`, values are cut to this many bytes.
+const readRows = async (keyspace, keys, snapshot, preview) => {
+  const query = queryOf({ key: keys, snapshot, preview, expiry: true, items: true });
   if (keys.length === 1 || query.length <= KEYS_QUERY_BYTES_MAX) {
     try {
       const { rows } = keys.length ? await getJson(`${rowsPath(keyspace)}?${query}`) : { rows: [] };
@@ -56,8 +57,8 @@ const readRows = async (keyspace, keys, snapshot) => {
     }
   }
   const half = keys.length >> 1;
-  const first = await readRows(keyspace, keys.slice(0, half), snapshot);
-  return new Map([...first, ...await readRows(keyspace, keys.slice(half), snapshot)]);
+  const first = await readRows(keyspace, keys.slice(0, half), snapshot, preview);
+  return new Map([...first, ...await readRows(keyspace, keys.slice(half), snapshot, preview)]);
 };
 
 const summaryOf = ({ type, count }) => `Redis ${type} with ${plural(count, "item")}`;

@@ -206,7 +206,7 @@ fn list(front: &Front, items: &[String]) -> Value {
 fn shard_of(store: &Store, keyspace: KeyspaceId, key: &str) -> usize {
     let routes = store.routes();
     let parts = members::parts(routes.map(), keyspace);
-    parts.iter().position(|shard| shard.part.contains(key.as_bytes())).unwrap_or(0)
+    parts.iter().position(|shard| shard.part.has_key(shard.keyspace, key.as_bytes())).unwrap_or(0)
 }
 
 /// Adds the fields that all responses for a key have.

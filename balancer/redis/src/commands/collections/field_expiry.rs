@@ -61,13 +61,15 @@ impl FieldExpiryOp {
         if let Self::Expire { expiry, .. }
         | Self::Get { expiry: Some(expiry), .. }
         | Self::Set { expiry: Some(expiry), .. } = self
-            && rows.is_flat_only
-            && (rows.now + 1..NEVER).contains(&expiry.at(rows.now))
         {
-            return Err(Reply::error(format_args!(
-                "{}: complete the upgrade of the cluster",
-                Feature::Trees.requirement()
-            )));
+            let expires = expiry.at(rows.now);
+            rows.check_expiry(expires);
+            if rows.is_flat_only && (rows.now + 1..NEVER).contains(&expires) {
+                return Err(Reply::error(format_args!(
+                    "{}: complete the upgrade of the cluster",
+                    Feature::Trees.requirement()
+                )));
+            }
         }
         rows.with_hash(key, |hash| self.apply(hash))
     }

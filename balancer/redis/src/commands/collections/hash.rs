@@ -5,6 +5,7 @@ use crate::resp::arguments::Arguments;
 use crate::resp::numbers::{self, SumError, integer};
 use crate::resp::reply::Reply;
 use crate::storage::collections::expiring::{Field, HashFields};
+use crate::storage::encoding::CollectionType;
 use crate::storage::tree;
 use bytes::Bytes;
 use shkv_proto::message::NEVER;
@@ -152,7 +153,12 @@ impl HashOp {
                 })
             }
             Self::Scan(scan) => {
-                let page = scan.read(hash.count()?, |page| hash.scan(page), |field| flat_bytes(&field.value))?;
+                let page = scan.read(
+                    CollectionType::Hash,
+                    hash.count()?,
+                    |page| hash.scan(page),
+                    |field| flat_bytes(&field.value),
+                )?;
                 scan.reply(page, |field| scan.has_values.then_some(field.value))?
             }
         })

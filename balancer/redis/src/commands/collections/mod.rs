@@ -17,8 +17,8 @@ use crate::resp::glob::Glob;
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
 pub(crate) use crate::storage::collections::contents::OpResult;
-use crate::storage::collections::fields::BUCKET_SHIFT;
-use crate::storage::encoding::COLLECTION_BYTES_MAX;
+use crate::storage::collections::fields::{BUCKET_SHIFT, bucket_end, cursor_of};
+use crate::storage::encoding::{COLLECTION_BYTES_MAX, CollectionType};
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
 pub(crate) use combine::MultiKeyCommand;
@@ -42,6 +42,11 @@ const BUCKET_CURSOR_MAX: u64 = 1 << 24;
 const WHOLE_ITEMS_MAX: usize = 300_000;
 /// Number of items that a scan reads first to find out whether a collection fits into one reply.
 const WHOLE_ITEMS_MIN: usize = 64;
+/// Sizes up to which Redis stores a collection compactly by default, and returns it whole: the number of members, the
+/// number of fields or of integers in a set, and the length of each.
+const COMPACT_MEMBERS_MAX: usize = 128;
+const COMPACT_ITEMS_MAX: usize = 512;
+const COMPACT_ITEM_BYTES_MAX: usize = 64;
 
 /// The names of a page of a scan with their values or scores, and the next position, or 0 at the end.
 type ScanPage<T> = (Vec<(Bytes, T)>, u64);
@@ -195,6 +200,8 @@ pub(crate) struct Scan {
     page: (u64, usize),
     /// Whether the reply contains the values of a hash.
     has_values: bool,
+    /// Whether the command has `COUNT`.
+    has_count: bool,
 }
 
 impl Scan {
@@ -202,8 +209,9 @@ impl Scan {
         let cursor = std::str::from_utf8(&rest.next()?).ok().and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
         let position = if cursor <= BUCKET_CURSOR_MAX { cursor << BUCKET_SHIFT } else { cursor };
-        let mut scan = Self { pattern: None, page: (position, 10), has_values: true };
+        let mut scan = Self { pattern: None, page: (position, 10), has_values: true, has_count: false };
         while let Some(option) = rest.option() {
+            scan.has_count |= &option[..] == "COUNT";
             match &option[..] {
                 "NOVALUES" if rest.name == "HSCAN" => scan.has_values = false,
                 _ if rest.is_empty() => return Err(syntax_error()),
@@ -218,15 +226,33 @@ impl Scan {
         Ok(scan)
     }
 
-    /// Reads the requested page of a collection with `length` items. The first page is the whole collection if its flat form has at most
-    /// [`COLLECTION_BYTES_MAX`]: programs from the time of that limit do not follow the cursor. `value_bytes` returns the size of what
-    /// follows a name in that form.
+    /// Reads the requested page of a collection with `length` items. Without `COUNT`, the first page is the whole
+    /// collection if its flat form has at most [`COLLECTION_BYTES_MAX`]: programs from the time of that limit do not follow
+    /// the cursor. `value_bytes` returns the size of what follows a name in that form.
     fn read<T>(
         &self,
+        kind: CollectionType,
         length: usize,
         read_page: impl Fn((u64, usize)) -> Result<ScanPage<T>, Reply>,
         value_bytes: impl Fn(&T) -> usize,
     ) -> Result<ScanPage<T>, Reply> {
+        if self.has_count {
+            let is_compact = |(name, value): &(Bytes, T)| {
+                let has_room = length <= COMPACT_MEMBERS_MAX
+                    || kind == CollectionType::Hash
+                    || (kind == CollectionType::Set && integer(name).is_some());
+                has_room && flat_bytes(name).max(value_bytes(value)) <= flat_bytes(&[0; COMPACT_ITEM_BYTES_MAX])
+            };
+            // The first page spares reading all of a collection with large items.
+            let page = read_page(self.page)?;
+            if self.page.0 == 0 && length <= COMPACT_ITEMS_MAX && page.0.iter().all(is_compact) {
+                let whole = read_page((0, COMPACT_ITEMS_MAX))?;
+                if whole.0.iter().all(is_compact) {
+                    return Ok(whole);
+                }
+            }
+            return Ok(self.cut(page));
+        }
         if self.page.0 != 0 || length > WHOLE_ITEMS_MAX {
             return read_page(self.page);
         }
@@ -243,6 +269,17 @@ impl Scan {
             // Aims at a little more than the limit, so that a much larger collection is not read completely.
             count = (count * (COLLECTION_BYTES_MAX / bytes.max(1) + 1).min(16)).min(WHOLE_ITEMS_MAX);
         }
+    }
+
+    /// Shortens a page to about `COUNT` items. A collection in one row returns all its items after the position.
+    fn cut<T>(&self, (mut items, next): ScanPage<T>) -> ScanPage<T> {
+        if items.len() <= self.page.1 {
+            return (items, next);
+        }
+        items.sort_by_cached_key(|(name, _)| cursor_of(name));
+        let end = bucket_end(cursor_of(&items[self.page.1 - 1].0));
+        let rest = items.split_off(items.partition_point(|(name, _)| cursor_of(name) < end));
+        (items, if rest.is_empty() { next } else { end })
     }
 
     /// Returns the reply for the items of a page and the next position. `value` returns what follows a name in the reply.

@@ -4,6 +4,7 @@ use super::{OpResult, Scan, parse_random_count, random_indexes};
 use crate::resp::arguments::Arguments;
 use crate::resp::reply::Reply;
 use crate::storage::collections::fields::Fields;
+use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
 
 /// An operation on a set.
@@ -90,7 +91,9 @@ impl SetOp {
                     Some(_) => Reply::Array(chosen.collect()),
                 })
             }
-            Self::Scan(scan) => scan.reply(scan.read(set.len(), |page| set.scan(page), |_| 0)?, |_| None)?,
+            Self::Scan(scan) => {
+                scan.reply(scan.read(CollectionType::Set, set.len(), |page| set.scan(page), |_| 0)?, |_| None)?
+            }
         })
     }
 }

@@ -6,6 +6,7 @@ use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::{Score, format_float};
 use crate::resp::reply::Reply;
 use crate::storage::collections::scores::{Sorted, SortedMembers};
+use crate::storage::encoding::CollectionType;
 use crate::storage::tree;
 use bytes::Bytes;
 
@@ -191,7 +192,8 @@ impl SortedOp {
                 })
             }
             Self::Scan(scan) => {
-                let page = scan.read(sorted.len(), |page| sorted.scan(page), |_| size_of::<f64>())?;
+                let page =
+                    scan.read(CollectionType::SortedSet, sorted.len(), |page| sorted.scan(page), |_| size_of::<f64>())?;
                 scan.reply(page, |score| Some(format_float(score.number()).into()))?
             }
         })

@@ -341,8 +341,8 @@ fn scan_of_a_large_collection_returns_each_item_once() {
         };
         run(&mut rows, &format!("{fill} {items}"));
         rows.write_back_all();
-        let (mut cursor, mut found, mut calls) = ("1".to_owned(), Vec::new(), 0); // cursor 0 would return all items at once
-        while cursor != "0" {
+        let (mut cursor, mut found, mut calls) = ("0".to_owned(), Vec::new(), 0);
+        while cursor != "0" || calls == 0 {
             let Reply::Array(reply) = run(&mut rows, &format!("{scan} k {cursor} COUNT 300")) else { panic!("{scan}") };
             let [next, Reply::Array(items)] = &reply[..] else { panic!("{reply:?}") };
             found.extend(items.iter().step_by(step).map(shown));
@@ -452,4 +452,30 @@ fn line() -> impl Strategy<Value = String> {
         "LRANGE l 1 #",
     ];
     (prop::sample::select(forms.to_vec()), 0..6_u8).prop_map(|(form, item)| form.replace('#', &item.to_string()))
+}
+
+#[test]
+fn scan_respects_count_from_the_sizes_of_redis() {
+    let long = format!("n# {}", "v".repeat(65));
+    for (fill, item, whole_max) in
+        [("SADD", "n#", 128), ("SADD", "#", 512), ("ZADD", "1 n#", 128), ("HSET", "n# 1", 512), ("HSET", &long, 10)]
+    {
+        for length in [whole_max, whole_max + 1] {
+            let mut rows = RowSet::default();
+            let items = Vec::from_iter((0..length).map(|number| item.replace('#', &number.to_string())));
+            run(&mut rows, &format!("{fill} k {}", items.join(" ")));
+            rows.write_back_all();
+            let mut pages = Vec::new();
+            let mut cursor = "0".to_owned();
+            while cursor != "0" || pages.is_empty() {
+                let line = format!("{}SCAN k {cursor} COUNT 10", &fill[..1]);
+                let Reply::Array(reply) = run(&mut rows, &line) else { panic!("{line}") };
+                let [next, Reply::Array(found)] = &reply[..] else { panic!("{reply:?}") };
+                pages.push(found.len() / item.split(' ').count());
+                cursor = shown(next).replace('"', "");
+            }
+            assert_eq!(pages[0], if length == whole_max { length } else { 10 }, "{fill} {item}");
+            assert_eq!(pages.iter().sum::<usize>(), length, "{fill} {item}");
+        }
+    }
 }

@@ -26,7 +26,7 @@ pub(crate) fn cursor_of(name: &[u8]) -> u64 {
 }
 
 /// Returns the first position after this one at which a page of a scan can end.
-fn bucket_end(position: u64) -> u64 {
+pub(crate) fn bucket_end(position: u64) -> u64 {
     ((position >> BUCKET_SHIFT) + 1) << BUCKET_SHIFT
 }
 

@@ -3,6 +3,7 @@
 use crate::resp::reply::Reply;
 use crate::storage::encoding::Damaged;
 use bytes::{Buf, Bytes};
+use std::fmt;
 
 /// The id of a stream entry: a time in milliseconds in the upper 64 bits, and a sequence number in the lower ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -72,7 +73,8 @@ impl EntryId {
     }
 
     /// Returns the smallest greater id.
-    pub(crate) fn next(self) -> Option<Self> {
+    #[must_use]
+    pub fn next(self) -> Option<Self> {
         self.0.checked_add(1).map(Self)
     }
 
@@ -92,6 +94,12 @@ impl EntryId {
     }
 
     pub(crate) fn reply(self) -> Reply {
-        Reply::Bulk(format!("{}-{}", self.ms(), self.0 as u64).into())
+        Reply::Bulk(self.to_string().into())
+    }
+}
+
+impl fmt::Display for EntryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms(), self.0 as u64)
     }
 }

@@ -237,7 +237,7 @@ impl Tree {
         let hash = key_hash(key);
         loop {
             if self.root.height() > 0 && self.source.id == 0 {
-                self.source.id = page::number_near(page::owners_prefix(), hash);
+                self.source.id = page::new_tree_id(key);
                 self.set_owner(key);
             }
             self.source.store_children(&mut self.root, hash);

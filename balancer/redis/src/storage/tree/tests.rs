@@ -2,6 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
+use shkv_proto::slots::HashFunction;
 use std::collections::BTreeMap;
 
 const KEY: Bytes = Bytes::from_static(b"key");
@@ -146,7 +147,9 @@ fn push_to_a_long_list_transfers_few_pages() {
     assert!(stored.rows.len() > 500);
     stored.run(|tree| tree.insert_at(100_000, KEY));
     assert!(stored.transferred_bytes < 7 * PAGE_BYTES, "{}", stored.transferred_bytes);
-    let is_near = |key: &Bytes| key_hash(key) >> 56 == key_hash(&KEY) >> 56;
+    let is_near = |key: &Bytes| {
+        [HashFunction::WholeKey, HashFunction::Slots].iter().all(|it| it.hash(key) >> 56 == it.hash(&KEY) >> 56)
+    };
     assert!(stored.rows.keys().all(is_near), "all rows are in the shard of the root");
 }
 

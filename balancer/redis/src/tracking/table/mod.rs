@@ -3,7 +3,8 @@
 #[cfg(test)]
 mod tests;
 
-use super::route::{Invalidation, ReplyOrder, Route};
+use super::order::ReplyOrder;
+use super::route::{Invalidation, Route};
 use crate::DATABASES;
 use crate::storage::footprint::Validity;
 use bytes::Bytes;
@@ -85,7 +86,7 @@ struct Client {
 impl Client {
     fn send(&self, invalidation: Invalidation) {
         if let Some(replies) = self.replies.upgrade() {
-            replies.after_replies(&self.route, invalidation);
+            replies.place(&self.route, invalidation);
         }
     }
 }
@@ -215,10 +216,26 @@ impl Table {
         let (generation, reads_in_flight) = (state.generation + 1, state.reads_in_flight);
         *state = Database { feed, generation, reads_in_flight, ..Database::default() };
         if is_interrupted {
-            self.invalidate_all(|client| {
-                !client.prefixes.is_empty() || client.keys.values().any(|(other, _)| *other == database)
-            });
+            self.invalidate_database(database);
         }
+    }
+
+    /// Returns whether any client may have cached a key of a database.
+    pub(super) fn is_cached(&self, database: usize) -> bool {
+        let first = self.entries.range(((database, Bytes::new()), 0)..).next();
+        !self.prefixes.is_empty() || first.is_some_and(|(((other, _), _), _)| *other == database)
+    }
+
+    /// Invalidates all keys of the clients that may have cached one of a database.
+    pub(super) fn invalidate_database(&mut self, database: usize) {
+        self.invalidate_all(|client| {
+            !client.prefixes.is_empty() || client.keys.values().any(|(other, _)| *other == database)
+        });
+    }
+
+    /// Invalidates all keys of a client, if it tracks prefixes.
+    pub(super) fn invalidate_prefixes(&self, id: u64) {
+        self.clients.get(&id).filter(|client| !client.prefixes.is_empty()).inspect(|it| it.send(Invalidation::All));
     }
 
     /// Invalidates all keys of all clients.

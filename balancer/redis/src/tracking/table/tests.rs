@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 struct Recorder(Mutex<Vec<String>>);
 
 impl ReplyOrder for Recorder {
-    fn after_replies(&self, _: &Arc<Route>, invalidation: Invalidation) {
+    fn place(&self, _: &Arc<Route>, invalidation: Invalidation) {
         self.0.lock().push(match invalidation {
             Invalidation::Read(_, keys) | Invalidation::Matched(_, keys) => keys.join(&b'+').escape_ascii().to_string(),
             Invalidation::All => "all".into(),

@@ -187,3 +187,89 @@ fn varying_load_does_not_make_leaders_flap() {
     (0..100).for_each(|_| run_second(&mut model, &mut load, 30, false));
     only_leader(&model, DEFAULT);
 }
+
+/// Puts nodes 1 and 2 two milliseconds apart, and node 3 at a distance from both.
+fn move_third_node(model: &mut Model, far_ms: u64) {
+    let times = [([1, 2], 2), ([1, 3], far_ms), ([2, 3], far_ms)];
+    model.round_trips = times.into_iter().map(|(nodes, ms)| (nodes.map(node), Duration::from_millis(ms))).collect();
+    model.settle();
+}
+
+#[test]
+fn far_node_leads_only_when_it_must() {
+    let mut model = gathered(3, 2);
+    let keyspaces = [DEFAULT, create(&mut model, "a", 2), create(&mut model, "b", 2)];
+    let led_far = |model: &Model| keyspaces.iter().filter(|it| only_leader(model, **it) == node(3)).count();
+    // Between the two thresholds nothing moves, from either side.
+    for (far_ms, led) in [(2, 1), (12, 1), (80, 0), (12, 0), (15, 0), (9, 0), (3, 1), (80, 0)] {
+        move_third_node(&mut model, far_ms);
+        assert_eq!(led_far(&model), led, "{far_ms} ms");
+    }
+    model.unfit_leaders = BTreeSet::from([node(1), node(2)]);
+    model.settle();
+    assert_eq!(led_far(&model), 3);
+}
+
+#[test]
+fn leaders_follow_the_order_of_preferred_domains() {
+    let mut model = gathered(3, 4);
+    let state = &mut model.state;
+    state.map.nodes.iter_mut().zip(["a", "b", "c"]).for_each(|(node, domain)| node.domain = domain.into());
+    let mut prefer = |domains: [&str; 2], level| state.leaders.prefer(&domains.map(String::from), &state.map, level);
+    for (domains, level) in [(["c", "x"], 6), (["c", ""], 6), (["c", "c"], 6), (["c", "b"], 5)] {
+        prefer(domains, level).unwrap_err();
+    }
+    prefer(["c", "b"], 6).unwrap();
+    move_third_node(&mut model, 80);
+    assert_eq!(only_leader(&model, DEFAULT), node(3));
+    model.kill(node(3));
+    for _ in 0..6 {
+        model.tick();
+        model.step();
+    }
+    assert_eq!(only_leader(&model, DEFAULT), node(2));
+    model.revive(node(3));
+    model.settle();
+    assert_eq!(only_leader(&model, DEFAULT), node(3));
+}
+
+#[test]
+fn redis_keyspaces_are_led_with_database_0() {
+    let mut model = gathered(3, 1);
+    let first = only_leader(&model, DEFAULT);
+    let others = ["db1", "db15", shkv_proto::reserved::REDIS_CHANNELS].map(|name| create(&mut model, name, 1));
+    model.settle();
+    assert_eq!(others.map(|keyspace| only_leader(&model, keyspace)), [first; 3]);
+    model.unfit_leaders.insert(first);
+    model.settle();
+    assert_eq!(others.map(|keyspace| only_leader(&model, keyspace)), [only_leader(&model, DEFAULT); 3]);
+}
+
+#[test]
+fn busy_database_leaves_only_other_busy_ones() {
+    for (requests_of_database_0, leaves) in [(1, false), (100, true)] {
+        let mut model = gathered(3, 1);
+        let database = create(&mut model, "db1", 1);
+        model.settle();
+        let busy = only_leader(&model, DEFAULT);
+        let mut load = LeaderLoad::default();
+        for second in 0..10 {
+            let work = [(DEFAULT, requests_of_database_0), (database, 100)].map(|(keyspace, rate)| KindWork {
+                keyspace,
+                kind: "put".into(),
+                outcomes: vec![rate * second],
+                took: vec![],
+                took_us: 0,
+            });
+            let simulated = model.nodes.get_mut(&busy).unwrap();
+            simulated.capacity = Some(NodeCapacity { spare_percent: 0, ..idle(busy.0) });
+            simulated.load = Some(Arc::new(NodeLoad { work: work.into(), ..NodeLoad::default() }));
+            let observed = model.observed();
+            load.update(&mut model.state, &observed);
+            model.tick();
+        }
+        model.settle();
+        assert_eq!(only_leader(&model, DEFAULT), busy);
+        assert_eq!(only_leader(&model, database) != busy, leaves);
+    }
+}

@@ -5,6 +5,7 @@ use super::filter::{self, KeyHash};
 use super::layout::{BASE, Layout};
 use super::tree::Tree;
 use crate::rows::store::error::StoreError;
+use crate::rows::store::read_latency;
 use crate::rows::store::rows_file::RowsFile;
 use crate::rows::store::tables::{Rows, rows_named};
 use crate::rows::store::transaction::{ByteSlice, BytesKey, bytes_table};
@@ -129,6 +130,7 @@ impl RowTables {
         if let Some(plain) = &self.plain
             && let Some(stored) = plain.get(key).map_err(StoreError::of)?
         {
+            read_latency::unpacked(stored.value().len());
             return Ok(Some(FoundRow::Plain(stored)));
         }
         Ok(self.base.as_ref().map_or(Ok(None), in_base)?.map(FoundRow::Packed))
@@ -224,6 +226,7 @@ impl BlockRows {
     /// Continues with the next chunk. There are no rows after the last one.
     pub(super) fn read_chunk(&mut self, reverse: bool, file: &RowsFile) -> Result<(), StoreError> {
         self.rows = self.chunks.pop(reverse).map_err(|_| report_invalid("a block", file))?;
+        read_latency::unpacked(self.rows.len());
         Ok(())
     }
 

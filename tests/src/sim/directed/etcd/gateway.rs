@@ -37,7 +37,7 @@ pub(super) fn all_keys(mut fields: Value) -> Value {
 }
 
 /// Sends a call once. Returns its response or its error; `None` if the outcome is unknown.
-pub(super) async fn call(addr: &str, path: &str, request: &Value) -> Option<Value> {
+pub(in crate::sim::directed) async fn call(addr: &str, path: &str, request: &Value) -> Option<Value> {
     let body = request.to_string();
     let attempt = async {
         let mut stream = net::connect(addr).await.ok()?;

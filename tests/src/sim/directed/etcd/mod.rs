@@ -2,7 +2,7 @@
 //! and their clocks jump.
 
 mod full_disk;
-mod gateway;
+pub(super) mod gateway;
 mod history;
 mod workload;
 

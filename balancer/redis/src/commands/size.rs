@@ -1,0 +1,69 @@
+//! Counts the keys and the expiring keys of a database in one round trip.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of a request")]
+
+use super::info::DatabaseSize;
+use super::keys::visible;
+use crate::storage::names::{self, Resolved};
+use bytes::Bytes;
+use shkv_client::connection::RequestOptions;
+use shkv_client::store::Store;
+use shkv_net::local::LocalRequest;
+use shkv_proto::message::{CountDone, Failure, Scan, WITH_EXPIRING_ROWS};
+use shkv_proto::{Feature, Frame, Header, KeyspaceId, Kind, codec};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// Maximum number of times that a count continues with other shards, after a reshard.
+const REROUTES_MAX: usize = 3;
+
+/// Returns the size of a database, or `None` if it is unavailable. Checks no rights.
+pub(crate) async fn of_database(store: &Store, database: usize, options: &RequestOptions) -> Option<DatabaseSize> {
+    // The cached name is nearly always current, so the count does not wait for its confirmation.
+    let cached = Resolved::cached(store, database).and_then(|resolved| resolved.keyspace);
+    let confirming = Box::pin(names::confirm(store, (database, b""), options));
+    let (confirmed, size) = tokio::join!(confirming, of_keyspace(store, cached, options.deadline));
+    let confirmed = confirmed.ok()?;
+    if confirmed == cached { size } else { of_keyspace(store, confirmed, options.deadline).await }
+}
+
+async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Instant) -> Option<DatabaseSize> {
+    let Some(keyspace) = keyspace else { return Some(DatabaseSize::default()) };
+    let [before, after] = visible(keyspace).map(|range| of_range(store, range, deadline));
+    let (before, after) = tokio::join!(before, after);
+    Some(DatabaseSize { keys: before?.keys + after?.keys, expiring: before?.expiring + after?.expiring })
+}
+
+/// Counts a range in steps. The deadline bounds their number.
+async fn of_range(store: &Store, mut range: Scan, deadline: Instant) -> Option<DatabaseSize> {
+    let tail = if store.has(Feature::ExpiryCounts) { WITH_EXPIRING_ROWS } else { &[] };
+    let mut size = DatabaseSize::default();
+    let mut reroutes = 0;
+    loop {
+        let request = LocalRequest {
+            frame: Frame::new(Header::new(Kind::Count), codec::encode(&range).ok()?, Bytes::from_static(tail)),
+            received: Instant::now(),
+            deadline,
+            link_index: 0,
+            counted_as: (Kind::Count, 1),
+            resolved_at: None,
+            is_tentative: false,
+            yields_to_locks: false,
+        };
+        let (sender, receiver) = oneshot::channel();
+        store.balancer().send(request, Box::new(move |result| drop(sender.send(result))));
+        let response = match receiver.await.ok()? {
+            Err(Failure::WrongShard { .. }) if reroutes < REROUTES_MAX => {
+                reroutes += 1;
+                store.balancer().catch_up(deadline).await.ok()?;
+                continue;
+            }
+            result => result.ok()?,
+        };
+        let CountDone { rows, next } = codec::decode(&response.head).ok()?;
+        size.keys += rows;
+        size.expiring += response.tail[..].try_into().map_or(0, u64::from_le_bytes);
+        let Some(next) = next else { return Some(size) };
+        range = range.resumed(next);
+    }
+}

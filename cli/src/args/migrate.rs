@@ -1,0 +1,63 @@
+//! Arguments of `migrate`.
+
+use clap::{Args, Subcommand};
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Debug, Subcommand)]
+pub enum Migrate {
+    /// Copy all databases and functions of a Redis or of an RDB file to this cluster
+    From {
+        #[command(flatten)]
+        other: OtherServer,
+        #[command(flatten)]
+        options: CopyOptions,
+        /// Follow until the lag is small, then pause the writes of the source, copy the rest, and exit
+        #[arg(long)]
+        cut_over: bool,
+        /// How long the source stays paused after the cut-over
+        #[arg(long, default_value = "5m", value_name = "TIME", value_parser = super::timeout, requires = "cut_over")]
+        pause: Duration,
+    },
+    /// Compare a Redis or an RDB file with this cluster; exit with 1 if they differ
+    Verify(OtherServer),
+    /// Copy all Redis databases and functions to a Redis, or an etcd keyspace to an etcd
+    To {
+        #[command(flatten)]
+        other: OtherServer,
+        #[command(flatten)]
+        options: CopyOptions,
+    },
+}
+
+/// The server that is not this cluster, and how both are reached.
+#[derive(Clone, Debug, Args)]
+pub struct OtherServer {
+    /// redis://USER:PASSWORD@HOST:PORT or rediss://… of a server, a Sentinel or a member of a Redis Cluster; an RDB file; for `to` also etcd://HOST:PORT
+    pub address: String,
+    /// Certificate of a trusted authority; can be repeated [default: those of the system]
+    #[arg(long, value_name = "FILE", alias = "etcd-cacert")]
+    pub cacert: Vec<PathBuf>,
+    /// Client certificate for the other server
+    #[arg(long, value_name = "FILE", alias = "etcd-cert")]
+    pub cert: Option<PathBuf>,
+    /// Private key for --cert, if it is not in the same file
+    #[arg(long, value_name = "FILE", alias = "etcd-key", requires = "cert")]
+    pub key: Option<PathBuf>,
+    /// This cluster's listener for Redis or etcd, if its port is forwarded [default: that of the balancer at --addr]
+    #[arg(long, value_name = "HOST:PORT", value_parser = super::address)]
+    pub listener: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub struct CopyOptions {
+    /// Keep the copy current; Ctrl-C copies the last changes and exits
+    #[arg(long)]
+    pub follow: bool,
+    /// Accept a target with data, and delete what the source does not have
+    #[arg(long)]
+    pub replace: bool,
+    /// Only report what will not work
+    #[arg(long)]
+    pub dry_run: bool,
+}

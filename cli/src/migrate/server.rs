@@ -1,0 +1,319 @@
+//! One side of a migration: a Redis, the master of a Sentinel, all masters of a Redis Cluster, or shkv's listener.
+
+use super::command::{Command, Failure, Result, SLOTS, well_formed};
+use crate::load::sources::redis::libraries_of;
+use crate::load::sources::resp::{Address, RedisEndpoint, RespConnection};
+use crate::load::sources::resp_value::{Info, Value};
+use crate::tls_files::TlsFiles;
+use bytes::Bytes;
+use shkv_proto::limits::KEY_BYTES_MAX;
+use shkv_proto::reserved;
+use shkv_server::REDIS_DATABASES;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// Number of keys that are processed together.
+pub const BATCH_KEYS: usize = 1_000;
+
+/// Where a server is, and how to log in.
+#[derive(Clone)]
+pub struct Location {
+    /// Its name in messages.
+    pub name: String,
+    pub address: Address,
+    pub tls: Option<TlsFiles>,
+    /// Selects one of a Sentinel's masters.
+    pub master: Option<String>,
+    /// Whether it is a listener of shkv for Redis Cluster, which is to act as a single server.
+    pub is_cluster_port: bool,
+}
+
+impl Location {
+    pub fn without_login(name: String, server: RedisEndpoint) -> Self {
+        Self {
+            name,
+            address: Address { server, user: None, password: None, database: 0 },
+            tls: None,
+            master: None,
+            is_cluster_port: false,
+        }
+    }
+
+    fn lost(&self, error: &str) -> Failure {
+        Failure::Lost(format!("{}: {}", self.name, error.trim_start_matches("Redis: ")))
+    }
+
+    fn connect_to(&self, server: RedisEndpoint) -> Result<Link> {
+        Self { address: Address { server, ..self.address.clone() }, ..self.clone() }.connect()
+    }
+
+    pub fn connect(&self) -> Result<Link> {
+        let mut redis =
+            RespConnection::connect(&self.address.server, self.tls.as_ref()).map_err(|it| self.lost(&it))?;
+        let refusal = redis.log_in(&self.address).map_err(|it| self.lost(&it))?;
+        let mut link = Link { location: self.clone(), redis };
+        // A Sentinel often has no password although its master has one.
+        if let Some(refusal) = refusal
+            && !link.info("server").is_ok_and(|info| mode_of(&info) == "sentinel")
+        {
+            Command::new("AUTH").check(Value::Error(refusal), &self.name)?;
+        }
+        if self.is_cluster_port {
+            link.call(&Command::new("CLUSTER STANDALONE"))?;
+        }
+        Ok(link)
+    }
+}
+
+fn mode_of(info: &Info) -> &str {
+    info.get("redis_mode").max(info.get("server_mode"))
+}
+
+/// A connection to one process.
+pub struct Link {
+    pub location: Location,
+    redis: RespConnection,
+}
+
+impl Link {
+    fn send(&mut self, command: &Command) {
+        self.redis.add(&Vec::from_iter(command.words.iter().map(|word| &word[..])));
+    }
+
+    pub fn receive(&mut self) -> Result<Value> {
+        Value::read(&mut self.redis).map_err(|error| self.location.lost(&error))
+    }
+
+    pub fn call(&mut self, command: &Command) -> Result<Value> {
+        self.send(command);
+        command.check(self.receive()?, &self.location.name)
+    }
+
+    pub fn info(&mut self, section: &'static str) -> Result<Info> {
+        Ok(Info::of(&self.call(&Command::new("INFO").with(section))?))
+    }
+
+    /// Returns the code of the libraries of functions by their names.
+    pub fn libraries(&mut self) -> Result<BTreeMap<Bytes, Bytes>> {
+        let list = self.call(&Command::new("FUNCTION LIST WITHCODE").expecting(&["ERR unknown command"]))?;
+        libraries_of(&list).map(BTreeMap::from_iter).map_err(Failure::Fatal)
+    }
+
+    /// Asks a server in this mode for the masters, and returns them with their slots, in order.
+    fn topology(&mut self, mode: &str) -> Result<Vec<(RangeInclusive<usize>, RedisEndpoint)>> {
+        let own = self.location.address.server.clone();
+        if mode != "cluster" {
+            return Ok(vec![(0..=SLOTS - 1, if mode == "sentinel" { self.named_master()? } else { own })]);
+        }
+        let mut ranges = well_formed(self.call(&Command::new("CLUSTER SLOTS"))?.each(|range| {
+            let [first, last, master, ..] = range.array()? else { return None };
+            let [host, port, ..] = master.array()? else { return None };
+            let host = match (host.string().unwrap_or_default(), &own) {
+                (host, RedisEndpoint::Tcp(own, _)) if host.is_empty() => own.clone(),
+                (host, _) => host,
+            };
+            Some((first.number()? as usize..=last.number()? as usize, RedisEndpoint::Tcp(host, port.number()? as u16)))
+        }))?;
+        ranges.sort_by_key(|(slots, _)| *slots.start());
+        let is_complete = ranges.iter().flat_map(|(slots, _)| slots.clone()).eq(0..SLOTS);
+        if is_complete { Ok(ranges) } else { Err(self.location.lost("some slots have no master")) }
+    }
+
+    fn named_master(&mut self) -> Result<RedisEndpoint> {
+        let mut names = well_formed(self.call(&Command::new("SENTINEL MASTERS"))?.each(|it| it.field("name")?.text()))?;
+        names.retain(|name| self.location.master.as_ref().is_none_or(|master| name == master));
+        if names.len() != 1 {
+            return Err(Failure::Fatal(format!(
+                "{} masters of the Sentinel match; select one with ?master=NAME",
+                names.len()
+            )));
+        }
+        let reply = self.call(&Command::new("SENTINEL GET-MASTER-ADDR-BY-NAME").args(&names))?;
+        let [host, port]: [String; 2] = well_formed(reply.each(Value::string).and_then(|it| it.try_into().ok()))?;
+        Ok(RedisEndpoint::Tcp(host, well_formed(port.parse().ok())?))
+    }
+}
+
+/// The masters of one side. All have selected the same database.
+pub struct Server {
+    pub masters: Vec<Link>,
+    pub name: String,
+    /// The id of the cluster, if this is shkv.
+    pub shkv_cluster: Option<String>,
+    /// Whether it has the commands of Redis 7.
+    pub has_version_7: bool,
+    pub has_field_expiry: bool,
+    /// The connection to the given address, and the mode of that server.
+    entry: (Link, String),
+    topology: Vec<(RangeInclusive<usize>, RedisEndpoint)>,
+    /// The index of each slot's master.
+    owners: Vec<usize>,
+}
+
+impl Server {
+    pub fn connect(location: &Location) -> Result<Self> {
+        let mut entry = location.connect()?;
+        let info = entry.info("server")?;
+        let mode = mode_of(&info).to_owned();
+        if mode == "cluster" && info.get("server_name") == "shkv" && !location.is_cluster_port {
+            return Self::connect(&Location { is_cluster_port: true, ..location.clone() });
+        }
+        let topology = entry.topology(&mode)?;
+        let mut masters = Vec::<Link>::new();
+        let mut owners = Vec::new();
+        for (slots, endpoint) in &topology {
+            let known = masters.iter().position(|master| master.location.address.server == *endpoint);
+            owners.resize(slots.end() + 1, known.unwrap_or(masters.len()));
+            if known.is_none() {
+                masters.push(location.connect_to(endpoint.clone())?);
+            }
+        }
+        let info = masters[0].info("server")?;
+        let major = info.get("redis_version").split('.').next().and_then(|major| major.parse::<u32>().ok());
+        let probe = masters[0].call(&Command::new("HPEXPIRETIME").optional())?;
+        Ok(Self {
+            name: location.name.clone(),
+            shkv_cluster: (info.get("server_name") == "shkv").then(|| info.get("shkv_cluster").to_owned()),
+            has_version_7: major >= Some(7),
+            has_field_expiry: !probe.is_error("ERR unknown command"),
+            entry: (entry, mode),
+            masters,
+            topology,
+            owners,
+        })
+    }
+
+    pub fn has_sentinel(&self) -> bool {
+        self.entry.1 == "sentinel"
+    }
+
+    /// Fails if a master has changed or is out of date, or if keys move between masters, which hides them from scans.
+    pub fn check_topology(&mut self) -> Result<()> {
+        let (entry, mode) = &mut self.entry;
+        if entry.topology(mode)? != self.topology {
+            return Err(entry.location.lost("its masters have changed"));
+        }
+        for master in &mut self.masters {
+            if master.info("replication")?.get("master_link_status") == "down" {
+                return Err(master.location.lost("it is a replica that has lost its master"));
+            }
+            if mode == "cluster"
+                && master.call(&Command::new("CLUSTER NODES"))?.string().is_some_and(|it| it.contains(" ["))
+            {
+                return Err(master.location.lost("slots are being moved"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a command to each master.
+    pub fn call_all(&mut self, command: &Command) -> Result<Vec<Value>> {
+        self.masters.iter_mut().map(|master| master.call(command)).collect()
+    }
+
+    /// Returns a field of `INFO` from each master.
+    pub fn info(&mut self, section: &'static str, field: &str) -> Result<Vec<String>> {
+        self.masters.iter_mut().map(|master| Ok(master.info(section)?.get(field).to_owned())).collect()
+    }
+
+    pub fn libraries(&mut self) -> Result<BTreeMap<Bytes, Bytes>> {
+        Ok(self.masters.iter_mut().map(Link::libraries).collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
+    }
+
+    /// Returns whether the server can have a key with this name.
+    pub fn accepts_name(&self, key: &[u8]) -> bool {
+        self.shkv_cluster.is_none() || ((1..=KEY_BYTES_MAX).contains(&key.len()) && !key.starts_with(reserved::PREFIX))
+    }
+
+    pub fn select(&mut self, database: u32) -> Result<()> {
+        for master in self.masters.iter_mut().filter(|master| master.redis.database != database) {
+            master.call(&Command::new("SELECT").number(database))?;
+            master.redis.database = database;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of keys of each database that has any.
+    pub fn key_counts(&mut self) -> Result<BTreeMap<u32, u64>> {
+        let mut counts = BTreeMap::new();
+        for master in &mut self.masters {
+            master
+                .info("keyspace")?
+                .databases()
+                .for_each(|(database, keys)| *counts.entry(database).or_default() += keys);
+        }
+        Ok(counts)
+    }
+
+    /// Returns `known`, and the other databases that have keys. May select any database.
+    pub fn databases(&mut self, mut known: BTreeSet<u32>) -> Result<BTreeSet<u32>> {
+        if self.shkv_cluster.is_none() {
+            known.extend(self.key_counts()?.keys());
+            return Ok(known);
+        }
+        // For `INFO keyspace`, shkv would count all keys.
+        for database in &BTreeSet::from_iter(0..REDIS_DATABASES.len() as u32) - &known {
+            let mut scan = Scan::new(database);
+            while !known.contains(&database)
+                && let Some(keys) = scan.next(self)?
+            {
+                known.extend(keys.first().map(|_| database));
+            }
+        }
+        Ok(known)
+    }
+
+    /// Sends each read to the master of its key, in pipelines.
+    pub fn read(&mut self, commands: impl IntoIterator<Item = Command>) -> Result<Vec<Value>> {
+        self.run(&Vec::from_iter(commands), true)
+    }
+
+    /// Like [`Server::read`], for writes. After an error, any of the other commands may have taken effect.
+    pub fn write(&mut self, commands: &[Command]) -> Result<()> {
+        self.run(commands, false).map(drop)
+    }
+
+    fn run(&mut self, commands: &[Command], retries: bool) -> Result<Vec<Value>> {
+        let owners =
+            Vec::from_iter(commands.iter().map(|it| if self.masters.len() > 1 { self.owners[it.slot()] } else { 0 }));
+        self.masters.iter_mut().for_each(|master| master.redis.retries = retries);
+        commands.iter().zip(&owners).for_each(|(command, owner)| self.masters[*owner].send(command));
+        // All replies are read before any is checked, so that the connections stay usable.
+        let replies = owners.iter().map(|owner| self.masters[*owner].receive()).collect::<Result<Vec<_>>>()?;
+        self.masters.iter_mut().for_each(|master| master.redis.retries = true);
+        commands.iter().zip(replies).map(|(command, reply)| command.check(reply, &self.name)).collect()
+    }
+
+    /// Returns the keys that a database does not have.
+    pub fn missing(&mut self, database: u32, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
+        self.select(database)?;
+        let (keys, mut missing): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.accepts_name(key));
+        let replies = self.read(keys.iter().map(|key| Command::on("EXISTS", key)))?;
+        missing.extend(keys.into_iter().zip(replies).filter(|(_, count)| count.number() != Some(1)).map(|it| it.0));
+        Ok(missing)
+    }
+}
+
+/// A scan of one database at all masters. It may return a key twice.
+pub struct Scan {
+    database: u32,
+    master: usize,
+    cursor: Bytes,
+}
+
+impl Scan {
+    pub fn new(database: u32) -> Self {
+        Self { database, master: 0, cursor: "0".into() }
+    }
+
+    /// Selects the database, and returns the next keys.
+    pub fn next(&mut self, server: &mut Server) -> Result<Option<Vec<Bytes>>> {
+        server.select(self.database)?;
+        let Some(master) = server.masters.get_mut(self.master) else { return Ok(None) };
+        let page = master.call(&Command::new("SCAN").args([&self.cursor]).with("COUNT").number(BATCH_KEYS))?;
+        let Some([cursor, keys]) = page.array() else { return well_formed(None) };
+        self.cursor = well_formed(cursor.text())?;
+        self.master += usize::from(self.cursor == "0");
+        well_formed(keys.each(Value::text)).map(Some)
+    }
+}

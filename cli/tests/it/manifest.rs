@@ -1,0 +1,57 @@
+//! Runs the containers of the Kubernetes manifest on simulated machines, with the names that its services have.
+
+use crate::membership::Machines;
+use shkv_tests::wait_for_blocking;
+
+const MANIFEST: &str = include_str!("../../../packaging/kubernetes.yaml");
+
+/// Returns the arguments of the container that runs `command`, including commented ones.
+fn arguments(command: &str) -> String {
+    let items = MANIFEST.lines().map(|line| line.trim().trim_start_matches("# ").strip_prefix("- "));
+    Vec::from_iter(items.skip_while(|item| *item != Some(command)).map_while(|item| item)).join(" ")
+}
+
+#[test]
+#[ignore = "needs root, for network namespaces, and tools; .ci/run runs it"]
+fn manifest_serves_other_namespaces_and_backs_up() {
+    let folder = tempfile::tempdir().unwrap();
+    let machines = Machines::start(folder.path());
+    let in_folder =
+        |line: &str| format!("cd {}\nexport SHKV_SECRET=\"$(cat secret)\"\n{line}", folder.path().display());
+    let try_run = |line: &str| machines.run(2, &in_folder(line)).map(|output| output.trim().to_owned());
+    let run = |line: &str| try_run(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+    run(
+        "shkv secret > secret && echo sesame > redis-password && shkv access certificate --secret-file secret > ca.pem",
+    );
+    // The machines have their own file of hosts.
+    run("for n in 0 1 2; do echo 10.77.0.$((n + 1)) shkv-$n.shkv shkv-$n.shkv.db.svc; done >> /etc/hosts");
+    run("echo 10.77.0.1 shkv-client shkv-client.db.svc >> /etc/hosts");
+    let start = |pod: usize| {
+        let line = arguments("serve").replace("$(POD_NAME)", &format!("shkv-{pod}")).replace("$(NAMESPACE)", "db");
+        let line = line.replace("$(NODE_NAME)", ["one", "one", "two"][pod]);
+        let line = line.replace("=/data", "=/var/lib/shkv").replace("/run/secrets/shkv/", "");
+        machines.serve(pod, &in_folder(&format!("exec shkv {line} \"$@\"")))
+    };
+    let _members =
+        std::thread::scope(|scope| [0, 1, 2].map(|pod| scope.spawn(move || start(pod))).map(|it| it.join().unwrap()));
+    let wait_for_output = |line: &str, expected: &str| {
+        let is_expected = |output: &Result<String, _>| output.as_ref().is_ok_and(|text| text.contains(expected));
+        wait_for_blocking(line, || try_run(line), is_expected).unwrap();
+    };
+    wait_for_output("shkv status --wait --output json", "domain_loss");
+
+    wait_for_output("redis-cli -h shkv-client -p 26379 sentinel get-master-addr-by-name mymaster", ".shkv.db.svc");
+    wait_for_output("redis-cli -h shkv-client -a sesame set city Zagreb", "OK");
+    let token = run("shkv access create web --read default");
+    let auth = format!("redis-cli -h shkv-client AUTH {token}");
+    assert!(run(&auth).contains("access tokens from other machines need TLS"));
+    assert_eq!(run(&auth.replace("AUTH", "--tls --cacert ca.pem AUTH")), "OK");
+    let curl = format!("curl -sSf --noproxy '*' --cacert ca.pem -u web:{token}");
+    for host in ["shkv-client", "shkv-client.db.svc", "shkv-1.shkv", "shkv-1.shkv.db.svc"] {
+        wait_for_output(&format!("{curl} https://{host}:8080/v1/kv/default/city"), "Zagreb");
+    }
+    wait_for_output(&format!("{curl} https://shkv-client.db.svc:2379/version"), "etcdserver");
+
+    run(&format!("SHKV_ADDR=shkv-client:7400 shkv {}", arguments("backup").replace("/backup/", "./")));
+    run("shkv backup verify ./shkv");
+}

@@ -1,0 +1,71 @@
+//! Migrations with TLS, passwords, Sentinel and Redis Cluster.
+
+use super::valkey::Valkey;
+use super::*;
+use crate::etcd::import_sources::write_self_signed;
+use shkv_tests::free_port;
+
+#[test]
+#[ignore = "needs tools: Valkey"]
+fn closed_cluster_reads_through_tls_and_sentinel() {
+    let files = tempfile::tempdir().unwrap();
+    let path = |name: &str| files.path().join(name).display().to_string();
+    write_self_signed(files.path(), "own");
+    let secret = std::process::Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret").output().unwrap().stdout;
+    std::fs::write(path("secret"), secret).unwrap();
+    let (_data, cluster) =
+        crate::backup::start(&["--nodes", "1", "--redis", "127.0.0.1:0", "--secret-file", &path("secret")]);
+    let migrate = |line: &str, code| shkv(&cluster, &format!("migrate {line} --secret-file {}", path("secret")), code);
+    let [cert, key] = ["own.crt", "own.key"].map(path);
+    let tls_port = free_port();
+    let mut old = Valkey::start(&format!(
+        "tls-port {tls_port}\ntls-cert-file {cert}\ntls-key-file {key}\ntls-ca-cert-file {cert}\n\
+         user mover on >geheim ~* +@read +@connection +info +function|list"
+    ));
+    fill(&mut old.redis);
+    let from = format!("from rediss://mover:geheim@127.0.0.1:{tls_port} --cert {cert} --key {key}");
+    assert_mentions(&migrate(&from, 3), &["certificate"]);
+    let from = format!("{from} --cacert {cert} --listener {}", cluster.ready()["redis"].as_str().unwrap());
+    assert_mentions(&migrate(&from.replace("geheim", "wrong"), 2), &["WRONGPASS"]);
+    assert!(!migrate(&format!("{from} --cut-over"), 0).contains("geheim"));
+
+    let token =
+        cluster.command(&["access", "create", "web", "--read", "default/a", "--secret-file", &path("secret")]).output();
+    std::fs::write(path("token"), token.unwrap().stdout).unwrap();
+    let partial = format!("migrate verify {} --access-token-file {}", old.url, path("token"));
+    assert_mentions(&shkv(&cluster, &partial, 2), &["--admin"]);
+
+    let sentinel = Valkey::start(&format!("sentinel monitor main 127.0.0.1 {} 1", old.port));
+    let verify = format!("verify redis://mover:geheim@127.0.0.1:{}", sentinel.port);
+    migrate(&verify, 0);
+    assert_mentions(&migrate(&format!("{verify}?master=other"), 2), &["0 masters"]);
+}
+
+#[test]
+#[ignore = "needs tools: Valkey"]
+fn all_masters_of_a_redis_cluster_take_part() {
+    let buses = [free_port(), free_port()];
+    let mut masters = buses.map(|bus| Valkey::start(&format!("cluster-enabled yes\ncluster-port {bus}")));
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", masters[0].port, buses[0]);
+    write(&mut masters[0].redis, "CLUSTER ADDSLOTSRANGE 0 8000");
+    write(&mut masters[1].redis, &format!("CLUSTER ADDSLOTSRANGE 8001 16383; {meet}"));
+    let (_data, cluster) = start();
+    for master in &mut masters {
+        wait_for_blocking(
+            "the cluster is up",
+            || master.redis.command_line("CLUSTER INFO"),
+            |it| it.contains("state:ok"),
+        );
+    }
+    let mut own = Redis::connect(&cluster);
+    let url = masters[0].url.clone();
+    write(&mut own, "MSET a 1 b 2 x{a} 3");
+    shkv(&cluster, &format!("migrate to {url}"), 0);
+    write(&mut masters[0].redis, "INCR b");
+    write(&mut masters[1].redis, "INCR a; DEL x{a}");
+    shkv(&cluster, &format!("migrate from {url} --replace --cut-over"), 0);
+    assert_eq!(execute(&mut own, "MGET a b x{a}"), r#"["2" "3" nil]"#);
+    assert!(masters.iter_mut().all(Valkey::is_paused));
+    shkv(&cluster, &format!("migrate verify {url}"), 0);
+    assert_mentions(&shkv(&cluster, &format!("import {url}"), 0), &["only this member"]);
+}

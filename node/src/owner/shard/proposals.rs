@@ -1,0 +1,118 @@
+//! Builds a leader's entries from the queued writes, and decides whether one may follow those in flight.
+//!
+//! Writes are checked when they are applied, so their results do not depend on the number of entries in flight. But the
+//! leader adds to each entry from its *applied* state: the rules, the epochs for a fence, the log time, and expired rows.
+//! An entry that changes the first three is therefore a barrier, and only one entry in flight removes expired rows.
+
+use super::{InFlightEntry, Shard, Waiters};
+use crate::machine::WriteKind;
+use crate::owner::{Round, Waiter};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{self, Bug, planted};
+use shkv_proto::feature::is_behind;
+use shkv_proto::limits::GROUP_BYTES_MAX;
+use shkv_proto::message::Failure;
+use shkv_proto::{Epoch, codec};
+
+/// Maximum number of a shard's entries in flight. At this limit, writes are collected for the next entry.
+const ENTRIES_IN_FLIGHT: usize = 16;
+/// No entry follows once those in flight have this fraction of what the disk allows the memtables to grow.
+const DISK_BUDGET_DIVISOR: isize = 8;
+
+impl Shard {
+    /// Returns whether the next entry may be proposed now.
+    fn has_room_in_flight(&self, round: &Round) -> bool {
+        let Some(first) = self.in_flight.front() else { return true };
+        #[cfg(debug_assertions)]
+        if planted(Bug::OneEntryInFlight) {
+            return false;
+        }
+        let term = self.replica.term();
+        // These steps wait for a moment without entries in flight, which constant writes would never leave.
+        let must_drain =
+            self.has_offered_leadership() || self.pending_change.is_some() || self.history_release.is_some();
+        // Entries of an earlier term may be barriers.
+        let is_current = first.entry.term == term && self.meta.state.term == term;
+        let bytes: usize = self.in_flight.iter().map(|entry| entry.bytes).sum();
+        is_current
+            && !must_drain
+            && !self.has_barrier
+            && !self.expiry.is_behind()
+            && !self.queue.is_empty()
+            && self.in_flight.len() < ENTRIES_IN_FLIGHT
+            && bytes < round.in_flight_bytes_max
+            && (bytes as isize) < round.table_growth_max / DISK_BUDGET_DIVISOR
+    }
+
+    /// Proposes the queued writes in as few entries as their size limit allows.
+    pub(super) fn propose(&mut self, round: &mut Round) {
+        while (!self.queue.is_empty() || self.expiry.is_due) && self.has_room_in_flight(round) {
+            let entry_builder = &mut round.entry_builder;
+            entry_builder.begin(self.log_time(round.now));
+            let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));
+            if is_behind(self.rules.level(), round.level)
+                && let Ok(head) = codec::encode(&round.level)
+            {
+                entry_builder.add(WriteKind::Rules, &head, &[]);
+                waiters.push(Waiter::none());
+            }
+            self.has_barrier = !waiters.is_empty();
+            self.add_marks(entry_builder, &mut waiters);
+            self.add_expiry(entry_builder, &mut waiters);
+            let (internal_writes, mut routed_by) = (waiters.len(), None);
+            let has_fence = self.replica_view.fence() != Epoch::NONE;
+            while let Some(job) = self.queue.front().filter(|_| !self.expiry.defers_writes()) {
+                let bytes = job.head.len() + job.tail.len();
+                // The first write is added regardless of its size, because it would not fit into a later entry either.
+                if waiters.len() > internal_writes && entry_builder.bytes() + bytes > GROUP_BYTES_MAX {
+                    break;
+                }
+                if has_fence
+                    && job.kind.is_fenced()
+                    && routed_by != Some(job.waiter.routed_by)
+                    && let Ok(head) = codec::encode(&job.waiter.routed_by)
+                {
+                    routed_by = Some(job.waiter.routed_by);
+                    entry_builder.add(WriteKind::RoutedBy, &head, &[]);
+                    waiters.push(Waiter::none());
+                }
+                entry_builder.add(job.kind, &job.head, &job.tail);
+                self.has_barrier |= job.kind.is_barrier();
+                self.queued_bytes -= bytes;
+                waiters.extend(self.queue.pop_front().map(|job| {
+                    let was_locked = job.waiter.proposed.is_some();
+                    Waiter { proposed: Some((round.now, was_locked)), ..job.waiter }
+                }));
+            }
+            self.propose_entry(waiters, round);
+        }
+    }
+
+    /// Proposes the entry of the round's builder, which has one write for each waiter.
+    pub(super) fn propose_entry(&mut self, mut waiters: Waiters, round: &mut Round) {
+        let bytes = round.entry_builder.bytes();
+        match self.replica.propose(round.entry_builder.finish(), round.now, &mut round.direct) {
+            Some(entry) => {
+                round.has_followers |= !round.direct.is_empty();
+                self.send_direct(true, round);
+                round.proposed.push(self.replica_view.shard.0);
+                self.in_flight.push_back(InFlightEntry {
+                    entry,
+                    waiters,
+                    bytes,
+                    #[cfg(debug_assertions)]
+                    proposed_ms: faults::now_ms(),
+                });
+            }
+            None => {
+                self.expiry.reset();
+                let failure = if self.replica.leads() {
+                    Failure::Busy { retry_after_ms: 50, text: "the shard's replicas do not keep up".into() }
+                } else {
+                    self.not_leader()
+                };
+                waiters.iter_mut().for_each(|waiter| waiter.failed(&failure));
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The clocks of a node's peers, from which its [agreed time](agreed_time) follows.
+//!
+//! A shard clock never goes back, and expired rows never return. One wrong time in the log would do lasting harm.
+
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
+use parking_lot::Mutex;
+use shkv_net::{agreed_time, platform};
+use shkv_proto::{Frame, Kind, NodeId, codec};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Longest round trip of a ping whose reading is used. Its error is at most half of that.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+/// Number of probe intervals for which a reading counts. They do not pass while the process is paused.
+const READING_INTERVALS: u32 = 10;
+
+/// The recent readings of the clocks of peers.
+#[derive(Debug, Default)]
+pub struct PeerClocks(Mutex<Readings>);
+
+#[derive(Debug, Default)]
+struct Readings {
+    /// The origin of each peer's clock, and the intervals for which it still counts.
+    peers: BTreeMap<NodeId, (i64, u32)>,
+    /// The last median. It decides a tie in favour of the clocks that were not set.
+    median: Option<i64>,
+}
+
+impl Readings {
+    fn publish(&mut self) {
+        #[cfg(debug_assertions)]
+        if planted(Bug::OwnClockTrusted) {
+            return;
+        }
+        agreed_time::publish(self.update(agreed_time::origin_of(platform::unix_time())));
+    }
+
+    /// Returns the two origins between which any local origin must be clamped to get the median of all.
+    fn update(&mut self, local: i64) -> (i64, i64) {
+        let mut origins: Vec<i64> = self.peers.values().map(|(origin, _)| *origin).collect();
+        if origins.is_empty() {
+            return (i64::MIN, i64::MAX);
+        }
+        if origins.len() % 2 == 1 {
+            origins.push(self.median.unwrap_or(i64::MIN)); // in doubt, rows expire late
+        }
+        origins.sort_unstable();
+        let (earliest, latest) = (origins[origins.len() / 2 - 1], origins[origins.len() / 2]);
+        self.median = Some(local.clamp(earliest, latest));
+        (earliest, latest)
+    }
+}
+
+impl PeerClocks {
+    /// Returns whether the clock of a peer was read recently.
+    pub fn knows(&self, peer: NodeId) -> bool {
+        #[cfg(debug_assertions)]
+        if planted(Bug::LedBeforeClocksCompared) {
+            return true;
+        }
+        self.0.lock().peers.contains_key(&peer)
+    }
+
+    /// Records the response to a ping that has just arrived.
+    pub fn record(&self, peer: NodeId, response: &Frame, round_trip: Duration) {
+        if response.header.kind == Kind::Done
+            && round_trip <= ROUND_TRIP_MAX
+            && let Ok(peer_ms) = codec::decode(&response.head)
+        {
+            let origin = agreed_time::origin_of(Duration::from_millis(peer_ms) + round_trip / 2);
+            let mut readings = self.0.lock();
+            readings.peers.insert(peer, (origin, READING_INTERVALS));
+            readings.publish();
+        }
+    }
+
+    /// Discards old readings. Must be called after each probe interval.
+    pub fn end_interval(&self) {
+        let mut readings = self.0.lock();
+        readings.peers.retain(|_, (_, intervals)| {
+            *intervals -= 1;
+            *intervals > 0
+        });
+        readings.publish();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn median(readings: &mut Readings, local: i64, peers: &[i64]) -> i64 {
+        readings.peers = (1..).map(NodeId).zip(peers.iter().map(|origin| (*origin, 1))).collect();
+        let (earliest, latest) = readings.update(local);
+        local.clamp(earliest, latest)
+    }
+
+    #[test]
+    fn most_clocks_decide() {
+        let readings = &mut Readings::default();
+        assert_eq!(median(readings, 900, &[]), 900);
+        assert_eq!(median(readings, 900, &[1, 2]), 2);
+        assert_eq!(median(readings, -900, &[1, 2]), 1);
+        assert_eq!(median(readings, 2, &[1, 900]), 2);
+        assert_eq!(median(readings, 900, &[1, 2, 3, 901]), 3);
+        assert_eq!(median(readings, 900, &[1, 901]), 900);
+    }
+
+    #[test]
+    fn clock_that_was_not_set_wins_a_tie() {
+        let readings = &mut Readings::default();
+        assert_eq!(median(readings, 900, &[1]), 1, "the earlier one at first");
+        assert_eq!(median(readings, -900, &[1]), 1);
+        assert_eq!(median(readings, 1, &[-900]), 1);
+        assert_eq!(median(readings, 1, &[900]), 1);
+        assert_eq!(median(readings, 901, &[900]), 900, "both were set");
+    }
+}

@@ -1,0 +1,232 @@
+//! Scenarios in which system clocks are wrong.
+
+use super::fairness::{Connection, connect};
+use super::quotas::execute;
+use super::{ClientResult, NODES, Scenario, restart, run_directed};
+use crate::sim::redis_workload::{Reply, send_pipeline};
+use crate::sim::run::Run;
+use crate::sim::swap_workload::SWAPS_FROM;
+use crate::sim::workload;
+use shkv_client::{Admin, Client, Keyspace};
+use shkv_net::platform;
+use shkv_net::platform::sim::ConnectionLoss;
+use shkv_proto::ShardId;
+use shkv_proto::map::Part;
+use shkv_proto::message::NewShard;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The clock of each node and balancer in turn jumps either way. Then all nodes start, one with a wrong clock.
+pub const ONE_WRONG_CLOCK: Scenario = Scenario {
+    name: "one-wrong-clock",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| {}, set_each_clock),
+};
+
+/// All clocks jump and return, which leaves one shard clock ahead. What would lose rows by that is refused.
+pub const SHARD_CLOCK_AHEAD: Scenario = Scenario {
+    name: "shard-clock-ahead",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| {}, set_all_clocks),
+};
+
+/// Leaders whose clocks run fast hand over, so that their successors log an earlier time.
+pub const FAST_LEADER_CLOCKS: Scenario = Scenario {
+    name: "fast-leader-clocks",
+    run: |seed, bug| run_directed(seed, bug, |run| run.cluster.shards = 1, transfer_from_fast_clocks),
+};
+
+const HOUR_MS: i64 = 3_600_000;
+const TTL: Duration = Duration::from_mins(10);
+/// The keyspace of the scenarios, which is a Redis database, and enough rows to reach each of its shards.
+const KEYSPACE: &str = "db7";
+const ROWS: usize = 12;
+/// Time in which nodes read the clocks of their peers, in milliseconds.
+const COMPARISON_MS: u64 = 2_000;
+/// Time in which a reshard of the rows would end.
+const RESHARD_TIME: Duration = Duration::from_secs(12);
+
+struct Clients {
+    client: Client,
+    keyspace: Keyspace,
+    redis: Connection,
+}
+
+fn with_clients<F>(run: &mut Run, task: impl FnOnce(Clients) -> F + Send + 'static)
+where
+    F: Future<Output = ClientResult> + Send,
+{
+    let (addrs, redis_addrs) = (run.cluster.addrs(&run.sim), run.cluster.redis_addrs(&run.sim));
+    run.run_clients("the clients of expiring rows", async move {
+        let client = workload::connect(&addrs).await;
+        let mut redis = connect(&redis_addrs[0]).await;
+        execute(&mut redis, "SELECT 7").await?;
+        task(Clients { keyspace: client.keyspace(KEYSPACE).await?, client, redis }).await
+    });
+}
+
+fn set_clock(run: &Run, host: usize, jump_ms: i64) {
+    run.sim.context(host).expect("the process runs").clock_jump_ms.store(jump_ms, Ordering::Relaxed);
+}
+
+fn create_keyspace(run: &mut Run) {
+    let addrs = run.cluster.addrs(&run.sim);
+    run.run_clients("creating the keyspace", async move {
+        workload::connect(&addrs).await.create_keyspace(KEYSPACE).shards(3).await?;
+        Ok(())
+    });
+    run.run_for(COMPARISON_MS);
+}
+
+fn drop_keyspace(run: &mut Run) {
+    with_clients(run, async |clients| Ok(clients.client.drop_keyspace(KEYSPACE).await?));
+}
+
+fn set_each_clock(run: &mut Run) {
+    create_keyspace(run);
+    let nodes = Vec::from_iter(NODES.map(|at| run.cluster.nodes[at].host));
+    for jump_ms in [-HOUR_MS, HOUR_MS] {
+        for host in [&nodes[..], &run.cluster.balancers[..1]].concat() {
+            set_clock(run, host, jump_ms);
+            with_clients(run, write_rows);
+            set_clock(run, host, 0);
+            with_clients(run, check_rows);
+            run.run_for(COMPARISON_MS);
+        }
+    }
+    for host in nodes {
+        NODES.for_each(|at| restart(run, at, ConnectionLoss::Reset));
+        set_clock(run, host, HOUR_MS);
+        run.wait_for_leases();
+        with_clients(run, check_rows);
+        set_clock(run, host, 0);
+    }
+    drop_keyspace(run);
+}
+
+/// Writes the rows by a script that declares no keys, so that its balancer has read nothing from their shards.
+async fn write_rows(mut clients: Clients) -> ClientResult {
+    for row in 0..ROWS {
+        let script = format!("EVAL redis.call('SET','{row}','v','EX',{}) 0", TTL.as_secs());
+        execute(&mut clients.redis, &script).await?;
+    }
+    Ok(())
+}
+
+async fn check_rows(clients: Clients) -> ClientResult {
+    for row in 0..ROWS {
+        let ttl = clients.keyspace.get(row.to_string()).with_expiry().await?.and_then(|row| row.expiry);
+        let left = ttl.and_then(|it| it.time.duration_since(std::time::UNIX_EPOCH + platform::unix_time()).ok());
+        if left.is_none_or(|left| left.abs_diff(TTL) > TTL / 2) {
+            return Err(format!("a wrong clock has changed the expiry of row {row}: {left:?}").into());
+        }
+    }
+    Ok(())
+}
+
+fn transfer_from_fast_clocks(run: &mut Run) {
+    const ROUNDS: i64 = 6;
+    const TRANSFER_MS: i64 = 400;
+    run.stop_usual_clients();
+    run.delay_nodes(&(15..30));
+    let time = Duration::from_millis(ROUNDS as u64 * (COMPARISON_MS + TRANSFER_MS as u64));
+    for writer in 0..8 {
+        let addrs = run.cluster.addrs(&run.sim);
+        run.start_task(async move {
+            let client = workload::connect(&addrs).await;
+            let writes = async {
+                loop {
+                    // Only the times in the entries matter.
+                    let _ = client.put(format!("clock/{writer}"), "").ttl(Duration::from_millis(100)).await;
+                    sleep(Duration::from_millis(1 + writer)).await;
+                }
+            };
+            tokio::time::timeout(time, writes).await.is_ok()
+        });
+    }
+    for round in 0..ROUNDS {
+        // All clocks overtake the shard's. The leader's then gains, until the median replaces it.
+        let common_ms = round * 3_000;
+        NODES.for_each(|at| set_clock(run, run.cluster.nodes[at].host, common_ms));
+        run.run_for(COMPARISON_MS);
+        let leader = run.busiest_leader();
+        let node = run.cluster.nodes[(leader + 1) % NODES.end].name.clone();
+        for ms in 0..TRANSFER_MS {
+            if ms == TRANSFER_MS / 4 {
+                run.send_command(Admin::Transfer { shard: ShardId(1), node: node.clone() });
+            }
+            set_clock(run, run.cluster.nodes[leader].host, common_ms + 8 * ms);
+            run.step();
+        }
+    }
+    run.run_for(2 * COMPARISON_MS);
+}
+
+fn set_all_clocks(run: &mut Run) {
+    create_keyspace(run);
+    for jump_ms in [HOUR_MS, 0] {
+        run.cluster.nodes.iter().filter(|node| run.sim.context(node.host).is_some()).for_each(|node| {
+            set_clock(run, node.host, jump_ms);
+        });
+        run.run_for(COMPARISON_MS);
+        with_clients(run, async |clients| Ok(clients.keyspace.put("0", "v").ttl(TTL).await.map(drop)?));
+    }
+    with_clients(run, write_rows);
+    with_clients(run, check_refused_commands);
+    with_clients(run, check_refused_reshard);
+    NODES.for_each(|at| restart(run, at, ConnectionLoss::Reset));
+    run.wait_for_leases();
+    with_clients(run, check_idle_time_kept);
+    drop_keyspace(run);
+}
+
+async fn check_refused_commands(Clients { keyspace, mut redis, .. }: Clients) -> ClientResult {
+    let at = (platform::unix_time() + TTL).as_secs();
+    let ttls = Vec::from_iter((0..ROWS).map(|row| format!("TTL {row}")));
+    let block = |lines: &[String]| [&["MULTI".to_owned()], lines, &["EXEC".to_owned()]].concat();
+    for lines in [
+        vec![format!("SET 0 v EXAT {at}")],
+        vec![format!("EXPIREAT 0 {at}")],
+        block(&["DEL 0".into(), "HSET 0 f v".into(), format!("HEXPIREAT 0 {at} FIELDS 1 f")]),
+        block(&ttls),
+        vec!["MOVE 0 0".to_owned()],
+    ] {
+        if !matches!(send_pipeline(&mut redis, &lines).await, Reply::Failed(error) if error.contains("clock")) {
+            return Err(format!("{lines:?} is not refused for the shard's clock").into());
+        }
+    }
+    for last in 0..ROWS {
+        let reply = send_pipeline(&mut redis, &ttls[..=last]).await;
+        let is_right = |ttl: &str| ttl.parse().is_ok_and(|ttl: u64| ttl.abs_diff(TTL.as_secs()) < 60);
+        if !matches!(&reply, Reply::Values(values) if is_right(&values[0])) {
+            return Err(format!("a pipeline returns a wrong time to live for row {last}").into());
+        }
+    }
+    keyspace.get("0").await?.ok_or("a refused command has removed its row")?;
+    Ok(())
+}
+
+async fn check_idle_time_kept(clients: Clients) -> ClientResult {
+    let left = clients.keyspace.get("0").with_expiry().await?.and_then(|row| row.expiry).map(|it| it.left);
+    if left.is_none_or(|left| left + RESHARD_TIME * 3 / 4 > TTL) {
+        return Err(format!("a restart has set the shard's clock back: {left:?} are left").into());
+    }
+    Ok(())
+}
+
+async fn check_refused_reshard(Clients { client, keyspace, .. }: Clients) -> ClientResult {
+    if !client.warnings().await?.iter().any(|warning| warning.kind == "shard_clock") {
+        return Err("the status does not warn of the shard's clock".into());
+    }
+    let shards = Part::hash_split(1).into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
+    client.admin(&Admin::Reshard { keyspace: KEYSPACE.into(), shards }).await?;
+    sleep(RESHARD_TIME).await;
+    for row in 0..ROWS {
+        keyspace.get(row.to_string()).await?.ok_or("a reshard has let a row expire early")?;
+    }
+    let reshards = client.reshards().await?;
+    if !reshards.iter().any(|reshard| reshard.trouble.as_ref().is_some_and(|text| text.contains("clock"))) {
+        return Err(format!("the reshard does not name the clocks: {reshards:?}").into());
+    }
+    client.stop_reshard(KEYSPACE).await?;
+    Ok(())
+}
