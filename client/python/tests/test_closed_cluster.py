@@ -3,11 +3,13 @@
 import contextlib
 import json
 import os
+import socket
 import subprocess
+import threading
 from types import SimpleNamespace
 
 import pytest
-from proxy import Proxy
+from proxy import Proxy, response
 
 import shkv
 
@@ -71,3 +73,28 @@ def test_token_for_a_prefix_has_locks_and_idempotent_transactions(closed):
             events = db.watch(key="app/lock/a", initial=True)
             assert [next(events).op for _ in range(2)] == ["put", "ready"]
         assert next(events).op == "delete" and db.get("app/n").text == "1"
+
+
+def test_client_leaves_an_address_that_refuses(closed, connect, proxy, shkv_url, shkv_keyspace):
+    proxy.on_response = lambda _: response(404, b"<html>")
+    urls = [f"https://{closed.address}", f"http://{closed.address}", proxy.url, shkv_url]
+    assert connect(urls).add("n") == 1
+    with shkv.Client(urls, keyspace=shkv_keyspace, timeout=60) as db:
+        assert next(db.watch(initial=True)).key == b"n"
+    with pytest.raises(shkv.Refused):
+        connect(urls[:3]).add("n")
+
+
+def test_client_leaves_a_name_that_is_not_resolved(shkv_url, monkeypatch):
+    resolve = socket.getaddrinfo
+    ended = threading.Event()
+
+    def hang(host, port, **options):
+        if host == "localhost" and not options.get("flags"):
+            assert ended.wait(60)
+        return resolve(host, port, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", hang)
+    with shkv.Client([shkv_url.replace("127.0.0.1", "localhost"), shkv_url], timeout=6) as db:
+        assert db.get("missing") is None
+    ended.set()

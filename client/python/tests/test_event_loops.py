@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import pytest
+import trio
 import uvloop
 from conftest import START_S_MAX, wait_until
 
@@ -177,3 +178,50 @@ def test_close_ends_watches_and_lets_a_write_finish(proxy, proxied):
     with pytest.raises(RuntimeError, match="closed"):
         proxied.add("n")
     assert proxy.count(b"POST") == 1
+
+
+def test_client_runs_under_trio(proxy, shkv_keyspace):
+    db = shkv.AsyncClient(proxy.url.replace("127.0.0.1", "localhost"), keyspace=shkv_keyspace, timeout=60)
+
+    async def main():
+        async with trio.open_nursery() as tasks:
+            for _ in range(100):
+                tasks.start_soon(db.add, "n")
+        async with db.lock("a", ttl=6):
+            events = db.watch(key="lock/a")
+            assert [(await anext(events)).op for _ in range(2)] == ["ready", "put"], "the lock is renewed"
+            with trio.move_on_after(0.01):
+                await anext(events)
+        assert await db.get("lock/a") is None
+        return (await db.transact(lambda txn: txn.get("n"))).text
+
+    assert trio.run(main) == "100"
+    trio.run(db.close)
+
+
+def test_interrupted_calls_leak_no_permit(run_program):
+    run_program("""
+        import itertools
+        from shkv import _pool
+        _pool.CALLS_IN_FLIGHT_MAX = 1
+
+        def trace(frame, event, _):
+            frame.f_trace_opcodes = True
+            if event == "opcode" and next(opcodes) == limit:
+                raise KeyboardInterrupt
+            return trace if frame.f_code.co_filename.endswith(("_steps.py", "_calls.py")) else None
+
+        for limit in itertools.count():
+            opcodes = itertools.count()
+            try:
+                sys.settrace(trace)
+                db.get("a")
+                break
+            except KeyboardInterrupt:
+                pass
+            finally:
+                sys.settrace(None)
+            gc.collect(1)
+            db.get("a")
+        assert limit > 100
+    """)

@@ -87,8 +87,7 @@ def test_child_keeps_the_snapshot_of_its_parent(run_program):
 def test_child_gets_the_permits_that_threads_of_its_parent_hold(run_program):
     run_program("""
         gate = db._keyspace.cluster.pool.gates().calls
-        while not gate.for_threads.empty():
-            gate.for_threads.get()
+        held = [gate.for_threads.take(0) for _ in range(shkv._pool.CALLS_IN_FLIGHT_MAX)]
         if os.fork() == 0:
             sys.exit(db.add("n") != 1)
         assert os.wait()[1] == 0

@@ -1,10 +1,12 @@
 """The fixtures of `shkv.testing`, in a project of their own."""
 
 import os
+import socket
 import subprocess
 import sys
 
 import pytest
+from conftest import wait_until
 
 TESTS = """
 import asyncio, pytest, shkv
@@ -37,3 +39,15 @@ def test_each_test_gets_an_empty_keyspace(head, tmp_path):
 def test_server_that_does_not_start_is_an_error(program, message, tmp_path):
     report = run_tests(tmp_path, TESTS, SHKV=program)
     assert "2 errors" in report and message in report, report
+
+
+def test_server_ends_with_a_killed_pytest(tmp_path):
+    test = "def test_killed(shkv_url): pathlib.Path('url').write_text(shkv_url); os.kill(os.getpid(), 9)"
+    run_tests(tmp_path, f"import os, pathlib\n{test}")
+    port = int((tmp_path / "url").read_text().rpartition(":")[2])
+
+    def has_ended():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) != 0
+
+    wait_until("the server has ended", has_ended)

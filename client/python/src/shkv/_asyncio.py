@@ -4,10 +4,10 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from datetime import datetime
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING
 
 from shkv import _admin
 from shkv._cluster import Cluster
@@ -17,10 +17,13 @@ from shkv._lease import LOCK_PREFIX, Hold, Lease
 from shkv._rows import Data, Duration, Event, Row
 from shkv._scan import Scan
 from shkv._snapshot import SnapshotState, close_client
-from shkv._steps import T, run_async
+from shkv._steps import Sleep, T, run_async, running_trio
 from shkv._transact import RESULT_PREFIX, Transact
 from shkv._transaction import TransactionState
 from shkv._watch import Watch
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 
 class AsyncReader(ABC):
@@ -75,7 +78,7 @@ class AsyncReader(ABC):
 
 
 class AsyncClient(AsyncReader):
-    """Like `Client`, for asyncio. Tasks and event loops may share it. A cancelled write may have been applied."""
+    """Like `Client`, for asyncio and trio. Tasks and event loops may share it. A cancelled write may be applied."""
 
     def __init__(
         self,
@@ -91,7 +94,7 @@ class AsyncClient(AsyncReader):
     def _source(self) -> Keyspace:
         return self._keyspace
 
-    async def __aenter__(self) -> Self:
+    async def __aenter__(self) -> "Self":
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -225,7 +228,7 @@ class AsyncClient(AsyncReader):
 class AsyncSnapshot(SnapshotState, AsyncReader):
     """The rows of a keyspace at one moment, which is `time`. It can be read inside its `async with` block."""
 
-    async def __aenter__(self) -> Self:
+    async def __aenter__(self) -> "Self":
         await run_async(self._take())
         return self
 
@@ -263,18 +266,25 @@ class AsyncLock(Lease):
     ) -> None:
         super().__init__(client._keyspace, name, prefix, ttl, wait)
 
-    async def __aenter__(self) -> Self:
-        self._renewer = asyncio.create_task(self._keep(await run_async(self._acquire())))
+    async def __aenter__(self) -> "Self":
+        hold = await run_async(self._acquire())
+        if trio := running_trio():
+            # A nursery would wrap the exceptions of the block in a group.
+            self._renewer = trio.CancelScope()
+            trio.lowlevel.spawn_system_task(self._keep, hold, self._renewer)
+        else:
+            self._renewer = asyncio.create_task(self._keep(hold, nullcontext()))
         return self
 
     @staticmethod
-    async def _keep(hold: Hold) -> None:
-        while await run_async(hold.renew_if_due()):  # noqa: ASYNC110
-            await asyncio.sleep(hold.seconds_to_sleep())
+    async def _keep(hold: Hold, scope: AbstractContextManager[object]) -> None:
+        with scope:
+            while await run_async(hold.renew_if_due()):
+                await Sleep(max(hold.seconds_to_sleep(), 0)).wait()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if not self._renewer.get_loop().is_closed():
+        if not (isinstance(self._renewer, asyncio.Task) and self._renewer.get_loop().is_closed()):
             self._renewer.cancel()
         await run_async(self._release(error))

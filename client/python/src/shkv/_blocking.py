@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING
 
 from shkv import _admin
 from shkv._cluster import Cluster
@@ -23,6 +23,9 @@ from shkv._steps import T, run
 from shkv._transact import RESULT_PREFIX, Transact
 from shkv._transaction import TransactionState
 from shkv._watch import Watch
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 
 class Reader(ABC):
@@ -99,7 +102,7 @@ class Client(Reader):
     def _source(self) -> Keyspace:
         return self._keyspace
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -232,7 +235,7 @@ class Client(Reader):
 class Snapshot(SnapshotState, Reader):
     """The rows of a keyspace at one moment, which is `time`. It can be read inside its `with` block."""
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         run(self._take())
         return self
 
@@ -270,7 +273,7 @@ class Lock(Lease):
     ) -> None:
         super().__init__(client._keyspace, name, prefix, ttl, wait)
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         hold = run(self._acquire())
         try:
             self._leaving: queue.SimpleQueue[None] = queue.SimpleQueue()

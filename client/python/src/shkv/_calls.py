@@ -7,6 +7,7 @@ import re
 import ssl
 import uuid
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Generic
 
 from shkv._address import Address
@@ -21,6 +22,8 @@ BACKOFF_S_MIN = 0.005
 BACKOFF_S_MAX = 0.5
 # Errors that the cluster stores for an idempotency key, so that they are the outcome of all attempts.
 STORED_CODES = ("condition", "conflict", "exists", "not_found")
+# Refusals that may be the fault of one address: of its certificate, its proxy, its host name or its secret.
+ADDRESS_CODES = ("certificate", "", "forbidden", "unauthorized")
 # What parsing raises for a response of another form, such as the page of a proxy.
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError)
 
@@ -58,6 +61,25 @@ def transport_error(address: Address, error: Exception, *, is_sent: bool) -> Err
     if not isinstance(error, TRANSPORT_ERRORS):
         message = f"{address.authority} has returned an invalid response: {error!r}"
     return UnknownOutcome(message) if is_sent else Unavailable(message)
+
+
+class RefusingAddresses:
+    """Decides when the refusal of one address is taken for the answer of the cluster."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._count = len(cluster.addresses)
+        self._tried: set[int] = set()
+        self._refusing: set[int] = set()
+
+    def judge(self, at: int, error: Error) -> Error:
+        """Returns `Unavailable` in place of a refusal while another address may accept the request."""
+        self._tried.add(at)
+        if not isinstance(error, Refused) or error.code not in ADDRESS_CODES:
+            return error
+        self._refusing.add(at)
+        # Other refusals may be the fault of the request, and so do not wait for an address that is down.
+        exhausted = self._refusing if error.code == "certificate" else self._tried
+        return error if len(exhausted) == self._count else Unavailable(str(error))
 
 
 def check_key(key: str) -> str:
@@ -106,10 +128,13 @@ class Request(Generic[T]):
 
     def _retry(self, deadline: float, is_upkeep: bool) -> Call[T]:
         failures = 0
+        refusing = RefusingAddresses(self._cluster)
+        at = self._cluster.current
         while True:
-            at = self._cluster.current
             was_uncertain = self.may_be_applied
-            outcome = yield from self._attempt(at, max(deadline - now(), BACKOFF_S_MIN))
+            outcome = yield from self._attempt(at, self._message, deadline)
+            if isinstance(outcome, Error):
+                outcome = refusing.judge(at, outcome)
             if not isinstance(outcome, Unavailable | UnknownOutcome):
                 self._cluster.note_served(is_upkeep=is_upkeep)
             if not isinstance(outcome, Error):
@@ -124,7 +149,7 @@ class Request(Generic[T]):
                     raise outcome
                 self._key = None
                 continue
-            self._cluster.fail_over(at)
+            at = self._cluster.fail_over(at)
             failures += 1
             pause = backoff(failures)
             if (self.may_be_applied and self._key is None) or now() + pause >= deadline:
@@ -133,7 +158,8 @@ class Request(Generic[T]):
             if now() >= deadline:  # after a suspension, the cluster may have forgotten the key
                 raise self._given_up(str(outcome))
 
-    def _attempt(self, at: int, seconds_left: float) -> Call[T | Error]:
+    def _attempt(self, at: int, message: Message, deadline: float) -> Call[T | Error]:
+        seconds_left = max(deadline - now(), BACKOFF_S_MIN)
         cluster = self._cluster
         address = cluster.addresses[at]
         share = min(seconds_left, max(seconds_left / 2, ATTEMPT_S_MIN))
@@ -142,8 +168,9 @@ class Request(Generic[T]):
             connection = yield from cluster.connect(at, share)
         except TRANSPORT_ERRORS as error:
             return transport_error(address, error, is_sent=False)
+        seconds = min(seconds, max(deadline - now(), BACKOFF_S_MIN))
         try:
-            sending = cluster.send(connection, self._message, self._key, seconds)
+            sending = cluster.send(connection, message, self._key, seconds)
             self.may_be_applied |= self._message.needs_key
             yield from sending
             if self._message.is_slow:
@@ -155,6 +182,9 @@ class Request(Generic[T]):
             return transport_error(address, error, is_sent=True)
         finally:
             cluster.pool.give_back(connection)
+        if message.older_target is not None and _lacks_encoded_keys(address, response):
+            older = replace(message, target=message.older_target, older_target=None)
+            return (yield from self._attempt(at, older, deadline))
         try:
             return self._parse(response) if response.is_success else error_of(address, response)
         except PARSE_ERRORS as error:
@@ -167,3 +197,13 @@ class Request(Generic[T]):
 
     def _given_up(self, message: str) -> Error:
         return UnknownOutcome(message, self._key) if self.may_be_applied else Unavailable(message)
+
+
+def _lacks_encoded_keys(address: Address, response: Response) -> bool:
+    """Recognises the refusals of an unknown route: for its headers, for the rights of a token, or for itself."""
+    if response.is_success or b"shkv-key-encoding" in response.headers:
+        return False
+    if response.status in (401, 403, 404, 405):  # also those of a proxy that forwards only `/v1/kv/`
+        return True
+    error = error_of(address, response)
+    return isinstance(error, Refused) and error.code == "bad_request"

@@ -39,6 +39,8 @@ class Message:
     idempotency_key: str | None = None
     # Whether one attempt may need the whole time.
     is_slow: bool = False
+    # The target for a server that lacks `/v1/kv64`.
+    older_target: str | None = None
 
 
 class Cluster:
@@ -92,8 +94,9 @@ class Cluster:
         """Returns the deadline of a call that has waited for others. That time counts only while none is served."""
         return max(queued_at, self._served_at[is_upkeep]) + self.timeout
 
-    def fail_over(self, failed: int) -> None:
-        self.current = (failed + 1) % len(self.addresses)
+    def fail_over(self, failed: int) -> int:
+        following = self.current = (failed + 1) % len(self.addresses)
+        return following
 
     def connect(self, at: int, seconds: float) -> Call[Connection]:
         address = self.addresses[at]

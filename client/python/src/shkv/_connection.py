@@ -134,13 +134,15 @@ class Connection:
 
 
 def connect(address: Address, tls: ssl.SSLContext | None, seconds: float) -> Call[Connection]:
-    seconds = min(seconds, CONNECT_S_MAX)
-    stream = yield from _connect_any((yield Resolve(address.host, address.port, seconds)), seconds)
+    timer = Timer(seconds)
+    candidates = yield Resolve(address.host, address.port, seconds)
+    stream = yield from _connect_any(candidates, min(timer.seconds_left(), CONNECT_S_MAX))
     try:
         if address.is_tls:
             assert tls is not None
             stream = tls.wrap_socket(stream, server_hostname=address.host, do_handshake_on_connect=False)
-            yield from _when_ready(stream, Timer(seconds), False, stream.do_handshake)
+            timer = Timer(min(timer.seconds_left(), CONNECT_S_MAX))
+            yield from _when_ready(stream, timer, False, stream.do_handshake)
     except BaseException:
         stream.close()
         raise

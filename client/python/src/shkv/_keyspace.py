@@ -1,9 +1,11 @@
 """The calls for the rows of a keyspace."""
 
+import base64
 import json
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from shkv._calls import Request
@@ -20,6 +22,9 @@ Rows: TypeAlias = Mapping[str, Data] | Mapping[bytes, Data] | Mapping[Data, Data
 
 # Proxies commonly refuse URLs of more than 8 KiB.
 QUERY_BYTES_MAX = 6_000
+# What proxies change or refuse in a path, also if it is escaped: empty segments, those that end with a dot, characters
+# with a meaning in URLs, and bytes that are not UTF-8. Other keys stay readable, for the logs and rules of a proxy.
+TIDIED_BY_PROXIES = re.compile(r"(^|[/.])(/|$)|[\x00-\x20\x7f%+;?#\\\ufffd]")
 
 
 def bounds_of(prefix: Data | None, start: Data | None, end: Data | None) -> Bounds:
@@ -62,10 +67,16 @@ class Keyspace:
     def path(self, route: str) -> str:
         return f"/v1/{route}/{escaped(self.name)}"
 
-    def _row_path(self, key: Data) -> str:
-        if not to_bytes(key):
+    def _for_row(self, key: Data, message: Message) -> Message:
+        """Puts the path of a row before the target of a message."""
+        wanted = to_bytes(key)
+        if not wanted:
             raise Refused("the key is empty", "key_empty")  # the path would be that of all rows
-        return f"{self.path('kv')}/{escaped(key)}"
+        plain = f"{self.path('kv')}/{escaped(key)}{message.target}"
+        if len(plain) <= QUERY_BYTES_MAX and not TIDIED_BY_PROXIES.search(wanted.decode(errors="replace")):
+            return replace(message, target=plain)
+        encoded = base64.urlsafe_b64encode(wanted).decode().rstrip("=")
+        return replace(message, target=f"{self.path('kv64')}/{encoded}{message.target}", older_target=plain)
 
     def _read(self, path: str, parameters: Bounds, *, is_slow: bool = False) -> Message:
         return Message("GET", with_query(path, {**parameters, "snapshot": self.snapshot}), is_slow=is_slow)
@@ -80,14 +91,14 @@ class Keyspace:
             version = response.headers[b"etag"].removeprefix(b"W/").strip(b'"').removesuffix(b"-gzip")
             return Row(wanted, response.body, int(version))
 
-        return _unless_missing(Request(self.cluster, self._read(self._row_path(key), {}), parse).send())
+        return _unless_missing(Request(self.cluster, self._for_row(key, self._read("", {})), parse).send())
 
     def ttl(self, key: Data) -> Call[float | None]:
         def parse(response: Response) -> float:
             text = response.headers.get(b"shkv-ttl")
             return math.inf if text is None else int(text.removesuffix(b"ms")) / 1000
 
-        message = self._read(self._row_path(key), {"expiry": "true"})
+        message = self._for_row(key, self._read("", {"expiry": "true"}))
         return _unless_missing(Request(self.cluster, message, parse).send())
 
     def get_many(self, keys: Iterable[Data]) -> Call[list[Row | None]]:
@@ -119,7 +130,7 @@ class Keyspace:
         self, key: Data, value: Data, ttl: Duration | None, condition: Json, request_key: str | None
     ) -> Request[int]:
         headers = headers_of(condition) | ({} if ttl is None else {"shkv-ttl": ttl_text(ttl)})
-        message = Message("PUT", self._row_path(key), to_bytes(value), headers, True, request_key)
+        message = self._for_row(key, Message("PUT", "", to_bytes(value), headers, True, request_key))
         return json_request(self.cluster, message, lambda result: int(result["version"]))
 
     def put(self, key: Data, value: Data, ttl: Duration | None, condition: Json, request_key: str | None) -> Call[int]:
@@ -162,7 +173,7 @@ class Keyspace:
         if "if_value_b64" in condition:
             yield from self.txn([{"op": "delete", "key_b64": b64(key), **condition}], request_key=request_key).send()
             return True
-        message = Message("DELETE", self._row_path(key), None, headers_of(condition), True, request_key)
+        message = self._for_row(key, Message("DELETE", "", None, headers_of(condition), True, request_key))
         return (yield from _unless_missing(self._json(message, lambda result: result["removed"]))) is not None
 
     def delete_prefix(self, prefix: Data) -> Call[int]:
@@ -185,7 +196,7 @@ class Keyspace:
 
     def _change(self, key: Data, ops: list[Json], request_key: str | None = None) -> Call[int]:
         """Applies operations to a row, and returns the result of the first."""
-        message = Message("POST", self._row_path(key), {"ops": ops}, None, True, request_key)
+        message = self._for_row(key, Message("POST", "", {"ops": ops}, None, True, request_key))
         return self._json(message, lambda result: int(result["results"][0]))
 
     def add(self, key: Data, by: int, ttl: Duration | None, request_key: str | None) -> Call[int]:

@@ -5,7 +5,7 @@ import contextlib
 import os
 import queue
 import threading
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 
 from shkv._clock import now
 from shkv._cluster import Cluster, Message
@@ -16,7 +16,7 @@ from shkv._steps import Call, run
 
 SNAPSHOT_TTL_S = 600
 RENEWALS_PER_TTL = 10
-EPOCH = datetime.fromtimestamp(0, UTC)
+EPOCH = datetime.fromtimestamp(0, timezone.utc)
 MILLISECOND = timedelta(milliseconds=1)
 
 
@@ -115,8 +115,8 @@ def take_snapshot(keyspace: Keyspace, as_of: datetime | Duration | None) -> Call
 
 def _unix_ms(as_of: datetime | Duration) -> int:
     if isinstance(as_of, datetime):
-        return (as_of.astimezone(UTC) - EPOCH) // MILLISECOND
-    present = (datetime.now(UTC) - EPOCH).total_seconds()
+        return (as_of.astimezone(timezone.utc) - EPOCH) // MILLISECOND
+    present = (datetime.now(timezone.utc) - EPOCH).total_seconds()
     age = signed_seconds(as_of)
     if not 0 <= age < present / 2:  # more is a Unix time
         raise ValueError(f"as_of is {as_of!r}; expected a datetime, or an age in seconds or as a timedelta")

@@ -5,7 +5,7 @@ import math
 import os
 from collections import deque
 
-from shkv._calls import PARSE_ERRORS, backoff, error_of, transport_error
+from shkv._calls import PARSE_ERRORS, RefusingAddresses, backoff, error_of, transport_error
 from shkv._clock import now
 from shkv._cluster import ATTEMPT_S_MIN, Message
 from shkv._connection import TRANSPORT_ERRORS, Connection, Timer
@@ -33,6 +33,7 @@ class Watch:
         self._is_ready = False
         self._has_rows = False
         self._failures = 0
+        self._refusing = RefusingAddresses(self._cluster)
         # None before the first attempt, and infinite after the first line.
         self._start_deadline: float | None = None
         self._at = 0
@@ -114,6 +115,8 @@ class Watch:
             self._has_rows = False
         self._has_lines = True
         self._start_deadline = math.inf
+        if self._failures:
+            self._refusing = RefusingAddresses(self._cluster)
         self._failures = 0
         self._token = token
         if change:
@@ -132,6 +135,7 @@ class Watch:
         assert self._start_deadline is not None
         address = self._cluster.addresses[self._at]
         error = failure if isinstance(failure, Error) else transport_error(address, failure, is_sent=False)
+        error = self._refusing.judge(self._at, error)
         if isinstance(error, Refused):
             raise error from None
         if now() >= self._until:

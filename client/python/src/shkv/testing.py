@@ -51,6 +51,8 @@ def shkv_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         subprocess.Popen(
             line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, env=environment
         ) as server,
+        # Its input ends with this process, also after SIGKILL.
+        subprocess.Popen(["/bin/sh", "-c", f"read _; kill -9 {server.pid}"], stdin=subprocess.PIPE) as guard,
     ):
         assert server.stdout is not None
         watchdog = threading.Timer(START_S_MAX, server.kill)
@@ -63,6 +65,7 @@ def shkv_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             yield f"http://{json.loads(started)['http']}"
         finally:
             watchdog.cancel()
+            guard.kill()
             server.kill()
     shutil.rmtree(folder)
 
