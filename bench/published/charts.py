@@ -1,6 +1,7 @@
 """Draws the charts of the benchmark page from bench/figures.jsonl."""
 
 from pathlib import Path
+from typing import NamedTuple
 
 import figures
 from figures import DURABLE_VALKEY, ETCD, EVERYSEC_VALKEY, SHKV, VALKEY
@@ -29,6 +30,12 @@ rcParams["svg.fonttype"] = "none"
 rcParams["svg.hashsalt"] = "shkv"  # the same figures give the same file
 rcParams["font.size"] = 9
 rcParams["axes.spines.top"] = rcParams["axes.spines.right"] = False
+
+
+class Line(NamedTuple):
+    label: str
+    colour: str
+    style: str
 
 
 def new_figure(height: float) -> Figure:
@@ -107,6 +114,20 @@ def draw_failover() -> None:
     axes.invert_yaxis()
     axes.set_xlabel("seconds since the leader failed; each stroke is an acknowledged write")
     save(figure, "failover")
+
+
+def draw_members(panels: dict[str, dict[Line, dict[int, float]]], quota: float) -> None:
+    """Draws the rates of `bench/run members` by the number of members. The first panel must have all lines."""
+    figure = new_figure(3)
+    for axes, (title, lines) in zip(figure.subplots(1, len(panels)), panels.items(), strict=True):
+        for line, rates in lines.items():
+            axes.plot(list(rates), list(rates.values()), line.style, marker="o", color=line.colour, label=line.label)
+            axes.set_xticks(list(rates))
+        axes.set(xlabel=f"members with {quota:g} cores each", ylabel=f"{title} per second", ylim=0)
+        axes.yaxis.set_major_formatter(EngFormatter())
+    legend = figure.axes[0].get_legend_handles_labels()
+    figure.legend(*legend, loc="outside upper center", ncols=3, frameon=False, handlelength=4)
+    save(figure, "members")
 
 
 def draw_soak(record: figures.Record) -> Figure:

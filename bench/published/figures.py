@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[2]
 FILE = ROOT / "bench/figures.jsonl"
 
 SHKV = "shkv"
+SPLIT_SHKV = "shkv with 8 shards"
 PREVIOUS = "previous release"
 VALKEY = "Valkey"
 EVERYSEC_VALKEY = "Valkey with everysec"

@@ -19,7 +19,7 @@ import figures
 import pages
 import publish
 from failover import SIGNALS, kill_leader
-from figures import DURABLE_VALKEY, ETCD, EVERYSEC_VALKEY, PREVIOUS, ROOT, SHKV, VALKEY, Rounds
+from figures import DURABLE_VALKEY, ETCD, EVERYSEC_VALKEY, PREVIOUS, ROOT, SHKV, SPLIT_SHKV, VALKEY, Rounds
 from servers import SETTLE_S, Etcd, Shkv, Valkey, call_etcd, port_of, run
 
 # The rate of each system in one turn.
@@ -54,6 +54,7 @@ REDIS_WORK = {
     "HSET of one large key": f"hset myhash element:__rand_int__ {'__rand_int__':x<100}",
     "ZADD of one large key": "-t zadd",
 }
+SPLIT_WORK = ("SET", "GET", "SET, pipelines of 16", "GET, pipelines of 16", "MSET of 10 keys")
 ETCD_WORK = {"puts_per_s": "conditional puts", "gets_per_s": "linearizable gets", "listed_per_s": "listed keys"}
 
 
@@ -77,6 +78,11 @@ def redis_rate(options: str, addr: str) -> float:
     command = ["valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "--duration", TURN_S, "--csv"]
     command += ["--seed", random.getrandbits(31)]  # its own seeds recur, and a ZADD that recurs changes nothing
     return float(run(*command, *options.split()).splitlines()[-1].split('"')[3])
+
+
+def fill_redis(addr: str) -> None:
+    """Writes the rows that GET reads."""
+    run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "set", "-P", 64, "-n", 500_000)
 
 
 def job_rate(addr: str) -> float:
@@ -127,7 +133,7 @@ class Benchmark:
             return str(re.findall(r"\d+\.\d+\.\d+", run(*command, "--version"))[0])
 
         versions = {name: version(binary) for name, binary in self.binaries.items()}
-        if section in ("native", "redis", "durable"):
+        if section in ("native", "redis", "shards", "durable"):
             versions[VALKEY] = version("valkey-server")
         if section in ("etcd", "failover"):
             versions[ETCD] = version("etcd")
@@ -170,12 +176,27 @@ class Benchmark:
 
     def redis(self) -> None:
         with self.redis_servers() as addrs:
-            for addr in addrs().values():  # the rows that GET reads
-                run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "set", "-P", 64, "-n", 500_000)
+            for addr in addrs().values():
+                fill_redis(addr)
             for work, options in REDIS_WORK.items():
                 self.compare("redis", work, VALKEY, partial(in_turn, partial(redis_rate, options), addrs))
         with self.redis_servers() as addrs:
             self.compare("redis", "jobs of one BullMQ worker", VALKEY, partial(in_turn, job_rate, addrs))
+
+    def shards(self) -> None:
+        binary = self.binaries[SHKV]
+        with Valkey() as valkey, Shkv(binary, "redis") as whole, Shkv(binary, "redis") as split:
+            run(binary, "keyspace", "reshard", "default", "--shards", 8, "--addr", ",".join(split.native))
+            time.sleep(SETTLE_S)
+
+            def addrs() -> dict[str, str]:
+                own = {SHKV: whole.addrs[whole.leader()], SPLIT_SHKV: split.addrs[split.leader()]}
+                return own | {VALKEY: valkey.addrs[0]}
+
+            for addr in addrs().values():
+                fill_redis(addr)
+            for work in SPLIT_WORK:
+                self.compare("shards", work, VALKEY, partial(in_turn, partial(redis_rate, REDIS_WORK[work]), addrs))
 
     def durable(self) -> None:
         with Valkey() as valkey, Shkv(self.binaries[SHKV], "redis") as cluster:
@@ -244,7 +265,7 @@ class Benchmark:
 
 
 def main() -> None:
-    sections = ["native", "redis", "durable", "etcd", "failover", "growth"]
+    sections = ["native", "redis", "shards", "durable", "etcd", "failover", "growth"]
     parser = publish.argument_parser("bench/run", __doc__)
     parser.add_argument("--previous", type=Path, action="append", default=[], help="the previous release's binary")
     parser.add_argument("--only", choices=sections, action="append", help="measure only this section")

@@ -12,7 +12,7 @@ from functools import partial
 
 import figures
 import soak_bars
-from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, PREVIOUS, SHKV, VALKEY, Record
+from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, PREVIOUS, SHKV, SPLIT_SHKV, VALKEY, Record
 
 PAGES = ("README.md", "docs/internals/benchmarks.md")
 MARKED = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -66,6 +66,10 @@ def with_origin(section: str, part: Callable[[], str]) -> str:
     return f"{part()}\n\n{origin(section)}"
 
 
+def ratio_cell(ratios: list[float]) -> str:
+    return f"**{statistics.median(ratios):.2f}** ± {100 * figures.deviation(ratios):.0f} %"
+
+
 def comparison(section: str) -> str:
     records = figures.read(section)
     peer = records[0]["peer"]
@@ -77,9 +81,8 @@ def comparison(section: str) -> str:
         rounds = record["rounds"]
         cells = [record["work"], rate(statistics.median(rounds[SHKV]))]
         for system in peers:
-            ratios = figures.ratios(rounds, SHKV, system)
             cells.append(rate(statistics.median(rounds[system])))
-            cells.append(f"**{statistics.median(ratios):.2f}** ± {100 * figures.deviation(ratios):.0f} %")
+            cells.append(ratio_cell(figures.ratios(rounds, SHKV, system)))
         return [*cells, *(f"{figures.ratio(rounds, system, peer):.2f}" for system in others)]
 
     head = ["per second", SHKV, *(title for it in peers for title in (TITLES.get(it, it), "ratio"))]
@@ -90,6 +93,16 @@ def comparison(section: str) -> str:
     if peers == [VALKEY]:
         text += "\nThis table has no figures for `everysec`."
     return text
+
+
+def shards() -> str:
+    def row(record: Record) -> list[str]:
+        rounds = record["rounds"]
+        of_valkey = [f"{figures.ratio(rounds, it, VALKEY):.2f}" for it in (SHKV, SPLIT_SHKV)]
+        return [record["work"], *of_valkey, ratio_cell(figures.ratios(rounds, SPLIT_SHKV, SHKV))]
+
+    head = ["throughput", f"one shard ÷ {TITLES[VALKEY]}", f"eight ÷ {TITLES[VALKEY]}", "eight ÷ one"]
+    return table(head, map(row, figures.read("shards")))
 
 
 def growth() -> str:
@@ -164,7 +177,7 @@ def highlights() -> str:
 
 PARTS: dict[str, Callable[[], str]] = {
     **{it: partial(with_origin, it, partial(comparison, it)) for it in ("native", "redis", "durable", "etcd")},
-    **{part.__name__: partial(with_origin, part.__name__, part) for part in (growth, failover)},
+    **{part.__name__: partial(with_origin, part.__name__, part) for part in (shards, growth, failover)},
     "latency": partial(origin, "latency"),
     "soak": soak,
     "highlights": highlights,

@@ -31,8 +31,8 @@ def run(*command: object, timeout_s: float | None = None) -> str:
     return done.stdout
 
 
-def free_addrs() -> list[str]:
-    """Returns an unused address for each member."""
+def free_addrs(count: int = len(MEMBERS)) -> list[str]:
+    """Returns unused addresses, by default one for each member."""
     addrs: list[str] = []
     for port in _ports:
         with socket.socket() as probe:
@@ -41,7 +41,7 @@ def free_addrs() -> list[str]:
             except OSError:
                 continue
         addrs.append(f"127.0.0.1:{port}")
-        if len(addrs) == len(MEMBERS):
+        if len(addrs) == count:
             return addrs
     raise RuntimeError("no port is free")
 
@@ -59,7 +59,8 @@ def call_etcd(addr: str, path: str, request: object, timeout_s: float = 10) -> A
 class Cluster:
     """Processes that run inside of a `with` block, with their files in a temporary folder."""
 
-    def __init__(self) -> None:
+    def __init__(self, size: int = len(MEMBERS)) -> None:
+        self.members = range(size)
         self.folder = Path(tempfile.mkdtemp(prefix="shkv-bench-"))
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -94,7 +95,7 @@ class Cluster:
 
     def __enter__(self) -> Self:
         try:
-            for member in MEMBERS:
+            for member in self.members:
                 self.start(member)
             self.wait_until(self.is_ready)
         except BaseException:
