@@ -254,10 +254,12 @@ async fn watch_reports_each_change_of_a_collection_once() {
     assert_eq!([next().await, next().await], [Some(("list".into(), Some(1_000))), None]);
     // The last page is overwritten 20 times before the first of these events is read.
     (0..20).for_each(|_| drop(execute(&mut redis, "RPUSH list more")));
-    assert_eq!(execute(&mut redis, "DEL list"), "1");
-    for length in (1_001..=1_020).map(Some).chain([None]) {
-        assert_eq!(next().await, Some(("list".into(), length)));
+    for length in 1_001..=1_020 {
+        assert_eq!(next().await, Some(("list".into(), Some(length))));
     }
+    // Only now: once the sweep has deleted the pages, a watch skips to the removal.
+    assert_eq!(execute(&mut redis, "DEL list"), "1");
+    assert_eq!(next().await, Some(("list".into(), None)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
