@@ -313,9 +313,11 @@ impl<'a> Access<'a> {
         let began = platform::boot_time();
         let reads = self.read_each(keys, self.options.clone()).await?;
         let boot_times = began..platform::boot_time();
+        let local_ms = agreed_time::now_ms();
         for (key, read) in keys.iter().zip(reads) {
             if let Some(RowRead { now: now @ 1.., .. }) = read {
                 rows.now = if self.clocks.has_time() { rows.now.max(now) } else { now };
+                rows.local_ms = local_ms; // otherwise a slow read looks like a clock that is ahead
                 self.clocks.record(now, &boot_times);
             }
             let revision = read.as_ref().map(|read| read.revision).filter(|_| rows.footprint.is_some());

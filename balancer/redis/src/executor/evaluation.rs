@@ -72,7 +72,7 @@ pub(super) async fn evaluate(
             requests = &requests[..pass.outcomes.len()];
         }
         if rows.needed_capacity <= rows.capacity && !rows.is_incomplete() {
-            access.clocks.check(rows)?;
+            access.clocks.check(requests.iter().flat_map(|it| &it.transaction.commands), rows)?;
             let Some(text) = rows.abort.take() else {
                 access.reserve(rows, pass.bytes)?;
                 return Ok(Evaluated::Complete(pass.outcomes));

@@ -3,6 +3,7 @@
 //! A round is evaluated at the latest time of its shards. If the clock of one is far ahead, rows of the others would
 //! expire early, or get too much time.
 
+use crate::commands::command::{AfterGet, Command};
 use crate::storage::rows::{RowSet, check_same_clock};
 use shkv_proto::message::{Failure, RefusalCode};
 use std::ops::Range;
@@ -29,7 +30,14 @@ impl ShardClocks {
     }
 
     /// Refuses an evaluation whose result depends on which of the clocks is used.
-    pub(super) fn check(&self, rows: &RowSet) -> Result<(), Failure> {
+    pub(super) fn check<'a>(
+        &self,
+        mut commands: impl Iterator<Item = &'a Command>,
+        rows: &RowSet,
+    ) -> Result<(), Failure> {
+        if commands.all(ignores_time) {
+            return Ok(());
+        }
         let used = rows.states.values().flat_map(|state| state.before.iter().chain(&state.row));
         check_same_clock(self.difference_ms(), used).map_err(|text| Failure::refusal(RefusalCode::Conflict, text))
     }
@@ -37,6 +45,20 @@ impl ShardClocks {
     fn difference_ms(&self) -> u64 {
         self.bounds.map_or(0, |(earliest, latest)| (latest - earliest).max(0) as u64)
     }
+}
+
+/// Returns whether a command uses only whole rows, whose expiry their own shards have checked.
+fn ignores_time(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Get { then: AfterGet::Keep, .. }
+            | Command::GetMany { .. }
+            | Command::Count { .. }
+            | Command::Type { .. }
+            | Command::Length { .. }
+            | Command::GetRange { .. }
+            | Command::Remove { .. }
+    )
 }
 
 #[cfg(test)]

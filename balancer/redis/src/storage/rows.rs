@@ -106,8 +106,8 @@ pub(crate) struct RowSet {
     pub(crate) database: usize,
     /// Time of the evaluation, in milliseconds since 1970.
     pub(crate) now: u64,
-    /// The time of the balancer, which `now` has until a shard reports its own.
-    local_ms: u64,
+    /// The time of the balancer, as of the last time that a shard has reported.
+    pub(crate) local_ms: u64,
     /// Whether a row was loaded, and with it the time of its shard.
     pub(crate) has_loaded: bool,
     /// Whether the cluster's feature level is too low for trees.
