@@ -6,8 +6,10 @@
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
 use shkv_net::{agreed_time, platform};
+use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::{Frame, Kind, NodeId, codec};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Longest round trip of a ping whose reading is used. Its error is at most half of that.
@@ -17,7 +19,11 @@ const READING_INTERVALS: u32 = 10;
 
 /// The recent readings of the clocks of peers.
 #[derive(Debug, Default)]
-pub struct PeerClocks(Mutex<Readings>);
+pub struct PeerClocks {
+    readings: Mutex<Readings>,
+    /// A copy of [`Readings::tie_ms`], which every write reads.
+    tie_ms: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 struct Readings {
@@ -25,41 +31,49 @@ struct Readings {
     peers: BTreeMap<NodeId, (i64, u32)>,
     /// The last median. It decides a tie in favour of the clocks that were not set.
     median: Option<i64>,
+    /// The distance between the two middle clocks, if they are far apart and nothing decides between them; otherwise 0.
+    tie_ms: u64,
 }
 
 impl Readings {
-    fn publish(&mut self) {
-        #[cfg(debug_assertions)]
-        if planted(Bug::OwnClockTrusted) {
-            return;
-        }
-        agreed_time::publish(self.update(agreed_time::origin_of(platform::unix_time())));
-    }
-
     /// Returns the two origins between which any local origin must be clamped to get the median of all.
     fn update(&mut self, local: i64) -> (i64, i64) {
         let mut origins: Vec<i64> = self.peers.values().map(|(origin, _)| *origin).collect();
+        self.tie_ms = 0;
         if origins.is_empty() {
             return (i64::MIN, i64::MAX);
         }
         if origins.len() % 2 == 1 {
+            if self.median.is_none() {
+                let (earlier, later) = middle_two([&origins[..], &[local]].concat());
+                self.tie_ms = Some(later.abs_diff(earlier)).filter(|ms| *ms > SHARD_CLOCK_LEAD_MS_MAX).unwrap_or(0);
+            }
             origins.push(self.median.unwrap_or(i64::MIN)); // in doubt, rows expire late
         }
-        origins.sort_unstable();
-        let (earliest, latest) = (origins[origins.len() / 2 - 1], origins[origins.len() / 2]);
-        self.median = Some(local.clamp(earliest, latest));
+        let (earliest, latest) = middle_two(origins);
+        self.median = (self.tie_ms == 0).then(|| local.clamp(earliest, latest));
         (earliest, latest)
     }
 }
 
+fn middle_two(mut origins: Vec<i64>) -> (i64, i64) {
+    origins.sort_unstable();
+    (origins[origins.len() / 2 - 1], origins[origins.len() / 2])
+}
+
 impl PeerClocks {
+    /// Returns how far one more clock could move the agreed time forward, if the known clocks are tied.
+    pub fn tie_ms(&self) -> Option<u64> {
+        Some(self.tie_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0)
+    }
+
     /// Returns whether the clock of a peer was read recently.
     pub fn knows(&self, peer: NodeId) -> bool {
         #[cfg(debug_assertions)]
         if planted(Bug::LedBeforeClocksCompared) {
             return true;
         }
-        self.0.lock().peers.contains_key(&peer)
+        self.readings.lock().peers.contains_key(&peer)
     }
 
     /// Records the response to a ping that has just arrived.
@@ -69,20 +83,29 @@ impl PeerClocks {
             && let Ok(peer_ms) = codec::decode(&response.head)
         {
             let origin = agreed_time::origin_of(Duration::from_millis(peer_ms) + round_trip / 2);
-            let mut readings = self.0.lock();
+            let mut readings = self.readings.lock();
             readings.peers.insert(peer, (origin, READING_INTERVALS));
-            readings.publish();
+            self.publish(&mut readings);
         }
     }
 
     /// Discards old readings. Must be called after each probe interval.
     pub fn end_interval(&self) {
-        let mut readings = self.0.lock();
+        let mut readings = self.readings.lock();
         readings.peers.retain(|_, (_, intervals)| {
             *intervals -= 1;
             *intervals > 0
         });
-        readings.publish();
+        self.publish(&mut readings);
+    }
+
+    fn publish(&self, readings: &mut Readings) {
+        #[cfg(debug_assertions)]
+        if planted(Bug::OwnClockTrusted) {
+            return;
+        }
+        agreed_time::publish(readings.update(agreed_time::origin_of(platform::unix_time())));
+        self.tie_ms.store(readings.tie_ms, Ordering::Relaxed);
     }
 }
 
@@ -105,6 +128,18 @@ mod tests {
         assert_eq!(median(readings, 2, &[1, 900]), 2);
         assert_eq!(median(readings, 900, &[1, 2, 3, 901]), 3);
         assert_eq!(median(readings, 900, &[1, 901]), 900);
+    }
+
+    #[test]
+    fn tie_at_the_start_lasts_until_two_clocks_agree() {
+        for peers in [&[60_000][..], &[0, 60_000]] {
+            let readings = &mut Readings::default();
+            for _ in 0..2 {
+                assert_eq!((median(readings, 60_000, &[0]), readings.tie_ms), (0, 60_000));
+            }
+            assert_eq!((median(readings, 60_000, peers), readings.tie_ms), (60_000, 0));
+            assert_eq!((median(readings, 60_000, &[0]), readings.tie_ms), (60_000, 0));
+        }
     }
 
     #[test]

@@ -205,9 +205,7 @@ fn differing_clocks(sources: &BTreeMap<ShardId, SourceProgress>) -> Option<Strin
     let ((least_ms, behind), (most_ms, ahead)) = (leads().min()?, leads().max()?);
     (most_ms - least_ms > SHARD_CLOCK_LEAD_MS_MAX).then(|| {
         let seconds = (most_ms - least_ms) / 1_000;
-        format!(
-            "the clock of shard {ahead} is {seconds} s ahead of that of shard {behind}, whose rows would expire early"
-        )
+        format!("the clock of shard {ahead} is {seconds} s ahead of shard {behind}, whose rows would expire early")
     })
 }
 

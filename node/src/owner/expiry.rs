@@ -8,15 +8,16 @@
 use super::Shard;
 use super::shard::Waiters;
 use crate::machine::{self, EntryBuilder, Expire, WriteKind};
-use crate::owner::Waiter;
+use crate::owner::{Waiter, WriteJob};
 use crate::rows::memtable::Key;
 use crate::rows::store::StoreError;
 use crate::rows::view::View;
+use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::codec;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
-use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::message::{self, Failure, RefusalCode};
+use shkv_proto::{ShardId, codec};
 
 /// Minimum interval in nanoseconds between entries that are proposed only for expiry, unless expired rows remain. Reads
 /// that are not linearizable may return a row for this long after its expiry time.
@@ -195,6 +196,32 @@ impl Shard {
         let Some(skipped_ms) = self.replica_view.time.skipped_ms(self.shard_clock) else { return Ok(()) };
         let checked = machine::expiries(kind, head).iter().try_for_each(|expiry| expiry.check_not_skipped(&skipped_ms));
         checked.map_err(|text| Failure::refusal(RefusalCode::Conflict, text))
+    }
+
+    /// Refuses to set an expiry while the clock of an absent replica could still move the time past it.
+    pub(super) fn check_time_agreed(&self, job: &WriteJob, shared: &Shared) -> Result<(), Failure> {
+        let clocks = &shared.peers.clocks;
+        let Some(tie_ms) = clocks.tie_ms() else { return Ok(()) };
+        if !self.replica.leads()
+            || self.replica_view.shard == ShardId::SYSTEM
+            || self.meta.replica_nodes.iter().all(|(id, node)| *id == self.meta.replica || clocks.knows(*node))
+        {
+            return Ok(());
+        }
+        let text = format!(
+            "cannot set an expiry, because the clocks of the nodes differ by {} s; synchronise them, or start the \
+             missing node",
+            tie_ms / 1_000
+        );
+        let expiries = machine::expiries(job.kind, &job.head);
+        if expiries.iter().any(|expiry| matches!(expiry, message::Expiry::At { .. })) {
+            // The time may have been computed from the wrong clock, so the same request must not be retried.
+            return Err(Failure::refusal(RefusalCode::Conflict, text));
+        }
+        if expiries.iter().any(|expiry| matches!(expiry, message::Expiry::After { .. })) {
+            return Err(Failure::Busy { retry_after_ms: 100, text });
+        }
+        Ok(())
     }
 
     /// Returns whether an entry should be proposed to remove expired rows, or to log the time.

@@ -261,6 +261,9 @@ impl Owner {
             Message::Writes(jobs) => {
                 for (ShardId(number), mut job) in jobs {
                     match self.shards.get_mut(number) {
+                        Some(shard) if let Err(failure) = shard.check_time_agreed(&job, &self.shared) => {
+                            job.waiter.failed(&failure);
+                        }
                         Some(shard) => {
                             shard.enqueue(job);
                             shard.mark_dirty(number, &mut self.dirty);

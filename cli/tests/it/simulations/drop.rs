@@ -31,6 +31,7 @@ fn repeated_http_write_applies_once_under_faults() {
 #[test]
 fn wrong_clocks_lose_no_rows() {
     assert_directed_valid(directed::ONE_WRONG_CLOCK, 1);
+    assert_directed_valid(directed::TIED_CLOCKS, 1);
     assert_directed_valid(directed::SHARD_CLOCK_AHEAD, 1);
 }
 

@@ -23,6 +23,12 @@ pub const ONE_WRONG_CLOCK: Scenario = Scenario {
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| {}, set_each_clock),
 };
 
+/// Two of three nodes start, one with a clock that is behind. No row gets an expiry until the third has decided.
+pub const TIED_CLOCKS: Scenario = Scenario {
+    name: "tied-clocks",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| {}, start_two_nodes),
+};
+
 /// All clocks jump and return, which leaves one shard clock ahead. What would lose rows by that is refused.
 pub const SHARD_CLOCK_AHEAD: Scenario = Scenario {
     name: "shard-clock-ahead",
@@ -100,6 +106,32 @@ fn set_each_clock(run: &mut Run) {
         with_clients(run, check_rows);
         set_clock(run, host, 0);
     }
+    drop_keyspace(run);
+}
+
+fn start_two_nodes(run: &mut Run) {
+    run.stop_usual_clients();
+    create_keyspace(run);
+    let running = Vec::from_iter(
+        (0..run.cluster.nodes.len()).filter(|at| run.sim.context(run.cluster.nodes[*at].host).is_some()),
+    );
+    running.iter().for_each(|at| run.cluster.end_node(&mut run.sim, *at, ConnectionLoss::Reset));
+    running[..2].iter().for_each(|at| run.cluster.start_node(&mut run.sim, *at));
+    set_clock(run, run.cluster.nodes[0].host, -HOUR_MS);
+    run.run_for(COMPARISON_MS);
+    with_clients(run, async |Clients { keyspace, .. }| {
+        keyspace.put("0", "permanent").await?;
+        match keyspace.put("0", "v").ttl(TTL).await {
+            Err(error) if error.to_string().contains("clocks") => Ok(()),
+            result => Err(format!("an expiry is not refused while the clocks are tied: {result:?}").into()),
+        }
+    });
+    running[2..].iter().for_each(|at| run.cluster.start_node(&mut run.sim, *at));
+    run.run_for(COMPARISON_MS);
+    run.wait_for_leases();
+    with_clients(run, write_rows);
+    with_clients(run, check_rows);
+    set_clock(run, run.cluster.nodes[0].host, 0);
     drop_keyspace(run);
 }
 
@@ -200,6 +232,11 @@ async fn check_refused_commands(Clients { keyspace, mut redis, .. }: Clients) ->
         if !matches!(&reply, Reply::Values(values) if is_right(&values[0])) {
             return Err(format!("a pipeline returns a wrong time to live for row {last}").into());
         }
+    }
+    let keys = Vec::from_iter((0..ROWS).map(|row| row.to_string()));
+    let reply = send_pipeline(&mut redis, &[format!("EXISTS {}", keys.join(" "))]).await;
+    if !matches!(reply, Reply::Values(values) if values == [ROWS.to_string()]) {
+        return Err("EXISTS does not count the rows of all shards".into());
     }
     keyspace.get("0").await?.ok_or("a refused command has removed its row")?;
     Ok(())

@@ -36,7 +36,7 @@ use std::sync::atomic::Ordering;
 
 pub use caches::CACHES;
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
-pub use clocks::{FAST_LEADER_CLOCKS, ONE_WRONG_CLOCK, SHARD_CLOCK_AHEAD};
+pub use clocks::{FAST_LEADER_CLOCKS, ONE_WRONG_CLOCK, SHARD_CLOCK_AHEAD, TIED_CLOCKS};
 pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_TO_OTHER_NODES, RESHARD_UNDER_ENDLESS_WRITES};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
@@ -70,7 +70,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 59] = [
+pub const ALL: [Scenario; 60] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -99,6 +99,7 @@ pub const ALL: [Scenario; 59] = [
     EXPIRY_OVERWRITES,
     BUSY_EXPIRY,
     ONE_WRONG_CLOCK,
+    TIED_CLOCKS,
     SHARD_CLOCK_AHEAD,
     FAST_LEADER_CLOCKS,
     BUSY_SWEEP,
