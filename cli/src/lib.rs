@@ -5,6 +5,7 @@ mod args;
 mod backup;
 mod cluster;
 mod connection;
+mod fixed_expiries;
 mod keyspaces;
 mod load;
 mod migrate;

@@ -61,6 +61,13 @@ impl Keyspace {
         Ok(self.connection().scan_atomic(&scan, rows_max, &options).await?.rows)
     }
 
+    /// Returns the time of a key's shard, in milliseconds since 1970. Not a stable API.
+    #[doc(hidden)]
+    pub async fn shard_time_ms(&self, key: &[u8]) -> Result<u64, Error> {
+        let options = self.options(self.inner.config.deadline);
+        Ok(self.connection().get_stored(self.id(options.deadline).await?, key, true, &options).await?.now)
+    }
+
     /// Returns the options of a linearizable request, or of one at the snapshot.
     pub(crate) fn options(&self, timeout: Duration) -> RequestOptions {
         let options = RequestOptions { hides_pages: self.hides_pages, ..RequestOptions::within(timeout) };

@@ -7,6 +7,7 @@ use super::storage::StorageError;
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Restore};
 use crate::connection::connect_to_cluster;
+use crate::fixed_expiries::{FixedExpiries, warns_of_shard_clocks};
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use crate::terminal::sizes;
@@ -229,32 +230,31 @@ async fn close_all<'a>(
     Ok(closed)
 }
 
-/// Refuses to restore expiring rows into an open keyspace while shard clocks are ahead. Its shards would refuse such rows
-/// only after it was closed.
+/// Refuses to restore into an open keyspace whose shard clocks would remove rows at once. The shards would refuse such
+/// rows only after it was closed.
 async fn check_shard_clocks(
     client: &Client,
     folder: &BackupDir,
     targets: &[(&Keyspace, String)],
 ) -> Result<(), CliError> {
-    if !client.warnings().await.is_ok_and(|all| all.iter().any(|warning| warning.kind == "shard_clock")) {
+    if !warns_of_shard_clocks(client).await.unwrap_or(false) {
         return Ok(());
     }
     let map = client.newest_map().await?;
     for (backup, name) in targets {
         let Some(first) = map.keyspace(name).and_then(|info| map.shards_of(info.id).next()) else { continue };
-        let mut has_expiry = false;
+        if client.restore_state((first.keyspace, first.id)).await?.is_some() {
+            continue;
+        }
+        let keyspace = client.keyspace(name).await?;
+        let mut expiries = FixedExpiries::new(&keyspace);
         for shard in &backup.shards {
-            folder.copy(&shard.copy)?.read_rows(shard.end(), &mut |row, _| {
-                has_expiry |= row.expires.is_some();
+            folder.copy(&shard.copy)?.read_rows(shard.end(), &mut |row, value| {
+                expiries.add(&row.key, &value.unwrap_or_default(), row.expires);
                 Ok(())
             })?;
         }
-        if has_expiry && client.restore_state((first.keyspace, first.id)).await?.is_none() {
-            return Err(CliError::Usage(format!(
-                "rows could expire early in keyspace {name}, because shard clocks are ahead: see `shkv status`; restore \
-                 them into a new keyspace with --only and --into"
-            )));
-        }
+        expiries.check(client).await?;
     }
     Ok(())
 }

@@ -4,11 +4,12 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::args::{Global, Output};
+use crate::fixed_expiries::FixedExpiries;
 use crate::load::Input;
 use crate::load::line_reader::LinePosition;
 use crate::load::paged_export::PagedExport;
 use crate::load::repeated_keys::RepeatedKeys;
-use crate::load::row_writes::{Destination, put_collection};
+use crate::load::row_writes::{Destination, put_collection, with_retries};
 use crate::rows::row_format::Row;
 use crate::terminal::outcome::CliError;
 use bytes::Bytes;
@@ -250,7 +251,8 @@ impl BatchWriter {
         let number = self.first_batch + self.sent.len() as u64;
         self.sent.push_back(SentBatch { keys, rows: lines, end, done: false });
         let destination = self.destination.clone();
-        self.in_flight.spawn(boxed(async move { (number, put_all(&destination, rows, &paged).await) }));
+        let client = self.client.clone();
+        self.in_flight.spawn(boxed(async move { (number, put_all(&client, &destination, rows, &paged).await) }));
         Ok(())
     }
 
@@ -287,7 +289,15 @@ pub async fn feature_level(client: &Client) -> Result<u32, Error> {
 
 /// Writes rows with one concurrent batch for each shard, which is cheaper than a batch across shards. Each key in `paged` has its own.
 /// Returns the number of written rows.
-async fn put_all(destination: &Destination, rows: BatchRows, paged: &BTreeSet<Bytes>) -> Result<u64, Error> {
+async fn put_all(
+    client: &Client,
+    destination: &Destination,
+    rows: BatchRows,
+    paged: &BTreeSet<Bytes>,
+) -> Result<u64, Error> {
+    let mut expiries = FixedExpiries::new(&destination.keyspace);
+    rows.iter().for_each(|(key, (value, _))| expiries.add(key, value, None));
+    with_retries(|| expiries.check(client)).await?;
     let mut by_shard: BTreeMap<Option<u32>, Vec<_>> = BTreeMap::new();
     let mut parts = JoinSet::new();
     for (key, row) in rows {

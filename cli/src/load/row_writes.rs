@@ -34,7 +34,7 @@ pub struct Destination {
 }
 
 /// Makes up to [`ATTEMPTS_MAX`] attempts; a refusal is not retried.
-async fn with_retries<T, F: Future<Output = Result<T, Error>>>(attempt: impl Fn() -> F) -> Result<T, Error> {
+pub async fn with_retries<T, F: Future<Output = Result<T, Error>>>(attempt: impl Fn() -> F) -> Result<T, Error> {
     let mut tries = 0;
     loop {
         let error = match attempt().await {

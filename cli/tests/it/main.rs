@@ -70,6 +70,7 @@ mod reshard;
 mod revocations;
 mod rows;
 mod security;
+mod shard_clocks;
 mod snapshots;
 mod space;
 mod transactions;

@@ -2,7 +2,7 @@
 
 use crate::resp::reply::Reply;
 use crate::storage::collections::contents::Contents;
-pub use crate::storage::collections::expiring::{Field, last_field_expiry};
+pub use crate::storage::collections::expiring::{Field, first_field_expiry, last_field_expiry};
 use crate::storage::collections::expiring::{HashFields, stored_row};
 use crate::storage::encoding::{CollectionType, FLAT_BYTES_MAX};
 use crate::storage::rows::Row;

@@ -75,7 +75,8 @@ impl Header {
 }
 
 /// Returns the earliest expiry of a field if a value is a hash with such fields.
-pub(crate) fn first_field_expiry(value: &Bytes) -> Option<u64> {
+#[must_use]
+pub fn first_field_expiry(value: &Bytes) -> Option<u64> {
     Header::in_value(value).map(|(header, _)| header.first)
 }
 
