@@ -219,12 +219,6 @@ impl Filler {
         }
         match batch.deadline(Duration::from_millis(PART_MS_MAX)).await {
             Err(error) if error.code() == Some(RefusalCode::DiskFull) => Ok(false),
-            // A full majority delays the last puts for as long as a client waits before it retries.
-            Err(shkv_client::Error::Unknown { text })
-                if self.circumstance == Circumstance::SmallerDisks(2) && text.contains("disk is full") =>
-            {
-                Ok(false)
-            }
             result => result.map(|_| true),
         }
     }
