@@ -1,6 +1,6 @@
 //! Checks, before a load or a restore writes rows, that no shard clock is so far ahead that they would expire at once.
 //!
-//! Shards check the expiries of rows themselves, but do not look at the fields of a hash.
+//! Shards check the expiries of rows themselves, but do not read the fields of a hash.
 
 use bytes::Bytes;
 use shkv_client::{Client, Error, Keyspace, RefusalCode};
