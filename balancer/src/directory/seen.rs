@@ -1,4 +1,4 @@
-//! Remembers the balancers that are down or not ready. Pure: the time is an argument.
+//! Tracks the balancers that are down or not ready. Pure: the time is an argument.
 
 use shkv_proto::limits::ANNOUNCEMENTS_MAX;
 use shkv_proto::message::Announcement;

@@ -35,7 +35,7 @@ pub enum Migrate {
 pub struct OtherServer {
     /// redis://USER:PASSWORD@HOST:PORT or rediss://… of a server, a Sentinel or a member of a Redis Cluster; an RDB file; for `to` also etcd://HOST:PORT
     pub address: String,
-    /// Certificate of a trusted authority; can be repeated [default: those of the system]
+    /// Certificate of a trusted authority; can be repeated [default: the system's certificates]
     #[arg(long, value_name = "FILE", alias = "etcd-cacert")]
     pub cacert: Vec<PathBuf>,
     /// Client certificate for the other server
@@ -44,7 +44,7 @@ pub struct OtherServer {
     /// Private key for --cert, if it is not in the same file
     #[arg(long, value_name = "FILE", alias = "etcd-key", requires = "cert")]
     pub key: Option<PathBuf>,
-    /// This cluster's listener for Redis or etcd, if its port is forwarded [default: that of the balancer at --addr]
+    /// This cluster's listener for Redis or etcd, if its port is forwarded [default: found through --addr]
     #[arg(long, value_name = "HOST:PORT", value_parser = super::address)]
     pub listener: Option<String>,
 }

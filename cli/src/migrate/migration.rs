@@ -275,7 +275,7 @@ impl Migration {
     }
 }
 
-/// Fails if a master of the source is another process than in `run_ids`, and keys are gone. The copy may be all that
+/// Fails if a master of the source is another process than in `run_ids`, and has lost keys. The copy may be all that
 /// is left of them, and the next pass would delete it.
 fn check_restart(Sides { source, target }: &mut Sides, run_ids: &mut Option<Vec<String>>) -> Result<()> {
     let current = source.info("server", "run_id")?;

@@ -26,7 +26,7 @@ static READ_MEMORY: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(Pool::
 /// Runs a read on a thread that may block on the disk, once there is memory for its result.
 ///
 /// # Errors
-/// [`Failure::Busy`] if the disk cannot be read, or there is no memory in time;
+/// [`Failure::Busy`] if the disk cannot be read, or memory is not freed in time;
 /// [`Failure::Unknown`] if the node stops first.
 pub async fn read_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,

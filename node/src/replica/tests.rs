@@ -669,5 +669,5 @@ fn replica_does_not_campaign_while_installing_a_snapshot() {
     for number in 0..3 {
         replica.tick(tick_at(LATER + number * TICK.as_nanos() as u64), false, &mut vec![]);
     }
-    assert_eq!(replica.raft.raft.state, StateRole::PreCandidate, "its turn has come");
+    assert_eq!(replica.raft.raft.state, StateRole::PreCandidate, "it is next to campaign");
 }

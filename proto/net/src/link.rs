@@ -88,7 +88,7 @@ impl LinkState {
     }
 }
 
-/// Returns the sweeps that a request may spend in round trips between members: those of a two-phase commit.
+/// Returns the sweeps that a request may spend in round trips between members, as a two-phase commit does.
 fn sweeps_of_request() -> u64 {
     const ROUND_TRIPS: u32 = 6;
     ((distance::round_trip() * ROUND_TRIPS).as_millis() / SWEEP_EVERY.as_millis()) as u64

@@ -93,7 +93,7 @@ pub struct AnnounceDone {
     pub balancers: Vec<Relayed>,
 }
 
-/// Returns the digest of an encoded [`AnnounceDone`]. As the tail of the next request, it asks for an empty response
+/// Returns the digest of an encoded [`AnnounceDone`]. As the tail of the next request, it requests an empty response
 /// if nothing has changed. Earlier releases ignore it.
 #[must_use]
 pub fn announcements_digest(response: &[u8]) -> [u8; 8] {

@@ -24,7 +24,7 @@ impl Library {
     }
 
     /// Returns whether a member without slots can be shown as a replica. StackExchange.Redis keeps that role for a
-    /// minute after the member has got slots. Meanwhile it sends their writes to all masters in turn, out of order.
+    /// minute after the member has got slots. Until then it sends their writes to all masters in turn, out of order.
     pub(super) fn follows_roles(self) -> bool {
         self != Self::StackExchange
     }

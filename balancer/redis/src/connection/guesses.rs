@@ -19,7 +19,7 @@ const KEPT_MAX: usize = 16;
 #[derive(Debug)]
 struct Delay {
     until: Instant,
-    /// Wrong passwords that have caused it. To repeat one, as clients do after a rotation, is no further guess.
+    /// Wrong passwords that have caused it. To repeat one, as clients do after a rotation, does not count again.
     wrong: BTreeSet<Digest>,
 }
 

@@ -84,7 +84,7 @@ impl Topology<'_> {
         others.filter_map(|other| Some((other, self.reachable(other, ListenerKind::Sentinel)?)))
     }
 
-    /// Returns the number of Sentinels, including this one and those that are down.
+    /// Returns the number of Sentinels, including this one and unreachable ones.
     fn sentinel_count(&self) -> usize {
         1 + self.other_sentinels().count() + self.directory.unseen_members
     }

@@ -258,7 +258,7 @@ impl Tracking {
     }
 
     /// Waits until all keys that have changed before this call are invalidated, for a reply to the client `id`. That
-    /// includes the keys of other connections, because those of a pool share their cache.
+    /// includes the keys of other connections, because a pool shares one cache.
     pub(super) async fn catch_up(&self, id: u64) {
         let cached = {
             let table = self.table.lock();

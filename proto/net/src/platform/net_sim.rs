@@ -78,7 +78,7 @@ struct NetworkState {
     now: u64,
     rng: SmallRng,
     default_link: Link,
-    /// Latencies that add to those of the links, and that no repair removes.
+    /// Additional latencies of links, which no repair removes.
     distances_ms: BTreeMap<(IpAddr, IpAddr), u64>,
     links: BTreeMap<(IpAddr, IpAddr), Link>,
     uplinks: BTreeMap<IpAddr, Uplink>,

@@ -11,7 +11,7 @@ use shkv_client::{Admin, NewShard};
 use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
 use std::time::Duration;
 
-/// Entries are lost with their connections and overtaken by heartbeats, and leaders change. Meanwhile rows expire,
+/// Entries are lost with their connections and overtaken by heartbeats, and leaders change. Concurrently rows expire,
 /// snapshots hold the shards, swaps fence them, and a reshard closes them.
 pub const ENTRIES_IN_FLIGHT: Scenario = Scenario {
     name: "entries-in-flight",
