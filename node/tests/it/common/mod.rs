@@ -17,7 +17,7 @@ use shkv_proto::map::Part;
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::{
     ChangeReplicas, Condition, Consistency, CreateReplica, Failure, Get, GetDone, GroupStatus, Heartbeat, Hello,
-    NodeStatus, RefusalCode, RemoveReplica, Role, Scan, ScanDone, Write, WriteDone,
+    NodeStatus, RefusalCode, RemoveReplica, ReplicaStatus, Role, Scan, ScanDone, Write, WriteDone,
 };
 use shkv_proto::{ClusterId, Frame, Header, KeyspaceId, Kind, NodeId, ReplicaId, ShardId};
 use std::collections::BTreeMap;
@@ -44,6 +44,17 @@ pub struct Group {
     pub steps: Steps,
     /// Index of the node that was last seen as the leader.
     last_leader: AtomicUsize,
+}
+
+/// The last index of each leader's log when it was first seen, by shard and term.
+#[derive(Default)]
+struct SeenLeaders(BTreeMap<(ShardId, u64), u64>);
+
+impl SeenLeaders {
+    /// Returns whether a replica leads and has applied an entry of its term. Until then it defers many requests.
+    fn serves(&mut self, replica: &ReplicaStatus) -> bool {
+        replica.leads && replica.applied >= *self.0.entry((replica.shard, replica.term)).or_insert(replica.log_last)
+    }
 }
 
 /// Returns budgets that are small enough for tests to exceed them.
@@ -240,11 +251,13 @@ impl Group {
         self.ask(at, Kind::Get, &Get { keyspace: KEYSPACE, key: key.as_bytes(), consistency }, Bytes::new()).await
     }
 
+    /// Waits until a leader serves requests, and returns the index of its node.
     pub async fn leader(&self) -> usize {
         let deadline = Instant::now() + TIMEOUT;
+        let mut leaders = SeenLeaders::default();
         loop {
             for status in self.introduce().await {
-                if status.replicas.iter().any(|replica| replica.leads) {
+                if status.replicas.iter().any(|replica| leaders.serves(replica)) {
                     return self.ids.iter().position(|id| *id == status.id).unwrap();
                 }
             }

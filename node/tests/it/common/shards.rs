@@ -1,6 +1,6 @@
 //! A keyspace with three shards on the nodes of a group, and batches over them.
 
-use super::{CLUSTER, Group, KEYSPACE, TIMEOUT, soon};
+use super::{CLUSTER, Group, KEYSPACE, SeenLeaders, TIMEOUT, soon};
 use bytes::Bytes;
 use shkv_net::link::CallError;
 use shkv_node::{Steps, Tuning};
@@ -129,12 +129,13 @@ impl Shards {
         link.ask(Frame::new(header, codec::encode(head).unwrap(), tail.to_vec()), soon()).await
     }
 
-    /// Waits until a shard has a leader, and returns the index of its node.
+    /// Waits until a shard's leader serves requests, and returns the index of its node.
     pub async fn leader(&mut self, shard: ShardId) -> usize {
         let deadline = Instant::now() + TIMEOUT;
+        let mut leaders = SeenLeaders::default();
         loop {
             for status in self.introduce().await {
-                if status.replicas.iter().any(|replica| replica.leads && replica.shard == shard) {
+                if status.replicas.iter().any(|replica| replica.shard == shard && leaders.serves(replica)) {
                     return self.group.ids.iter().position(|id| *id == status.id).unwrap();
                 }
             }
