@@ -12,6 +12,7 @@ use shkv_net::distance::PeerTime;
 use shkv_net::link::{self, CallError, Link, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
+use shkv_net::write_ids::retry_id_of;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::EtcdWrite;
 use shkv_proto::kind::{Class, Deduplication};
@@ -123,7 +124,7 @@ impl Request {
     }
 
     fn retry_kind(&self) -> RetryKind {
-        RetryKind::of(self.frame.header.kind, id_of(&self.frame).is_some())
+        RetryKind::of(self.frame.header.kind, retry_id_of(&self.frame).is_some())
     }
 
     /// Returns the request with the write's current age in its id, so that a shard that no longer stores the outcome does not apply the
@@ -132,20 +133,21 @@ impl Request {
         let age_ms = age.as_millis().clamp(1, u128::from(u32::MAX)) as u32;
         let id = Some(original_id.older_by(age_ms));
         let head = &self.frame.head;
-        let head = match deduplication(&self.frame) {
-            Some(Deduplication::IdInWrite) => {
+        let Class::Write(deduplication) = self.frame.header.kind.class() else { return Ok(self.clone()) };
+        let head = match deduplication {
+            Deduplication::IdInWrite => {
                 codec::decode_borrowed(head).and_then(|write| codec::encode(&Write { id, ..write }))
             }
-            Some(Deduplication::IdInBatch) => {
+            Deduplication::IdInBatch => {
                 codec::decode_borrowed(head).and_then(|batch| codec::encode(&Batch { id, ..batch }))
             }
-            Some(Deduplication::IdInChange) => {
+            Deduplication::IdInChange => {
                 codec::decode_borrowed(head).and_then(|change| codec::encode(&Change { id, ..change }))
             }
-            Some(Deduplication::IdInEtcdWrite) => {
+            Deduplication::IdInEtcdWrite => {
                 codec::decode_borrowed(head).and_then(|write| codec::encode(&EtcdWrite { id, ..write }))
             }
-            Some(Deduplication::Idempotent) | None => return Ok(self.clone()),
+            Deduplication::Idempotent => return Ok(self.clone()),
         };
         let mut request = self.clone();
         request.frame.head = head.map_err(|error| Failure::malformed(&error))?.into();
@@ -162,24 +164,6 @@ impl Request {
 }
 
 /// Returns how a write is deduplicated; `None` for other requests.
-fn deduplication(frame: &Frame) -> Option<Deduplication> {
-    match frame.header.kind.class() {
-        Class::Write(deduplication) => Some(deduplication),
-        Class::Read | Class::Query | Class::Command | Class::OneWay | Class::NotRequest => None,
-    }
-}
-
-/// Returns the id of a write, if it has one.
-fn id_of(frame: &Frame) -> Option<RetryId> {
-    match deduplication(frame)? {
-        Deduplication::IdInWrite => codec::decode_borrowed::<Write<'_>>(&frame.head).ok()?.id,
-        Deduplication::IdInBatch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
-        Deduplication::IdInChange => codec::decode_borrowed::<Change<'_>>(&frame.head).ok()?.id,
-        Deduplication::IdInEtcdWrite => codec::decode_borrowed::<EtcdWrite<'_>>(&frame.head).ok()?.id,
-        Deduplication::Idempotent => None,
-    }
-}
-
 /// Receives the result of a request.
 pub(crate) trait Completion: Send + 'static {
     /// Returns the cluster whose nodes serve the request.
@@ -271,7 +255,7 @@ fn retry(request: Request, error: CallError, completion: impl Completion) {
 /// Retries a request whose first attempt has failed.
 async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: CallError) -> Result<Frame, Failure> {
     let epoch_before = request.frame.header.epoch;
-    let original_id = id_of(&request.frame);
+    let original_id = retry_id_of(&request.frame);
     let span = Span { started: request.received, deadline: request.deadline };
     call::call_again(request.retry_kind(), span, error, |next| async move {
         tracing::trace!(attempt = next.number, error = ?next.previous, "retries a request");

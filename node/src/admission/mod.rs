@@ -2,8 +2,10 @@
 
 mod effect;
 mod quotas;
+mod retries;
 #[cfg(test)]
 mod tests;
 
 pub use effect::{Limit, Room, Stored, admit, only_deletes};
 pub use quotas::Quotas;
+pub use retries::defer_refusal;

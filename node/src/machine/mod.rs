@@ -347,6 +347,19 @@ pub fn outcome_of(view: &View, id: &RetryId) -> Option<Result<Done, Failure>> {
     Some(result.map_err(into_failure))
 }
 
+/// Returns the result of a client's write that was applied before with a write id; `None` if none is recorded.
+#[must_use]
+pub fn recorded_result(view: &View, kind: WriteKind, id: RetryId) -> Option<Result<Done, Failure>> {
+    let RetryId::Write(id) = id else { return None };
+    let request = match kind {
+        WriteKind::Put | WriteKind::Delete => RetriedKind::Write,
+        WriteKind::Change => RetriedKind::Change,
+        WriteKind::Etcd => RetriedKind::Etcd,
+        _ => RetriedKind::Batch,
+    };
+    Some(repeat_outcome(view.state.outcomes.get(&id)?.clone(), request).map_err(into_failure))
+}
+
 /// Like [`outcome_of`], but returns an error if the batch may have been applied and its outcome evicted.
 #[must_use]
 pub fn outcome_or_evicted(view: &View, id: &RetryId) -> Option<Result<Done, Failure>> {

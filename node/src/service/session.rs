@@ -7,6 +7,7 @@
 
 use super::write_level::check_level;
 use super::{admin, backup, changes};
+use crate::admission::defer_refusal;
 use crate::announcements::Announcer;
 use crate::machine::{self, WriteKind, WriteScope};
 use crate::owner::snapshot_stream::IncomingSnapshot;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use shkv_net::outbox::SharedStream;
 use shkv_net::session::{Session, SessionError};
 use shkv_net::task::boxed;
+use shkv_net::write_ids::retry_id_of;
 use shkv_proto::access::Caller;
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
@@ -281,7 +283,16 @@ impl Connection {
             && let Some(room) = self.shared.room_of(&replica_view)
             && let Err(failure) = Box::pin(room.check(&self.shared.space, &replica_view, &frame)).await
         {
-            return Err((reply, failure));
+            // A retry needs no room if an earlier attempt was applied.
+            let id = retry_id_of(&frame);
+            match id.and_then(|id| machine::recorded_result(&replica_view.view.read(), kind, id)) {
+                None => return Err((reply, defer_refusal(id, failure))),
+                Some(result) if matches!(scope, Ok(WriteScope::OneShard)) => {
+                    Waiter::remote(reply, u64::MAX, frame.header.epoch).answer(result);
+                    return Ok(());
+                }
+                Some(_) => {} // the coordinator responds with it when the participants have finished
+            }
         }
         match scope {
             Ok(WriteScope::OneShard) => {}

@@ -21,6 +21,7 @@ mod partition;
 pub mod resolve;
 pub mod retried;
 
+use crate::admission::defer_refusal;
 use crate::machine::{self, Decide, Done, ForgetDecision, RecordFailure, WriteKind};
 use crate::owner::RecoveryTask;
 use crate::replica_view::ReplicaView;
@@ -171,7 +172,7 @@ async fn coordinate(
         Err(failure @ Failure::Unknown { .. }) => Err(failure),
         Err(failure) => {
             coordinator.abort();
-            record_refusal(shared, txn, &batch, failure).await
+            record_refusal(shared, txn, &batch, defer_refusal(batch.id, failure)).await
         }
     }
 }

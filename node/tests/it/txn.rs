@@ -425,6 +425,32 @@ async fn response_lacks_only_revisions_of_unfinished_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_gets_its_outcome_on_a_full_disk() {
+    let mut shards = Shards::new(1, small(), Steps::default()).await;
+    let batches = [vec![put("apple", "")], vec![put("berry", ""), put("kiwi", "")]];
+    let mut responses = Vec::new();
+    for (sequence, ops) in (1..).zip(&batches) {
+        responses.push(shards.batch(ops, "", Some(first_time(5, sequence))).await);
+    }
+    let deletes = [b"apple", b"berry"].map(|key| BatchOp::Delete { key, condition: Condition::Always });
+    shards.batch(&deletes, "", None).await; // without the rows, the same puts need room again
+    shards.group.crash(0);
+    shards.group.tuning.disk_reserve_bytes = u64::MAX;
+    shards.group.start(0).await;
+    for ((sequence, ops), response) in (1..).zip(&batches).zip(responses) {
+        assert_eq!(shards.batch(ops, "", Some(retried(first_time(5, sequence)))).await, response);
+        let unseen = first_time(6, sequence);
+        let awaited = shards.try_batch(ops, "", Some(retried(unseen))).await;
+        assert!(matches!(awaited, Err(CallError::Failure(Failure::Busy { .. }))), "{awaited:?}");
+        for age_ms in [0, 4_000] {
+            let refused = shards.try_batch(ops, "", Some(WriteId { age_ms, ..unseen })).await.unwrap_err();
+            assert_eq!(refusal(refused), RefusalCode::DiskFull);
+        }
+    }
+    assert_eq!((shards.get("apple").await, shards.get("berry").await), (None, None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retired_shard_keeps_replicas_until_transactions_finish() {
     let (trap, mut shards) = shards_with_trap().await;
     let ops = [put("apple", "1"), put("kiwi", "1")];

@@ -7,7 +7,10 @@
 use crate::platform;
 use parking_lot::Mutex;
 use rand::RngExt;
-use shkv_proto::message::WriteId;
+use shkv_proto::etcd::EtcdWrite;
+use shkv_proto::kind::{Class, Deduplication};
+use shkv_proto::message::{Batch, Change, RetryId, Write, WriteId};
+use shkv_proto::{Frame, codec};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +66,19 @@ impl WriteIds {
         let sequence = state.answered + state.open.len() as u64;
         drop(state);
         WriteTicket { session, sequence }
+    }
+}
+
+/// Returns the id of a request, if it is a write that has one.
+#[must_use]
+pub fn retry_id_of(frame: &Frame) -> Option<RetryId> {
+    let Class::Write(deduplication) = frame.header.kind.class() else { return None };
+    match deduplication {
+        Deduplication::IdInWrite => codec::decode_borrowed::<Write<'_>>(&frame.head).ok()?.id,
+        Deduplication::IdInBatch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
+        Deduplication::IdInChange => codec::decode_borrowed::<Change<'_>>(&frame.head).ok()?.id,
+        Deduplication::IdInEtcdWrite => codec::decode_borrowed::<EtcdWrite<'_>>(&frame.head).ok()?.id,
+        Deduplication::Idempotent => None,
     }
 }
 
