@@ -17,6 +17,8 @@ pub(super) const PINNED_SYNCS_MAX: usize = 3;
 pub(super) struct UpkeepState {
     /// The least urgent purpose for which a step can reserve its space.
     pub(super) room: Option<Purpose>,
+    /// Whether there is space to make earlier steps durable, even if a further step has none.
+    pub(super) can_commit: bool,
     /// Whether the file system should get free pages back, and whether the last commit may have some.
     pub(super) wants_pages: bool,
     pub(super) has_free_pages: bool,
@@ -85,7 +87,11 @@ pub(super) fn decide(state: &UpkeepState) -> Option<(Task, Urgency)> {
     if state.is_rewriting || state.can_free_replaced_file {
         return Some((if state.is_rewriting { Task::Rewrite } else { Task::FreeReplacedFile }, before_flush));
     }
-    let room = state.room?;
+    let Some(room) = state.room else {
+        // The pages that the last step has replaced may be the only space that can come back.
+        let task = if state.pinned_syncs > 0 { Task::WaitForReaders } else { Task::ReleasePages };
+        return (state.is_step_unreleased && state.can_commit).then_some((task, urgency));
+    };
     // Each step takes new pages, so it starts only when the pages replaced by the last one are free.
     if state.pinned_syncs > 0 {
         let merge = urgent_merge(state).filter(|_| room <= Purpose::Maintain).map(|task| (task, before_flush));
@@ -216,6 +222,15 @@ mod tests {
         let state = UpkeepState { wants_pages: true, has_dropped_tables: true, ..UpkeepState::default() };
         assert_eq!(task(&state), None);
         assert_eq!(task(&UpkeepState { has_free_pages: true, ..state }), Some(Task::ReturnPages));
+    }
+
+    #[test]
+    fn last_step_is_released_without_space_for_another() {
+        let state = UpkeepState { is_step_unreleased: true, can_commit: true, ..UpkeepState::default() };
+        assert_eq!(decide(&state), Some((Task::ReleasePages, Urgency::Blocking)));
+        assert_eq!(task(&UpkeepState { pinned_syncs: 1, ..state.clone() }), Some(Task::WaitForReaders));
+        assert_eq!(task(&UpkeepState { can_commit: false, ..state.clone() }), None);
+        assert_eq!(task(&UpkeepState { is_step_unreleased: false, ..state }), None);
     }
 
     #[test]

@@ -164,6 +164,7 @@ impl FlusherThread {
         let state = UpkeepState {
             is_step_unreleased: self.upkeep.step_pages != StepPages::Nothing,
             room,
+            can_commit: room.is_some() || self.reserve(Purpose::Free, 0).is_some(),
             wants_pages: self.wanted_bytes() > 0,
             has_free_pages: self.store.may_return_pages(),
             has_replaced_pages: self.upkeep.has_replaced_pages || self.upkeep.step_pages != StepPages::Nothing,
