@@ -155,13 +155,13 @@ impl ExpiryState {
         let mut removals = Removals { examined_max, ..Removals::default() };
         // Flushed rows come first, because they have usually waited longest.
         if self.next_expiry.is_none_or(|next| next <= now) {
+            self.next_expiry = None; // also if none is found: compaction removes outdated entries
             for row in view.base.expired(&self.scan_position, now, examined_max)? {
                 if removals.is_full() {
                     break;
                 }
                 removals.examined += 1;
                 row.position().clone_into(&mut self.scan_position);
-                self.next_expiry = None;
                 // A row that is also in memory was updated or deleted since.
                 let is_newest = !view.has_in_memory(row.key());
                 #[cfg(debug_assertions)]
@@ -289,5 +289,21 @@ impl Shard {
             let rows = expired.iter().map(|(key, version)| (&key[..], *version)).collect();
             add(WriteKind::Expire, codec::encode(&Expire { seen_revision, rows }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::EntryId;
+    use crate::rows::shard_state::ShardState;
+    use crate::rows::store::FlushedRows;
+
+    #[test]
+    fn compacted_entry_does_not_stay_due() {
+        let view = View::new(FlushedRows::empty(), ShardState::default(), EntryId::default(), 0);
+        let mut state = ExpiryState { next_expiry: Some(5), ..ExpiryState::default() };
+        assert!(state.take_expired(&view, 5).unwrap().is_empty());
+        assert_eq!(state.next(&view).unwrap(), message::NEVER);
     }
 }
