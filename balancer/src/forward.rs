@@ -163,7 +163,6 @@ impl Request {
     }
 }
 
-/// Returns how a write is deduplicated; `None` for other requests.
 /// Receives the result of a request.
 pub(crate) trait Completion: Send + 'static {
     /// Returns the cluster whose nodes serve the request.

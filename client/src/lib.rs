@@ -7,7 +7,7 @@
 //! [`Error::Unavailable`]), or its outcome is unknown ([`Error::Unknown`]).
 //!
 //! All writes are idempotent: each has an id, so the client retries until the deadline, and the write is applied once. Its outcome is
-//! unknown only if no response arrives before the deadline.
+//! unknown only if no response arrives before the deadline, or an attempt gets none and its retry is refused.
 //!
 //! * Conditional writes: [`Put::if_version`] and similar methods
 //! * Atomic writes to several rows, in any shards: [`Client::batch`], and with conditions and reads [`Client::txn`]
