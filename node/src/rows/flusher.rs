@@ -19,8 +19,8 @@ use crate::disk::space::{DiskSpace, Purpose, Reservation};
 use crate::log::Log;
 use crate::rows::memtable::Memtable;
 use crate::rows::store::{
-    FLUSHED_FACTOR, FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, Store, StoreError, Tree,
-    flush_bytes_max,
+    FLUSHED_FACTOR, FlushedRows, HistorySpace, ReplicaMeta, ShardFlush, SharedSnapshot, StepSpace, Store, StoreError,
+    Tree, flush_bytes_max,
 };
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
@@ -426,7 +426,7 @@ impl FlusherThread {
         while let Some(step) = self.store.due_step(tree)
             && let Some(_reservation) = self.reserve(Purpose::Optional, disk_bytes)
         {
-            self.store.compact(tree, &step, disk_bytes)?;
+            self.store.compact(tree, &step, StepSpace::ample(disk_bytes))?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use super::FlusherThread;
 use super::policy::{self, QUIET_AFTER, Task, UpkeepState, Urgency};
 use crate::clock::Clock;
 use crate::disk::space::{Purpose, Reservation};
-use crate::rows::store::{FLUSHED_FACTOR, RewriteProgress, StoreError, UnusedSpace};
+use crate::rows::store::{FLUSHED_FACTOR, RewriteProgress, StepSpace, StoreError, UnusedSpace};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Point, reached};
 use crate::testing::idle_times::idle_time;
@@ -71,7 +71,7 @@ pub(super) enum StepPages {
 pub(super) struct PlannedStep {
     pub(super) task: Task,
     pub(super) urgency: Urgency,
-    disk_bytes: u64,
+    space: StepSpace,
     reservation: Option<Reservation>,
 }
 
@@ -179,11 +179,13 @@ impl FlusherThread {
         };
         self.space.set_freeing(policy::is_freeing(&state));
         let (task, urgency) = policy::decide(&state)?;
-        Some(PlannedStep { task, urgency, disk_bytes, reservation })
+        let edge_bytes = self.space.last_free_bytes().saturating_sub(bytes) / 2; // the log continues to grow
+        Some(PlannedStep { task, urgency, space: StepSpace { disk_bytes, edge_bytes }, reservation })
     }
 
     pub(super) async fn take_step(&mut self, step: PlannedStep) -> Result<(), StoreError> {
-        let PlannedStep { task, disk_bytes, reservation: _reservation, .. } = step;
+        let PlannedStep { task, space, reservation: _reservation, .. } = step;
+        let disk_bytes = space.disk_bytes;
         tracing::debug!(?task, disk_bytes, free = self.space.last_free_bytes(), "takes a step");
         if matches!(task, Task::RemoveDropped | Task::TrimHistory | Task::Compact(..)) {
             self.upkeep.has_replaced_pages = true;
@@ -208,7 +210,7 @@ impl FlusherThread {
             Task::Rewrite => self.rewrite_step()?,
             Task::FreeReplacedFile => drop(self.store.free_replaced_file()),
             Task::Compact(tree, step) => {
-                let has_ended_table = self.store.compact(tree, &step, disk_bytes)?;
+                let has_ended_table = self.store.compact(tree, &step, space)?;
                 if has_ended_table || self.store.unsynced_bytes_max() >= UNSYNCED_STEPS_MAX * disk_bytes {
                     self.store.sync_steps()?;
                     self.renew_snapshots(&[], BTreeMap::new())?;

@@ -1,7 +1,7 @@
 //! Writes sealed memtables to redb in batches. Each batch is a transaction; the last one makes all of them durable.
 
 use super::blocks::block::RowBuffer;
-use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, Tree, sample_weight};
+use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, StepSpace, Tree, sample_weight};
 use super::error::StoreError;
 use super::expiries::PlainIndex;
 use super::expiring_row::ExpiringRow;
@@ -185,7 +185,8 @@ impl<'a> FlushRun<'a> {
         let batch = self.next_batch();
         if let Some((tree, step)) = self.due_step(&batch) {
             self.steps += 1;
-            return self.store.take_step(tree, &step, self.store.limits.step_disk_bytes).map(|()| false);
+            let space = StepSpace::ample(self.store.limits.step_disk_bytes);
+            return self.store.take_step(tree, &step, space).map(|()| false);
         }
         self.steps = 0;
         let FlushBatch { parts, bytes_max, next } = batch;

@@ -54,7 +54,7 @@ pub use base::{FlushedRange, FlushedRows, ReadSnapshot, SharedSnapshot};
 use blocks::Layout;
 #[cfg(debug_assertions)]
 pub use blocks::block::check_any_block;
-pub use blocks::{BaseRow, Limits, Moved, Step, Tree, TreeState};
+pub use blocks::{BaseRow, Limits, Moved, Step, StepSpace, Tree, TreeState};
 use bytes::Bytes;
 use dropped_tables::DroppedTables;
 pub use error::StoreError;

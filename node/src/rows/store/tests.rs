@@ -246,7 +246,7 @@ fn shard_bytes_survive_restart_unless_stale() {
     flush(&store, (0..2).map(|key| (key, true)));
     assert_eq!(size(&store), ShardSize { rows: 3, bytes: None }, "the previous bytes are unknown");
     let store = Store { level: level(), ..store };
-    while !store.compact(Tree::Rows(SHARD), &Step::Compact(Moved::Everything), 1 << 20).unwrap() {}
+    while !store.compact(Tree::Rows(SHARD), &Step::Compact(Moved::Everything), StepSpace::ample(1 << 20)).unwrap() {}
     assert_eq!(size(&store), expected(&store), "the conversion counts them");
     store.delete_replica(SHARD, ReplicaId(1)).unwrap();
     assert_eq!(size(&store), ShardSize::default());

@@ -26,7 +26,7 @@ pub(super) const LEAF_HEAD_BYTES: usize = 12;
 /// Unless a flush reads all replaced rows, it reads them for one in this many keys, to estimate the number of rows.
 const SAMPLE_DIVISOR: u64 = 64;
 /// Bytes of an entry of a branch page, without its key.
-const BRANCH_ENTRY_BYTES: usize = 28;
+pub(super) const BRANCH_ENTRY_BYTES: usize = 28;
 
 /// The size of a run, or of one block.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]

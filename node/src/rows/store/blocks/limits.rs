@@ -14,7 +14,7 @@ pub struct Limits {
     /// Bytes of rows that a step moves, and number of blocks that it rewrites in the run that receives them.
     pub step_bytes: usize,
     pub(super) step_blocks: usize,
-    /// Bytes of pages that a step writes at most, unless it converts a row of several megabytes.
+    /// Bytes of pages that a step writes at most for its rows, unless it converts a row of several megabytes.
     pub step_disk_bytes: u64,
     /// Rewriting this many blocks is always cheaper than one more run.
     pub(super) dense_blocks: usize,

@@ -26,6 +26,7 @@ mod packer;
 mod reading;
 mod run_writer;
 mod short_block;
+mod step_space;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,7 @@ pub(super) use packer::row_disk_bytes;
 pub(super) use reading::{RowTables, SortedLookup};
 use run_writer::{Change, RunWriter};
 use shkv_proto::ShardId;
+pub use step_space::StepSpace;
 pub(super) use tree::{EXPIRY_LAYOUTS, LAYOUTS, staged_names};
 pub use tree::{Tree, TreeState};
 

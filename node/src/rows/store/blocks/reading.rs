@@ -39,6 +39,14 @@ pub(super) struct RunTables {
     filters: RunTable,
 }
 
+impl RunTables {
+    /// Returns whether the filters admit a key.
+    pub(super) fn may_contain(&self, key: &[u8]) -> Result<bool, StoreError> {
+        let next = self.filters.range(key..).map_err(StoreError::of)?.next().transpose().map_err(StoreError::of)?;
+        Ok(next.is_some_and(|(_, filter)| filter::may_contain(filter.value(), KeyHash::of(key))))
+    }
+}
+
 /// The tables with the rows of a shard in a read snapshot.
 pub struct RowTables {
     /// From old to new.

@@ -9,6 +9,7 @@ use super::merged_rows::MergedRows;
 use super::packer::leaf_bytes;
 use super::reading::{RowTables, SortedLookup};
 use super::run_writer::{Allowance, Change};
+use super::step_space::StepSpace;
 use super::tree::{Tree, TreeState};
 use super::writing::TreeWriter;
 use crate::rows::store::Store;
@@ -83,14 +84,14 @@ impl Store {
         self.current.generations.count().saturating_sub(1)
     }
 
-    /// Takes a step outside of a flush, which writes about `disk_bytes` at most. Returns whether a table has ended.
+    /// Takes a step outside of a flush. Returns whether a table has ended.
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn compact(&self, tree: Tree, step: &Step, disk_bytes: u64) -> Result<bool, StoreError> {
+    pub fn compact(&self, tree: Tree, step: &Step, space: StepSpace) -> Result<bool, StoreError> {
         let tables = |layout: &Layout| layout.runs.len() + usize::from(layout.plain.is_some());
         let tables_before = tables(&self.layout(tree)?);
-        self.take_step(tree, step, disk_bytes)?;
+        self.take_step(tree, step, space)?;
         let layout = self.layout(tree)?;
         if let Tree::Rows(shard) = tree {
             self.sizes.set(shard, layout.size);
@@ -99,15 +100,20 @@ impl Store {
     }
 
     /// Writes the newest version of some rows into the target of a step, and removes their keys from its sources.
-    pub(in crate::rows::store) fn take_step(&self, tree: Tree, step: &Step, disk_bytes: u64) -> Result<(), StoreError> {
+    pub(in crate::rows::store) fn take_step(
+        &self,
+        tree: Tree,
+        step: &Step,
+        space: StepSpace,
+    ) -> Result<(), StoreError> {
         let layout = self.layout(tree)?;
         let tables = RowTables::open(&self.current, &self.current.begin_read()?, tree, Some(&layout))?;
         let tables = tables.ok_or_else(|| StoreError::invalid("a layout"))?;
-        self.write_unsynced(disk_bytes, |txn| {
+        self.write_unsynced(space.disk_bytes, |txn| {
             // The read snapshot ends before the commit, which can then reuse its pages.
             self.change_blocks(txn, tree, move |writer| match step {
-                Step::Compact(moved) => self.move_into_base(writer, &tables, *moved, disk_bytes),
-                Step::Merge(sources) => self.merge(writer, &tables, sources.clone(), disk_bytes),
+                Step::Compact(moved) => self.move_into_base(writer, &tables, *moved, space),
+                Step::Merge(sources) => self.merge(writer, &tables, sources.clone(), space),
             })
         })?;
         #[cfg(debug_assertions)]
@@ -132,7 +138,7 @@ impl Store {
         writer: &mut TreeWriter<'_>,
         tables: &RowTables,
         moved: Moved,
-        disk_bytes: u64,
+        space: StepSpace,
     ) -> Result<(), StoreError> {
         let runs = 0..writer.layout.runs.len();
         let range = (writer.layout.compacted_to.as_deref().map_or(Unbounded, Excluded), Unbounded);
@@ -141,8 +147,10 @@ impl Store {
             sources.add_plain(tables, range)?;
         }
         let removes_singly = moved != Moved::Everything && writer.layout.plain.is_some();
-        let read = self.read_step(sources, moved, removes_singly, disk_bytes)?;
-        let rows = self.move_rows(writer, read.buffer.rows(), None, runs, disk_bytes)?;
+        let read = self.read_step(sources, moved, removes_singly, space.disk_bytes)?;
+        let layout = &writer.layout;
+        let rows = space.fitting_rows(read.buffer.rows(), (tables, layout), runs.clone(), &layout.base)?;
+        let rows = self.move_rows(writer, rows, None, runs, space.disk_bytes)?;
         if removes_singly { writer.remove_from_plain(rows) } else { writer.remove_range_from_plain(rows) }?;
 
         let has_moved_all = rows.0.len() == read.buffer.rows().0.len();
@@ -157,10 +165,11 @@ impl Store {
         writer: &mut TreeWriter<'_>,
         tables: &RowTables,
         mut sources: Range<usize>,
-        disk_bytes: u64,
+        space: StepSpace,
     ) -> Result<(), StoreError> {
         let target = sources.start - 1;
         let mut read_from = sources.clone();
+        let before = writer.layout.clone();
         let has_newer_runs = sources.end < writer.layout.runs.len();
         if !writer.layout.runs[sources.start].is_merging {
             // A new target fills its blocks. In an old one, a few rows could split all of them.
@@ -172,9 +181,11 @@ impl Store {
             writer.layout.runs[target].tier += 1;
             writer.layout.runs[sources.clone()].iter_mut().for_each(|run| run.is_merging = true);
         }
-        let rows = MergedRows::of_runs(tables, read_runs(read_from), (Unbounded, Unbounded), false)?;
-        let read = self.read_step(rows, Moved::Runs, false, disk_bytes)?;
-        self.move_rows(writer, read.buffer.rows(), Some(target), sources, disk_bytes)?;
+        let rows = MergedRows::of_runs(tables, read_runs(read_from.clone()), (Unbounded, Unbounded), false)?;
+        let read = self.read_step(rows, Moved::Runs, false, space.disk_bytes)?;
+        let target_size = &writer.layout.runs[target].size;
+        let rows = space.fitting_rows(read.buffer.rows(), (tables, &before), read_from, target_size)?;
+        self.move_rows(writer, rows, Some(target), sources, space.disk_bytes)?;
         writer.outdated.as_mut().filter(|_| has_newer_runs).map_or(Ok(()), |outdated| keep_reused(outdated, tables))
     }
 

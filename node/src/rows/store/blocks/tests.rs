@@ -3,10 +3,12 @@
 use super::block::PackedRows;
 use super::layout::{BASE, Layout, Moved, RunSize, Step};
 use super::limits::Limits;
+use super::step_space::StepSpace;
 use super::tree::Tree;
 use crate::disk::{Disk, LocalDisk};
 use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
+use crate::rows::store::page_checksums::PAGE_BYTES;
 use crate::rows::store::sizes::ShardSize;
 use crate::rows::store::stored_row::encode_row;
 use crate::rows::store::tables::rows_named;
@@ -19,6 +21,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use redb::ReadableTable;
 use shkv_proto::feature::level;
+use shkv_proto::limits::KEY_BYTES_MAX;
 use shkv_proto::message::NEVER;
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -129,7 +132,9 @@ impl Fixture {
         let trees = self.store.trees();
         let Some(tree) = (if is_last { trees.last() } else { trees.first() }) else { return false };
         let step = moved.map(Step::Compact).or(tree.idle_merge.clone().map(Step::Merge));
-        self.store.compact(tree.tree, &step.unwrap_or(Step::Compact(Moved::Everything)), 1 << 20).unwrap();
+        let is_tight = self.store.limits.is_arbitrary && self.version.is_multiple_of(2);
+        let space = StepSpace { disk_bytes: 1 << 20, edge_bytes: if is_tight { 0 } else { u64::MAX } };
+        self.store.compact(tree.tree, &step.unwrap_or(Step::Compact(Moved::Everything)), space).unwrap();
         true
     }
 
@@ -433,7 +438,7 @@ fn merge_keeps_the_entry_that_a_newer_run_needs() {
     for expires in [5, 6, 5] {
         fixture.flush((0..100).map(|number| (put(number * 300, rng).0, Some((expires, vec![])))));
     }
-    assert!(fixture.store.compact(TREE, &Step::Merge(1..2), 1 << 20).unwrap());
+    assert!(fixture.store.compact(TREE, &Step::Merge(1..2), StepSpace::ample(1 << 20)).unwrap());
     fixture.assert_rows();
 }
 
@@ -470,6 +475,53 @@ fn scattered_deletes_on_a_low_disk_need_little_space() {
         assert!(most < before + before / 2, "{most} bytes after {before}");
         fixture.assert_rows();
     }
+}
+
+/// Returns the most bytes that a step and its commit write, after half of the rows of many runs were deleted.
+fn most_step_bytes(key_bytes: usize, step: &Step, space: StepSpace) -> u64 {
+    let key = |number: u64| {
+        let mut key = vec![0; key_bytes];
+        SmallRng::seed_from_u64(number).fill(&mut key[..]);
+        key
+    };
+    let mut fixture = Fixture::new(Limits::USUAL, true);
+    fixture.store.save_space(true);
+    let count = (512 << 10) / key_bytes as u64;
+    for run in 0..7 {
+        fixture.flush((run * count..(run + 1) * count).map(|number| (key(number), Some((1 << 50, vec![1])))));
+    }
+    for run in 0..7 {
+        fixture.flush((run..7 * count).step_by(14).map(|number| (key(number), None)));
+    }
+    let read_file = || std::fs::read(fixture.folder.path().join("rows.redb")).unwrap();
+    let mut before = read_file();
+    let runs_bytes = fixture.layout().runs_size().bytes;
+    let written = (0..16).map(|_| {
+        fixture.store.compact(TREE, step, space).unwrap();
+        fixture.store.sync().unwrap();
+        let after = read_file();
+        before.resize(after.len(), 0);
+        let pages = after.chunks(PAGE_BYTES).zip(before.chunks(PAGE_BYTES)).filter(|(new, old)| new != old).count();
+        before = after;
+        (pages * PAGE_BYTES) as u64
+    });
+    let most = written.max().unwrap();
+    assert!(fixture.layout().runs_size().bytes < runs_bytes);
+    fixture.assert_rows();
+    most
+}
+
+#[test]
+fn step_changes_only_as_many_runs_as_fit() {
+    let tight = StepSpace { disk_bytes: 256 << 10, edge_bytes: 512 << 10 };
+    for step in [Moved::Tombstones, Moved::Runs].map(Step::Compact) {
+        for key_bytes in [200, 1_100, KEY_BYTES_MAX] {
+            let bytes = most_step_bytes(key_bytes, &step, tight);
+            assert!(bytes <= tight.disk_bytes + tight.edge_bytes, "{step:?}, keys of {key_bytes}: {bytes} bytes");
+        }
+    }
+    let bytes = most_step_bytes(1_100, &Step::Compact(Moved::Runs), StepSpace::ample(tight.disk_bytes));
+    assert!(bytes > tight.disk_bytes + tight.edge_bytes, "all edges fit: {bytes} bytes");
 }
 
 #[test]
