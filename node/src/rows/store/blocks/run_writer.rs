@@ -108,7 +108,7 @@ impl<'a> RunWriter<'a> {
         while let Some(first) = rows.peek().filter(|_| !allowance.is_spent()) {
             let mut group = Group::default();
             if change != Change::Remove {
-                self.repack_low_block_before(first.key, &mut group)?;
+                self.repack_block_before(first.key, change.writes(first.stored), &mut group)?;
             }
             self.repack_blocks(rows, change, allowance, &mut group)?;
             let new = self.packer.finish(group.is_end_of_run);
@@ -122,12 +122,15 @@ impl<'a> RunWriter<'a> {
         Ok(())
     }
 
-    /// Adds the last block before a key to the group if it has room. Otherwise each small append would be a block,
-    /// and scattered deletes would free no page.
-    fn repack_low_block_before(&mut self, key: &[u8], group: &mut Group) -> Result<(), StoreError> {
-        let before = self.filters.upper_bound(Excluded(key)).and_then(|mut gap| gap.peek_prev());
-        if let Some((last_key, filter)) = before.map_err(StoreError::of)?
-            && filter::has_fill(filter.value(), Fill::Low)
+    /// Adds the last block before a key to the group if it is half empty, so that scattered deletes free pages. An
+    /// append also adds a fuller one. Otherwise a merge in small steps would leave all its blocks half empty.
+    fn repack_block_before(&mut self, key: &[u8], is_written: bool, group: &mut Group) -> Result<(), StoreError> {
+        let mut gap = self.filters.upper_bound(Excluded(key)).map_err(StoreError::of)?;
+        let is_append = is_written && gap.peek_next().map_err(StoreError::of)?.is_none();
+        let has_room =
+            |filter: &[u8]| filter::has_fill(filter, Fill::Low) || (is_append && filter::has_fill(filter, Fill::Usual));
+        if let Some((last_key, filter)) = gap.peek_prev().map_err(StoreError::of)?
+            && has_room(filter.value())
         {
             PackedRows(&group.add(&self.blocks, last_key.value())?).for_each(|row| self.packer.push(row));
         }

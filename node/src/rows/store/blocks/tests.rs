@@ -477,13 +477,35 @@ fn scattered_deletes_on_a_low_disk_need_little_space() {
     }
 }
 
+fn random_key(number: u64, bytes: usize) -> Vec<u8> {
+    let mut key = vec![0; bytes];
+    SmallRng::seed_from_u64(number).fill(&mut key[..]);
+    key
+}
+
+#[test]
+fn merge_in_small_steps_takes_no_space() {
+    for key_bytes in [200, 1_100, KEY_BYTES_MAX] {
+        let mut fixture = Fixture::new(Limits::USUAL, true);
+        fixture.store.save_space(true);
+        for run in 0..4 {
+            fixture.flush((run..480).step_by(4).map(|number| (random_key(number, key_bytes), Some((NEVER, vec![])))));
+        }
+        let before = fixture.layout().disk_bytes();
+        while let Some(sources) = fixture.layout().idle_merge() {
+            let space = StepSpace { disk_bytes: 128 << 10, edge_bytes: 0 };
+            fixture.store.compact(TREE, &Step::Merge(sources), space).unwrap();
+        }
+        let after = fixture.layout().disk_bytes();
+        assert_eq!(fixture.layout().runs.len(), 1);
+        assert!(after <= before + before / 20, "keys of {key_bytes}: {after} bytes after {before}");
+        fixture.assert_rows();
+    }
+}
+
 /// Returns the most bytes that a step and its commit write, after half of the rows of many runs were deleted.
 fn most_step_bytes(key_bytes: usize, step: &Step, space: StepSpace) -> u64 {
-    let key = |number: u64| {
-        let mut key = vec![0; key_bytes];
-        SmallRng::seed_from_u64(number).fill(&mut key[..]);
-        key
-    };
+    let key = |number| random_key(number, key_bytes);
     let mut fixture = Fixture::new(Limits::USUAL, true);
     fixture.store.save_space(true);
     let count = (512 << 10) / key_bytes as u64;
