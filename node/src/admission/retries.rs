@@ -2,7 +2,7 @@
 
 use shkv_proto::message::{Failure, RefusalCode, RetryId};
 
-/// Age in milliseconds up to which the earlier attempt is awaited. Full followers delay each of its entries by a second.
+/// Age in milliseconds up to which the earlier attempt is awaited. Full followers delay each of its entries.
 const AWAITED_MS_MAX: u32 = 4_000;
 
 /// Replaces the refusal of a limit by [`Failure::Busy`] while an earlier attempt may still be committed. After the refusal, the

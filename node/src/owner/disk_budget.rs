@@ -13,8 +13,10 @@ use crate::disk::space::{DiskSpace, FlushStall, Purpose, Reservation};
 use crate::rows::store::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
+use shkv_net::distance::PeerTime;
 use shkv_proto::{Feature, ShardId};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A flush, the next one and their log may each take this fraction of the free space.
 const FREE_SPACE_DIVISOR: u64 = 3;
@@ -22,8 +24,9 @@ const FREE_SPACE_DIVISOR: u64 = 3;
 const PLAIN_FACTOR: u64 = 48;
 /// Etcd events of up to this fraction of a flush are written like other rows, so that the log is released.
 const SMALL_EVENTS_DIVISOR: usize = 16;
-/// Time in nanoseconds after which a full follower accepts entries that its leader cannot commit without it.
-const NEEDED_AFTER: u64 = 1_000_000_000;
+/// Time after which a full follower accepts entries that its leader cannot commit without it. After a second, clients
+/// would give up on the leader, and a leadership transfer to this follower would fail.
+const NEEDED_AFTER: PeerTime = PeerTime::new(Duration::from_millis(400), 3);
 /// Time in nanoseconds after which a follower applies its entries before it accepts more, so that its log stays bounded.
 const UNFINISHED_TIME_MAX: u64 = 1_000_000_000;
 /// Time in nanoseconds without progress after which a low disk keeps no log for a follower.
@@ -115,7 +118,7 @@ impl Owner {
         let earlier = shard.refused.filter(|refused| refused.commit == sent.commit);
         let refused = earlier.unwrap_or(RefusedEntries { commit: sent.commit, since: now });
         shard.refused = (sent.last_index > sent.commit).then_some(refused);
-        shard.refused.is_some() && now >= refused.since + NEEDED_AFTER
+        shard.refused.is_some() && now >= refused.since + NEEDED_AFTER.get_ns()
     }
 }
 
