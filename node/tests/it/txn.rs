@@ -555,7 +555,13 @@ async fn lock_is_resolved_while_a_replica_is_unreachable() {
     let get = Get { keyspace: KEYSPACE, key: b"kiwi", consistency: Consistency::Linearizable };
     let header = Header { shard: SECOND, ..Header::new(Kind::Get) };
     let get = Frame::new(header, codec::encode(&get).unwrap(), vec![]);
-    let (done, _) = group.nodes[0].as_ref().unwrap().1.ask::<GetDone>(get, deadline).await.unwrap();
+    let (done, _) = loop {
+        match group.nodes[0].as_ref().unwrap().1.ask::<GetDone>(get.clone(), deadline).await {
+            // The get waits for the lock for most of a second, after which a link takes its node for silent.
+            Err(CallError::Link(LinkError::Lost(_))) => assert!(Instant::now() < deadline, "the lock stays"),
+            result => break result.unwrap(),
+        }
+    };
     assert_eq!(done.version, None, "the transaction was aborted");
 }
 
