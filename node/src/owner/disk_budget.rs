@@ -25,7 +25,7 @@ const PLAIN_FACTOR: u64 = 48;
 /// Etcd events of up to this fraction of a flush are written like other rows, so that the log is released.
 const SMALL_EVENTS_DIVISOR: usize = 16;
 /// Time after which a full follower accepts entries that its leader cannot commit without it. After a second, clients
-/// would give up on the leader, and a leadership transfer to this follower would fail.
+/// would retry their requests, and a leadership transfer to this follower would fail.
 const NEEDED_AFTER: PeerTime = PeerTime::new(Duration::from_millis(400), 3);
 /// Time in nanoseconds after which a follower applies its entries before it accepts more, so that its log stays bounded.
 const UNFINISHED_TIME_MAX: u64 = 1_000_000_000;

@@ -17,7 +17,7 @@ const SEED: u64 = 5;
 /// How a block uses its page. Writers know it without reading the block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fill {
-    /// More than half.
+    /// More than half, so only rows that are appended to its run are packed together with it.
     Usual = 0,
     /// At most half, so the rows that follow are packed together with it.
     Low = 1,

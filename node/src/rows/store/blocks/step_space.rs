@@ -1,7 +1,7 @@
 //! The disk space of a step of compaction.
 //!
 //! Besides the pages of its rows, a step copies the *edges* of each run that it changes: the blocks in which its rows
-//! begin and end, and the branches above them. With keys of 4 KiB those take hundreds of kilobytes, even for one row.
+//! start and end, and the branches above them. With keys of 4 KiB those take hundreds of kilobytes, even for one row.
 
 use super::block::PackedRows;
 use super::layout::{BRANCH_ENTRY_BYTES, Layout, RunSize};
@@ -27,7 +27,7 @@ impl StepSpace {
         Self { disk_bytes, edge_bytes: u64::MAX }
     }
 
-    /// Returns the leading rows for which the edges fit: those of the target, and of the sources that have their keys.
+    /// Returns the leading rows for which the edges of the target, and of the sources that have their keys, fit.
     pub(super) fn fitting_rows<'a>(
         self,
         rows: PackedRows<'a>,
