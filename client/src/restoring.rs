@@ -240,6 +240,10 @@ fn just_changed(name: &str) -> Error {
     Error::refused(RefusalCode::Conflict, text)
 }
 
+fn being_resharded(name: &str) -> Error {
+    Error::unavailable(format!("keyspace {name:?} is being resharded; restore when `shkv status` shows no reshard"))
+}
+
 fn has_rows(name: &str) -> Error {
     let advice = "restore into another one with --only and --into, or delete them first";
     Error::refused(
@@ -251,6 +255,8 @@ fn has_rows(name: &str) -> Error {
 /// Closes the shards that are still open.
 async fn close_shards(client: &Client, keyspace: &ClosedKeyspace, moment: &str) -> Result<(), Error> {
     let name = &keyspace.name;
+    // Reopening a shard restarts its copy, so repeated attempts to close it could keep a reshard from ending.
+    let is_resharding = is_being_resharded(client, keyspace.id).await?;
     for shard in &keyspace.shards {
         let shard = (keyspace.id, *shard);
         if client.restore_step(shard, moment, RestoreStep::Query).await?.is_some() {
@@ -258,6 +264,9 @@ async fn close_shards(client: &Client, keyspace: &ClosedKeyspace, moment: &str) 
         }
         // If a client writes between these two requests, the revision changes, and the shard stays open.
         let revision = client.empty_revision(shard).await?.ok_or_else(|| has_rows(name))?;
+        if is_resharding {
+            return Err(being_resharded(name));
+        }
         if client.restore_step(shard, moment, RestoreStep::Begin { revision }).await?.is_none() {
             // A swap raises the revision, too.
             let is_empty = client.empty_revision(shard).await?.is_some();
@@ -266,11 +275,11 @@ async fn close_shards(client: &Client, keyspace: &ClosedKeyspace, moment: &str) 
     }
     // A new reshard cannot copy closed shards, and so cannot replace them. A reshard that started earlier must finish first.
     client.newest_map().await?;
-    if client.reshards().await?.iter().any(|reshard| reshard.keyspace == keyspace.id) {
-        let text = format!("keyspace {name:?} is being resharded; restore when `shkv status` shows no reshard");
-        return Err(Error::Unavailable { text });
-    }
-    Ok(())
+    if is_being_resharded(client, keyspace.id).await? { Err(being_resharded(name)) } else { Ok(()) }
+}
+
+async fn is_being_resharded(client: &Client, keyspace: KeyspaceId) -> Result<bool, Error> {
+    Ok(client.reshards().await?.iter().any(|reshard| reshard.keyspace == keyspace))
 }
 
 impl Client {

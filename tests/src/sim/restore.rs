@@ -68,6 +68,36 @@ pub fn start_over_at_level_3(seed: u64) -> SeedReport {
     run.into_report()
 }
 
+/// Repeats a restore during a reshard of its keyspace. It must leave the source shard unchanged, and succeed after the reshard.
+#[must_use]
+pub fn restore_during_reshard(seed: u64) -> SeedReport {
+    run_scenario(seed, None, |run| {
+        let addrs = run.cluster.addrs(&run.sim);
+        let result = run.start_task(async move { repeat_during_reshard(&connect(&addrs).await).await });
+        if let Some(Err(violation)) = run.finish_task("a restore during a reshard", &result) {
+            run.violations.push(violation.to_string());
+        }
+    })
+}
+
+async fn repeat_during_reshard(client: &Client) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    client.create_keyspace(KEYSPACE).shards(1).await?;
+    let map = client.newest_map().await?;
+    let id = map.keyspace(KEYSPACE).ok_or("the keyspace is missing")?.id;
+    let source = (id, map.shards_of(id).next().ok_or("the keyspace has no shard")?.id);
+    let revision = client.empty_revision(source).await?;
+    client.reshard(KEYSPACE).shards(3).await?;
+    match restore(client, false).await {
+        Err(error) if error.to_string().contains("is being resharded") => {}
+        other => return Err(format!("a restore during a reshard returns {other:?}").into()),
+    }
+    if client.empty_revision(source).await? != revision {
+        return Err("a restore has closed and reopened the source of a reshard".into());
+    }
+    while restore(client, false).await.is_err() {}
+    Ok(())
+}
+
 #[derive(Default)]
 struct RestoreProgress {
     /// The ids that the program has received, in order.

@@ -4,7 +4,7 @@ use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, fai
 use shkv_tests::sim::backup_workload::BACKUPS_FROM;
 use shkv_tests::sim::directed;
 use shkv_tests::sim::restore::{
-    REFUSED, RESTORED, restore_beside_program, start_over_at_level_3, start_over_beside_program,
+    REFUSED, RESTORED, restore_beside_program, restore_during_reshard, start_over_at_level_3, start_over_beside_program,
 };
 use shkv_tests::sim::run::BACKUPS;
 use shkv_tests::sim::run::SeedReport;
@@ -47,6 +47,11 @@ fn keyspace_stays_closed_while_a_restore_starts_over() {
     for seed in 1..=6 {
         assert_valid(&start_over_beside_program(seed, None));
     }
+}
+
+#[test]
+fn repeated_restore_does_not_delay_a_reshard() {
+    (1..=3).map(restore_during_reshard).for_each(|report| assert_valid(&report));
 }
 
 #[test]

@@ -163,7 +163,10 @@ impl KeyspaceAdmin {
                 match restore_rows(&client, name, &rows).await {
                     Ok(restored) => break restored,
                     Err(Error::Refused { .. }) => break None,
-                    Err(_) => tokio::time::sleep(RESTORE_RETRY_PAUSE).await,
+                    Err(error) => {
+                        tracing::info!(name, %error, "a restore is continued");
+                        tokio::time::sleep(RESTORE_RETRY_PAUSE).await;
+                    }
                 }
             };
             self.wants_empty.store(false, Ordering::Relaxed);

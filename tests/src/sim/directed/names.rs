@@ -49,7 +49,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(40);
 /// Delay of each request of the restoring client, in milliseconds. A whole swap takes less.
 const REQUEST_MS: u64 = 200;
 /// Number of swaps. Each starts half a request later in the restore than the one before.
-const SWAPS: u64 = 12;
+const SWAPS: u64 = 14;
 /// Number of drops beside a partition. The first partition starts before its drop, the others at a random moment of theirs.
 const PARTITIONED_DROPS: u32 = 4;
 /// Time that a drop takes on the slow links of its scenario, in milliseconds.
