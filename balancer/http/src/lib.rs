@@ -16,6 +16,7 @@ use axum::extract::Request;
 pub use compat::causal::members::CausalMember;
 use compat::database::catalog_reads::CatalogReads;
 use compat::load_balancer::pool::Pool;
+use serve::body_budget::BodyBudget;
 use serve::cross_origin::OriginGuard;
 pub use serve::cross_origin::{Cors, WebAccess};
 use serve::extract::idempotency_key;
@@ -137,8 +138,8 @@ pub struct Parts {
     pub(crate) running_keys: Arc<RunningKeys>,
     /// The swaps that may have moved the records of idempotency keys.
     pub(crate) recent_swaps: Arc<RecentSwaps>,
-    /// Free memory for request bodies, in KiB.
-    pub(crate) body_permits: Arc<Semaphore>,
+    /// Memory budget for request bodies.
+    pub(crate) body_budget: BodyBudget,
     /// Free memory for parsed request bodies, in KiB.
     pub(crate) parsed_body_permits: Arc<Semaphore>,
     /// Memory budget for responses that clients have not read yet.
@@ -205,7 +206,7 @@ impl HttpServer {
             node_listeners: Arc::default(),
             running_keys: Arc::default(),
             recent_swaps: Arc::default(),
-            body_permits: Arc::new(Semaphore::new(memory::Pool::HttpBodies.bytes() >> 10)),
+            body_budget: BodyBudget::new(memory::Pool::HttpBodies.bytes()),
             parsed_body_permits: Arc::new(Semaphore::new(memory::Pool::HttpJson.bytes() >> 10)),
             response_budget: self.response_budget,
             tls: self.config.tls,

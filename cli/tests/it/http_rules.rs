@@ -8,7 +8,9 @@
 )]
 
 use serde_json::{Value, json};
+use shkv_net::memory::Pool;
 use shkv_node::{Node, NodeConfig};
+use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_server::{Balancer, BalancerConfig, Bootstrap, HttpLimits};
 use shkv_tests::http::{Http, Response};
 use shkv_tests::{Cluster, Frozen, Server, TIMEOUT, curl, node_statuses, resident_bytes, wait_for, wait_until};
@@ -371,6 +373,50 @@ async fn slow_requests_time_out_independently() {
     {
         assert!(response.starts_with("HTTP/1.1 408 ") && response.contains(envelope), "{response}");
     }
+    balancer.stop().await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinished_uploads_do_not_block_other_writes() {
+    let data = tempfile::tempdir().unwrap();
+    let (node, balancer) = start_limited(data.path(), HttpLimits { body: 10 * TIMEOUT, ..HttpLimits::default() }).await;
+    let addr = balancer.http_addr().unwrap().to_string();
+    let head = format!(
+        "PUT /v1/kv/default/unfinished HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\n\
+         content-length: {VALUE_BYTES_MAX}\r\n\r\n"
+    );
+    let is_sending = Arc::new(AtomicBool::new(true));
+    let mut uploads = JoinSet::new();
+    for _ in 0..Pool::HttpBodies.bytes() / VALUE_BYTES_MAX {
+        let mut stream = TcpStream::connect(&addr).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        // The server asks for a body when it has reserved the memory.
+        let mut interim = [0; 25];
+        stream.read_exact(&mut interim).await.unwrap();
+        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+        let is_sending = is_sending.clone();
+        uploads.spawn(async move {
+            while is_sending.load(Ordering::Relaxed) && stream.write_all(b"v").await.is_ok() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            response
+        });
+    }
+    // A body of unknown length waits for the memory of the largest one.
+    let chunked = b"PUT /v1/kv/default/waiting HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n\
+                    1\r\nv\r\n0\r\n\r\n";
+    let (mut waiting, mut small) = (Http::new(addr.as_str()), Http::new(addr.as_str()));
+    waiting.write(chunked).await.unwrap();
+    small.send("PUT", "/v1/kv/default/small", &[], b"v").await.expect(200);
+
+    is_sending.store(false, Ordering::Relaxed);
+    waiting.raw(b"").await.unwrap().expect(200);
+    let response = tokio::time::timeout(TIMEOUT, uploads.join_next()).await.unwrap().unwrap().unwrap();
+    assert!(response.starts_with("HTTP/1.1 408 ") && response.contains("has stopped arriving"), "{response}");
+    uploads.shutdown().await;
     balancer.stop().await;
     node.stop().await;
 }

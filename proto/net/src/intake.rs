@@ -21,8 +21,8 @@ use tokio::time::Instant;
 pub const FREE_BYTES: usize = 64 << 10;
 /// Size from which a frame counts after it has been received.
 const COUNTED_FRAME_BYTES_MIN: usize = 2 << 10;
-/// Time for which the connection that has the turn may send nothing.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Time for which a connection may send nothing while others wait for its memory.
+pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Time for which it waits for room. Requests that are being executed usually end sooner.
 const FULL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Interval at which a waiting connection checks the memory.

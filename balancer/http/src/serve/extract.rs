@@ -6,9 +6,9 @@
 #![expect(clippy::disallowed_methods, reason = "a deadline counts from now")]
 
 use crate::Front;
+use crate::serve::body_budget::{BODY_BYTES_MAX, ReceiveError, Reservation};
 use crate::serve::response::text_answer;
 use crate::serve::route::{RAW, Route};
-use axum::body::to_bytes;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -20,7 +20,7 @@ use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
 use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
-use shkv_proto::limits::{DEADLINE_MS_MAX, VALUE_BYTES_MAX};
+use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::{ShardId, token};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// Maximum size of a request body, equal to the maximum size of a value.
-pub(crate) const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX;
+/// The message for a request that times out while it waits for memory.
+const NO_MEMORY: &str = "other requests use the memory for bodies: send fewer large ones at a time";
 /// Maximum memory of one parsed body.
 const PARSED_BYTES_MAX: usize = 192 << 20;
 /// Prefix of the paths of rows.
@@ -97,7 +97,7 @@ pub(crate) struct RawBody {
 /// Permits for the memory of a body: one for the bytes, one for the parsed JSON.
 #[derive(Debug)]
 pub(crate) struct BodyPermits {
-    _bytes: OwnedSemaphorePermit,
+    _bytes: Reservation,
     _parsed: OwnedSemaphorePermit,
 }
 
@@ -118,20 +118,25 @@ impl FromRequest<Front> for RawBody {
         if content_length.is_some_and(|length| length > BODY_BYTES_MAX) {
             return Err(too_large());
         }
-        let kib = content_length.unwrap_or(BODY_BYTES_MAX).div_ceil(1024) as u32;
         let is_json = Route::of(request.extensions()).body != RAW;
         let stopping = || error_format.error(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
+        let mut delay = NO_MEMORY;
         let reading = async {
-            let permits = front.body_permits.clone().acquire_many_owned(kib.max(1)).await.map_err(|_| stopping())?;
+            let reservation = front.body_budget.reserve(content_length).await.map_err(|_| stopping())?;
             let started = Instant::now();
-            let bytes = match to_bytes(request.into_body(), BODY_BYTES_MAX).await {
-                Ok(bytes) => bytes,
-                Err(error) if content_length.is_none() && exceeds_limit(&error) => return Err(too_large()),
-                Err(error) => {
-                    let text = format!("the body is incomplete, or not encoded as Content-Encoding says: {error}");
-                    return Err(error_format.error(StatusCode::BAD_REQUEST, &text));
+            delay = "the body takes too long to arrive";
+            let bytes = reservation.receive(request.into_body()).await.map_err(|error| match error {
+                ReceiveError::TooLarge => too_large(),
+                ReceiveError::Stalled => {
+                    let text = "the body has stopped arriving, and other requests wait for its memory";
+                    error_format.error(StatusCode::REQUEST_TIMEOUT, text)
                 }
-            };
+                ReceiveError::Invalid(error) => {
+                    let text = format!("the body is incomplete, or not encoded as Content-Encoding says: {error}");
+                    error_format.error(StatusCode::BAD_REQUEST, &text)
+                }
+            })?;
+            delay = NO_MEMORY;
             let receive_time = started.elapsed();
             let bytes = if is_json { utf8(bytes) } else { bytes };
             if bytes.len() > BODY_BYTES_MAX {
@@ -146,11 +151,11 @@ impl FromRequest<Front> for RawBody {
             // Permits for parsed bodies are always acquired after those for bytes, so that requests cannot deadlock.
             let kib = parsed.div_ceil(1024) as u32;
             let parsed = front.parsed_body_permits.clone().acquire_many_owned(kib).await.map_err(|_| stopping())?;
-            let permit = BodyPermits { _bytes: permits, _parsed: parsed };
+            let permit = BodyPermits { _bytes: reservation, _parsed: parsed };
             Ok(Self { bytes, has_long_number, receive_time, permit })
         };
-        let timeout = |_| error_format.error(StatusCode::REQUEST_TIMEOUT, "the body takes too long to arrive");
-        tokio::time::timeout(front.limits.body, reading).await.map_err(timeout)?
+        let read = tokio::time::timeout(front.limits.body, reading).await;
+        read.map_err(|_| error_format.error(StatusCode::REQUEST_TIMEOUT, delay))?
     }
 }
 
@@ -233,11 +238,6 @@ fn too_long_integer(json: &[u8]) -> Option<&str> {
         rest = after_number;
     }
     None
-}
-
-/// Returns whether reading a body failed because it exceeds the limit.
-fn exceeds_limit(error: &axum::Error) -> bool {
-    error.to_string().contains("length limit")
 }
 
 impl RawBody {

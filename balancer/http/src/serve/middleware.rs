@@ -4,9 +4,9 @@
 #![expect(clippy::disallowed_methods, reason = "measures how long a request takes")]
 
 use crate::serve::authorization;
+use crate::serve::body_budget::BODY_BYTES_MAX;
 use crate::serve::conditions;
 use crate::serve::cross_origin::OriginGuard;
-use crate::serve::extract::BODY_BYTES_MAX;
 use crate::serve::normalize_path::{self, ENCODED_ROW_PATHS};
 use crate::serve::response::{ErrorFormat, empty_answer, text_answer};
 use crate::serve::response_budget::ResponseBudget;

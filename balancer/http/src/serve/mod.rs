@@ -1,6 +1,7 @@
 //! The HTTP server around the routes: the route table, listeners, timeouts, memory limits, access checks, extractors and response formats.
 
 mod authorization;
+pub(crate) mod body_budget;
 pub(crate) mod conditions;
 pub(crate) mod cross_origin;
 pub(crate) mod extract;
