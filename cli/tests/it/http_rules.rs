@@ -391,7 +391,7 @@ async fn unfinished_uploads_do_not_block_other_writes() {
     for _ in 0..Pool::HttpBodies.bytes() / VALUE_BYTES_MAX {
         let mut stream = TcpStream::connect(&addr).await.unwrap();
         stream.write_all(head.as_bytes()).await.unwrap();
-        // The server asks for a body when it has reserved the memory.
+        // The server requests a body when it has reserved the memory.
         let mut interim = [0; 25];
         stream.read_exact(&mut interim).await.unwrap();
         assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
