@@ -149,6 +149,8 @@ pub struct Owner {
     unfinished_shards: Vec<u32>,
     /// Whether the owner has logged that a replica lacks entries that it had acknowledged.
     has_logged_loss: bool,
+    /// Set by [`Owner::fail`].
+    has_failed: bool,
 }
 
 impl Owner {
@@ -185,6 +187,7 @@ impl Owner {
             blocked_shards: Vec::new(),
             unfinished_shards: Vec::new(),
             has_logged_loss: false,
+            has_failed: false,
         };
         for shard in shards {
             owner.add_shard(shard, false);
@@ -192,7 +195,7 @@ impl Owner {
         owner
     }
 
-    /// Runs until a [`Message::Stop`] is complete.
+    /// Runs until a [`Message::Stop`] is complete, or the owner has failed.
     pub async fn run(mut self, mut mailbox: mpsc::Receiver<Message>) {
         let mut ticks = tokio::time::interval(TICK);
         // Missed ticks must not fire in a burst: raft-rs counts them for the election timeout, which must outlast a leader's lease.
@@ -233,8 +236,14 @@ impl Owner {
                 } else {
                     self.handle(message);
                 }
+                if self.has_failed {
+                    return;
+                }
             }
             self.round();
+            if self.has_failed {
+                return;
+            }
             if !self.unfinished_shards.is_empty() {
                 tokio::task::yield_now().await; // after a long round the next tick is due, so the loop would not yield
             }
@@ -248,6 +257,13 @@ impl Owner {
                 }
             }
         }
+    }
+
+    /// Stops the node, and this owner at once. A failed round has dropped its records. Another round would reuse the
+    /// number of their log write, and shards would then take them for durable.
+    fn fail(&mut self, reason: &str) {
+        self.has_failed = true;
+        self.shared.fail(reason);
     }
 
     fn mark_dirty(&mut self, number: u32) {
@@ -441,6 +457,7 @@ impl Owner {
 
     /// Advances every shard that has work, as far as possible without waiting.
     fn round(&mut self) {
+        assert!(!self.has_failed, "no round follows a failure");
         let now = self.shared.clock.now();
         let shards = &self.shards;
         let is_over = self.last_batch.is_over(now, |number| shards.get(number).is_some_and(Shard::has_in_flight));
@@ -473,7 +490,7 @@ impl Owner {
             round.table_growth_max = self.stalls.budget_of(number, disk_budget_bytes, &self.shared.space);
             if let Err(error) = shard.advance(&mut self.tokens, &mut round) {
                 self.shared.budgets.add_changes(round.history.written - changes_before);
-                return self.shared.fail(&format!("shard {number}: {error}"));
+                return self.fail(&format!("shard {number}: {error}"));
             }
             if shard.replica.wants_flush() {
                 self.flush_wanted.insert(number);

@@ -135,7 +135,7 @@ impl Owner {
                 self.installs.insert(number, Install { output, _guard: guard });
                 self.shared.flusher.submit(Job::Install { shard: ShardId(number), meta, shard_state, owner: self.me });
             }
-            _ => self.shared.fail(&format!("shard {number}: received a snapshot without its rows")),
+            _ => self.fail(&format!("shard {number}: received a snapshot without its rows")),
         }
     }
 
@@ -144,7 +144,7 @@ impl Owner {
         let Some(shard) = self.shards.get_mut(id.0).filter(|shard| shard.replica.id() == meta.replica) else { return };
         let shard_state = match ShardState::decode(base.shard_state()) {
             Ok(shard_state) => shard_state,
-            Err(error) => return self.shared.fail(&format!("shard {id}: {error}")),
+            Err(error) => return self.fail(&format!("shard {id}: {error}")),
         };
         shard.refresh_from_state(&shard_state);
         {
