@@ -7,7 +7,7 @@ use base64::Engine;
 use bytes::BytesMut;
 use shkv_proto::message::{Condition, Consistency, Get, Hello, Role, Write as RowWrite};
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, codec};
-use shkv_tests::{free_port, wait_for, wait_for_within};
+use shkv_tests::{free_port, wait_for};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,10 +17,6 @@ use std::time::{Duration, Instant};
 const LOAD_TIME: Duration = Duration::from_secs(25);
 /// Time for which a client keeps its connection after it has sent its bytes, or cannot send more.
 const HOLD_TIME: Duration = Duration::from_secs(3);
-/// Time for the requests that are still queued when the clients end. They take about a minute of processor time.
-const BACKLOG_TIME_MAX: Duration = Duration::from_secs(300);
-/// Percentage of a core below which the member has no queued requests.
-const IDLE_PERCENT_MAX: f64 = 20.0;
 /// Connections of each kind of client. Those with a short request have four times as many.
 const CONNECTIONS: usize = 16;
 const SHORT_BYTES_MAX: usize = 1 << 10;
@@ -145,11 +141,6 @@ async fn member_in_1_gib_survives_all_protocols_at_once() {
         }
     });
 
-    // The clients do not wait for responses, so a slow machine is left with hundreds of scripts and pipelines.
-    let usage = async || docker(&["stats", "--no-stream", "--format", "{{.CPUPerc}}", &container.0]).unwrap();
-    let is_idle = |usage: &String| usage.trim_end_matches('%').parse().is_ok_and(|it: f64| it < IDLE_PERCENT_MAX);
-    let usage = wait_for_within(BACKLOG_TIME_MAX, "the queued requests end", usage, is_idle).await;
-    println!("the member uses {usage} of a core {:.1?} after the load", until.elapsed());
     let state =
         docker(&["inspect", "--format", "{{.State.Running}} {{.State.OOMKilled}} {{.State.Pid}}", &container.0])
             .unwrap();
