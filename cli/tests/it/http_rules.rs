@@ -8,6 +8,7 @@
 )]
 
 use serde_json::{Value, json};
+use shkv_net::intake::SILENCE_MAX;
 use shkv_net::memory::Pool;
 use shkv_node::{Node, NodeConfig};
 use shkv_proto::limits::VALUE_BYTES_MAX;
@@ -382,19 +383,9 @@ async fn unfinished_uploads_do_not_block_other_writes() {
     let data = tempfile::tempdir().unwrap();
     let (node, balancer) = start_limited(data.path(), HttpLimits { body: 10 * TIMEOUT, ..HttpLimits::default() }).await;
     let addr = balancer.http_addr().unwrap().to_string();
-    let head = format!(
-        "PUT /v1/kv/default/unfinished HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\n\
-         content-length: {VALUE_BYTES_MAX}\r\n\r\n"
-    );
     let is_sending = Arc::new(AtomicBool::new(true));
     let mut uploads = JoinSet::new();
-    for _ in 0..Pool::HttpBodies.bytes() / VALUE_BYTES_MAX {
-        let mut stream = TcpStream::connect(&addr).await.unwrap();
-        stream.write_all(head.as_bytes()).await.unwrap();
-        // The server requests a body when it has reserved the memory.
-        let mut interim = [0; 25];
-        stream.read_exact(&mut interim).await.unwrap();
-        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+    for mut stream in reserve_all_body_memory(&addr, &format!("content-length: {VALUE_BYTES_MAX}")).await {
         let is_sending = is_sending.clone();
         uploads.spawn(async move {
             while is_sending.load(Ordering::Relaxed) && stream.write_all(b"v").await.is_ok() {
@@ -419,6 +410,41 @@ async fn unfinished_uploads_do_not_block_other_writes() {
     uploads.shutdown().await;
     balancer.stop().await;
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_may_pause_while_nobody_waits_for_their_memory() {
+    let data = tempfile::tempdir().unwrap();
+    let (node, balancer) = start_limited(data.path(), HttpLimits { body: 10 * TIMEOUT, ..HttpLimits::default() }).await;
+    let addr = balancer.http_addr().unwrap().to_string();
+    let uploads = reserve_all_body_memory(&addr, "transfer-encoding: chunked\r\nconnection: close").await;
+    tokio::time::sleep(2 * SILENCE_MAX).await;
+    for mut stream in uploads {
+        stream.write_all(b"1\r\nv\r\n0\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    }
+    balancer.stop().await;
+    node.stop().await;
+}
+
+/// Starts as many uploads of the largest size as fit into the memory for bodies, and sends none of their bytes.
+async fn reserve_all_body_memory(addr: &str, headers: &str) -> Vec<TcpStream> {
+    let head = format!(
+        "PUT /v1/kv/default/unfinished HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\n{headers}\r\n\r\n"
+    );
+    let mut uploads = Vec::new();
+    for _ in 0..Pool::HttpBodies.bytes() / VALUE_BYTES_MAX {
+        let mut stream = TcpStream::connect(addr).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        // The server requests a body when it has reserved the memory.
+        let mut interim = [0; 25];
+        stream.read_exact(&mut interim).await.unwrap();
+        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+        uploads.push(stream);
+    }
+    uploads
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,17 +11,22 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::TaskTracker;
 
 /// Maximum size of a request body, equal to the maximum size of a value.
 pub(crate) const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX;
 
-/// The free memory for request bodies, in KiB.
+/// The memory for request bodies.
 #[derive(Clone, Debug)]
-pub(crate) struct BodyBudget(Arc<Semaphore>);
+pub(crate) struct BodyBudget {
+    free_kib: Arc<Semaphore>,
+    /// Counts the requests that wait for memory.
+    waiters: TaskTracker,
+}
 
 /// The memory for one body, which is released when this value is dropped. A small body needs none.
 #[derive(Debug)]
-pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
+pub(crate) struct Reservation(Option<(OwnedSemaphorePermit, TaskTracker)>);
 
 /// The reason why a body was not received.
 #[derive(Debug)]
@@ -37,7 +42,7 @@ pub(crate) enum ReceiveError {
 impl BodyBudget {
     /// Creates a budget of this size.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self(Arc::new(Semaphore::new(bytes_max >> 10)))
+        Self { free_kib: Arc::new(Semaphore::new(bytes_max >> 10)), waiters: TaskTracker::new() }
     }
 
     /// Waits for the memory of a body. Small bodies do not wait: the connection limit bounds them.
@@ -46,7 +51,9 @@ impl BodyBudget {
         if bytes <= FREE_BYTES {
             return Ok(Reservation(None));
         }
-        Ok(Reservation(Some(self.0.clone().acquire_many_owned(bytes.div_ceil(1024) as u32).await?)))
+        let _waiting = self.waiters.token();
+        let permit = self.free_kib.clone().acquire_many_owned(bytes.div_ceil(1024) as u32).await?;
+        Ok(Reservation(Some((permit, self.waiters.clone()))))
     }
 }
 
@@ -71,8 +78,11 @@ impl Reservation {
         }
     }
 
-    /// A semaphore assigns all its free permits to the first waiter, so none is available while a request waits.
+    /// A request that is served at once also counts as a waiter for a moment. One that is blocked takes all free
+    /// permits.
     fn blocks_others(&self) -> bool {
-        self.0.as_ref().is_some_and(|permit| permit.semaphore().available_permits() == 0)
+        self.0
+            .as_ref()
+            .is_some_and(|(permit, waiters)| !waiters.is_empty() && permit.semaphore().available_permits() == 0)
     }
 }
