@@ -185,7 +185,8 @@ impl LoadSamples {
             let has_past = observed.keyspaces_with_past.contains(&keyspace.id);
             state.autos[at].is_postponed =
                 has_past && shards.len() < shards_max && !self.overloaded(&shards, observed, shard_bytes).is_empty();
-            if has_past {
+            // Closed shards cannot be copied, and the attempt would keep an interrupted restore from being resumed.
+            if has_past || observed.closed_keyspaces.contains(&keyspace.id) {
                 continue;
             }
             if state.separators.contains_key(&keyspace.id) {

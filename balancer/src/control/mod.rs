@@ -256,6 +256,7 @@ pub fn observe(cluster: &Cluster, state: &SystemState) -> Observations {
         lagging: lagging.into_iter().map(|copy| (copy.shard, copy.replica.id)).collect(),
         etcd_keyspaces: cluster.health(|health, _| health.etcd_keyspaces()),
         keyspaces_with_past: cluster.health(Health::keyspaces_with_past),
+        closed_keyspaces: cluster.health(Health::restores).into_iter().map(|(keyspace, _)| keyspace).collect(),
         unix_s: unix_s(),
     }
 }

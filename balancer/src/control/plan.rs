@@ -89,6 +89,8 @@ pub struct Observations {
     pub(crate) etcd_keyspaces: BTreeSet<shkv_proto::KeyspaceId>,
     /// The keyspaces with a history or a snapshot.
     pub(crate) keyspaces_with_past: BTreeSet<shkv_proto::KeyspaceId>,
+    /// The keyspaces of which a restore or an import has closed a shard.
+    pub(crate) closed_keyspaces: BTreeSet<shkv_proto::KeyspaceId>,
     /// The current time in seconds since 1970, for events.
     pub(crate) unix_s: u64,
 }

@@ -223,6 +223,26 @@ mod tests {
     }
 
     #[test]
+    fn automatic_sharding_waits_for_a_restore() {
+        let mut model = partitioned_model();
+        model.command(|state, observed| admin::reshard_manually(state, observed, DEFAULT_KEYSPACE, &[])).unwrap();
+        let mut samples = LoadSamples::default();
+        let mut run = |is_closed: bool| {
+            for _ in 0..5 {
+                let mut observed = with_loads(&model, 1_500, 50);
+                if is_closed {
+                    observed.closed_keyspaces = model.state.autos.iter().map(|auto| auto.keyspace).collect();
+                }
+                samples.reshard(&mut model.state, &observed, 1_000);
+                model.unix_s += 20;
+            }
+            (model.state.reshards.len(), samples.splits.requests.len())
+        };
+        assert_eq!(run(true), (0, 0));
+        assert_eq!(run(false).0, 1);
+    }
+
+    #[test]
     fn stalled_reshard_does_not_block_other_splits() {
         let mut model = partitioned_model();
         let mut samples = LoadSamples::default();

@@ -190,6 +190,7 @@ impl Model {
             lagging: BTreeSet::new(),
             etcd_keyspaces: BTreeSet::new(),
             keyspaces_with_past: BTreeSet::new(),
+            closed_keyspaces: BTreeSet::new(),
             unix_s: self.unix_s,
         }
     }
