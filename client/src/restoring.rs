@@ -7,6 +7,7 @@
 //!
 //! Shards cannot be closed below feature level 3. A restore then only checks that they are empty, and writes ordinary batches.
 
+mod resharded;
 mod start_over;
 
 pub use start_over::can_start_over_closed;
@@ -108,7 +109,7 @@ impl ClosedKeyspace {
     /// [`Error::Refused`], also if another restore has started over; [`Error::Unavailable`].
     pub async fn step(&self, client: &Client, moment: &str, step: RestoreStep) -> Result<(), Error> {
         for shard in self.shards.iter().filter(|_| self.is_closed) {
-            let state = client.restore_step((self.id, *shard), moment, step).await?;
+            let state = self.step_shard(client, *shard, moment, step).await?;
             if state.is_some_and(|state| state.moment != moment) {
                 return Err(taken_over(&self.name));
             }
@@ -154,7 +155,7 @@ pub async fn close(
     };
     let mut states = vec![];
     for shard in &keyspace.shards {
-        match client.restore_step((info.id, *shard), moment, RestoreStep::Query).await {
+        match keyspace.step_shard(client, *shard, moment, RestoreStep::Query).await {
             Err(Error::Refused { code: RefusalCode::Unsupported, .. })
                 if !Feature::ClosedRestores.is_in(client.feature_level(None).await?.level) =>
             {
@@ -211,7 +212,7 @@ fn first_revision(keyspace: KeyspaceId, revision_max: u64) -> u64 {
 /// Prepares a restore into a keyspace whose shards cannot be closed.
 async fn leave_open(client: &Client, keyspace: ClosedKeyspace, revision_max: u64) -> Result<ClosedKeyspace, Error> {
     for shard in &keyspace.shards {
-        client.empty_revision((keyspace.id, *shard)).await?.ok_or_else(|| has_rows(&keyspace.name))?;
+        keyspace.empty_revision(client, *shard).await?.ok_or_else(|| has_rows(&keyspace.name))?;
     }
     client.advance_shards(keyspace.id, &keyspace.shards, first_revision(keyspace.id, revision_max)).await?;
     Ok(ClosedKeyspace { is_closed: false, ..keyspace })
@@ -256,30 +257,25 @@ fn has_rows(name: &str) -> Error {
 async fn close_shards(client: &Client, keyspace: &ClosedKeyspace, moment: &str) -> Result<(), Error> {
     let name = &keyspace.name;
     // Reopening a shard restarts its copy, so repeated attempts to close it could keep a reshard from ending.
-    let is_resharding = is_being_resharded(client, keyspace.id).await?;
+    let is_resharding = keyspace.is_being_resharded(client).await?;
     for shard in &keyspace.shards {
-        let shard = (keyspace.id, *shard);
-        if client.restore_step(shard, moment, RestoreStep::Query).await?.is_some() {
+        if keyspace.step_shard(client, *shard, moment, RestoreStep::Query).await?.is_some() {
             continue;
         }
         // If a client writes between these two requests, the revision changes, and the shard stays open.
-        let revision = client.empty_revision(shard).await?.ok_or_else(|| has_rows(name))?;
+        let revision = keyspace.empty_revision(client, *shard).await?.ok_or_else(|| has_rows(name))?;
         if is_resharding {
             return Err(being_resharded(name));
         }
-        if client.restore_step(shard, moment, RestoreStep::Begin { revision }).await?.is_none() {
+        if keyspace.step_shard(client, *shard, moment, RestoreStep::Begin { revision }).await?.is_none() {
             // A swap raises the revision, too.
-            let is_empty = client.empty_revision(shard).await?.is_some();
+            let is_empty = keyspace.empty_revision(client, *shard).await?.is_some();
             return Err(if is_empty { just_changed(name) } else { has_rows(name) });
         }
     }
     // A new reshard cannot copy closed shards, and so cannot replace them. A reshard that started earlier must finish first.
     client.newest_map().await?;
-    if is_being_resharded(client, keyspace.id).await? { Err(being_resharded(name)) } else { Ok(()) }
-}
-
-async fn is_being_resharded(client: &Client, keyspace: KeyspaceId) -> Result<bool, Error> {
-    Ok(client.reshards().await?.iter().any(|reshard| reshard.keyspace == keyspace))
+    if keyspace.is_being_resharded(client).await? { Err(being_resharded(name)) } else { Ok(()) }
 }
 
 impl Client {

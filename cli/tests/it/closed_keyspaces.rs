@@ -7,6 +7,8 @@ use serde_json::json;
 use shkv_client::restoring::{self, RestoredRow};
 use shkv_client::{Client, Error};
 use shkv_proto::ShardId;
+use shkv_proto::message::RestoreStep;
+use shkv_tests::wait_until;
 
 /// Moment of the interrupted restores.
 const INTERRUPTED: &str = "2001-01-01T00:00:00.000Z";
@@ -61,6 +63,19 @@ async fn backup_omits_closed_keyspace_until_it_is_restored() {
     assert!(restored.status.success() && warning.contains("keyspace copy is left out"), "{warning}");
     assert!(client.newest_map().await.unwrap().keyspace("copy").is_none());
     assert_eq!(run_json(&cluster, &["backup", path])["left_out"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_does_not_wait_for_a_replaced_shard() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    let outdated = restoring::close(&client, "default", INTERRUPTED, 0, false).await.unwrap();
+    outdated.cancel(&client, INTERRUPTED).await;
+    client.reshard("default").shards(2).await.unwrap();
+    wait_until("the reshard has ended", async || client.reshards().await.unwrap().is_empty()).await;
+    let error = outdated.step(&client, INTERRUPTED, RestoreStep::Open).await.unwrap_err();
+    assert!(matches!(&error, Error::Unavailable { text } if text.contains("was resharded just now")), "{error}");
+    assert_eq!(restoring::close(&client, "default", INTERRUPTED, 0, false).await.unwrap().shards.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
