@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test starts tasks, waits, and panics on errors")]
 
+use crate::binaries::binary;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, Error};
@@ -22,7 +23,7 @@ pub(crate) const TOTAL_BALANCE: i64 = 1_000;
 
 pub(crate) fn start(flags: &[&str]) -> (tempfile::TempDir, Cluster) {
     let data = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), data.path(), flags);
+    let cluster = Cluster::start(binary(), data.path(), flags);
     (data, cluster)
 }
 
@@ -270,7 +271,7 @@ async fn followed_backup_outlives_an_unknown_outcome() {
     filter.discard(Some(Kind::Access));
     let backup = tempfile::tempdir().unwrap();
     let log = tempfile::NamedTempFile::new().unwrap();
-    let mut follower = tokio::process::Command::new(env!("CARGO_BIN_EXE_shkv"));
+    let mut follower = tokio::process::Command::new(binary());
     follower.args(["--addr", &proxy, "backup", "--follow"]).arg(backup.path()).kill_on_drop(true);
     let output = || log.as_file().try_clone().unwrap();
     let _follower = follower.stdout(output()).stderr(output()).spawn().unwrap();

@@ -7,15 +7,12 @@
     reason = "a test starts, waits and stops members, and panics on errors"
 )]
 
+use crate::binaries::binary;
 use serde_json::{Value, json};
 use shkv_tests::http::{Http, Response};
 use shkv_tests::{Cluster, Server, is_fully_replicated, wait_for_status};
 use std::collections::BTreeSet;
 use std::path::Path;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 fn address(n: usize) -> String {
     format!("10.10.0.{}:8080", n + 1)

@@ -3,6 +3,7 @@
 #[path = "../../../client/tests/fake/mod.rs"]
 mod fake;
 
+use crate::binaries::binary;
 use fake::Fake;
 use serde_json::{Value, json};
 use std::io::Write;
@@ -39,7 +40,7 @@ impl TestShell {
 }
 
 async fn run(addr: &str, args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_shkv"))
+    Command::new(binary())
         .args(args)
         .env("SHKV_ADDR", addr)
         .stdin(Stdio::null())
@@ -205,8 +206,7 @@ async fn load_works_without_progress_file() {
 #[tokio::test]
 async fn load_reads_pipes_and_gzip() {
     let shell = TestShell::new().await;
-    let load =
-        |from: &str| format!("printf 'a\\t1\\r\\nb\\t2\\r\\n' | gzip | '{}' load {from}", env!("CARGO_BIN_EXE_shkv"));
+    let load = |from: &str| format!("printf 'a\\t1\\r\\nb\\t2\\r\\n' | gzip | '{}' load {from}", binary().display());
     for from in ["-", "/dev/stdin", "<(cat)"] {
         let mut command = Command::new("bash");
         let output = command.args(["-c", &load(from)]).env("SHKV_ADDR", &shell.addr).output().await.expect("bash runs");
@@ -221,7 +221,7 @@ async fn load_reads_pipes_and_gzip() {
 async fn write_succeeds_if_its_result_cannot_be_printed() {
     let shell = TestShell::new().await;
     let run = |args: &'static [&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_shkv"));
+        let mut command = Command::new(binary());
         command.args(args).env("SHKV_ADDR", &shell.addr).stdout(shkv_tests::unwritable()).stderr(Stdio::piped());
         command.spawn().expect("the binary runs").wait_with_output()
     };
@@ -259,7 +259,7 @@ async fn closed_output_pipe_is_no_error() {
     write_rows(&rows, 20_000);
     let shell = TestShell::new().await;
     shell.text(&["load", rows.to_str().expect("the path is UTF-8")]).await;
-    let mut child = Command::new(env!("CARGO_BIN_EXE_shkv"))
+    let mut child = Command::new(binary())
         .args(["range", "--addr", &shell.addr])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
+use crate::binaries::binary;
 use crate::external_tools::{ToolProcess, tool};
 use crate::redis::{Redis, execute};
 use serde_json::{Value, json};
@@ -283,7 +284,7 @@ async fn console_accepts_access_token() {
     let mut page = Browser::open().await;
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    let session = Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret").output().unwrap();
+    let session = Command::new(binary()).arg("secret").output().unwrap();
     std::fs::write(&secret, session.stdout).unwrap();
     let (_data, cluster) = start(&["--secret-file", secret.to_str().unwrap()]);
     let run = |args: &[&str]| {

@@ -7,6 +7,7 @@
     reason = "a test starts, waits and kills, and panics on errors"
 )]
 
+use crate::binaries::binary;
 use serde_json::{Value, json};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Frozen, Server, is_fully_replicated, signal, wait_for, wait_for_status, wait_until};
@@ -15,10 +16,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::task::JoinHandle;
-
-pub(crate) fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 pub(crate) fn cluster(data: &Path, flags: &[&str]) -> Cluster {
     Cluster::start(binary(), data, &[&["--shards", "1"], flags].concat())
@@ -346,7 +343,7 @@ async fn configuration_applies_on_all_balancers() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster(folder.path(), &[]);
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
-    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let other = Server::start(binary(), &args);
     let at_other = other.ready()["http"].as_str().unwrap().to_owned();
     let (mut one, mut two) = (Http::new(cluster.http()), Http::new(at_other.as_str()));
     let marks = |round: u64| format!("Marks{}", round / 2); // the schema changes every second round

@@ -2,7 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails on any error")]
 
-use crate::database::{binary, cluster, init, row, schema, shards};
+use crate::binaries::binary;
+use crate::database::{cluster, init, row, schema, shards};
 use serde_json::{Value, json};
 use shkv_proto::Map;
 use shkv_tests::http::Http;

@@ -8,6 +8,7 @@
     reason = "a test starts, waits and kills, and panics on errors"
 )]
 
+use crate::binaries::binary;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -22,10 +23,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 pub(crate) fn image() -> String {
     std::env::var("SHKV_DOCKER_IMAGE").expect("run `docker/build IMAGE`, and set SHKV_DOCKER_IMAGE to IMAGE")

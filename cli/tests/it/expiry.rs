@@ -5,24 +5,23 @@
 #[path = "../../../client/examples/recipes.rs"]
 mod recipes;
 
+use crate::binaries::binary;
 use recipes::*;
 use serde_json::{Value, json};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, TIMEOUT, wait_for, wait_until};
-use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 const SHORT_TTL: Duration = Duration::from_millis(400);
 const LONG_TTL: Duration = Duration::from_secs(600);
 
 #[tokio::test]
 async fn recipes_work_and_rows_expire_in_all_interfaces() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--shards", "3"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--shards", "3"]);
     let client = cluster.client().await;
     check_sessions_and_locks(&client).await;
     check_counters(&client).await;
@@ -173,7 +172,7 @@ async fn check_http(client: &Client, http: &mut Http) {
 
 async fn check_commands(cluster: &Cluster) {
     let addr = cluster.addr();
-    let run = |args: &[&str]| -> Output { Command::new(SHKV).args(["--addr", &addr]).args(args).output().unwrap() };
+    let run = |args: &[&str]| -> Output { Command::new(binary()).args(["--addr", &addr]).args(args).output().unwrap() };
     let text = |args: &[&str]| String::from_utf8(run(args).stdout).unwrap().trim().to_owned();
     assert_eq!([text(&["incr", "hits"]), text(&["incr", "hits", "-5"])], ["1", "-4"]);
     assert_eq!(text(&["append", "hits", "0"]), "3 bytes");

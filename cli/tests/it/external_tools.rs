@@ -78,8 +78,3 @@ impl Drop for ToolProcess {
         stop_process(&mut self.0);
     }
 }
-
-/// Returns the binary that `SHKV_TEST_BINARY` names, such as one without debug assertions, or that of this build.
-pub(crate) fn chosen_binary() -> PathBuf {
-    std::env::var_os("SHKV_TEST_BINARY").map_or_else(|| env!("CARGO_BIN_EXE_shkv").into(), PathBuf::from)
-}

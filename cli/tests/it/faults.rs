@@ -9,7 +9,7 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
-use crate::external_tools::chosen_binary;
+use crate::binaries::binary;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
@@ -94,7 +94,7 @@ impl RestartableNode {
         let line = ["node", "--name", self.name, "--listen", &self.listen, "--advertise", self.proxy.addr()];
         let more = ["--join", balancer, "--data", data, "--log-segment-bytes", "1MiB", "--table-bytes", "1MiB"];
         let small = ["--log-retain-bytes", "16MiB", "--disk-reserve-bytes", "24MiB"];
-        self.server = Some(Server::start(&chosen_binary(), &[&line[..], &more, &small].concat()));
+        self.server = Some(Server::start(binary(), &[&line[..], &more, &small].concat()));
     }
 
     fn pid(&self) -> u32 {
@@ -122,7 +122,7 @@ struct TestCluster {
 impl TestCluster {
     fn start_balancer(&mut self) {
         let line = ["balancer", "--bootstrap", "--expect", "4", "--shards", "4", "--replace-after", "5s", "--listen"];
-        self.balancer = Some(Server::start(&chosen_binary(), &[&line[..], &[&self.balancer_addr]].concat()));
+        self.balancer = Some(Server::start(binary(), &[&line[..], &[&self.balancer_addr]].concat()));
     }
 
     async fn pause(&mut self, millis: std::ops::Range<u64>) {

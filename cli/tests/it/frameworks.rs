@@ -12,6 +12,7 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
+use crate::binaries::binary;
 use crate::external_tools::{installed, report_repetition, tools_dir};
 use crate::migrate::Follower;
 use crate::migrate::valkey::Valkey;
@@ -174,7 +175,7 @@ async fn run_phase(runs: &mut [Run], phase: &str, mut step: impl FnMut(&mut Run)
 async fn round(frameworks: &[&'static Framework], tools: &Path, is_last: bool) -> Vec<&'static Framework> {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--spawn", "process", "--shards", "3", "--redis", "127.0.0.1:0"];
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &folder.path().join("shkv"), &flags);
+    let cluster = Cluster::start(binary(), &folder.path().join("shkv"), &flags);
     let client = cluster.client().await;
     wait_for_status(&client, |status| is_fully_replicated(status, 3)).await;
     let port = cluster.ready()["redis"].as_str().unwrap().rsplit_once(':').unwrap().1;

@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "starts a timer: pauses between refused puts")]
 
 use crate::backup::start;
+use crate::binaries::binary;
 use crate::space::random_bytes;
 use futures_util::StreamExt;
 use rand::SeedableRng;
@@ -16,7 +17,6 @@ use shkv_tests::disk::SmallDisk;
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, node_statuses, wait_for_within, wait_until};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ impl FullNode {
              --log-retain-bytes {log_mib}MiB --disk-reserve-bytes {RESERVE_MIB}MiB"
         );
         let flags: Vec<&str> = flags.split(' ').collect();
-        let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &data.join("data"), &flags);
+        let cluster = Cluster::start(binary(), &data.join("data"), &flags);
         load(&cluster.client().await, rows).await;
         Self { client: cluster.client().await, cluster, disk, _folder: folder }
     }
@@ -174,7 +174,7 @@ async fn snapshot_that_does_not_fit_gives_way_to_a_smaller_one() {
         folder.display(),
         cluster.addr()
     );
-    let _node = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &line.split(' ').collect::<Vec<_>>());
+    let _node = Server::start(binary(), &line.split(' ').collect::<Vec<_>>());
     let small = async || node_statuses(&client).await.into_iter().find(|node| node.name == "small");
     wait_until("the node has joined", async || small().await.is_some()).await;
     let mut http = Http::new(cluster.http());

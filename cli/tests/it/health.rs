@@ -2,20 +2,17 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use shkv_client::{Client, Error, RefusalCode, StatusDone};
 use shkv_tests::http::Http;
 use shkv_tests::{
     Frozen, Server, connect, free_addr, is_fully_replicated, spread_leaders, wait_for_status, wait_until,
 };
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// Options with which a node takes any disk for full.
 const FULL: [&str; 2] = ["--disk-reserve-bytes", "1000000GiB"];
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// The addresses and directories of a cluster of separate nodes and one balancer.
 struct Site {

@@ -2,18 +2,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use shkv_tests::http::{Http, Response};
 use shkv_tests::{Cluster, wait_for, wait_until};
 use std::collections::BTreeSet;
-use std::path::Path;
 use tempfile::TempDir;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 fn cluster(flags: &[&str]) -> (TempDir, Cluster) {
     let data = tempfile::tempdir().unwrap();

@@ -7,6 +7,7 @@
     reason = "tests start tasks, wait, and fail where they cannot go on"
 )]
 
+use crate::binaries::binary;
 use serde_json::{Value, json};
 use shkv_net::intake::SILENCE_MAX;
 use shkv_net::memory::Pool;
@@ -25,10 +26,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Barrier, Semaphore};
 use tokio::task::JoinSet;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 fn cluster(flags: &[&str]) -> (TempDir, Cluster) {
     let data = tempfile::tempdir().unwrap();

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::{run, run_json, run_refused, start};
+use crate::binaries::binary;
 use shkv_client::Error;
 use shkv_tests::Cluster;
 use std::path::Path;
@@ -93,7 +94,7 @@ async fn lock_excludes_others_and_reports_its_loss() {
     assert_eq!(output.status.code(), Some(7));
     assert!(String::from_utf8_lossy(&output.stdout).trim().parse::<u64>().unwrap() > second_token);
     assert!(client.get("lock/printer").await.unwrap().is_none());
-    let loses = format!("{} del lock/printer; exec sleep 600", env!("CARGO_BIN_EXE_shkv"));
+    let loses = format!("{} del lock/printer; exec sleep 600", binary().display());
     let output = run(&cluster, &["lock", "printer", "--ttl", "3s", "--", "sh", "-c", &loses]);
     assert_eq!(output.status.code(), Some(4), "{output:?}");
 }

@@ -3,14 +3,13 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
+use crate::binaries::binary;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
 use shkv_tests::{Cluster, wait_for_blocking, wait_until_blocking};
 use std::io::Write;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
 /// Starts `shkv lock job` with a script, in `folder`.
 fn lock(cluster: &Cluster, folder: &Path, script: &str) -> Child {
@@ -130,7 +129,7 @@ fn lock_has_the_exit_codes_and_signals_of_timeout() {
     // Tests may have been started in the background, where a shell makes them ignore SIGINT.
     let start_with = |signals: &str, script: &str| {
         let mut command = Command::new("env");
-        command.args([signals, SHKV, "lock", "job", "--addr", &cluster.addr(), "--", "sh", "-c", script]);
+        command.arg(signals).arg(binary()).args(["lock", "job", "--addr", &cluster.addr(), "--", "sh", "-c", script]);
         command.current_dir(folder).spawn().unwrap()
     };
     let mut holder = start_with("--default-signal", "echo $$ >work; exec sleep 600");
@@ -153,7 +152,7 @@ fn lock_has_the_exit_codes_and_signals_of_timeout() {
     let job = "trap 'echo $$ >interrupted' INT; echo $$ >work; while [ ! -e done ]; do sleep 0.05; done; exit 6";
     std::fs::write(folder.join("job"), job).unwrap();
     let mut command = Command::new("env");
-    command.args(["--default-signal", SHKV, "prompt", "--addr", &cluster.addr()]).current_dir(folder);
+    command.arg("--default-signal").arg(binary()).args(["prompt", "--addr", &cluster.addr()]).current_dir(folder);
     let mut prompt = command.stdin(Stdio::piped()).spawn().unwrap();
     prompt.stdin.take().unwrap().write_all(b"lock job -- sh job\n").unwrap();
     process_in(folder, "work");
@@ -173,7 +172,11 @@ fn job_reads_the_terminal_and_gets_ctrl_c_once() {
     let job = "trap 'echo $$ >interrupted; echo INT >>seen' INT; trap 'exit 3' USR1; read line; echo $line >seen\n\
                echo $HOLDER >holder; while :; do sleep 0.05; done";
     std::fs::write(folder.join("job"), job).unwrap();
-    let line = format!("HOLDER=$$ exec env --default-signal '{SHKV}' lock job --addr {} -- sh job", cluster.addr());
+    let line = format!(
+        "HOLDER=$$ exec env --default-signal '{}' lock job --addr {} -- sh job",
+        binary().display(),
+        cluster.addr()
+    );
     let mut command = Command::new("script");
     command.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh").current_dir(folder);
     let mut terminal = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();

@@ -2,17 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use shkv_client::{Client, StatusDone};
 use shkv_proto::map::NodeState;
 use shkv_tests::load::Load;
 use shkv_tests::{Server, connect, free_addr, is_fully_replicated, signal, wait_for_status};
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Command;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// Nodes that join a cluster, each with its own directory and failure domain.
 struct Nodes {

@@ -2,6 +2,7 @@
 //! so that it is linked once, and so that tests that mostly wait run next to those that compute.
 
 mod backup;
+mod binaries;
 mod buckets;
 mod causal;
 mod clients;

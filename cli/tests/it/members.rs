@@ -2,13 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use shkv_tests::{Server, connect, free_addr, is_fully_replicated, signal, wait_for_status, wait_until};
-use std::path::Path;
 use std::process::Command;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// Returns the exit code and all output of a command.
 fn run(addr: &str, args: &[&str]) -> (Option<i32>, String) {

@@ -6,7 +6,7 @@
     reason = "a test starts, waits and kills, and panics on errors"
 )]
 
-use crate::external_tools::chosen_binary;
+use crate::binaries::binary;
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, NodeHealth, NodeStatus, StatusDone};
 use shkv_proto::map::{NodeState, ShardInfo};
@@ -26,10 +26,6 @@ use std::time::{Duration, Instant};
 
 /// A short time until a node is replaced, which keeps tests fast.
 const SHORT_REPLACE_AFTER: [&str; 2] = ["--replace-after", "5s"];
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// Runs a command. Returns its standard output, or its standard error if it fails.
 fn run(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
@@ -567,7 +563,7 @@ impl Drop for Machines {
 
 /// Returns a `PATH` that starts with the directory of the tested binary.
 fn path() -> String {
-    format!("{}:{}", chosen_binary().parent().unwrap().display(), std::env::var("PATH").unwrap())
+    format!("{}:{}", binary().parent().unwrap().display(), std::env::var("PATH").unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use crate::external_tools::{ToolProcess, installed, tool};
 use crate::membership::Machines;
 use shkv_tests::http::Http;
@@ -265,7 +266,7 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
         let folder = data.path().join(host);
         let line = ["serve", "--bootstrap", "--name", host, "--join", &join, "--data", folder.to_str().unwrap()];
         let listens = ["--listen", &at(port), "--node-listen", &at(node), "--http", &at(http), "--redis", &at(redis)];
-        Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &[&line[..], &listens].concat())
+        Server::start(binary(), &[&line[..], &listens].concat())
     };
     let members: Vec<Server> = std::thread::scope(|scope| {
         let starting = hosts.map(|host| scope.spawn(move || start(host)));

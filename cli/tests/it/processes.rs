@@ -6,6 +6,7 @@
     reason = "a test starts, waits and kills, and panics on errors"
 )]
 
+use crate::binaries::binary;
 use rand::{RngExt, SeedableRng};
 use shkv_client::Client;
 use shkv_net::link::Link;
@@ -28,10 +29,6 @@ use std::time::{Duration, Instant};
 /// Flags with limits so small that a node needs a snapshot after a short downtime.
 const SMALL_LOG_FLAGS: [&str; 8] =
     ["--table-bytes", "512KiB", "--log-segment-bytes", "128KiB", "--log-retain-bytes", "256KiB", "--spawn", "process"];
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// Writers with separate keys, which write increasing numbers and record the outcomes.
 struct Writers {

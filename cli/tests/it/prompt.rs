@@ -1,6 +1,7 @@
 //! The prompt, with commands from a pipe and in a terminal.
 
 use crate::backup::start;
+use crate::binaries::binary;
 use shkv_tests::{IN_TERMINAL, captured, unwritable, wait_for_blocking};
 use std::io::Write;
 use std::process::Stdio;
@@ -46,7 +47,7 @@ async fn prompt_completes_keys_in_terminal() {
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     cluster.client().await.put("a-long-key", "found").await.unwrap();
     let mut command = std::process::Command::new(IN_TERMINAL[0]);
-    command.args(&IN_TERMINAL[1..]).arg(env!("CARGO_BIN_EXE_shkv")).env("SHKV_ADDR", cluster.addr());
+    command.args(&IN_TERMINAL[1..]).arg(binary()).env("SHKV_ADDR", cluster.addr());
     command.env("TERM", "xterm").env("XDG_STATE_HOME", data.path().join("state"));
     let screen = tempfile::NamedTempFile::new().unwrap();
     let mut child = command.stdin(Stdio::piped()).stdout(screen.reopen().unwrap()).stderr(captured()).spawn().unwrap();
@@ -75,7 +76,7 @@ async fn prompt_completes_keys_in_terminal() {
 #[test]
 fn help_ignores_environment_options() {
     for args in [&[][..], &["keyspace"]] {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_shkv"));
+        let mut command = std::process::Command::new(binary());
         let output = command.args(args).env("SHKV_ADDR", "127.0.0.1:1").stdin(Stdio::null()).output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(2) && text.contains("Options:"), "{args:?}: {text}");

@@ -1,5 +1,6 @@
 //! The Python package, whose tests are in `client/python/tests`.
 
+use crate::binaries::binary;
 use crate::external_tools::tools_dir;
 use std::process::Command;
 
@@ -7,5 +8,5 @@ use std::process::Command;
 #[ignore = "needs tools; .ci/run runs it"]
 fn python_package_keeps_promises_under_faults() {
     let mut check = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../client/python/check"));
-    assert!(check.arg(tools_dir()).arg(env!("CARGO_BIN_EXE_shkv")).status().unwrap().success());
+    assert!(check.arg(tools_dir()).arg(binary()).status().unwrap().success());
 }

@@ -1,14 +1,14 @@
 //! `shkv cluster reads` with real processes.
 
+use crate::binaries::binary;
 use serde_json::{Value, json};
 use shkv_tests::{Cluster, Frozen, node_statuses};
-use std::path::Path;
 
 #[tokio::test]
 async fn read_mode_is_in_force_when_all_nodes_confirm_it() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--spawn", "process", "--replace-after", "10m"];
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), folder.path(), &flags);
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
     let reads = |args: &[&str]| cluster.command(&["cluster", "reads"]).args(args).output().unwrap();
     let shown = |args: &[&str]| {
         let output = reads(&[args, &["--output", "json"]].concat());

@@ -3,17 +3,15 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
+use crate::binaries::binary;
 use shkv_client::{Client, ClientConfig, NodeStatus};
 use shkv_tests::{Cluster, TIMEOUT, signal, wait_for_blocking, wait_for_nodes, wait_until_blocking};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
-
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
 /// A client that sends commands, and returns replies as text.
 pub(crate) struct Redis(BufReader<TcpStream>);
@@ -120,7 +118,7 @@ pub(crate) fn is_executed(reply: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_and_native_clients_share_rows() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--shards", "3", "--redis", "127.0.0.1:0"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--shards", "3", "--redis", "127.0.0.1:0"]);
     let client = cluster.client().await;
     let mut redis = Redis::connect(&cluster);
     assert_eq!(redis.command_line("SET city Zagreb"), "OK");
@@ -567,11 +565,11 @@ fn check_limits(cluster: &Cluster, redis: &mut Redis) {
 async fn closed_cluster_requires_redis_auth() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    let created = Command::new(SHKV).arg("secret").output().unwrap();
+    let created = Command::new(binary()).arg("secret").output().unwrap();
     std::fs::write(&secret, created.stdout).unwrap();
     let secret = secret.to_str().unwrap();
     let flags = ["--nodes", "1", "--redis", "127.0.0.1:0", "--secret-file", secret];
-    let cluster = Cluster::start(Path::new(SHKV), &folder.path().join("data"), &flags);
+    let cluster = Cluster::start(binary(), &folder.path().join("data"), &flags);
     let access = |args: &[&str]| {
         let done = cluster.command(&[&["access"], args, &["--secret-file", secret]].concat()).output().unwrap();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
@@ -627,7 +625,7 @@ async fn closed_cluster_requires_redis_auth() {
 async fn redis_counters_survive_killed_leader() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--shards", "2", "--spawn", "process", "--redis", "127.0.0.1:0"];
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
     let client = cluster.client().await;
     let leads = |node: &NodeStatus| node.replicas.iter().any(|here| here.shard.0 == 1 && here.leads);
     let process =

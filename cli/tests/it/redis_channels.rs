@@ -3,14 +3,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use crate::redis::is_executed;
 use shkv_tests::{Cluster, Server, TIMEOUT, node_statuses, signal, wait_for_blocking, wait_until};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::Command;
-
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
 /// A client that returns replies as text. An array is in brackets; a push starts with `>`.
 pub(crate) struct Redis(BufReader<TcpStream>);
@@ -67,7 +65,7 @@ impl Redis {
 #[tokio::test]
 async fn swap_disconnects_subscribers_of_its_events() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);
     let (mut redis, mut subscriber) = (Redis::connect(cluster.ready()), Redis::connect(cluster.ready()));
     let subscribe = "SUBSCRIBE __keyevent@0__:set => [subscribe __keyevent@0__:set 1]";
     redis.check("CONFIG SET notify-keyspace-events E$ => OK");
@@ -90,9 +88,9 @@ async fn swap_disconnects_subscribers_of_its_events() {
 async fn late_balancer_tells_expired_from_deleted_keys() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"];
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let late = Server::start(Path::new(SHKV), &args);
+    let late = Server::start(binary(), &args);
     let (mut writer, mut subscriber) = (Redis::connect(cluster.ready()), Redis::connect(late.ready()));
     subscriber.check(
         "CONFIG SET notify-keyspace-events Egx => OK
@@ -112,9 +110,9 @@ async fn late_balancer_tells_expired_from_deleted_keys() {
 async fn messages_cross_balancers_and_survive_a_failover() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--shards", "1", "--spawn", "process", "--redis", "127.0.0.1:0"];
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let client = cluster.client().await;
     let mut publisher = Redis::connect(cluster.ready());
     let (mut remote, mut local) = (Redis::connect(other.ready()), Redis::connect(cluster.ready()));
@@ -173,10 +171,10 @@ async fn messages_cross_balancers_and_survive_a_failover() {
 async fn notifications_and_messages_follow_access_rights() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    std::fs::write(&secret, Command::new(SHKV).arg("secret").output().unwrap().stdout).unwrap();
+    std::fs::write(&secret, Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
     let secret = secret.to_str().unwrap();
     let flags = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0", "--secret-file", secret];
-    let cluster = Cluster::start(Path::new(SHKV), &folder.path().join("data"), &flags);
+    let cluster = Cluster::start(binary(), &folder.path().join("data"), &flags);
     let access = |args: &[&str]| {
         let done = cluster.command(&[&["access"], args, &["--secret-file", secret]].concat()).output().unwrap();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
@@ -209,7 +207,7 @@ async fn notifications_and_messages_follow_access_rights() {
 async fn connections_are_read_ahead_unblocked_and_killed() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"];
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
     let (mut redis, mut other) = (Redis::connect(cluster.ready()), Redis::connect(cluster.ready()));
 
     // More than the socket buffers hold in either direction.
@@ -233,7 +231,7 @@ async fn connections_are_read_ahead_unblocked_and_killed() {
 #[test]
 fn transaction_accepts_harmless_commands() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);
     let mut redis = Redis::connect(cluster.ready());
     redis.check(
         "SELECT 3 => OK

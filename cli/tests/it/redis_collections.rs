@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use super::redis::{Redis, StopOnDrop, execute};
+use crate::binaries::binary;
 use shkv_client::Client;
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, TIMEOUT, wait_for_blocking, wait_for_within, wait_until};
@@ -10,12 +11,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 /// Start of the keys of hidden rows.
 const HIDDEN: &[u8] = b"\xff\xffshkv";
 
 fn start(folder: &Path) -> Cluster {
-    Cluster::start(Path::new(SHKV), folder, &["--nodes", "1", "--shards", "4", "--redis", "127.0.0.1:0"])
+    Cluster::start(binary(), folder, &["--nodes", "1", "--shards", "4", "--redis", "127.0.0.1:0"])
 }
 
 fn job(number: usize) -> String {
@@ -37,8 +37,7 @@ async fn hidden_rows(client: &Client) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_pushes_to_a_large_list_have_no_conflicts() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster =
-        Cluster::start(Path::new(SHKV), folder.path(), &["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"]);
     fill(&mut Redis::connect(&cluster), "queue");
     let refused = async || {
         let metrics = Http::new(cluster.http()).get("/metrics").await.text();
@@ -64,7 +63,7 @@ fn busy_key_of_one_balancer_does_not_starve_another() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let mut redis = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
     assert_eq!(execute(&mut redis, "HSET counters busy 0"), "1");
     let stop = AtomicBool::new(false);
@@ -96,7 +95,7 @@ async fn large_queue_delivers_each_item_once_at_two_balancers() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let addrs = [cluster.ready(), other.ready()].map(|ready| ready["redis"].as_str().unwrap().to_owned());
     let mut redis = Redis::connect(&cluster);
     fill(&mut redis, "new");
@@ -180,7 +179,7 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
 
     // The database is created at another balancer. From the second time on, it follows a dropped one.
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let balancer = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let balancer = Server::start(binary(), &args);
     let mut distant = Redis::connect_to(balancer.ready()["redis"].as_str().unwrap());
     for (key, reply) in [("claim", "none"), ("claim", "none"), ("other", "[OK]")] {
         distant.check_replies("SELECT 11 => OK\nWATCH claim => OK");

@@ -1,17 +1,15 @@
 //! Redis commands that span databases, balancers, or keys that they do not name.
 
 use super::redis::{Redis, execute};
+use crate::binaries::binary;
 use shkv_tests::{Cluster, Server, wait_until};
-use std::path::Path;
-
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_span_databases_and_balancers() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(SHKV), folder.path(), &["--shards", "2", "--redis", "127.0.0.1:0"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--shards", "2", "--redis", "127.0.0.1:0"]);
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let (mut one, mut two) = (Redis::connect(&cluster), Redis::connect_to(other.ready()["redis"].as_str().unwrap()));
     for (line, reply) in [
         ("MSET a 2 b 1 c 3", "OK"),

@@ -6,6 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
+use crate::binaries::binary;
 use crate::external_tools::{ToolProcess, installed};
 use crate::redis::is_executed;
 use rand::rngs::SmallRng;
@@ -15,7 +16,6 @@ use shkv_tests::{Cluster, Server, TIMEOUT, free_port, wait_for_blocking};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::Command;
 
 /// Number of rounds. Each ends with an export and a load.
@@ -287,7 +287,7 @@ fn random_commands_agree_with_valkey() {
     let (data, cluster) = start(&["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"]);
     output_of(&cluster, "default", &["keyspace", "create", "db1"]);
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let other = Server::start(binary(), &args);
     let port = free_port().to_string();
     let mut valkey = Command::new(installed("valkey/bin/valkey-server"));
     valkey.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(data.path());

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::{run, run_json, run_refused, start};
+use crate::binaries::binary;
 use crate::redis::{Redis, StopOnDrop, execute};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -314,11 +315,7 @@ async fn deleting_all_rows_leaves_no_pages() {
 async fn token_for_a_prefix_gets_no_partial_collection() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    std::fs::write(
-        &secret,
-        std::process::Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret").output().unwrap().stdout,
-    )
-    .unwrap();
+    std::fs::write(&secret, std::process::Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
     let secret = ["--secret-file", secret.to_str().unwrap()];
     let (_data, cluster) = start(&[&FLAGS[..], &secret].concat());
     let token = run(&cluster, &[&["access", "create", "app", "--write", "default/c:"], &secret[..]].concat()).stdout;

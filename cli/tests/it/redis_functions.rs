@@ -2,8 +2,8 @@
 
 use super::backup::start;
 use super::redis::{Redis, execute};
+use crate::binaries::binary;
 use shkv_tests::Server;
-use std::path::Path;
 
 fn library(name: &str, step: u32) -> String {
     format!(
@@ -18,7 +18,7 @@ fn library(name: &str, step: u32) -> String {
 fn functions_are_shared_and_survive_a_restart() {
     let (_folder, mut cluster) = start(&["--nodes", "1", "--shards", "2", "--redis", "127.0.0.1:0"]);
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let balancer = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let balancer = Server::start(binary(), &args);
     let mut redis = Redis::connect(&cluster);
     let mut other = Redis::connect_to(balancer.ready()["redis"].as_str().expect("the ready line has `redis`"));
     assert_eq!(execute(&mut other, "FCALL add 1 n 1"), "ERR Function not found");

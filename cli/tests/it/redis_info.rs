@@ -3,13 +3,12 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::{run, start};
+use crate::binaries::binary;
 use crate::redis::{Redis, execute};
 use shkv_tests::{Server, wait_for_blocking};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::process::Command;
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 const FLAGS: [&str; 6] = ["--nodes", "1", "--shards", "2", "--redis", "127.0.0.1:0"];
 
 /// Returns the fields in the reply to a form of INFO.
@@ -41,7 +40,7 @@ fn info_reports_identity_statistics_and_keys() {
         assert!(fields["total_commands_processed"].parse::<u32>().unwrap() >= 2 * keys);
     }
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let mut at_other = Redis::connect_to(other.ready()["redis"].as_str().unwrap());
     let run_id = info(&mut redis, "INFO server")["run_id"].clone();
     assert_eq!(info(&mut Redis::connect(&cluster), "INFO server")["run_id"], run_id);
@@ -92,7 +91,7 @@ fn info_counts_the_keys_that_expire() {
 async fn read_only_token_cannot_affect_other_clients() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    std::fs::write(&secret, Command::new(SHKV).arg("secret").output().unwrap().stdout).unwrap();
+    std::fs::write(&secret, Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
     let secret = ["--secret-file", secret.to_str().unwrap()];
     let (_data, cluster) = start(&[&FLAGS[..], &secret].concat());
     let connect = |name, right, rows| {

@@ -2,9 +2,9 @@
 
 use super::backup::start;
 use super::redis::{Redis, StopOnDrop, execute, is_executed};
+use crate::binaries::binary;
 use shkv_tests::{Cluster, Server, wait_for_blocking};
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 fn start_one_node() -> (tempfile::TempDir, Cluster) {
@@ -69,7 +69,7 @@ fn script_that_fails_at_missing_rows_finishes() {
     assert_eq!(eval(&mut redis, fill), "nil");
     // The other balancer has no cached pages.
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let other = Server::start(binary(), &args);
     let mut redis = Redis::connect_to(other.ready()["redis"].as_str().expect("the ready line has `redis`"));
     for next in ["redis.call('GET', 'node' .. at)", "redis.call('HGET', 'hash', at)"] {
         assert_eq!(eval(&mut redis, &format!("local at = 1 for _ = 1, 1500 do at = {next} + 0 end return at")), "1501");
@@ -86,7 +86,7 @@ fn large_removal_proceeds_in_parts() {
         assert_eq!(eval(&mut redis, &fill), "nil");
     }
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let other = Server::start(binary(), &args);
     let mut redis = Redis::connect_to(other.ready()["redis"].as_str().expect("the ready line has `redis`"));
     let refused = transaction(&mut redis, &["ZREMRANGEBYRANK z 0 -101".into()]);
     assert!(refused.starts_with("ERR "), "{refused}");
@@ -131,7 +131,7 @@ fn expired_key_is_gone_for_the_next_read() {
 fn slow_script_gets_its_turn_at_a_busy_key() {
     let (_folder, cluster) = start_one_node();
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &args);
+    let other = Server::start(binary(), &args);
     let mut slow = Redis::connect_to(other.ready()["redis"].as_str().expect("the ready line has `redis`"));
     let script = "local n = redis.call('GET', 'n') for i = 1, 5e6 do end redis.call('SET', 'n', n + 1) return n + 1";
     execute(&mut slow, "SET n 0");

@@ -3,17 +3,16 @@
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test reads the clock, and panics on errors")]
 
 use crate::backup::start;
+use crate::binaries::binary;
 use crate::redis::{Redis, execute};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, TIMEOUT, wait_for_blocking};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
 /// A directory with a cluster's secret, and a file of passwords.
@@ -22,7 +21,7 @@ struct Credentials(TempDir);
 impl Credentials {
     fn new(passwords: &str) -> Self {
         let files = Self(tempfile::tempdir().unwrap());
-        std::fs::write(files.path("secret"), Command::new(SHKV).arg("secret").output().unwrap().stdout).unwrap();
+        std::fs::write(files.path("secret"), Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
         std::fs::write(files.path("passwords"), passwords).unwrap();
         files
     }
@@ -137,7 +136,7 @@ fn unusable_password_file_stops_the_start() {
         ("missing", &["--redis", "127.0.0.1:0", "--secret-file", &secret], "cannot read"),
     ] {
         let args = ["balancer", "--bootstrap", "--listen", "127.0.0.1:0", "--redis-password-file", &files.path(file)];
-        let error = Server::try_start(Path::new(SHKV), &[&args[..], &["--expect", "1"], more].concat()).err().unwrap();
+        let error = Server::try_start(binary(), &[&args[..], &["--expect", "1"], more].concat()).err().unwrap();
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
+use crate::binaries::binary;
 use crate::external_tools::{installed, tool};
 use shkv_tests::Cluster;
 use std::process::Command;
@@ -58,7 +59,7 @@ for protocol in (2, 3):
 fn redis_cli_connects_by_tls_with_a_token() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    std::fs::write(&secret, stdout_of(Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret"))).unwrap();
+    std::fs::write(&secret, stdout_of(Command::new(binary()).arg("secret"))).unwrap();
     let secret = ["--secret-file", secret.to_str().unwrap()];
     let (_data, cluster) = start(&[&["--nodes", "1", "--redis", "127.0.0.1:0"][..], &secret].concat());
     let shkv = |args: &[&str]| stdout_of(cluster.command(args).args(secret));

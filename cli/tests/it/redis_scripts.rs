@@ -1,12 +1,13 @@
 //! Lua scripts of Redis clients: the cache, transactions, isolation across shards, and limits.
 
 use super::redis::{Redis, is_executed};
+use crate::binaries::binary;
 use shkv_tests::{Cluster, wait_for_blocking};
 use std::path::Path;
 
 fn start(folder: &Path) -> Cluster {
     let flags = ["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"];
-    Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), folder, &flags)
+    Cluster::start(binary(), folder, &flags)
 }
 
 /// Sends commands until the last one has a known outcome, and returns its reply. The commands must be idempotent.

@@ -1,16 +1,15 @@
 //! SWAPDB: at a balancer that has missed it, for clients that wait or watch, and for other protocols.
 
 use super::redis::{Redis, execute};
+use crate::binaries::binary;
 use shkv_tests::{Cluster, Server, TIMEOUT, signal, wait_until_blocking};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
-
 pub(super) fn start(folder: &Path) -> Cluster {
-    Cluster::start(Path::new(SHKV), folder, &["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
+    Cluster::start(binary(), folder, &["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
 }
 
 /// Swaps databases 0 and 1, after which the key `name` of the connection's database must have this value.
@@ -28,7 +27,7 @@ fn balancer_that_missed_a_swap_uses_the_new_database() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let mut redis = Redis::connect(&cluster);
     for line in ["SELECT 1", "SET name green", "SELECT 0", "MSET name blue count 100 only-blue 1"] {
         assert_eq!(execute(&mut redis, line), "OK");
@@ -99,10 +98,10 @@ async fn swap_reaches_waiting_clients_and_survives_a_restart() {
 fn rights_stay_with_the_name_of_a_swapped_database() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    std::fs::write(&secret, Command::new(SHKV).arg("secret").output().unwrap().stdout).unwrap();
+    std::fs::write(&secret, Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
     let secret = ["--secret-file", secret.to_str().unwrap()];
     let flags = [&["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"][..], &secret].concat();
-    let cluster = Cluster::start(Path::new(SHKV), &folder.path().join("data"), &flags);
+    let cluster = Cluster::start(binary(), &folder.path().join("data"), &flags);
     let connect = |args: &[&str]| {
         let created = cluster.command(&[&["access", "create"], args, &secret].concat()).output().unwrap();
         let (token, mut redis) = (String::from_utf8(created.stdout).unwrap(), Redis::connect(&cluster));

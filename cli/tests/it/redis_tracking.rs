@@ -2,14 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use crate::redis_channels::Redis;
 use shkv_tests::{Cluster, Server, signal};
 use std::io::Write;
-use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 /// The invalidation of all keys in RESP3 and in RESP2.
 const ALL: [&str; 2] = [">[invalidate ]", "[message __redis__:invalidate -1]"];
 
@@ -24,9 +23,9 @@ impl Balancers {
     fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"];
-        let cluster = Cluster::start(Path::new(SHKV), folder.path(), &flags);
+        let cluster = Cluster::start(binary(), folder.path(), &flags);
         let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-        let second = Server::start(Path::new(SHKV), &args);
+        let second = Server::start(binary(), &args);
         Redis::connect(second.ready()).check("EXISTS ready => 0");
         Self { second, cluster, _folder: folder }
     }
@@ -272,10 +271,10 @@ fn invalidation_follows_the_reply_that_it_invalidates() {
 fn token_learns_only_its_own_keys() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
-    std::fs::write(&secret, Command::new(SHKV).arg("secret").output().unwrap().stdout).unwrap();
+    std::fs::write(&secret, Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
     let secret = secret.to_str().unwrap();
     let flags = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0", "--secret-file", secret];
-    let cluster = Cluster::start(Path::new(SHKV), &folder.path().join("data"), &flags);
+    let cluster = Cluster::start(binary(), &folder.path().join("data"), &flags);
     let access = |args: &[&str]| {
         let done = cluster.command(&[&["access"], args, &["--secret-file", secret]].concat()).output().unwrap();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));

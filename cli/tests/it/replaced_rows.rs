@@ -5,14 +5,13 @@
 
 use super::redis::{Redis, execute};
 use super::redis_swap::{start, swap};
+use crate::binaries::binary;
 use serde_json::json;
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, Server, TIMEOUT, signal};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::Path;
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 const LIST: &str = "/v1/kv/db1";
 const ROW: &str = "/v1/kv/db1/name";
 
@@ -162,7 +161,7 @@ async fn http_at_a_balancer_that_missed_a_swap_uses_new_rows() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(folder.path());
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
-    let other = Server::start(Path::new(SHKV), &args);
+    let other = Server::start(binary(), &args);
     let mut redis = Redis::connect(&cluster);
     load(&mut redis, 0, "blue");
     load(&mut redis, 1, "green");

@@ -2,12 +2,12 @@
 
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test starts tasks, waits, and panics on errors")]
 
+use crate::binaries::binary;
 use serde_json::{Value, json};
 use shkv_client::{Client, Error, WatchEvent};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, TIMEOUT, wait_for, wait_for_within, wait_until};
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -18,7 +18,7 @@ const WRITTEN_KEYS: u32 = 97;
 
 fn start(flags: &[&str]) -> (tempfile::TempDir, Cluster) {
     let data = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), data.path(), flags);
+    let cluster = Cluster::start(binary(), data.path(), flags);
     (data, cluster)
 }
 

@@ -1,6 +1,7 @@
 //! Tokens stay listed or revoked in a cluster that is rebuilt with the same secret.
 
 use crate::backup::{run, run_json, run_refused, start};
+use crate::binaries::binary;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
@@ -9,7 +10,7 @@ async fn restore_and_recover_keep_revocations() {
     let files = tempfile::tempdir().unwrap();
     let [secret, token, backup, recovered] =
         ["secret", "token", "backup", "recovered"].map(|name| files.path().join(name).display().to_string());
-    let shkv = |args: &[&str]| Command::new(env!("CARGO_BIN_EXE_shkv")).args(args).output().unwrap();
+    let shkv = |args: &[&str]| Command::new(binary()).args(args).output().unwrap();
     std::fs::write(&secret, shkv(&["secret"]).stdout).unwrap();
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
     let admin = ["--secret-file", &secret];

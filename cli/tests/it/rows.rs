@@ -2,12 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use serde_json::{Value, json};
 use shkv_client::table::{Dtype, RangeShard, Row, Schema, Shards, Table, Value as Column};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_tests::Cluster;
 use shkv_tests::http::Http;
-use std::path::Path;
 
 fn schema() -> Schema {
     let columns = ["Stud_id", "Stud_name", "Stud_marks"].map(String::from).to_vec();
@@ -35,7 +35,7 @@ async fn ids(table: &Table, low: u64, high: u64) -> Vec<u64> {
 #[tokio::test]
 async fn rows_are_inserted_updated_deleted_and_ranged() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), folder.path(), &["--shards", "1"]);
+    let cluster = Cluster::start(binary(), folder.path(), &["--shards", "1"]);
     let client = cluster.client().await;
     check_table_api(&client).await;
     check_http_and_native_access(&client, &mut Http::new(cluster.http())).await;

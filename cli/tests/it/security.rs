@@ -7,6 +7,7 @@
     reason = "a test starts and kills processes, sleeps, and panics on errors"
 )]
 
+use crate::binaries::binary;
 use crate::external_tools::{ToolProcess, tool};
 use base64::Engine;
 use serde_json::Value;
@@ -24,10 +25,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// Runs a command without credentials in its environment.
 fn shkv(args: &[&str]) -> Output {

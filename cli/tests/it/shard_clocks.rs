@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::{run, run_json, run_refused, start};
+use crate::binaries::binary;
 use crate::external_tools::tool;
 use crate::redis::Redis;
 use shkv_tests::{Cluster, Server, connect, signal, wait_until};
@@ -14,20 +15,19 @@ const FLAGS: [&str; 6] = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1
 
 /// Starts a cluster whose default keyspace is empty, and a day ahead.
 async fn start_with_lead(data: &Path) -> Cluster {
-    let binary = Path::new(env!("CARGO_BIN_EXE_shkv"));
     // As a parent, faketime would not pass signals on.
     let library = Command::new(tool("faketime")).args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output().unwrap();
     let library = String::from_utf8(library.stdout).unwrap();
     let environment = [("LD_PRELOAD", library.trim()), ("FAKETIME", "+1d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
     let args = ["up", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", data.to_str().unwrap()];
-    let mut server = Server::try_start_with(binary, &[&args[..], &FLAGS].concat(), &environment).unwrap();
+    let mut server = Server::try_start_with(binary(), &[&args[..], &FLAGS].concat(), &environment).unwrap();
     let client = connect(&[server.addr()]).await;
     client.put("row", "").ttl(Duration::from_hours(1)).await.unwrap();
     client.delete("row").await.unwrap();
     signal(server.pid(), "TERM");
     server.wait();
 
-    let cluster = Cluster::start(binary, data, &FLAGS);
+    let cluster = Cluster::start(binary(), data, &FLAGS);
     let client = cluster.client().await;
     let warns = async || client.warnings().await.is_ok_and(|all| all.iter().any(|it| it.kind == "shard_clock"));
     wait_until("the status warns of the lead", warns).await;

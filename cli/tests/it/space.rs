@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::run_json;
+use crate::binaries::binary_with_hooks;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use shkv_client::{Client, NodeStatus, ReplicaStatus};
@@ -25,7 +26,7 @@ pub(crate) fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
 
 fn start(flags: &[&str]) -> (tempfile::TempDir, Cluster) {
     let data = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start_with_short_idle_times(Path::new(env!("CARGO_BIN_EXE_shkv")), data.path(), flags);
+    let cluster = Cluster::start_with_short_idle_times(binary_with_hooks(), data.path(), flags);
     (data, cluster)
 }
 

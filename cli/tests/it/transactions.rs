@@ -5,6 +5,7 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
 
+use crate::binaries::{binary, binary_with_hooks};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
@@ -32,10 +33,6 @@ const BALANCE: i64 = 1_000;
 const CLIENTS: u64 = 16;
 /// Number of events that are also checked for linearizability. The search time grows exponentially.
 const ORDERED_EVENTS: usize = 150;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 /// Three nodes and two balancers, each in its own process.
 struct TestCluster {
@@ -68,7 +65,8 @@ impl TestCluster {
         let join = ["--join", &self.balancer_addrs[0]];
         let environment: Vec<(&str, &str)> =
             crash_at.map(|step| ("SHKV_TEST_CRASH_AT", step.name())).into_iter().collect();
-        let server = Server::try_start_with(binary(), &[&line[..], &join].concat(), &environment).unwrap();
+        let program = if crash_at.is_some() { binary_with_hooks() } else { binary() };
+        let server = Server::try_start_with(program, &[&line[..], &join].concat(), &environment).unwrap();
         self.nodes[at] = Some(server);
     }
 

@@ -3,9 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::{run, run_json, start};
+use crate::binaries::binary;
 use crate::redis::{Redis, execute};
 use shkv_tests::{Cluster, IN_TERMINAL};
-use std::path::Path;
 use std::process::Command;
 
 fn text_of(cluster: &Cluster, args: &[&str]) -> String {
@@ -14,7 +14,7 @@ fn text_of(cluster: &Cluster, args: &[&str]) -> String {
 
 /// Runs a line in a shell that finds `shkv`, and returns what it prints.
 fn shell(program: &[&str], line: &str) -> String {
-    let folder = Path::new(env!("CARGO_BIN_EXE_shkv")).parent().unwrap();
+    let folder = binary().parent().unwrap();
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
     let (input, _kept_open) = std::io::pipe().unwrap(); // a terminal of macOS would echo the end of the input
     let output =

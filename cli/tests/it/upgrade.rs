@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use bytes::BytesMut;
 use serde_json::Value;
 use shkv_net::session::{connect, failure_of};
@@ -10,13 +11,8 @@ use shkv_proto::hashing::frame_checksum;
 use shkv_proto::message::{Failure, Hello, RefusalCode, Role};
 use shkv_tests::Cluster;
 use std::io::Write;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use tokio::io::AsyncWriteExt;
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_shkv"))
-}
 
 fn output(cluster: &Cluster, args: &[&str]) -> String {
     let output = cluster.command(args).output().unwrap();

@@ -2,13 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use crate::binaries::binary;
 use serde_json::Value;
 use shkv_client::{Error, RefusalCode, RowChange, WatchEvent, WatchEvents};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, TIMEOUT, captured};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 fn start(flags: &[&str]) -> (tempfile::TempDir, Cluster) {
     let data = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), data.path(), flags);
+    let cluster = Cluster::start(binary(), data.path(), flags);
     (data, cluster) // dropped in reverse order: the cluster ends before its data is deleted
 }
 

@@ -5,19 +5,18 @@
 mod lost_member;
 pub(crate) mod slots;
 
+use crate::binaries::binary;
 use crate::redis::{Redis, execute};
 use serde_json::{Value, json};
 use shkv_tests::{Frozen, Server, TIMEOUT, free_addr, signal, wait_for_blocking};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::{Command, Output};
 
-const SHKV: &str = env!("CARGO_BIN_EXE_shkv");
 const QUERY: &str = "SENTINEL get-master-addr-by-name mymaster";
 
 fn shkv(addr: &str, line: &str) -> Output {
-    Command::new(SHKV).env("SHKV_ADDR", addr).args(line.split(' ')).output().unwrap()
+    Command::new(binary()).env("SHKV_ADDR", addr).args(line.split(' ')).output().unwrap()
 }
 
 /// Sends a command and `QUIT` over a new connection. Returns the words of the replies, or nothing if the listener
@@ -78,7 +77,7 @@ impl Members {
         );
         let data = self.folder.path().join(at.to_string());
         Server::start(
-            Path::new(SHKV),
+            binary(),
             &line.split(' ').chain(data.to_str()).chain(self.flags.iter().copied()).collect::<Vec<_>>(),
         )
     }

@@ -1,6 +1,7 @@
 //! etcd clients of a closed cluster: tokens and certificates select the keyspace, and limit what a client may do.
 
 use super::*;
+use crate::binaries::binary;
 use std::path::PathBuf;
 
 const DENIED: &str = "etcdserver: permission denied";
@@ -17,7 +18,7 @@ impl ClosedCluster {
     pub(super) fn start(flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let secret = folder.path().join("secret").display().to_string();
-        std::fs::write(&secret, stdout_of(Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret"))).unwrap();
+        std::fs::write(&secret, stdout_of(Command::new(binary()).arg("secret"))).unwrap();
         let (_data, cluster, etcd) = start(&[&["--secret-file", &secret], flags].concat());
         let closed = Self { cluster, etcd, folder, _data };
         closed.save("cluster.pem", &["access", "certificate"]);

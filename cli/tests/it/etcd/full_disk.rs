@@ -1,11 +1,11 @@
 //! An etcd keyspace whose deleted values, which its events keep, do not fit on the disk.
 
 use super::{Gateway, all_keys, encode, items, number, put_op, revision};
+use crate::binaries::binary;
 use crate::space::random_bytes;
 use serde_json::{Value, json};
 use shkv_tests::disk::SmallDisk;
 use shkv_tests::{Cluster, wait_for_within};
-use std::path::Path;
 use std::time::Duration;
 
 /// On disk, such a value takes twice its size.
@@ -29,7 +29,7 @@ impl FullCluster {
         let disk = SmallDisk::mount(&data);
         let flags = format!("{flags} --shards 1 --etcd 127.0.0.1:0 --log-segment-bytes 1MiB --log-retain-bytes 1MiB");
         let flags: Vec<&str> = flags.split(' ').collect();
-        let mut cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_shkv")), &data.join("data"), &flags);
+        let mut cluster = Cluster::start(binary(), &data.join("data"), &flags);
         let etcd = Gateway::of(&cluster, 0);
         etcd.put("kept", "value");
         for (prefix, first) in prefixes.iter().zip((0..).step_by(keys as usize)) {

@@ -2,6 +2,7 @@
 
 use super::valkey::Valkey;
 use super::*;
+use crate::binaries::binary;
 use crate::etcd::import_sources::write_self_signed;
 use shkv_tests::free_port;
 
@@ -11,7 +12,7 @@ fn closed_cluster_reads_through_tls_and_sentinel() {
     let files = tempfile::tempdir().unwrap();
     let path = |name: &str| files.path().join(name).display().to_string();
     write_self_signed(files.path(), "own");
-    let secret = std::process::Command::new(env!("CARGO_BIN_EXE_shkv")).arg("secret").output().unwrap().stdout;
+    let secret = std::process::Command::new(binary()).arg("secret").output().unwrap().stdout;
     std::fs::write(path("secret"), secret).unwrap();
     let (_data, cluster) =
         crate::backup::start(&["--nodes", "1", "--redis", "127.0.0.1:0", "--secret-file", &path("secret")]);

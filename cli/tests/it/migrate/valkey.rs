@@ -1,6 +1,7 @@
 //! Moves from a running Valkey and back.
 
 use super::*;
+use crate::binaries::binary;
 use crate::external_tools::{ToolProcess, installed};
 use crate::pages::blocks;
 use shkv_tests::{Server, free_port};
@@ -105,7 +106,7 @@ fn documented_way_in_and_out_keeps_the_digest() {
 fn follower_survives_swaps_flushes_and_kills() {
     let (_data, cluster) = start();
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let balancer = Server::start(env!("CARGO_BIN_EXE_shkv").as_ref(), &args);
+    let balancer = Server::start(binary(), &args);
     let mut old = Valkey::start("");
     fill(&mut old.redis);
     let line = format!("migrate from {} --follow --replace --addr {},{}", old.url, balancer.addr(), cluster.addr());
