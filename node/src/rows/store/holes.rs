@@ -1,7 +1,7 @@
 //! Returns the free pages of redb's file to the file system by punching holes. That needs no space, so deleted rows free
 //! even a full disk, for the log and for rows of any size. Pure, except for the file.
 
-use super::free_pages;
+use super::free_pages::{self, FreePages};
 use super::page_checksums::PAGE_BYTES;
 use crate::disk::DiskFile;
 use crate::disk::redb_space::RedbSpace;
@@ -24,7 +24,9 @@ pub(super) struct Holes {
     is_at_commit: bool,
     /// Whether all free pages of that commit were handled.
     is_exhausted: bool,
-    has_warned: bool,
+    has_warned_of_file_system: bool,
+    /// Whether the last attempt to read the free pages has failed, which was logged.
+    is_unreadable: bool,
 }
 
 impl Holes {
@@ -58,7 +60,7 @@ impl Holes {
         if planted(Bug::FreePagesKept) {
             return;
         }
-        let (Some(pages), Ok(file_bytes)) = (free_pages::read(file), file.bytes()) else { return };
+        let (Some(pages), Ok(file_bytes)) = (self.read_free_pages(file), file.bytes()) else { return };
         let end = file_bytes / PAGE_BYTES as u64;
         self.bits.resize(end.div_ceil(64) as usize, 0);
         let mut holes = 0;
@@ -72,7 +74,7 @@ impl Holes {
             }
             let length = (range.end - range.start) * PAGE_BYTES as u64;
             if let Err(error) = file.punch_hole(range.start * PAGE_BYTES as u64, length) {
-                if !std::mem::replace(&mut self.has_warned, true) {
+                if !std::mem::replace(&mut self.has_warned_of_file_system, true) {
                     tracing::warn!(
                         "the file system does not take back unused pages, so only new rows can use them: {error}"
                     );
@@ -85,6 +87,19 @@ impl Holes {
             punched_bytes += length;
         }
         space.record_kept(0);
+    }
+
+    /// Returns the free pages of the last commit. Logs the first of consecutive failures.
+    fn read_free_pages(&mut self, file: &dyn DiskFile) -> Option<FreePages> {
+        let pages = free_pages::read(file);
+        if pages.is_none() && !self.is_unreadable {
+            tracing::warn!(
+                "cannot read redb's allocator, so unused pages are not returned to the file system; if \
+                 deletes free no space, enlarge the disk"
+            );
+        }
+        self.is_unreadable = pages.is_none();
+        pages
     }
 
     /// Returns the part of a range from its first to its last page that is not a hole.

@@ -127,6 +127,23 @@ fn file_system_without_holes_reports_its_free_pages() {
     assert!((45..60).contains(&percent), "{percent} %");
 }
 
+#[test]
+fn unreadable_allocator_is_logged_once() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+    let _guard = tracing::subscriber::set_default(subscriber);
+    let store = Store::open_in(Arc::new(Written::default()), 1 << 20).unwrap().0;
+    for (saves_allocator, warnings) in [(true, 0), (false, 1), (false, 1), (true, 1), (false, 2)] {
+        let mut txn = store.begin_write().unwrap();
+        txn.redb.set_two_phase_commit(true); // writes the header last, as all our commits do
+        txn.redb.set_quick_repair(saves_allocator);
+        txn.redb.commit().unwrap();
+        store.return_pages(u64::MAX);
+        let text = fs::read_to_string(log.path()).unwrap();
+        assert_eq!(text.matches("cannot read redb's allocator").count(), warnings, "{text}");
+    }
+}
+
 /// Returns a memtable with rows that do not compress. Their keys start with these numbers.
 fn random_rows(numbers: impl Iterator<Item = u32>, key_bytes: usize, value_bytes: usize, expires: bool) -> ShardFlush {
     let mut table = Memtable::default();
