@@ -18,7 +18,7 @@ use shkv_tests::sim::scenarios::{
     drain_after_node_loss, last_writes_reach_followers, leader_loss_during_snapshot, power_loss_during_snapshot,
     voter_restart_during_lease,
 };
-use shkv_tests::sim::seeds::{Summary, repeat_command, run_each, save_seed};
+use shkv_tests::sim::seeds::{Summary, WORKLOADS_FROM, repeat_command, run_each, save_seed};
 use shkv_tests::sim::stale_map::causal_read_with_stale_map;
 use shkv_tests::sim::upgrade::rolling_upgrade;
 use shkv_tests::sim::wellness::reports_of_health_hold;
@@ -58,6 +58,12 @@ struct Args {
     /// Runs only this directed scenario
     #[arg(long, value_parser = parse_scenario, conflicts_with_all = ["scenarios", "failover", "health", "trace"])]
     directed: Option<directed::Scenario>,
+    /// Runs the directed scenario that each seed selects
+    #[arg(long, requires = "fresh", conflicts_with_all = ["failover", "health", "directed"])]
+    any_directed: bool,
+    /// Draws the seeds at random; without a scenario, from the range of each workload in turn
+    #[arg(long, conflicts_with_all = ["seed", "from", "hit_rates"])]
+    fresh: bool,
     /// Measures how many seeds find each planted bug, or the one given by --plant
     #[arg(long, conflicts_with_all = ["seed", "from", "secs", "failover", "health", "directed"])]
     hit_rates: bool,
@@ -82,10 +88,28 @@ struct Args {
 }
 
 impl Args {
+    /// Returns the seed at a position of the run.
+    fn seed_at(&self, position: u64) -> u64 {
+        if !self.fresh {
+            return self.from.wrapping_add(position);
+        }
+        let drawn = u64::from(rand::random::<u32>());
+        match self.scenario_flag(drawn) {
+            Some(_) => drawn,
+            None => WORKLOADS_FROM[position as usize % WORKLOADS_FROM.len()] + drawn,
+        }
+    }
+
+    fn directed(&self, seed: u64) -> Option<directed::Scenario> {
+        // Scenarios select their kind of fault by a remainder of the seed, which must stay independent of this choice.
+        let selected = directed::ALL[(seed >> 16) as usize % directed::ALL.len()];
+        self.directed.or(self.any_directed.then_some(selected))
+    }
+
     /// Returns the flag that selects a single scenario instead of random faults.
-    fn scenario_flag(&self) -> Option<String> {
+    fn scenario_flag(&self, seed: u64) -> Option<String> {
         let flag = self.failover.then_some(" --failover").or(self.health.then_some(" --health"));
-        flag.map(String::from).or(self.directed.map(|scenario| format!(" --directed {}", scenario.name)))
+        flag.map(String::from).or(self.directed(seed).map(|scenario| format!(" --directed {}", scenario.name)))
     }
 
     fn run(&self, seed: u64, lines: bool) -> SeedReport {
@@ -93,7 +117,7 @@ impl Args {
             leader_failure_under_writes(seed, self.plant)
         } else if self.health {
             reports_of_health_hold(seed, self.plant)
-        } else if let Some(scenario) = self.directed {
+        } else if let Some(scenario) = self.directed(seed) {
             (scenario.run)(seed, self.plant)
         } else {
             run(Setup { seed, bug: self.plant, lines })
@@ -213,7 +237,7 @@ fn summary(report: &SeedReport) -> String {
 fn run_seeds(args: &Args) -> ExitCode {
     let began = Instant::now();
     let within = args.secs.map(Duration::from_secs);
-    let seeds = args.from..args.count.map_or(u64::MAX, |count| args.from.saturating_add(count));
+    let seeds = (0..args.count.unwrap_or(u64::MAX)).map(|position| args.seed_at(position));
     let print_progress = |summary: &Summary| {
         let secs = began.elapsed().as_secs_f64();
         let hours = summary.simulated_ms as f64 / 3_600_000.0;
@@ -236,11 +260,11 @@ fn run_seeds(args: &Args) -> ExitCode {
     let on_report = |report: &SeedReport| {
         for violation in &report.violations {
             let command = repeat_command(report.seed, args.plant);
-            let flag = args.scenario_flag().unwrap_or_default();
+            let flag = args.scenario_flag(report.seed).unwrap_or_default();
             println!("seed {} violates a guarantee: {violation}\n  {command}{flag}", report.seed);
         }
         if args.plant.is_none()
-            && args.scenario_flag().is_none()
+            && args.scenario_flag(report.seed).is_none()
             && !report.violations.is_empty()
             && let Err(error) = save_seed(report)
         {

@@ -1,7 +1,13 @@
 //! Runs many seeds on several threads, sums up their results, and saves the seeds that fail.
 
+use super::backup_workload::BACKUPS_FROM;
+use super::cluster::RAFT_ONLY_FROM;
+use super::combined::COMBINED_FROM;
 use super::faults::FaultCounts;
+use super::redis_workload::REDIS_FROM;
+use super::reshard_workload::RESHARDS_FROM;
 use super::run::{SeedReport, Setup, run};
+use super::swap_workload::SWAPS_FROM;
 use parking_lot::Mutex;
 use shkv_node::inspect::{Bug, ThreadTimer};
 use std::collections::BTreeMap;
@@ -13,6 +19,10 @@ use std::time::Duration;
 /// Timeout of a seed, without the time in which its thread waits for a processor. Most seeds take two seconds, so a seed
 /// that takes this long is in an endless loop or a deadlock.
 const SEED_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The first seed of each workload of clusters with random faults. Each has at least 2^32 seeds.
+pub const WORKLOADS_FROM: [u64; 7] =
+    [0, RESHARDS_FROM, REDIS_FROM, SWAPS_FROM, COMBINED_FROM, BACKUPS_FROM, RAFT_ONLY_FROM];
 
 /// The summed results of many seeds.
 #[derive(Default, Debug)]
