@@ -2,6 +2,9 @@
 //!
 //! Each rule is a function that returns the errors of a file, and is also tested with an example that violates it.
 
+#[cfg(target_os = "linux")] // other systems refuse `.ci/run`
+#[path = "house/ci_runner.rs"]
+mod ci_runner;
 #[path = "house/folders.rs"]
 mod folders;
 #[path = "house/honest_tests.rs"]

@@ -1,7 +1,7 @@
-//! The rules that make a green run mean something: a test runs or is reported as ignored, and every promise has a test
-//! that runs by default.
+//! The rules that make a green run mean something: a test runs by default or in a step of `.ci/run`, and every promise
+//! has a test that runs by default.
 
-use super::{Source, assert_distinguishes, check, code, rust, sources};
+use super::{Source, assert_distinguishes, check, code, repository_root, rust, sources};
 
 /// The starts of the reasons for which a test may be ignored.
 const IGNORE_REASONS: [&str; 5] = ["needs tools", "needs Docker", "needs root", "takes long", "measures a time"];
@@ -38,22 +38,55 @@ fn tests_of(source: &Source) -> Vec<Test<'_>> {
     tests
 }
 
-fn unknown_ignore_reasons(source: &Source) -> Vec<String> {
-    let is_wrong = |line: &str| {
-        let reason = line.trim_start().strip_prefix("#[ignore").map(|rest| rest.trim_start_matches([' ', '=', '"']));
-        reason.is_some_and(|reason| !IGNORE_REASONS.iter().any(|start| reason.starts_with(start)))
+/// Returns whether a step of `.ci/run` exists, and runs the ignored tests that name it.
+fn runs_own_tests(step: &str) -> bool {
+    let script = std::fs::read_to_string(repository_root().join(".ci/steps").join(step)).unwrap_or_default();
+    script.lines().any(|line| line.starts_with("run_own_tests"))
+}
+
+/// Finds ignored tests that no step runs, or that have no accepted reason.
+fn forgotten_tests(source: &Source) -> Vec<String> {
+    let error = |line: &str| {
+        let rest = line.trim_start().strip_prefix("#[ignore")?;
+        let Some((step, reason)) = rest.strip_prefix(" = \"step ").and_then(|text| text.split_once(": ")) else {
+            return Some("expected `ignore = \"step NAME: REASON\"`".to_owned());
+        };
+        if !source.path.contains("/tests/it/") {
+            return Some("steps find only the ignored tests in a folder tests/it".to_owned());
+        }
+        if !runs_own_tests(step) {
+            return Some(format!(".ci/steps/{step} must exist, and call run_own_tests"));
+        }
+        let is_known = IGNORE_REASONS.iter().any(|start| reason.starts_with(start));
+        (!is_known).then(|| format!("the reason must start with one of {IGNORE_REASONS:?}"))
     };
-    let wrong = code(source).filter(|(_, line)| is_wrong(line));
-    wrong.map(|(at, _)| format!("{}:{at}: the reason must start with one of {IGNORE_REASONS:?}", source.path)).collect()
+    code(source).filter_map(|(at, line)| Some(format!("{}:{at}: {}", source.path, error(line)?))).collect()
 }
 
 #[test]
-fn ignored_tests_have_a_known_reason() {
-    let good = rust("a.rs", "#[ignore = \"needs root, for a mount\"]\n");
-    for bad in ["#[ignore]\n", "    #[ignore = \"fails sometimes\"]\n"] {
-        assert_distinguishes(unknown_ignore_reasons, &rust("a.rs", bad), &good);
+fn ignored_tests_have_a_step_and_a_known_reason() {
+    let ignored = |text: &str| rust("a/tests/it/b.rs", &format!("    #[ignore = \"{text}\"]\n"));
+    let good = ignored("step disks: needs root, for a mount");
+    for bad in ["needs root", "step disks: fails sometimes", "step none: needs root", "step format: needs root"] {
+        assert_distinguishes(forgotten_tests, &ignored(bad), &good);
     }
-    check(unknown_ignore_reasons);
+    assert_distinguishes(forgotten_tests, &rust(&good.path, "#[ignore]\n"), &good);
+    assert_distinguishes(forgotten_tests, &rust("a/src/b.rs", &good.text), &good);
+    check(forgotten_tests);
+}
+
+/// Finds tests that would run the development build although another binary was chosen.
+fn fixed_binaries(source: &Source) -> Vec<String> {
+    let may_name_it = source.path == "cli/tests/it/binaries.rs";
+    let found = code(source).filter(|(_, line)| !may_name_it && line.contains("CARGO_BIN_EXE_shkv\""));
+    found.map(|(at, _)| format!("{}:{at}: use `binaries::binary`", source.path)).collect()
+}
+
+#[test]
+fn one_file_names_the_binary_under_test() {
+    let text = "env!(\"CARGO_BIN_EXE_shkv\")";
+    assert_distinguishes(fixed_binaries, &rust("cli/tests/it/a.rs", text), &rust("cli/tests/it/binaries.rs", text));
+    check(fixed_binaries);
 }
 
 /// Finds messages about skipping in test code, and returns from the first two levels of a test function. Deeper ones

@@ -203,7 +203,7 @@ async fn keep_bounds_the_size_of_a_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step processes: takes long"]
 async fn backup_continues_without_dropped_keyspace() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let client = cluster.client().await;

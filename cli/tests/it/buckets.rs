@@ -61,7 +61,7 @@ impl BucketServer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step programs: needs tools"]
 async fn bucket_stores_backups() {
     const BUCKET_URL: &str = "s3://copies/daily/shkv";
     let store = BucketServer::start().await;
@@ -106,7 +106,7 @@ async fn bucket_stores_backups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step programs: needs tools"]
 async fn outage_of_bucket_delays_backups_and_restores() {
     /// Longer than the timeouts of a renewal of the backup's lease.
     const OUTAGE: Duration = Duration::from_secs(12);

@@ -162,7 +162,7 @@ fn run_unit(unit: &str, count: usize) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn redis_test_suite_passes() {
     let remaining = Mutex::new(UNITS.into_iter());
     let next = || remaining.lock().next();
@@ -202,19 +202,19 @@ fn check_redis_py(release: &str, count: usize) {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn tests_of_redis_py_5_pass() {
     check_redis_py(REDIS_PY_5, 464);
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn tests_of_redis_py_8_pass() {
     check_redis_py(REDIS_PY_8, 552);
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn cluster_tests_of_redis_py_pass() {
     let at = installed(&format!("clients/{REDIS_PY_5}"));
     let members = Members::with_slots(slots::FLAGS);
@@ -227,7 +227,7 @@ fn cluster_tests_of_redis_py_pass() {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn cache_tests_of_redis_py_pass() {
     let at = installed("clients/redis-8.2.1");
     let (data, cluster) = cluster();
@@ -240,7 +240,7 @@ fn cache_tests_of_redis_py_pass() {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn tests_of_cachelib_pass() {
     let (data, cluster) = cluster();
     // The tests contain a fixed port, and start their own server unless `CI` is set.
@@ -257,7 +257,7 @@ fn tests_of_cachelib_pass() {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn cache_tests_of_django_pass() {
     let (data, cluster) = cluster();
     let cache = "django.core.cache.backends.redis.RedisCache";

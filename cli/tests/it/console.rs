@@ -109,7 +109,7 @@ impl Drop for Browser {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_shows_cluster_and_edits_rows() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--shards", "2"]);
@@ -228,7 +228,7 @@ async fn console_shows_cluster_and_edits_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_changes_only_the_opened_row() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
@@ -265,7 +265,7 @@ async fn console_changes_only_the_opened_row() {
 
 /// The page loads quickly because it is small and needs no other file. The time itself depends on the browser's machine.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_loads_in_one_small_response() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--shards", "2"]);
@@ -279,7 +279,7 @@ async fn console_loads_in_one_small_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_accepts_access_token() {
     let mut page = Browser::open().await;
     let folder = tempfile::tempdir().unwrap();
@@ -319,7 +319,7 @@ async fn console_accepts_access_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_shows_only_the_start_of_a_long_value() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--nodes", "1"]);
@@ -348,7 +348,7 @@ async fn console_shows_only_the_start_of_a_long_value() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_shows_a_failover_and_a_server_that_hangs() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--spawn", "process", "--shards", "1"]);
@@ -385,7 +385,7 @@ async fn console_shows_a_failover_and_a_server_that_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_shows_folders_and_items_of_collections() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--nodes", "1", "--redis", "127.0.0.1:0"]);
@@ -421,7 +421,7 @@ async fn console_shows_folders_and_items_of_collections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_creates_a_keyspace_and_shows_its_past() {
     let mut page = Browser::open().await;
     let (_data, cluster) = start(&["--shards", "1"]);
@@ -457,7 +457,7 @@ async fn console_creates_a_keyspace_and_shows_its_past() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step browser: needs tools"]
 async fn console_lists_previews_under_a_prefix() {
     let mut page = Browser::open().await;
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);

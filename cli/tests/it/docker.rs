@@ -127,7 +127,7 @@ impl Drop for Deployment {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step containers: needs Docker"]
 async fn compose_cluster_is_reachable_from_host() {
     let image = image();
     let deployment = Deployment::new(image, "fixed");
@@ -162,7 +162,7 @@ fn leader_container(status: &StatusDone, group: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step containers: needs Docker"]
 async fn killed_container_loses_no_acknowledged_write() {
     let image = image();
     let deployment = Deployment::new(image, "spawn");
@@ -212,7 +212,7 @@ async fn killed_container_loses_no_acknowledged_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step containers: needs Docker"]
 async fn majority_of_stopped_containers_is_started_again() {
     let image = image();
     let deployment = Deployment::new(image, "majority");
@@ -272,7 +272,7 @@ fn service_container(deployment: &Deployment, service: &str) -> String {
 
 /// Runs for [`FAULT_SECS_DEFAULT`] seconds, or for `SHKV_FAULTS_SECS`; `SHKV_FAULTS_SEED` selects the faults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step containers: needs Docker"]
 async fn history_is_linearizable_under_container_faults() {
     const FAULT_SECS_DEFAULT: u64 = 30;
     let image = image();
@@ -318,7 +318,7 @@ impl Drop for ContainerGroup {
 }
 
 #[tokio::test]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step containers: needs Docker"]
 async fn restarted_node_moves_to_another_port() {
     let image = image();
     let group = ContainerGroup(format!("shkvtestport{}", std::process::id()));
@@ -364,7 +364,7 @@ async fn restarted_node_moves_to_another_port() {
 }
 
 #[test]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step containers: needs Docker"]
 fn docker_start_errors_name_cause() {
     let image = image();
     let network = format!("shkvtestnone{}", std::process::id());

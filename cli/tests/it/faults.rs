@@ -221,7 +221,7 @@ async fn history_is_linearizable_under_process_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root, for file systems that are full or slow; .ci/run runs it"]
+#[ignore = "step disks: needs root, for file systems that are full or slow"]
 async fn history_is_linearizable_under_long_and_disk_faults() {
     run(Plan { has_disk_faults: true, pause_ms_max: u64::MAX, random_secs: 15 }).await;
 }

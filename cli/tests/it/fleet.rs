@@ -42,7 +42,7 @@ async fn twenty_nodes_recover_from_loss_of_two() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long; .ci/run --all runs it"]
+#[ignore = "step loads: takes long"]
 async fn hundred_nodes_recover_from_loss_of_ten() {
     check_loss_of_a_tenth(100).await;
 }

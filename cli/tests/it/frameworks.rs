@@ -243,7 +243,7 @@ fn judge(runs: &[Run], is_last: bool) -> Vec<&'static Framework> {
 }
 
 #[tokio::test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step frameworks: needs tools"]
 async fn accepted_jobs_survive_a_killed_node() {
     for framework in &FRAMEWORKS {
         installed(framework.installed);
@@ -258,7 +258,7 @@ async fn accepted_jobs_survive_a_killed_node() {
 }
 
 #[tokio::test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step frameworks: needs tools"]
 async fn accepted_jobs_survive_a_migration() {
     let sidekiq = FRAMEWORKS.iter().find(|framework| framework.name == "Sidekiq").unwrap();
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());

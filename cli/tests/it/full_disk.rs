@@ -125,20 +125,20 @@ impl FullNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn scattered_deletes_end_the_refusals() {
     FullNode::with(SMALL_ROWS).await.delete_half(SMALL_ROWS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn scattered_deletes_of_expiring_rows_end_the_refusals() {
     let rows = Rows { ttl: Some(Duration::from_secs(3_600)), ..SMALL_ROWS };
     FullNode::with(rows).await.delete_half(rows).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn rows_too_large_for_the_gaps_are_refused_in_time() {
     let rows = Rows { count: 35_000, value_bytes: 3_000, ttl: None };
     let node = FullNode::with(rows).await;
@@ -160,7 +160,7 @@ async fn rows_too_large_for_the_gaps_are_refused_in_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn snapshot_that_does_not_fit_gives_way_to_a_smaller_one() {
     let (data, cluster) = start(&["--shards", "1", "--log-segment-bytes", "1MiB", "--log-retain-bytes", "4MiB"]);
     let client = cluster.client().await;
@@ -192,7 +192,7 @@ async fn snapshot_that_does_not_fit_gives_way_to_a_smaller_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn start_flushes_more_deletes_than_the_disk_has_space() {
     let rows = Rows { count: 20_000, value_bytes: 2_500, ttl: Some(Duration::from_secs(3_600)) };
     let mut node = FullNode::loaded(rows, 16).await;
@@ -207,7 +207,7 @@ async fn start_flushes_more_deletes_than_the_disk_has_space() {
 }
 
 #[test]
-#[ignore = "needs root, for mounts and owners; .ci/run runs it"]
+#[ignore = "step disks: needs root, for mounts and owners"]
 fn rewrite_keeps_the_owner_and_spares_a_mount_point() {
     let folder = tempfile::tempdir().unwrap();
     let disk = LocalDisk(folder.path().to_owned());

@@ -529,7 +529,7 @@ async fn thousand_connections_use_bounded_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long; .ci/run --all runs it"]
+#[ignore = "step loads: takes long"]
 async fn ten_thousand_connections_use_bounded_memory() {
     check_flood(10_000).await;
 }

@@ -12,7 +12,7 @@ fn arguments(command: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs root, for network namespaces, and tools; .ci/run runs it"]
+#[ignore = "step manual: needs root, for network namespaces, and tools"]
 fn manifest_serves_other_namespaces_and_backs_up() {
     let folder = tempfile::tempdir().unwrap();
     let machines = Machines::start(folder.path());

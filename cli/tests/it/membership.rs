@@ -567,7 +567,7 @@ fn path() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root, for network namespaces; .ci/run runs it"]
+#[ignore = "step manual: needs root, for network namespaces"]
 async fn same_command_starts_every_member() {
     let folder = tempfile::tempdir().unwrap();
     let machines = Machines::start(folder.path());

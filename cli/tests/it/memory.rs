@@ -94,7 +94,7 @@ fn send(port: u16, is_native: bool, bytes: &[u8]) -> std::io::Result<TcpStream> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Docker; .ci/run runs it"]
+#[ignore = "step memory: needs Docker"]
 async fn member_in_1_gib_survives_all_protocols_at_once() {
     let ports = PORTS.map(|_| free_port());
     let container = Container(format!("shkvtestmemory{}", std::process::id()));

@@ -35,7 +35,7 @@ print("done")
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step programs: needs tools"]
 async fn generated_client_reads_and_writes() {
     let generator = tool("openapi-python-client");
     let (data, cluster) = start(&["--nodes", "1", "--shards", "1"]);

@@ -164,7 +164,7 @@ impl Terminal<'_> {
 }
 
 #[test]
-#[ignore = "needs root, for network namespaces, and tools; .ci/run runs it"]
+#[ignore = "step manual: needs root, for network namespaces, and tools"]
 fn documented_commands_work() {
     let folder = tempfile::tempdir().unwrap();
     for program in ["curl", "jq", "redis-cli"] {
@@ -190,7 +190,7 @@ fn documented_commands_work() {
 }
 
 #[test]
-#[ignore = "needs root, for network namespaces, and tools; .ci/run runs it"]
+#[ignore = "step manual: needs root, for network namespaces, and tools"]
 fn readme_shows_what_its_commands_print() {
     let folder = tempfile::tempdir().unwrap();
     let machines = Machines::start(folder.path());
@@ -254,7 +254,7 @@ async fn until_answered(stream: &mut TcpStream, addr: &str, request: &[u8], expe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step manual: needs tools"]
 async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
     let haproxy = tool("haproxy");
     let data = tempfile::tempdir().unwrap();

@@ -72,7 +72,7 @@ fn run_pipelines(cluster: &Cluster, client: usize, stop: &AtomicBool) -> usize {
 }
 
 #[test]
-#[ignore = "takes long: the controller checks sizes every ten seconds"]
+#[ignore = "step processes: takes long, because the controller checks sizes every ten seconds"]
 fn redis_database_is_split_without_a_failed_command() {
     let (_folder, cluster) = start(&["--redis", "127.0.0.1:0", "--shard-bytes", "1MiB"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -281,7 +281,7 @@ fn output_of(cluster: &Cluster, keyspace: &str, args: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn random_commands_agree_with_valkey() {
     let seed = std::env::var("SHKV_DIFFERENTIAL_SEED").map_or(1, |text| text.parse().unwrap());
     let (data, cluster) = start(&["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"]);

@@ -16,19 +16,19 @@ fn run_program(name: &str) {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step loads: needs tools"]
 fn bullmq_adds_drains_and_cleans_12_000_jobs() {
     run_program("bullmq_load.py");
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step loads: needs tools"]
 fn cacheops_with_48_threads_has_no_failed_query() {
     run_program("cacheops_load.py");
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step loads: needs tools"]
 fn streaq_runs_its_tasks_with_functions() {
     run_program("streaq_load.py");
 }

@@ -77,7 +77,7 @@ fn slow_log_is_bounded_and_follows_its_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step programs: needs tools"]
 async fn redis_exporter_reads_the_statistics() {
     let (_data, cluster) = start(&FLAGS);
     let mut redis = Redis::connect(&cluster);

@@ -21,7 +21,7 @@ fn stdout_of(command: &mut Command) -> String {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn redis_cli_benchmark_and_python_client_work() {
     let (_data, cluster) = start(&["--shards", "3", "--redis", "127.0.0.1:0"]);
     let port = redis_port(&cluster);
@@ -55,7 +55,7 @@ for protocol in (2, 3):
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn redis_cli_connects_by_tls_with_a_token() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");

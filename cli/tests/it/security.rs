@@ -382,7 +382,7 @@ async fn http_port_accepts_tls_and_tokens() {
 /// Runs Prometheus with the configuration and the alerts of `docs/operate/monitoring.md`. It must scrape all members,
 /// and raise an alert when they stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step programs: needs tools"]
 async fn prometheus_scrapes_closed_members_and_alerts() {
     let prometheus = tool("prometheus");
     let mut members = ClosedMembers::new();

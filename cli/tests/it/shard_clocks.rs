@@ -35,7 +35,7 @@ async fn start_with_lead(data: &Path) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tools: faketime"]
+#[ignore = "step programs: needs tools (faketime)"]
 async fn only_shards_with_a_lead_refuse_expiring_fields() {
     let folder = tempfile::tempdir().unwrap();
     let [data, backup, export] = ["data", "backup", "rows.jsonl"].map(|it| format!("{}/{it}", folder.path().display()));

@@ -388,7 +388,7 @@ async fn retried_write_applies_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long; .ci/run --all runs it"]
+#[ignore = "step loads: takes long"]
 async fn ten_thousand_retried_writes_apply_once() {
     check_retried_writes(320).await;
 }

@@ -23,6 +23,7 @@ def clock(monkeypatch):
     return Clock
 
 
+@pytest.mark.full
 def test_ten_thousand_gathered_calls_succeed(shkv_async_client, monkeypatch):
     connections = []
     connect = shkv._cluster.connect

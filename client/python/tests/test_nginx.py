@@ -39,6 +39,7 @@ def nginx(request, shkv_url, tmp_path):
             process.kill()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("nginx", ["manual", "tidying"], indirect=True)
 def test_each_call_reaches_its_own_key(nginx, shkv_client, shkv_keyspace):
     with shkv.Client(nginx, keyspace=shkv_keyspace, timeout=60) as db:
@@ -53,6 +54,7 @@ def test_each_call_reaches_its_own_key(nginx, shkv_client, shkv_keyspace):
             assert shkv_client.get("lock/a/../b")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("nginx", ["manual"], indirect=True)
 def test_manual_serves_other_clients(nginx, shkv_client, shkv_keyspace):
     with httpx.Client(trust_env=False, follow_redirects=True, timeout=60) as http:

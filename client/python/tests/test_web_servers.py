@@ -16,6 +16,7 @@ GUNICORN = "gunicorn --preload --workers 2 --timeout 0 --no-control-socket --bin
 UVICORN = "uvicorn --workers 2 --lifespan off --timeout-worker-healthcheck 120 --fd {fd}"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "imports"),
     [

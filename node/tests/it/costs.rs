@@ -95,19 +95,19 @@ async fn measure(node_count: usize, shard_count: u32) {
 }
 
 #[tokio::test]
-#[ignore = "measures a time, without assertions"]
+#[ignore = "step costs: measures a time, without assertions"]
 async fn measure_500_idle_shards() {
     measure(3, 500).await;
 }
 
 #[tokio::test]
-#[ignore = "measures a time, without assertions"]
+#[ignore = "step costs: measures a time, without assertions"]
 async fn measure_100_idle_nodes() {
     measure(100, 100).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "measures a time, without assertions"]
+#[ignore = "step costs: measures a time, without assertions"]
 async fn measure_50_mb_snapshot() {
     let mut group = Group::new(1, Tuning { table_bytes: 8 << 20, ..small() }).await;
     let value = "v".repeat(32 << 10);

@@ -38,7 +38,7 @@ pub struct Detection {
     seed_step: u64,
     /// The violations that count. Any other violation could be a defect of the scenario.
     pub violations: Violations,
-    /// Whether only `.ci/run` checks it.
+    /// Whether only the step `planted-bugs` checks it.
     pub is_long: bool,
 }
 

@@ -204,19 +204,19 @@ fn check_clients(fault: Fault, gap_s_max: f64) {
 }
 
 #[test]
-#[ignore = "needs root and tools; .ci/run runs it"]
+#[ignore = "step lost-member: needs root and tools"]
 fn clients_continue_after_their_member_is_killed() {
     check_clients(Fault::Killed, 2.0);
 }
 
 #[test]
-#[ignore = "needs root and tools; .ci/run runs it"]
+#[ignore = "step lost-member: needs root and tools"]
 fn clients_continue_while_their_member_is_frozen() {
     check_clients(Fault::Frozen, 5.0);
 }
 
 #[test]
-#[ignore = "needs root and tools; .ci/run runs it"]
+#[ignore = "step lost-member: needs root and tools"]
 fn clients_continue_while_their_member_is_cut_off() {
     check_clients(Fault::CutOff, 5.0);
 }

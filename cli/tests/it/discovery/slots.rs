@@ -177,7 +177,7 @@ fn rows_survive_copies_between_both_hash_functions() {
 }
 
 #[test]
-#[ignore = "needs tools; .ci/run runs it"]
+#[ignore = "step redis: needs tools"]
 fn programs_for_redis_cluster_work() {
     let members = Members::with_slots(FLAGS);
     let port = members.cluster_port(0).rsplit_once(':').unwrap().1.to_owned();

@@ -160,7 +160,7 @@ fn watched(server: &Gateway, request: &Value, last: i64) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "needs tools: etcd"]
+#[ignore = "step etcd: needs tools (etcd)"]
 fn random_calls_have_the_responses_of_etcd() {
     let seed = std::env::var("SHKV_DIFFERENTIAL_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (data, _cluster, ours) = start(&[]);

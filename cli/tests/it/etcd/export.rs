@@ -4,7 +4,7 @@ use super::*;
 use crate::migrate::shkv;
 
 #[test]
-#[ignore = "needs tools: etcd"]
+#[ignore = "step etcd: needs tools (etcd)"]
 fn export_copies_keys_and_leases() {
     let (data, cluster, own) = start(&["--nodes", "1"]);
     let (_etcd, peer) = start_peer(data.path());

@@ -66,7 +66,7 @@ impl FullCluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn history_that_fits_into_memory_stays_until_a_compaction() {
     let mut full = FullCluster::with("--nodes 1 --replicas 1 --disk-reserve-bytes 32MiB", &["a"], 200, 24 << 20);
     let deleted = full.delete("a");
@@ -104,21 +104,21 @@ async fn check_that_history_gives_way(mut full: FullCluster, keys: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn history_gives_way_to_deletes() {
     let flags = "--nodes 1 --replicas 1 --table-bytes 8MiB --disk-reserve-bytes 32MiB";
     check_that_history_gives_way(FullCluster::with(flags, &["a", "b"], 200, 24 << 20), 200).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn history_gives_way_before_it_takes_the_space_of_later_flushes() {
     let flags = "--nodes 1 --replicas 1 --table-bytes 8MiB --disk-reserve-bytes 32MiB";
     check_that_history_gives_way(FullCluster::with(flags, &["a", "b"], 80, 24 << 20), 80).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, for a small file system; .ci/run runs it"]
+#[ignore = "step disks: needs root, for a small file system"]
 async fn history_gives_way_at_all_replicas() {
     let flags = "--nodes 3 --table-bytes 4MiB --disk-reserve-bytes 24MiB";
     check_that_history_gives_way(FullCluster::with(flags, &["a", "b"], 70, 16 << 20), 70).await;

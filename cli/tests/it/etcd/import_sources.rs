@@ -26,7 +26,7 @@ pub(crate) fn write_self_signed(folder: &Path, name: &str) {
 }
 
 #[test]
-#[ignore = "needs tools: etcd"]
+#[ignore = "step etcd: needs tools (etcd)"]
 fn import_reads_what_etcdctl_reads_behind_tls() {
     let (_data, cluster, _) = start(&[]);
     let self_signed = ["--cert-file", "own.crt", "--key-file", "own.key"];

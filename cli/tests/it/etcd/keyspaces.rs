@@ -197,7 +197,7 @@ fn import_copies_another_etcd_keyspace() {
 }
 
 #[test]
-#[ignore = "needs tools: etcd"]
+#[ignore = "step etcd: needs tools (etcd)"]
 fn import_copies_a_running_etcd() {
     let (data, cluster, _) = start(&["--etcd", "127.0.0.1:0=copy"]);
     let (_peer, source) = start_peer(data.path());

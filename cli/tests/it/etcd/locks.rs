@@ -139,7 +139,7 @@ fn locks_and_elections_need_the_rights_to_their_keys() {
 }
 
 #[test]
-#[ignore = "needs tools: etcd"]
+#[ignore = "step etcd: needs tools (etcd)"]
 fn locks_and_elections_respond_like_etcd() {
     let (data, _cluster, own) = start(&[]);
     let (_process, peer) = start_peer(data.path());

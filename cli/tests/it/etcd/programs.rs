@@ -51,7 +51,7 @@ pub(super) fn command(program: impl AsRef<std::ffi::OsStr>, folders: &[&str]) ->
 }
 
 #[test]
-#[ignore = "needs tools: etcdctl"]
+#[ignore = "step etcd: needs tools (etcdctl)"]
 fn etcdctl_works() {
     let (data, _cluster, etcd) = start(&[]);
     let etcdctl = |line: &str| {
@@ -108,7 +108,7 @@ fn etcdctl_works() {
 }
 
 #[test]
-#[ignore = "needs tools: kube-apiserver"]
+#[ignore = "step etcd: needs tools (kube-apiserver)"]
 fn kubernetes_works_across_a_failover() {
     let closed = ClosedCluster::start(&["--spawn", "process"]);
     let folder = closed.folder.path();
@@ -171,7 +171,7 @@ fn pytest() -> Command {
 }
 
 #[test]
-#[ignore = "needs tools: aetcd"]
+#[ignore = "step etcd: needs tools (aetcd)"]
 fn suite_of_aetcd_passes() {
     let (_data, _cluster, etcd) = start(&[]);
     let mut pytest = pytest();
@@ -181,7 +181,7 @@ fn suite_of_aetcd_passes() {
 }
 
 #[test]
-#[ignore = "needs tools: etcd3gw"]
+#[ignore = "step etcd: needs tools (etcd3gw)"]
 fn suite_of_etcd3gw_passes() {
     let (data, _cluster, etcd) = start(&[]);
     let mut pytest = pytest();
@@ -192,7 +192,7 @@ fn suite_of_etcd3gw_passes() {
 }
 
 #[test]
-#[ignore = "needs tools: Patroni and PostgreSQL"]
+#[ignore = "step etcd: needs tools (Patroni and PostgreSQL)"]
 fn patroni_promotes_the_replica() {
     let (data, _cluster, etcd) = start(&[]);
     let start_member = |name: &str| {

@@ -25,7 +25,7 @@ fn resolve(port: u16, name: &str) -> Option<[u8; 4]> {
 }
 
 #[test]
-#[ignore = "needs tools: CoreDNS"]
+#[ignore = "step etcd: needs tools (CoreDNS)"]
 fn coredns_serves_the_current_records() {
     let (data, _cluster, etcd) = start(&[]);
     let port = free_port();
@@ -42,7 +42,7 @@ fn coredns_serves_the_current_records() {
 }
 
 #[test]
-#[ignore = "needs tools: RabbitMQ"]
+#[ignore = "step etcd: needs tools (RabbitMQ)"]
 fn two_nodes_of_rabbitmq_find_each_other() {
     let (data, _cluster, etcd) = start(&[]);
     let folder = data.path();

@@ -7,7 +7,7 @@ use crate::etcd::import_sources::write_self_signed;
 use shkv_tests::free_port;
 
 #[test]
-#[ignore = "needs tools: Valkey"]
+#[ignore = "step programs: needs tools (Valkey)"]
 fn closed_cluster_reads_through_tls_and_sentinel() {
     let files = tempfile::tempdir().unwrap();
     let path = |name: &str| files.path().join(name).display().to_string();
@@ -43,7 +43,7 @@ fn closed_cluster_reads_through_tls_and_sentinel() {
 }
 
 #[test]
-#[ignore = "needs tools: Valkey"]
+#[ignore = "step programs: needs tools (Valkey)"]
 fn all_masters_of_a_redis_cluster_take_part() {
     let buses = [free_port(), free_port()];
     let mut masters = buses.map(|bus| Valkey::start(&format!("cluster-enabled yes\ncluster-port {bus}")));

@@ -42,7 +42,7 @@ impl Valkey {
 }
 
 #[test]
-#[ignore = "needs tools: Valkey"]
+#[ignore = "step programs: needs tools (Valkey)"]
 fn copy_outlives_a_source_that_restarts_empty() {
     let (_data, cluster) = start();
     let mut old = Valkey::start("");
@@ -60,7 +60,7 @@ fn copy_outlives_a_source_that_restarts_empty() {
 }
 
 #[test]
-#[ignore = "needs tools: Valkey"]
+#[ignore = "step programs: needs tools (Valkey)"]
 fn documented_way_in_and_out_keeps_the_digest() {
     let (_data, cluster) = start();
     let [mut old, mut new] = ["", ""].map(Valkey::start);
@@ -102,7 +102,7 @@ fn documented_way_in_and_out_keeps_the_digest() {
 }
 
 #[test]
-#[ignore = "needs tools: Valkey"]
+#[ignore = "step programs: needs tools (Valkey)"]
 fn follower_survives_swaps_flushes_and_kills() {
     let (_data, cluster) = start();
     let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
@@ -132,7 +132,7 @@ fn follower_survives_swaps_flushes_and_kills() {
 }
 
 #[test]
-#[ignore = "needs tools: Valkey"]
+#[ignore = "step programs: needs tools (Valkey)"]
 fn obstacles_are_reported_and_prevent_a_cut_over() {
     let (_data, cluster) = start();
     let mut old = Valkey::start("maxmemory-policy allkeys-lru\nnotify-keyspace-events Ex\ndatabases 32");

@@ -12,14 +12,16 @@ fn assert_found(is_selected: impl Fn(&Detection) -> bool) {
             let is_found = |summary: &Summary| summary.failed.iter().any(|(_, found)| detection.is_among(found));
             let summary = detection.run_seeds(bug, planted::SEEDS_MAX, 1, |summary| !is_found(summary));
             if !is_found(&summary) {
-                missed.push(format!(
-                    "{bug:?} causes none of {:?} in {} seeds; see `simulate --hit-rates --plant {bug:?}`",
+                // `.ci/steps/planted-bugs` reads this line, also if it stops the test early.
+                println!(
+                    "MISSED: {bug:?} causes none of {:?} in {} seeds; see `simulate --hit-rates --plant {bug:?}`",
                     detection.violations, summary.seeds
-                ));
+                );
+                missed.push(bug);
             }
         }
     }
-    assert!(missed.is_empty(), "{}", missed.join("\n"));
+    assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
 #[test]
@@ -28,7 +30,7 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step planted-bugs: takes long"]
 fn remaining_planted_bugs_are_found() {
     assert_found(|detection| detection.is_long);
 }

@@ -8,16 +8,6 @@ use shkv_tests::sim::seeds::{Summary, repeat_command, run_each};
 /// Number of threads that run seeds. Each seed runs on a single thread.
 pub(crate) const THREADS: usize = 2;
 
-/// Returns whether the long tests run all their seeds, as in `.ci/run --all`.
-pub(crate) fn runs_all_seeds() -> bool {
-    std::env::var("SHKV_TEST_ALL").is_ok_and(|value| value == "true")
-}
-
-/// Returns how many of its seeds a long test runs: a fifth, unless it [runs all](runs_all_seeds).
-pub(crate) fn share_of(seeds: u64) -> u64 {
-    if runs_all_seeds() { seeds } else { seeds.div_ceil(5) }
-}
-
 pub(crate) fn failures(summary: &Summary, bug: Option<Bug>) -> String {
     let one =
         |(seed, violations): &(u64, Vec<String>)| format!("{}\n{}", violations.join("\n"), repeat_command(*seed, bug));

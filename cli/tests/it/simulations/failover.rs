@@ -1,6 +1,6 @@
 //! Simulated clusters with failures of leaders, links and machines.
 
-use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, failures, scenarios_command, share_of};
+use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, failures, scenarios_command};
 use shkv_client::ReadMode;
 use shkv_tests::sim::directed;
 use shkv_tests::sim::failover::{FAULT_KINDS, leader_failure_under_writes};
@@ -100,9 +100,9 @@ fn failed_leader_delays_writes_only_briefly() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step simulations: takes long"]
 fn many_failed_leaders_delay_writes_only_briefly() {
-    let reports = (FAULT_KINDS..share_of(15) * FAULT_KINDS).map(|seed| leader_failure_under_writes(seed, None));
+    let reports = (FAULT_KINDS..15 * FAULT_KINDS).map(|seed| leader_failure_under_writes(seed, None));
     let failed = reports.flat_map(|report| report.violations.into_iter().map(move |text| (report.seed, text)));
     let failed: Vec<String> = failed.map(|(seed, text)| format!("{text}\n{}", scenarios_command(seed))).collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));

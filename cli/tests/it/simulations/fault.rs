@@ -1,6 +1,6 @@
 //! Simulated clusters with random faults: a fixed set of seeds, and those that have found a bug before.
 
-use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, failures, runs_all_seeds, share_of};
+use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, failures};
 use shkv_tests::sim::cluster::RAFT_ONLY_FROM;
 use shkv_tests::sim::combined::{COMBINED_FROM, Outcome};
 use shkv_tests::sim::directed;
@@ -8,17 +8,18 @@ use shkv_tests::sim::reshard_workload::RESHARDS_FROM;
 use shkv_tests::sim::run::{REDIS_DELIVERIES, Setup, run};
 use shkv_tests::sim::scenarios::drain_after_node_loss;
 use shkv_tests::sim::seeds::{Summary, repeat_command, run_many, saved_seeds};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Number of random seeds in `cargo test`, starting from seed 1.
 const SEEDS: u64 = 16;
-/// Number of further random seeds in the long test. Long tests run a [share](share_of) of their seeds.
+/// Number of further random seeds in the long test.
 const SEEDS_LONG: u64 = 200;
 /// Number of seeds with reshards in `cargo test`.
 const RESHARD_SEEDS: u64 = 4;
 /// Number of seeds with reshards in `cargo test` and the long test together.
 const RESHARD_SEEDS_LONG: u64 = 40;
 /// Number of seeds with all administrative operations. `cargo test` stops once each kind of operation has happened,
-/// which takes about six; the long test takes its share from the end.
+/// which takes about six; the long test runs all.
 const COMBINED_SEEDS: u64 = 30;
 /// Number of seeds in which nodes replicate all entries through raft-rs.
 const RAFT_ONLY_SEEDS: u64 = 40;
@@ -47,20 +48,17 @@ fn simulated_clusters_keep_all_guarantees() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step simulations: takes long"]
 fn many_simulated_clusters_keep_all_guarantees() {
-    let reshards = RESHARDS_FROM + RESHARD_SEEDS..RESHARDS_FROM + share_of(RESHARD_SEEDS_LONG);
-    let seeds = saved_seeds().into_iter().chain(SEEDS + 1..=SEEDS + share_of(SEEDS_LONG)).chain(reshards);
+    let reshards = RESHARDS_FROM + RESHARD_SEEDS..RESHARDS_FROM + RESHARD_SEEDS_LONG;
+    let seeds = saved_seeds().into_iter().chain(SEEDS + 1..=SEEDS + SEEDS_LONG).chain(reshards);
     let summary = run_many(seeds, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
-    assert!(summary.operations > 50 * share_of(SEEDS_LONG), "{summary:?}");
-    // Rare faults and crash points need many seeds.
-    if runs_all_seeds() {
-        assert!(summary.faults.len() > 25 && summary.faults.values().all(|count| *count > 0), "{summary:?}");
-        // All crash points were reached, and crashes interrupted many kinds of operations.
-        assert!(summary.reached.values().all(|count| *count > 0), "{:#?}", summary.reached);
-        assert!(summary.crashes.len() > 15, "{:#?}", summary.crashes);
-    }
+    assert!(summary.operations > 50 * SEEDS_LONG, "{summary:?}");
+    assert!(summary.faults.len() > 25 && summary.faults.values().all(|count| *count > 0), "{summary:?}");
+    // All crash points were reached, and crashes interrupted many kinds of operations.
+    assert!(summary.reached.values().all(|count| *count > 0), "{:#?}", summary.reached);
+    assert!(summary.crashes.len() > 15, "{:#?}", summary.crashes);
 }
 
 #[test]
@@ -76,28 +74,42 @@ fn guarantees_hold_while_operations_overlap() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step simulations: takes long"]
 fn guarantees_hold_while_many_operations_overlap() {
-    let end = COMBINED_FROM + COMBINED_SEEDS;
-    let summary = run_many(end - share_of(COMBINED_SEEDS)..end, THREADS, None, |_| true, |_| ());
+    let summary = run_many(COMBINED_FROM..COMBINED_FROM + COMBINED_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step simulations: takes long"]
 fn guarantees_hold_with_raft_rs_replication_only() {
-    let summary = run_many(RAFT_ONLY_FROM..RAFT_ONLY_FROM + share_of(RAFT_ONLY_SEEDS), THREADS, None, |_| true, |_| ());
+    let summary = run_many(RAFT_ONLY_FROM..RAFT_ONLY_FROM + RAFT_ONLY_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));
-    assert!(summary.operations > 50 * share_of(RAFT_ONLY_SEEDS), "{summary:?}");
+    assert!(summary.operations > 50 * RAFT_ONLY_SEEDS, "{summary:?}");
     for seed in RAFT_ONLY_FROM..RAFT_ONLY_FROM + 2 {
         assert_valid(&drain_after_node_loss(seed));
     }
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step scenarios: takes long"]
+fn each_directed_scenario_passes_its_first_seed() {
+    let next = AtomicUsize::new(0);
+    std::thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(|| {
+                while let Some(scenario) = directed::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    assert_directed_valid(*scenario, 1);
+                }
+            });
+        }
+    });
+}
+
+#[test]
+#[ignore = "step simulations: takes long"]
 fn directed_scenarios_keep_all_guarantees() {
-    directed::ALL.into_iter().for_each(|scenario| assert_directed_valid(scenario, share_of(DIRECTED_SEEDS)));
+    directed::ALL.into_iter().for_each(|scenario| assert_directed_valid(scenario, DIRECTED_SEEDS));
 }
 
 #[test]
@@ -106,7 +118,7 @@ fn deletes_free_full_disks() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/run runs it"]
+#[ignore = "step simulations: takes long"]
 fn deletes_free_full_disks_in_all_circumstances() {
-    assert_directed_valid(directed::FULL_DISKS, share_of(5) * directed::FULL_DISK_KINDS);
+    assert_directed_valid(directed::FULL_DISKS, 5 * directed::FULL_DISK_KINDS);
 }
