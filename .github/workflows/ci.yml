@@ -1,4 +1,5 @@
-# Checks every change, and publishes a release for a version tag: docs/internals/releases.md.
+# Runs the gate for each change, and the full run and the search each night and for tags.
+# Publishes a release for a version tag: docs/internals/releases.md.
 # PyPI trusts this file by its name.
 name: CI
 
@@ -7,6 +8,8 @@ on:
   push:
     branches: [main]
     tags: ["v[0-9]*"]
+  schedule:
+    - cron: "17 2 * * *"
   workflow_dispatch: # checks and builds a release, without publishing it
 
 # The jobs that run code of the repository can only read it. The jobs that publish do not check it out.
@@ -22,8 +25,16 @@ defaults:
 
 jobs:
   check:
+    name: .ci/run ${{ matrix.tier }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # The gate has no option.
+        tier: >-
+          ${{ fromJSON((github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
+          && '["", "--full", "--search 60"]' || '[""]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: ${{ matrix.tier == '' && 90 || 240 }}
     permissions:
       contents: read
     steps:
@@ -33,12 +44,22 @@ jobs:
           persist-credentials: false
       - name: Free disk space for the builds
         run: sudo rm -rf "${ANDROID_HOME:?}" /usr/share/dotnet /usr/share/swift /usr/local/.ghcup
-      - name: Run .ci/run
-        if: github.ref_type != 'tag' && github.event_name != 'workflow_dispatch'
-        run: .github/ci-in-debian
-      - name: Run .ci/run --all
-        if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-        run: .github/ci-in-debian --all
+      - name: Keep the builds of earlier releases
+        if: ${{ !startsWith(matrix.tier, '--search') }}
+        uses: actions/cache@v5
+        with:
+          path: target/releases/*/shkv
+          key: releases-${{ hashFiles('tests/releases.txt') }}
+          restore-keys: releases-
+      - run: .github/ci-in-debian ${{ matrix.tier }}
+      - name: Keep the inputs with which a fuzzer has failed
+        if: failure() && startsWith(matrix.tier, '--search')
+        uses: actions/upload-artifact@v7
+        with:
+          name: fuzz-inputs
+          path: tests/fuzz/artifacts
+          if-no-files-found: ignore
+          overwrite: true
 
   macos:
     runs-on: macos-15
