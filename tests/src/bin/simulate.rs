@@ -59,7 +59,7 @@ struct Args {
     #[arg(long, value_parser = parse_scenario, conflicts_with_all = ["scenarios", "failover", "health", "trace"])]
     directed: Option<directed::Scenario>,
     /// Runs the directed scenario that each seed selects
-    #[arg(long, requires = "fresh", conflicts_with_all = ["failover", "health", "directed"])]
+    #[arg(long, conflicts_with_all = ["scenarios", "failover", "health", "directed", "trace", "hit_rates"])]
     any_directed: bool,
     /// Draws the seeds at random; without a scenario, from the range of each workload in turn
     #[arg(long, conflicts_with_all = ["seed", "from", "hit_rates"])]
