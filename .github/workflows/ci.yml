@@ -34,7 +34,7 @@ jobs:
           ${{ fromJSON((github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
           && '["", "--full", "--search 60"]' || '[""]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.tier == '' && 90 || 240 }}
+    timeout-minutes: 240 # with an empty cache, the gate also builds all earlier releases
     permissions:
       contents: read
     steps:
