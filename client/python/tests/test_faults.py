@@ -21,6 +21,7 @@ class LossyProxy:
         host, port = target.split(":")
         self.target = (host, int(port))
         self.loss = loss
+        self.rng = random.Random(1)
         self.dropped = 0
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
@@ -40,7 +41,7 @@ class LossyProxy:
         with contextlib.suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(65536):
-                if is_response and random.random() < self.loss:
+                if is_response and self.rng.random() < self.loss:
                     self.dropped += 1
                     break
                 sink.sendall(data)
@@ -66,9 +67,10 @@ def test_promises_hold_under_lost_responses_and_kills(cluster, db, prefix):
     counter = f"{prefix}counter"
     db.transact(lambda txn: [txn.put(account, "100") for account in accounts])
     sums, transfers, tokens, watched = [], [], [], []
+    rng = random.Random(1)
 
     def transfer(txn):
-        source, target = random.sample(accounts, 2)
+        source, target = rng.sample(accounts, 2)
         txn.put(source, str(int(txn.get(source).text) - 1))
         txn.put(target, str(int(txn.get(target).text) + 1))
         txn.add(f"{prefix}transfers")
