@@ -101,8 +101,10 @@ impl Args {
     }
 
     fn directed(&self, seed: u64) -> Option<directed::Scenario> {
+        // The seed of `size` is its number of members, and a large one exhausts the memory.
+        let scenarios = Vec::from_iter(directed::ALL.into_iter().filter(|it| it.name != directed::SIZE.name));
         // Scenarios select their kind of fault by a remainder of the seed, which must stay independent of this choice.
-        let selected = directed::ALL[(seed >> 16) as usize % directed::ALL.len()];
+        let selected = scenarios[(seed >> 16) as usize % scenarios.len()];
         self.directed.or(self.any_directed.then_some(selected))
     }
 
