@@ -12,6 +12,7 @@ pub mod cork;
 pub mod direct;
 pub mod directory;
 pub mod distance;
+pub mod flow_control;
 mod in_flight;
 pub mod intake;
 pub mod link;

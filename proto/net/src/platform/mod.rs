@@ -68,6 +68,12 @@ pub const FAULT_REPLIES_OVERTAKE: u64 = 1_070;
 /// Fault for [`has_fault`]: the revision that those replies wait for lacks transactions that are not finished.
 pub const FAULT_REVISION_IGNORES_LOCKS: u64 = 1_071;
 
+/// Fault for [`has_fault`]: Redis writes that bypass the queues of their keys do not keep their place in them.
+pub const FAULT_DIRECT_WRITES_NOT_HELD: u64 = 1_112;
+
+/// Fault for [`has_fault`]: the balancer starts all work at once.
+pub const FAULT_WINDOWS_UNBOUNDED: u64 = 1_113;
+
 /// Fault for [`has_fault`]: the balancer deletes the pages of one Redis collection at a time.
 pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
 

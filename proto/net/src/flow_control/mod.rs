@@ -1,0 +1,189 @@
+//! Keeps a process from starting more work than it can finish. All its front ends share one [`FlowControl`].
+//!
+//! Work can wait in two places, and each has a bound. The [`Pacer`] bounds what waits for the threads of the runtime,
+//! so that heartbeats and probes, which bypass it, run soon. The windows bound what is in flight, and so what waits for
+//! nodes, disks and the threads of scripts.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: measures waits and throughput")]
+
+mod pacer;
+mod window;
+
+use crate::distance::PeerTime;
+pub use pacer::Pacer;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use window::{Finished, TARGET_MIN, Windows};
+pub use window::{Lane, Resource, WorkClass, WorkSize};
+
+/// Bytes of a request that add 1 to its [cost](WorkClass::cost).
+pub const COST_BYTES: usize = 256;
+/// Time within which the work in flight should be finished.
+const TARGET: PeerTime = PeerTime::new(TARGET_MIN, 6);
+/// Wait from which work counts as delayed.
+const DELAY_MIN: Duration = Duration::from_millis(100);
+/// Time after a delay for which the process counts as overloaded.
+const OVERLOADED_FOR: Duration = Duration::from_secs(5);
+
+/// The pacer and the windows of a balancer.
+#[derive(Debug, Default)]
+pub struct FlowControl {
+    pacer: Pacer,
+    windows: Mutex<Windows<Waiter>>,
+    delays: Mutex<Delays>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    since: Instant,
+    sender: oneshot::Sender<Permit>,
+}
+
+#[derive(Debug, Default)]
+struct Delays {
+    count: u64,
+    /// The end and the length of the last one.
+    last: Option<(Instant, Duration)>,
+}
+
+/// The result of asking for room in a lane.
+#[derive(Debug)]
+pub enum Admission {
+    /// The work may start.
+    Granted(Permit),
+    /// It has a place in the lane's queue until this is dropped.
+    Queued(oneshot::Receiver<Permit>),
+}
+
+impl Admission {
+    /// Waits until the work may start.
+    ///
+    /// # Panics
+    /// Never: a lane with a queue has permits, which keep the queue alive.
+    pub async fn granted(self) -> Permit {
+        match self {
+            Self::Granted(permit) => permit,
+            Self::Queued(receiver) => receiver.await.expect("every waiter gets a permit"),
+        }
+    }
+}
+
+/// Room in a lane. Dropping it admits the next work.
+#[derive(Debug)]
+pub struct Permit {
+    flow_control: Arc<FlowControl>,
+    lane: Lane,
+    cost: u64,
+    started: Option<Instant>,
+}
+
+impl Permit {
+    /// Returns its lane.
+    #[must_use]
+    pub fn lane(&self) -> Lane {
+        self.lane
+    }
+
+    /// Records that the work starts. Work that never does adds nothing to the throughput of its lane.
+    pub fn start(&mut self, now: Instant) {
+        self.started = Some(now);
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let Self { flow_control, lane, cost, started } = &*self;
+        let now = Instant::now();
+        let finished = Finished { cost: *cost, latency: started.map(|started| now - started), at: now };
+        let is_gone = |waiter: &Waiter| waiter.sender.is_closed();
+        let admitted = flow_control.windows.lock().release(*lane, finished, TARGET.get(), is_gone);
+        for (waiter, cost) in admitted {
+            flow_control.record_wait(now - waiter.since);
+            drop(waiter.sender.send(flow_control.permit(*lane, cost))); // a permit that nobody receives is released
+        }
+    }
+}
+
+impl FlowControl {
+    /// Returns whether [`FlowControl::pace`] would wait.
+    #[must_use]
+    pub fn must_pace(&self) -> bool {
+        self.pacer.must_wait()
+    }
+
+    /// Waits until the runtime has time for a client's next requests. Cancel-safe.
+    pub async fn pace(&self) {
+        self.record_wait(self.pacer.pace().await);
+    }
+
+    /// Returns room in a lane, unless the work would have to wait.
+    #[must_use]
+    pub fn try_admit(self: &Arc<Self>, lane: Lane, cost: u64) -> Option<Permit> {
+        let has_room = self.windows.lock().try_take(lane, cost, TARGET.get(), Instant::now);
+        has_room.then(|| self.permit(lane, cost))
+    }
+
+    /// Asks for room in a lane. Callers are admitted in the order of their calls.
+    #[must_use]
+    pub fn admit(self: &Arc<Self>, lane: Lane, cost: u64) -> Admission {
+        let mut windows = self.windows.lock();
+        if windows.try_take(lane, cost, TARGET.get(), Instant::now) {
+            return Admission::Granted(self.permit(lane, cost));
+        }
+        let (sender, receiver) = oneshot::channel();
+        windows.enqueue(lane, cost, Waiter { since: Instant::now(), sender });
+        Admission::Queued(receiver)
+    }
+
+    /// Returns how long work has last waited, if the process is overloaded.
+    #[must_use]
+    pub fn overload(&self) -> Option<Duration> {
+        self.delays.lock().last.filter(|(end, _)| end.elapsed() < OVERLOADED_FOR).map(|(_, waited)| waited)
+    }
+
+    /// Returns how often work has been delayed.
+    #[must_use]
+    pub fn delays(&self) -> u64 {
+        self.delays.lock().count
+    }
+
+    fn permit(self: &Arc<Self>, lane: Lane, cost: u64) -> Permit {
+        Permit { flow_control: self.clone(), lane, cost, started: None }
+    }
+
+    /// Records the end of a wait. Callers need it only for work that gives up.
+    pub fn record_wait(&self, waited: Duration) {
+        if waited >= DELAY_MIN {
+            let mut delays = self.delays.lock();
+            delays.count += 1;
+            delays.last = Some((Instant::now(), waited));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shkv_proto::ShardId;
+
+    #[tokio::test(start_paused = true)]
+    async fn departed_waiters_leave_their_room_to_the_next() {
+        let flow_control = Arc::new(FlowControl::default());
+        let lane = Lane { resource: Resource::Shard(ShardId(1)), class: WorkClass::Write, size: WorkSize::Large };
+        let _others = [(); window::PIECES_MIN - 1].map(|()| flow_control.admit(lane, 1 << 20));
+        let [first, gone, granted_in_vain, last] = [(); 4].map(|()| flow_control.admit(lane, 1 << 20));
+        tokio::time::advance(DELAY_MIN).await;
+        assert_eq!(flow_control.overload(), None);
+        drop((gone, first, granted_in_vain));
+        let permit = last.granted().await;
+        assert!(flow_control.try_admit(lane, 1).is_none());
+        drop(permit);
+        assert!(flow_control.try_admit(lane, 1).is_some());
+        assert_eq!((flow_control.overload(), flow_control.delays()), (Some(DELAY_MIN), 2));
+        tokio::time::advance(OVERLOADED_FOR).await;
+        assert_eq!(flow_control.overload(), None);
+    }
+}
