@@ -24,6 +24,7 @@ use crate::{NodeConfig, StartError, Tuning, txn};
 use shkv_net::addr;
 use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::direct::{self, DirectReads};
+use shkv_net::flow_control::Pacer;
 use shkv_net::platform;
 use shkv_net::platform::net::{self, StdListener, TcpListener, TcpStream};
 use shkv_net::session::accept_with_keyring;
@@ -446,6 +447,7 @@ async fn listen(shared: Arc<Shared>, listener: StdListener, handles: Vec<Handle>
         Ok(listener) => listener,
         Err(error) => return shared.fail(&format!("cannot listen: {error}")),
     };
+    let pacers = Vec::from_iter(handles.iter().map(|_| Arc::new(Pacer::default())));
     let mut next = 0;
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a connection");
@@ -453,11 +455,12 @@ async fn listen(shared: Arc<Shared>, listener: StdListener, handles: Vec<Handle>
         let Some((stream, permit)) = shared.stop.run_until_cancelled(accepted).await else { return };
         next = (next + 1) % handles.len();
         let shared = shared.clone();
+        let pacer = pacers[next].clone();
         let is_same_thread = next == 0;
         let serving = async move {
             let stream = if is_same_thread { Ok(stream) } else { stream.into_std().and_then(TcpStream::from_std) };
             if let Ok(stream) = stream {
-                serve(shared, stream, permit).await;
+                serve(shared, stream, permit, &pacer).await;
             }
         };
         handles[next].spawn(tracker.track_future(boxed(serving)));
@@ -465,7 +468,7 @@ async fn listen(shared: Arc<Shared>, listener: StdListener, handles: Vec<Handle>
 }
 
 /// Serves a connection. `handshake` is the permit under which it was accepted, and is released after the handshake.
-async fn serve(shared: Arc<Shared>, stream: TcpStream, handshake: ConnectionPermit) {
+async fn serve(shared: Arc<Shared>, stream: TcpStream, handshake: ConnectionPermit, pacer: &Pacer) {
     let mut permit = None;
     let welcome = {
         let permit = &mut permit;
@@ -492,7 +495,7 @@ async fn serve(shared: Arc<Shared>, stream: TcpStream, handshake: ConnectionPerm
     let accepted = accept_with_keyring(stream, shared.peers.keyring(), welcome).await;
     drop(handshake);
     match accepted {
-        Ok(session) => session::serve(shared, session, from.map(|addr| addr.ip())).await,
+        Ok(session) => session::serve(shared, session, from.map(|addr| addr.ip()), pacer).await,
         Err(error) => match shared.peers.keyring().and_then(|keyring| keyring.should_log(&error)) {
             Some(not_logged) => {
                 tracing::warn!(target: "shkv::audit", ?from, %error, untold = not_logged, "refused a connection");

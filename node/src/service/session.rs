@@ -22,6 +22,7 @@ use crate::testing::txn_points::{Step, crash_at};
 use crate::txn::{self, resolve, retried};
 use crate::yielding;
 use bytes::Bytes;
+use shkv_net::flow_control::Pacer;
 use shkv_net::outbox::SharedStream;
 use shkv_net::session::{Session, SessionError};
 use shkv_net::task::boxed;
@@ -54,8 +55,9 @@ const CLOSING_TIME_MAX: Duration = Duration::from_secs(3);
 /// other snapshot of the shard can start while this one is incomplete.
 const SNAPSHOT_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Serves a connection from the address `source` until either side ends it.
-pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<IpAddr>) {
+/// Serves a connection from the address `source` until either side ends it. The clients of a thread share
+/// `pacer`, so that they cannot delay Raft and heartbeats.
+pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<IpAddr>, pacer: &Pacer) {
     let Session { mut reader, writer, peer, build_info, caller, validity } = session;
     let _connected = (peer.role == Role::Balancer).then(|| shared.levels.balancer_connected(build_info.level));
     let received = match peer.role {
@@ -106,6 +108,9 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<
         match read {
             Ok(true) => {
                 received.iter().for_each(|received| received.frame.store(true, Ordering::Relaxed));
+                if connection.peer.role == Role::Client {
+                    pacer.pace().await;
+                }
                 connection.batch(&mut frames).await;
                 conn.outbox.flush(&stream); // writes the responses that are ready together
             }
