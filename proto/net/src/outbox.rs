@@ -3,7 +3,7 @@
 //!
 //! A [`Frame`] consists of a header, a head and a tail. Small tails are copied into the write buffer; large ones are queued without a copy.
 
-use crate::response_budget;
+use crate::response_budget::{self, PeerProgress};
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -32,6 +32,7 @@ pub struct Outbox {
     filled: Notify,
     drained: Notify,
     is_for_responses: bool,
+    peer_progress: PeerProgress,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +71,11 @@ impl Outbox {
     pub fn for_responses() -> Self {
         let queue = Queue { budget: Some(response_budget::Share::default()), ..Queue::default() };
         Self { queue: Mutex::new(queue), is_for_responses: true, ..Self::default() }
+    }
+
+    /// Returns the record of why a peer that does not read has not stalled.
+    pub fn peer_progress(&self) -> &PeerProgress {
+        &self.peer_progress
     }
 
     /// Returns whether the response to a read may be queued. If not, respond with [`response_budget::exceeded`].
@@ -337,7 +343,11 @@ impl Outbox {
     }
 
     async fn written_by(&self, write: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
-        match if self.is_for_responses { response_budget::with_read_timeout(write).await? } else { write.await? } {
+        match if self.is_for_responses {
+            response_budget::with_read_timeout(write, &self.peer_progress).await?
+        } else {
+            write.await?
+        } {
             0 => Err(io::ErrorKind::WriteZero.into()),
             written => Ok(written),
         }
@@ -365,6 +375,11 @@ impl<W> SharedStream<W> {
     /// Wraps a stream.
     pub fn new(stream: W) -> Self {
         Self(Arc::new(Mutex::new(stream)))
+    }
+
+    /// Calls `read` with the stream.
+    pub fn inspect<T>(&self, read: impl FnOnce(&W) -> T) -> T {
+        read(&self.0.lock())
     }
 }
 

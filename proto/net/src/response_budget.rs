@@ -8,7 +8,7 @@ use shkv_proto::message::Failure;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ const EARLY_CLOSE_DIVISOR: usize = 4;
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
 /// Interval at which a blocked write is checked. When memory is short, a stalled peer is disconnected at the first check.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Bytes of requests that count as progress. A few pings must not keep large responses in memory.
+const PROGRESS_BYTES_MIN: usize = 16 << 10;
 /// Suggested delay before a retry.
 const RETRY_AFTER_MS: u32 = 100;
 
@@ -71,17 +73,48 @@ pub fn exceeded() -> Failure {
     Failure::Busy { retry_after_ms: RETRY_AFTER_MS, text: text.into() }
 }
 
-/// Awaits a write, but fails if the peer stops reading for too long.
-pub(crate) async fn with_read_timeout(write: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
+/// The progress of a peer that sends all its requests before it reads a response.
+#[derive(Debug, Default)]
+pub struct PeerProgress {
+    received_bytes: AtomicUsize,
+    is_held_up: AtomicBool,
+}
+
+impl PeerProgress {
+    /// Counts bytes that the peer has sent.
+    pub fn add_received(&self, bytes: usize) {
+        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Records whether the peer cannot send, because this process is too busy to read.
+    pub fn set_held_up(&self, is_held_up: bool) {
+        self.is_held_up.store(is_held_up, Ordering::Relaxed);
+    }
+}
+
+/// Awaits a write, but fails if the peer neither reads nor sends for too long.
+pub(crate) async fn with_read_timeout(
+    write: impl Future<Output = io::Result<usize>>,
+    progress: &PeerProgress,
+) -> io::Result<usize> {
     let mut write = pin!(write);
     // Usually the write completes at once, and needs no timer.
     if let Poll::Ready(written) = poll_fn(|cx| Poll::Ready(write.as_mut().poll(cx))).await {
         return written;
     }
+    progress.received_bytes.store(0, Ordering::Relaxed);
     let mut stalled = Duration::ZERO;
     loop {
         if let Ok(written) = tokio::time::timeout(CHECK_EVERY, write.as_mut()).await {
             return written;
+        }
+        if progress.received_bytes.load(Ordering::Relaxed) >= PROGRESS_BYTES_MIN {
+            progress.received_bytes.store(0, Ordering::Relaxed);
+            stalled = Duration::ZERO;
+            continue;
+        }
+        if progress.is_held_up.load(Ordering::Relaxed) {
+            continue;
         }
         stalled += CHECK_EVERY;
         if stalled >= STALL_TIME_MAX || total() >= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR {
@@ -110,6 +143,23 @@ mod tests {
             total() < Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR / 2,
             "bytes that were read, or whose connection closed, do not count"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peer_that_sends_or_is_held_up_has_not_stalled() {
+        for (bytes, is_held_up, stalls) in [(PROGRESS_BYTES_MIN, false, false), (0, true, false), (6, false, true)] {
+            let progress = PeerProgress::default();
+            progress.set_held_up(is_held_up);
+            let write = async {
+                let mut seconds = tokio::time::interval(Duration::from_secs(1));
+                for _ in 0..100 {
+                    seconds.tick().await;
+                    progress.add_received(bytes);
+                }
+                Ok(1)
+            };
+            assert_eq!(with_read_timeout(write, &progress).await.is_err(), stalls, "{bytes} bytes a second");
+        }
     }
 
     #[test]

@@ -14,7 +14,9 @@ use rustix::fd::AsFd;
 use rustix::net::sockopt;
 use std::io;
 use std::net::SocketAddr;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream as SystemStream};
 
 /// Backlog of a listener, unless the system limits it further.
@@ -24,6 +26,10 @@ pub const BACKLOG_MAX: u32 = 4_096;
 /// at growing intervals: after a network failure of one minute, a connection could hang for another minute.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
+
+/// See [`limit_unsent_bytes`].
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// TCP keepalive: a silent peer is probed after `idle`, then every `interval`. After `probes_max` unanswered probes the connection fails.
 struct Keepalive {
@@ -115,6 +121,44 @@ pub fn local_addr(stream: &TcpStream) -> Option<SocketAddr> {
     let TcpStream::Real(stream) = stream else { return None };
     let addr = stream.local_addr().ok()?;
     Some(SocketAddr::new(addr.ip().to_canonical(), addr.port())) // a listener at `[::]` also accepts IPv4
+}
+
+/// What the peer has done to a connection. Bytes that it has sent before may still be unread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerState {
+    /// Nothing.
+    Open,
+    /// It sends no more. It may still read.
+    HalfClosed,
+    /// It has reset the connection.
+    Reset,
+}
+
+/// Returns the state of a connection. That of an open one is from the runtime's last poll, and costs no system call.
+pub(crate) fn peer_state(half: &OwnedWriteHalf) -> PeerState {
+    #[cfg(debug_assertions)]
+    let half = match half {
+        OwnedWriteHalf::Real(half) => half,
+        OwnedWriteHalf::Sim(half) => return half.peer_state(),
+    };
+    let ready = std::pin::pin!(tokio::task::unconstrained(half.ready(Interest::READABLE | Interest::WRITABLE)));
+    match ready.poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(Ok(ready)) if ready.is_read_closed() => {
+            half.peer_addr().map_or(PeerState::Reset, |_| PeerState::HalfClosed)
+        }
+        Poll::Ready(_) | Poll::Pending => PeerState::Open,
+    }
+}
+
+/// Makes the progress of a slow reader visible. Linux otherwise reports a socket as writable only after a third of its
+/// buffer, which grows to megabytes, has been sent.
+pub fn limit_unsent_bytes(stream: &TcpStream) {
+    #[cfg(debug_assertions)]
+    let TcpStream::Real(stream) = stream else { return };
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX); // the connection works without it
+    #[cfg(not(target_os = "linux"))]
+    let _ = stream;
 }
 
 /// Returns the bytes that fill one packet of a connection, if the system reports them.

@@ -8,6 +8,7 @@ mod streams;
 
 pub use streams::{OwnedReadHalf, OwnedWriteHalf, StdListener, StdStream, TcpListener, TcpStream};
 
+use super::net::PeerState;
 use super::sim::{Host, Trace};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
@@ -642,6 +643,16 @@ pub struct SimRead(Half);
 /// Write half of a simulated connection. Dropping it signals the end of the stream.
 #[derive(Debug)]
 pub struct SimWrite(Half);
+
+impl SimWrite {
+    pub(super) fn peer_state(&self) -> PeerState {
+        match self.0.net.state.lock().conns.get(&self.0.conn).map(|conn| &conn.ends[self.0.side]) {
+            None | Some(End { reset: true, .. }) => PeerState::Reset,
+            Some(End { eof: true, .. }) => PeerState::HalfClosed,
+            Some(_) => PeerState::Open,
+        }
+    }
+}
 
 impl Drop for SimRead {
     fn drop(&mut self) {

@@ -5,7 +5,7 @@
 
 use super::certificates::{ClientSide, ServerSide, grant_of};
 use super::handshake_thread;
-use crate::platform::net::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
+use crate::platform::net::{OwnedReadHalf, OwnedWriteHalf, PeerState, TcpStream};
 use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConnection, Connection, Error as TlsError, ServerConnection};
@@ -204,6 +204,13 @@ pub enum WriteHalf {
 }
 
 impl WriteHalf {
+    /// Returns what the peer has done to the connection.
+    #[must_use]
+    pub fn peer_state(&self) -> PeerState {
+        let (Self::Plain(half) | Self::Tls(Writer { half, .. })) = self;
+        crate::platform::net::peer_state(half)
+    }
+
     /// Returns the bytes that fill one packet, if the system reports them.
     pub(crate) fn segment_bytes(&self) -> Option<usize> {
         let (Self::Plain(half) | Self::Tls(Writer { half, .. })) = self;
