@@ -17,6 +17,7 @@ use shkv_net::access::Keyring;
 use shkv_net::addr;
 use shkv_net::directory::SharedDirectory;
 use shkv_net::distance::{self, Observer};
+use shkv_net::flow_control::FlowControl;
 use shkv_net::local::{BalancerReadiness, ClusterReadiness};
 use shkv_net::platform;
 use shkv_net::platform::notify::{Notifier, Subscription};
@@ -62,6 +63,10 @@ pub struct Cluster {
     pub(crate) heartbeat_requested: Notify,
     /// Permits for client requests that wait for changes at a node, so that its links keep capacity for other requests.
     pub(crate) long_poll_permits: Arc<Semaphore>,
+    /// Admits the work of clients.
+    pub(crate) flow_control: Arc<FlowControl>,
+    /// Cancelled when the balancer is about to stop.
+    pub(crate) withdraw: CancellationToken,
     /// Cancelled when the balancer stops.
     pub stop: CancellationToken,
     /// Tasks that must end before the balancer has stopped.
@@ -162,6 +167,8 @@ impl Cluster {
             map_read_requested: Notify::new(),
             heartbeat_requested: Notify::new(),
             long_poll_permits: Arc::new(Semaphore::new(LONG_POLLS_MAX)),
+            flow_control: Arc::default(),
+            withdraw: stop.child_token(),
             stop,
             tasks,
             setup,
@@ -521,6 +528,8 @@ impl Cluster {
     pub fn update_gauges(&self) {
         let routes = self.routes();
         let readiness = self.readiness();
+        self.metrics.overloaded.set(i64::from(self.flow_control.overload().is_some()));
+        self.metrics.delayed.inner().store(self.flow_control.delays(), Ordering::Relaxed);
         self.metrics.map_epoch.set(routes.map().epoch.0 as i64);
         self.metrics.shards_without_leader.set(readiness.shards_without_leader.len() as i64);
         let controls = self.controller().is_some_and(|controller| controller.balancer == self.setup.balancer_id);

@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::forward::{self, Completion, Request, ShardSelector};
 use crate::scan::{self, MultiShardRead};
+use crate::write_admission;
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
@@ -20,17 +21,29 @@ enum Destination {
     Merged(Scan, Vec<ShardId>),
 }
 
+/// Whether the work that a request belongs to has passed flow control.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stage {
+    Waiting,
+    Admitted,
+}
+
 /// Starts a request without waiting for it; see [`forward::start`]. The request's selector is replaced. The caller has checked the rights.
 pub(crate) fn start(
     cluster: &Cluster,
     routes: &Routes,
     links_by_node: &LinksByNode,
     request: Request,
+    stage: Stage,
     completion: impl Completion,
 ) {
     match destination(cluster, routes, &request.frame) {
         Ok(Destination::Shard(selector)) => {
-            forward::start(cluster, routes, links_by_node, Request { selector, ..request }, completion);
+            let request = Request { selector, ..request };
+            match stage {
+                Stage::Waiting => write_admission::start(cluster, routes, links_by_node, request, completion),
+                Stage::Admitted => forward::start(cluster, routes, links_by_node, request, completion),
+            }
         }
         Ok(Destination::Merged(scan, shards)) => {
             let Request { frame, deadline, link_index, .. } = request;

@@ -114,6 +114,15 @@ impl Request {
         Ok(Destination { shard: shard.id, node, epoch, updates_leader })
     }
 
+    /// Returns the shard of the request, if the map has one for it.
+    pub(crate) fn shard(&self, routes: &Routes) -> Option<ShardId> {
+        let shard = match self.selector {
+            ShardSelector::Key => self.key().ok().and_then(|get| routes.shard_of(get.keyspace, get.key)),
+            ShardSelector::Shard(shard, _) => routes.map().shard(shard),
+        };
+        shard.map(|shard| shard.id)
+    }
+
     /// Decodes the key at the start of the head, and the consistency of a read.
     fn key(&self) -> Result<Get<'_>, CodecError> {
         if matches!(self.frame.header.kind, Kind::Get | Kind::GetWithExpiry) {

@@ -43,8 +43,9 @@ mod status;
 mod system;
 mod system_rows;
 mod versions;
+mod write_admission;
 
-pub use directory::Published;
+pub use directory::{Published, withdraw};
 pub use local::Local;
 
 use crate::cluster::{Cluster, Setup};

@@ -4,6 +4,7 @@
 
 use crate::cluster::Cluster;
 use crate::control::{self, admin, auto_sharding, removal, retiring, swap};
+use crate::dispatch::Stage;
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
 use crate::system_rows::SystemState;
@@ -29,14 +30,27 @@ use tokio::time::Instant;
 pub struct Local {
     cluster: Arc<Cluster>,
     process: Process,
+    stage: Stage,
 }
 
 impl Local {
     /// Creates the interface to a running balancer.
     #[must_use]
     pub fn new(cluster: Arc<Cluster>) -> Self {
-        let (stop, tasks, keyring) = (cluster.stop.clone(), cluster.tasks.clone(), cluster.setup.keyring.clone());
-        Self { cluster, process: Process { stop, tasks, keyring } }
+        let process = Process {
+            withdraw: cluster.withdraw.clone(),
+            stop: cluster.stop.clone(),
+            tasks: cluster.tasks.clone(),
+            keyring: cluster.setup.keyring.clone(),
+            flow_control: cluster.flow_control.clone(),
+        };
+        Self { cluster, process, stage: Stage::Waiting }
+    }
+
+    /// Returns the interface for a front end that admits its commands itself, so that their requests do not wait again.
+    #[must_use]
+    pub fn for_admitted(self) -> Self {
+        Self { stage: Stage::Admitted, ..self }
     }
 }
 
@@ -73,7 +87,7 @@ impl LocalBalancer for Local {
             yields_to_locks,
             ..Request::new(frame, received, deadline, link_index)
         };
-        dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, completion);
+        dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, self.stage, completion);
     }
 
     fn catch_up(&self, deadline: Instant) -> LocalCall<'_, ()> {
@@ -119,7 +133,11 @@ impl LocalBalancer for Local {
     }
 
     fn readiness(&self) -> BalancerReadiness {
-        self.cluster.own_readiness()
+        let readiness = self.cluster.own_readiness();
+        if !self.cluster.withdraw.is_cancelled() {
+            return readiness;
+        }
+        BalancerReadiness { ready: false, trouble: Some("the balancer is stopping".into()), ..readiness }
     }
 
     fn directory(&self) -> &SharedDirectory {

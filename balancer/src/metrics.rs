@@ -30,6 +30,10 @@ pub struct Metrics {
     pub retries: Counter,
     /// Requests received and not yet answered.
     pub in_flight: Gauge,
+    /// 1 while the work of clients waits for admission.
+    pub overloaded: Gauge,
+    /// Requests, and parts of pipelines, that have waited for it.
+    pub delayed: Counter,
     /// Open client connections.
     pub connections: Gauge,
     /// Epoch of the map; 0 without a map.
@@ -140,6 +144,8 @@ impl Metrics {
             requests,
             retries: Counter::default(),
             in_flight: Gauge::default(),
+            overloaded: Gauge::default(),
+            delayed: Counter::default(),
             connections: Gauge::default(),
             map_epoch: Gauge::default(),
             shards_without_leader: Gauge::default(),
@@ -160,6 +166,8 @@ impl Metrics {
         registry.register("requests", "Requests answered", by_label);
         registry.register("retries", "Attempts beyond the first", metrics.retries.clone());
         registry.register("in_flight", "Requests taken and not yet answered", metrics.in_flight.clone());
+        registry.register("overloaded", "1 if clients send more than it can start", metrics.overloaded.clone());
+        registry.register("delayed", "Times that work has waited 0.1 s or more to start", metrics.delayed.clone());
         registry.register("connections", "Connections of clients", metrics.connections.clone());
         registry.register("map_epoch", "Epoch of the shard map, 0 for none", metrics.map_epoch.clone());
         let without = metrics.shards_without_leader.clone();

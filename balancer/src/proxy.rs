@@ -129,8 +129,12 @@ async fn serve(
     });
     let writing = connection.clone();
     let mut writing = cluster.tasks.spawn(boxed(kill.run_until_cancelled_owned(async move {
-        if let Err(error) = writing.outbox.write_to(&mut stream).await {
-            tracing::debug!(%error, "cannot write answers");
+        match writing.outbox.write_to(&mut stream).await {
+            Ok(()) => {}
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
+                tracing::warn!(client = ?from, "closing a connection: {error}");
+            }
+            Err(error) => tracing::debug!(%error, "cannot write answers"),
         }
     })));
     let ended = tokio::select! { // requests that the first arm has taken are completed; only their answers are discarded
@@ -190,6 +194,9 @@ impl ProxyConnection {
         let mut frames = frames.drain(..);
         while frames.len() > 0 {
             self.wait_below(CREDIT_REQUESTS).await;
+            if self.role == Role::Client && frames.as_slice()[0].header.kind != Kind::Status {
+                self.cluster.flow_control.pace().await;
+            }
             // Obtained only after the wait: `links_by_node` keeps links open, including links that are removed while this task waits.
             let (routes, links_by_node, now) = (self.cluster.routes(), self.cluster.pool.nodes(), Instant::now());
             let free_slots = CREDIT_REQUESTS - self.in_flight.load(Ordering::Acquire); // other tasks only decrease the count
@@ -424,6 +431,7 @@ impl ProxyConnection {
             routes,
             links_by_node,
             Request::new(frame, now, deadline, self.link_index),
+            dispatch::Stage::Waiting,
             completion,
         );
         Ok(None)

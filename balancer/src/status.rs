@@ -94,7 +94,8 @@ fn warnings_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
         &Evidence::new(status, &clocks, &notices)
             .with_postponed_splits(postponed.collect())
             .with_shard_clock_lead(cluster.health(Health::shard_clock_lead_ms))
-            .with_bottleneck(bottleneck),
+            .with_bottleneck(bottleneck)
+            .with_overload(&cluster.setup.addr, cluster.flow_control.overload()),
     )
 }
 

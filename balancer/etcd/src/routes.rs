@@ -134,6 +134,10 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
         return Box::pin(dispatch_without_keyspace(peer, head, encoding, inbox)).await;
     };
     check_connection(peer, head)?;
+    // Leases and discovery do not wait behind calls for keys.
+    if matches!(method, Method::Range | Method::Txn | Method::Put | Method::DeleteRange) {
+        peer.server.store.process().flow_control.pace().await;
+    }
     let mut memory = peer.server.budget.reservation();
     let call = Call::start(peer, &head.headers).await?;
     if method != Method::MemberList {

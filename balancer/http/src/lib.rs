@@ -25,7 +25,7 @@ use serve::middleware::ConnectionLimit;
 pub use serve::middleware::HttpService;
 use serve::node_listeners::{self, NodeListeners};
 pub(crate) use serve::response_budget::ResponseBudget;
-use serve::route::{ResponseFuture, Route};
+use serve::route::{Access, ResponseFuture, Route};
 use serve::table::TABLE;
 use shkv_client::store::Store;
 use shkv_net::memory;
@@ -257,10 +257,23 @@ fn router(front: Front, free: Arc<Semaphore>, addr: Option<SocketAddr>) -> HttpS
         (OriginGuard::new(front.web_access.clone(), addr), front.response_budget.clone());
     let keyring = front.store.process().keyring.clone();
     let dispatch = Arc::new(move |route: &Route, request: Request| -> ResponseFuture {
-        if route.accepts_idempotency_key() && idempotency_key(request.headers()).is_some() {
-            return Box::pin(idempotency::handle(*route, request, front.clone()));
+        // Probes, status and admin commands do not wait behind requests for rows.
+        if route.access != Access::Rows || !front.store.process().flow_control.must_pace() {
+            return handle(route, request, front.clone());
         }
-        (route.handler)(request, front.clone())
+        let route = *route;
+        let front = front.clone();
+        Box::pin(async move {
+            front.store.process().flow_control.pace().await;
+            handle(&route, request, front).await
+        })
     });
     HttpService::new(&TABLE, dispatch, connection_limit, origin_guard, keyring, response_budget)
+}
+
+fn handle(route: &Route, request: Request, front: Front) -> ResponseFuture {
+    if route.accepts_idempotency_key() && idempotency_key(request.headers()).is_some() {
+        return Box::pin(idempotency::handle(*route, request, front));
+    }
+    (route.handler)(request, front)
 }

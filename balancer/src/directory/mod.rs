@@ -19,7 +19,7 @@ use shkv_net::addr;
 use shkv_net::directory::Directory;
 use shkv_net::distance::{self, PeerTime};
 use shkv_net::task::boxed;
-use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_proto::map::{DEFAULT_KEYSPACE, NodeState};
 use shkv_proto::message::{AnnounceDone, Announcement, Listener, ListenerKind, ListenerTls, Relayed, StatusListeners};
 use shkv_proto::{Feature, NodeId, hashing};
 use std::collections::BTreeMap;
@@ -95,6 +95,15 @@ pub(crate) fn start(cluster: &Arc<Cluster>, published: Published) {
     }
 }
 
+/// Makes the balancer unready, and waits until the others no longer send clients to it. It still serves them.
+pub async fn withdraw(cluster: &Cluster) {
+    cluster.withdraw.cancel();
+    if !cluster.directory.get().own.listeners.is_empty() {
+        let withdrawn = async { while !cluster.directory.refreshed().await.is_withdrawn {} };
+        let _ = tokio::time::timeout(PRIMARY_VALID_FOR.get(), withdrawn).await; // its claim is void by then
+    }
+}
+
 /// The state between two rounds.
 struct Rounds {
     cluster: Arc<Cluster>,
@@ -132,17 +141,14 @@ impl Rounds {
             }
         };
         cluster.stop.run_until_cancelled(repeat).await;
-        // Clients can move while the requests in flight finish.
-        self.directory.own.sequence += 1;
-        self.directory.own.is_ready = false;
-        self.relays.exchange(&cluster, &self.directory.own, |_| true).await;
     }
 
     /// Updates the directory. Returns `false` if the next round should follow soon.
     async fn round(&mut self, started: Instant, is_routine: bool) -> bool {
         let sequence = self.directory.own.sequence;
         let readiness = self.cluster.own_readiness();
-        self.update_own(readiness.ready, started);
+        let withdraws = self.cluster.withdraw.is_cancelled() || self.is_drained();
+        self.update_own(readiness.ready, withdraws, started);
         self.update_cut_off(readiness.cluster.map_missing || readiness.trouble.is_some());
         if is_routine && sequence == self.directory.own.sequence && self.is_confirmed_locally(started).await {
             return true;
@@ -194,7 +200,27 @@ impl Rounds {
             self.cluster.heartbeat_requested.notify_one(); // finds the next leader of database 0
         }
         let is_claim_new = self.selection.term() != self.directory.own.term;
-        self.directory.own.is_ready && !is_vacant && !is_claim_new
+        let has_successors =
+            self.directory.others.iter().any(|it| it.is_ready && it.addr(ListenerKind::Redis).is_some());
+        let is_replaced = self.succeeded_at == started && !(is_vacant && has_successors);
+        self.directory.is_withdrawn = withdraws && (is_replaced || self.directory.is_withdrawn);
+        (self.directory.own.is_ready || self.directory.is_withdrawn) && !is_vacant && !is_claim_new
+    }
+
+    /// Returns whether an operator has drained or removed this member, and another one has its kinds of listeners.
+    fn is_drained(&self) -> bool {
+        let routes = self.cluster.routes();
+        let is_drained = |balancer: &Announcement| {
+            let node = balancer.node.and_then(|node| routes.map().node(node));
+            node.is_some_and(|node| matches!(node.state, NodeState::Draining | NodeState::Leaving))
+        };
+        let Directory { own, others, .. } = &self.directory;
+        let can_replace = |other: &Announcement| {
+            other.is_ready
+                && !is_drained(other)
+                && own.listeners.iter().all(|listener| other.listeners.iter().any(|it| it.kind == listener.kind))
+        };
+        is_drained(own) && others.iter().any(can_replace)
     }
 
     /// Returns whether the last round has reached a majority, and the relay in this process has no news since. That
@@ -209,7 +235,7 @@ impl Rounds {
     }
 
     /// Prepares the next announcement.
-    fn update_own(&mut self, is_ready: bool, now: Instant) {
+    fn update_own(&mut self, is_ready: bool, withdraws: bool, now: Instant) {
         let gap = now - std::mem::replace(&mut self.checked_at, now);
         if is_ready {
             self.ready_at = Some(now);
@@ -221,8 +247,11 @@ impl Rounds {
         let before = own.clone();
         own.is_ready = self.ready_at.is_some_and(|at| now - at <= UNREADY_TIME_MAX.get());
         if !own.is_ready {
-            self.selection.resign();
             self.recovering_until = now + RECOVERY_TIME;
+        }
+        own.is_ready &= !withdraws;
+        if !own.is_ready {
+            self.selection.resign();
         }
         own.term = self.selection.term();
         own.listeners = with_advertised_host(&self.cluster, &self.listeners);

@@ -19,6 +19,7 @@ use shkv_proto::map::{KeyspaceInfo, Map, ShardInfo};
 use shkv_proto::message::{NodeHealth, Problem, Quota, StatusDone, StatusNotices};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of names in a message.
@@ -51,11 +52,12 @@ const CHECKS: [(&str, Check); 19] = [
 ];
 
 /// The kinds of warnings. They concern more than the stop of one member, so the cluster can be well with them.
-const WARNINGS: [(&str, Check); 4] = [
+const WARNINGS: [(&str, Check); 5] = [
     ("domain_loss", copies::stopped_by_domain),
     ("shard_clock", nodes::shard_clocks_ahead),
     ("split", postponed_splits),
     ("bottleneck", |evidence| Vec::from_iter(evidence.bottleneck.clone())),
+    ("overload", |evidence| Vec::from_iter(evidence.overload.clone())),
 ];
 
 /// The facts from which problems are derived.
@@ -78,6 +80,7 @@ pub struct Evidence<'a> {
     /// The keyspaces whose automatic split is postponed.
     postponed_splits: Vec<KeyspaceId>,
     bottleneck: Option<String>,
+    overload: Option<String>,
     shard_clock_lead_ms: u64,
 }
 
@@ -98,6 +101,7 @@ impl<'a> Evidence<'a> {
             short_histories: BTreeMap::new(),
             postponed_splits: vec![],
             bottleneck: None,
+            overload: None,
             shard_clock_lead_ms: 0,
         }
     }
@@ -133,6 +137,14 @@ impl<'a> Evidence<'a> {
     /// Adds why the controller cannot relieve a saturated node.
     pub(crate) fn with_bottleneck(self, bottleneck: Option<String>) -> Self {
         Self { bottleneck, ..self }
+    }
+
+    /// Adds how long the clients of the balancer at `addr` wait for admission, if it is overloaded.
+    pub(crate) fn with_overload(self, addr: &str, waited: Option<Duration>) -> Self {
+        let describe = |waited: Duration| {
+            format!("the balancer at {addr} is overloaded: requests wait {:.1} s to start", waited.as_secs_f64())
+        };
+        Self { overload: waited.map(describe), ..self }
     }
 
     /// Adds how far the latest shard clock is ahead of the time of day.

@@ -28,6 +28,8 @@ pub struct Directory {
     pub is_cut_off: bool,
     /// Whether it cannot serve the clients of Sentinel, and must look like a server that is down.
     pub is_absent: bool,
+    /// Whether it stops or is drained, and the other balancers have taken its place as far as they can.
+    pub is_withdrawn: bool,
     /// Cancelled the next time that the balancer is cut off, which closes the connections of clients.
     pub dismissed: CancellationToken,
 }
@@ -69,7 +71,7 @@ impl SharedDirectory {
         self.round_requested.notify_one();
     }
 
-    /// Subscribes to changes of the primary.
+    /// Subscribes to changes of the primary, and to the withdrawal of this balancer.
     pub fn subscribe_to_switches(&self) -> Subscription<'_> {
         self.switches.subscribe()
     }
@@ -87,7 +89,9 @@ impl SharedDirectory {
     /// Stores the result of the current round.
     pub fn publish(&self, directory: Directory) {
         let primary_of = |directory: &Directory| directory.primary.as_ref().map(|primary| primary.process);
-        let has_switched = primary_of(&directory) != primary_of(&self.get());
+        let before = self.get();
+        let has_switched =
+            primary_of(&directory) != primary_of(&before) || directory.is_withdrawn != before.is_withdrawn;
         *self.current.write() = (Arc::new(directory), self.rounds_started.load(Ordering::Acquire));
         self.rounds.notify();
         if has_switched {

@@ -3,6 +3,7 @@
 
 use crate::access::Keyring;
 use crate::directory::SharedDirectory;
+use crate::flow_control::FlowControl;
 use crate::platform::notify::Subscription;
 use serde::Serialize;
 use shkv_proto::frame::{Frame, Kind};
@@ -115,12 +116,16 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
 /// What the tasks of a balancer's process share.
 #[derive(Clone, Debug)]
 pub struct Process {
+    /// Cancelled when the balancer is about to stop, and sends its clients to others. It still serves them.
+    pub withdraw: CancellationToken,
     /// Cancelled when the balancer stops.
     pub stop: CancellationToken,
     /// Tasks that must end before the balancer has stopped.
     pub tasks: TaskTracker,
     /// Secrets of the cluster; `None` if it is open.
     pub keyring: Option<Arc<Keyring>>,
+    /// Admits the work of clients.
+    pub flow_control: Arc<FlowControl>,
 }
 
 /// A request for rows from the balancer's own process.

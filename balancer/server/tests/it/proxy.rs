@@ -1,7 +1,7 @@
 //! Forwarding of requests, with nodes that work and nodes that fail.
 
 use crate::fake::{Fault, KEYSPACE, TIMEOUT};
-use crate::setup::{Setup, client, get, put, send_request, setup};
+use crate::setup::{Setup, client, fetch, get, put, send_request, setup};
 use shkv_net::link::done_or_failure;
 use shkv_proto::map::Part;
 use shkv_proto::message::{
@@ -10,6 +10,7 @@ use shkv_proto::message::{
 };
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, NodeId, ShardId, codec};
 use shkv_server::Bootstrap;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -101,6 +102,28 @@ async fn request_is_retried_until_node_has_the_shard() {
     setup.node(leader).inject(Fault::Answer(Failure::Busy { retry_after_ms: 1, text: "x".into() }));
     put(&setup.client, KEY, b"v").await.unwrap();
     assert_eq!(setup.node(leader).seen(Kind::Put).len(), 6);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_beyond_the_window_of_a_shard_are_not_started() {
+    let setup = setup(3, LAYOUT).await;
+    let (leader, _) = leader_and_other(&setup);
+    let busy = Fault::Answer(Failure::Busy { retry_after_ms: 200, text: "stuck".into() });
+    (0..10_000).for_each(|_| setup.node(leader).inject(busy.clone()));
+    let head = codec::encode(&Write { keyspace: KEYSPACE, key: KEY, condition: Condition::Always, id: None }).unwrap();
+    let frame = |bytes| Frame::new(Header::new(Kind::Put), head.clone(), vec![0; bytes]);
+    let mut stuck = Vec::new();
+    for _ in 0..3 {
+        stuck.push(setup.client.send(frame(1 << 20), Instant::now() + TIMEOUT).await);
+    }
+    let answer = setup.client.call(frame(100_000), Instant::now() + Duration::from_secs(6)).await.unwrap();
+    assert!(matches!(done_or_failure(answer), Err(Failure::Busy { text, .. }) if text.contains("not started")));
+    assert!(setup.node(leader).seen(Kind::Put).iter().all(|put| put.tail.len() == 1 << 20));
+
+    assert!(fetch(&setup.balancer, "/metrics").await.1.contains("\nshkv_balancer_overloaded 1\n"));
+    assert!(fetch(&setup.balancer, "/v1/status").await.1.contains("is overloaded") && setup.balancer.is_ready());
+    let other = (0..=u8::MAX).find(|key| setup.world.leader(setup.world.shard_of(&[*key])) != leader).unwrap();
+    put(&setup.client, &[other], &vec![0; 1 << 20]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
