@@ -217,6 +217,7 @@ pub struct Balancer {
     sentinel_addr: Option<SocketAddr>,
     etcd_addrs: Vec<SocketAddr>,
     front: Front,
+    redis: Option<Arc<shkv_redis::Server>>,
     kill: CancellationToken,
     _stop: DropGuard,
 }
@@ -306,9 +307,9 @@ impl Balancer {
                 kill.clone(),
             )));
         }
-        if let Some(addr) = redis_addr.or(redis_cluster_addr) {
+        let redis = redis_addr.or(redis_cluster_addr).map(|addr| {
             let server = shkv_redis::Server::new(
-                store.clone(),
+                Store::new(Arc::new(Local::new(cluster.clone()).for_admitted())),
                 addr,
                 config.web_tls,
                 config.redis_passwords,
@@ -320,8 +321,9 @@ impl Balancer {
                 cluster.tasks.spawn(boxed(serving));
             }
             let ports = shkv_redis::Ports { standalone: redis.map(|it| it.0), cluster: redis_cluster.map(|it| it.0) };
-            cluster.tasks.spawn(boxed(shkv_redis::serve(server, ports, kill.clone())));
-        }
+            cluster.tasks.spawn(boxed(shkv_redis::serve(server.clone(), ports, kill.clone())));
+            server
+        });
         let front = http.open(store);
         tracing::info!(cluster = %cluster.id, %addr, ?http_addr, ?redis_addr, ?redis_cluster_addr, ?sentinel_addr, ?etcd_addrs, "the balancer is running");
         kill_guard.disarm();
@@ -334,6 +336,7 @@ impl Balancer {
             sentinel_addr,
             etcd_addrs,
             front,
+            redis,
             kill,
             _stop: stop_guard,
         })
@@ -457,8 +460,18 @@ impl Balancer {
         self.cluster.set_node_addr(node, addr);
     }
 
-    /// Stops accepting requests, finishes those in flight for at most 5 seconds, and stops.
+    /// Sends clients to other balancers, lets Redis clients end their pipelines, stops accepting requests, finishes
+    /// those in flight for at most 5 seconds, and stops.
     pub async fn stop(self) {
+        self.shut_down().await;
+    }
+
+    /// Like [`Balancer::stop`], for a balancer that is shared.
+    pub async fn shut_down(&self) {
+        shkv_balancer::withdraw(&self.cluster).await;
+        if let Some(redis) = &self.redis {
+            redis.close().await;
+        }
         self.cluster.stop.cancel();
         self.cluster.tasks.close();
         if tokio::time::timeout(STOP_TIME_MAX, self.cluster.tasks.wait()).await.is_err() {

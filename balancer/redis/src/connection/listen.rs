@@ -1,19 +1,22 @@
 //! Accepts Redis clients, up to the limit on connections, with TLS on the same port if the balancer's other listeners use TLS.
 
-use super::Connection;
+use super::input::Input;
 use super::login::Login;
 use super::reader::AUTHENTICATION_TIMEOUT;
 use super::server::Server;
+use super::{Connection, closing};
 use crate::cluster::{ClusterSession, Slots};
 use futures_util::future::OptionFuture;
 use rand::RngExt;
 use shkv_net::admission::{self, ConnectionPermit};
+use shkv_net::memory::Pool;
 use shkv_net::platform;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, local_addr};
 use shkv_net::task::boxed;
 use shkv_net::tls::Stream;
 use shkv_proto::message::{ListenerKind, Role};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -53,7 +56,38 @@ pub async fn serve(server: Arc<Server>, ports: Ports, kill: CancellationToken) {
     if let Some(slots) = slots.clone() {
         process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(slots.follow())));
     }
+    process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(hand_over(server.clone()))));
     tokio::join!(accept(&server, ports.standalone, None, &kill), accept(&server, ports.cluster, slots, &kill));
+}
+
+/// Closes the connections when their clients should look for another member: after this one has withdrawn, and with
+/// roles at each switch, as Redis Sentinel does. Clients read the role when they connect.
+async fn hand_over(server: Arc<Server>) {
+    let shared = server.store.balancer().directory();
+    let mut switches = shared.subscribe_to_switches();
+    let mut was_withdrawn = false;
+    loop {
+        switches.changed().await;
+        let directory = shared.get();
+        let has = |kind| directory.own.addr(kind).is_some();
+        let has_withdrawn = directory.is_withdrawn && !was_withdrawn;
+        was_withdrawn = directory.is_withdrawn;
+        if (has(ListenerKind::Sentinel) && (server.has_roles || has_withdrawn))
+            || (has(ListenerKind::RedisCluster) && has_withdrawn)
+        {
+            server.closer.close_current();
+        }
+    }
+}
+
+/// Logs why a connection has failed. An operator must learn of those that were closed for a limit.
+fn log_end(error: &io::Error, client: Option<SocketAddr>) {
+    match error.kind() {
+        io::ErrorKind::TimedOut | io::ErrorKind::OutOfMemory if error.raw_os_error().is_none() => {
+            tracing::warn!(?client, "closing a Redis connection: {error}");
+        }
+        _ => tracing::debug!(?client, %error, "a Redis client's connection ended"),
+    }
 }
 
 async fn accept(
@@ -68,7 +102,7 @@ async fn accept(
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a Redis client");
         let accepted = admission::accept(&listener, admission::handshake_permit(), report);
-        let Some((stream, permit)) = process.stop.run_until_cancelled(accepted).await else { return };
+        let Some((stream, permit)) = server.closer.stopping().run_until_cancelled(accepted).await else { return };
         id += 1;
         let cluster = slots
             .clone()
@@ -76,9 +110,10 @@ async fn accept(
         let (server, kill) = (server.clone(), kill.child_token());
         process.tasks.spawn(boxed(async move {
             server.store.balancer().add_connections(1);
+            let client = stream.peer_addr().ok();
             let connection = Box::pin(serve_connection(server.clone(), stream, permit, id, cluster, kill.clone()));
             if let Some(Err(error)) = kill.run_until_cancelled(connection).await {
-                tracing::debug!(%error, "a Redis client's connection ended");
+                log_end(&error, client);
             }
             server.store.balancer().add_connections(-1);
         }));
@@ -101,17 +136,20 @@ pub(crate) async fn admit(
     handshake: ConnectionPermit,
 ) -> io::Result<Option<Admitted>> {
     let admitted = admission::admit(Role::Client);
-    server.stats.count_connection(admitted.is_ok());
+    let count = server.stats.count_connection(admitted.is_ok());
     let permit = match admitted {
         Ok(permit) => permit,
         Err(failure) => {
-            tracing::debug!(%failure, "rejected a Redis connection");
+            if count.is_power_of_two() {
+                tracing::warn!(%failure, count, "rejected a Redis connection"); // clients reconnect without a pause
+            }
             stream.write_all(b"-ERR max number of clients reached\r\n").await?;
             return stream.shutdown().await.map(|()| None);
         }
     };
     drop(handshake);
     let _ = stream.set_nodelay(true); // without it small replies are delayed, but still correct
+    platform::net::limit_unsent_bytes(&stream);
     let process = server.store.process();
     let tls_handshake = async {
         match &process.keyring {
@@ -144,12 +182,18 @@ async fn serve_connection(
     let (read, write) = stream.into_split();
     let _registration = server.clients.register(id, peer_addr, kill.clone());
     let slots = cluster.as_ref().filter(|cluster| cluster.sees_others()).map(|cluster| cluster.slots.clone());
-    let connection = Connection::new(server.clone(), write, id, peer_addr, slots);
+    let (close, _open) = server.closer.register();
+    let connection = Connection::new(server.clone(), write, id, peer_addr, slots, close);
     let writing = connection.clone();
     let mut writing = process.tasks.spawn(boxed(async move {
         match kill.run_until_cancelled(writing.write()).await {
             Some(Ok(())) => {}
-            Some(Err(error)) => tracing::debug!(%error, "cannot write replies to a Redis client"),
+            Some(Err(error)) if writing.server.read_ahead.is_used_up() => {
+                let bytes = Pool::RedisPipelines.bytes();
+                let text = format!("{error}, and waiting pipelines fill their {bytes} bytes; send shorter ones");
+                log_end(&io::Error::new(error.kind(), text), peer_addr);
+            }
+            Some(Err(error)) => log_end(&error, peer_addr),
             None => writing.shut_down(),
         }
     }));
@@ -160,15 +204,20 @@ async fn serve_connection(
         is_exposed,
         ..Login::default()
     };
-    tokio::select! { // commands that the first arm has started still run to completion; only their replies are dropped
+    let mut input = Input::new(read);
+    let ended = tokio::select! { // commands that the first arm has started still run to completion; only their replies are dropped
         biased;
-        ended = connection.read(read, login, cluster) => ended,
+        ended = connection.read(&mut input, login, cluster) => ended,
         Some(()) = OptionFuture::from(dismissed.as_ref().map(CancellationToken::cancelled)) => {
             server.clients.disconnect(id);
-            Ok(())
+            return Ok(());
         }
-        _ = &mut writing => Ok(()), // replies can no longer be written; the writer has logged why
+        _ = &mut writing => return Ok(()), // replies can no longer be written; the writer has logged why
+    };
+    if connection.close.finish.is_cancelled() {
+        Box::pin(closing::linger(&mut input)).await;
     }
+    ended
 }
 
 /// Returns `false` if a client of Sentinel or Redis Cluster should use another member. After a start it waits for the

@@ -1,59 +1,58 @@
 //! One client connection: collects the replies of concurrent commands and writes them in the order of the commands.
+//! `dispatch` describes the stages of a command.
 
 mod caching;
 pub(crate) mod clients;
-pub(crate) mod dispatch;
+mod closing;
+mod direct;
+mod dispatch;
 mod functions;
+mod gets;
 mod guesses;
+mod input;
 mod key_counts;
 pub(crate) mod listen;
 mod login;
 pub(crate) mod pending;
-pub(crate) mod pipeline;
-pub(crate) mod read_ahead;
 pub(crate) mod reader;
+mod route;
+mod segment;
 pub(crate) mod server;
 pub(crate) mod session;
 mod stats;
+mod submit;
 pub(crate) mod waiting;
+mod waiting_writes;
 pub(crate) mod watch;
 
-use super::COMMAND_TIMEOUT;
 use super::channels::Output;
-use super::executor::{Outcome, Request, Transaction, key_id};
 use crate::cluster::{ClusterSession, Slots};
-use crate::commands::change;
-use crate::commands::command::{AfterGet, Command, Set};
+use crate::connection::closing::CloseSignals;
+use crate::connection::input::Input;
 use crate::connection::login::Login;
 use crate::connection::pending::{Path, Pending};
-use crate::connection::pipeline::{RowRequest, ShardBatch};
 use crate::connection::reader::Reader;
 use crate::connection::server::Server;
-use crate::monitoring::Call;
-use crate::resp::reply::{Protocol, Reply, bulk_header, wrong_type};
+use crate::resp::reply::{Reply, bulk_header, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::{BufMut, Bytes};
 use futures_util::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use shkv_client::connection::RequestOptions;
-use shkv_net::local::{LocalRequest, Process};
+use shkv_net::local::Process;
 use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
+use shkv_net::platform::net::PeerState;
 use shkv_net::response_budget;
 use shkv_net::task::boxed;
-use shkv_net::tls::{ReadHalf, WriteHalf};
-use shkv_net::write_ids::WriteTicket;
+use shkv_net::tls::WriteHalf;
 use shkv_proto::access::Caller;
-use shkv_proto::codec::{self, CodecError};
-use shkv_proto::limits::CREDIT_REQUESTS;
-use shkv_proto::message::{ChangeDone, Failure, GetDone, ListenerKind};
-use shkv_proto::{Epoch, Frame, KeyspaceId, Kind};
+use shkv_proto::message::ListenerKind;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 /// Maximum size of the replies that wait for an earlier reply of their connection. Above it, further large replies are replaced by errors.
 const HELD_BYTES_MAX: usize = 64 << 20;
@@ -76,16 +75,18 @@ pub(super) struct Connection {
     pub(super) peer_addr: Option<SocketAddr>,
     /// Set for a client of Redis Cluster that divides its commands among the members.
     slots: Option<Arc<Slots>>,
+    close: CloseSignals,
 }
 
 impl Connection {
     /// Creates a connection from which nothing has been read yet.
-    pub(super) fn new(
+    fn new(
         server: Arc<Server>,
         half: WriteHalf,
         id: u64,
         peer_addr: Option<SocketAddr>,
         slots: Option<Arc<Slots>>,
+        close: CloseSignals,
     ) -> Arc<Self> {
         Arc::new(Self {
             server,
@@ -96,6 +97,7 @@ impl Connection {
             id,
             peer_addr,
             slots,
+            close,
         })
     }
 
@@ -104,46 +106,8 @@ impl Connection {
         self.server.store.process()
     }
 
-    /// Sends a request whose rights have been checked. `first` is the sequence number of the first command that waits for it.
-    pub(super) fn send(self: &Arc<Self>, frame: Frame, target: Target, first: u64, kind: RequestKind) {
-        let counted_as = match &kind {
-            RequestKind::Get(_) => (Kind::Get, 1),
-            RequestKind::Put(..) => (Kind::Put, 1),
-            RequestKind::Change(..) => (Kind::Change, 1),
-            RequestKind::Batch(batch) => (Kind::Get, batch.len() as u64),
-        };
-        let (received, resolved_at) = (target.received, Some(target.resolved_at));
-        let (deadline, link_index, connection) = (received + COMMAND_TIMEOUT.get(), self.id as usize, self.clone());
-        let request = LocalRequest {
-            frame,
-            received,
-            deadline,
-            link_index,
-            counted_as,
-            resolved_at,
-            is_tentative: false,
-            yields_to_locks: false,
-        };
-        let on_response = move |result| kind.complete(&connection, target, first, result);
-        self.server.store.balancer().send(request, Box::new(on_response));
-    }
-
-    /// Passes a command to the executor after its request has failed without any effect. `count` commands get its reply.
-    fn execute_again(self: &Arc<Self>, command: Command, target: Target, first: u64, count: usize) {
-        let connection = self.clone();
-        let writes = command.writes();
-        let on_done = move |outcome: Outcome| {
-            let reply = match outcome {
-                Ok(committed) => committed.and_then(|mut committed| committed.replies.pop()).unwrap_or(Reply::Null),
-                Err(failure) => Reply::from_failure(&failure),
-            };
-            // The reply to a write cannot be replaced by an error, because the client would retry it.
-            let reply = if writes { reply } else { connection.within_budget(reply, count) };
-            connection.complete(first, std::iter::repeat_n(reply, count));
-        };
-        let options =
-            RequestOptions { caller: target.caller, ..RequestOptions::until(target.received + COMMAND_TIMEOUT.get()) };
-        self.server.executor.submit(vec![Request::new(Transaction::of(target.database, command), options, on_done)]);
+    fn peer_state(&self) -> PeerState {
+        self.stream.inspect(WriteHalf::peer_state)
     }
 
     /// Writes replies until the reader closes the outbox.
@@ -156,14 +120,15 @@ impl Connection {
         let _ = self.stream.clone().shutdown().now_or_never(); // if the client does not read, the socket is closed later
     }
 
-    /// Reads and starts commands until the client disconnects or violates the protocol, or the balancer stops. Then waits for the replies.
-    pub(super) async fn read(
+    /// Reads and starts commands until the client disconnects or violates the protocol, or the connection is closed. Then waits for the replies.
+    async fn read(
         self: &Arc<Self>,
-        half: ReadHalf,
+        input: &mut Input,
         login: Login,
         cluster: Option<ClusterSession>,
     ) -> io::Result<()> {
-        let ended = Box::pin(Reader::new(self.clone(), login, cluster).read(half)).await;
+        let ended = Box::pin(Reader::new(self.clone(), login, cluster).read(input)).await;
+        self.end_reading();
         self.wait_until_answered().await;
         self.outbox.close();
         ended
@@ -194,35 +159,24 @@ impl Connection {
         self.pending.lock().allows(path)
     }
 
-    /// Registers commands as pending, and returns the sequence number of the first. First waits until few enough commands are pending,
-    /// and none on another path. `path` is `None` if the commands need no execution. Only the reader may call this.
-    pub(super) async fn begin(
-        &self,
-        calls: impl IntoIterator<Item = Call>,
-        path: Option<Path>,
-        protocol: Option<Protocol>,
-    ) -> u64 {
-        self.begin_within(CREDIT_REQUESTS as usize, calls, path, protocol).await
+    /// Waits for the member instead of the client, which gets its replies meanwhile. Only the reader may call this.
+    ///
+    /// # Errors
+    /// The connection must start nothing more.
+    async fn pause<T>(&self, wait: impl Future<Output = T>) -> io::Result<T> {
+        let was_reading = self.pending.lock().is_reading;
+        self.end_reading();
+        self.outbox.peer_progress().set_held_up(true);
+        let waited = self.close.halt.run_until_cancelled(wait).await;
+        self.outbox.peer_progress().set_held_up(false);
+        self.pending.lock().is_reading = was_reading;
+        waited.ok_or_else(closing::halted)
     }
 
-    /// Like [`Connection::begin`], with another limit of pending commands.
-    #[expect(clippy::disallowed_methods, reason = "reads the clock: for the latency of commands")]
-    pub(super) async fn begin_within(
-        &self,
-        pending_max: usize,
-        calls: impl IntoIterator<Item = Call>,
-        path: Option<Path>,
-        protocol: Option<Protocol>,
-    ) -> u64 {
-        self.wait_until(|pending| pending.len() < pending_max && path.is_none_or(|path| pending.allows(path))).await;
-        let now = Instant::now();
-        let mut pending = self.pending.lock();
-        let mut first = None;
-        for mut call in calls {
-            call.started.get_or_insert(now);
-            first.get_or_insert(pending.begin(call, path, protocol));
-        }
-        first.expect("there is a command")
+    /// Lets other connections and tasks run first, if the runtime is busy. Fails like [`Connection::pause`].
+    async fn pace(&self) -> io::Result<()> {
+        let flow_control = &self.process().flow_control;
+        if flow_control.must_pace() { Box::pin(self.pause(flow_control.pace())).await } else { Ok(()) }
     }
 
     /// Waits until all commands are answered. Only the reader may call this.
@@ -297,7 +251,7 @@ impl Connection {
         let balancer = self.server.store.balancer();
         let finds_others =
             self.slots.is_some() || balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some();
-        let dismisses = finds_others && !balancer.readiness().ready;
+        let dismisses = finds_others && !balancer.readiness().ready && !self.process().withdraw.is_cancelled();
         if dismisses {
             self.disconnect();
         }
@@ -379,102 +333,4 @@ impl Output for Connection {
     fn is_notified_of(&self, database: usize, key: &[u8]) -> bool {
         self.slots.as_ref().is_none_or(|slots| database == 0 && slots.notifies_of(key))
     }
-}
-
-/// The database, caller and start of commands that bypass the executor.
-#[derive(Clone, Debug)]
-pub(super) struct Target {
-    pub(super) database: usize,
-    pub(super) keyspace: KeyspaceId,
-    /// Epoch of the map in which the keyspace was looked up.
-    pub(super) resolved_at: Epoch,
-    pub(super) caller: Caller,
-    /// When the first command was read; the timeout starts here.
-    pub(super) received: Instant,
-}
-
-/// The commands that wait for the response to a request.
-pub(super) enum RequestKind {
-    /// `GET`s of one row.
-    Get(RowRequest),
-    /// This number of `SET`s of one row, of which only the last one is sent.
-    Put(usize, Set, WriteTicket),
-    /// A command that the shard applies.
-    Change(Command, WriteTicket),
-    /// `GET`s of several rows.
-    Batch(Box<ShardBatch>),
-}
-
-impl RequestKind {
-    /// Completes the commands with the result of their request.
-    fn complete(self, connection: &Arc<Connection>, target: Target, first: u64, result: Result<Frame, Failure>) {
-        let is_swapped = matches!(result, Err(Failure::Aborted { .. }));
-        match self {
-            Self::Get(RowRequest { key, count, .. }) if is_swapped => {
-                connection.execute_again(Command::Get { key, then: AfterGet::Keep }, target, first, count);
-            }
-            Self::Put(count, set, _) if is_swapped => connection.execute_again(Command::Set(set), target, first, count),
-            Self::Get(RowRequest { count, .. }) => {
-                let reply = match result.map(|answer| (codec::decode::<GetDone>(&answer.head), answer.tail)) {
-                    Ok((Ok(GetDone { version: Some(_), .. }), value)) => connection.value(value, count),
-                    Ok((Ok(GetDone { version: None, .. }), _)) => Reply::Null,
-                    Ok((Err(error), _)) => Reply::from_failure(&undecodable_read(error)),
-                    Err(failure) => Reply::from_failure(&failure),
-                };
-                connection.server.stats.count_lookups(&reply, count);
-                match count {
-                    1 => connection.complete(first, [reply]),
-                    count => connection.complete(first, std::iter::repeat_n(reply, count)),
-                }
-            }
-            Self::Put(count, _, ticket) => {
-                drop(ticket);
-                let reply = result.map_or_else(|failure| Reply::from_failure(&failure), |_| Reply::OK);
-                connection.complete(first, std::iter::repeat_n(reply, count));
-            }
-            Self::Change(command, ticket) => {
-                drop(ticket);
-                complete_change(connection, command, target, first, result);
-            }
-            Self::Batch(batch) => batch.complete(connection, result),
-        }
-    }
-}
-
-/// Completes a command with the result of its `Change` request, or passes it to the executor if the shard has not applied it.
-fn complete_change(
-    connection: &Arc<Connection>,
-    command: Command,
-    target: Target,
-    number: u64,
-    result: Result<Frame, Failure>,
-) {
-    let Server { executor, stats, .. } = &*connection.server;
-    let key = key_id(target.database, command.key().expect("it changes one row"));
-    executor.direct_changes.end(key);
-    let commands = std::slice::from_ref(&command);
-    let replies = result.map(|answer| {
-        let done: ChangeDone = codec::decode(&answer.head).ok()?;
-        change::replies(commands, &done.results, answer.tail)
-    });
-    let reply = match replies {
-        Ok(Some(mut replies)) => replies.pop(),
-        Ok(None) => Some(Reply::from_failure(&Failure::unknown("the node's response cannot be decoded"))),
-        Err(Failure::Condition { .. }) => change::condition_failed(commands),
-        Err(Failure::Aborted { .. }) => None, // the database was swapped or dropped
-        Err(failure) if change::is_refused_by_value(&failure) => None,
-        Err(failure) => Some(Reply::from_failure(&failure)),
-    };
-    let Some(reply) = reply else { return connection.execute_again(command, target, number, 1) };
-    if matches!(command, Command::Get { .. }) {
-        stats.count_lookups(&reply, 1);
-    }
-    executor.wake(std::iter::once((key, None))); // a client that waits for a stream gets an error if that was deleted
-    connection.complete(number, [reply]);
-}
-
-/// Returns the failure of a read whose response cannot be decoded.
-#[expect(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]
-pub(super) fn undecodable_read(error: CodecError) -> Failure {
-    Failure::Busy { retry_after_ms: 0, text: format!("a node's response cannot be decoded: {error}") }
 }

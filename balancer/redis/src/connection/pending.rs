@@ -3,9 +3,12 @@
 use crate::monitoring::{Call, Origin, Recorder};
 use crate::resp::reply::{Protocol, Reply};
 use crate::tracking::{HeldInvalidations, Invalidation, ReplyKeys, Route, Tracker};
+use shkv_net::flow_control::{Lane, Permit};
 use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How a command is executed. All pending commands of a connection are on the same path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,6 +44,10 @@ pub(crate) struct Pending {
     unanswered: usize,
     /// The path of the unanswered commands.
     path: Path,
+    /// The lane of the commands that were started last.
+    lane: Option<Lane>,
+    /// The room of each started segment, with the sequence number of the command whose reply frees it, in order.
+    permits: VecDeque<(u64, Permit)>,
     /// Bytes of the replies in `slots`.
     bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
@@ -61,18 +68,43 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    /// Adds a command and returns its sequence number. `path` is `None` if the command needs no execution.
-    pub(crate) fn begin(&mut self, call: Call, path: Option<Path>, protocol: Option<Protocol>) -> u64 {
-        self.slots.push_back(ReplySlot {
-            protocol,
-            reply: None,
-            call,
-            may_write: path.is_some_and(|path| path != Path::Read),
-            keys: None,
-        });
-        self.unanswered += 1;
+    /// Adds commands, and returns the sequence number of the first. `path` is `None` if they need no execution.
+    pub(crate) fn begin(
+        &mut self,
+        calls: impl IntoIterator<Item = Call>,
+        path: Option<Path>,
+        protocol: Option<Protocol>,
+        now: Instant,
+    ) -> u64 {
+        debug_assert!(path.is_none_or(|path| self.allows(path)));
+        let first = self.first + self.slots.len() as u64;
+        let may_write = path.is_some_and(|path| path != Path::Read);
+        for mut call in calls {
+            call.started.get_or_insert(now);
+            self.slots.push_back(ReplySlot { protocol, reply: None, call, may_write, keys: None });
+            self.unanswered += 1;
+        }
         self.path = path.unwrap_or(self.path);
-        self.first + self.slots.len() as u64 - 1
+        first
+    }
+
+    /// Keeps the room of commands that start now, until the command `last` has its reply.
+    pub(crate) fn keep_until_answered(&mut self, last: u64, mut permit: Permit, now: Instant) {
+        permit.start(now);
+        self.lane = Some(permit.lane());
+        self.permits.push_back((last, permit));
+    }
+
+    /// Returns the lane of the last commands, unless all are answered.
+    pub(crate) fn lane(&self) -> Option<Lane> {
+        self.lane.filter(|_| self.unanswered > 0)
+    }
+
+    /// Sets [`Call::work`] of a command that is about to be answered.
+    pub(crate) fn set_work(&mut self, number: u64, work: Option<Duration>) {
+        if let Some(slot) = self.slots.get_mut((number - self.first) as usize) {
+            slot.call.work = work;
+        }
     }
 
     /// Records a command that is about to be answered. Does nothing if it already has a reply.
@@ -92,6 +124,9 @@ impl Pending {
         self.share.update(self.bytes);
         slot.reply = Some(reply);
         self.unanswered -= 1;
+        if let Ok(at) = self.permits.binary_search_by_key(&number, |(last, _)| *last) {
+            self.permits.remove(at);
+        }
     }
 
     /// Returns whether the next reply in order is available.
@@ -154,14 +189,16 @@ impl Pending {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "reads the clock: for any instant")]
 mod tests {
     use super::*;
 
     #[test]
     fn replies_are_sent_in_command_order() {
         let mut pending = Pending::default();
-        let numbers: Vec<u64> =
-            (0..3).map(|_| pending.begin(Call::default(), Some(Path::Queued), Some(Protocol::Resp2))).collect();
+        let numbers: Vec<u64> = (0..3)
+            .map(|_| pending.begin([Call::default()], Some(Path::Queued), Some(Protocol::Resp2), Instant::now()))
+            .collect();
         pending.answer(numbers[1], Reply::text("abc"));
         pending.answer(numbers[1], Reply::Null);
         assert_eq!((pending.next(), pending.bytes(), pending.unanswered()), (None, 3, 2));
@@ -169,7 +206,7 @@ mod tests {
         assert_eq!(pending.next(), Some((Reply::Int(1), Some(Protocol::Resp2))));
         assert_eq!(pending.next(), Some((Reply::text("abc"), Some(Protocol::Resp2))));
         assert_eq!((pending.next(), pending.bytes()), (None, 0));
-        let last = pending.begin(Call::default(), None, Some(Protocol::Resp3));
+        let last = pending.begin([Call::default()], None, Some(Protocol::Resp3), Instant::now());
         pending.answer(numbers[2], Reply::Int(3));
         pending.answer(last, Reply::Null);
         assert_eq!(pending.next(), Some((Reply::Int(3), Some(Protocol::Resp2))));
@@ -182,7 +219,7 @@ mod tests {
         let paths = [Path::Read, Path::Queued, Path::Alone];
         for (path, allowed) in paths.into_iter().zip([[true, false, false], [false, true, false], [false; 3]]) {
             let mut pending = Pending::default();
-            let number = pending.begin(Call::default(), Some(path), Some(Protocol::Resp2));
+            let number = pending.begin([Call::default()], Some(path), Some(Protocol::Resp2), Instant::now());
             assert_eq!(paths.map(|next| pending.allows(next)), allowed);
             pending.answer(number, Reply::OK);
             assert_eq!(paths.map(|next| pending.allows(next)), [true; 3]);

@@ -3,11 +3,13 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the uptime, and the latency of commands")]
 
 use super::clients::Clients;
+use super::closing::Closer;
 use super::functions::Functions;
 use super::guesses::Guesses;
+use super::input::ReadAheadBudget;
 use super::key_counts::KeyCounts;
-use super::read_ahead::ReadAheadBudget;
 use super::stats::Stats;
+use super::waiting_writes::WaitingWrites;
 use crate::channels::Channels;
 use crate::commands::role::Role;
 use crate::executor::Executor;
@@ -40,7 +42,9 @@ pub struct Server {
     /// The open connections.
     pub(crate) clients: Clients,
     /// Memory for commands that wait until their clients read earlier replies.
-    pub(crate) read_ahead: ReadAheadBudget,
+    pub(super) read_ahead: ReadAheadBudget,
+    pub(super) waiting_writes: Arc<WaitingWrites>,
+    pub(crate) closer: Closer,
     /// The scripts that clients have sent.
     pub(crate) scripts: Arc<ScriptCache>,
     /// The libraries of functions.
@@ -81,6 +85,8 @@ impl Server {
         let (build, started) = (BuildInfo::current().build, Instant::now());
         Arc::new(Self {
             tracking: Tracking::new(executor.clone(), channels.subscription_bytes.clone()),
+            waiting_writes: WaitingWrites::new(store.process().tasks.clone()),
+            closer: Closer::new(store.process()),
             store,
             executor,
             channels,
@@ -100,6 +106,11 @@ impl Server {
             guesses: Arc::default(),
             has_roles,
         })
+    }
+
+    /// Stops accepting clients, and closes their connections between two pipelines. The balancer must still run.
+    pub async fn close(&self) {
+        self.closer.close_all().await;
     }
 
     /// Returns the metrics of its commands.

@@ -33,9 +33,10 @@ struct Rate {
 }
 
 impl Stats {
-    pub(crate) fn count_connection(&self, is_admitted: bool) {
+    /// Returns the new number of admitted or rejected connections.
+    pub(crate) fn count_connection(&self, is_admitted: bool) -> u64 {
         let counter = if is_admitted { &self.connections } else { &self.rejected_connections };
-        counter.fetch_add(1, Ordering::Relaxed);
+        counter.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     pub(crate) fn count_command(&self) {

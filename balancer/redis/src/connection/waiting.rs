@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Initial delay before the keys are polled again; it doubles with each poll.
 const POLL_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -33,14 +34,16 @@ impl Drop for WaiterGuard<'_> {
 }
 
 /// Executes a blocking command. Fails with `NOAUTH` if the client's access token becomes invalid while it blocks.
-/// `unblock` ends the wait early: with its error, or like a timeout.
+/// `unblock` ends the wait early: with its error, or like a timeout. So does `interrupt`, with the result `None`, unless
+/// an attempt in flight succeeds.
 pub(crate) async fn wait(
     blocking: BlockingCommand,
     executor: Arc<Executor>,
     database: usize,
     (caller, token_check): (Caller, Option<AccessCheck>),
     mut unblock: oneshot::Receiver<Option<Reply>>,
-) -> Reply {
+    interrupt: &CancellationToken,
+) -> Option<Reply> {
     let deadline = blocking.timeout.map(|timeout| Instant::now() + timeout);
     let ((keys, kind), timed_out, (reply_to, mut reply)) =
         (blocking.awaited(), blocking.timed_out(), oneshot::channel());
@@ -64,6 +67,10 @@ pub(crate) async fn wait(
                 executor.expire_waiter(ticket);
                 break (reply.await, error.ok().flatten().unwrap_or(timed_out));
             }
+            () = interrupt.cancelled() => {
+                executor.expire_waiter(ticket);
+                return reply.await.ok().filter(|reply| *reply != Reply::Null);
+            }
             () = tokio::time::sleep_until(deadline.map_or(next, |deadline| next.min(deadline))) => {}
         }
         let is_revoked = token_check.as_ref().is_some_and(|check| !check.is_valid());
@@ -75,5 +82,5 @@ pub(crate) async fn wait(
         executor.poll_waiter(ticket);
         delay = (delay * 2).min(POLL_DELAY_MAX);
     };
-    reply.ok().filter(|reply| *reply != Reply::Null).unwrap_or(instead_of_null)
+    Some(reply.ok().filter(|reply| *reply != Reply::Null).unwrap_or(instead_of_null))
 }

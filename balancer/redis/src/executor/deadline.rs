@@ -1,5 +1,6 @@
 //! The deadline of a round. It grows with the size of the round and the time of its evaluations, so that every transaction within the
-//! limits can finish. It does not grow while the round waits for a shard or for other commands. Pure.
+//! limits can finish. It also grows while the round waits for a processor or for memory, and starts again when earlier
+//! commands finish. So only a lack of progress ends a command. Pure.
 
 use crate::storage::capacity::{EXTRA_TIME_MAX, time_for_size};
 use std::time::Duration;
@@ -13,7 +14,7 @@ const EXTRA_TIME_MIN: Duration = Duration::from_millis(10);
 pub(super) struct Deadline {
     /// The deadline without extra time. Balancers give way to the command that is due first.
     pub(super) due: Instant,
-    /// Time of the evaluations on separate threads.
+    /// Time of the evaluations on separate threads, and of the waits for a processor or for memory.
     pub(super) worked: Duration,
     /// Extra time for the rows and bytes.
     for_size: Duration,
@@ -28,8 +29,23 @@ impl Deadline {
         self.due + self.extra_time()
     }
 
+    /// Returns the time by which a wait for a processor or for memory must end.
+    pub(super) fn latest(self) -> Instant {
+        self.due + EXTRA_TIME_MAX
+    }
+
+    /// Moves the deadline to `due`, unless it is later.
+    pub(super) fn renew(&mut self, due: Option<Instant>) {
+        self.due = self.due.max(due.unwrap_or(self.due));
+    }
+
     pub(super) fn extra_time(self) -> Duration {
         Some(EXTRA_TIME_MAX.min(self.worked + self.for_size)).filter(|time| *time >= EXTRA_TIME_MIN).unwrap_or_default()
+    }
+
+    /// Returns whether the size alone has moved the deadline.
+    pub(super) fn is_large(self) -> bool {
+        self.for_size >= EXTRA_TIME_MIN
     }
 
     /// Returns whether more work would not move the deadline.

@@ -61,10 +61,17 @@ pub(super) async fn evaluate(
     let mut misses = 0_u32;
     loop {
         let pass = match rows.capacity {
-            Capacity::Inline => run(requests.iter().map(|it| (&it.transaction, it.seed)), first_us, rows),
+            Capacity::Inline => {
+                let waited = access.executor.pacer.pace().await;
+                if !waited.is_zero() {
+                    access.set_worked(access.deadline().worked + waited);
+                }
+                run(requests.iter().map(|it| (&it.transaction, it.seed)), first_us, rows)
+            }
             Capacity::Thread | Capacity::Large => {
                 let waits = misses.checked_sub(SPECULATIVE_PASSES).map_or(0, |late| WAITS_MIN << (2 * late).min(20));
-                Box::pin(run_on_thread(requests, first_us, waits, access, rows)).await?
+                Box::pin(access.executor.working(requests, run_on_thread(requests, first_us, waits, access, rows)))
+                    .await?
             }
         };
         access.allow_size(rows.states.len(), pass.bytes);
@@ -114,9 +121,9 @@ async fn run_on_thread(
     rows: &mut RowSet,
 ) -> Result<Pass, Failure> {
     access.reserve(rows, rows.capacity.memory_bytes())?;
-    let _permit =
-        timeout_at(access.deadline().at(), access.executor.threads.acquire()).await.map_err(|_| exhausted())?;
     let (began, worked_before) = (Instant::now(), access.deadline().worked);
+    let _permit =
+        timeout_at(access.deadline().latest(), access.executor.threads.acquire()).await.map_err(|_| exhausted())?;
     if platform::is_simulated() {
         let pass = run(requests.iter().map(|request| (&request.transaction, request.seed)), first_us, rows);
         tokio::time::sleep(rows.simulated_time()).await;
@@ -153,6 +160,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
     // The limits count processor time: a transaction that is refused must not fit on a quiet machine either.
     let began = (rows.capacity > Capacity::Inline).then(thread_time);
     let worked = || began.map_or(Duration::ZERO, |began| thread_time().saturating_sub(began));
+    let mut previous_end = Instant::now();
     for ((Transaction { commands, watched, .. }, seed), time_us) in transactions.zip(first_us..) {
         let is_changed = |rows: &mut RowSet, key, version| {
             let state = rows.read(key);
@@ -192,6 +200,8 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
             committed.replies.push(reply);
         }
         committed.footprint = rows.footprint.as_mut().map(|footprint| Box::new(std::mem::take(footprint)));
+        let end = Instant::now();
+        committed.work = end - std::mem::replace(&mut previous_end, end);
         pass.outcomes.push(Some(committed));
         pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX || worked() + rows.simulated_time() > ROUND_TIME_MAX;
         if pass.is_full {

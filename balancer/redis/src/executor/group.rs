@@ -54,6 +54,10 @@ pub(super) struct Group {
     contention: Contention,
     /// When the batch was started.
     started: Instant,
+    /// The deadline that its last finished requests have given to the later ones.
+    renewed_due: Option<Instant>,
+    /// When the current round got its memory.
+    round_started: Instant,
 }
 
 struct WrittenRow {
@@ -106,13 +110,16 @@ impl Retries {
 
 impl Group {
     pub(super) fn new(executor: Arc<Executor>, Batch { requests, keys }: Batch) -> Self {
+        let now = Instant::now();
         Self {
             executor,
             requests,
             keys,
             last_written: None,
             contention: Contention::default(),
-            started: Instant::now(),
+            started: now,
+            renewed_due: None,
+            round_started: now,
         }
     }
 
@@ -122,7 +129,7 @@ impl Group {
             self.run_batch().await;
             let unfinished =
                 Batch { requests: std::mem::take(&mut self.requests), keys: std::mem::take(&mut self.keys) };
-            let mut next = self.executor.release(unfinished).into_iter();
+            let mut next = self.executor.release(unfinished, self.renewed_due.take()).into_iter();
             let Some(batch) = next.next() else { return };
             (self.requests, self.keys) = (batch.requests, batch.keys);
             next.for_each(|batch| self.executor.start(batch));
@@ -249,7 +256,15 @@ impl Group {
             Box::pin(executor.turns.wait(&self.keys, self.due(), self.requests[0].deadline.at())).await;
             return Err(RoundError::Repeat(memory_bytes));
         }
-        let memory = executor.memory.reserve(memory_bytes, deadline.at()).await?;
+        self.round_started = Instant::now();
+        let reserving = executor.memory.reserve(memory_bytes, deadline.latest());
+        let memory = if memory_bytes == 0 {
+            reserving.await?
+        } else {
+            let memory = Box::pin(executor.working(self.requests.make_contiguous(), reserving)).await?;
+            deadline.worked += std::mem::replace(&mut self.round_started, Instant::now()).elapsed();
+            memory
+        };
         let heavy = Heavy::default();
         heavy.set(self.keys.len(), 0);
         let mut access = Access::open(&executor, &self.requests[0], deadline, memory, &heavy).await?;
@@ -384,19 +399,25 @@ impl Group {
     /// Finishes the first requests after their commit, and wakes the clients that wait for the written keys.
     fn finish_all(
         &mut self,
-        outcomes: Vec<Option<Committed>>,
+        mut outcomes: Vec<Option<Committed>>,
         deadline: Deadline,
         written: impl Iterator<Item = (u64, Option<(CollectionType, usize)>)>,
     ) {
+        let now = Instant::now();
+        if let [Some(only)] = &mut outcomes[..]
+            && deadline.is_large()
+        {
+            only.work = now - self.round_started;
+        }
         if self.requests[0].parts.is_some() {
             self.share_extra_time(1, deadline);
             return self.finish(0, Ok(outcomes.into_iter().next().flatten()));
         }
         let finished: Vec<Request> = self.requests.drain(..outcomes.len()).collect();
-        if !deadline.extra_time().is_zero() {
-            let mut delayed = BTreeSet::new();
-            let first_of_each = finished.iter().filter(|request| delayed.insert(request.connection));
-            first_of_each.for_each(|request| self.delay_followers(request, deadline.extra_time()));
+        let due = *self.renewed_due.insert(now + COMMAND_TIMEOUT.get());
+        if !self.requests.is_empty() {
+            self.requests.iter_mut().for_each(|request| request.deadline.renew(Some(due)));
+            self.executor.queues.renew(&self.keys, due);
         }
         // Waiters that were served must not be woken. The others are queued before a writer gets its reply and can send its next command.
         let (attempts, others): (Vec<_>, Vec<_>) =

@@ -9,8 +9,8 @@
 //! * In one balancer, the commands on a key take effect in the order of their arrival. A script that turns out to use a key that it has
 //!   not declared takes its place of arrival in that key's queue, too.
 //! * Between balancers, a command that has lost conflicts for 150 ms stops the later commands of the others on its keys (`turns`).
-//! * A command waits at most [`crate::COMMAND_TIMEOUT`] for other clients, memory and shards. Its own size and evaluations add to that,
-//!   up to 60 s in all (`deadline`).
+//! * A command waits at most [`crate::COMMAND_TIMEOUT`] for shards, and for earlier commands that do not advance. Its own
+//!   size, its evaluations, and its waits for a processor and for memory add to that, up to 60 s in all (`deadline`).
 //!
 //! # Where commands are evaluated
 //! The alternative is to evaluate commands in the state machine of a shard. That saves the read, and has no conflicts between balancers.
@@ -35,7 +35,6 @@ mod clock;
 mod commit;
 mod contention;
 mod deadline;
-mod direct_changes;
 mod evaluation;
 mod group;
 mod heavy;
@@ -50,19 +49,21 @@ mod turns;
 mod used_keys;
 mod waiters;
 
+use crate::COMMAND_TIMEOUT;
 use crate::channels::Channels;
 use crate::commands::cursors::Cursors;
 use crate::storage::capacity::Capacity;
 use crate::storage::tree::PageCache;
 use clock::TransactionClock;
 pub(crate) use commit::blind_puts;
-use direct_changes::DirectChanges;
 use group::Group;
 use memory::{MemoryBudget, exhausted};
 use queues::{Batch, Queues};
+pub(crate) use queues::{Hold, KeyMap, shrink};
 use shared_commits::SharedCommits;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_net::flow_control::Pacer;
 use shkv_net::task::boxed;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
@@ -90,8 +91,8 @@ pub(crate) struct Executor {
     pub(crate) cursors: Cursors,
     /// Clients that block until an item arrives.
     pub(crate) waiters: Waiters,
-    /// Keys whose changes have bypassed the queues.
-    pub(crate) direct_changes: DirectChanges,
+    /// Paces evaluations. They do not share a queue with the commands that have yet to start.
+    pacer: Pacer,
     awaited_keys: awaited_keys::AwaitedKeys,
     queues: Queues,
     shared_commits: SharedCommits,
@@ -114,7 +115,7 @@ impl Executor {
             store,
             cursors: Cursors::default(),
             waiters: Waiters::default(),
-            direct_changes: DirectChanges::default(),
+            pacer: Pacer::default(),
             awaited_keys: awaited_keys::AwaitedKeys::default(),
             queues: Queues::default(),
             shared_commits: SharedCommits::new(),
@@ -149,14 +150,26 @@ impl Executor {
         receiver.await.unwrap_or_else(|_| Err(Failure::unknown("the balancer is shutting down")))
     }
 
-    /// Returns whether a transaction on this key runs or waits. A write that bypassed the queue would make it fail.
+    /// Returns whether a transaction on this key runs or waits.
     pub(crate) fn is_contended(&self, key: u64) -> bool {
         self.queues.has(key)
     }
 
-    /// Returns whether a write of this key may bypass the queues: no transaction of this or another balancer waits for the key.
-    pub(crate) fn allows_direct_write(&self, key: u64) -> bool {
-        !self.turns.is_claimed(key) && !self.is_contended(key)
+    /// Holds the keys of `commands` writes that bypass the queues, unless a command of this or another balancer uses one.
+    pub(crate) fn try_hold(&self, mut keys: Vec<u64>, commands: usize) -> Option<Hold> {
+        if keys.iter().any(|key| self.turns.is_claimed(*key)) {
+            return None;
+        }
+        if shkv_net::platform::has_fault(shkv_net::platform::FAULT_DIRECT_WRITES_NOT_HELD) {
+            keys.clear();
+        }
+        self.queues.try_bypass(keys, commands)
+    }
+
+    /// Releases those keys. The `unfinished` commands are executed before all that have arrived since the hold.
+    pub(crate) fn release_hold(self: &Arc<Self>, hold: Hold, unfinished: Vec<Request>, has_advanced: bool) {
+        let due = has_advanced.then(|| Instant::now() + COMMAND_TIMEOUT.get());
+        self.queues.release_hold(hold, unfinished, due).into_iter().for_each(|batch| self.start(batch));
     }
 
     /// Runs work that is no transaction, such as the compilation of a script, on a separate thread and within the budgets.
@@ -169,6 +182,14 @@ impl Executor {
         let _permit = timeout_at(deadline, self.threads.acquire()).await.map_err(|_| exhausted())?;
         let panicked = |error: tokio::task::JoinError| Failure::Busy { retry_after_ms: 0, text: error.to_string() };
         shkv_net::platform::blocking(work).await.map_err(panicked)
+    }
+
+    /// Runs a step of `requests` that waits for no shard. The commands behind them do not time out meanwhile.
+    async fn working<T>(&self, requests: &[Request], step: impl Future<Output = T>) -> T {
+        self.queues.set_working(requests, true, Instant::now() + COMMAND_TIMEOUT.get());
+        let result = step.await;
+        self.queues.set_working(requests, false, Instant::now() + COMMAND_TIMEOUT.get());
+        result
     }
 
     /// Checks deadlines and reads the claims of other balancers, until the future is dropped.
@@ -199,8 +220,8 @@ impl Executor {
     }
 
     /// Ends a batch. Returns the batches that can start.
-    fn release(&self, unfinished: Batch) -> Vec<Batch> {
-        let batches = self.queues.release(unfinished);
+    fn release(&self, unfinished: Batch, due: Option<Instant>) -> Vec<Batch> {
+        let batches = self.queues.release(unfinished, due);
         self.check_deadlines();
         batches
     }

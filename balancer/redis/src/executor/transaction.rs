@@ -14,6 +14,7 @@ use shkv_proto::hashing::key_hash;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, KeyspaceId, ShardId};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,6 +84,8 @@ pub(crate) struct Committed {
     pub(crate) messages: Vec<(Message, Option<usize>)>,
     /// Present if the request has needed it, except after a DEL or a large MSET that was not evaluated.
     pub(crate) footprint: Option<Box<Footprint>>,
+    /// The time that the transaction has caused itself: that of its evaluation, or of its round if it is large.
+    pub(crate) work: Duration,
 }
 
 /// Receives the commits that have only the writes of one connection.

@@ -4,6 +4,7 @@ use crate::commands::table::CommandId;
 use bytes::Bytes;
 use shkv_proto::access::{AccessId, Caller};
 use std::net::SocketAddr;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of words in an entry of the slow log, as in Redis.
@@ -21,6 +22,8 @@ pub(crate) struct Call {
     pub(super) owner: Option<AccessId>,
     /// `None` while it waits for earlier commands of its connection.
     pub(crate) started: Option<Instant>,
+    /// The part of its time that it has caused itself, for the slow log; `None` for all of it.
+    pub(crate) work: Option<Duration>,
 }
 
 impl Call {
@@ -34,7 +37,7 @@ impl Call {
             Some(Caller::Token(grant)) => Some(grant.id),
             Some(Caller::Trusted) | None => None,
         };
-        Self { command: CommandId::find(&words[0]), words, word_count, owner, started: None }
+        Self { command: CommandId::find(&words[0]), words, word_count, owner, started: None, work: None }
     }
 
     /// Frees the words, and thereby the read buffer. The slow log omits a call without words.

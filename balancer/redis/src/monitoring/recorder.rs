@@ -54,8 +54,9 @@ impl<'a> Recorder<'a> {
             Run { command, started: call.started, duration_us, calls: 0 }
         });
         run.calls += 1;
-        if self.slow_log.is_slow(run.duration_us) && !call.words.is_empty() {
-            self.slow_log.add(call, run.duration_us, origin);
+        let work_us = call.work.map_or(run.duration_us, |work| work.as_micros() as u64);
+        if self.slow_log.is_slow(work_us) && !call.words.is_empty() {
+            self.slow_log.add(call, work_us, origin);
         }
     }
 

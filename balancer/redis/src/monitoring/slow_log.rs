@@ -58,7 +58,7 @@ impl Default for SlowLog {
 }
 
 impl SlowLog {
-    pub(super) fn is_slow(&self, duration_us: u64) -> bool {
+    pub(crate) fn is_slow(&self, duration_us: u64) -> bool {
         u64::try_from(self.threshold_us.load(Relaxed)).is_ok_and(|threshold_us| duration_us >= threshold_us)
     }
 

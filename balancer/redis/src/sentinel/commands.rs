@@ -37,7 +37,10 @@ pub(super) async fn directory_with_primary(server: &Server) -> Option<Arc<Direct
     }
     let with_primary = async {
         let mut directory = shared.refreshed().await;
-        while !directory.is_primary_ready && (directory.own.is_ready || server.started.elapsed() < START_TIME) {
+        let expects_primary = |directory: &Directory| {
+            directory.own.is_ready || directory.is_withdrawn || server.started.elapsed() < START_TIME
+        };
+        while !directory.is_primary_ready && expects_primary(&directory) {
             directory = shared.refreshed().await;
         }
     };

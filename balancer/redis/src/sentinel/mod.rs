@@ -74,9 +74,6 @@ pub async fn serve_sentinel(server: Arc<Server>, listener: TcpListener, name: St
     let process = server.store.process();
     let name: Arc<str> = name.into();
     process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(dismiss_clients(server.clone()))));
-    if server.has_roles {
-        process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(renew_roles(server.clone()))));
-    }
     for id in 1.. {
         let report = |error| tracing::warn!(%error, "cannot accept a client of Sentinel");
         let accepted = admission::accept(&listener, admission::handshake_permit(), report);
@@ -103,15 +100,6 @@ async fn dismiss_clients(server: Arc<Server>) {
         if is_dismissed || directory.get().is_cut_off || directory.get().is_absent {
             server.clients.disconnect_all();
         }
-    }
-}
-
-/// Closes the connections of the Redis listener at each switch, as Redis Sentinel does. Clients read the role when they connect.
-async fn renew_roles(server: Arc<Server>) {
-    let mut switches = server.store.balancer().directory().subscribe_to_switches();
-    loop {
-        switches.changed().await;
-        server.clients.disconnect_all();
     }
 }
 

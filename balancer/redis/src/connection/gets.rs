@@ -1,10 +1,14 @@
 //! Batches the `GET`s of a pipeline: the rows of one shard are read by one request, of up to [`BATCH_ROWS_MAX`] rows.
 
-use super::{Connection, RequestKind, Target, undecodable_read};
+use super::Connection;
+use super::direct::Target;
+use super::segment::Entry;
+use super::submit::Slot;
+use crate::commands::command::{AfterGet, Command};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use shkv_proto::codec;
-use shkv_proto::message::{Consistency, Failure, Get, GetMany, GetManyDone, GetManyRow, RefusalCode};
+use shkv_proto::codec::{self, CodecError};
+use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetMany, GetManyDone, GetManyRow, RefusalCode};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, Kind, ShardId};
 use std::collections::BTreeMap;
@@ -14,15 +18,32 @@ use std::sync::Arc;
 /// commands.
 const BATCH_ROWS_MAX: usize = 64;
 
+/// Sends the requests of started `GET`s. `first` is the sequence number of the first one.
+pub(super) fn send(connection: &Arc<Connection>, routes: &Routes, target: &Target, mut first: u64, gets: &[Entry]) {
+    let mut pipeline = Pipeline::default();
+    for equal in gets.chunk_by(|a, b| a.key_of_get() == b.key_of_get()) {
+        let (key, count) = (equal[0].key_of_get().expect("all entries are GETs").clone(), equal.len());
+        match target.caller.check_key(routes.map(), target.keyspace, &key, false) {
+            Ok(()) => {
+                let full = pipeline.add(routes, target, RowRequest { first, count, key });
+                full.into_iter().for_each(|batch| batch.send(connection, routes));
+            }
+            Err(failure) => connection.complete(first, std::iter::repeat_n(Reply::from_failure(&failure), count)),
+        }
+        first += count as u64;
+    }
+    pipeline.take().for_each(|batch| batch.send(connection, routes));
+}
+
 /// A read of one row, for one or more adjacent commands.
 #[derive(Clone, Debug)]
-pub(crate) struct RowRequest {
+struct RowRequest {
     /// Sequence number of the first command.
-    pub(crate) first: u64,
+    first: u64,
     /// Number of commands.
-    pub(crate) count: usize,
+    count: usize,
     /// The key.
-    pub(crate) key: Bytes,
+    key: Bytes,
 }
 
 impl RowRequest {
@@ -34,19 +55,19 @@ impl RowRequest {
 
 /// Rows of one shard that are read by one request.
 #[derive(Debug)]
-pub(crate) struct ShardBatch {
+struct ShardBatch {
     target: Target,
     rows: Vec<RowRequest>,
 }
 
 /// Requests of a pipeline that are not sent yet, by shard.
 #[derive(Debug, Default)]
-pub(crate) struct Pipeline(BTreeMap<ShardId, ShardBatch>);
+struct Pipeline(BTreeMap<ShardId, ShardBatch>);
 
 impl Pipeline {
     /// Adds a row to the batch of its shard. Returns a batch that must be sent now, if any: the shard's batch if it is full, or a batch
     /// with only this row if the map has no shard for it.
-    pub(crate) fn add(&mut self, routes: &Routes, target: &Target, row: RowRequest) -> Option<ShardBatch> {
+    fn add(&mut self, routes: &Routes, target: &Target, row: RowRequest) -> Option<ShardBatch> {
         let Some(shard) = routes.shard_of(target.keyspace, &row.key).map(|shard| shard.id) else {
             return Some(ShardBatch { target: target.clone(), rows: vec![row] });
         };
@@ -56,21 +77,16 @@ impl Pipeline {
     }
 
     /// Removes and returns all requests that are not sent yet.
-    pub(crate) fn take(&mut self) -> impl Iterator<Item = ShardBatch> + use<> {
+    fn take(&mut self) -> impl Iterator<Item = ShardBatch> + use<> {
         std::mem::take(&mut self.0).into_values()
     }
 }
 
 impl ShardBatch {
-    /// Returns the number of rows.
-    pub(crate) fn len(&self) -> usize {
-        self.rows.len()
-    }
-
     /// Sends the request.
-    pub(crate) fn send(mut self, connection: &Arc<Connection>, routes: &Routes) {
+    fn send(mut self, connection: &Arc<Connection>, routes: &Routes) {
         let Some(first) = self.rows.first() else { return };
-        let (number, keyspace, target) = (first.first, self.target.keyspace, self.target.clone());
+        let keyspace = self.target.keyspace;
         let (header, head) = match (self.rows.len(), routes.shard_of(keyspace, &first.key)) {
             (1, _) => (
                 Header::new(Kind::Get),
@@ -89,13 +105,36 @@ impl ShardBatch {
             Ok(head) => Frame::new(header, head, Bytes::new()),
             Err(error) => return self.fail(connection, &Failure::malformed(&error)),
         };
-        let kind = if self.rows.len() == 1 {
-            RequestKind::Get(self.rows.remove(0))
-        } else {
+        let request = self.target.request(connection, frame, (Kind::Get, self.rows.len() as u64));
+        let receiver = connection.clone();
+        if self.rows.len() > 1 {
             self.rows.shrink_to_fit(); // the rows stay in memory until the response arrives
-            RequestKind::Batch(Box::new(self))
+        }
+        let on_response = move |result| match &self.rows[..] {
+            [row] => self.complete_row(row, &receiver, result),
+            _ => self.complete(&receiver, result),
         };
-        connection.send(frame, target, number, kind);
+        connection.server.store.balancer().send(request, Box::new(on_response));
+    }
+
+    /// Completes the commands with the response to a single get.
+    fn complete_row(&self, row: &RowRequest, connection: &Arc<Connection>, result: Result<Frame, Failure>) {
+        let reply = match result.map(|answer| (codec::decode::<GetDone>(&answer.head), answer.tail)) {
+            Ok((Ok(GetDone { version: Some(_), .. }), value)) => connection.value(value, row.count),
+            Ok((Ok(GetDone { version: None, .. }), _)) => Reply::Null,
+            Ok((Err(error), _)) => Reply::from_failure(&undecodable_read(&error)),
+            // The database was swapped. The executor looks it up again.
+            Err(Failure::Aborted { .. }) => {
+                let request = |number| {
+                    let get = Entry::Command(Command::Get { key: row.key.clone(), then: AfterGet::Keep });
+                    Slot::request(connection, number, self.target.database, get, &self.target.options(), None)
+                };
+                return connection.server.executor.submit((row.first..).take(row.count).filter_map(request).collect());
+            }
+            Err(failure) => Reply::from_failure(&failure),
+        };
+        connection.server.stats.count_lookups(&reply, row.count);
+        connection.complete_all(row.replies(reply));
     }
 
     /// Sends a request for each row.
@@ -105,7 +144,7 @@ impl ShardBatch {
     }
 
     /// Completes the commands with the response to a batch. Rows that the response does not contain are requested again, one by one.
-    pub(crate) fn complete(self, connection: &Arc<Connection>, result: Result<Frame, Failure>) {
+    fn complete(self, connection: &Arc<Connection>, result: Result<Frame, Failure>) {
         let answer = match result {
             Ok(answer) => answer,
             // Nothing was executed: the rows now belong to several shards, a row is locked, the database was swapped, or the node does
@@ -119,7 +158,7 @@ impl ShardBatch {
         };
         let done: GetManyDone = match codec::decode(&answer.head) {
             Ok(done) => done,
-            Err(error) => return self.fail(connection, &undecodable_read(error)),
+            Err(error) => return self.fail(connection, &undecodable_read(&error)),
         };
         let mut found = done.with_values(answer.tail);
         let (mut replies, mut missing) = (Vec::with_capacity(self.rows.len()), Vec::new());
@@ -147,4 +186,9 @@ impl ShardBatch {
     fn fail(&self, connection: &Arc<Connection>, failure: &Failure) {
         connection.complete_all(self.rows.iter().flat_map(|row| row.replies(Reply::from_failure(failure))));
     }
+}
+
+/// Returns the failure of a read whose response cannot be decoded.
+fn undecodable_read(error: &CodecError) -> Failure {
+    Failure::Busy { retry_after_ms: 0, text: format!("a node's response cannot be decoded: {error}") }
 }

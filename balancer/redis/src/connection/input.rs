@@ -1,0 +1,78 @@
+//! The bytes that a client sends. They are read ahead while it does not read its replies: most clients write a whole
+//! pipeline first, so both sides would wait for each other once the socket buffers are full.
+
+use bytes::BytesMut;
+use shkv_net::memory::Pool;
+use shkv_net::outbox::Outbox;
+use shkv_net::tls::ReadHalf;
+use shkv_proto::limits::OUTBOX_BYTES_SOFT;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use tokio::io::AsyncReadExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
+pub(super) const READ_BYTES: usize = 64 << 10;
+
+/// The memory that the connections of a listener share, with a permit for each [`READ_BYTES`].
+#[derive(Debug)]
+pub(super) struct ReadAheadBudget(Arc<Semaphore>);
+
+impl Default for ReadAheadBudget {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(Pool::RedisPipelines.bytes() / READ_BYTES)))
+    }
+}
+
+impl ReadAheadBudget {
+    pub(super) fn is_used_up(&self) -> bool {
+        self.0.available_permits() == 0
+    }
+}
+
+/// The read half of a connection, and the bytes that were read ahead.
+#[derive(Debug)]
+pub(super) struct Input {
+    half: ReadHalf,
+    ahead: VecDeque<(BytesMut, OwnedSemaphorePermit)>,
+}
+
+impl Input {
+    pub(super) fn new(half: ReadHalf) -> Self {
+        Self { half, ahead: VecDeque::new() }
+    }
+
+    /// Appends the next bytes to `buffer`. Returns their number, which is 0 at the end of the stream. Cancel-safe.
+    pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
+        if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
+            buffer.extend_from_slice(&chunk);
+            return Ok(chunk.len());
+        }
+        buffer.reserve(READ_BYTES);
+        self.half.read_buf(buffer).await
+    }
+
+    /// Reads ahead until the outbox is below its soft limit. Without memory, or at the end of the stream, it only
+    /// waits. Cancel-safe.
+    pub(super) async fn read_ahead(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> io::Result<()> {
+        let read = async {
+            loop {
+                let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
+                    let permit = budget.0.clone().acquire_owned().await.expect("the semaphore is never closed");
+                    self.ahead.push_back((BytesMut::with_capacity(READ_BYTES), permit));
+                    continue;
+                };
+                match self.half.read_buf(chunk).await? {
+                    0 => return std::future::pending().await,
+                    bytes => outbox.peer_progress().add_received(bytes),
+                }
+            }
+        };
+        tokio::select! { // cancel-safe: bytes that were read are in a chunk
+            biased;
+            () = outbox.drained_to(OUTBOX_BYTES_SOFT) => Ok(()),
+            failed = read => failed,
+        }
+    }
+}

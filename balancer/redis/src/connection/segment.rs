@@ -1,0 +1,129 @@
+//! Adjacent commands of a pipeline, which are admitted and started together, and what they cost. Pure.
+
+use crate::commands::command::{AfterGet, Command, Set};
+use crate::commands::evaluate::{as_timed_put, needs_row};
+use crate::executor::{Transaction, key_id};
+use crate::monitoring::Call;
+use crate::resp::reply::{Protocol, Reply};
+use crate::tracking::Tracker;
+use bytes::Bytes;
+use shkv_net::flow_control::{COST_BYTES, WorkClass};
+use shkv_proto::access::Caller;
+use shkv_proto::limits::CREDIT_REQUESTS;
+use std::sync::Arc;
+
+/// Maximum number of commands that are started together.
+const SEGMENT_COMMANDS_MAX: usize = 256;
+/// Maximum number of pending commands of a connection behind which others are started.
+pub(super) const PENDING_MAX: usize = CREDIT_REQUESTS as usize;
+/// The same for small `SET`s, whose time and replies are known beforehand. A connection commits one batch in a round trip.
+const PENDING_SETS_MAX: usize = 5_120;
+/// Maximum bytes of the key and the value of such a `SET`.
+const SMALL_SET_BYTES_MAX: usize = 1 << 10;
+/// Cost of the requests and the system calls that a segment's commands share.
+const SEGMENT_COST: u64 = 4;
+
+/// A command that was read.
+#[derive(Debug)]
+pub(super) enum Entry {
+    /// A command whose reply is known.
+    Reply(Reply),
+    /// A command on rows.
+    Command(Command),
+    /// EXEC.
+    Exec(Transaction),
+}
+
+impl Entry {
+    pub(super) fn commands(&self) -> &[Command] {
+        match self {
+            Self::Reply(_) => &[],
+            Self::Command(command) => std::slice::from_ref(command),
+            Self::Exec(transaction) => &transaction.commands,
+        }
+    }
+
+    pub(super) fn writes(&self) -> bool {
+        self.commands().iter().any(Command::writes)
+    }
+
+    pub(super) fn is_reply(&self) -> bool {
+        matches!(self, Self::Reply(_))
+    }
+
+    pub(super) fn key_of_get(&self) -> Option<&Bytes> {
+        if let Self::Command(Command::Get { key, then: AfterGet::Keep }) = self { Some(key) } else { None }
+    }
+
+    pub(super) fn plain_set(&self) -> Option<&Set> {
+        if let Self::Command(command @ Command::Set(set)) = self { (!needs_row(command)).then_some(set) } else { None }
+    }
+
+    fn is_small_set(&self) -> bool {
+        let Self::Command(command @ Command::Set(set)) = self else { return false };
+        class_of(command) == WorkClass::Write && set.key.len() + set.value.len() <= SMALL_SET_BYTES_MAX
+    }
+}
+
+fn class_of(command: &Command) -> WorkClass {
+    match command {
+        Command::Script(_) => WorkClass::Script,
+        Command::Get { then: AfterGet::Keep, .. } | Command::GetMany { .. } => WorkClass::Read,
+        Command::Set(_) if !needs_row(command) || as_timed_put(command).is_some() => WorkClass::Write,
+        _ => WorkClass::Command,
+    }
+}
+
+/// Adjacent commands that were read but not started. They have the same caller, database, protocol version and tracking.
+#[derive(Debug, Default)]
+pub(super) struct Segment {
+    pub(super) caller: Caller,
+    pub(super) database: usize,
+    /// `None` if the replies are not sent.
+    pub(super) protocol: Option<Protocol>,
+    /// `None` while tracking is off. Otherwise no command bypasses the executor.
+    pub(super) tracker: Option<Arc<Tracker>>,
+    /// Whether the client may cache what the commands read.
+    pub(super) is_caching: bool,
+    pub(super) entries: Vec<Entry>,
+    /// The record of each entry, until the entries are started.
+    pub(super) calls: Vec<Call>,
+    /// Bytes of the commands since the last ones that were admitted. They include those of an open `MULTI` block.
+    pub(super) bytes: usize,
+}
+
+impl Segment {
+    /// Returns whether the commands should be started before another one is added.
+    pub(super) fn is_full(&self) -> bool {
+        self.entries.len() >= SEGMENT_COMMANDS_MAX
+    }
+
+    pub(super) fn commands(&self) -> impl DoubleEndedIterator<Item = &Command> {
+        self.entries.iter().flat_map(Entry::commands)
+    }
+
+    pub(super) fn writes(&self) -> bool {
+        self.commands().any(Command::writes)
+    }
+
+    /// Returns the ids of the keys that its writes name.
+    pub(super) fn written_keys(&self) -> Vec<u64> {
+        let mut keys = Vec::new();
+        for command in self.commands().filter(|command| command.writes()) {
+            command.each_key(|key| keys.push(key_id(self.database, key)));
+        }
+        keys
+    }
+
+    /// Returns the class of its most expensive command, and the cost of all.
+    pub(super) fn work(&self) -> (WorkClass, u64) {
+        let shared = SEGMENT_COST + (self.bytes / COST_BYTES) as u64;
+        let classes = self.commands().map(class_of);
+        classes.fold((WorkClass::Read, shared), |(highest, cost), class| (highest.max(class), cost + class.cost()))
+    }
+
+    /// Returns whether it may start behind this number of pending commands of its connection.
+    pub(super) fn fits_behind(&self, pending: usize) -> bool {
+        pending < PENDING_MAX || (pending < PENDING_SETS_MAX && self.entries.iter().all(Entry::is_small_set))
+    }
+}
