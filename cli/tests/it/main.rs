@@ -53,6 +53,7 @@ mod redis;
 mod redis_channels;
 mod redis_collections;
 mod redis_commands;
+mod redis_connections;
 mod redis_differential;
 mod redis_exports;
 mod redis_functions;

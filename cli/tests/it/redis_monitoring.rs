@@ -76,6 +76,19 @@ fn slow_log_is_bounded_and_follows_its_settings() {
     }
 }
 
+#[test]
+fn slow_log_has_the_cause_and_not_those_who_waited() {
+    let (_data, cluster) = start(&FLAGS);
+    let mut redis = Redis::connect(&cluster);
+    execute(&mut redis, "CONFIG SET slowlog-log-slower-than 1");
+    execute(&mut redis, "EVAL for\ti=1,1e5\tdo\tend 0");
+    for _ in 0..3 {
+        redis.pipeline(&["SET a 1", "SET b 2"].repeat(30));
+    }
+    let log = redis.command_line("SLOWLOG GET 128");
+    assert!(log.contains(r#"["EVAL""#) && !log.contains(r#"["SET""#), "{log}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "step programs: needs tools"]
 async fn redis_exporter_reads_the_statistics() {

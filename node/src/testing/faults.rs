@@ -348,6 +348,10 @@ pub enum Bug {
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
     ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
+    /// Redis writes that bypass the queues of their keys do not keep their place in them.
+    DirectWritesNotHeld = platform::FAULT_DIRECT_WRITES_NOT_HELD,
+    /// A balancer starts all work at once.
+    WindowsUnbounded = platform::FAULT_WINDOWS_UNBOUNDED,
     /// Replies to a Redis client do not wait for the invalidations of earlier writes.
     RepliesOvertake = platform::FAULT_REPLIES_OVERTAKE,
     /// Those replies do not wait for a transaction that a shard has yet to finish.
@@ -395,7 +399,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 102] = [
+    pub const ALL: [Self; 104] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -477,6 +481,8 @@ impl Bug {
         Self::ExecUnchecked,
         Self::UndeclaredKeysNotHeld,
         Self::ClaimsIgnored,
+        Self::DirectWritesNotHeld,
+        Self::WindowsUnbounded,
         Self::RepliesOvertake,
         Self::RevisionIgnoresLocks,
         Self::DropNotClosed,

@@ -264,6 +264,8 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Redis.
         Bug::ExecUnchecked => aimed(directed::REDIS_CONFLICTS, &["redis: "]),
         Bug::UndeclaredKeysNotHeld => aimed(directed::BUSY_KEY, &["a command is starved"]),
+        Bug::DirectWritesNotHeld => aimed(directed::ABANDONED_WRITES, &["has overtaken a later write"]),
+        Bug::WindowsUnbounded => aimed(directed::BURST, &["redis: SET absent/"]),
         Bug::ClaimsIgnored => {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
             return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();

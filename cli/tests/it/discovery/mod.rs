@@ -175,6 +175,22 @@ fn sentinel_announces_the_next_member() {
 }
 
 #[test]
+fn drained_member_sends_its_clients_to_another() {
+    let members = Members::start();
+    let drained = members.primary(&[0, 1, 2]);
+    let addr = members.listener(drained, "/redis");
+    let mut worker = TcpStream::connect(&addr).unwrap();
+    worker.set_read_timeout(Some(TIMEOUT)).unwrap();
+    worker.write_all(b"BRPOP jobs 0\r\n").unwrap();
+    wait_for_blocking("the worker blocks", || ask(&addr, "CLIENT LIST"), |list| list.contains("flags=b"));
+    let output = shkv(&members.addrs[0], &format!("drain m{drained}"));
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(worker.read(&mut [0]).unwrap(), 0);
+    assert_ne!(members.ask_sentinel(drained, QUERY), addr.replace(':', " "));
+    assert_eq!(execute(&mut Redis::connect_to(&addr), "INCR count"), "1", "a client with a fixed address is served");
+}
+
+#[test]
 fn only_the_named_member_has_the_role_of_master() {
     let mut members = Members::start_with(&["--sentinel-roles"]);
     let wait_for_roles = |members: &Members| {

@@ -28,6 +28,21 @@ fn redis_commands_on_a_busy_key_end_in_time() {
 }
 
 #[test]
+fn burst_of_redis_scripts_is_only_slow() {
+    assert_directed_valid(directed::BURST, 1);
+}
+
+#[test]
+fn abandoned_redis_write_overtakes_no_later_one() {
+    assert_directed_valid(directed::ABANDONED_WRITES, 2);
+}
+
+#[test]
+fn stop_answers_all_redis_commands_that_it_starts() {
+    assert_directed_valid(directed::ORDERLY_STOP, 2);
+}
+
+#[test]
 fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));

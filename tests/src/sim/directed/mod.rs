@@ -17,6 +17,7 @@ mod leaders;
 mod members;
 mod moments;
 mod names;
+mod overload;
 mod quotas;
 mod reshards;
 mod sentinel;
@@ -52,6 +53,7 @@ pub use leaders::{
 pub use members::MEMBERS;
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
+pub use overload::{ABANDONED_WRITES, BURST, ORDERLY_STOP};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
@@ -70,7 +72,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 60] = [
+pub const ALL: [Scenario; 63] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -111,6 +113,9 @@ pub const ALL: [Scenario; 60] = [
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,
     BUSY_LOCKS,
+    BURST,
+    ABANDONED_WRITES,
+    ORDERLY_STOP,
     SWAPS,
     SWAP_OF_EQUALS,
     DROPS,

@@ -1,0 +1,196 @@
+//! Scenarios in which Redis clients send more than a balancer can start, give up, or meet its stop.
+
+use super::fairness::{Connection, connect};
+use super::{ClientResult, Scenario, run_directed};
+use crate::sim::redis_workload::{Reply, read_line, send_pipeline, send_pipeline_within};
+use crate::sim::run::{Run, SeedReport};
+use crate::sim::swap_workload::SWAPS_FROM;
+use futures_util::future::{join, join_all};
+use shkv_net::platform::sim::ConnectionLoss;
+use shkv_node::inspect::Bug;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, sleep};
+
+/// Clients send more scripts than the threads, and more values than the network, can handle within the timeout of a
+/// command. All succeed, and other clients are served meanwhile.
+pub const BURST: Scenario = Scenario { name: "burst", run: |seed, bug| run_on_one_shard(seed, bug, burst) };
+
+/// While their leader is frozen, clients give up a write, and write its key again. The later write must win.
+pub const ABANDONED_WRITES: Scenario =
+    Scenario { name: "abandoned-writes", run: |seed, bug| run_on_one_shard(seed, bug, abandon_writes) };
+
+/// A balancer stops while its clients pop jobs and send pipelines. Each effect has a reply, and no pipeline is cut.
+pub const ORDERLY_STOP: Scenario =
+    Scenario { name: "orderly-stop", run: |seed, bug| run_on_one_shard(seed, bug, stop_balancer) };
+
+/// A script that increments its key after 0.4 s of simulated work.
+const SLOW_SCRIPT: &str = "EVAL for\ti=1,4e5\tdo\tend;return(redis.call('INCR',KEYS[1])) 1";
+/// Timeout of clients that do not give up.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// What clients send before they give up, for the key `K`: each route of a write, and writes that have not started.
+const ABANDONED: [&str; 6] = [
+    "SET K 1",
+    "SET K 1 EX 900",
+    "SET K 1\r\nSET K/b 1",
+    "INCR K",
+    "MSET K 1 K/b 1",
+    "GET K\r\nCLIENT REPLY OFF\r\nSET K 1",
+];
+const JOBS: usize = 1_000;
+
+fn run_on_one_shard(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
+    let configure = |run: &mut Run| {
+        run.cluster.shards = 1;
+        run.cluster.replace_after = Duration::from_secs(600);
+        run.cluster.sentinel_port = Some(26_379);
+    };
+    run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, scenario)
+}
+
+/// Waits until all balancers serve, and returns their addresses.
+fn prepare(run: &mut Run) -> Vec<String> {
+    let addrs = run.cluster.redis_addrs(&run.sim);
+    let all = addrs.clone();
+    run.run_clients("the first writes", async move {
+        for addr in all {
+            while !matches!(send_pipeline(&mut connect(&addr).await, &["SET first 1".into()]).await, Reply::Values(_)) {
+                sleep(Duration::from_millis(40)).await; // the balancer is still starting
+            }
+        }
+        Ok(())
+    });
+    addrs
+}
+
+async fn execute(redis: &mut Connection, line: String) -> Result<String, String> {
+    match send_pipeline_within(redis, std::slice::from_ref(&line), PATIENCE).await {
+        Reply::Values(values) => Ok(values.join(" ")),
+        Reply::Failed(error) => Err(format!("redis: {line:.60} fails with {error}")),
+        Reply::Unknown => Err(format!("redis: {line:.60} has no outcome")),
+    }
+}
+
+fn burst(run: &mut Run) {
+    let addr = prepare(run).remove(0);
+    send_scripts(run, addr.clone());
+    run.sim.net.set_bandwidth(run.sim.hosts[run.cluster.balancers[0]].ip, 3_000);
+    run.run_clients("a burst of values", async move {
+        // The condition fails, so the values need no space on the disks.
+        let set = async |number| {
+            execute(&mut connect(&addr).await, format!("SET absent/{number} {} XX", "v".repeat(100_000))).await
+        };
+        Ok(join_all((0..100).map(set)).await.into_iter().try_for_each(|result| result.map(drop))?)
+    });
+}
+
+fn send_scripts(run: &mut Run, addr: String) {
+    run.run_clients("a burst of scripts", async move {
+        let call = async |number: usize| {
+            let key = if number.is_multiple_of(5) { "burst/hot".into() } else { format!("burst/{number}") };
+            execute(&mut connect(&addr).await, format!("{SLOW_SCRIPT} {key}")).await
+        };
+        let bystander = async {
+            sleep(Duration::from_secs(1)).await;
+            let began = Instant::now();
+            execute(&mut connect(&addr).await, "HSET burst/other a 1".into()).await.map(|_| began.elapsed())
+        };
+        let (results, waited) = join(join_all((0..50).map(call)), bystander).await;
+        results.into_iter().try_for_each(|result| result.map(drop))?;
+        let hot = execute(&mut connect(&addr).await, "GET burst/hot".into()).await?;
+        if hot != "10" || waited.clone()? > Duration::from_secs(1) {
+            return Err(format!("redis: the hot key is {hot}, and another client has waited {waited:?}").into());
+        }
+        Ok(())
+    });
+}
+
+fn abandon_writes(run: &mut Run) {
+    let addr = prepare(run).remove(0);
+    let leader = run.cluster.nodes[run.busiest_leader()].host;
+    run.sim.pause(leader, true);
+    run.run_clients("clients that give up", async move {
+        let write_twice = async |number: usize| -> ClientResult {
+            let key = format!("abandoned/{number}");
+            let commands = ABANDONED[number % ABANDONED.len()];
+            let mut first = connect(&addr).await;
+            first.write_all((commands.replace('K', &key) + "\r\n").as_bytes()).await?;
+            sleep(Duration::from_millis(300 + 10 * number as u64)).await;
+            drop(first);
+            let mut second = connect(&addr).await;
+            while execute(&mut second, format!("SET {key} 7")).await.is_err() {
+                second = connect(&addr).await; // the election takes longer than a command may
+            }
+            sleep(Duration::from_secs(3)).await;
+            match execute(&mut connect(&addr).await, format!("GET {key}")).await? {
+                value if value == "7" => Ok(()),
+                value => Err(format!("redis: {commands:?} has overtaken a later write, and left {value}").into()),
+            }
+        };
+        join_all((0..36).map(write_twice)).await.into_iter().collect()
+    });
+    run.sim.pause(leader, false);
+}
+
+/// Pops jobs until the connection ends. Returns their number.
+async fn pop_jobs(addr: &str) -> usize {
+    let mut redis = connect(addr).await;
+    let mut count = 0;
+    while execute(&mut redis, "BRPOP stop/jobs 0".into()).await.is_ok() {
+        count += 1;
+    }
+    count
+}
+
+/// Sends pipelines in pieces until the connection ends. Returns the number of increments in the answered ones.
+async fn send_pipelines(addr: &str) -> usize {
+    const PIECES: usize = 4;
+    let mut redis = connect(addr).await;
+    let mut send = async || {
+        for _ in 0..PIECES {
+            redis.write_all(b"INCR stop/count\r\n").await?;
+            sleep(Duration::from_millis(50)).await;
+        }
+        for _ in 0..PIECES {
+            read_line(&mut redis).await?;
+        }
+        std::io::Result::Ok(())
+    };
+    let mut count = 0;
+    while send().await.is_ok() {
+        count += PIECES;
+    }
+    count
+}
+
+fn stop_balancer(run: &mut Run) {
+    let addrs = prepare(run);
+    let addr = addrs[0].clone();
+    run.run_clients("a producer", async move {
+        execute(&mut connect(&addr).await, format!("LPUSH stop/jobs{}", " j".repeat(JOBS))).await?;
+        Ok(())
+    });
+    let clients = run.start_task(async move {
+        let workers = join_all((0..8).map(|_| pop_jobs(&addrs[0])));
+        let (popped, counted) = join(workers, join_all((0..3).map(|_| send_pipelines(&addrs[0])))).await;
+        sleep(Duration::from_secs(1)).await;
+        let mut other = connect(&addrs[1]).await;
+        let expected = [JOBS - popped.iter().sum::<usize>(), counted.iter().sum()].map(|count| count.to_string());
+        let left = execute(&mut other, "LLEN stop/jobs".into()).await?;
+        match [left, execute(&mut other, "GET stop/count".into()).await?] {
+            found if found == expected => Ok(()),
+            found => {
+                Err(format!("redis: jobs and increments are {found:?} after a stop; the replies say {expected:?}"))
+            }
+        }
+    });
+    run.run_for(300 + run.sim.seed % 7 * 30);
+    let host = run.cluster.balancers[0];
+    let Some(balancer) = run.cluster.running_balancers[0].lock().upgrade() else { return };
+    run.sim.spawn_on(host, async move { balancer.shut_down().await });
+    if let Some(Err(violation)) = run.finish_task("the clients of a balancer that stops", &clients) {
+        run.violations.push(violation);
+    }
+    run.sim.end(host, ConnectionLoss::Reset);
+    run.cluster.start_balancer(&mut run.sim, 0);
+}
