@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import figures
+import overload_bars
 from figures import DURABLE_VALKEY, ETCD, EVERYSEC_VALKEY, SHKV, VALKEY
 from matplotlib import rcParams
 from matplotlib.figure import Figure
@@ -154,8 +155,24 @@ def draw_soak(record: figures.Record) -> Figure:
     return figure
 
 
+def draw_overload(records: list[figures.Record]) -> Figure:
+    figure = new_figure(2.8)
+    works = dict.fromkeys(record["work"] for record in records)
+    for axes, work in zip(figure.subplots(1, len(works)), works, strict=True):
+        curves = {it["system"]: overload_bars.rates(it) for it in records if it["work"] == work}
+        for system, rates in curves.items():
+            axes.plot(list(rates), list(rates.values()), marker="o", color=COLOURS[system], label=system)
+        axes.set(xlabel="connections", ylabel=f"successful {work} per second", xscale="log", ylim=0)
+        axes.set_xticks(list(curves[SHKV]), [f"{it:,}" for it in curves[SHKV]])
+        axes.yaxis.set_major_formatter(EngFormatter())
+    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside upper center", ncols=2, frameon=False)
+    return figure
+
+
 def draw_all() -> None:
     for draw in (draw_ratios, draw_latency, draw_growth, draw_failover):
         draw()
     for record in figures.read("soak"):
         save(draw_soak(record), "soak")
+    if records := figures.read("overload"):
+        save(draw_overload(records), "overload")

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 import figures
+import overload_bars
 import soak_bars
 from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, PREVIOUS, SHKV, SPLIT_SHKV, VALKEY, Record
 
@@ -128,6 +129,11 @@ def failover() -> str:
     return table(head, map(row, figures.read("failover")))
 
 
+def bars_table(bars: Iterable[soak_bars.Bar]) -> str:
+    rows = ([it.name, it.measured, it.limit, "met" if it.is_met else "**missed**"] for it in bars)
+    return table(["", "measured", "bar", "result"], rows)
+
+
 def soak_tables(record: Record) -> str:
     rates = ", ".join(f"{name} {rate(value)}" for name, value in record["rates"].items())
     share = "half of their highest rates" if record["is_calibrated"] else "given rates"
@@ -135,8 +141,7 @@ def soak_tables(record: Record) -> str:
         f"With {record['rows_bytes'] / 1e6:,.0f} MB of rows, the clients wrote for {record['load_s'] / 60:.1f} minutes "
         f"at {share}. Writes per second: {rates}."
     )
-    rows = ([it.name, it.measured, it.limit, "met" if it.is_met else "**missed**"] for it in soak_bars.check(record))
-    return f"{paragraph(text)}\n\n{table(['', 'measured', 'bar', 'result'], rows)}"
+    return f"{paragraph(text)}\n\n{bars_table(soak_bars.check(record))}"
 
 
 def soak() -> str:
@@ -145,6 +150,21 @@ def soak() -> str:
         return ""
     chart = "![Rates, latency, memory, disk and lag during the jobs](../pictures/soak.svg)"
     return "\n\n".join(["### Results", chart, soak_tables(records[0]), origin("soak")])
+
+
+def overload_tables(records: list[Record]) -> str:
+    head = [f"per second, with {records[0]['cores']:g} cores"]
+    head += [f"{it:,} connections" for it in overload_bars.rates(records[0])]
+    rows = ([f"{it['work']}, {it['system']}", *map(rate, overload_bars.rates(it).values())] for it in records)
+    return f"{table(head, rows)}\n\n{bars_table(overload_bars.check(records))}"
+
+
+def overload() -> str:
+    records = figures.read("overload")
+    if not records:
+        return ""
+    chart = "![Useful throughput of shkv and Valkey over the number of connections](../pictures/overload.svg)"
+    return "\n\n".join([chart, overload_tables(records), origin("overload")])
 
 
 def highlights() -> str:
@@ -180,6 +200,7 @@ PARTS: dict[str, Callable[[], str]] = {
     **{part.__name__: partial(with_origin, part.__name__, part) for part in (shards, growth, failover)},
     "latency": partial(origin, "latency"),
     "soak": soak,
+    "overload": overload,
     "highlights": highlights,
 }
 
