@@ -215,6 +215,9 @@ class Soak:
 
     def verify_cluster(self) -> None:
         self.states = self.verify("wrong_in_cluster", time.monotonic() + SESSION_TTL_S + 1)
+        self.record["unknown_outcomes"] = {
+            it.name: it.unknown_replies + it.count_unanswered(self.states[it.name]) for it in self.clients
+        }
 
     def verify_backup(self) -> None:
         self.cluster.call("restore", self.backup_folder)

@@ -61,6 +61,8 @@ def check(record: Record) -> Iterator[Bar]:
     for name in ("memory", "disk"):
         yield level_bar(f"{name} levels off", [sample[f"{name}_mib"]["largest member"] for sample in steady])
 
+    if "unknown_outcomes" in record:  # if the cluster could not be read, the next bar is missed
+        yield zero_bar("unknown outcomes", record["unknown_outcomes"])
     yield zero_bar("wrong or missing in the cluster", record.get("wrong_in_cluster"))
     yield zero_bar("wrong or missing after the restore", record.get("wrong_in_backup"))
     yield zero_bar("differences between the two", record.get("differences"))

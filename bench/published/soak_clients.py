@@ -40,6 +40,10 @@ class ErrorReply(bytes):
     """The text of a Redis error."""
 
 
+# Stands for the missing reply on a connection that the member has closed before the client's timeout.
+CLOSED = ErrorReply(b"UNKNOWN closed")
+
+
 class Redis:
     def __init__(self, addr: str) -> None:
         self.socket = socket.create_connection(("127.0.0.1", int(port_of(addr))), TIMEOUT_S)
@@ -99,6 +103,7 @@ class Client:
         self.rate = float("inf")
         self.acknowledged = 0
         self.errors: Counter[str] = Counter()
+        self.unknown_replies = 0
         self.latencies_s: deque[float] = deque(maxlen=100_000)
 
     def write_batch(self) -> None:
@@ -109,6 +114,10 @@ class Client:
 
     def count_wrong(self, state: State) -> int:
         """Counts the items of `state` that are missing, or contradict the replies that this client has received."""
+        raise NotImplementedError
+
+    def count_unanswered(self, state: State) -> int:
+        """Counts the writes that took effect although their connection, or their call of etcd, failed early."""
         raise NotImplementedError
 
     def fail_over(self, error: Exception) -> None:
@@ -132,15 +141,18 @@ class RedisClient(Client):
     def call(self, commands: list[bytes]) -> list[Any]:
         """Returns a reply for each command, also if the connection fails. No command is repeated."""
         replies: list[Any] = []
+        missing = ErrorReply(b"TRYAGAIN")
         try:
             self.connection = self.connection or Redis(self.addrs[0])
             replies.extend(self.connection.call(commands))
         except OSError as error:
-            replies += [ErrorReply(b"UNKNOWN" if self.connection else b"TRYAGAIN")] * (len(commands) - len(replies))
             if self.connection:
+                missing = ErrorReply(b"UNKNOWN") if isinstance(error, TimeoutError) else CLOSED
                 self.connection.close()
             self.connection = None
             self.fail_over(error)
+        self.unknown_replies += sum(isinstance(it, ErrorReply) and it.startswith(b"UNKNOWN") for it in replies)
+        replies += [missing] * (len(commands) - len(replies))
         errors = [reply.split()[0].decode() for reply in replies if isinstance(reply, ErrorReply)]
         self.errors.update(errors)
         self.acknowledged += len(replies) - len(errors)
@@ -155,6 +167,7 @@ class Sessions(RedisClient):
     def __init__(self, cluster: SoakCluster) -> None:
         super().__init__(cluster.addrs, 0)
         self.kept: State = {}
+        self.unanswered: set[bytes] = set()
 
     def write_batch(self) -> None:
         rows = [(b"session/%016x" % random.getrandbits(64), text(200)) for _ in range(PIPELINE)]
@@ -162,12 +175,17 @@ class Sessions(RedisClient):
         replies = self.call([b"SET %b %b EX %d" % (*row, ttl) for row, ttl in zip(rows, ttls, strict=True)])
         if replies[0] == b"OK":
             self.kept.update(rows[:1])
+        elif replies[0] is CLOSED:
+            self.unanswered.add(rows[0][0])
 
     def read(self, cluster: SoakCluster) -> State:
         return {key: value for key, value in (line.split() for line in cluster.scan("session/"))}
 
     def count_wrong(self, state: State) -> int:
         return len(self.kept.items() - state.items())
+
+    def count_unanswered(self, state: State) -> int:
+        return len(self.unanswered & state.keys())
 
 
 class Queue(RedisClient):
@@ -182,6 +200,8 @@ class Queue(RedisClient):
         # Jobs whose push or pop has an unknown outcome.
         self.uncertain: set[bytes] = set()
         self.unexpected_pops = 0
+        self.unanswered_pushes: set[bytes] = set()
+        self.unanswered_pops: set[bytes] = set()
 
     def write_batch(self) -> None:
         pops = PIPELINE // 2 if len(self.waiting) >= QUEUE_LENGTH else 0
@@ -193,7 +213,11 @@ class Queue(RedisClient):
                 self.waiting[job] = None
             elif reply.startswith(b"UNKNOWN"):
                 self.uncertain.add(job)
+            if reply is CLOSED:
+                self.unanswered_pushes.add(job)
         for reply in replies[len(jobs) :]:
+            if reply is CLOSED:
+                self.unanswered_pops.add(next(iter(self.waiting)))
             if isinstance(reply, ErrorReply):
                 if reply.startswith(b"UNKNOWN"):
                     self.uncertain.add(self.waiting.popitem(last=False)[0])
@@ -213,6 +237,10 @@ class Queue(RedisClient):
         surplus = len(state) - len(jobs & (self.waiting.keys() | self.uncertain))
         return missing + surplus + self.unexpected_pops
 
+    def count_unanswered(self, state: State) -> int:
+        never_seen = self.uncertain - set(state.values())
+        return len(self.unanswered_pushes - never_seen) + len(self.unanswered_pops & never_seen)
+
 
 class WriteCounts:
     """The number of writes of each key, which reveals the loss of one that a later write has replaced."""
@@ -220,10 +248,16 @@ class WriteCounts:
     def __init__(self) -> None:
         self.acknowledged: Counter[bytes] = Counter()
         self.unknown: Counter[bytes] = Counter()
+        # The part of `unknown` that `count_unanswered` checks.
+        self.unanswered: Counter[bytes] = Counter()
 
     def count_wrong(self, found: dict[bytes, int]) -> int:
         keys = found.keys() | self.acknowledged.keys()
         return sum(not 0 <= found.get(key, 0) - self.acknowledged[key] <= self.unknown[key] for key in keys)
+
+    def count_unanswered(self, found: dict[bytes, int]) -> int:
+        explained = self.acknowledged + self.unknown - self.unanswered
+        return ((Counter(found) - explained) & self.unanswered).total()
 
 
 class Leaderboard(RedisClient):
@@ -242,6 +276,8 @@ class Leaderboard(RedisClient):
                 self.counts.acknowledged[player] += 1
             elif reply.startswith(b"UNKNOWN"):
                 self.counts.unknown[player] += 1
+            if reply is CLOSED:
+                self.counts.unanswered[player] += 1
 
     def read(self, cluster: SoakCluster) -> State:
         items = read_collection(cluster, b"ZRANGE board %d %d WITHSCORES")
@@ -249,6 +285,9 @@ class Leaderboard(RedisClient):
 
     def count_wrong(self, state: State) -> int:
         return self.counts.count_wrong({player: int(score) for player, score in state.items()})
+
+    def count_unanswered(self, state: State) -> int:
+        return self.counts.count_unanswered({player: int(score) for player, score in state.items()})
 
 
 def encoded(data: bytes) -> str:
@@ -286,9 +325,12 @@ class EtcdPuts(Client):
     def write_batch(self) -> None:
         keys = [b"pod/%d" % it for it in random.sample(range(ETCD_KEYS), ETCD_PUTS)]
         puts = [{"request_put": {"key": encoded(key), "value": encoded(text(1000))}} for key in keys]
+        timeouts = self.errors[TimeoutError.__name__]
         response = self.call("txn", {"success": puts})
         if response is None:
             self.counts.unknown.update(keys)
+            if self.errors[TimeoutError.__name__] == timeouts:
+                self.counts.unanswered.update(keys)
             return
         self.counts.acknowledged.update(keys)
         self.acknowledged += len(keys)
@@ -305,3 +347,6 @@ class EtcdPuts(Client):
 
     def count_wrong(self, state: State) -> int:
         return self.counts.count_wrong({key: int(value.split()[0]) for key, value in state.items()})
+
+    def count_unanswered(self, state: State) -> int:
+        return self.counts.count_unanswered({key: int(value.split()[0]) for key, value in state.items()})
