@@ -320,6 +320,7 @@ impl Cluster {
             health.record_capacity(node, tail.capacity);
             health.direct_requests.insert(node, tail.direct_requests);
             health.shard_clock_leads_ms.insert(node, tail.shard_clock_lead_ms.unwrap_or(0));
+            health.overloads.insert(node, tail.is_overloaded.unwrap_or(false));
             health.record_storage(node, tail.storage);
             health.record_status(node, status, now)
         };
@@ -528,7 +529,7 @@ impl Cluster {
     pub fn update_gauges(&self) {
         let routes = self.routes();
         let readiness = self.readiness();
-        self.metrics.overloaded.set(i64::from(self.flow_control.overload().is_some()));
+        self.metrics.overloaded.set(i64::from(self.flow_control.is_overloaded()));
         self.metrics.delayed.inner().store(self.flow_control.delays(), Ordering::Relaxed);
         self.metrics.map_epoch.set(routes.map().epoch.0 as i64);
         self.metrics.shards_without_leader.set(readiness.shards_without_leader.len() as i64);

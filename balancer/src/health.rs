@@ -68,6 +68,8 @@ pub struct Health {
     pub(crate) direct_requests: BTreeMap<NodeId, Option<u64>>,
     /// How far the latest shard clock of each node is ahead of the time of day.
     pub(crate) shard_clock_leads_ms: BTreeMap<NodeId, u64>,
+    /// Whether the process of each node was overloaded at its last report.
+    pub(crate) overloads: BTreeMap<NodeId, bool>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
     earlier_sync_us: BTreeMap<NodeId, u32>,
     /// Nodes without an open connection when this was last checked.
@@ -113,6 +115,7 @@ impl Health {
             capacities: BTreeMap::new(),
             direct_requests: BTreeMap::new(),
             shard_clock_leads_ms: BTreeMap::new(),
+            overloads: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
             first_sent: BTreeMap::new(),
@@ -391,6 +394,11 @@ impl Health {
     /// Returns how far the clock of each live node is ahead of their median, in milliseconds.
     pub fn clocks_ahead(&self, now: Instant) -> BTreeMap<NodeId, i64> {
         self.clocks.ahead(|node| self.is_live(node, now))
+    }
+
+    /// Returns the live nodes whose process is overloaded.
+    pub(crate) fn overloaded_nodes(&self, now: Instant) -> Vec<NodeId> {
+        self.overloads.iter().filter(|(node, is)| **is && self.is_live(**node, now)).map(|(node, _)| *node).collect()
     }
 
     /// Returns how far the latest shard clock of the live nodes is ahead of the time of day, in milliseconds.

@@ -88,6 +88,7 @@ fn warnings_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let state = cluster.state();
     let postponed = state.iter().flat_map(|state| &state.autos).filter(|it| it.is_postponed).map(|it| it.keyspace);
     let bottleneck = state.as_ref().and_then(|state| state.leaders.bottleneck.clone());
+    let own_overload = cluster.flow_control.is_overloaded().then_some(&cluster.setup.addr[..]);
     let clocks = BTreeMap::new();
     let notices = StatusNotices::default();
     problems::warnings(
@@ -95,7 +96,7 @@ fn warnings_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
             .with_postponed_splits(postponed.collect())
             .with_shard_clock_lead(cluster.health(Health::shard_clock_lead_ms))
             .with_bottleneck(bottleneck)
-            .with_overload(&cluster.setup.addr, cluster.flow_control.overload()),
+            .with_overload(cluster.health(Health::overloaded_nodes), own_overload),
     )
 }
 

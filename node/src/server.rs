@@ -236,6 +236,13 @@ impl Node {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Starts to transfer the node's leaderships, after [`Node::announce_stop`]. It continues as a follower.
+    pub async fn resign(&self) {
+        for owner in 0..self.threads.len() {
+            self.shared.send(owner, Message::Resign).await;
+        }
+    }
+
     /// Stops the node: transfers its leaderships, completes requests in progress, and flushes.
     pub async fn stop(mut self) {
         self.announce_stop();

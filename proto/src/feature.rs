@@ -114,6 +114,8 @@ features! {
     RoundTrips = 6, Members, "measured round trips" need;
     PreferredDomains = 6, Users, "preferred domains for leaders" need;
     Slots = 6, Users, "failover of Redis Cluster clients, and keyspaces with slots," need;
+
+    OverloadReports = 7, Members, "reports of overload" need;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

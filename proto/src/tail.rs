@@ -229,6 +229,8 @@ pub struct HeartbeatDoneTail {
     pub direct_requests: Option<u64>,
     /// How far the latest clock of its shards is ahead of the time of day, in milliseconds; since level 6.
     pub shard_clock_lead_ms: Option<u64>,
+    /// Whether the balancer in its process is overloaded; since level 7.
+    pub is_overloaded: Option<bool>,
 }
 
 impl HeartbeatDoneTail {
@@ -250,6 +252,7 @@ impl HeartbeatDoneTail {
             round_trips_us,
             direct_requests,
             shard_clock_lead_ms,
+            is_overloaded,
         } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
@@ -265,6 +268,7 @@ impl HeartbeatDoneTail {
             tail.push(round_trips_us.as_ref())?;
             tail.push(direct_requests.as_ref())?;
             tail.push(shard_clock_lead_ms.as_ref())?;
+            tail.push(is_overloaded.as_ref())?;
         } else {
             tail.push(capacity.as_ref())?;
         }
@@ -289,6 +293,7 @@ impl HeartbeatDoneTail {
             round_trips_us: parts.next(),
             direct_requests: parts.next(),
             shard_clock_lead_ms: parts.next(),
+            is_overloaded: parts.next(),
         }
     }
 }

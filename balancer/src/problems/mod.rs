@@ -19,7 +19,6 @@ use shkv_proto::map::{KeyspaceInfo, Map, ShardInfo};
 use shkv_proto::message::{NodeHealth, Problem, Quota, StatusDone, StatusNotices};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of names in a message.
@@ -139,12 +138,10 @@ impl<'a> Evidence<'a> {
         Self { bottleneck, ..self }
     }
 
-    /// Adds how long the clients of the balancer at `addr` wait for admission, if it is overloaded.
-    pub(crate) fn with_overload(self, addr: &str, waited: Option<Duration>) -> Self {
-        let describe = |waited: Duration| {
-            format!("the balancer at {addr} is overloaded: requests wait {:.1} s to start", waited.as_secs_f64())
-        };
-        Self { overload: waited.map(describe), ..self }
+    /// Adds the overloaded members, and the address of this balancer if it is overloaded.
+    pub(crate) fn with_overload(self, members: Vec<NodeId>, own: Option<&str>) -> Self {
+        let names = self.names(members).or(own.map(|addr| format!("the balancer at {addr}")));
+        Self { overload: names.map(|names| format!("overloaded, so that requests wait to start: {names}")), ..self }
     }
 
     /// Adds how far the latest shard clock is ahead of the time of day.

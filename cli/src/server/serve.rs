@@ -94,7 +94,8 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
             };
             node.announce_stop();
             drop(data_dir_lock); // lets the next process wait for this one instead of failing
-            balancer.stop().await;
+            // Sentinel names the member of the next leader, so that clients move only once.
+            tokio::join!(node.resign(), balancer.stop());
             result
         }
         Err(error) => Err(error),

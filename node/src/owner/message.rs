@@ -60,6 +60,8 @@ pub enum Message {
     Status(oneshot::Sender<OwnerStatus>),
     /// Transfers all leaderships, flushes, and stops the owner.
     Stop(oneshot::Sender<()>),
+    /// Transfers all leaderships, before a stop.
+    Resign,
 }
 
 /// A step of taking a snapshot.

@@ -331,6 +331,7 @@ impl Owner {
                 let status = OwnerStatus { replicas, table_bytes, cpu_us: platform::thread_us(), expired_ms };
                 let _ = answer.send(status); // the caller may have stopped waiting
             }
+            Message::Resign => self.transfer_all_leaderships(),
             Message::Stop(_) => {} // handled in `run`
         }
     }

@@ -20,6 +20,7 @@ use crate::shared::Shared;
 use crate::testing::faults;
 use shkv_net::agreed_time;
 use shkv_net::distance::PeerTime;
+use shkv_net::flow_control;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
@@ -121,6 +122,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             tail.direct_requests = Some(shared.direct_requests.load(Ordering::Relaxed));
             tail.shard_clock_lead_ms = Some(shard_clock_lead_ms(&shared, &status));
         }
+        tail.is_overloaded = Feature::OverloadReports.is_in_this_build().then(flow_control::is_process_overloaded);
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     }));
 }

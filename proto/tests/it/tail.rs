@@ -107,5 +107,8 @@ fn new_parts_reach_only_balancers_of_level_5() {
             ..tail
         };
         assert_eq!(with_round_trips.encode().unwrap() == [&bytes[..], &[1, 2, 90, 7, 8]].concat(), balancers == 5);
+        let overloaded = HeartbeatDoneTail { is_overloaded: Some(true), ..with_round_trips }.encode().unwrap();
+        assert_eq!(overloaded == [&bytes[..], &[1, 2, 90, 7, 8, 1]].concat(), balancers == 5);
+        assert_eq!(HeartbeatDoneTail::decode(&overloaded).is_overloaded, (balancers == 5).then_some(true));
     }
 }

@@ -116,12 +116,18 @@ async fn writes_beyond_the_window_of_a_shard_are_not_started() {
     for _ in 0..3 {
         stuck.push(setup.client.send(frame(1 << 20), Instant::now() + TIMEOUT).await);
     }
-    let answer = setup.client.call(frame(100_000), Instant::now() + Duration::from_secs(6)).await.unwrap();
-    assert!(matches!(done_or_failure(answer), Err(Failure::Busy { text, .. }) if text.contains("not started")));
+    let mut refused = Vec::new();
+    for _ in 0..10 {
+        refused.push(setup.client.send(frame(100_000), Instant::now() + Duration::from_secs(6)).await);
+    }
+    for answer in refused {
+        let result = done_or_failure(answer.await.unwrap().unwrap());
+        assert!(matches!(result, Err(Failure::Busy { text, .. }) if text.contains("not started")));
+    }
     assert!(setup.node(leader).seen(Kind::Put).iter().all(|put| put.tail.len() == 1 << 20));
 
     assert!(fetch(&setup.balancer, "/metrics").await.1.contains("\nshkv_balancer_overloaded 1\n"));
-    assert!(fetch(&setup.balancer, "/v1/status").await.1.contains("is overloaded") && setup.balancer.is_ready());
+    assert!(fetch(&setup.balancer, "/v1/status").await.1.contains("overloaded") && setup.balancer.is_ready());
     let other = (0..=u8::MAX).find(|key| setup.world.leader(setup.world.shard_of(&[*key])) != leader).unwrap();
     put(&setup.client, &[other], &vec![0; 1 << 20]).await.unwrap();
 }

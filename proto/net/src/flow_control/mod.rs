@@ -10,6 +10,7 @@ mod pacer;
 mod window;
 
 use crate::distance::PeerTime;
+use crate::platform;
 pub use pacer::Pacer;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -25,8 +26,19 @@ pub const COST_BYTES: usize = 256;
 const TARGET: PeerTime = PeerTime::new(TARGET_MIN, 6);
 /// Wait from which work counts as delayed.
 const DELAY_MIN: Duration = Duration::from_millis(100);
-/// Time after a delay for which the process counts as overloaded.
+/// Time without a delay that ends a series of them.
 const OVERLOADED_FOR: Duration = Duration::from_secs(5);
+/// Number of delays in a series from which the process is overloaded. A short stall of the machine causes fewer.
+const OVERLOAD_DELAYS_MIN: u64 = 10;
+
+/// The delays of the balancer in this process, for its node.
+static PROCESS_DELAYS: Mutex<Delays> = Mutex::new(Delays { count: 0, in_series: 0, last: None });
+
+/// Returns whether a balancer in this process is overloaded; `false` in a simulation, whose processes share the state.
+#[must_use]
+pub fn is_process_overloaded() -> bool {
+    !platform::is_simulated() && PROCESS_DELAYS.lock().is_overload()
+}
 
 /// The pacer and the windows of a balancer.
 #[derive(Debug, Default)]
@@ -42,11 +54,21 @@ struct Waiter {
     sender: oneshot::Sender<Permit>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Delays {
     count: u64,
-    /// The end and the length of the last one.
-    last: Option<(Instant, Duration)>,
+    in_series: u64,
+    last: Option<Instant>,
+}
+
+impl Delays {
+    fn current_series(&self) -> u64 {
+        if self.last.is_some_and(|last| last.elapsed() < OVERLOADED_FOR) { self.in_series } else { 0 }
+    }
+
+    fn is_overload(&self) -> bool {
+        self.current_series() >= OVERLOAD_DELAYS_MIN
+    }
 }
 
 /// The result of asking for room in a lane.
@@ -138,10 +160,10 @@ impl FlowControl {
         Admission::Queued(receiver)
     }
 
-    /// Returns how long work has last waited, if the process is overloaded.
+    /// Returns whether work is delayed again and again.
     #[must_use]
-    pub fn overload(&self) -> Option<Duration> {
-        self.delays.lock().last.filter(|(end, _)| end.elapsed() < OVERLOADED_FOR).map(|(_, waited)| waited)
+    pub fn is_overloaded(&self) -> bool {
+        self.delays.lock().is_overload()
     }
 
     /// Returns how often work has been delayed.
@@ -158,8 +180,11 @@ impl FlowControl {
     pub fn record_wait(&self, waited: Duration) {
         if waited >= DELAY_MIN {
             let mut delays = self.delays.lock();
-            delays.count += 1;
-            delays.last = Some((Instant::now(), waited));
+            *delays =
+                Delays { count: delays.count + 1, in_series: delays.current_series() + 1, last: Some(Instant::now()) };
+            if !platform::is_simulated() {
+                *PROCESS_DELAYS.lock() = *delays;
+            }
         }
     }
 }
@@ -176,14 +201,25 @@ mod tests {
         let _others = [(); window::PIECES_MIN - 1].map(|()| flow_control.admit(lane, 1 << 20));
         let [first, gone, granted_in_vain, last] = [(); 4].map(|()| flow_control.admit(lane, 1 << 20));
         tokio::time::advance(DELAY_MIN).await;
-        assert_eq!(flow_control.overload(), None);
         drop((gone, first, granted_in_vain));
         let permit = last.granted().await;
         assert!(flow_control.try_admit(lane, 1).is_none());
         drop(permit);
         assert!(flow_control.try_admit(lane, 1).is_some());
-        assert_eq!((flow_control.overload(), flow_control.delays()), (Some(DELAY_MIN), 2));
-        tokio::time::advance(OVERLOADED_FOR).await;
-        assert_eq!(flow_control.overload(), None);
+        assert_eq!(flow_control.delays(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_series_of_delays_is_overload() {
+        let flow_control = FlowControl::default();
+        for _ in 0..2 {
+            for _ in 0..OVERLOAD_DELAYS_MIN {
+                flow_control.record_wait(DELAY_MIN / 2);
+                assert!(!flow_control.is_overloaded());
+                flow_control.record_wait(DELAY_MIN);
+            }
+            assert!(flow_control.is_overloaded());
+            tokio::time::advance(OVERLOADED_FOR).await;
+        }
     }
 }
