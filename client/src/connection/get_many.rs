@@ -133,7 +133,10 @@ impl Connection {
                     (indexes, self.get_in_memory(shard, GetMany { keyspace, keys }, options).await)
                 });
             }
-            let Some((indexes, rows)) = in_flight.next().await else { return Ok(remaining) };
+            let Some((indexes, rows)) = in_flight.next().await else {
+                remaining.sort_unstable(); // a caller that stops early wants the first rows
+                return Ok(remaining);
+            };
             // A failure is not reported here: the rows are read again one by one, which reports it if it persists.
             let mut rows = rows.unwrap_or_default().into_iter();
             for index in indexes {

@@ -18,3 +18,6 @@ pub(crate) mod role;
 pub(crate) mod size;
 pub(crate) mod stream;
 pub(crate) mod table;
+
+#[cfg(test)]
+mod paging_tests;

@@ -1,5 +1,7 @@
 //! The requests of a round: reads of rows and pages, and the conditional write of the results.
 
+mod prefetch;
+
 use super::Executor;
 use super::deadline::Deadline;
 use super::heavy::Heavy;
@@ -265,20 +267,25 @@ impl<'a> Access<'a> {
         Ok(removed)
     }
 
+    fn check_read_bytes(&self) -> Result<(), Failure> {
+        if self.read_bytes <= self.read_bytes_max {
+            return Ok(());
+        }
+        let text = format!("the rows that the command reads are more than {READ_BYTES_MAX} bytes");
+        Err(Failure::refusal(RefusalCode::BatchLimits, text))
+    }
+
     /// Reads rows and counts their size. Unless `reads_atomically` is set, the rows may be read at different times.
     async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
         let mut reads: Vec<Option<RowRead>> = keys.iter().map(|_| None).collect();
         let Some(keyspace) = self.resolved.keyspace.filter(|_| !keys.is_empty()) else { return Ok(reads) };
         let is_atomic = std::mem::take(&mut self.reads_atomically);
-        let Self { executor: Executor { store, .. }, read_bytes: bytes, read_bytes_max, memory, .. } = self;
+        let store = &self.executor.store;
         let mut on_row = |index: usize, read: RowRead| {
             let value_bytes = |read: &RowRead| read.row.as_ref().map_or(0, |row| row.value.len());
-            *bytes = *bytes + value_bytes(&read) - reads[index].as_ref().map_or(0, value_bytes);
-            if *bytes > *read_bytes_max {
-                let text = format!("the rows that the command reads are more than {READ_BYTES_MAX} bytes");
-                return Err(Failure::refusal(RefusalCode::BatchLimits, text));
-            }
-            memory.cover(*bytes)?;
+            self.read_bytes = self.read_bytes + value_bytes(&read) - reads[index].as_ref().map_or(0, value_bytes);
+            self.check_read_bytes()?;
+            self.memory.cover(self.read_bytes)?;
             reads[index] = Some(read);
             Ok(())
         };
@@ -395,6 +402,7 @@ impl<'a> Access<'a> {
         for (listing, reply) in rows.listings.iter_mut().filter(|(_, reply)| reply.is_none()) {
             *reply = Some(Box::pin(self.list(listing)).await?);
         }
+        Box::pin(self.prefetch(rows)).await?;
         let missing = rows.pages.take_missing();
         let keys: Vec<Bytes> = missing.iter().map(|(version, tree)| page_key(*tree, version.number)).collect();
         let mut loaded = Loaded::Consistent;

@@ -251,7 +251,7 @@ impl Scan {
                     return Ok(whole);
                 }
             }
-            return Ok(self.cut(page));
+            return Ok(Self::cut(page, self.page.1));
         }
         if self.page.0 != 0 || length > WHOLE_ITEMS_MAX {
             return read_page(self.page);
@@ -271,23 +271,35 @@ impl Scan {
         }
     }
 
-    /// Shortens a page to about `COUNT` items. A collection in one row returns all its items after the position.
-    fn cut<T>(&self, (mut items, next): ScanPage<T>) -> ScanPage<T> {
-        if items.len() <= self.page.1 {
+    /// Shortens a page to about `count` items. A collection in one row returns all its items after the position.
+    fn cut<T>((mut items, next): ScanPage<T>, count: usize) -> ScanPage<T> {
+        if items.len() <= count {
             return (items, next);
         }
         items.sort_by_cached_key(|(name, _)| cursor_of(name));
-        let end = bucket_end(cursor_of(&items[self.page.1 - 1].0));
+        let end = bucket_end(cursor_of(&items[count - 1].0));
         let rest = items.split_off(items.partition_point(|(name, _)| cursor_of(name) < end));
         (items, if rest.is_empty() { next } else { end })
     }
 
-    /// Returns the reply for the items of a page and the next position. `value` returns what follows a name in the reply.
-    fn reply<T>(&self, (items, next): ScanPage<T>, value: impl Fn(T) -> Option<Bytes>) -> Result<OpResult, Reply> {
-        let bytes: usize = items.iter().map(|(name, _)| name.len()).sum();
-        if self.pattern.as_ref().is_some_and(|pattern| pattern.bytes() * bytes > MATCH_COMPARISONS_MAX) {
-            return Err(Reply::error("the pattern is too long for a collection of this size"));
+    /// Shortens a page until its names can be matched with [`MATCH_COMPARISONS_MAX`].
+    fn cut_for_pattern<T>(&self, mut page: ScanPage<T>) -> Result<ScanPage<T>, Reply> {
+        let Some(pattern) = &self.pattern else { return Ok(page) };
+        let mut count = page.0.len();
+        while pattern.bytes() * page.0.iter().map(|(name, _)| name.len()).sum::<usize>() > MATCH_COMPARISONS_MAX {
+            count /= 2;
+            if count == 0 {
+                return Err(Reply::error("the pattern is too long for a collection of this size"));
+            }
+            page = Self::cut(page, count);
         }
+        Ok(page)
+    }
+
+    /// Returns the reply for the items of a page and the next position. `value` returns what follows a name in
+    /// the reply.
+    fn reply<T>(&self, page: ScanPage<T>, value: impl Fn(T) -> Option<Bytes>) -> Result<OpResult, Reply> {
+        let (items, next) = self.cut_for_pattern(page)?;
         let found = items.into_iter().filter(|(name, _)| self.pattern.as_ref().is_none_or(|it| it.matches(name)));
         let found = Reply::bulks(found.flat_map(|(name, found)| std::iter::once(name).chain(value(found))));
         Ok(OpResult::unchanged(Reply::Array(vec![Reply::Bulk((next >> BUCKET_SHIFT).to_string().into()), found])))

@@ -172,12 +172,24 @@ impl AutoClaim {
         let scanned = stream.pending_at(first_of(indexes, self.count * SCAN_FACTOR + 1))?;
         // Only trimming and XDEL remove entries. Looking up the others would read all their fields.
         let (first_id, deleted_id_max) = (stream.first_entry()?.map(|entry| entry.id), stream.header.deleted_id_max);
+        // The scan ends before the first entry that it would read beyond its bytes.
+        let mut idle = 0;
+        let mut read_ids = Vec::new();
+        for pending in &scanned {
+            let is_idle = pending.idle_ms(now) >= *idle_ms_min;
+            if idle < self.count && (is_idle || pending.id <= deleted_id_max) {
+                read_ids.push(pending.id);
+            }
+            idle += usize::from(is_idle);
+        }
+        let end = read_ids.get(stream.ids_within(read_ids.iter().copied(), tree::SCAN_BYTES)?);
+        let examined_max = scanned.partition_point(|pending| end.is_none_or(|end| pending.id < *end));
         let is_removed = |id| {
             // After a missing page the scan continues, to find the other missing pages.
             first_id.is_none_or(|first| id < first) || (id <= deleted_id_max && matches!(stream.entry(id), Ok(None)))
         };
         let (mut selected, mut examined) = (Vec::new(), 0);
-        while examined < scanned.len().min(self.count * SCAN_FACTOR) && selected.len() < self.count {
+        while examined < examined_max.min(self.count * SCAN_FACTOR) && selected.len() < self.count {
             let pending = &scanned[examined];
             examined += 1;
             if pending.idle_ms(now) >= *idle_ms_min || is_removed(pending.id) {

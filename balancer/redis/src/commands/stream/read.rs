@@ -6,7 +6,7 @@ use crate::resp::numbers::integer;
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::rows::RowSet;
 use crate::storage::stream::id::EntryId;
-use crate::storage::stream::{self, Entry, PendingEntry, Stream, deliveries_max, first_of, with_stream};
+use crate::storage::stream::{self, Entry, PageLimit, PendingEntry, Stream, deliveries_max, first_of, with_stream};
 use crate::storage::tree;
 use bytes::Bytes;
 use std::time::Duration;
@@ -126,8 +126,9 @@ impl Read {
             let check = |key| with_stream(rows, key, |stream| stream.existing_group(group, NO_GROUP_CONTEXT));
             tree::all(self.keys().map(check))?;
         }
+        let limit = PageLimit { count: self.count, bytes: tree::SCAN_BYTES / self.streams.len() };
         let results = tree::all(self.streams.iter().map(|(key, start)| {
-            match with_stream(rows, key, |stream| Ok((self.read(stream, *start)?, stream.header.last_id))) {
+            match with_stream(rows, key, |stream| Ok((self.read(stream, *start, limit)?, stream.header.last_id))) {
                 // The key may become a stream again.
                 Err(error) if self.phase == Phase::Blocked && error == wrong_type() => Ok((None, EntryId::MIN)),
                 result => result,
@@ -144,14 +145,18 @@ impl Read {
     }
 
     /// Returns the entries of one stream, or `None` if the reply omits the stream.
-    fn read(&self, stream: &mut Stream<'_>, start: Start) -> Result<Option<Reply>, Reply> {
+    fn read(&self, stream: &mut Stream<'_>, start: Start, limit: PageLimit) -> Result<Option<Reply>, Reply> {
         let entries = match (&self.member, start) {
-            (None, Start::After(id)) => stream.entries_after(id, self.count)?,
+            // A client that neither blocks nor limits the count may take the reply for the whole stream.
+            (None, Start::After(id)) if self.count == usize::MAX && self.timeout.is_none() => {
+                stream.entries_after(id, self.count)?
+            }
+            (None, Start::After(id)) => stream.page_after(id, limit)?,
             (None, Start::New) => vec![],
             (None, Start::LastEntry) => stream.last_entry()?.into_iter().collect(),
-            (Some(member), Start::After(id)) => return member.redeliver(stream, id, self.count).map(Some),
+            (Some(member), Start::After(id)) => return member.redeliver(stream, id, limit).map(Some),
             (Some(member), Start::New | Start::LastEntry) => {
-                let entries = member.deliver(stream, self.count)?;
+                let entries = member.deliver(stream, limit)?;
                 if !entries.is_empty() || self.phase != Phase::Blocked {
                     stream.touch_consumer(&member.group, &member.consumer, !entries.is_empty() && member.needs_ack)?;
                 }
@@ -188,10 +193,10 @@ impl Start {
 }
 
 impl Member {
-    /// Returns up to `count` entries that the group has not delivered, and advances the group.
-    fn deliver(&self, stream: &mut Stream<'_>, count: usize) -> Result<Vec<Entry>, Reply> {
+    /// Returns a page of the entries that the group has not delivered, and advances the group.
+    fn deliver(&self, stream: &mut Stream<'_>, limit: PageLimit) -> Result<Vec<Entry>, Reply> {
         let mut group = stream.existing_group(&self.group, NO_GROUP_CONTEXT)?;
-        let entries = stream.entries_after(group.last_id, count)?;
+        let entries = stream.page_after(group.last_id, limit)?;
         if entries.is_empty() {
             return Ok(entries);
         }
@@ -206,13 +211,16 @@ impl Member {
         Ok(entries)
     }
 
-    /// Returns up to `count` pending entries of the consumer after an id. Entries that were removed from the stream have no fields.
-    fn redeliver(&self, stream: &mut Stream<'_>, after: EntryId, count: usize) -> Result<Reply, Reply> {
+    /// Returns a page of the pending entries of the consumer after an id. Entries that were removed from the stream
+    /// have no fields.
+    fn redeliver(&self, stream: &mut Stream<'_>, after: EntryId, limit: PageLimit) -> Result<Reply, Reply> {
         let indexes = match after.next() {
             Some(first) => stream.pending_indexes(&self.group, Some(&self.consumer), first..=EntryId::MAX)?,
             None => 0..0,
         };
-        let replies = tree::all(stream.pending_at(first_of(indexes, count))?.into_iter().map(|mut pending| {
+        let mut page = stream.pending_at(first_of(indexes, limit.count))?;
+        page.truncate(stream.ids_within(page.iter().map(|pending| pending.id), limit.bytes)?);
+        let replies = tree::all(page.into_iter().map(|mut pending| {
             let Some(entry) = stream.entry(pending.id)? else {
                 return Ok(Reply::Array(vec![pending.id.reply(), Reply::NullArray]));
             };

@@ -167,7 +167,9 @@ impl Stored {
                 self.root = rows.row(&"s".into()).cloned();
                 return (reply, evaluations, loaded);
             }
-            for (version, tree) in rows.pages.take_missing() {
+            let mut missing = rows.pages.take_missing();
+            missing.extend(rows.pages.take_prefetches().iter().map(|page| (page.version, page.tree)));
+            for (version, tree) in missing {
                 let value = self.pages[&page_key(tree, version.number)].clone().unwrap();
                 rows.pages.load(version, Page::decode(value, version).unwrap());
                 loaded += 1;

@@ -252,10 +252,10 @@ impl HashFields {
         let Some(tree) = self.tree() else {
             return self.fields.scan(page).map(|(found, next)| (found.into_iter().map(lasting).collect(), next));
         };
-        let (first, second) = (
-            scan_tree(tree, &[], self.lasting_count(), page),
-            scan_tree(tree, &[BY_NAME], self.lasting_count() + self.header.count, page),
-        );
+        let has_both_ranges = self.lasting_count() > 0 && self.header.count > 0;
+        let bytes = if has_both_ranges { tree::SCAN_BYTES / 2 } else { tree::SCAN_BYTES };
+        let first = scan_tree(tree, &[], self.lasting_count(), page, bytes);
+        let second = scan_tree(tree, &[BY_NAME], self.lasting_count() + self.header.count, page, bytes);
         let (first, second) = (first?, second?);
         let next = [first.1, second.1].into_iter().filter(|next| *next != 0).min();
         let found = first.0.into_iter().map(lasting).chain(self.unexpired(second.0.into_iter())?);

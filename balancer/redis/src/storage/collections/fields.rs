@@ -2,7 +2,7 @@
 
 use crate::resp::reply::Reply;
 use crate::storage::encoding::{Damaged, Items};
-use crate::storage::tree::{self, Item, Pages, Tree};
+use crate::storage::tree::{self, Item, Pages, SCAN_BYTES, Tree};
 use bytes::Bytes;
 use indexmap::{IndexMap, IndexSet};
 use shkv_client::collections::whole::NAME_HASH_BYTES;
@@ -48,19 +48,21 @@ pub(crate) fn unhashed(Item { key, value }: Item, prefix_bytes: usize) -> (Bytes
 }
 
 /// Returns about `count` items from `cursor` on, and the next cursor, or 0 at the end. It scans the keys that are [`hashed`] after `prefix`,
-/// among the first `length` items of the tree.
+/// among the first `length` items of the tree, and ends early once it has read `bytes`.
 pub(crate) fn scan_tree(
     tree: &Tree,
     prefix: &[u8],
     length: usize,
     (cursor, count): (u64, usize),
+    bytes: usize,
 ) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
     let rank = |cursor: u64| match cursor >> (8 * NAME_HASH_BYTES) {
         0 => tree.rank(&[prefix, &key_at(cursor)].concat()).map(|rank| rank.min(length)),
         _ => Ok(length),
     };
     let start = rank(cursor)?;
-    let mut items = tree.items(start..start.saturating_add(count).min(length))?;
+    let from = [prefix, &key_at(cursor)].concat();
+    let mut items = tree.items(tree.indexes_within(&from, start..start.saturating_add(count).min(length), bytes)?)?;
     let next = items.last().map_or(0, |last| bucket_end(cursor_of(&unhashed(last.clone(), prefix.len()).0)));
     if start + items.len() < length {
         items.extend(tree.items(start + items.len()..rank(next)?)?); // names in the same bucket as the last one
@@ -162,7 +164,7 @@ impl Fields {
     pub(crate) fn scan(&self, (cursor, count): (u64, usize)) -> Result<(Vec<(Bytes, Bytes)>, u64), Reply> {
         match self {
             Self::Flat(_) => Ok((self.all()?.into_iter().filter(|(name, _)| cursor_of(name) >= cursor).collect(), 0)),
-            Self::Paged(tree) => scan_tree(tree, &[], tree.len(), (cursor, count)),
+            Self::Paged(tree) => scan_tree(tree, &[], tree.len(), (cursor, count), SCAN_BYTES),
         }
     }
 }

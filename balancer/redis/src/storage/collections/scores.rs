@@ -175,7 +175,7 @@ impl Sorted {
         if !self.0.has_pages() {
             return Ok((self.all()?.into_iter().filter(|(member, _)| cursor_of(member) >= cursor).collect(), 0));
         }
-        let (members, next) = scan_tree(&self.0, &[], self.len(), (cursor, count))?;
+        let (members, next) = scan_tree(&self.0, &[], self.len(), (cursor, count), tree::SCAN_BYTES)?;
         Ok((tree::all(members.into_iter().map(|(member, value)| Ok((member, score_in(&value)?))))?, next))
     }
 }

@@ -47,6 +47,14 @@ const CONSUMER: u8 = b'c';
 const PENDING: u8 = b'p';
 const PENDING_BY_CONSUMER: u8 = b'q';
 
+/// Where a page of entries ends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageLimit {
+    pub(crate) count: usize,
+    /// The last entry may exceed it.
+    pub(crate) bytes: usize,
+}
+
 /// The counters of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Header {
@@ -327,6 +335,17 @@ impl Stream<'_> {
     /// Returns up to `count` entries whose id is greater than `id`.
     pub(crate) fn entries_after(&self, id: EntryId, count: usize) -> Result<Vec<Entry>, Reply> {
         self.entries(first_of(self.count_through(id)?..self.header.length, count))
+    }
+
+    /// Like [`Stream::entries_after`], but also limited by bytes.
+    pub(crate) fn page_after(&self, id: EntryId, limit: PageLimit) -> Result<Vec<Entry>, Reply> {
+        let indexes = first_of(self.count_through(id)?..self.header.length, limit.count.min(tree::ITEMS_MAX));
+        self.entries(self.tree.indexes_within(&entry_key(id), indexes, limit.bytes)?)
+    }
+
+    /// Returns the number of the first ids whose entries reach `bytes`. The ids must be sorted.
+    pub(crate) fn ids_within(&self, ids: impl Iterator<Item = EntryId>, bytes: usize) -> Result<usize, Reply> {
+        self.tree.keys_within(ids.map(entry_key), bytes)
     }
 
     /// Returns the entries at a range of indexes. Indexes beyond the last entry are ignored.

@@ -8,6 +8,7 @@
 //! evaluates the command again. Nodes are split when they are too large and removed when they are empty, but never merged.
 
 mod pages;
+mod scan;
 
 use crate::resp::reply::Reply;
 use crate::storage::encoding::{Damaged, put_item, take_item};
@@ -16,6 +17,7 @@ pub(crate) use page::Item;
 use page::{Child, Link, Node, PageVersion};
 pub(crate) use pages::{Page, PageCache, Pages};
 use rand::RngExt;
+pub(crate) use scan::SCAN_BYTES;
 use shkv_client::collections::entries::Entries;
 pub(crate) use shkv_client::collections::page;
 use shkv_net::platform;

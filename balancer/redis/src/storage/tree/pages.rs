@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 /// Memory for an entry of a page, besides its key and value. Its vector may have twice the capacity that it needs.
 const ENTRY_BYTES: usize = 2 * Entries::<Item>::SLOT_BYTES;
+/// Maximum number of pages that are prefetched together. It bounds the reads beyond the end of a scan.
+const PREFETCHED_PAGES_MAX: usize = 8_192;
 
 /// A node, and the value of its row, whose memory it shares.
 #[derive(Debug)]
@@ -25,6 +27,20 @@ impl Page {
     pub(crate) fn decode(value: Bytes, version: PageVersion) -> Option<Self> {
         Some(Self { node: Node::of_page(value.clone(), version).ok()??, value })
     }
+
+    /// Returns the size of its row's value.
+    pub(crate) fn bytes(&self) -> usize {
+        self.value.len()
+    }
+}
+
+/// A page that a scan needs, unless the pages before it are large enough.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Prefetch {
+    pub(crate) tree: u64,
+    pub(crate) version: PageVersion,
+    /// For the first page of each scan, the bytes that the scan still wants.
+    pub(crate) wanted_bytes: Option<usize>,
 }
 
 /// A page in the cache. A root that was copied to another keyspace must not find the pages of the original.
@@ -91,6 +107,8 @@ struct PageTable {
     loaded: BTreeMap<PageVersion, Arc<Page>>,
     /// Pages that were needed but are not loaded, each with the id of its tree.
     missing: BTreeMap<PageVersion, u64>,
+    /// The next pages of scans, in order.
+    prefetches: Vec<Prefetch>,
     /// Pages that the evaluation has created.
     created: BTreeMap<PageVersion, Arc<Page>>,
     /// Hidden rows to write; `None` deletes the row.
@@ -121,7 +139,6 @@ impl Pages {
         }
         let loader = self.0.lock().loader.clone()?;
         self.load(version, loader.wait(|sender| Needed::Page(tree, version, sender))?);
-        self.0.lock().missing.remove(&version);
         self.get_loaded(tree, version)
     }
 
@@ -143,7 +160,27 @@ impl Pages {
     pub(crate) fn load(&self, version: PageVersion, page: Page) {
         let (mut table, page) = (self.0.lock(), Arc::new(page));
         table.cache.iter().for_each(|(cache, keyspace)| cache.insert((*keyspace, version), page.clone()));
+        table.missing.remove(&version);
         table.loaded.insert(version, page);
+    }
+
+    /// Records that a scan needs the first of these pages that reach `bytes`. The first one must be missing.
+    pub(super) fn prefetch(&self, tree: u64, versions: impl Iterator<Item = PageVersion>, bytes: usize) {
+        let PageTable { loaded, created, prefetches, .. } = &mut *self.0.lock();
+        let versions = versions.filter(|version| !loaded.contains_key(version) && !created.contains_key(version));
+        let versions = Vec::from_iter(versions.take(PREFETCHED_PAGES_MAX - prefetches.len()));
+        // A single page is read with the other missing ones. Equal scans of one round share their pages.
+        if versions.len() > 1 && prefetches.iter().all(|other| other.version != versions[0]) {
+            let mut wanted_bytes = Some(bytes);
+            for version in versions {
+                prefetches.push(Prefetch { tree, version, wanted_bytes: wanted_bytes.take() });
+            }
+        }
+    }
+
+    /// Removes and returns the next pages of scans.
+    pub(crate) fn take_prefetches(&self) -> Vec<Prefetch> {
+        std::mem::take(&mut self.0.lock().prefetches)
     }
 
     /// Adds a page that the evaluation has created.
