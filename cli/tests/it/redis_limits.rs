@@ -11,6 +11,14 @@ fn start_one_node() -> (tempfile::TempDir, Cluster) {
     start(&["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
 }
 
+/// Starts a balancer with the least memory: it caches 4 MiB of pages, and a command may read 68 MiB.
+fn start_small_balancer(cluster: &Cluster) -> (Server, Redis) {
+    let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let balancer = Server::start(binary(), &[&args[..], &["--balancer-memory-bytes", "416MiB"]].concat());
+    let redis = Redis::connect_to(balancer.ready()["redis"].as_str().expect("the ready line has `redis`"));
+    (balancer, redis)
+}
+
 /// Sends a command, again while it is not executed, which happens on an overloaded machine.
 fn call(redis: &mut Redis, words: &[&str]) -> String {
     wait_for_blocking("a command is executed", || redis.command(words), |reply| is_executed(reply))
@@ -85,9 +93,7 @@ fn large_removal_proceeds_in_parts() {
         let fill = format!("for i = {first}, {first} + 99 do redis.call('ZADD', 'z', i, i .. ('x'):rep(20000)) end");
         assert_eq!(eval(&mut redis, &fill), "nil");
     }
-    let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
-    let other = Server::start(binary(), &args);
-    let mut redis = Redis::connect_to(other.ready()["redis"].as_str().expect("the ready line has `redis`"));
+    let (_other, mut redis) = start_small_balancer(&cluster);
     let refused = transaction(&mut redis, &["ZREMRANGEBYRANK z 0 -101".into()]);
     assert!(refused.starts_with("ERR "), "{refused}");
     assert_eq!(execute(&mut redis, "ZCARD z"), "2000");
@@ -95,6 +101,32 @@ fn large_removal_proceeds_in_parts() {
     redis.send(&["ZCOUNT", "z", "1900", "+inf"]);
     redis.send(&["ZCARD", "z"]);
     assert_eq!([(); 3].map(|()| redis.read_reply()), ["1900", "100", "100"]);
+}
+
+#[test]
+fn large_hash_is_read_alike_with_and_without_cache() {
+    let (_folder, cluster) = start_one_node();
+    let (_writer, mut warm) = start_small_balancer(&cluster);
+    let (_reader, mut cold) = start_small_balancer(&cluster);
+    let value = "x".repeat(1 << 20);
+    for (fields, is_refused) in [(0..64, false), (64..68, true)] {
+        fields.for_each(|field| drop(call(&mut warm, &["HSET", "h", &field.to_string(), &value])));
+        for redis in [&mut warm, &mut cold] {
+            let reply = execute(redis, "HKEYS h");
+            assert_eq!(reply.starts_with("ERR the rows that the command reads"), is_refused, "{reply}");
+        }
+    }
+    let mut cursor = "0".to_owned();
+    let mut names = Vec::new();
+    while names.is_empty() || cursor != "0" {
+        let line = format!("HSCAN h {cursor} COUNT 1000 NOVALUES");
+        let page = execute(&mut cold, &line);
+        assert_eq!(execute(&mut warm, &line), page);
+        let mut strings = page.split('"').skip(1).step_by(2).map(str::to_owned);
+        cursor = strings.next().expect(&page);
+        names.extend(strings);
+    }
+    assert_eq!((names.len(), BTreeSet::from_iter(&names).len()), (68, 68));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The requests of a round: reads of rows and pages, and the conditional write of the results.
 
 mod prefetch;
+mod read_limit;
 
 use super::Executor;
 use super::deadline::Deadline;
@@ -24,6 +25,7 @@ use crate::storage::rows::{Row, RowSet, RowState};
 use crate::storage::tree::page::page_key;
 use crate::storage::tree::{PAGE_BYTES, Page};
 use bytes::Bytes;
+use read_limit::ReadSizes;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
@@ -37,8 +39,6 @@ use shkv_proto::{KeyspaceId, Kind, patch};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum total size of the rows and pages that a round reads, in bytes.
-const READ_BYTES_MAX: usize = 64 << 20;
 /// Minimum timeout of a request. A write that starts just before the deadline would otherwise have an unknown outcome.
 const REQUEST_TIME_MIN: PeerTime = PeerTime::new(Duration::from_millis(300), 4);
 /// Number of keys up to which DEL and MSET are atomic, if the feature level allows large batches.
@@ -68,8 +68,7 @@ pub(super) struct Access<'a> {
     /// Requests with these options fail once the keyspace was swapped.
     options: RequestOptions,
     read_bytes: usize,
-    /// Exceeds [`READ_BYTES_MAX`] by the size of the rows that were read in case a script needs them.
-    read_bytes_max: usize,
+    read_sizes: ReadSizes,
     pub(super) clocks: ShardClocks,
     /// Whether the next read must return the rows of one moment, because no commit will check them.
     pub(super) reads_atomically: bool,
@@ -97,7 +96,7 @@ impl<'a> Access<'a> {
             options: resolved.guard(options),
             resolved,
             read_bytes: 0,
-            read_bytes_max: READ_BYTES_MAX,
+            read_sizes: ReadSizes::default(),
             clocks: ShardClocks::default(),
             reads_atomically: false,
         })
@@ -267,14 +266,6 @@ impl<'a> Access<'a> {
         Ok(removed)
     }
 
-    fn check_read_bytes(&self) -> Result<(), Failure> {
-        if self.read_bytes <= self.read_bytes_max {
-            return Ok(());
-        }
-        let text = format!("the rows that the command reads are more than {READ_BYTES_MAX} bytes");
-        Err(Failure::refusal(RefusalCode::BatchLimits, text))
-    }
-
     /// Reads rows and counts their size. Unless `reads_atomically` is set, the rows may be read at different times.
     async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
         let mut reads: Vec<Option<RowRead>> = keys.iter().map(|_| None).collect();
@@ -284,6 +275,9 @@ impl<'a> Access<'a> {
         let mut on_row = |index: usize, read: RowRead| {
             let value_bytes = |read: &RowRead| read.row.as_ref().map_or(0, |row| row.value.len());
             self.read_bytes = self.read_bytes + value_bytes(&read) - reads[index].as_ref().map_or(0, value_bytes);
+            if is_page_row(&keys[index]) {
+                self.read_sizes.fetched_pages += value_bytes(&read);
+            }
             self.check_read_bytes()?;
             self.memory.cover(self.read_bytes)?;
             reads[index] = Some(read);
@@ -359,7 +353,7 @@ impl<'a> Access<'a> {
             result => result?,
         }
         let values = likely.iter().filter_map(|key| rows.states.get(key)?.before.as_ref());
-        self.read_bytes_max += values.map(|row| row.value.len()).sum::<usize>();
+        self.read_sizes.likely_rows += values.map(|row| row.value.len()).sum::<usize>();
         Ok(())
     }
 

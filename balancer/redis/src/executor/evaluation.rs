@@ -74,6 +74,7 @@ pub(super) async fn evaluate(
                     .await?
             }
         };
+        access.count_cached_pages(rows)?;
         access.allow_size(rows.states.len(), pass.bytes);
         if pass.is_full {
             requests = &requests[..pass.outcomes.len()];

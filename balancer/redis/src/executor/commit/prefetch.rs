@@ -34,6 +34,7 @@ impl Access<'_> {
                 has_ended = page.is_none();
                 let Some(page) = page else { break };
                 self.read_bytes += page.bytes();
+                self.read_sizes.fetched_pages += page.bytes();
                 self.check_read_bytes()?;
                 bytes_left = wanted[next].wanted_bytes.unwrap_or(bytes_left).saturating_sub(page.bytes());
                 has_ended = bytes_left == 0;

@@ -105,6 +105,8 @@ pub(crate) struct Pages(Arc<Mutex<PageTable>>);
 struct PageTable {
     cache: Option<(Arc<PageCache>, KeyspaceId)>,
     loaded: BTreeMap<PageVersion, Arc<Page>>,
+    /// Size of the loaded pages that came from the cache.
+    cached_bytes: usize,
     /// Pages that were needed but are not loaded, each with the id of its tree.
     missing: BTreeMap<PageVersion, u64>,
     /// The next pages of scans, in order.
@@ -149,6 +151,7 @@ impl Pages {
             return Some(page.clone());
         }
         let cached = table.cache.as_ref().and_then(|(cache, keyspace)| cache.get((*keyspace, version)));
+        table.cached_bytes += cached.as_ref().map_or(0, |page| page.bytes());
         match &cached {
             Some(page) => drop(table.loaded.insert(version, page.clone())),
             None => drop(table.missing.insert(version, tree)),
@@ -216,6 +219,11 @@ impl Pages {
         self.0.lock().accessed_bytes
     }
 
+    /// Returns the size of the pages that all evaluations so far have taken from the cache.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.0.lock().cached_bytes
+    }
+
     /// Removes and returns the missing pages, each with the id of its tree.
     pub(crate) fn take_missing(&self) -> BTreeMap<PageVersion, u64> {
         std::mem::take(&mut self.0.lock().missing)
@@ -244,7 +252,11 @@ impl Pages {
     /// Discards the results of an evaluation, and keeps the loaded pages.
     pub(crate) fn reset(&self) {
         let table = &mut *self.0.lock();
-        *table =
-            PageTable { cache: table.cache.take(), loaded: std::mem::take(&mut table.loaded), ..PageTable::default() };
+        *table = PageTable {
+            cache: table.cache.take(),
+            loaded: std::mem::take(&mut table.loaded),
+            cached_bytes: table.cached_bytes,
+            ..PageTable::default()
+        };
     }
 }
