@@ -116,6 +116,8 @@ features! {
     Slots = 6, Users, "failover of Redis Cluster clients, and keyspaces with slots," need;
 
     OverloadReports = 7, Members, "reports of overload" need;
+    /// A message that does not fit into one row with its channel continues in a second row.
+    LargestMessages = 7, Users, "Redis messages of a full 16 MiB" need;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

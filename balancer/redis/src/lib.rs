@@ -33,7 +33,7 @@ pub use storage::{encoding, import};
 
 /// Maximum number of arguments of a command.
 const ARGUMENTS_MAX: usize = 1 << 20;
-/// Maximum size of a command, and of a transaction.
+/// Maximum size of a command, of the messages of a transaction, and of its other commands.
 const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (1 << 20);
 /// Maximum size of an inline command.
 const INLINE_BYTES_MAX: usize = 64 << 10;

@@ -257,3 +257,28 @@ fn transaction_accepts_harmless_commands() {
     (0..100).for_each(|_| redis.check("COMMAND => QUEUED"));
     assert!(redis.command("COMMAND").contains("more than 100 commands"));
 }
+
+#[test]
+fn largest_value_is_stored_and_published_together() {
+    let folder = tempfile::tempdir().unwrap();
+    // Neither the change buffer nor the pool for messages is as large as the message.
+    let small = ["--change-buffer-bytes", "4MiB", "--balancer-memory-bytes", "416MiB"];
+    let flags = [&["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"], &small[..]].concat();
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
+    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let other = Server::start(binary(), &args);
+    let mut publisher = Redis::connect(cluster.ready());
+    let mut subscriber = Redis::connect(other.ready());
+    subscriber.check("SUBSCRIBE r => [subscribe r 1]");
+    let value = "0123456789abcdef".repeat(1 << 20);
+    let bulk = format!("${}\r\n{value}", value.len());
+    let is_message = |text: String| text == format!("[message r {value}]");
+
+    publisher.check("MULTI => OK");
+    publisher.send(&format!("*4\r\n$5\r\nSETEX\r\n$1\r\nr\r\n$3\r\n600\r\n{bulk}"));
+    publisher.send(&format!("*3\r\n$7\r\nPUBLISH\r\n$1\r\nr\r\n{bulk}"));
+    publisher.check("=> QUEUED\n => QUEUED\n EXEC => [OK 1]");
+    assert!(is_message(subscriber.read()));
+    publisher.check(r#"EVAL "return redis.call('PUBLISH', 'r', redis.call('GET', 'r'))" 0 => 0"#);
+    assert!(is_message(subscriber.read()));
+}

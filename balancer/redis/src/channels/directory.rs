@@ -67,6 +67,7 @@ impl Directory {
             RowKey::EventFlags => self.flags = value.and_then(EventFlags::parse).unwrap_or_default(),
             RowKey::Hub(hub) if value.is_some() => drop(self.hubs.insert(*hub)),
             RowKey::Hub(hub) => drop(self.hubs.remove(hub)),
+            RowKey::Overflow(_) => {}
             RowKey::Subscribers(hub, topic) => self.subscribers.update(topic, |by_hub| {
                 match value.and_then(|value| value.try_into().ok()) {
                     Some(count) => by_hub.insert(*hub, u32::from_be_bytes(count)),

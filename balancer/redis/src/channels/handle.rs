@@ -7,7 +7,9 @@ use super::hub::{BATCH_BYTES, Hub, Operation, Request};
 use super::log::interrupted;
 use super::rows::{Message, TopicKind};
 use super::subscriber::{check_channel, is_allowed};
+use crate::COMMAND_BYTES_MAX;
 use crate::resp::reply::Reply;
+use crate::storage::capacity::time_for_size;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
@@ -22,6 +24,11 @@ use tokio::time::timeout_at;
 
 /// Size that is counted for a request besides its messages.
 const REQUEST_BYTES: usize = 256;
+
+/// Returns the size of the queue. Even with little memory, the largest message finds room beside others.
+fn queue_bytes_max() -> usize {
+    Pool::RedisMessages.bytes().max(2 * COMMAND_BYTES_MAX)
+}
 
 /// The channels of a cluster. Clones share the hub, which ends when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -41,7 +48,7 @@ impl Channels {
         Self {
             requests,
             directory,
-            queued_bytes: Arc::new(Semaphore::new(Pool::RedisMessages.bytes())),
+            queued_bytes: Arc::new(Semaphore::new(queue_bytes_max())),
             subscription_bytes: Arc::new(Semaphore::new(Pool::RedisSubscriptions.bytes())),
         }
     }
@@ -53,7 +60,10 @@ impl Channels {
         messages: Vec<Message>,
         options: &RequestOptions,
     ) -> impl Future<Output = Result<Vec<i64>, Failure>> + Send + use<> {
-        let (queued, deadline) = (self.queue(messages), options.deadline);
+        let queued = self.queue(messages);
+        // These messages and the earlier ones are written, and then read.
+        let queued_bytes = queue_bytes_max() - self.queued_bytes.available_permits();
+        let deadline = options.deadline + time_for_size(0, 2 * queued_bytes);
         async move {
             let mut receivers = vec![];
             for result in queued? {
@@ -79,7 +89,7 @@ impl Channels {
         let (mut messages, mut results) = (messages.into_iter().peekable(), vec![]);
         while results.is_empty() || messages.peek().is_some() {
             let (mut part, mut bytes) = (vec![], 0);
-            while let Some(message) = messages.next_if(|_| bytes < BATCH_BYTES) {
+            while let Some(message) = messages.next_if(|next| bytes == 0 || bytes + next.bytes() <= BATCH_BYTES) {
                 bytes += message.bytes();
                 part.push(message);
             }

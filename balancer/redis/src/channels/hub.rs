@@ -24,6 +24,7 @@ use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
 use shkv_net::distance::PeerTime;
 use shkv_net::platform;
+use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::message::{Expiry, Failure};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -44,7 +45,7 @@ const TICK: Duration = Duration::from_secs(1);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of the release of a lease, and time for which the hub still works after the balancer starts to stop.
 const CLOSE_TIMEOUT: PeerTime = PeerTime::new(Duration::from_millis(500), 3);
-/// Size at which a batch takes no further request. It is also the size at which callers split their requests.
+/// Maximum size of a batch with several requests, and of a request with several messages.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// Size that is counted for a row besides its name. It limits the number of rows of a batch.
 const ROW_BYTES: usize = 512;
@@ -222,6 +223,8 @@ struct HubSession {
     changes: Pending<ChangesPage>,
     /// The last batch's write, or its read of the revision.
     call: Option<Pending<Option<u64>>>,
+    /// The value of the last change, if that has written a [`RowKey::Overflow`].
+    overflow: Option<Bytes>,
     /// Whether the directory may have rows of ended sessions.
     has_orphans: bool,
     last_write: Instant,
@@ -246,6 +249,7 @@ impl HubSession {
             local: LocalSubscribers::default(),
             batch: None,
             call: None,
+            overflow: None,
             has_orphans: true,
             last_write: Instant::now(),
             last_request: Instant::now(),
@@ -316,8 +320,8 @@ impl HubSession {
     /// Starts a batch if there is anything to do.
     fn start_batch(&mut self, hub: &mut Hub, now: Instant) {
         let (mut requests, mut bytes) = (vec![], 0);
-        while bytes < BATCH_BYTES
-            && let Some(request) = hub.queue.pop_front()
+        while let Some(request) =
+            hub.queue.pop_front_if(|next| bytes == 0 || bytes + next.operation.bytes() <= BATCH_BYTES)
         {
             self.last_request = now;
             bytes += request.operation.bytes();
@@ -366,11 +370,16 @@ impl HubSession {
         ops.extend(new_flags(requests).map(|flags| put(&RowKey::EventFlags, flags.text())));
         let mut messages = BytesMut::new();
         requests.iter().flat_map(|request| request.operation.messages()).for_each(|one| one.encode(&mut messages));
+        let expiry = Expiry::After { ms: LEASE.as_millis() as u64 };
+        if messages.len() > VALUE_BYTES_MAX {
+            let value = messages.split_off(VALUE_BYTES_MAX).freeze();
+            ops.push(Op::PutUntil { key: RowKey::Overflow(self.id).encode(), value, condition: Check::Always, expiry });
+        }
         ops.push(Op::PutUntil {
             key: RowKey::Hub(self.id).encode(),
             value: messages.freeze(),
             condition: self.version.map_or(Check::Absent, Check::Version),
-            expiry: Expiry::After { ms: LEASE.as_millis() as u64 },
+            expiry,
         });
         ops
     }
@@ -402,6 +411,10 @@ impl HubSession {
         for change in &page.changes {
             let Some(key) = RowKey::decode(&change.key) else { continue };
             hub.directory.lock().apply(&key, change.value.as_deref());
+            let overflow = self.overflow.take();
+            if matches!(key, RowKey::Overflow(_)) {
+                self.overflow.clone_from(&change.value);
+            }
             let RowKey::Hub(id) = key else { continue };
             let Some(mut messages) = change.value.clone() else {
                 self.has_orphans = true;
@@ -411,12 +424,17 @@ impl HubSession {
                 }
                 continue;
             };
+            if let Some(overflow) = overflow {
+                messages = [messages, overflow].concat().into();
+            }
             let mut requests = vec![];
             if id == self.id {
                 self.version = Some(change.version);
                 let Some(batch) = self.batch.take_if(|batch| batch.progress == Progress::Writing) else {
                     return Err(interrupted("was written by another program"));
                 };
+                // After a slow write, a renewal must not replace the messages before the other hubs have read them.
+                self.last_write = Instant::now().min(batch.began + LEASE / 3);
                 requests = batch.requests;
             }
             let changes = requests.iter().filter_map(|request| request.operation.subscription_change());

@@ -6,11 +6,14 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: waits before a retry")]
 
 use super::directory::Directory;
-use super::rows::{KEYSPACE, RowKey};
-use shkv_client::change_stream::{ChangesPage, Source, Span};
+use super::rows::{HubId, KEYSPACE, RowKey};
+use crate::storage::capacity::time_for_size;
+use bytes::Bytes;
+use shkv_client::change_stream::{Change, ChangesPage, Source, Span};
 use shkv_client::connection::{Connection, Op, RequestOptions};
 use shkv_client::store::Store;
-use shkv_proto::limits::REPLICAS_DEFAULT;
+use shkv_proto::keys::prefix_end;
+use shkv_proto::limits::{REPLICAS_DEFAULT, VALUE_BYTES_MAX};
 use shkv_proto::message::{Changes, Consistency, Failure, RefusalCode, Scan};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::time::Duration;
@@ -84,17 +87,30 @@ impl Log {
     pub(super) async fn changes(&self, after: Option<u64>, wait: bool) -> Result<ChangesPage, Failure> {
         let (keyspace, consistency) = (self.keyspace, Consistency::Linearizable);
         let request = Changes { keyspace, start: vec![], end: None, after, wait, bytes_max: 0, consistency };
+        let mut failures = 0_u64;
         loop {
             let began = Instant::now();
-            match self.connection.changes(self.shard, request.clone(), ATTEMPT_TIMEOUT).await {
+            // One failure is usually a lost leader. After more, the response may be too large for the timeout.
+            let timeout = ATTEMPT_TIMEOUT + time_for_size(0, if failures > 1 { 2 * VALUE_BYTES_MAX } else { 0 });
+            let failure = match self.connection.changes(self.shard, request.clone(), timeout).await {
                 Ok(page) if page.is_over => {
                     self.connection.refresh().await;
                     return Err(interrupted("was resharded"));
                 }
-                Ok(page) if after.is_some_and(|after| page.first > after) => {
-                    return Err(interrupted(
-                        "no longer stores some messages; give the nodes more --change-buffer-bytes",
-                    ));
+                Ok(page)
+                    if let Some(after) = after
+                        && page.first > after =>
+                {
+                    match self.stored_change(after + 1).await {
+                        Ok(Some(change)) => {
+                            return Ok(ChangesPage { upto: change.version, changes: vec![change], ..page });
+                        }
+                        Ok(None) => {
+                            let reason = "no longer stores some messages; give the nodes more --change-buffer-bytes";
+                            return Err(interrupted(reason));
+                        }
+                        Err(failure) => failure,
+                    }
                 }
                 Ok(page) => {
                     if after.is_some_and(|after| page.upto <= after) {
@@ -103,16 +119,38 @@ impl Log {
                     }
                     return Ok(page);
                 }
-                Err(failure) => self.before_retry(failure).await?,
-            }
+                Err(failure) => failure,
+            };
+            failures += 1;
+            self.before_retry(failure).await?;
         }
+    }
+
+    /// Returns the change with this revision, if it has written messages that are still in their row. A few large
+    /// values displace a message from the change buffer before any hub can read it there.
+    async fn stored_change(&self, version: u64) -> Result<Option<Change>, Failure> {
+        let options = RequestOptions::within(ATTEMPT_TIMEOUT + time_for_size(0, VALUE_BYTES_MAX));
+        let first = RowKey::Hub(HubId(0)).encode();
+        let end = prefix_end(&RowKey::Overflow(HubId(u64::MAX)).encode());
+        let mut scan = Scan { keys_only: true, ..Scan::range(self.keyspace, first.to_vec(), end) };
+        let key = loop {
+            let page = self.connection.scan(&scan, Some(self.shard), &options).await?;
+            if let Some(row) = page.rows.into_iter().find(|row| row.version == version) {
+                break row.key;
+            }
+            let Some(next) = page.next else { return Ok(None) };
+            scan = scan.resumed(next);
+        };
+        let row = self.connection.get(self.keyspace, &key, &options).await?.row.filter(|row| row.version == version);
+        Ok(row.map(|row| Change { key, version, value: Some(row.value), txn: None, is_expired: false }))
     }
 
     /// Writes a batch, with retries until the future is dropped. The batch must have a condition that fails once it was applied. Returns
     /// `Ok` if the batch was applied or its condition has failed; the change buffer shows which.
     pub(super) async fn write(&self, ops: &[Op]) -> Result<(), Failure> {
+        let timeout = ATTEMPT_TIMEOUT + time_for_size(0, ops.iter().filter_map(Op::value).map(Bytes::len).sum());
         loop {
-            match self.connection.batch(self.keyspace, ops, &RequestOptions::within(ATTEMPT_TIMEOUT)).await {
+            match self.connection.batch(self.keyspace, ops, &RequestOptions::within(timeout)).await {
                 Ok(_) | Err(Failure::Condition { .. }) => return Ok(()),
                 Err(failure) => self.before_retry(failure).await?,
             }

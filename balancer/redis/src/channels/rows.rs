@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `c` | the setting `notify-keyspace-events`, as text |
 //! | `h`, hub id | the messages of the hub's last batch; the row expires unless the hub writes it again |
+//! | `m`, hub id | the end of messages that exceed one value; written directly before the hub's row; since level 7 |
 //! | `s`, hub id, kind, name | the number of the hub's connections that subscribe to this topic, a big-endian `u32` |
 //!
 //! A hub id has 8 bytes. A message is its kind, the lengths of its channel and its payload as big-endian `u32`, the channel and the
@@ -87,6 +88,8 @@ pub(super) enum RowKey {
     EventFlags,
     /// The lease and the last messages of a hub.
     Hub(HubId),
+    /// The bytes that do not fit into the next version of a hub's row. It expires.
+    Overflow(HubId),
     /// The number of subscribers of a topic at a hub.
     Subscribers(HubId, Topic),
 }
@@ -97,6 +100,7 @@ impl RowKey {
         match self {
             Self::EventFlags => Bytes::from_static(b"c"),
             Self::Hub(hub) => [&b"h"[..], &hub.0.to_be_bytes()].concat().into(),
+            Self::Overflow(hub) => [&b"m"[..], &hub.0.to_be_bytes()].concat().into(),
             Self::Subscribers(hub, Topic { kind, name }) => {
                 [&b"s"[..], &hub.0.to_be_bytes(), &[*kind as u8], name].concat().into()
             }
@@ -113,6 +117,7 @@ impl RowKey {
         let hub = HubId(u64::from_be_bytes(*hub));
         match (letter, rest) {
             (b'h', []) => Some(Self::Hub(hub)),
+            (b'm', []) => Some(Self::Overflow(hub)),
             (b's', [kind, name @ ..]) => {
                 let topic = Topic { kind: TopicKind::decode(*kind)?, name: Bytes::copy_from_slice(name) };
                 Some(Self::Subscribers(hub, topic))
@@ -132,6 +137,7 @@ mod tests {
         for (key, bytes) in [
             (RowKey::EventFlags, &b"c"[..]),
             (RowKey::Hub(HubId(7)), b"h\0\0\0\0\0\0\0\x07"),
+            (RowKey::Overflow(HubId(7)), b"m\0\0\0\0\0\0\0\x07"),
             (RowKey::Subscribers(HubId(7), topic), b"s\0\0\0\0\0\0\0\x07\x01n*"),
         ] {
             assert_eq!(key.encode(), bytes);

@@ -11,7 +11,7 @@ use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Maximum bytes that a subscriber has not read yet. Above it, the subscriber is disconnected.
+/// Maximum bytes that a subscriber has not read yet when a message arrives. Above it, it is disconnected.
 pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of bytes that an error quotes of a channel name.
 const SHOWN_BYTES_MAX: usize = 128;
@@ -150,7 +150,9 @@ impl Subscriber {
 
     /// Sends bytes. Disconnects the client if it reads too slowly.
     pub(super) fn push(&self, head: &[u8], body: &Bytes) {
-        if !self.is_disconnected() && self.output.upgrade().is_some_and(|out| out.push(head, body) > UNREAD_BYTES_MAX) {
+        // The new bytes do not count: the largest message may match both a channel and a pattern of the client.
+        let bytes_max = UNREAD_BYTES_MAX + head.len() + body.len();
+        if !self.is_disconnected() && self.output.upgrade().is_some_and(|out| out.push(head, body) > bytes_max) {
             tracing::warn!(client = self.id, "disconnecting a Redis subscriber with {UNREAD_BYTES_MAX} unread bytes");
             self.disconnect();
         }
@@ -237,6 +239,8 @@ mod tests {
         deliver(&subscriber, "a", "b".into(), None);
         assert_eq!(*output.0.lock(), b"*3\r\n$7\r\nmessage\r\n$1\r\na\r\n$1\r\nb\r\n");
         deliver(&subscriber, "a", vec![0; UNREAD_BYTES_MAX].into(), None);
+        assert!(!output.1.load(Ordering::Relaxed));
+        deliver(&subscriber, "a", "b".into(), None);
         assert!(output.1.load(Ordering::Relaxed));
         output.0.lock().clear();
         deliver(&subscriber, "a", "b".into(), None);

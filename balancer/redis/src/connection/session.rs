@@ -85,6 +85,8 @@ enum ReplyMode {
 struct OpenTransaction {
     commands: Vec<Command>,
     bytes: usize,
+    /// The part of `bytes` in messages. They have their own limit, so that a value can be stored and published.
+    message_bytes: usize,
     /// The index, the name and the arguments of each FCALL. It calls the code that is current at EXEC.
     function_calls: Vec<(usize, String, Vec<Bytes>)>,
     /// The same for each [harmless](is_harmless) command.
@@ -313,9 +315,11 @@ impl Session {
             (None, _) => Err(table::unknown_command(first, words)),
         });
         let Some(txn) = &mut self.txn else { return Reply::OK }; // the caller has checked that a transaction is open
-        txn.bytes += words.iter().map(Bytes::len).sum::<usize>();
+        let bytes: usize = words.iter().map(Bytes::len).sum();
+        txn.bytes += bytes;
+        txn.message_bytes += if matches!(command, Ok(Command::Publish(_))) { bytes } else { 0 };
         let command = command.and_then(|command| match txn.commands.len() < TRANSACTION_COMMANDS_MAX {
-            _ if txn.bytes > COMMAND_BYTES_MAX => {
+            _ if txn.message_bytes.max(txn.bytes - txn.message_bytes) > COMMAND_BYTES_MAX => {
                 Err(Reply::error(format_args!("the transaction is more than {COMMAND_BYTES_MAX} bytes")))
             }
             _ if is_harmless && txn.harmless.len() == HARMLESS_COMMANDS_MAX => Err(Reply::error(format_args!(

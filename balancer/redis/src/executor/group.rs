@@ -323,6 +323,7 @@ impl Group {
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(agreed_time::now_ms(), 0, pages);
         rows.database = database;
+        rows.level = executor.store.balancer().level();
         rows.is_flat_only = !executor.store.has(Feature::Trees);
         rows.dumps_released_format = !executor.store.has(Feature::CollectionDumps);
         rows.caller = requests[0].options.caller.clone();

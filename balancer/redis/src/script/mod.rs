@@ -269,7 +269,7 @@ impl sandbox::Host for Commands<'_> {
     }
 
     fn added_bytes(&self) -> usize {
-        self.rows.added_bytes + self.rows.states.len() * ROW_STATE_BYTES
+        self.rows.added_bytes + self.rows.message_bytes + self.rows.states.len() * ROW_STATE_BYTES
     }
 
     fn extra_time(&self) -> Duration {

@@ -39,7 +39,7 @@ thread_local! {
 pub(super) trait Host {
     /// Executes a command. There is at least one word.
     fn run(&mut self, words: &[Bytes]) -> Reply;
-    /// Returns the memory that commands have taken so far, for new values and for the states of rows.
+    /// Returns the memory that commands have taken so far, for new values, messages and the states of rows.
     fn added_bytes(&self) -> usize;
     /// Returns the time that the script has besides that of its budget.
     fn extra_time(&self) -> Duration {

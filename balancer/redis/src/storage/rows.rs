@@ -110,6 +110,8 @@ pub(crate) struct RowSet {
     pub(crate) local_ms: u64,
     /// Whether a row was loaded, and with it the time of its shard.
     pub(crate) has_loaded: bool,
+    /// The cluster's feature level.
+    pub(crate) level: u32,
     /// Whether the cluster's feature level is too low for trees.
     pub(crate) is_flat_only: bool,
     /// Whether DUMP must return payloads that the releases below level 4 can restore.
@@ -134,6 +136,8 @@ pub(crate) struct RowSet {
     pub(crate) caller: shkv_proto::access::Caller,
     /// Messages to publish.
     pub(crate) messages: Vec<Message>,
+    /// Size of the messages of all transactions.
+    pub(crate) message_bytes: usize,
     /// The keys of the current transaction, if a client needs them.
     pub(crate) footprint: Option<Footprint>,
     /// Bytes of rows that commands have processed.
@@ -225,6 +229,7 @@ impl RowSet {
         self.pages.reset();
         self.listings.retain(|(_, reply)| reply.is_some());
         self.messages.clear();
+        self.message_bytes = 0;
         self.decoded.clear();
         (self.processed_bytes, self.added_bytes, self.seeds_drawn, self.abort) = (0, 0, 0, None);
         (self.lacks_rows, self.is_encoded) = (false, false);
