@@ -12,7 +12,7 @@ use shkv_net::platform::jitter;
 use shkv_proto::Feature;
 use shkv_proto::limits::{BATCH_BYTES_MAX, MERGED_SHARDS_MAX, VALIDATED_READS_MAX};
 use shkv_proto::message::{
-    Batch, BatchDone, BatchOp, EarlierRead, Failure, RefusalCode, ShardReads, Validate, ValidateDone,
+    Batch, BatchDone, BatchOp, EarlierRead, Failure, KeySpan, RefusalCode, ShardReads, Validate, ValidateDone,
 };
 use shkv_proto::{KeyspaceId, Kind, NodeId, ShardId, codec};
 use std::collections::BTreeMap;
@@ -64,6 +64,30 @@ impl Connection {
                 Transport::Network(_) => true,
                 Transport::InProcess(local) => Feature::AtomicReads.is_in(local.balancer.level()),
             }
+    }
+
+    /// Returns the shards that may have been written after their given revision, or have locked rows. In doubt, as
+    /// after a failure, a shard counts as written.
+    pub async fn written_shards(
+        &self,
+        keyspace: KeyspaceId,
+        revisions: &[(ShardId, u64)],
+        options: &RequestOptions,
+    ) -> Vec<ShardId> {
+        // With no rows to compare, a shard searches only its locks and its change buffer.
+        let range = KeySpan { start: &[], end: None, skips_pages: false };
+        let reads = revisions.iter().enumerate().map(|(index, &(shard, revision))| ReadToValidate {
+            shard,
+            index,
+            read: EarlierRead::Range { range, rows: 0, revision },
+        });
+        let reads = Vec::from_iter(reads);
+        if self.validates(options)
+            && let Ok(changed) = self.changed_reads(keyspace, reads, options).await
+        {
+            return changed.into_iter().map(|index| revisions[index].0).collect();
+        }
+        revisions.iter().map(|(shard, _)| *shard).collect()
     }
 
     /// Returns the indexes of the reads whose rows may have changed. If there are none, all reads had their results at one moment.

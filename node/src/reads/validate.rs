@@ -212,7 +212,9 @@ fn compare_in_memory(view: &View, reads: &[EarlierRead<'_>]) -> Result<Compared,
 
 /// Returns revision and key of each change after a revision; `None` if some are unknown, or if they are too many.
 fn keys_written_after(view: &View, revision: u64) -> Option<impl Iterator<Item = (u64, &[u8])>> {
-    let is_known = revision >= view.watchable_after() && view.revision.checked_sub(revision)? <= SEARCHED_REVISIONS_MAX;
+    // A watch can also continue from the history on disk, which is not searched here.
+    let first = view.watchable_after().max(view.history.first());
+    let is_known = revision >= first && view.revision.checked_sub(revision)? <= SEARCHED_REVISIONS_MAX;
     is_known.then(|| view.history.keys_after(revision))
 }
 

@@ -1,7 +1,8 @@
 //! The tasks that keep the table current: one for the changes of each database that clients track, and its timers.
 //!
-//! A feed is late by milliseconds, and waits silently while a shard is unreachable. So the task also checks it, before
-//! replies and every second: it asks each shard for its revision, and reads the changes that are missing.
+//! A feed is late by milliseconds, and waits silently while a shard is unreachable. So the task also checks it every
+//! second: it asks each shard for its revision, and reads the changes that are missing. The check before a reply covers
+//! only the shards with cached keys, and first asks with one request per node which of them were written.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: one per tracked database; reads the clock")]
 
@@ -86,8 +87,19 @@ struct Checks {
     /// The number of the last check that has succeeded.
     passed: AtomicU64,
     requested: Notify,
+    /// Whether the next check must have [`CheckScope::All`].
+    needs_all: AtomicBool,
     /// Notified when a check has succeeded, or the feed has changed its state.
     ended: Notifier,
+}
+
+/// The shards that a check covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CheckScope {
+    /// Also those without cached keys, whose positions would otherwise fall out of the change buffer.
+    All,
+    /// Those with cached keys. A key that is tracked later is covered by the check before its own reply.
+    Cached,
 }
 
 impl Tracking {
@@ -173,9 +185,12 @@ impl Tracking {
     async fn follow(&self, database: usize) -> Result<Infallible, Failure> {
         let opened = timeout(OPEN_TIMEOUT.get(), Feed::open(&self.executor.store, database)).await;
         let mut feed = opened.map_err(|_| late())??;
-        let Checks { progress, started, passed, requested, ended } = &self.checks[database];
-        let start_of =
-            |feed: &Feed| feed.keyspace().map(|keyspace| Progress::new(keyspace, self.executor.store.routes()));
+        let Checks { progress, started, passed, requested, needs_all, ended } = &self.checks[database];
+        let start_of = |feed: &Feed| {
+            let routes = feed.keyspace().map(|keyspace| (keyspace, self.executor.store.routes()));
+            self.table.lock().set_routes(database, routes.clone());
+            routes.map(|(keyspace, routes)| Progress::new(keyspace, routes))
+        };
         *progress.lock() = start_of(&feed);
         self.apply(database, vec![], feed.positions());
         self.set_feed(database, FeedState::Complete);
@@ -189,10 +204,16 @@ impl Tracking {
             }
         };
         let check = async {
+            let mut all_due = Instant::now() + CHECK_INTERVAL;
             loop {
-                let _ = timeout(CHECK_INTERVAL, requested.notified()).await; // a check follows in either case
+                let _ = timeout_at(all_due, requested.notified()).await; // a check follows in either case
                 let number = started.fetch_add(1, Ordering::SeqCst) + 1;
-                timeout(CHECK_TIMEOUT.get(), self.check(database)).await.map_err(|_| late())??;
+                let is_all = needs_all.swap(false, Ordering::SeqCst) || Instant::now() >= all_due;
+                let scope = if is_all { CheckScope::All } else { CheckScope::Cached };
+                timeout(CHECK_TIMEOUT.get(), self.check(database, scope)).await.map_err(|_| late())??;
+                if is_all {
+                    all_due = Instant::now() + CHECK_INTERVAL;
+                }
                 passed.store(number, Ordering::SeqCst);
                 ended.notify();
             }
@@ -253,7 +274,10 @@ impl Tracking {
     /// Waits a moment for the changes before this call, so that a new prefix causes no messages about them.
     pub(super) async fn skip_earlier_changes(&self) {
         let existing = (0..DATABASES.len()).filter(|database| self.keyspace(*database).is_some());
-        let checks = join_all(existing.map(|database| self.wait_for_check(database)));
+        let checks = join_all(existing.map(|database| {
+            self.checks[database].needs_all.store(true, Ordering::SeqCst);
+            self.wait_for_check(database)
+        }));
         let _ = timeout(REPLY_DELAY_MAX.get(), checks).await; // the messages are unnecessary, but not wrong
     }
 
@@ -303,37 +327,68 @@ impl Tracking {
         false
     }
 
-    /// Applies all changes before this call.
-    async fn check(&self, database: usize) -> Result<(), Failure> {
+    /// Applies all changes of some shards before this call.
+    async fn check(&self, database: usize, scope: CheckScope) -> Result<(), Failure> {
+        let store = &self.executor.store;
         let options = RequestOptions::within(CHECK_TIMEOUT.get());
-        loop {
-            let known = self.checks[database].progress.lock().as_ref().map(|it| (it.keyspace, it.shards()));
-            let confirming = names::confirm(&self.executor.store, (database, b""), &options);
-            if let Some((keyspace, shards)) = known {
-                let checks = try_join_all(shards.into_iter().map(|shard| self.check_shard(database, keyspace, shard)));
-                return if try_join(confirming, checks).await?.0 == Some(keyspace) { Ok(()) } else { Err(swapped()) };
+        let confirm = || names::confirm(store, (database, b""), &options);
+        let (keyspace, mut positions) = loop {
+            let known = self.checks[database].progress.lock().as_ref().map(|it| (it.keyspace, it.positions()));
+            if let Some(known) = known {
+                break known;
             }
-            if confirming.await?.is_none() {
+            if confirm().await?.is_none() {
                 return Ok(());
             }
             sleep(BEHIND_PAUSE).await;
+        };
+        let resolved = Resolved::cached(store, database).filter(|it| it.keyspace == Some(keyspace));
+        let shards = match (scope, resolved) {
+            (CheckScope::Cached, Some(resolved)) => {
+                positions.retain(|(shard, _)| self.table.lock().is_shard_cached(database, *shard));
+                // With the guard, the shards of a keyspace that was swapped count as written.
+                store.written_shards(keyspace, &positions, &resolved.guard(options.clone())).await
+            }
+            (CheckScope::Cached, None) | (CheckScope::All, _) => positions.iter().map(|(shard, _)| *shard).collect(),
+        };
+        if shards.is_empty() && scope == CheckScope::Cached {
+            return Ok(());
         }
+        let checks = try_join_all(shards.into_iter().map(|shard| self.check_shard(database, keyspace, shard, scope)));
+        if try_join(confirm(), checks).await?.0 == Some(keyspace) { Ok(()) } else { Err(swapped()) }
     }
 
-    async fn check_shard(&self, database: usize, keyspace: KeyspaceId, shard: ShardId) -> Result<(), Failure> {
-        let revision = self.changes(keyspace, shard, None).await?.upto;
-        loop {
-            let applied = self.checks[database].progress.lock().as_ref().map_or(0, |it| it.applied(shard));
-            if applied >= revision {
-                return Ok(());
+    async fn check_shard(
+        &self,
+        database: usize,
+        keyspace: KeyspaceId,
+        shard: ShardId,
+        scope: CheckScope,
+    ) -> Result<(), Failure> {
+        let applied = || self.checks[database].progress.lock().as_ref().map_or(0, |it| it.applied(shard));
+        // Returns `false` if the shard no longer has the next changes.
+        let apply_next = || async {
+            let after = applied();
+            let mut page = self.changes(keyspace, shard, Some(after)).await?;
+            let is_complete = page.first <= after;
+            if is_complete {
+                page.changes.retain(is_visible);
+                self.apply(database, page.changes, [(shard, page.upto)].into());
             }
-            let mut page = self.changes(keyspace, shard, Some(applied)).await?;
-            if page.first > applied {
+            Ok::<_, Failure>(is_complete)
+        };
+        let current = self.changes(keyspace, shard, None);
+        let revision = match scope {
+            CheckScope::All => current.await?.upto,
+            // The shard has reported changes, and reading them at once saves a round trip.
+            CheckScope::Cached => try_join(current, apply_next()).await?.0.upto,
+        };
+        while applied() < revision {
+            if !apply_next().await? {
                 return Err(late());
             }
-            page.changes.retain(is_visible);
-            self.apply(database, page.changes, [(shard, page.upto)].into());
         }
+        Ok(())
     }
 
     async fn changes(&self, keyspace: KeyspaceId, shard: ShardId, after: Option<u64>) -> Result<ChangesPage, Failure> {

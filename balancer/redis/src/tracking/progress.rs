@@ -24,8 +24,9 @@ impl Progress {
         Self { keyspace, routes, applied }
     }
 
-    pub(super) fn shards(&self) -> Vec<ShardId> {
-        self.applied.keys().copied().collect()
+    /// Returns each shard with the revision up to which all its changes were applied.
+    pub(super) fn positions(&self) -> Vec<(ShardId, u64)> {
+        self.applied.iter().map(|(shard, applied)| (*shard, *applied)).collect()
     }
 
     /// Returns the revision of a shard up to which all changes were applied.

@@ -43,6 +43,11 @@ fn stop_answers_all_redis_commands_that_it_starts() {
 }
 
 #[test]
+fn tracked_reply_does_not_ask_each_shard() {
+    assert_directed_valid(directed::CACHE_TRAFFIC, 1);
+}
+
+#[test]
 fn swap_of_databases_is_linearizable() {
     let summary = run_many(SWAPS_FROM..SWAPS_FROM + SWAP_SEEDS, THREADS, None, |_| true, |_| ());
     assert!(summary.failed.is_empty(), "{}", failures(&summary, None));

@@ -22,6 +22,12 @@ pub const CACHES: Scenario = Scenario {
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |run| run.cluster.shards = 4, cache_in_failovers),
 };
 
+/// The traffic of a reply to a client that tracks must not grow with the shards as if each were asked.
+pub const CACHE_TRAFFIC: Scenario = Scenario {
+    name: "cache-traffic",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |run| run.cluster.shards = 16, measure_replies),
+};
+
 const KEYS: usize = 6;
 /// Number of phases between faults, and their duration.
 const PHASES: u32 = 4;
@@ -45,6 +51,37 @@ fn cache_in_failovers(run: &mut Run) {
     if let Some(Err(violation)) = run.finish_task("the clients with caches", &result) {
         run.violations.push(violation.to_string());
     }
+}
+
+fn measure_replies(run: &mut Run) {
+    const REPLIES: u64 = 50;
+    run.stop_delaying_reads();
+    run.stop_usual_clients();
+    run.wait_for_leases();
+    let addr = run.cluster.redis_addrs(&run.sim).remove(0);
+    let net = run.sim.net.clone();
+    run.run_clients("the client that tracks", async move {
+        let mut client = CachingClient { redis: connect(&addr).await, cache: BTreeMap::new() };
+        client.redis.write_all(b"HELLO 3\r\nCLIENT TRACKING ON\r\n").await?;
+        while read_line(&mut client.redis).await? != "+OK" {}
+        for (keys, bytes_max) in [(1, 200), (64, 700)] {
+            let keys = Vec::from_iter((0..keys).map(|key| format!("cached/{key}")));
+            client.redis.write_all(format!("EXISTS {}\r\n", keys.join(" ")).as_bytes()).await?;
+            client.reply().await?;
+            // The cheapest reply has the fewest heartbeats beside it.
+            let mut bytes = u64::MAX;
+            for _ in 0..REPLIES {
+                let before = net.stats().bytes;
+                client.redis.write_all(b"PING\r\n").await?;
+                client.reply().await?;
+                bytes = bytes.min(net.stats().bytes - before);
+            }
+            if bytes > bytes_max {
+                return Err(format!("a reply takes {bytes} bytes of traffic with {} cached keys", keys.len()).into());
+            }
+        }
+        Ok(())
+    });
 }
 
 async fn run_clients(addrs: Vec<String>) -> ClientResult {

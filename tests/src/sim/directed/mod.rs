@@ -35,7 +35,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use caches::CACHES;
+pub use caches::{CACHE_TRAFFIC, CACHES};
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use clocks::{FAST_LEADER_CLOCKS, ONE_WRONG_CLOCK, SHARD_CLOCK_AHEAD, TIED_CLOCKS};
 pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_TO_OTHER_NODES, RESHARD_UNDER_ENDLESS_WRITES};
@@ -72,7 +72,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 63] = [
+pub const ALL: [Scenario; 64] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -126,6 +126,7 @@ pub const ALL: [Scenario; 63] = [
     ETCD,
     ETCD_FULL_DISK,
     CACHES,
+    CACHE_TRAFFIC,
     SENTINEL,
     MEMBERS,
     ENTRIES_IN_FLIGHT,

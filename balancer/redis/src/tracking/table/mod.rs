@@ -10,6 +10,8 @@ use crate::storage::footprint::Validity;
 use bytes::Bytes;
 use shkv_client::change_stream::Change;
 use shkv_proto::hashing::key_hash;
+use shkv_proto::route::Routes;
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -99,12 +101,15 @@ struct Entry {
     /// Changes up to this revision precede all reads of the client.
     revision: u64,
     expires: Option<Instant>,
+    /// `None` if the database did not exist yet.
+    shard: Option<ShardId>,
 }
 
 /// The tracked keys and prefixes.
 ///
 /// Invariants:
-/// * `entries`, [`Client::keys`] and `expiries` describe the same keys; `prefixes` and [`Client::prefixes`] the same prefixes.
+/// * `entries`, `entry_counts`, [`Client::keys`] and `expiries` describe the same keys; `prefixes` and
+///   [`Client::prefixes`] the same prefixes.
 /// * A database has entries only while its feed is [`FeedState::Complete`].
 /// * `bytes` is the size of the entries, prefixes and `field_timers`. The table holds as many permits of `memory`.
 #[derive(Debug)]
@@ -113,6 +118,10 @@ pub(super) struct Table {
     clients: BTreeMap<u64, Client>,
     databases: [Database; DATABASES.len()],
     entries: BTreeMap<(Key, u64), Entry>,
+    /// The number of entries by database and shard; never 0.
+    entry_counts: BTreeMap<(usize, Option<ShardId>), usize>,
+    /// The keyspace of each database, and the map with the shards of its feed.
+    routes: [Option<(KeyspaceId, Arc<Routes>)>; DATABASES.len()],
     next_number: u64,
     /// The entries of rows that expire, each as its client and its number.
     expiries: BTreeSet<(Instant, u64, u64)>,
@@ -134,6 +143,8 @@ impl Table {
             clients: BTreeMap::new(),
             databases: Default::default(),
             entries: BTreeMap::new(),
+            entry_counts: BTreeMap::new(),
+            routes: Default::default(),
             next_number: 0,
             expiries: BTreeSet::new(),
             prefixes: BTreeMap::new(),
@@ -226,6 +237,17 @@ impl Table {
         !self.prefixes.is_empty() || first.is_some_and(|(((other, _), _), _)| *other == database)
     }
 
+    /// Sets the map by which the keys of a database are assigned to shards from now on.
+    pub(super) fn set_routes(&mut self, database: usize, routes: Option<(KeyspaceId, Arc<Routes>)>) {
+        self.routes[database] = routes;
+    }
+
+    /// Returns whether any client may have cached a key of a shard.
+    pub(super) fn is_shard_cached(&self, database: usize, shard: ShardId) -> bool {
+        let has_entries = |shard| self.entry_counts.contains_key(&(database, shard));
+        !self.prefixes.is_empty() || has_entries(Some(shard)) || has_entries(None)
+    }
+
     /// Invalidates all keys of the clients that may have cached one of a database.
     pub(super) fn invalidate_database(&mut self, database: usize) {
         self.invalidate_all(|client| {
@@ -289,7 +311,11 @@ impl Table {
         let Some(revision) = revision.filter(|_| self.reserve(cost(&key.1))) else {
             return self.clients[&id].send(Invalidation::Read(key.0, vec![key.1]));
         };
+        let routes = self.routes[key.0].as_ref();
+        let shard = routes.and_then(|(keyspace, routes)| Some(routes.shard_of(*keyspace, &key.1)?.id));
+        *self.entry_counts.entry((key.0, shard)).or_default() += 1;
         let entry = Entry {
+            shard,
             number: self.next_number,
             revision: earlier.map_or(revision, |earlier| earlier.revision.min(revision)),
             expires: expires.into_iter().chain(earlier.and_then(|earlier| earlier.expires)).min(),
@@ -303,6 +329,11 @@ impl Table {
     fn remove_entry(&mut self, key: &Key, id: u64) -> Option<Entry> {
         let entry = self.entries.remove(&(key.clone(), id))?;
         self.clients.entry(id).and_modify(|client| drop(client.keys.remove(&entry.number)));
+        let count = self.entry_counts.get_mut(&(key.0, entry.shard)).expect("each entry is counted");
+        *count -= 1;
+        if *count == 0 {
+            self.entry_counts.remove(&(key.0, entry.shard));
+        }
         if let Some(at) = entry.expires {
             self.expiries.remove(&(at, id, entry.number));
         }
