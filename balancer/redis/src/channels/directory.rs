@@ -4,7 +4,12 @@ use super::flags::EventFlags;
 use super::rows::{HubId, Message, RowKey, Topic, TopicKind};
 use crate::resp::glob::Glob;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use shkv_proto::NodeId;
+use std::collections::BTreeMap;
+
+/// Number of batches by which a hub shows that it runs, although its node is unreachable. The first one may have been
+/// in flight when its process ended.
+const BATCHES_OF_LIVE_HUB: u8 = 2;
 
 /// A value for each topic.
 #[derive(Debug)]
@@ -48,15 +53,22 @@ impl<T: Default + PartialEq> Topics<T> {
     }
 }
 
-/// The state of the keyspace at one revision. Subscriptions of a hub without a lease do not count.
+/// The state of the keyspace at one revision.
+///
+/// Subscriptions of a hub without a lease have ended. Those of a hub whose member is unreachable are not counted, but
+/// their messages are still written: the member may be cut off only from this one.
 #[derive(Debug, Default)]
 pub(super) struct Directory {
     /// The setting `notify-keyspace-events`.
     pub(super) flags: EventFlags,
     /// The hub of this balancer.
     pub(super) own: Option<HubId>,
-    /// Hubs that have a lease.
-    hubs: BTreeSet<HubId>,
+    /// The node in the process of this balancer.
+    pub(super) own_node: Option<NodeId>,
+    /// Hubs that have a lease, each with the number of its batches since its node is unreachable.
+    hubs: BTreeMap<HubId, u8>,
+    /// The other nodes to which this balancer has no connection.
+    unreachable: Vec<NodeId>,
     subscribers: Topics<BTreeMap<HubId, u32>>,
 }
 
@@ -65,7 +77,14 @@ impl Directory {
     pub(super) fn apply(&mut self, key: &RowKey, value: Option<&[u8]>) {
         match key {
             RowKey::EventFlags => self.flags = value.and_then(EventFlags::parse).unwrap_or_default(),
-            RowKey::Hub(hub) if value.is_some() => drop(self.hubs.insert(*hub)),
+            RowKey::Hub(hub) if value.is_some() => {
+                let batches = match self.hubs.get(hub) {
+                    _ if !self.is_unreachable(*hub) => 0,
+                    Some(batches) => batches.saturating_add(1),
+                    None => BATCHES_OF_LIVE_HUB, // its member has restarted, and this one has yet to connect
+                };
+                self.hubs.insert(*hub, batches);
+            }
             RowKey::Hub(hub) => drop(self.hubs.remove(hub)),
             RowKey::Overflow(_) => {}
             RowKey::Subscribers(hub, topic) => self.subscribers.update(topic, |by_hub| {
@@ -75,6 +94,19 @@ impl Directory {
                 };
             }),
         }
+    }
+
+    /// Sets the other nodes to which this balancer has no connection.
+    pub(super) fn set_unreachable(&mut self, nodes: Vec<NodeId>) {
+        for node in self.unreachable.iter().filter(|node| !nodes.contains(node)) {
+            self.hubs.iter_mut().filter(|(hub, _)| hub.is_at(*node)).for_each(|(_, batches)| *batches = 0);
+        }
+        self.unreachable = nodes;
+    }
+
+    /// Returns whether a hub with a lease subscribes to a message, so that it must be written.
+    pub(super) fn is_subscribed(&self, message: &Message) -> bool {
+        self.subscribers.matching(message).any(|(_, by_hub)| by_hub.keys().any(|hub| self.hubs.contains_key(hub)))
     }
 
     /// Returns the number of subscriptions that match a message.
@@ -97,18 +129,29 @@ impl Directory {
         self.subscribers.of_kind(kind).filter(|(_, by_hub)| self.sum(by_hub) > 0).map(|(name, _)| name)
     }
 
-    /// Returns the rows of hubs without a lease. Any hub may delete them, because a lease is never granted twice.
+    /// Returns the rows of hubs without a lease. Any hub may delete them, because a lease is never granted twice. They
+    /// follow the leases of this member's earlier sessions, which have ended.
     pub(super) fn orphans(&self) -> impl Iterator<Item = RowKey> {
-        TopicKind::ALL.into_iter().flat_map(move |kind| {
+        let is_earlier = |hub: &HubId| Some(*hub) != self.own && self.own_node.is_some_and(|node| hub.is_at(node));
+        let leases = self.hubs.keys().copied().filter(is_earlier).map(RowKey::Hub);
+        leases.chain(TopicKind::ALL.into_iter().flat_map(move |kind| {
             self.subscribers.of_kind(kind).flat_map(move |(name, by_hub)| {
-                let dead = by_hub.keys().filter(|hub| !self.hubs.contains(hub));
+                let dead = by_hub.keys().filter(|hub| !self.hubs.contains_key(hub));
                 dead.map(move |hub| RowKey::Subscribers(*hub, Topic { kind, name: name.clone() }))
             })
-        })
+        }))
+    }
+
+    fn is_unreachable(&self, hub: HubId) -> bool {
+        self.unreachable.iter().any(|node| hub.is_at(*node))
+    }
+
+    fn is_counted(&self, hub: HubId) -> bool {
+        self.hubs.get(&hub).is_some_and(|batches| *batches >= BATCHES_OF_LIVE_HUB || !self.is_unreachable(hub))
     }
 
     fn sum(&self, by_hub: &BTreeMap<HubId, u32>) -> i64 {
-        by_hub.iter().filter(|(hub, _)| self.hubs.contains(hub)).map(|(_, count)| i64::from(*count)).sum()
+        by_hub.iter().filter(|(hub, _)| self.is_counted(**hub)).map(|(_, count)| i64::from(*count)).sum()
     }
 }
 
@@ -142,5 +185,25 @@ mod tests {
         directory.apply(&row(1, TopicKind::Channel, "news"), None);
         assert_eq!(directory.names(TopicKind::Channel).count(), 0);
         assert_eq!(directory.names(TopicKind::Pattern).collect::<Vec<_>>(), ["n*", "x*"]);
+    }
+
+    #[test]
+    fn unreachable_member_gets_messages_and_counts_if_it_writes() {
+        let hub = HubId(1).at(NodeId(7));
+        let message = Message { is_sharded: false, channel: "news".into(), payload: Bytes::new() };
+        let topic = Topic { kind: TopicKind::Channel, name: "news".into() };
+        let mut directory = Directory::default();
+        directory.apply(&RowKey::Subscribers(hub, topic), Some(&1_u32.to_be_bytes()));
+        directory.apply(&RowKey::Hub(hub), Some(b""));
+        for _ in 0..2 {
+            directory.set_unreachable(vec![NodeId(8)]);
+            assert_eq!(directory.receivers(&message), 1);
+            directory.set_unreachable(vec![NodeId(7)]);
+            for receivers in [0, 0, 1] {
+                assert_eq!(directory.receivers(&message), receivers);
+                assert!(directory.is_subscribed(&message));
+                directory.apply(&RowKey::Hub(hub), Some(b""));
+            }
+        }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct Channels {
 }
 
 impl Channels {
-    /// Starts the hub. It sends no request until a client uses channels.
+    /// Starts the hub. It sends no request until a client of the cluster has used channels.
     pub(crate) fn start(store: &Store) -> Self {
         let ((requests, receiver), directory) = (mpsc::unbounded_channel(), Arc::<Mutex<Directory>>::default());
         store.process().tasks.spawn(boxed(Hub::new(store.clone(), receiver, directory.clone()).run()));

@@ -14,7 +14,7 @@ use super::events::{DatabaseUpdate, DatabaseWatch};
 use super::flags::{EventFlags, databases_of};
 use super::local::{LocalSubscribers, SubscriptionChange};
 use super::log::{Log, interrupted};
-use super::rows::{HubId, Message, RowKey};
+use super::rows::{HubId, KEYSPACE, Message, RowKey};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -26,6 +26,7 @@ use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::message::{Expiry, Failure};
+use shkv_proto::{Epoch, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Duration of a lease. The subscribers of a balancer that was killed are counted for this long.
+/// Duration of a lease. The subscribers of a killed balancer without a node are counted for this long.
 const LEASE: Duration = Duration::from_secs(30);
 /// Time without a batch after which the lease is renewed.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
@@ -91,7 +92,7 @@ impl Operation {
 
     fn needs_write(&self, directory: &Directory) -> bool {
         match self {
-            Self::Publish(messages, _) => messages.iter().any(|message| directory.receivers(message) > 0),
+            Self::Publish(messages, _) => messages.iter().any(|message| directory.is_subscribed(message)),
             Self::Subscribe(_) | Self::SetFlags(_) => true,
         }
     }
@@ -153,6 +154,11 @@ impl Hub {
     }
 
     async fn serve(&mut self) {
+        if self.may_have_earlier_lease().await
+            && let Ok(Ok(Some(session))) = tokio::time::timeout(OPEN_TIMEOUT, self.open()).await
+        {
+            session.run(self).await; // its first batch ends that lease
+        }
         loop {
             if self.queue.is_empty() {
                 let Some(request) = self.requests.recv().await else { return };
@@ -168,6 +174,36 @@ impl Hub {
         }
     }
 
+    /// Waits for the first map, and returns whether an earlier process of this member may have left a lease. Returns
+    /// `false` at the first request, which starts a session anyway.
+    async fn may_have_earlier_lease(&mut self) -> bool {
+        let mut maps = self.store.balancer().subscribe();
+        while self.store.routes().map().epoch == Epoch::NONE {
+            tokio::select! { // both arms are cancel-safe
+                biased;
+                request = self.requests.recv() => {
+                    self.queue.extend(request);
+                    return false;
+                }
+                () = maps.changed() => {}
+            }
+        }
+        self.own_node().is_some() && self.store.routes().map().keyspace(KEYSPACE).is_some()
+    }
+
+    fn own_node(&self) -> Option<NodeId> {
+        self.store.balancer().directory().get().own.node
+    }
+
+    /// Records the members whose connections are closed, as they are at once when a process ends.
+    fn note_unreachable(&self) {
+        let routes = self.store.routes();
+        let own = self.own_node();
+        let others = routes.map().nodes.iter().map(|node| node.id).filter(|node| Some(*node) != own);
+        let unreachable = others.filter(|node| !self.store.balancer().is_connected(*node)).collect();
+        self.directory.lock().set_unreachable(unreachable);
+    }
+
     fn receive_all(&mut self) {
         self.queue.extend(std::iter::from_fn(|| self.requests.try_recv().ok()));
     }
@@ -178,7 +214,9 @@ impl Hub {
         let creates = self.queue.iter().any(|request| request.operation.needs_keyspace());
         let Some(log) = Log::find(&self.store, creates, &options).await? else { return Ok(None) };
         let (mut directory, position) = log.load(&options).await?;
-        let session = HubSession::new(log, position);
+        directory.own_node = self.own_node();
+        let random = HubId(platform::rng().random());
+        let session = HubSession::new(directory.own_node.map_or(random, |node| random.at(node)), log, position);
         directory.own = Some(session.id);
         *self.directory.lock() = directory;
         Ok(Some(session))
@@ -239,9 +277,9 @@ fn read_changes(log: &Log, position: u64, wait: bool) -> Pending<ChangesPage> {
 }
 
 impl HubSession {
-    fn new(log: Log, position: u64) -> Self {
+    fn new(id: HubId, log: Log, position: u64) -> Self {
         Self {
-            id: HubId(platform::rng().random()),
+            id,
             changes: read_changes(&log, position, true),
             log,
             position,
@@ -398,6 +436,7 @@ impl HubSession {
     fn complete_read(&mut self, hub: &mut Hub) {
         let is_reached = |batch: &mut Batch| matches!(batch.progress, Progress::Until(at) if at <= self.position);
         let Some(Batch { requests, .. }) = self.batch.take_if(is_reached) else { return };
+        hub.note_unreachable();
         let directory = hub.directory.lock();
         if requests.iter().any(|request| request.operation.needs_write(&directory)) {
             requests.into_iter().rev().for_each(|request| hub.queue.push_front(request));
@@ -408,6 +447,7 @@ impl HubSession {
 
     /// Applies a page of the log, and starts to read the next.
     fn apply(&mut self, page: &ChangesPage, hub: &Hub) -> Result<(), Failure> {
+        hub.note_unreachable();
         for change in &page.changes {
             let Some(key) = RowKey::decode(&change.key) else { continue };
             hub.directory.lock().apply(&key, change.value.as_deref());

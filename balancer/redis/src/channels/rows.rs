@@ -12,15 +12,30 @@
 
 pub(super) use crate::storage::rows::Message;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use shkv_proto::NodeId;
+use shkv_proto::hashing::key_hash;
 
 /// Name of the keyspace. It has one shard, whose log orders all messages and subscriptions.
 pub(super) const KEYSPACE: &str = shkv_proto::reserved::REDIS_CHANNELS;
 /// Bytes of an encoded message besides its channel and payload.
 const MESSAGE_HEADER_BYTES: usize = 9;
 
-/// Random id of a hub's session. It is never used again after the session has ended.
+/// Random id of a hub's session. It is never used again after the session has ended. If the hub's process has a node,
+/// the upper half is a hash of that node's id, except in releases up to 0.2.4.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct HubId(pub(super) u64);
+
+impl HubId {
+    /// Returns the id with the upper half of a hub in the process of `node`.
+    pub(super) fn at(self, node: NodeId) -> Self {
+        Self((key_hash(&node.0.to_be_bytes()) << 32) | (self.0 & u64::from(u32::MAX)))
+    }
+
+    /// Returns whether the hub was started in a process of `node`.
+    pub(super) fn is_at(self, node: NodeId) -> bool {
+        self == self.at(node)
+    }
+}
 
 /// The kind of a subscription. Each kind has its own names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -65,6 +65,11 @@ fn keyspace_with_slots_keeps_all_guarantees() {
 }
 
 #[test]
+fn subscriptions_end_with_their_member() {
+    assert_directed_valid(directed::LOST_SUBSCRIBERS, 2);
+}
+
+#[test]
 fn ten_members_send_little_and_survive_one() {
     assert_eq!((directed::SIZE.run)(10, None).violations, [""; 0]);
 }

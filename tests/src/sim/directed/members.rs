@@ -1,11 +1,14 @@
-//! A scenario in which each node has a balancer in its process, as with `shkv serve`.
+//! Scenarios in which each node has a balancer in its process, as with `shkv serve`.
 
 use super::clients::run_with_redis;
+use super::fairness::connect;
 use super::leaders::{disconnect_leader, freeze_leader};
-use super::{NODES, Scenario};
+use super::{NODES, Scenario, run_directed};
 use crate::sim::cluster::SimCluster;
-use crate::sim::redis_workload;
+use crate::sim::redis_workload::{self, Reply, send_pipeline};
 use crate::sim::run::Run;
+use crate::sim::swap_workload::SWAPS_FROM;
+use shkv_net::platform::sim::ConnectionLoss;
 use shkv_server::{Balancer, BalancerConfig, Discovery, OwnNode};
 
 /// Port of the balancer in a node's process.
@@ -15,6 +18,59 @@ const DIRECT_READS_MIN: u64 = 50;
 
 /// Clients read through the balancer of a leader, which needs no socket for that, while the leader is replaced.
 pub const MEMBERS: Scenario = Scenario { name: "members", run: |seed, bug| run_with_redis(seed, bug, replace_leaders) };
+
+/// The subscribers of a member that was killed must not be counted, neither before nor after its restart.
+pub const LOST_SUBSCRIBERS: Scenario = Scenario {
+    name: "lost-subscribers",
+    run: |seed, bug| {
+        let configure = |run: &mut Run| {
+            run.cluster.replace_after = std::time::Duration::from_secs(600);
+            run.cluster.shards = 1;
+        };
+        run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, kill_subscribers)
+    },
+};
+
+fn kill_subscribers(run: &mut Run) {
+    run.stop_delaying_reads();
+    run.stop_usual_clients();
+    let at = run.sim.seed as usize % NODES.end;
+    let (_, addr) = start_own_balancer(run, at);
+    let subscribed = run.start_task(async move {
+        loop {
+            let mut redis = connect(&addr).await;
+            if let Reply::Values(_) = send_pipeline(&mut redis, &["SUBSCRIBE news".into()]).await {
+                return redis;
+            }
+        }
+    });
+    let _subscriber = run.finish_task("the subscription", &subscribed);
+    check_subscribers(run, "before the kill", "1");
+    run.cluster.end_node(&mut run.sim, at, ConnectionLoss::Reset);
+    run.run_for(2_000);
+    check_subscribers(run, "after the kill", "0");
+    run.cluster.start_node(&mut run.sim, at);
+    run.wait_for("the node runs", |run| run.cluster.nodes[at].process.inspector.lock().is_some());
+    start_own_balancer(run, at);
+    run.run_for(4_000);
+    check_subscribers(run, "after the restart", "0");
+}
+
+fn check_subscribers(run: &mut Run, moment: &str, expected: &str) {
+    for line in ["PUBSUB NUMSUB news", "PUBLISH news 1"] {
+        let addr = run.cluster.redis_addrs(&run.sim).remove(0);
+        let counted = run.start_task(async move {
+            loop {
+                if let Reply::Values(mut words) = send_pipeline(&mut connect(&addr).await, &[line.into()]).await {
+                    return words.pop().unwrap_or_default();
+                }
+            }
+        });
+        if let Some(count) = run.finish_task(line, &counted).filter(|count| count != expected) {
+            run.violations.push(format!("{line} counts {count} subscribers {moment}"));
+        }
+    }
+}
 
 fn replace_leaders(run: &mut Run) {
     let mut redis_addrs = Vec::new();

@@ -50,7 +50,7 @@ pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{
     COMMAND_IN_FAILOVER, DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS,
 };
-pub use members::MEMBERS;
+pub use members::{LOST_SUBSCRIBERS, MEMBERS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use overload::{ABANDONED_WRITES, BURST, ORDERLY_STOP};
@@ -72,7 +72,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 64] = [
+pub const ALL: [Scenario; 65] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -129,6 +129,7 @@ pub const ALL: [Scenario; 64] = [
     CACHE_TRAFFIC,
     SENTINEL,
     MEMBERS,
+    LOST_SUBSCRIBERS,
     ENTRIES_IN_FLIGHT,
     OVERWRITTEN_ENTRIES,
     ROUND_TRIPS,
