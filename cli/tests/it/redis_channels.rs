@@ -229,6 +229,16 @@ async fn connections_are_read_ahead_unblocked_and_killed() {
 }
 
 #[test]
+fn subscription_to_an_unsent_event_logs_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "1", "--shards", "1"]);
+    let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let mut balancer = Server::start(binary(), &args);
+    Redis::connect(balancer.ready()).check("SUBSCRIBE __keyevent@0__:hset => [subscribe __keyevent@0__:hset 1]");
+    wait_for_blocking("the warning is logged", || balancer.stderr(), |log| log.contains("which is never sent"));
+}
+
+#[test]
 fn transaction_accepts_harmless_commands() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(binary(), folder.path(), &["--nodes", "1", "--redis", "127.0.0.1:0"]);

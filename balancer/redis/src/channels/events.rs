@@ -23,6 +23,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+/// The names of all events that are sent.
+pub(super) const EVENT_NAMES: [&str; 8] = ["set", "hwrite", "lwrite", "swrite", "zwrite", "xwrite", "expired", "del"];
 /// Timeout of a read of expiries.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a failed watch starts again.
@@ -173,6 +175,7 @@ fn event_of(change: &Change, is_expired: bool) -> KeyEvent {
         None if is_expired => (b'x', "expired"),
         None => (b'g', "del"),
     };
+    debug_assert!(EVENT_NAMES.contains(&name), "{name} is not listed");
     KeyEvent { key: change.key.clone(), class, name }
 }
 

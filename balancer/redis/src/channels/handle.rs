@@ -7,6 +7,7 @@ use super::hub::{BATCH_BYTES, Hub, Operation, Request};
 use super::log::interrupted;
 use super::rows::{Message, TopicKind};
 use super::subscriber::{check_channel, is_allowed};
+use super::unsent_events::UnsentEvents;
 use crate::COMMAND_BYTES_MAX;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::time_for_size;
@@ -36,6 +37,7 @@ pub(crate) struct Channels {
     requests: mpsc::UnboundedSender<Request>,
     directory: Arc<Mutex<Directory>>,
     queued_bytes: Arc<Semaphore>,
+    pub(super) unsent_events: Arc<Mutex<UnsentEvents>>,
     /// A permit for each byte of the pool that is not used.
     pub(crate) subscription_bytes: Arc<Semaphore>,
 }
@@ -49,6 +51,7 @@ impl Channels {
             requests,
             directory,
             queued_bytes: Arc::new(Semaphore::new(queue_bytes_max())),
+            unsent_events: Arc::default(),
             subscription_bytes: Arc::new(Semaphore::new(Pool::RedisSubscriptions.bytes())),
         }
     }

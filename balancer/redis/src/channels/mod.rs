@@ -16,6 +16,7 @@ mod log;
 mod rows;
 mod subscriber;
 mod subscriptions;
+mod unsent_events;
 
 pub(super) use command::ChannelCommand;
 pub(super) use flags::EventFlags;

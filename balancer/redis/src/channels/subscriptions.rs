@@ -72,6 +72,9 @@ impl Subscriptions {
                 Pool::RedisSubscriptions.bytes()
             ))
         })?;
+        for warning in names.iter().filter_map(|name| self.channels.unsent_events.lock().warning(kind, name)) {
+            tracing::warn!(client = self.subscriber.id, "{warning}");
+        }
         for names in names.chunks(TOPICS_PER_REQUEST_MAX) {
             let change = self.change(kind, names, true);
             let topics = change.topics.clone();
