@@ -304,7 +304,8 @@ fn home(cluster: &Cluster) -> Option<NodeId> {
     let state = cluster.state()?;
     let shard = state.map.shards_of(state.map.keyspace(DEFAULT_KEYSPACE)?.id).next()?;
     cluster.health(|health, now| {
-        let live = Vec::from_iter(shard.voters().map(|voter| voter.node).filter(|node| health.is_live(*node, now)));
+        let live =
+            Vec::from_iter(shard.voters().map(|voter| voter.node).filter(|node| primary::is_up(health, *node, now)));
         homes::only_home(&live, shard, &state, &health.distances.for_placement())
     })
 }
@@ -312,13 +313,12 @@ fn home(cluster: &Cluster) -> Option<NodeId> {
 fn leadership(cluster: &Cluster) -> Leadership {
     cluster.note_links(); // a killed leader must not count
     let routes = cluster.routes();
-    let Some(keyspace) = routes.map().keyspace(DEFAULT_KEYSPACE) else { return Leadership::Spread };
-    if let Some(node) = cluster.leader_of(keyspace.id) {
-        return Leadership::At(node);
-    }
-    let mut shards = routes.map().shards_of(keyspace.id);
-    let is_electing = cluster.health(|health, now| shards.any(|shard| health.leader(shard.id, now).is_none()));
-    if is_electing { Leadership::Electing } else { Leadership::Spread }
+    let keyspace = routes.map().keyspace(DEFAULT_KEYSPACE);
+    let shards = keyspace.into_iter().flat_map(|keyspace| routes.map().shards_of(keyspace.id));
+    cluster.health(|health, now| {
+        let leader = |shard| health.leader(shard, now).filter(|node| primary::is_up(health, *node, now));
+        Leadership::of(&Vec::from_iter(shards.map(|shard| leader(shard.id))))
+    })
 }
 
 /// Returns the newest announcement of each other balancer, with the listeners that this machine can reach. Omits

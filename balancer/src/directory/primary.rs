@@ -3,9 +3,12 @@
 //! Every balancer serves every client correctly, so two primaries cost only speed, and no consensus is needed. A
 //! balancer claims the role in its announcements, and the highest claim of a ready balancer wins.
 
+use crate::health::Health;
 use shkv_net::distance::PeerTime;
 use shkv_proto::NodeId;
-use shkv_proto::message::{Announcement, ListenerKind};
+use shkv_proto::message::{Announcement, ListenerKind, NodeHealth};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,10 +24,29 @@ const HANDOVER_SPACING: Duration = Duration::from_secs(60);
 pub(super) enum Leadership {
     /// This node leads most of its shards.
     At(NodeId),
-    /// No node does.
-    Spread,
+    /// No node does. If the controller gathers the leaders, it prefers this one.
+    Spread(Option<NodeId>),
     /// That is open until an election ends.
     Electing,
+}
+
+impl Leadership {
+    /// Returns where shards with these leaders are led.
+    pub(super) fn of(leaders: &[Option<NodeId>]) -> Self {
+        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+        leaders.iter().flatten().for_each(|node| *counts.entry(*node).or_default() += 1);
+        // The order of `control::plan::gathering`.
+        match counts.into_iter().max_by_key(|(node, count)| (*count, Reverse(*node))) {
+            Some((node, count)) if count > leaders.len() / 2 => Self::At(node),
+            _ if leaders.contains(&None) => Self::Electing,
+            first => Self::Spread(first.map(|(node, _)| node)),
+        }
+    }
+}
+
+/// Returns whether a node can go on leading. A killed one counts as live for two more seconds, but has no connections.
+pub(super) fn is_up(health: &Health, node: NodeId, now: Instant) -> bool {
+    health.state_of(node, now) == NodeHealth::Up
 }
 
 /// The selection, as one balancer sees it.
@@ -40,6 +62,8 @@ pub(super) struct Selection {
     term_max: u64,
     /// The process of the last primary.
     primary: Option<u64>,
+    /// The node in that process.
+    primary_node: Option<NodeId>,
     vacant_since: Option<Instant>,
     leads_since: Option<Instant>,
     handed_over_at: Option<Instant>,
@@ -87,10 +111,17 @@ impl Selection {
                 // The leader of database 0 comes first. During its election, its turn is kept free.
                 // Clients stay with the member that they find now, so a far winner of that election must not precede.
                 let is_home = |balancer: &Announcement| self.home.is_some() && balancer.node == self.home;
-                let order = |balancer: &Announcement| (!is_home(balancer), !leads(balancer), balancer.process);
+                let (next_leader, is_electing) = match leadership {
+                    // The announcement of a lost member can end before its node is missed.
+                    Leadership::At(node) => (Some(node), Some(node) == self.primary_node),
+                    Leadership::Spread(node) => (node, false),
+                    Leadership::Electing => (None, true),
+                };
+                let will_lead = |balancer: &Announcement| next_leader.is_some() && balancer.node == next_leader;
+                let order = |balancer: &Announcement| (!is_home(balancer), !will_lead(balancer), balancer.process);
                 let earlier = candidates.iter().filter(|other| order(other) < order(own)).count();
                 let may_lead = candidates.iter().any(|balancer| balancer.node.is_some());
-                let turn = earlier as u32 + u32::from(leadership == Leadership::Electing && may_lead && !is_home(own));
+                let turn = earlier as u32 + u32::from(is_electing && may_lead && !is_home(own) && !will_lead(own));
                 has_lasted(self.vacant_since, CLAIM_TIME.at(self.round_trip) * turn)
             }
         };
@@ -104,6 +135,7 @@ impl Selection {
         if process != own.process {
             self.term = 0;
         }
+        self.primary_node = primary?.node;
         let former = self.primary.replace(process);
         if former != Some(process) && candidates.iter().any(|balancer| Some(balancer.process) == former) {
             self.handed_over_at = Some(now);
@@ -170,6 +202,24 @@ mod tests {
     }
 
     #[test]
+    fn lost_primary_that_still_seems_to_lead_is_replaced_once() {
+        let mut members = Members::new();
+        members.run(200, Leadership::At(NodeId(2)));
+        members.is_up[1] = false;
+        assert_eq!(members.run(300, Leadership::At(NodeId(2))), [0; 0]);
+        assert_eq!(members.run(100_000, Leadership::At(NodeId(3))), [3]);
+    }
+
+    #[test]
+    fn split_election_names_the_node_that_gathers_the_leaders() {
+        let of = |nodes: [u64; 4]| Leadership::of(&nodes.map(|node| (node > 0).then_some(NodeId(node))));
+        assert_eq!(of([3, 3, 3, 0]), Leadership::At(NodeId(3)));
+        assert_eq!(of([3, 3, 2, 0]), Leadership::Electing);
+        assert_eq!(Members::new().run(200, of([3, 3, 2, 2])), [2]);
+        assert_eq!(Members::new().run(200, of([3, 3, 2, 1])), [3]);
+    }
+
+    #[test]
     fn far_winner_of_an_election_is_not_named() {
         let mut members = Members::new();
         members.selections.iter_mut().for_each(|selection| selection.home = Some(NodeId(2)));
@@ -178,7 +228,7 @@ mod tests {
 
     #[test]
     fn role_does_not_stay_vacant_without_a_leader() {
-        assert_eq!(Members::new().run(100, Leadership::Spread), [1]);
+        assert_eq!(Members::new().run(100, Leadership::Spread(None)), [1]);
         assert_eq!(Members::new().run(100, Leadership::At(NodeId(9))), [1]);
         assert_eq!(Members::new().run(5_000, Leadership::Electing), [1]);
     }
@@ -194,7 +244,7 @@ mod tests {
         assert_eq!(members.run(2_000, Leadership::At(NodeId(3))), [1, 3]);
         assert_eq!(members.run(55_000, Leadership::At(NodeId(2))), [3]);
         assert_eq!(members.run(10_000, Leadership::At(NodeId(2))), [3, 2]);
-        assert_eq!(members.run(100_000, Leadership::Spread), [2]);
+        assert_eq!(members.run(100_000, Leadership::Spread(None)), [2]);
     }
 
     #[test]
@@ -202,7 +252,7 @@ mod tests {
         let mut members = Members::new();
         members.selections[0].term = 1;
         members.selections[1].term = 1;
-        assert_eq!(members.run(1_000, Leadership::Spread), [2]);
+        assert_eq!(members.run(1_000, Leadership::Spread(None)), [2]);
         assert_eq!(members.selections[0].term(), 0);
     }
 }
