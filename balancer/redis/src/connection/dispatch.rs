@@ -70,7 +70,9 @@ impl Connection {
         let keys = needs.written_keys.map_or_else(Vec::new, |keys| keys());
         let enter_lane = || self.process().flow_control.admit(needs.lane, needs.cost);
         let (mut place, admission) = self.server.waiting_writes.enter(keys, enter_lane);
+        let queued = self.server.queued.token();
         let permit = admission.granted().await;
+        drop(queued);
         place.reached().await;
         self.wait_until(needs.may_follow).await;
         // Only a reply shows whether a client that has stopped sending still listens: otherwise it resets the connection.

@@ -283,13 +283,14 @@ impl Reader {
         let mut has_libraries = false;
         let mut is_first = true;
         loop {
-            if self.replied_bytes > OUTBOX_BYTES_SOFT || (self.segment.is_full() && buffer.len() > READ_BYTES) {
+            let is_full = self.segment.is_full(self.connection.server.queued.len());
+            if self.replied_bytes > OUTBOX_BYTES_SOFT || (is_full && buffer.len() > READ_BYTES) {
                 return Ok(ReadOutcome::Backpressure);
             }
             if self.published_bytes > PUBLISHED_BYTES_MAX {
                 self.finish_earlier().await?;
             }
-            if self.segment.is_full() {
+            if is_full {
                 self.segment.start(&self.connection).await?;
                 self.connection.pace().await?;
             }

@@ -14,6 +14,11 @@ use std::sync::Arc;
 
 /// Maximum number of commands that are started together.
 const SEGMENT_COMMANDS_MAX: usize = 256;
+/// The least to which that falls while many connections wait for admission.
+const SEGMENT_COMMANDS_MIN: usize = 16;
+/// Number of commands within which each of those connections should get a turn. A client's timeout starts again at
+/// each reply, so short turns keep it from repeating its pipeline.
+const CYCLE_COMMANDS: usize = 8_192;
 /// Maximum number of pending commands of a connection behind which others are started.
 pub(super) const PENDING_MAX: usize = CREDIT_REQUESTS as usize;
 /// The same for small `SET`s, whose time and replies are known beforehand. A connection commits one batch in a round trip.
@@ -93,9 +98,10 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Returns whether the commands should be started before another one is added.
-    pub(super) fn is_full(&self) -> bool {
-        self.entries.len() >= SEGMENT_COMMANDS_MAX
+    /// Returns whether the commands should be started before another one is added, if `queued` connections wait.
+    pub(super) fn is_full(&self, queued: usize) -> bool {
+        let count = self.entries.len();
+        count >= SEGMENT_COMMANDS_MAX || (count >= SEGMENT_COMMANDS_MIN && count * queued >= CYCLE_COMMANDS)
     }
 
     pub(super) fn commands(&self) -> impl DoubleEndedIterator<Item = &Command> {

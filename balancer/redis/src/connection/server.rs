@@ -27,6 +27,7 @@ use shkv_proto::message::{BuildInfo, ListenerKind};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
 
 /// State that all connections share.
 #[derive(Debug)]
@@ -44,6 +45,8 @@ pub struct Server {
     /// Memory for commands that wait until their clients read earlier replies.
     pub(super) read_ahead: ReadAheadBudget,
     pub(super) waiting_writes: Arc<WaitingWrites>,
+    /// Has a token for each connection that waits for room in a lane.
+    pub(super) queued: TaskTracker,
     pub(crate) closer: Closer,
     /// The scripts that clients have sent.
     pub(crate) scripts: Arc<ScriptCache>,
@@ -86,6 +89,7 @@ impl Server {
         Arc::new(Self {
             tracking: Tracking::new(executor.clone(), channels.subscription_bytes.clone()),
             waiting_writes: WaitingWrites::new(store.process().tasks.clone()),
+            queued: TaskTracker::new(),
             closer: Closer::new(store.process()),
             store,
             executor,
