@@ -313,11 +313,9 @@ fn home(cluster: &Cluster) -> Option<NodeId> {
 fn leadership(cluster: &Cluster) -> Leadership {
     cluster.note_links(); // a killed leader must not count
     let routes = cluster.routes();
-    let keyspace = routes.map().keyspace(DEFAULT_KEYSPACE);
-    let shards = keyspace.into_iter().flat_map(|keyspace| routes.map().shards_of(keyspace.id));
     cluster.health(|health, now| {
         let leader = |shard| health.leader(shard, now).filter(|node| primary::is_up(health, *node, now));
-        Leadership::of(&Vec::from_iter(shards.map(|shard| leader(shard.id))))
+        Leadership::of(routes.map(), leader)
     })
 }
 

@@ -5,8 +5,10 @@
 
 use crate::health::Health;
 use shkv_net::distance::PeerTime;
-use shkv_proto::NodeId;
+use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::{Announcement, ListenerKind, NodeHealth};
+use shkv_proto::reserved::is_used_by_redis;
+use shkv_proto::{Map, NodeId, ShardId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,14 +33,30 @@ pub(super) enum Leadership {
 }
 
 impl Leadership {
-    /// Returns where shards with these leaders are led.
-    pub(super) fn of(leaders: &[Option<NodeId>]) -> Self {
-        let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-        leaders.iter().flatten().for_each(|node| *counts.entry(*node).or_default() += 1);
+    /// Returns where database 0 is led. The other shards of Redis clients are gathered with it, and break a tie.
+    pub(super) fn of(map: &Map, leader: impl Fn(ShardId) -> Option<NodeId>) -> Self {
+        let mut shards = Vec::new();
+        for keyspace in map.keyspaces.iter().filter(|keyspace| is_used_by_redis(&keyspace.name)) {
+            let is_own = keyspace.name == DEFAULT_KEYSPACE;
+            shards.extend(map.shards_of(keyspace.id).map(|shard| (leader(shard.id), is_own)));
+        }
+        Self::of_shards(&shards)
+    }
+
+    /// Takes the leader of each shard, and whether the shard belongs to database 0.
+    fn of_shards(shards: &[(Option<NodeId>, bool)]) -> Self {
+        let own_shards = shards.iter().filter(|(_, is_own)| *is_own).count();
+        let mut counts: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
+        for (leader, is_own) in shards {
+            let Some(leader) = leader else { continue };
+            let (own, all) = counts.entry(*leader).or_default();
+            *own += usize::from(*is_own);
+            *all += 1;
+        }
         // The order of `control::plan::gathering`.
         match counts.into_iter().max_by_key(|(node, count)| (*count, Reverse(*node))) {
-            Some((node, count)) if count > leaders.len() / 2 => Self::At(node),
-            _ if leaders.contains(&None) => Self::Electing,
+            Some((node, (own, _))) if own > own_shards / 2 => Self::At(node),
+            _ if shards.iter().any(|(leader, _)| leader.is_none()) => Self::Electing,
             first => Self::Spread(first.map(|(node, _)| node)),
         }
     }
@@ -212,11 +230,14 @@ mod tests {
 
     #[test]
     fn split_election_names_the_node_that_gathers_the_leaders() {
-        let of = |nodes: [u64; 4]| Leadership::of(&nodes.map(|node| (node > 0).then_some(NodeId(node))));
-        assert_eq!(of([3, 3, 3, 0]), Leadership::At(NodeId(3)));
-        assert_eq!(of([3, 3, 2, 0]), Leadership::Electing);
-        assert_eq!(Members::new().run(200, of([3, 3, 2, 2])), [2]);
-        assert_eq!(Members::new().run(200, of([3, 3, 2, 1])), [3]);
+        // Database 0 has four shards, and the channels have the fifth.
+        let shard = |(at, node): (usize, &u64)| ((*node > 0).then_some(NodeId(*node)), at < 4);
+        let of = |nodes: &[u64]| Leadership::of_shards(&Vec::from_iter(nodes.iter().enumerate().map(shard)));
+        assert_eq!(Members::new().run(200, of(&[3, 3, 2, 2, 3])), [3]);
+        assert_eq!(of(&[3, 3, 3, 0]), Leadership::At(NodeId(3)));
+        assert_eq!(of(&[3, 3, 2, 0]), Leadership::Electing);
+        assert_eq!(Members::new().run(200, of(&[3, 3, 2, 2])), [2]);
+        assert_eq!(Members::new().run(200, of(&[3, 3, 2, 1])), [3]);
     }
 
     #[test]

@@ -51,6 +51,9 @@ fn kill_subscribers(run: &mut Run) {
     check_subscribers(run, "after the kill", "0");
     run.cluster.start_node(&mut run.sim, at);
     run.wait_for("the node runs", |run| run.cluster.nodes[at].process.inspector.lock().is_some());
+    if !run.has_no_violations() {
+        return;
+    }
     start_own_balancer(run, at);
     run.run_for(4_000);
     check_subscribers(run, "after the restart", "0");
