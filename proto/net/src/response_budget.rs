@@ -16,7 +16,7 @@ use std::time::Duration;
 const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The pool divided by this is what a single connection may have unread.
 const CONNECTION_DIVISOR: usize = 2;
-/// The pool divided by this is the total above which stalled connections are closed early.
+/// The pool divided by this is the free memory below which stalled connections are closed early.
 const EARLY_CLOSE_DIVISOR: usize = 4;
 /// Time for which a peer may stop reading.
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
@@ -117,7 +117,8 @@ pub(crate) async fn with_read_timeout(
             continue;
         }
         stalled += CHECK_EVERY;
-        if stalled >= STALL_TIME_MAX || total() >= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR {
+        let free_bytes = Pool::Responses.bytes().saturating_sub(total());
+        if stalled >= STALL_TIME_MAX || free_bytes <= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR {
             let text = format!("the peer has not read any response for {stalled:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
