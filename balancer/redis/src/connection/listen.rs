@@ -216,6 +216,7 @@ async fn serve_connection(
     };
     if connection.close.finish.is_cancelled() {
         Box::pin(closing::linger(&mut input)).await;
+        let _ = writing.await; // a stop waits for a client that is still reading
     }
     ended
 }

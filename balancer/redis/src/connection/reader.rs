@@ -142,6 +142,7 @@ impl Reader {
         buffer: &mut BytesMut,
     ) -> io::Result<bool> {
         let connection = self.connection.clone();
+        let mut has_continued = false;
         loop {
             if connection.outbox.bytes() > OUTBOX_BYTES_SOFT {
                 let drained = connection.close.halt.run_until_cancelled(self.until_drained(input));
@@ -164,11 +165,14 @@ impl Reader {
                 ReadOutcome::Backpressure => {}
                 ReadOutcome::Close => return Ok(false),
                 ReadOutcome::Block(blocking, position) => {
+                    let follows_others = has_continued || !connection.allows(Path::Alone);
+                    let position = if follows_others { Position::InPipeline } else { position };
                     if !self.block(blocking, position, input, buffer).await? {
                         return Ok(false);
                     }
                 }
             }
+            has_continued = true;
         }
     }
 

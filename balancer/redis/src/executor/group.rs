@@ -143,6 +143,11 @@ impl Group {
         loop {
             self.finish_late_requests(retries.conflicts);
             let Some(first) = self.requests.front() else { return };
+            // A long batch would be cut off within a commit, whose commands would get no reply.
+            if self.executor.store.process().stop.is_cancelled() {
+                self.finish(0, Err(Failure::Busy { retry_after_ms: 0, text: "the balancer is stopping".into() }));
+                continue;
+            }
             let count = if first.parts.is_some() { 1 } else { self.requests.len().min(count_max) };
             if retries.conflicts < TOUCH_CONFLICTS_MIN {
                 self.contention.contended = None;

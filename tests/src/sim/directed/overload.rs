@@ -5,7 +5,7 @@ use super::{ClientResult, Scenario, run_directed};
 use crate::sim::redis_workload::{Reply, read_line, send_pipeline, send_pipeline_within};
 use crate::sim::run::{Run, SeedReport};
 use crate::sim::swap_workload::SWAPS_FROM;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
 use std::time::Duration;
@@ -163,6 +163,12 @@ async fn send_pipelines(addr: &str) -> usize {
     count
 }
 
+/// Pops a job, and then blocks in the same pipeline. Without the last reply, a client would drop the first one.
+async fn pop_and_block(addr: &str) -> usize {
+    let lines = ["BRPOP stop/jobs 0".into(), "BRPOP stop/none 0".into()];
+    usize::from(matches!(send_pipeline_within(&mut connect(addr).await, &lines, PATIENCE).await, Reply::Values(_)))
+}
+
 fn stop_balancer(run: &mut Run) {
     let addrs = prepare(run);
     let addr = addrs[0].clone();
@@ -172,10 +178,12 @@ fn stop_balancer(run: &mut Run) {
     });
     let clients = run.start_task(async move {
         let workers = join_all((0..8).map(|_| pop_jobs(&addrs[0])));
-        let (popped, counted) = join(workers, join_all((0..3).map(|_| send_pipelines(&addrs[0])))).await;
+        let (popped, first, counted) =
+            join3(workers, pop_and_block(&addrs[0]), join_all((0..3).map(|_| send_pipelines(&addrs[0])))).await;
         sleep(Duration::from_secs(1)).await;
         let mut other = connect(&addrs[1]).await;
-        let expected = [JOBS - popped.iter().sum::<usize>(), counted.iter().sum()].map(|count| count.to_string());
+        let expected =
+            [JOBS - first - popped.iter().sum::<usize>(), counted.iter().sum()].map(|count| count.to_string());
         let left = execute(&mut other, "LLEN stop/jobs".into()).await?;
         match [left, execute(&mut other, "GET stop/count".into()).await?] {
             found if found == expected => Ok(()),
