@@ -32,6 +32,8 @@ const READ_BYTES: usize = 64 << 10;
 const READ_SPARE_BYTES_MIN: usize = 16 << 10;
 /// Maximum capacity reserved for bytes that are announced but not received yet.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
+/// Bytes after which a reader lets other tasks run.
+const YIELD_BYTES: usize = 2 << 20;
 /// Size of data that fills a packet on every network, also with jumbo frames.
 pub const LARGE_PACKET_BYTES: usize = 9 << 10;
 
@@ -82,6 +84,7 @@ pub struct FrameReader<R> {
     large_reads: Option<Arc<AtomicBool>>,
     /// Whether [`LARGE_PACKET_BYTES`] have ever been in the buffer.
     has_read_large: bool,
+    bytes_since_yield: usize,
     /// Set if the frames count towards the memory for requests.
     intake: Option<Intake>,
 }
@@ -97,6 +100,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             partial_since: None,
             large_reads: None,
             has_read_large: false,
+            bytes_since_yield: 0,
             intake: None,
         }
     }
@@ -145,6 +149,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if !frames.is_empty() {
                 return Ok(true);
             }
+            // tokio lets a task read 128 times in a row, however large the reads are. Heartbeats would wait for that.
+            if self.bytes_since_yield >= YIELD_BYTES {
+                self.bytes_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
             if let Some(intake) = &mut self.intake
                 && intake.make_room(self.buffer.len()).await?
             {
@@ -168,6 +177,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 .await
                 .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
             };
+            self.bytes_since_yield += read;
             if let Some(flag) = &self.large_reads {
                 self.has_read_large |= self.buffer.len() >= LARGE_PACKET_BYTES;
                 flag.fetch_or(self.has_read_large, Ordering::Relaxed);

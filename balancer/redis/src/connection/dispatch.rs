@@ -105,7 +105,11 @@ impl Segment {
             Box::pin(tracker.prepare(self.database)).await;
         }
 
-        let earlier_lane = connection.pending.lock().lane();
+        let earlier_lane = {
+            let mut pending = connection.pending.lock();
+            self.bytes += std::mem::take(&mut pending.recent_reply_bytes);
+            pending.lane()
+        };
         let (class, cost) = self.work();
         let size = earlier_lane.map_or(WorkSize::of(cost), |_| WorkSize::Continued);
         let writes = self.writes();

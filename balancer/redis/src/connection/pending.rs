@@ -50,6 +50,8 @@ pub(crate) struct Pending {
     permits: VecDeque<(u64, Permit)>,
     /// Bytes of the replies in `slots`.
     bytes: usize,
+    /// Bytes of the replies since commands last asked for admission. The next replies are probably as large.
+    pub(crate) recent_reply_bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
     share: Share,
     pub(crate) invalidations: HeldInvalidations,
@@ -120,7 +122,9 @@ impl Pending {
         let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| slot.reply.is_none()) else {
             return;
         };
-        self.bytes += reply.bytes();
+        let bytes = reply.bytes();
+        self.bytes += bytes;
+        self.recent_reply_bytes += bytes;
         self.share.update(self.bytes);
         slot.reply = Some(reply);
         self.unanswered -= 1;

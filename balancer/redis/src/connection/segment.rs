@@ -93,7 +93,7 @@ pub(super) struct Segment {
     pub(super) entries: Vec<Entry>,
     /// The record of each entry, until the entries are started.
     pub(super) calls: Vec<Call>,
-    /// Bytes of the commands since the last ones that were admitted. They include those of an open `MULTI` block.
+    /// Bytes of the commands and replies since the last admission. They include those of an open `MULTI` block.
     pub(super) bytes: usize,
 }
 
