@@ -396,6 +396,14 @@ impl Health {
         self.clocks.ahead(|node| self.is_live(node, now))
     }
 
+    /// Returns the median time of a sync at the live nodes, in microseconds.
+    pub(crate) fn usual_sync_us(&self, now: Instant) -> u32 {
+        let live = self.notices.iter().filter(|(node, _)| self.is_live(**node, now));
+        let mut times = Vec::from_iter(live.map(|(_, notice)| notice.sync_us));
+        times.sort_unstable();
+        times.get(times.len() / 2).copied().unwrap_or(0)
+    }
+
     /// Returns the live nodes whose process is overloaded.
     pub(crate) fn overloaded_nodes(&self, now: Instant) -> Vec<NodeId> {
         self.overloads.iter().filter(|(node, is)| **is && self.is_live(**node, now)).map(|(node, _)| *node).collect()

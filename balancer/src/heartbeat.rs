@@ -54,6 +54,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     loop {
         send_heartbeats(&cluster, &mut disconnected_at, &mut addrs);
         cluster.note_links();
+        cluster.flow_control.set_sync_us(cluster.health(Health::usual_sync_us));
         log_lost_nodes(&cluster, &mut down);
         log_clock_skew(&cluster, &mut skewed);
         let readiness = cluster.readiness();

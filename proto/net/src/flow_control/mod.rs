@@ -14,6 +14,7 @@ use crate::platform;
 pub use pacer::Pacer;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -24,6 +25,10 @@ pub use window::{Lane, Resource, WorkClass, WorkSize};
 pub const COST_BYTES: usize = 256;
 /// Time within which the work in flight should be finished.
 const TARGET: PeerTime = PeerTime::new(TARGET_MIN, 6);
+/// Number of syncs for which the target has time. A slow disk needs as much in flight as a far member.
+const TARGET_SYNCS: u32 = 8;
+/// Maximum target for that reason: half of the shortest timeout.
+const DISK_TARGET_MAX: Duration = TARGET_MIN.saturating_mul(5);
 /// Wait from which work counts as delayed.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// Time without a delay that ends a series of them.
@@ -46,6 +51,7 @@ pub struct FlowControl {
     pacer: Pacer,
     windows: Mutex<Windows<Waiter>>,
     delays: Mutex<Delays>,
+    sync_us: AtomicU32,
 }
 
 #[derive(Debug)]
@@ -121,7 +127,7 @@ impl Drop for Permit {
         let now = Instant::now();
         let finished = Finished { cost: *cost, latency: started.map(|started| now - started), at: now };
         let is_gone = |waiter: &Waiter| waiter.sender.is_closed();
-        let admitted = flow_control.windows.lock().release(*lane, finished, TARGET.get(), is_gone);
+        let admitted = flow_control.windows.lock().release(*lane, finished, flow_control.target(), is_gone);
         for (waiter, cost) in admitted {
             flow_control.record_wait(now - waiter.since);
             drop(waiter.sender.send(flow_control.permit(*lane, cost))); // a permit that nobody receives is released
@@ -144,7 +150,7 @@ impl FlowControl {
     /// Returns room in a lane, unless the work would have to wait.
     #[must_use]
     pub fn try_admit(self: &Arc<Self>, lane: Lane, cost: u64) -> Option<Permit> {
-        let has_room = self.windows.lock().try_take(lane, cost, TARGET.get(), Instant::now);
+        let has_room = self.windows.lock().try_take(lane, cost, self.target(), Instant::now);
         has_room.then(|| self.permit(lane, cost))
     }
 
@@ -152,7 +158,7 @@ impl FlowControl {
     #[must_use]
     pub fn admit(self: &Arc<Self>, lane: Lane, cost: u64) -> Admission {
         let mut windows = self.windows.lock();
-        if windows.try_take(lane, cost, TARGET.get(), Instant::now) {
+        if windows.try_take(lane, cost, self.target(), Instant::now) {
             return Admission::Granted(self.permit(lane, cost));
         }
         let (sender, receiver) = oneshot::channel();
@@ -170,6 +176,16 @@ impl FlowControl {
     #[must_use]
     pub fn delays(&self) -> u64 {
         self.delays.lock().count
+    }
+
+    /// Sets the usual time of a sync at the nodes.
+    pub fn set_sync_us(&self, sync_us: u32) {
+        self.sync_us.store(sync_us, Ordering::Relaxed);
+    }
+
+    fn target(&self) -> Duration {
+        let sync = Duration::from_micros(self.sync_us.load(Ordering::Relaxed).into());
+        TARGET.get().max(DISK_TARGET_MAX.min(sync * TARGET_SYNCS))
     }
 
     fn permit(self: &Arc<Self>, lane: Lane, cost: u64) -> Permit {
@@ -207,6 +223,21 @@ mod tests {
         drop(permit);
         assert!(flow_control.try_admit(lane, 1).is_some());
         assert_eq!(flow_control.delays(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn window_grows_on_slow_disks() {
+        let flow_control = Arc::new(FlowControl::default());
+        let lane = Lane { resource: Resource::Shard(ShardId(1)), class: WorkClass::Write, size: WorkSize::Large };
+        flow_control.set_sync_us(200_000);
+        let mut in_flight = 0;
+        for _ in 0..3 {
+            let mut permits = Vec::from_iter(std::iter::from_fn(|| flow_control.try_admit(lane, 1_000)));
+            permits.iter_mut().for_each(|permit| permit.start(Instant::now()));
+            tokio::time::advance(Duration::from_millis(600)).await;
+            in_flight = permits.len();
+        }
+        assert!(in_flight > 100, "{in_flight}");
     }
 
     #[tokio::test(start_paused = true)]
