@@ -20,12 +20,18 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Silence that ends a pipeline.
 const PIPELINE_GAP: Duration = Duration::from_millis(200);
+/// Size from which redis-py sends a part of a pipeline. Its thread may then wait long for the interpreter.
+const PART_BYTES_MIN: usize = 6_000;
+/// Silence that ends a pipeline after such a part. The usual timeouts of clients are longer.
+const PART_GAP: Duration = PIPELINE_GAP.saturating_mul(10);
 /// Bytes from which the commands that were read are started, although the pipeline continues.
 const STEP_BYTES: usize = 256 << 10;
 /// Time for a step. A slower client without gaps multiplexes its connection, and repeats no answered command.
 const STEP_TIME_MAX: Duration = PIPELINE_GAP.saturating_mul(5);
-/// Time after which a connection starts nothing more, even within a pipeline.
+/// Time after a stop from which a connection starts nothing more, even within a pipeline.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(10);
+/// The same if the process continues, and nobody waits for the close.
+const HANDOVER_TIME_MAX: Duration = CLOSE_TIME_MAX.saturating_mul(30);
 
 /// The stages of a close.
 #[derive(Debug)]
@@ -74,7 +80,7 @@ impl Closer {
         let CloseSignals { finish, halt } = std::mem::replace(&mut *self.current.lock(), self.all.child());
         finish.cancel();
         self.tasks.spawn(boxed(async move {
-            halt.run_until_cancelled(tokio::time::sleep(CLOSE_TIME_MAX)).await;
+            halt.run_until_cancelled(tokio::time::sleep(HANDOVER_TIME_MAX)).await;
             halt.cancel();
         }));
     }
@@ -90,7 +96,9 @@ impl Closer {
 
 /// Returns the error of a connection that was halted.
 pub(super) fn halted() -> io::Error {
-    let text = format!("its pipeline has not ended within {CLOSE_TIME_MAX:?} of a stop, a drain or a handover");
+    let text = format!(
+        "its pipeline has not ended within {CLOSE_TIME_MAX:?} of a stop, or {HANDOVER_TIME_MAX:?} of a handover"
+    );
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
@@ -110,7 +118,10 @@ pub(super) async fn read_step(input: &mut Input, buffer: &mut BytesMut) -> io::R
     let until = Instant::now() + STEP_TIME_MAX;
     let mut bytes = 0;
     while bytes < STEP_BYTES {
-        match timeout_at(until.min(Instant::now() + PIPELINE_GAP), input.read(buffer)).await.unwrap_or(Ok(0))? {
+        let is_after_part = input.part_bytes >= PART_BYTES_MIN;
+        let now = Instant::now();
+        let end = if is_after_part { now + PART_GAP } else { until.min(now + PIPELINE_GAP) };
+        match timeout_at(end, input.read(buffer)).await.unwrap_or(Ok(0))? {
             0 if bytes == 0 => return Ok(Received::End),
             0 => return Ok(Received::Last),
             read => bytes += read,
@@ -121,6 +132,7 @@ pub(super) async fn read_step(input: &mut Input, buffer: &mut BytesMut) -> io::R
 
 /// Discards what a client still sends. Closing a socket with unread bytes would reset it, and drop the last replies.
 pub(super) async fn linger(input: &mut Input) {
+    input.part_bytes = 0;
     let discard = async { while let Ok(Received::More) = read_step(input, &mut BytesMut::new()).await {} };
     let _ = timeout(CLOSE_TIME_MAX, discard).await; // the socket is closed in any case
 }

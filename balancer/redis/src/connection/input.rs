@@ -36,21 +36,29 @@ impl ReadAheadBudget {
 pub(super) struct Input {
     half: ReadHalf,
     ahead: VecDeque<(BytesMut, OwnedSemaphorePermit)>,
+    /// Bytes of the last read, and of those directly before it that have ended within a line. The network may have
+    /// divided what the client has sent at once.
+    pub(super) part_bytes: usize,
+    is_within_line: bool,
 }
 
 impl Input {
     pub(super) fn new(half: ReadHalf) -> Self {
-        Self { half, ahead: VecDeque::new() }
+        Self { half, ahead: VecDeque::new(), part_bytes: 0, is_within_line: false }
     }
 
     /// Appends the next bytes to `buffer`. Returns their number, which is 0 at the end of the stream. Cancel-safe.
     pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
-        if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
+        let bytes = if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
             buffer.extend_from_slice(&chunk);
-            return Ok(chunk.len());
-        }
-        buffer.reserve(READ_BYTES);
-        self.half.read_buf(buffer).await
+            chunk.len()
+        } else {
+            buffer.reserve(READ_BYTES);
+            self.half.read_buf(buffer).await?
+        };
+        self.part_bytes = if self.is_within_line { self.part_bytes + bytes } else { bytes };
+        self.is_within_line = !buffer.ends_with(b"\n");
+        Ok(bytes)
     }
 
     /// Reads ahead until the outbox is below its soft limit. Without memory, or at the end of the stream, it only

@@ -143,13 +143,13 @@ async fn pop_jobs(addr: &str) -> usize {
 }
 
 /// Sends pipelines in pieces until the connection ends. Returns the number of increments in the answered ones.
-async fn send_pipelines(addr: &str) -> usize {
+async fn send_pipelines(addr: &str, piece: String, gap_ms: u64) -> usize {
     const PIECES: usize = 4;
     let mut redis = connect(addr).await;
     let mut send = async || {
         for _ in 0..PIECES {
-            redis.write_all(b"INCR stop/count\r\n").await?;
-            sleep(Duration::from_millis(50)).await;
+            redis.write_all(piece.as_bytes()).await?;
+            sleep(Duration::from_millis(gap_ms)).await;
         }
         for _ in 0..PIECES {
             read_line(&mut redis).await?;
@@ -178,8 +178,9 @@ fn stop_balancer(run: &mut Run) {
     });
     let clients = run.start_task(async move {
         let workers = join_all((0..8).map(|_| pop_jobs(&addrs[0])));
-        let (popped, first, counted) =
-            join3(workers, pop_and_block(&addrs[0]), join_all((0..3).map(|_| send_pipelines(&addrs[0])))).await;
+        let pipelines = [(0, 30), (0, 50), (20_000, 500)]
+            .map(|(padding, gap_ms)| send_pipelines(&addrs[0], format!("INCR {:padding$}stop/count\r\n", ""), gap_ms));
+        let (popped, first, counted) = join3(workers, pop_and_block(&addrs[0]), join_all(pipelines)).await;
         sleep(Duration::from_secs(1)).await;
         let mut other = connect(&addrs[1]).await;
         let expected =
