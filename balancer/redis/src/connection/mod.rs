@@ -176,7 +176,11 @@ impl Connection {
     /// Lets other connections and tasks run first, if the runtime is busy. Fails like [`Connection::pause`].
     async fn pace(&self) -> io::Result<()> {
         let flow_control = &self.process().flow_control;
-        if flow_control.must_pace() { Box::pin(self.pause(flow_control.pace())).await } else { Ok(()) }
+        if !flow_control.must_pace() {
+            return Ok(());
+        }
+        let _queued = self.server.queued.token();
+        Box::pin(self.pause(flow_control.pace())).await
     }
 
     /// Waits until all commands are answered. Only the reader may call this.

@@ -16,9 +16,9 @@ use std::sync::Arc;
 const SEGMENT_COMMANDS_MAX: usize = 256;
 /// The least to which that falls while many connections wait for admission.
 const SEGMENT_COMMANDS_MIN: usize = 16;
-/// Number of commands within which each of those connections should get a turn. A client's timeout starts again at
+/// Cost within which each of those connections should get a turn. A client's timeout starts again at
 /// each reply, so short turns keep it from repeating its pipeline.
-const CYCLE_COMMANDS: usize = 8_192;
+const CYCLE_COST: u64 = 49_152;
 /// Maximum number of pending commands of a connection behind which others are started.
 pub(super) const PENDING_MAX: usize = CREDIT_REQUESTS as usize;
 /// The same for small `SET`s, whose time and replies are known beforehand. A connection commits one batch in a round trip.
@@ -101,7 +101,9 @@ impl Segment {
     /// Returns whether the commands should be started before another one is added, if `queued` connections wait.
     pub(super) fn is_full(&self, queued: usize) -> bool {
         let count = self.entries.len();
-        count >= SEGMENT_COMMANDS_MAX || (count >= SEGMENT_COMMANDS_MIN && count * queued >= CYCLE_COMMANDS)
+        let cost_of_each = || self.entries[count - 1].commands().last().map_or(0, |command| class_of(command).cost());
+        count >= SEGMENT_COMMANDS_MAX
+            || (count >= SEGMENT_COMMANDS_MIN && (count * queued) as u64 * cost_of_each() >= CYCLE_COST)
     }
 
     pub(super) fn commands(&self) -> impl DoubleEndedIterator<Item = &Command> {
@@ -131,5 +133,24 @@ impl Segment {
     /// Returns whether it may start behind this number of pending commands of its connection.
     pub(super) fn fits_behind(&self, pending: usize) -> bool {
         pending < PENDING_MAX || (pending < PENDING_SETS_MAX && self.entries.iter().all(Entry::is_small_set))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::command::tests::parsed;
+
+    #[test]
+    fn turns_get_shorter_with_waiting_connections_and_cost() {
+        let length = |line, queued| {
+            let mut segment = Segment::default();
+            while !segment.is_full(queued) {
+                segment.entries.push(Entry::Command(parsed(line).unwrap().unwrap()));
+            }
+            segment.entries.len()
+        };
+        assert_eq!([0, 200, 2_000].map(|queued| length("INCR a", queued)), [256, 31, 16]);
+        assert_eq!([0, 200, 2_000].map(|queued| length("GET a", queued)), [256, 246, 25]);
     }
 }

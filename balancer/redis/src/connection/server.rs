@@ -45,7 +45,7 @@ pub struct Server {
     /// Memory for commands that wait until their clients read earlier replies.
     pub(super) read_ahead: ReadAheadBudget,
     pub(super) waiting_writes: Arc<WaitingWrites>,
-    /// Has a token for each connection that waits for room in a lane.
+    /// Has a token for each connection that waits for the pacer, or for room in a lane.
     pub(super) queued: TaskTracker,
     pub(crate) closer: Closer,
     /// The scripts that clients have sent.
