@@ -2,7 +2,7 @@
 //!
 //! A connection reads to the end of its client's pipeline, answers all of it, and closes. redis-py and others send a
 //! whole pipeline again if one reply is missing, but the protocol does not mark its end. So the last commands are
-//! not started until the client is silent. It cannot begin another pipeline meanwhile, because it lacks their replies.
+//! not started until the client is silent. Without their replies, it cannot start another pipeline.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits: for the end of a pipeline")]
 
@@ -30,7 +30,7 @@ const STEP_BYTES: usize = 256 << 10;
 const STEP_TIME_MAX: Duration = PIPELINE_GAP.saturating_mul(5);
 /// Time after a stop from which a connection starts nothing more, even within a pipeline.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(10);
-/// The same if the process continues, and nobody waits for the close.
+/// The same if the process continues.
 const HANDOVER_TIME_MAX: Duration = CLOSE_TIME_MAX.saturating_mul(30);
 
 /// The stages of a close.

@@ -137,7 +137,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns what may hold up the commands, by the first keys of those that start and end the segment.
+    /// Returns what may hold up the commands, by the first keys of the first and the last command.
     fn resource(&self, connection: &Connection, class: WorkClass, earlier: Option<Lane>) -> Resource {
         let server = &connection.server;
         let resolved = Resolved::cached(&server.store, self.database);

@@ -80,7 +80,7 @@ async fn hand_over(server: Arc<Server>) {
     }
 }
 
-/// Logs why a connection has failed. An operator must learn of those that were closed for a limit.
+/// Logs why a connection has failed. A close for a limit is a warning.
 fn log_end(error: &io::Error, client: Option<SocketAddr>) {
     match error.kind() {
         io::ErrorKind::TimedOut | io::ErrorKind::OutOfMemory if error.raw_os_error().is_none() => {

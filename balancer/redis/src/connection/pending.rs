@@ -50,7 +50,7 @@ pub(crate) struct Pending {
     permits: VecDeque<(u64, Permit)>,
     /// Bytes of the replies in `slots`.
     bytes: usize,
-    /// Bytes of the replies since commands last asked for admission. The next replies are probably as large.
+    /// Bytes of the replies since the last admission. The next replies are probably as large.
     pub(crate) recent_reply_bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
     share: Share,

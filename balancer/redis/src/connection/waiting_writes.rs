@@ -1,6 +1,6 @@
 //! Keeps the order of the writes of a key before they start. Afterwards the executor's queues keep it.
 //!
-//! A client whose write waits for admission may give up, and write the key again on another connection, in another
+//! A client whose write waits for admission may time out, and write the key again on another connection, in another
 //! lane. The first connection then looks half-closed, so its write still starts, and must do so first.
 
 use crate::executor::KeyMap;

@@ -130,7 +130,7 @@ impl Drop for Permit {
         let admitted = flow_control.windows.lock().release(*lane, finished, flow_control.target(), is_gone);
         for (waiter, cost) in admitted {
             flow_control.record_wait(now - waiter.since);
-            drop(waiter.sender.send(flow_control.permit(*lane, cost))); // a permit that nobody receives is released
+            drop(waiter.sender.send(flow_control.permit(*lane, cost))); // without a receiver, the permit is released
         }
     }
 }
@@ -154,7 +154,7 @@ impl FlowControl {
         has_room.then(|| self.permit(lane, cost))
     }
 
-    /// Asks for room in a lane. Callers are admitted in the order of their calls.
+    /// Requests room in a lane. Callers are admitted in the order of their calls.
     #[must_use]
     pub fn admit(self: &Arc<Self>, lane: Lane, cost: u64) -> Admission {
         let mut windows = self.windows.lock();
@@ -192,7 +192,7 @@ impl FlowControl {
         Permit { flow_control: self.clone(), lane, cost, started: None }
     }
 
-    /// Records the end of a wait. Callers need it only for work that gives up.
+    /// Records the end of a wait. Callers need it only for work that times out.
     pub fn record_wait(&self, waited: Duration) {
         if waited >= DELAY_MIN {
             let mut delays = self.delays.lock();

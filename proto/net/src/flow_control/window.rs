@@ -19,7 +19,7 @@ const ALLOWANCE: f64 = 8_192.0;
 pub(super) const PIECES_MIN: usize = 3;
 /// Maximum cost of [`WorkSize::Small`].
 const SMALL_COST_MAX: u64 = 256;
-/// Number of idle lanes above which they are forgotten. Each reshard leaves some behind.
+/// Number of idle lanes above which they are dropped. Each reshard leaves some behind.
 const IDLE_LANES_MAX: usize = 4_096;
 
 /// Work that waits for the same things, and takes similar times.

@@ -1,4 +1,4 @@
-//! Scenarios in which Redis clients send more than a balancer can start, give up, or meet its stop.
+//! Scenarios in which Redis clients send more than a balancer can start, time out, or meet its stop.
 
 use super::fairness::{Connection, connect};
 use super::{ClientResult, Scenario, run_directed};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 /// command. All succeed, and other clients are served meanwhile.
 pub const BURST: Scenario = Scenario { name: "burst", run: |seed, bug| run_on_one_shard(seed, bug, burst) };
 
-/// While their leader is frozen, clients give up a write, and write its key again. The later write must win.
+/// While their leader is frozen, clients abandon a write, and write its key again. The later write must win.
 pub const ABANDONED_WRITES: Scenario =
     Scenario { name: "abandoned-writes", run: |seed, bug| run_on_one_shard(seed, bug, abandon_writes) };
 
@@ -26,9 +26,9 @@ pub const ORDERLY_STOP: Scenario =
 
 /// A script that increments its key after 0.4 s of simulated work.
 const SLOW_SCRIPT: &str = "EVAL for\ti=1,4e5\tdo\tend;return(redis.call('INCR',KEYS[1])) 1";
-/// Timeout of clients that do not give up.
+/// Timeout of clients that wait for every reply.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What clients send before they give up, for the key `K`: each route of a write, and writes that have not started.
+/// What clients send before they time out, for the key `K`: each route of a write, and writes that have not started.
 const ABANDONED: [&str; 6] = [
     "SET K 1",
     "SET K 1 EX 900",
