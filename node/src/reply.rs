@@ -6,12 +6,13 @@ use crate::clock::Clock;
 use crate::request_stats::{LongestWait, RequestStats, WaitReason};
 use bytes::Bytes;
 use serde::Serialize;
+use shkv_net::distance::PeerTime;
 use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
 use shkv_net::response_budget;
 use shkv_net::tls::WriteHalf;
 use shkv_proto::codec::{self, CodecError};
-use shkv_proto::limits::CREDIT_REQUESTS;
-use shkv_proto::message::Failure;
+use shkv_proto::limits::{CREDIT_REQUESTS, OUTBOX_BYTES_SOFT};
+use shkv_proto::message::{Failure, Role};
 use shkv_proto::{Frame, Header, Kind, ShardId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,6 +22,9 @@ use tokio::time::Instant;
 
 /// Deadline of a request that specifies none.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
+/// Time from their arrival for which gets of large rows may hold up a balancer's connection, which all its clients
+/// share. The rest is refused. The balancer sends them again, behind the requests that have arrived since.
+const TURN_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(250), 6);
 
 /// The part of a connection that responses need.
 ///
@@ -31,6 +35,7 @@ pub struct Conn {
     /// Responses that are not written to the socket yet.
     pub outbox: Outbox,
     stream: SharedStream<WriteHalf>,
+    peer: Role,
     in_flight: AtomicU32,
     drained: Notify,
     clock: Clock,
@@ -40,9 +45,9 @@ pub struct Conn {
 impl Conn {
     /// Creates the state of a connection that responses are written to.
     #[must_use]
-    pub fn new(stream: SharedStream<WriteHalf>, clock: Clock, stats: Arc<RequestStats>) -> Self {
+    pub fn new(stream: SharedStream<WriteHalf>, peer: Role, clock: Clock, stats: Arc<RequestStats>) -> Self {
         let (outbox, in_flight, drained) = (Outbox::for_responses(), AtomicU32::new(0), Notify::new());
-        Self { outbox, stream, in_flight, drained, clock, stats }
+        Self { outbox, stream, peer, in_flight, drained, clock, stats }
     }
 
     /// Starts a request that arrived at `received_ns` of the node's clock, and returns its response handle.
@@ -59,6 +64,12 @@ impl Conn {
             proposed: None,
             longest: LongestWait::default(),
         }
+    }
+
+    /// Returns whether gets that arrived at `received_ns` must no longer add to a backlog of responses.
+    pub fn has_turn_ended(&self, received_ns: u64) -> bool {
+        let age = Duration::from_nanos(self.clock.now().saturating_sub(received_ns));
+        self.peer == Role::Balancer && age > TURN_TIME_MAX.get()
     }
 
     /// Waits until at most `count` requests are in flight.
@@ -135,6 +146,22 @@ impl Reply {
         } else {
             self.failed(&response_budget::exceeded());
         }
+    }
+
+    /// Like [`Reply::rows`], for a get that has waited. Hundreds of those can continue at the same moment.
+    pub fn delayed_row<T: Serialize>(self, head: &T, value: Bytes) {
+        let adds_to_backlog = value.len() > TAIL_COPY_BYTES_MAX && self.conn.outbox.bytes() > OUTBOX_BYTES_SOFT;
+        if adds_to_backlog && self.conn.has_turn_ended(self.received_ns) {
+            self.refuse_for_backlog();
+        } else {
+            self.rows(head, value);
+        }
+    }
+
+    /// Refuses a get whose [turn has ended](Conn::has_turn_ended).
+    pub fn refuse_for_backlog(self) {
+        let text = "the node is still sending the large rows of earlier requests".into();
+        self.failed(&Failure::Busy { retry_after_ms: 50, text });
     }
 
     /// Responds with success and a small value, which is copied.

@@ -181,7 +181,7 @@ async fn get_slow(
         Ok(lookup) => {
             let done =
                 options.response(&replica_view, &lookup, lookup.found.as_ref().map(|row| (row.version, row.expires)));
-            reply.rows(&done, lookup.found.map(|row| row.value).unwrap_or_default());
+            reply.delayed_row(&done, lookup.found.map(|row| row.value).unwrap_or_default());
         }
         Err(failure) => reply.failed(&failure),
     }

@@ -69,7 +69,7 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<
         reader.count_as_requests(); // a balancer has counted what it forwards
     }
     let stream = SharedStream::new(writer);
-    let conn = Arc::new(Conn::new(stream.clone(), shared.clock, shared.request_stats.clone()));
+    let conn = Arc::new(Conn::new(stream.clone(), peer.role, shared.clock, shared.request_stats.clone()));
     let mut writing = tokio::spawn(boxed({
         let (conn, mut stream) = (conn.clone(), stream.clone());
         async move { conn.outbox.write_to(&mut stream).await }
@@ -180,6 +180,7 @@ impl Connection {
         let needs_map = !self.caller.is_trusted() || !shkv_proto::Feature::Slots.is_in(self.peer_level);
         let routes = if needs_map { self.shared.routes() } else { None };
         let map = routes.as_deref().map(Routes::map);
+        let mut is_backlogged = false;
         for frame in frames.drain(..) {
             if frame.header.kind == Kind::Raft {
                 self.raft(&frame);
@@ -204,11 +205,15 @@ impl Connection {
                         reply.failed(&failure);
                     }
                 }
+                None if is_backlogged && matches!(frame.header.kind, Kind::Get | Kind::GetWithExpiry) => {
+                    reply.refuse_for_backlog();
+                }
                 None => self.handle_other(frame, reply).await,
             }
             if self.conn.outbox.bytes() > OUTBOX_BYTES_SOFT {
                 self.send_writes().await;
                 self.conn.outbox.drained_to(OUTBOX_BYTES_SOFT / 2).await;
+                is_backlogged = self.conn.has_turn_ended(self.batch_received_at);
             }
         }
         self.send_writes().await;

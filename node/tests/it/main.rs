@@ -1,5 +1,6 @@
 //! Tests of whole nodes over sockets, and of the log on a disk with faults.
 
+mod backlog;
 mod common;
 mod costs;
 mod get_many;
