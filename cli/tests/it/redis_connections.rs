@@ -5,7 +5,7 @@
 use crate::backup::start;
 use crate::redis::{Redis, execute};
 use shkv_tests::{Cluster, TIMEOUT, wait_for_blocking};
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 const FLAGS: [&str; 4] = ["--nodes", "1", "--redis", "127.0.0.1:0"];
@@ -51,7 +51,7 @@ fn connection_that_was_reset_starts_nothing_more() {
 
 #[test]
 fn one_pipeline_may_use_the_whole_pool() {
-    const MIB: usize = 160;
+    const MIB: usize = 256;
     let (_data, cluster) = start(&[&FLAGS[..], &["--balancer-memory-bytes", "4GiB"]].concat());
     let mut stream = connect(&cluster);
     let reply = format!("$1048576\r\n{}\r\n", "x".repeat(1 << 20));
@@ -62,4 +62,75 @@ fn one_pipeline_may_use_the_whole_pool() {
         stream.read_exact(&mut received).unwrap();
         assert!(received == reply.as_bytes(), "reply {number}");
     }
+}
+
+/// Starts a member with 64 MiB for unread replies. Returns the value of `a`, `b` and the field `f` of `hash`.
+fn start_with_large_values() -> (tempfile::TempDir, Cluster, String) {
+    let (data, cluster) = start(&[&FLAGS[..], &["--balancer-memory-bytes", "1152MiB"]].concat());
+    let value = "x".repeat(1 << 20);
+    let mut redis = Redis::connect(&cluster);
+    execute(&mut redis, "SET count 0");
+    assert_eq!(redis.command(&["MSET", "a", &value, "b", &value]), "OK");
+    assert_eq!(redis.command(&["HSET", "hash", "f", &value]), "1");
+    (data, cluster, value)
+}
+
+/// Returns the next line that is not the length of a string.
+fn next_line(stream: &mut impl BufRead) -> String {
+    stream.lines().map(Result::unwrap).find(|line| !line.starts_with('$')).unwrap()
+}
+
+#[test]
+fn reads_beyond_the_pool_wait_and_keep_their_order() {
+    let (_data, cluster, value) = start_with_large_values();
+    let mut other = Redis::connect(&cluster);
+    for (setup, read) in [("SELECT 0", "GET a"), ("SELECT 0", "HGET hash f"), ("CLIENT TRACKING ON", "GET a")] {
+        let mut stream = BufReader::new(connect(&cluster));
+        stream.get_mut().write_all(format!("{setup}\r\n").as_bytes()).unwrap();
+        assert_eq!(next_line(&mut stream), "+OK");
+        let first: u64 = execute(&mut other, "INCR count").parse().unwrap();
+        stream.get_mut().write_all(format!("{read}\r\nGET count\r\n").repeat(120).as_bytes()).unwrap();
+        let mut counts = Vec::new();
+        for number in 0..120 {
+            let reply = next_line(&mut stream);
+            assert!(reply == value, "{setup}, {read}, reply {number}: {reply:.200}");
+            counts.push(next_line(&mut stream).parse::<u64>().unwrap());
+            execute(&mut other, "INCR count");
+        }
+        assert!(counts.is_sorted() && counts[119] > first, "{setup}, {read}: {counts:?}");
+    }
+}
+
+#[test]
+fn writes_behind_waiting_reads_stop_nobody() {
+    let (_data, cluster, value) = start_with_large_values();
+    let mut stream = BufReader::new(connect(&cluster));
+    // The reads fill a segment, and the writes fill the socket.
+    let write = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{}\r\n", "y".repeat(1 << 20));
+    let pipeline = "GET a\r\nGET b\r\n".repeat(128) + "INCR count\r\n" + &write.repeat(40);
+    stream.get_mut().write_all(pipeline.as_bytes()).unwrap();
+    assert_eq!(execute(&mut Redis::connect(&cluster), "INCR count"), "1");
+    for (count, expected) in [(256, &value[..]), (1, ":2"), (40, "+OK")] {
+        for number in 0..count {
+            let reply = next_line(&mut stream);
+            assert!(reply == expected, "reply {number} of {count}: {reply:.200}");
+        }
+    }
+}
+
+#[test]
+fn large_read_waits_for_the_memory_of_stalled_clients() {
+    let (_data, cluster, value) = start_with_large_values();
+    let stalled = [(); 10].map(|()| {
+        let mut stream = connect(&cluster);
+        stream.write_all(&b"GET a\r\n".repeat(100)).unwrap();
+        let mut kind = [0];
+        stream.peek(&mut kind).unwrap();
+        assert_eq!(&kind, b"$");
+        stream
+    });
+    let mut stream = BufReader::new(connect(&cluster));
+    stream.get_mut().write_all(b"GET b\r\n").unwrap();
+    assert!(next_line(&mut stream) == value);
+    drop(stalled);
 }

@@ -262,6 +262,22 @@ impl Outbox {
         self.drained.notify_waiters();
     }
 
+    /// Closes the outbox, and frees what is queued. For a connection whose writer has ended.
+    pub fn discard(&self) {
+        let mut queue = self.queue.lock();
+        queue.closed = true;
+        queue.pieces.clear();
+        queue.open = BytesMut::new();
+        queue.budget = None;
+        drop(queue);
+        self.drained.notify_waiters();
+    }
+
+    /// Returns whether frames are dropped instead of queued.
+    pub fn is_closed(&self) -> bool {
+        self.queue.lock().closed
+    }
+
     /// Waits until at most `bytes` are queued, or the outbox is closed.
     pub async fn drained_to(&self, bytes: usize) {
         loop {

@@ -11,9 +11,10 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// Responses up to this size are always queued: the number of requests in flight bounds their sum.
-const SMALL_BYTES_MAX: usize = 64 << 10;
+pub const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The pool divided by this is what a single connection may have unread.
 const CONNECTION_DIVISOR: usize = 2;
 /// The pool divided by this is the free memory below which stalled connections are closed early.
@@ -29,6 +30,8 @@ const RETRY_AFTER_MS: u32 = 100;
 
 /// Approximate number of unread bytes of all connections: the error is below [`SMALL_BYTES_MAX`] per connection.
 static UNREAD: AtomicUsize = AtomicUsize::new(0);
+/// Notified when memory is no longer [short](is_short).
+static FREED: Notify = Notify::const_new();
 
 /// Contribution of one connection to the unread bytes of the process.
 #[derive(Debug, Default)]
@@ -44,8 +47,11 @@ impl Share {
     }
 
     fn set(&mut self, bytes: usize) {
-        UNREAD.fetch_add(bytes, Ordering::Relaxed);
-        UNREAD.fetch_sub(std::mem::replace(&mut self.0, bytes), Ordering::Relaxed);
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.0, bytes));
+        let before = UNREAD.fetch_add(change, Ordering::Relaxed);
+        if before > 0 && is_short_with(before) && !is_short_with(before.wrapping_add(change)) {
+            FREED.notify_waiters();
+        }
     }
 }
 
@@ -58,6 +64,27 @@ impl Drop for Share {
 /// Returns the unread bytes of all connections; 0 in a simulation, whose processes share the counter but must not affect each other.
 fn total() -> usize {
     if platform::is_simulated() { 0 } else { UNREAD.load(Ordering::Relaxed) }
+}
+
+fn is_short_with(unread_bytes: usize) -> bool {
+    Pool::Responses.bytes().saturating_sub(unread_bytes) <= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR
+}
+
+/// Returns whether stalled connections are closed early. Reads that can wait should leave the rest to others.
+#[must_use]
+pub fn is_short() -> bool {
+    is_short_with(total())
+}
+
+/// Waits until memory is not [short](is_short). Cancel-safe.
+pub async fn until_not_short() {
+    loop {
+        let freed = FREED.notified();
+        if !is_short() {
+            return;
+        }
+        freed.await;
+    }
 }
 
 /// Returns whether a response may be queued on a connection. `queued` returns the bytes that are queued there already.
@@ -117,8 +144,7 @@ pub(crate) async fn with_read_timeout(
             continue;
         }
         stalled += CHECK_EVERY;
-        let free_bytes = Pool::Responses.bytes().saturating_sub(total());
-        if stalled >= STALL_TIME_MAX || free_bytes <= Pool::Responses.bytes() / EARLY_CLOSE_DIVISOR {
+        if stalled >= STALL_TIME_MAX || is_short() {
             let text = format!("the peer has not read any response for {stalled:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }

@@ -86,6 +86,7 @@ impl Connection {
             self.outbox.write_now(&self.stream);
             let mut pending = self.pending.lock();
             pending.has_sender = pending.has_next();
+            self.notify_deferral(&pending);
             if std::mem::take(&mut pending.has_waiter) {
                 self.completed.notify_one();
             }

@@ -7,17 +7,19 @@
 //! | started | [`Pending`](super::pending::Pending) | The deadline runs. The [`Route`] produces exactly one reply for each. |
 //! | answered | the outbox | The room is free again. |
 //!
-//! Only waiting commands can be dropped, and then their connection starts no later one.
+//! Only waiting commands can be dropped, and then their connection starts no later one. A started read can be
+//! [deferred](super::large_replies), which frees its room and stops its deadline.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
 use super::direct::Writing;
+use super::pending::repeats::StartedReads;
 use super::pending::{Path, Pending};
 use super::route::Route;
 use super::segment::{Entry, PENDING_MAX, Segment};
 use super::submit::Slot;
 use super::waiting_writes::WritePlace;
-use super::{Connection, gets};
+use super::{Connection, closing, gets};
 use crate::COMMAND_TIMEOUT;
 use crate::executor::{Request, key_id};
 use crate::resp::reply::Reply;
@@ -56,17 +58,36 @@ impl Connection {
     /// # Errors
     /// The connection must start nothing more.
     pub(super) async fn admit(&self, needs: Needs<'_>) -> io::Result<Admitted> {
-        let is_next = (needs.may_follow)(&self.pending.lock())
-            && needs
+        loop {
+            let is_next = needs
                 .written_keys
-                .is_none_or(|keys| !self.server.waiting_writes.has_any(keys) && self.peer_state() == PeerState::Open);
-        if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
-            return Ok(Admitted { permit, _place: None });
+                .is_none_or(|keys| !self.server.waiting_writes.has_any(keys) && self.peer_state() == PeerState::Open)
+                && self.try_follow(&needs);
+            if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
+                return Ok(Admitted { permit, _place: None });
+            }
+            // Deferred reads wait for the client, so the commands behind them hold nothing that others need.
+            if self.pending.lock().is_deferring() {
+                let repeated = self.close.halt.run_until_cancelled(self.wait_until(|pending| !pending.is_deferring()));
+                Box::pin(repeated).await.ok_or_else(closing::halted)?;
+            } else if let Some(admitted) = Box::pin(self.pause(self.wait_for_admission(&needs))).await?? {
+                return Ok(admitted);
+            }
         }
-        Box::pin(self.pause(self.wait_for_admission(needs))).await?
     }
 
-    async fn wait_for_admission(&self, needs: Needs<'_>) -> io::Result<Admitted> {
+    /// Returns whether commands may follow the pending ones. If they write, no read is deferred from then on.
+    fn try_follow(&self, needs: &Needs<'_>) -> bool {
+        let mut pending = self.pending.lock();
+        let may_follow = !pending.is_deferring() && (needs.may_follow)(&pending);
+        if may_follow && needs.written_keys.is_some() {
+            pending.forbid_repeats();
+        }
+        may_follow
+    }
+
+    /// Returns `None` if earlier reads were deferred meanwhile.
+    async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Admitted>> {
         let keys = needs.written_keys.map_or_else(Vec::new, |keys| keys());
         let enter_lane = || self.process().flow_control.admit(needs.lane, needs.cost);
         let (mut place, admission) = self.server.waiting_writes.enter(keys, enter_lane);
@@ -74,7 +95,10 @@ impl Connection {
         let permit = admission.granted().await;
         drop(queued);
         place.reached().await;
-        self.wait_until(needs.may_follow).await;
+        self.wait_until(|pending| pending.is_deferring() || (needs.may_follow)(pending)).await;
+        if !self.try_follow(needs) {
+            return Ok(None);
+        }
         // Only a reply shows whether a client that has stopped sending still listens: otherwise it resets the connection.
         if needs.written_keys.is_some() && self.peer_state() == PeerState::HalfClosed {
             self.wait_until_answered().await;
@@ -82,7 +106,7 @@ impl Connection {
         if self.peer_state() == PeerState::Reset {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        Ok(Admitted { permit, _place: Some(place) })
+        Ok(Some(Admitted { permit, _place: Some(place) }))
     }
 }
 
@@ -95,7 +119,7 @@ impl Segment {
         debug_assert_eq!(self.calls.len(), self.entries.len());
         let Some(last_executed) = self.entries.iter().rposition(|entry| !entry.is_reply()) else {
             if !self.entries.is_empty() {
-                connection.wait_until(|pending| pending.len() < PENDING_MAX).await;
+                connection.wait_until(|pending| pending.len() < PENDING_MAX && !pending.is_deferring()).await;
                 let first = connection.pending.lock().begin(self.calls.drain(..), None, self.protocol, Instant::now());
                 self.answer(connection, first, &Reply::Null);
             }
@@ -131,10 +155,27 @@ impl Segment {
         let mut pending = connection.pending.lock();
         let first = pending.begin(self.calls.drain(..), route.path(), self.protocol, now);
         pending.keep_until_answered(first + last_executed as u64, admitted.permit, now);
+        if let Some(reads) = self.last_reads(connection, first, last_executed) {
+            pending.keep_repeatable(reads);
+        }
         drop(pending);
         self.bytes = 0;
         self.send(connection, route, first);
         Ok(())
+    }
+
+    /// Returns a copy of the reads behind the last write.
+    fn last_reads(&self, connection: &Connection, first: u64, last_executed: usize) -> Option<StartedReads> {
+        let start = self.entries.iter().rposition(Entry::writes).map_or(0, |last_write| last_write + 1);
+        (start <= last_executed).then(|| StartedReads {
+            first: first + start as u64,
+            entries: self.entries[start..=last_executed].to_vec(),
+            database: self.database,
+            caller: self.caller.clone(),
+            tracker: self.tracker.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            is_caching: self.is_caching,
+            large_bytes_before: connection.server.large_replies.total_bytes(),
+        })
     }
 
     /// Returns what may hold up the commands, by the first keys of the first and the last command.

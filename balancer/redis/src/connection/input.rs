@@ -64,23 +64,26 @@ impl Input {
     /// Reads ahead until the outbox is below its soft limit. Without memory, or at the end of the stream, it only
     /// waits. Cancel-safe.
     pub(super) async fn read_ahead(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> io::Result<()> {
-        let read = async {
-            loop {
-                let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
-                    let permit = budget.0.clone().acquire_owned().await.expect("the semaphore is never closed");
-                    self.ahead.push_back((BytesMut::with_capacity(READ_BYTES), permit));
-                    continue;
-                };
-                match self.half.read_buf(chunk).await? {
-                    0 => return std::future::pending().await,
-                    bytes => outbox.peer_progress().add_received(bytes),
-                }
-            }
-        };
         tokio::select! { // cancel-safe: bytes that were read are in a chunk
             biased;
             () = outbox.drained_to(OUTBOX_BYTES_SOFT) => Ok(()),
-            failed = read => failed,
+            error = self.fill(budget, outbox) => Err(error),
+        }
+    }
+
+    /// Reads ahead until the stream fails. Cancel-safe.
+    pub(super) async fn fill(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> io::Error {
+        loop {
+            let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
+                let permit = budget.0.clone().acquire_owned().await.expect("the semaphore is never closed");
+                self.ahead.push_back((BytesMut::with_capacity(READ_BYTES), permit));
+                continue;
+            };
+            match self.half.read_buf(chunk).await {
+                Ok(0) => return std::future::pending().await,
+                Ok(bytes) => outbox.peer_progress().add_received(bytes),
+                Err(error) => return error,
+            }
         }
     }
 }

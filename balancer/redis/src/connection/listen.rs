@@ -196,6 +196,7 @@ async fn serve_connection(
             Some(Err(error)) => log_end(&error, peer_addr),
             None => writing.shut_down(),
         }
+        writing.outbox.discard();
     }));
     let login = Login {
         passwords: server.passwords.clone(),

@@ -11,6 +11,7 @@ mod gets;
 mod guesses;
 mod input;
 mod key_counts;
+mod large_replies;
 pub(crate) mod listen;
 mod login;
 pub(crate) mod pending;
@@ -29,12 +30,12 @@ use super::channels::Output;
 use crate::cluster::{ClusterSession, Slots};
 use crate::connection::closing::CloseSignals;
 use crate::connection::input::Input;
+use crate::connection::large_replies::Completion;
 use crate::connection::login::Login;
 use crate::connection::pending::{Path, Pending};
 use crate::connection::reader::Reader;
 use crate::connection::server::Server;
-use crate::resp::reply::{Reply, bulk_header, wrong_type};
-use crate::storage::encoding::CollectionType;
+use crate::resp::reply::{Reply, bulk_header};
 use bytes::{BufMut, Bytes};
 use futures_util::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,7 +43,6 @@ use shkv_client::connection::RequestOptions;
 use shkv_net::local::Process;
 use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
 use shkv_net::platform::net::PeerState;
-use shkv_net::response_budget;
 use shkv_net::task::boxed;
 use shkv_net::tls::WriteHalf;
 use shkv_proto::access::Caller;
@@ -53,9 +53,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
-
-/// Maximum size of the replies that wait for an earlier reply of their connection. Above it, further large replies are replaced by errors.
-const HELD_BYTES_MAX: usize = 64 << 20;
 
 /// A client connection, shared by its reader and the tasks that complete its commands.
 #[derive(Debug)]
@@ -69,6 +66,8 @@ pub(super) struct Connection {
     pending: Mutex<Pending>,
     /// Notified when a command completes while the reader waits for it.
     completed: Notify,
+    /// Notified when a command completes while reads are deferred.
+    deferral_changed: Notify,
     /// Id of the connection. It also selects which of the links to a node carries the connection's requests.
     pub(super) id: u64,
     /// Address of the client.
@@ -94,6 +93,7 @@ impl Connection {
             stream: SharedStream::new(half),
             pending: Mutex::default(),
             completed: Notify::new(),
+            deferral_changed: Notify::new(),
             id,
             peer_addr,
             slots,
@@ -212,17 +212,30 @@ impl Connection {
         self.complete_all((first..).zip(replies));
     }
 
-    /// Completes commands, each identified by its sequence number. Writes the replies that no longer wait for an earlier reply.
+    /// Completes commands, each identified by its sequence number.
     pub(super) fn complete_all(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
+        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Final(reply))));
+    }
+
+    /// Completes commands without an effect, as far as there is [memory](large_replies) for their replies.
+    fn complete_reads(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
+        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Read(reply))));
+    }
+
+    /// Answers or defers commands. Writes the replies that no longer wait for an earlier reply.
+    fn settle(self: &Arc<Self>, completions: impl Iterator<Item = (u64, Completion)>) {
         let mut pending = self.pending.lock();
+        let was_deferring = pending.is_deferring();
         let mut recorder = self.server.recorder();
         let mut is_unavailable = false;
-        for (number, reply) in replies {
+        for (number, completion) in completions {
+            let Some(reply) = self.reply_or_defer(&mut pending, number, completion) else { continue };
             is_unavailable |= reply.is_unavailable();
             pending.record(number, &reply, &mut recorder);
             pending.answer(number, reply);
         }
         drop(recorder); // a client that has its reply finds the command in INFO
+        let starts_deferral = !was_deferring && pending.is_deferring();
         if is_unavailable && MutexGuard::unlocked(&mut pending, || self.dismiss_if_cut_off()) {
             pending.is_muted = true;
         }
@@ -234,7 +247,11 @@ impl Connection {
         pending.has_sender |= to_send.is_some();
         let (all_answered, is_reading) = (pending.unanswered() == 0, pending.is_reading);
         let has_waiter = std::mem::take(&mut pending.has_waiter);
+        self.notify_deferral(&pending);
         drop(pending);
+        if starts_deferral {
+            self.process().tasks.spawn(boxed(self.clone().repeat_deferred_reads()));
+        }
         if let Some(tracker) = to_send {
             self.process().tasks.spawn(boxed(self.clone().send_tracked_replies(tracker)));
         }
@@ -246,6 +263,12 @@ impl Connection {
         }
         if has_waiter {
             self.completed.notify_one();
+        }
+    }
+
+    fn notify_deferral(&self, pending: &Pending) {
+        if pending.is_deferring() {
+            self.deferral_changed.notify_waiters();
         }
     }
 
@@ -289,25 +312,6 @@ impl Connection {
                 None => return replies.for_each(drop), // a closed outbox has taken none
             }
         }
-    }
-
-    /// Returns the reply, or an error if `count` copies of it exceed the memory limits for replies.
-    pub(super) fn within_budget(&self, reply: Reply, count: usize) -> Reply {
-        let bytes = reply.bytes() * count;
-        if bytes <= TAIL_COPY_BYTES_MAX {
-            return reply; // the number of pending commands is bounded, and so is the sum of small replies
-        }
-        let pending_bytes = self.pending.lock().bytes();
-        if pending_bytes <= HELD_BYTES_MAX && self.outbox.has_room(bytes) {
-            reply
-        } else {
-            Reply::from_failure(&response_budget::exceeded())
-        }
-    }
-
-    /// Returns the reply to GET for a row's value. `count` is the number of commands that receive the reply.
-    pub(super) fn value(&self, value: Bytes, count: usize) -> Reply {
-        if CollectionType::of(&value).is_some() { wrong_type() } else { self.within_budget(Reply::Bulk(value), count) }
     }
 
     /// Returns the options of a request for `caller` with a timeout.

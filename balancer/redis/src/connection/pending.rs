@@ -1,8 +1,11 @@
 //! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
 
+pub(super) mod repeats;
+
 use crate::monitoring::{Call, Origin, Recorder};
 use crate::resp::reply::{Protocol, Reply};
 use crate::tracking::{HeldInvalidations, Invalidation, ReplyKeys, Route, Tracker};
+use repeats::{Deferral, StartedReads};
 use shkv_net::flow_control::{Lane, Permit};
 use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
@@ -30,6 +33,9 @@ struct ReplySlot {
     reply: Option<Reply>,
     call: Call,
     may_write: bool,
+    is_deferred: bool,
+    /// Whether the statistics have the command. A read that is repeated counts once.
+    is_recorded: bool,
     keys: Option<Box<ReplyKeys>>,
 }
 
@@ -48,6 +54,9 @@ pub(crate) struct Pending {
     lane: Option<Lane>,
     /// The room of each started segment, with the sequence number of the command whose reply frees it, in order.
     permits: VecDeque<(u64, Permit)>,
+    /// The reads that no started write follows, in order.
+    repeatable: VecDeque<StartedReads>,
+    deferral: Option<Box<Deferral>>,
     /// Bytes of the replies in `slots`.
     bytes: usize,
     /// Bytes of the replies since the last admission. The next replies are probably as large.
@@ -83,7 +92,15 @@ impl Pending {
         let may_write = path.is_some_and(|path| path != Path::Read);
         for mut call in calls {
             call.started.get_or_insert(now);
-            self.slots.push_back(ReplySlot { protocol, reply: None, call, may_write, keys: None });
+            self.slots.push_back(ReplySlot {
+                protocol,
+                reply: None,
+                call,
+                may_write,
+                is_deferred: false,
+                is_recorded: false,
+                keys: None,
+            });
             self.unanswered += 1;
         }
         self.path = path.unwrap_or(self.path);
@@ -109,9 +126,10 @@ impl Pending {
         }
     }
 
-    /// Records a command that is about to be answered. Does nothing if it already has a reply.
+    /// Records a command that is about to be answered. Does nothing if it was recorded before.
     pub(crate) fn record(&mut self, number: u64, reply: &Reply, recorder: &mut Recorder<'_>) {
-        if let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| slot.reply.is_none()) {
+        if let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| !slot.is_recorded) {
+            slot.is_recorded = true;
             recorder.record(&slot.call, reply, &self.origin);
             slot.call.forget_words();
         }
@@ -128,6 +146,10 @@ impl Pending {
         self.share.update(self.bytes);
         slot.reply = Some(reply);
         self.unanswered -= 1;
+        self.release_permit(number);
+    }
+
+    fn release_permit(&mut self, number: u64) {
         if let Ok(at) = self.permits.binary_search_by_key(&number, |(last, _)| *last) {
             self.permits.remove(at);
         }
@@ -143,6 +165,7 @@ impl Pending {
         self.slots.front()?.reply.as_ref()?;
         let ReplySlot { reply, protocol, .. } = self.slots.pop_front()?;
         self.first += 1;
+        self.repeatable.pop_front_if(|reads| reads.numbers().end == self.first);
         let reply = reply?;
         self.bytes -= reply.bytes();
         self.share.update(self.bytes);

@@ -26,11 +26,13 @@ use crate::script::{self, Preparation};
 use crate::tracking::{ReplyKeys, Settings};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT};
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use shkv_net::intake::{self, FREE_BYTES, Intake};
 use shkv_net::platform::net::PeerState;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{OUTBOX_BYTES_SOFT, VALUE_BYTES_MAX};
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -149,17 +151,7 @@ impl Reader {
                 Box::pin(drained).await.ok_or_else(closing::halted)??;
             }
             connection.pace().await?;
-            self.replied_bytes = 0;
-            self.session.check_token();
-            connection.begin_reading();
-            let buffered = buffer.len();
-            let outcome = self.process_buffer(parser, buffer).await?;
-            self.started_bytes += buffered - buffer.len();
-            if buffered > READ_AHEAD_BYTES_MAX && buffer.len() < READ_BYTES {
-                *buffer = BytesMut::from(&buffer[..]); // an idle connection must not keep the memory of a large command
-            }
-            self.segment.start(&connection).await?;
-            connection.end_reading();
+            let outcome = connection.reading_ahead(input, pin!(self.start_buffered(parser, buffer))).await?;
             match outcome {
                 ReadOutcome::NeedMore => return Ok(true),
                 ReadOutcome::Backpressure => {}
@@ -174,6 +166,26 @@ impl Reader {
             }
             has_continued = true;
         }
+    }
+
+    /// Starts commands until the buffer has no complete one, or the reader must do something else.
+    async fn start_buffered(&mut self, parser: &mut Parser, buffer: &mut BytesMut) -> io::Result<ReadOutcome> {
+        // Deferred reads wait for this client, and other clients must not.
+        if self.intake.turn_end().is_some() && self.connection.pending.lock().has_repeatable() {
+            self.intake.end_turn();
+        }
+        self.replied_bytes = 0;
+        self.session.check_token();
+        self.connection.begin_reading();
+        let buffered = buffer.len();
+        let outcome = self.process_buffer(parser, buffer).await?;
+        self.started_bytes += buffered - buffer.len();
+        if buffered > READ_AHEAD_BYTES_MAX && buffer.len() < READ_BYTES {
+            *buffer = BytesMut::from(&buffer[..]); // an idle connection must not keep the memory of a large command
+        }
+        self.segment.start(&self.connection).await?;
+        self.connection.end_reading();
+        Ok(outcome)
     }
 
     /// Waits until the client has read enough of its replies.
@@ -244,7 +256,7 @@ impl Reader {
         let connection = self.connection.clone();
         self.intake.end_turn();
         self.call.forget_words();
-        connection.wait_until_answered().await;
+        connection.reading_ahead(input, pin!(connection.wait_until_answered().map(Ok))).await?;
         if connection.peer_state() == PeerState::Reset {
             return Ok(false);
         }

@@ -29,7 +29,7 @@ const SMALL_SET_BYTES_MAX: usize = 1 << 10;
 const SEGMENT_COST: u64 = 4;
 
 /// A command that was read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Entry {
     /// A command whose reply is known.
     Reply(Reply),

@@ -8,6 +8,7 @@ use super::functions::Functions;
 use super::guesses::Guesses;
 use super::input::ReadAheadBudget;
 use super::key_counts::KeyCounts;
+use super::large_replies::LargeReplies;
 use super::stats::Stats;
 use super::waiting_writes::WaitingWrites;
 use crate::channels::Channels;
@@ -44,6 +45,7 @@ pub struct Server {
     pub(crate) clients: Clients,
     /// Memory for commands that wait until their clients read earlier replies.
     pub(super) read_ahead: ReadAheadBudget,
+    pub(super) large_replies: LargeReplies,
     pub(super) waiting_writes: Arc<WaitingWrites>,
     /// Has a token for each connection that waits for the pacer, or for room in a lane.
     pub(super) queued: TaskTracker,
@@ -96,6 +98,7 @@ impl Server {
             channels,
             clients,
             read_ahead,
+            large_replies: LargeReplies::default(),
             scripts: Arc::default(),
             functions: Functions::default(),
             build,

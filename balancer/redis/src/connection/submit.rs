@@ -1,6 +1,7 @@
 //! Turns commands into requests of the executor, and their outcomes into replies.
 
 use super::Connection;
+use super::large_replies::Completion;
 use super::segment::Entry;
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
@@ -74,7 +75,7 @@ impl Slot {
         let Committed { mut replies, messages, .. } = match outcome {
             Ok(Some(committed)) => committed,
             Ok(None) => return self.connection.complete(self.number, [Reply::NullArray]),
-            Err(failure) => return self.connection.complete(self.number, [Reply::from_failure(&failure)]),
+            Err(failure) => return self.send(Reply::from_failure(&failure)),
         };
         if messages.is_empty() {
             return self.reply(replies);
@@ -103,8 +104,11 @@ impl Slot {
         if self.is_lookup {
             self.connection.server.stats.count_lookups(&reply, 1);
         }
-        // The reply to a write cannot be replaced by an error, because the client would retry it.
-        self.connection
-            .complete(self.number, [if self.writes { reply } else { self.connection.within_budget(reply, 1) }]);
+        self.send(reply);
+    }
+
+    fn send(&self, reply: Reply) {
+        let completion = if self.writes { Completion::Final(reply) } else { Completion::Read(reply) };
+        self.connection.settle(std::iter::once((self.number, completion)));
     }
 }

@@ -168,7 +168,7 @@ impl Reader {
             lane: Lane { resource: Resource::Keyspace(keyspace), class: WorkClass::Listing, size },
             cost: WorkClass::Listing.cost(),
             written_keys: command.writes().then_some(&Vec::new),
-            may_follow: &|pending| pending.len() < PENDING_MAX && pending.allows(path),
+            may_follow: &|pending| pending.len() < PENDING_MAX && pending.allows(path) && !pending.has_repeatable(),
         };
         let admitted = connection.admit(needs).await?;
 
@@ -188,7 +188,7 @@ impl Reader {
                 connection.set_keys(first, ReplyKeys { replaces_all: true, ..ReplyKeys::default() });
             }
             let reply = result.unwrap_or_else(|failure| Reply::from_failure(&failure));
-            connection.complete(first, [connection.within_budget(reply, 1)]);
+            connection.complete_reads([(first, reply)]);
         }));
         Ok(())
     }
@@ -201,7 +201,8 @@ impl Reader {
             Action::Role => self.server_info().role.reply(),
             Action::Info(sections) => self.info(&sections).await,
             Action::SlowLog(words) => {
-                self.connection.within_budget(self.connection.server.slow_log.execute(&words, &self.caller()), 1)
+                let reply = self.connection.server.slow_log.execute(&words, &self.caller());
+                self.connection.within_budget(&self.connection.pending.lock(), reply)
             }
             Action::Wait { is_for_disk } => {
                 let replicas =

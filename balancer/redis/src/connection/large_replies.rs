@@ -1,0 +1,208 @@
+//! Makes reads wait whose replies find no memory.
+//!
+//! Admission cannot do that, because the size of a reply is unknown before the read. But a read has no effect. So its
+//! reply is dropped, and it is *deferred*, together with the later reads of its connection. They are repeated in
+//! rounds of known size, as the client reads. A read that a started write follows cannot be repeated. It may use the
+//! memory that the others leave free, and is refused beyond that.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: bounds the wait for memory")]
+
+use super::Connection;
+use super::input::Input;
+use super::pending::Pending;
+use super::pending::repeats::{ROUND_BYTES, StartedReads};
+use super::submit::Slot;
+use crate::COMMAND_TIMEOUT;
+use crate::resp::reply::Reply;
+use crate::storage::capacity::EXTRA_TIME_MAX;
+use parking_lot::Mutex;
+use shkv_net::memory::Pool;
+use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
+use shkv_net::response_budget::{self, SMALL_BYTES_MAX};
+use shkv_proto::limits::OUTBOX_BYTES_SOFT;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
+
+/// Size of the replies that wait for an earlier reply of their connection, above which no large one is added.
+const HELD_BYTES_MAX: usize = 64 << 20;
+/// The pool of responses divided by this is what a connection may have unread before its reads are deferred.
+const UNREAD_DIVISOR: usize = 8;
+/// Maximum expected bytes of all rounds in flight. Other requests wait behind them on the links to the nodes.
+const ROUNDS_BYTES_MAX: usize = 4 * ROUND_BYTES;
+
+/// What the connections of a member share.
+#[derive(Debug)]
+pub(super) struct LargeReplies {
+    /// A permit for each byte that rounds may have in flight.
+    rounds: Semaphore,
+    last_round: Mutex<Option<Instant>>,
+    total_bytes: AtomicU64,
+}
+
+fn rounds_bytes_max() -> usize {
+    ROUNDS_BYTES_MAX.min(Pool::Responses.bytes() / UNREAD_DIVISOR)
+}
+
+impl Default for LargeReplies {
+    fn default() -> Self {
+        Self {
+            rounds: Semaphore::new(rounds_bytes_max()),
+            last_round: Mutex::default(),
+            total_bytes: AtomicU64::new(0),
+        }
+    }
+}
+
+impl LargeReplies {
+    /// Returns the bytes of all large replies that were read so far.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.total_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Waits in turn for the memory of a round. Returns `None` if no round has got any for [`EXTRA_TIME_MAX`].
+    async fn reserve(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let began = Instant::now();
+        let permit = self.rounds.acquire_many(bytes.min(rounds_bytes_max()) as u32).await.ok()?;
+        let progress = self.last_round.lock().map_or(began, |last| last.max(began));
+        timeout_at(progress + EXTRA_TIME_MAX, response_budget::until_not_short()).await.ok()?;
+        *self.last_round.lock() = Some(Instant::now());
+        Some(permit)
+    }
+}
+
+/// What has become of a started command.
+pub(super) enum Completion {
+    /// A reply that no error may replace, such as that of a write, which its client would then repeat.
+    Final(Reply),
+    /// The reply of a command without an effect.
+    Read(Reply),
+    /// A repeatable read was not sent, because its reply would have about this many bytes.
+    Deferred(usize),
+}
+
+impl Connection {
+    /// Returns the reply to send for a command, or defers it.
+    #[inline]
+    pub(super) fn reply_or_defer(&self, pending: &mut Pending, number: u64, completion: Completion) -> Option<Reply> {
+        let completion = match completion {
+            Completion::Read(reply) => self.check_read(pending, number, reply),
+            Completion::Final(_) | Completion::Deferred(_) => completion,
+        };
+        let bytes = match completion {
+            Completion::Final(reply) | Completion::Read(reply) if !pending.follows_deferred(number) => {
+                return Some(reply);
+            }
+            Completion::Final(reply) | Completion::Read(reply) => reply.bytes(),
+            Completion::Deferred(bytes) => bytes,
+        };
+        pending.defer(number, bytes);
+        None
+    }
+
+    #[inline]
+    fn check_read(&self, pending: &mut Pending, number: u64, reply: Reply) -> Completion {
+        if reply.is_unavailable() && self.was_behind_large_replies(pending, number) {
+            return Completion::Deferred(ROUND_BYTES);
+        }
+        let bytes = reply.bytes();
+        let is_reserved = pending.take_reserved(number, bytes);
+        if bytes <= TAIL_COPY_BYTES_MAX {
+            return Completion::Final(reply); // the number of pending commands is bounded, and so is the sum of small replies
+        }
+        self.server.large_replies.total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if pending.repeatable(number).is_none() {
+            return Completion::Final(self.within_budget(pending, reply));
+        }
+        let unread_bytes_max = (Pool::Responses.bytes() / UNREAD_DIVISOR).max(2 * OUTBOX_BYTES_SOFT);
+        let has_room = pending.bytes() + self.outbox.bytes() <= unread_bytes_max
+            && (bytes <= SMALL_BYTES_MAX || !response_budget::is_short());
+        if is_reserved || has_room { Completion::Final(reply) } else { Completion::Deferred(bytes) }
+    }
+
+    /// Returns whether a read has timed out while the nodes were sending large rows, and can be repeated.
+    fn was_behind_large_replies(&self, pending: &Pending, number: u64) -> bool {
+        let sent_bytes = |reads: &StartedReads| self.server.large_replies.total_bytes() - reads.large_bytes_before;
+        pending.repeatable(number).is_some_and(|reads| sent_bytes(reads) >= ROUND_BYTES as u64)
+            && pending.may_retry()
+            && self.server.store.balancer().readiness().cluster.shards_without_majority.is_empty()
+    }
+
+    /// Returns a reply that cannot wait, or an error if it exceeds the memory limits for replies.
+    pub(super) fn within_budget(&self, pending: &Pending, reply: Reply) -> Reply {
+        let bytes = reply.bytes();
+        if bytes <= TAIL_COPY_BYTES_MAX || (pending.bytes() <= HELD_BYTES_MAX && self.outbox.has_room(bytes)) {
+            reply
+        } else {
+            Reply::from_failure(&response_budget::exceeded())
+        }
+    }
+
+    /// Repeats the deferred reads until all are answered.
+    pub(super) async fn repeat_deferred_reads(self: Arc<Self>) {
+        let mut memory = None;
+        while let Some(bytes) = self.next_round().await {
+            drop(memory.take());
+            self.outbox.drained_to(OUTBOX_BYTES_SOFT / 2).await;
+            let began = Instant::now();
+            if !self.outbox.is_closed() {
+                let reserving = self.server.large_replies.reserve(bytes);
+                memory = self.process().stop.run_until_cancelled(reserving).await.flatten();
+            }
+            self.process().flow_control.record_wait(began.elapsed());
+            if memory.is_none() {
+                let errors = self.pending.lock().give_up(&Reply::from_failure(&response_budget::exceeded()));
+                self.complete_all(errors);
+                continue;
+            }
+            let round = self.pending.lock().start_round(bytes);
+            self.repeat(round);
+        }
+        self.completed.notify_one();
+    }
+
+    /// Waits until nothing is in flight. Returns the result of [`Pending::plan_round`].
+    async fn next_round(&self) -> Option<usize> {
+        loop {
+            let changed = self.deferral_changed.notified();
+            if let Some(mut pending) = Some(self.pending.lock()).filter(|pending| pending.is_settled()) {
+                return pending.plan_round();
+            }
+            changed.await;
+        }
+    }
+
+    fn repeat(self: &Arc<Self>, reads: StartedReads) {
+        let options = self.request_options(&reads.caller, COMMAND_TIMEOUT.get());
+        let tracker = reads.tracker.upgrade();
+        let tracking = tracker.as_ref().map(|tracker| (tracker, reads.is_caching));
+        let request = |(number, entry)| Slot::request(self, number, reads.database, entry, &options, tracking);
+        self.server.executor.submit_reads((reads.first..).zip(reads.entries).filter_map(request).collect());
+    }
+
+    /// Runs a step of the reader. If reads are deferred, the step may wait for a client that sends its whole pipeline
+    /// before it reads, so this reads ahead.
+    pub(super) async fn reading_ahead<T>(
+        &self,
+        input: &mut Input,
+        step: Pin<&mut impl Future<Output = io::Result<T>>>,
+    ) -> io::Result<T> {
+        let read_ahead = async {
+            loop {
+                let changed = self.deferral_changed.notified();
+                if self.pending.lock().is_deferring() {
+                    return Box::pin(input.fill(&self.server.read_ahead, &self.outbox)).await;
+                }
+                changed.await;
+            }
+        };
+        tokio::select! { // the step is cancelled only if the connection has failed
+            biased;
+            done = step => done,
+            error = read_ahead => Err(error),
+        }
+    }
+}
