@@ -86,7 +86,7 @@ impl Connection {
         may_follow
     }
 
-    /// Returns `None` if earlier reads were deferred meanwhile.
+    /// Returns `None` if earlier reads were deferred during the wait.
     async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Admitted>> {
         let keys = needs.written_keys.map_or_else(Vec::new, |keys| keys());
         let enter_lane = || self.process().flow_control.admit(needs.lane, needs.cost);

@@ -74,9 +74,9 @@ impl LargeReplies {
     }
 }
 
-/// What has become of a started command.
+/// The outcome of a started command.
 pub(super) enum Completion {
-    /// A reply that no error may replace, such as that of a write, which its client would then repeat.
+    /// A reply that no error may replace. A client would repeat a write that gets one.
     Final(Reply),
     /// The reply of a command without an effect.
     Read(Reply),

@@ -1,4 +1,4 @@
-//! The pending reads that can be repeated, and those that are [deferred](crate::connection::large_replies). Pure.
+//! The repeatable and the [deferred](crate::connection::large_replies) reads of a connection. Pure.
 
 use super::Pending;
 use crate::connection::segment::Entry;
@@ -37,7 +37,7 @@ impl StartedReads {
 /// The state of a connection from its first deferred read until all of them are answered.
 ///
 /// # Invariants
-/// * No repeatable read from `from` on has a reply: it would be older than that of an earlier command.
+/// * No repeatable read from `from` on has a reply: it would be older than an earlier command's reply.
 /// * `count` is the number of slots that are marked as deferred. None of them precedes `from`.
 #[derive(Debug, Default)]
 pub(super) struct Deferral {
@@ -61,7 +61,7 @@ impl Deferral {
 }
 
 impl Pending {
-    /// Keeps reads that have just begun, until their replies are sent.
+    /// Keeps reads that have just started, until their replies are sent.
     pub(in crate::connection) fn keep_repeatable(&mut self, reads: StartedReads) {
         self.repeatable.push_back(reads);
     }
@@ -83,7 +83,7 @@ impl Pending {
         self.repeatable.get(at).filter(|reads| reads.first <= number)
     }
 
-    /// Returns whether reads are deferred or being repeated. No command may start meanwhile.
+    /// Returns whether reads are deferred or being repeated. No command may start until that ends.
     pub(in crate::connection) fn is_deferring(&self) -> bool {
         self.deferral.is_some()
     }
