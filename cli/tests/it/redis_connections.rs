@@ -134,3 +134,51 @@ fn large_read_waits_for_the_memory_of_stalled_clients() {
     assert!(next_line(&mut stream) == value);
     drop(stalled);
 }
+
+#[test]
+fn unread_replies_do_not_count_as_unread_messages() {
+    let (_data, cluster, _) = start_with_large_values();
+    let mut client = crate::redis_channels::Redis::connect(cluster.ready());
+    client.command("HELLO 3");
+    client.check("SUBSCRIBE news => >[subscribe news 1]");
+    let mut other = Redis::connect(&cluster);
+    client.send(&format!("MGET{}\r\nINCR count", " a".repeat(40)));
+    wait_for_blocking("the reply is queued", || execute(&mut other, "GET count"), |count| count == "\"1\"");
+    assert_eq!(execute(&mut other, "PUBLISH news hello"), "1");
+    let received = [(); 3].map(|()| client.read());
+    assert!(received.iter().any(|it| it == ">[message news hello]") && received.iter().any(|it| it.len() > 40 << 20));
+}
+
+#[test]
+fn pipelined_subscriptions_precede_a_later_message() {
+    let (_data, cluster) = start(&FLAGS);
+    let mut client = crate::redis_channels::Redis::connect(cluster.ready());
+    let changes = (1..=200).map(|task| format!("SUBSCRIBE {task}\r\nUNSUBSCRIBE {task}\r\nSUBSCRIBE {task}\r\n"));
+    client.send(&(String::from_iter(changes) + "SUBSCRIBE 1\r\nPUNSUBSCRIBE\r\nSUBSCRIBE\r\nSUBSCRIBE last\r\nPING"));
+    client.check("=> [subscribe 1 1]");
+    assert_eq!(execute(&mut Redis::connect(&cluster), "PUBLISH 200 done"), "1");
+    let mut expected = Vec::new();
+    for task in 1..=200 {
+        let subscribed = format!("[subscribe {task} {task}]");
+        expected.extend([subscribed.clone(), format!("[unsubscribe {task} {}]", task - 1), subscribed]);
+    }
+    expected.extend(
+        ["[subscribe 1 200]", "[punsubscribe -1 200]", "ERR wrong", "[subscribe last 201]", "[pong"].map(Into::into),
+    );
+    let mut received = Vec::from_iter(expected.iter().map(|_| client.read()));
+    received.remove(received.iter().position(|it| it == "[message 200 done]").unwrap());
+    for (received, expected) in received.iter().zip(&expected[1..]) {
+        assert!(received.starts_with(expected), "{received} instead of {expected}");
+    }
+}
+
+#[test]
+fn unread_messages_do_not_delay_a_subscription() {
+    let (_data, cluster, value) = start_with_large_values();
+    let mut client = crate::redis_channels::Redis::connect(cluster.ready());
+    client.check("SUBSCRIBE first => [subscribe first 1]");
+    let mut other = Redis::connect(&cluster);
+    (0..16).for_each(|_| assert_eq!(other.command(&["PUBLISH", "first", &value]), "1"));
+    client.send("SUBSCRIBE second");
+    wait_for_blocking("it takes effect", || execute(&mut other, "PUBLISH second done"), |count| count == "1");
+}

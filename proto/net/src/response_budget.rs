@@ -76,6 +76,12 @@ pub fn is_short() -> bool {
     is_short_with(total())
 }
 
+/// Returns whether the pool is used up.
+#[must_use]
+pub fn is_full() -> bool {
+    total() > Pool::Responses.bytes()
+}
+
 /// Waits until memory is not [short](is_short). Cancel-safe.
 pub async fn until_not_short() {
     loop {
@@ -89,8 +95,7 @@ pub async fn until_not_short() {
 
 /// Returns whether a response may be queued on a connection. `queued` returns the bytes that are queued there already.
 pub(crate) fn has_room(response_bytes: usize, queued: impl FnOnce() -> usize) -> bool {
-    response_bytes <= SMALL_BYTES_MAX
-        || (total() <= Pool::Responses.bytes() && queued() <= Pool::Responses.bytes() / CONNECTION_DIVISOR)
+    response_bytes <= SMALL_BYTES_MAX || (!is_full() && queued() <= Pool::Responses.bytes() / CONNECTION_DIVISOR)
 }
 
 /// Returns the failure for a read whose response exceeds the budget.

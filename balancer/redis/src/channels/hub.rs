@@ -121,7 +121,7 @@ impl Request {
 #[derive(Debug)]
 pub(super) struct Hub {
     store: Store,
-    /// Its length is bounded: messages hold a permit, and a connection waits for each of its other requests.
+    /// Its length is bounded: messages hold a permit, and each connection limits its other requests.
     requests: mpsc::UnboundedReceiver<Request>,
     /// Requests that were received, and are not part of a batch yet.
     queue: VecDeque<Request>,

@@ -18,7 +18,7 @@ const SHOWN_BYTES_MAX: usize = 128;
 
 /// The writing half of a connection.
 pub(crate) trait Output: std::fmt::Debug + Send + Sync {
-    /// Sends `head` and `body` between two replies. Returns the number of bytes that are not written yet.
+    /// Sends `head` and `body` between two replies. Returns an upper bound on the pushed bytes that are not written yet.
     fn push(&self, head: &[u8], body: &Bytes) -> usize;
 
     /// Closes the connection at once.

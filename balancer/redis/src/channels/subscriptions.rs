@@ -1,4 +1,7 @@
 //! The subscriptions of one connection.
+//!
+//! A change is queued at the hub as soon as it is read, without waiting for earlier changes. So it precedes every
+//! message that this balancer receives later. Celery relies on that: it does not wait for its confirmations.
 
 use super::handle::Channels;
 use super::hub::Operation;
@@ -10,7 +13,8 @@ use crate::tracking;
 use bytes::{Bytes, BytesMut};
 use shkv_net::memory::Pool;
 use shkv_proto::message::Failure;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
 /// Maximum number of subscriptions of a connection.
@@ -19,27 +23,101 @@ const SUBSCRIPTIONS_MAX: usize = 100_000;
 const SUBSCRIPTION_BYTES: usize = 100;
 /// Maximum number of topics of a request to the hub, so that it fits a batch.
 const TOPICS_PER_REQUEST_MAX: usize = 250;
+/// Size of a connection's unconfirmed changes above which it must wait for them.
+const UNCONFIRMED_BYTES_MAX: usize = 1 << 20;
+
+type HubResult = Pin<Box<dyn Future<Output = Result<Vec<i64>, Failure>> + Send + Sync>>;
+
+/// A change that is queued at the hub.
+struct Unconfirmed {
+    result: HubResult,
+    /// Number of its command, which may have several changes.
+    command: u64,
+    /// `None` if it removes topics.
+    added: Option<Vec<Topic>>,
+    bytes: usize,
+}
 
 /// The subscriptions of a connection. Dropping it ends them.
 ///
 /// Invariant: `names` has every topic that the hub has for this connection after its queued requests, and holds permits for them.
-#[derive(Debug)]
 pub(crate) struct Subscriptions {
     channels: Channels,
     subscriber: Arc<Subscriber>,
     /// The names of each kind.
     names: [BTreeSet<Bytes>; 3],
+    unconfirmed: VecDeque<Unconfirmed>,
+    unconfirmed_bytes: usize,
+    /// Number of commands so far.
+    commands: u64,
+    /// The replies of failed commands that are not sent yet, by their numbers.
+    errors: Vec<(u64, Reply)>,
+    /// The topics of those commands.
+    refused: Vec<Topic>,
+    is_listening: bool,
 }
 
 impl Subscriptions {
     /// Creates the state of the connection `id`, without subscriptions.
     pub(crate) fn new(channels: Channels, id: u64, identity: Identity, output: Weak<dyn Output>) -> Self {
-        Self { channels, subscriber: Arc::new(Subscriber::new(id, identity, output)), names: Default::default() }
+        Self {
+            channels,
+            subscriber: Arc::new(Subscriber::new(id, identity, output)),
+            names: Default::default(),
+            unconfirmed: VecDeque::new(),
+            unconfirmed_bytes: 0,
+            commands: 0,
+            errors: Vec::new(),
+            refused: Vec::new(),
+            is_listening: false,
+        }
     }
 
     /// Returns the numbers of channels, patterns and shard channels.
     pub(crate) fn counts(&self) -> [usize; 3] {
         self.names.each_ref().map(BTreeSet::len)
+    }
+
+    /// Returns whether the client knows that it is subscribed, and so takes no message for a reply.
+    pub(crate) fn is_listening(&self) -> bool {
+        self.is_listening
+    }
+
+    /// Returns whether [`Subscriptions::confirmed`] must be awaited before the next reply.
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
+    }
+
+    /// Returns whether it must also be awaited before the next change.
+    pub(crate) fn is_full(&self) -> bool {
+        self.unconfirmed_bytes > UNCONFIRMED_BYTES_MAX
+    }
+
+    /// Waits for all changes. Returns the replies of the commands that have failed. Cancel-safe.
+    pub(crate) async fn confirmed(&mut self) -> Vec<Reply> {
+        while let Some(first) = self.unconfirmed.front_mut() {
+            let result = first.result.as_mut().await;
+            let Unconfirmed { command, added, bytes, .. } = self.unconfirmed.pop_front().expect("it was awaited");
+            self.unconfirmed_bytes -= bytes;
+            match (result, added) {
+                (Ok(_), _) if self.errors.is_empty() => {}
+                (Err(failure), Some(topics)) => {
+                    self.refused.extend(topics);
+                    self.errors.push((command, Reply::from_failure(&failure)));
+                }
+                // A confirmation has overtaken an error, or a subscription remains.
+                (Ok(_), _) | (Err(_), None) => self.subscriber.disconnect(),
+            }
+        }
+        // After a disconnect, a later change may have added them again. The drop then removes them from the hub.
+        if !self.subscriber.is_disconnected() {
+            for topic in std::mem::take(&mut self.refused) {
+                self.remove(topic.kind, &topic.name);
+            }
+        }
+        self.is_listening = self.counts() != [0; 3];
+        self.errors.dedup_by_key(|(command, _)| *command);
+        self.errors.drain(..).map(|(_, error)| error).collect()
     }
 
     /// Applies `AUTH` or `HELLO` to later messages.
@@ -51,8 +129,8 @@ impl Subscriptions {
     /// sent.
     ///
     /// # Errors
-    /// The reply in place of the remaining confirmations.
-    pub(crate) async fn subscribe(&mut self, kind: TopicKind, names: &[Bytes]) -> Result<(), Reply> {
+    /// The reply in place of the confirmations.
+    pub(crate) fn subscribe(&mut self, kind: TopicKind, names: &[Bytes]) -> Result<(), Reply> {
         // Patterns and keyspace notifications are checked for each message.
         let caller = self.subscriber.identity.lock().caller.clone();
         // The rights to these channels are checked for each message.
@@ -75,38 +153,33 @@ impl Subscriptions {
         for warning in names.iter().filter_map(|name| self.channels.unsent_events.lock().warning(kind, name)) {
             tracing::warn!(client = self.subscriber.id, "{warning}");
         }
+        self.commands += 1;
         for names in names.chunks(TOPICS_PER_REQUEST_MAX) {
             let change = self.change(kind, names, true);
-            let topics = change.topics.clone();
-            if let Some(used) = permits.split(topics.iter().map(|topic| cost(&topic.name)).sum()) {
+            if let Some(used) = permits.split(change.topics.iter().map(|topic| cost(&topic.name)).sum()) {
                 used.forget(); // `remove` returns them
             }
-            if let Err(failure) = self.send(change).await {
-                for topic in &topics {
-                    self.remove(kind, &topic.name);
-                }
-                return Err(Reply::from_failure(&failure));
-            }
+            self.queue(change);
         }
         Ok(())
     }
 
     /// Ends subscriptions, or all of a kind if `names` is empty, and sends the confirmations. All earlier replies must have been sent.
-    pub(crate) async fn unsubscribe(&mut self, kind: TopicKind, mut names: Vec<Bytes>) {
+    pub(crate) fn unsubscribe(&mut self, kind: TopicKind, mut names: Vec<Bytes>) {
         if names.is_empty() {
             names.extend(self.names[kind as usize].iter().cloned());
         }
         if names.is_empty() {
             let mut confirmation = BytesMut::new();
             self.confirm(kind, None, false, &mut confirmation);
-            self.subscriber.push(&confirmation, &Bytes::new());
+            let nothing = self.change(kind, &[], false);
+            self.queue(SubscriptionChange { confirmations: confirmation.freeze(), ..nothing });
         }
         for names in names.chunks(TOPICS_PER_REQUEST_MAX) {
             let change = self.change(kind, names, false);
-            if self.send(change).await.is_err() {
-                return self.subscriber.disconnect();
-            }
+            self.queue(change);
         }
+        self.is_listening &= self.counts() != [0; 3];
     }
 
     /// Ends all subscriptions without confirmations, for `RESET`.
@@ -165,12 +238,15 @@ impl Subscriptions {
         put_confirmation(commands[usize::from(is_added)], name, count, self.subscriber.identity.lock().protocol, out);
     }
 
-    async fn send(&self, change: SubscriptionChange) -> Result<(), Failure> {
-        if change.topics.is_empty() {
-            self.subscriber.push(&[], &change.confirmations);
-            return Ok(());
+    fn queue(&mut self, change: SubscriptionChange) {
+        if change.topics.is_empty() && !self.has_unconfirmed() {
+            return self.subscriber.push(&[], &change.confirmations);
         }
-        self.channels.send(Operation::Subscribe(change)).await.map(drop)
+        let added = change.is_added.then(|| change.topics.clone());
+        let bytes = SUBSCRIPTION_BYTES + change.confirmations.len();
+        let result = Box::pin(self.channels.send(Operation::Subscribe(change)));
+        self.unconfirmed_bytes += bytes;
+        self.unconfirmed.push_back(Unconfirmed { result, command: self.commands, added, bytes });
     }
 }
 

@@ -2,8 +2,6 @@
 
 use super::Connection;
 use super::direct::Target;
-use super::large_replies::Completion;
-use super::pending::repeats::ROUND_BYTES;
 use super::segment::Entry;
 use super::submit::Slot;
 use crate::commands::command::{AfterGet, Command};
@@ -20,8 +18,6 @@ use std::sync::Arc;
 /// Maximum number of rows in a request. A batch of this size is sent at once, so that the node processes it while the balancer reads more
 /// commands.
 const BATCH_ROWS_MAX: usize = 64;
-/// Number of skipped rows of a batch above which one is read first, for its size. Nodes skip large rows, among others.
-const UNSAMPLED_ROWS_MAX: usize = 16;
 
 /// Sends the requests of started `GET`s. `first` is the sequence number of the first one.
 pub(super) fn send(connection: &Arc<Connection>, routes: &Routes, target: &Target, mut first: u64, gets: &[Entry]) {
@@ -89,13 +85,7 @@ impl Pipeline {
 
 impl ShardBatch {
     /// Sends the request.
-    fn send(self, connection: &Arc<Connection>, routes: &Routes) {
-        self.send_before(Vec::new(), connection, routes);
-    }
-
-    /// Sends the request, and reads the rows of `later` after its response.
-    fn send_before(mut self, later: Vec<RowRequest>, connection: &Arc<Connection>, routes: &Routes) {
-        debug_assert!(later.is_empty() || self.rows.len() == 1);
+    fn send(mut self, connection: &Arc<Connection>, routes: &Routes) {
         let Some(first) = self.rows.first() else { return };
         let keyspace = self.target.keyspace;
         let (header, head) = match (self.rows.len(), routes.shard_of(keyspace, &first.key)) {
@@ -114,24 +104,15 @@ impl ShardBatch {
         };
         let frame = match head {
             Ok(head) => Frame::new(header, head, Bytes::new()),
-            Err(error) => {
-                self.rows.extend(later);
-                return self.fail(connection, &Failure::malformed(&error));
-            }
+            Err(error) => return self.fail(connection, &Failure::malformed(&error)),
         };
         let request = self.target.request(connection, frame, (Kind::Get, self.rows.len() as u64));
         let receiver = connection.clone();
         if self.rows.len() > 1 {
             self.rows.shrink_to_fit(); // the rows stay in memory until the response arrives
         }
-        let on_response = move |result: Result<Frame, Failure>| match &self.rows[..] {
-            [row] => {
-                let row_bytes = result.as_ref().map_or(0, |answer| answer.tail.len());
-                self.complete_row(row, &receiver, result);
-                if !later.is_empty() {
-                    Self { rows: later, ..self }.retry_or_defer(&receiver, row_bytes);
-                }
-            }
+        let on_response = move |result| match &self.rows[..] {
+            [row] => self.complete_row(row, &receiver, result),
             _ => self.complete(&receiver, result),
         };
         connection.server.store.balancer().send(request, Box::new(on_response));
@@ -193,21 +174,9 @@ impl ShardBatch {
         }
         replies.iter().for_each(|(_, reply)| connection.server.stats.count_lookups(reply, 1));
         connection.complete_reads(replies);
-        if missing.len() > UNSAMPLED_ROWS_MAX {
-            let later = missing.split_off(1);
-            Self { rows: missing, ..self }.send_before(later, connection, &connection.server.store.routes());
-        } else if !missing.is_empty() {
+        if !missing.is_empty() {
             Self { rows: missing, ..self }.retry_each(connection);
         }
-    }
-
-    /// Requests rows of about `row_bytes` each, unless they are too large to be read at once.
-    fn retry_or_defer(self, connection: &Arc<Connection>, row_bytes: usize) {
-        if row_bytes * self.rows.len() <= ROUND_BYTES {
-            return self.retry_each(connection);
-        }
-        let numbers = self.rows.iter().flat_map(|row| (row.first..).take(row.count));
-        connection.settle(numbers.map(|number| (number, Completion::Deferred(row_bytes))));
     }
 
     fn retry_each(self, connection: &Arc<Connection>) {

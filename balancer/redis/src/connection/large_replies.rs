@@ -10,9 +10,10 @@
 use super::Connection;
 use super::input::Input;
 use super::pending::Pending;
-use super::pending::repeats::{ROUND_BYTES, StartedReads};
+use super::pending::repeats::{StartedReads, round_bytes};
 use super::submit::Slot;
 use crate::COMMAND_TIMEOUT;
+use crate::executor::stopping;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::EXTRA_TIME_MAX;
 use parking_lot::Mutex;
@@ -32,7 +33,7 @@ const HELD_BYTES_MAX: usize = 64 << 20;
 /// The pool of responses divided by this is what a connection may have unread before its reads are deferred.
 const UNREAD_DIVISOR: usize = 8;
 /// Maximum expected bytes of all rounds in flight. Other requests wait behind them on the links to the nodes.
-const ROUNDS_BYTES_MAX: usize = 4 * ROUND_BYTES;
+const ROUNDS_BYTES_MAX: usize = 4 * OUTBOX_BYTES_SOFT;
 
 /// What the connections of a member share.
 #[derive(Debug)]
@@ -80,65 +81,69 @@ pub(super) enum Completion {
     Final(Reply),
     /// The reply of a command without an effect.
     Read(Reply),
-    /// A repeatable read was not sent, because its reply would have about this many bytes.
-    Deferred(usize),
+}
+
+enum ReplyDecision {
+    Send(Reply),
+    /// Repeat the read, and expect this many bytes.
+    Defer(usize),
+}
+
+/// Returns a reply that cannot wait, or an error if it exceeds the memory limits for replies.
+pub(super) fn within_budget(pending: &Pending, reply: Reply) -> Reply {
+    let bytes = reply.bytes();
+    let has_room = pending.bytes() <= HELD_BYTES_MAX && (bytes <= SMALL_BYTES_MAX || !response_budget::is_full());
+    if bytes <= TAIL_COPY_BYTES_MAX || has_room { reply } else { Reply::from_failure(&response_budget::exceeded()) }
 }
 
 impl Connection {
     /// Returns the reply to send for a command, or defers it.
     #[inline]
     pub(super) fn reply_or_defer(&self, pending: &mut Pending, number: u64, completion: Completion) -> Option<Reply> {
-        let completion = match completion {
+        let decision = match completion {
             Completion::Read(reply) => self.check_read(pending, number, reply),
-            Completion::Final(_) | Completion::Deferred(_) => completion,
+            Completion::Final(reply) => ReplyDecision::Send(reply),
         };
-        let bytes = match completion {
-            Completion::Final(reply) | Completion::Read(reply) if !pending.follows_deferred(number) => {
-                return Some(reply);
-            }
-            Completion::Final(reply) | Completion::Read(reply) => reply.bytes(),
-            Completion::Deferred(bytes) => bytes,
+        let bytes = match decision {
+            ReplyDecision::Send(reply) if !pending.follows_deferred(number) => return Some(reply),
+            ReplyDecision::Send(reply) => reply.bytes(),
+            ReplyDecision::Defer(bytes) => bytes,
         };
         pending.defer(number, bytes);
         None
     }
 
     #[inline]
-    fn check_read(&self, pending: &mut Pending, number: u64, reply: Reply) -> Completion {
+    fn check_read(&self, pending: &mut Pending, number: u64, reply: Reply) -> ReplyDecision {
         if reply.is_unavailable() && self.was_behind_large_replies(pending, number) {
-            return Completion::Deferred(ROUND_BYTES);
+            return ReplyDecision::Defer(round_bytes());
         }
         let bytes = reply.bytes();
         let is_reserved = pending.take_reserved(number, bytes);
         if bytes <= TAIL_COPY_BYTES_MAX {
-            return Completion::Final(reply); // the number of pending commands is bounded, and so is the sum of small replies
+            return ReplyDecision::Send(reply); // the number of pending commands is bounded, and so is the sum of small replies
         }
         self.server.large_replies.total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if pending.repeatable(number).is_none() {
-            return Completion::Final(self.within_budget(pending, reply));
+            return ReplyDecision::Send(within_budget(pending, reply));
         }
-        let unread_bytes_max = (Pool::Responses.bytes() / UNREAD_DIVISOR).max(2 * OUTBOX_BYTES_SOFT);
-        let has_room = pending.bytes() + self.outbox.bytes() <= unread_bytes_max
-            && (bytes <= SMALL_BYTES_MAX || !response_budget::is_short());
-        if is_reserved || has_room { Completion::Final(reply) } else { Completion::Deferred(bytes) }
+        // Pipelines leave the rest of the pool to single commands, which would otherwise wait for their slow clients.
+        let unread_bytes = pending.bytes() + self.outbox.bytes();
+        let is_single = pending.len() == 1 && unread_bytes == 0;
+        let is_pool_used = if is_single { response_budget::is_full() } else { response_budget::is_short() };
+        let has_room =
+            unread_bytes <= Pool::Responses.bytes() / UNREAD_DIVISOR && (bytes <= SMALL_BYTES_MAX || !is_pool_used);
+        if is_reserved || has_room { ReplyDecision::Send(reply) } else { ReplyDecision::Defer(bytes) }
     }
 
-    /// Returns whether a read has timed out while the nodes were sending large rows, and can be repeated.
+    /// Returns whether a read has timed out while large replies used the links or the pool, and can be repeated.
     fn was_behind_large_replies(&self, pending: &Pending, number: u64) -> bool {
         let sent_bytes = |reads: &StartedReads| self.server.large_replies.total_bytes() - reads.large_bytes_before;
-        pending.repeatable(number).is_some_and(|reads| sent_bytes(reads) >= ROUND_BYTES as u64)
+        pending
+            .repeatable(number)
+            .is_some_and(|reads| sent_bytes(reads) >= round_bytes() as u64 || response_budget::is_short())
             && pending.may_retry()
             && self.server.store.balancer().readiness().cluster.shards_without_majority.is_empty()
-    }
-
-    /// Returns a reply that cannot wait, or an error if it exceeds the memory limits for replies.
-    pub(super) fn within_budget(&self, pending: &Pending, reply: Reply) -> Reply {
-        let bytes = reply.bytes();
-        if bytes <= TAIL_COPY_BYTES_MAX || (pending.bytes() <= HELD_BYTES_MAX && self.outbox.has_room(bytes)) {
-            reply
-        } else {
-            Reply::from_failure(&response_budget::exceeded())
-        }
     }
 
     /// Repeats the deferred reads until all are answered.
@@ -146,7 +151,7 @@ impl Connection {
         let mut memory = None;
         while let Some(bytes) = self.next_round().await {
             drop(memory.take());
-            self.outbox.drained_to(OUTBOX_BYTES_SOFT / 2).await;
+            self.outbox.drained_to(round_bytes() / 2).await;
             let began = Instant::now();
             if !self.outbox.is_closed() {
                 let reserving = self.server.large_replies.reserve(bytes);
@@ -154,7 +159,8 @@ impl Connection {
             }
             self.process().flow_control.record_wait(began.elapsed());
             if memory.is_none() {
-                let errors = self.pending.lock().give_up(&Reply::from_failure(&response_budget::exceeded()));
+                let failure = if self.process().stop.is_cancelled() { stopping() } else { response_budget::exceeded() };
+                let errors = self.pending.lock().give_up(&Reply::from_failure(&failure));
                 self.complete_all(errors);
                 continue;
             }

@@ -154,6 +154,14 @@ impl Connection {
         }
     }
 
+    /// Returns the bytes in the outbox besides messages. Those must not delay the client's next subscriptions.
+    fn unread_reply_bytes(&self) -> usize {
+        let mut pending = self.pending.lock();
+        let bytes = self.outbox.bytes();
+        pending.pushed_bytes = pending.pushed_bytes.min(bytes);
+        bytes - pending.pushed_bytes
+    }
+
     /// Returns whether commands can start on a path without waiting for pending ones.
     pub(super) fn allows(&self, path: Path) -> bool {
         self.pending.lock().allows(path)
@@ -322,16 +330,18 @@ impl Connection {
 
 impl Output for Connection {
     fn push(&self, head: &[u8], body: &Bytes) -> usize {
-        let pending = self.pending.lock(); // a large reply is appended in several steps under this lock
+        let mut pending = self.pending.lock(); // a large reply is appended in several steps under this lock
         if body.len() > TAIL_COPY_BYTES_MAX {
             self.outbox.append_raw(|out| out.put_slice(head));
             self.outbox.append_piece(body.clone());
         } else {
             self.outbox.append_raw(|out| [head, body].into_iter().for_each(|part| out.put_slice(part)));
         }
+        let pushed_bytes = self.outbox.bytes().min(pending.pushed_bytes + head.len() + body.len());
+        pending.pushed_bytes = pushed_bytes;
         drop(pending);
         self.outbox.wake();
-        self.outbox.bytes()
+        pushed_bytes
     }
 
     fn disconnect(&self) {

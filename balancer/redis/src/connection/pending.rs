@@ -63,6 +63,8 @@ pub(crate) struct Pending {
     pub(crate) recent_reply_bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
     share: Share,
+    /// Upper bound on the bytes of messages in the outbox. Replies have their own limits.
+    pub(crate) pushed_bytes: usize,
     pub(crate) invalidations: HeldInvalidations,
     /// Set while tracking is on. A task then sends the replies, because they wait for invalidations.
     pub(crate) tracker: Option<Weak<Tracker>>,

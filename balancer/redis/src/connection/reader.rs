@@ -128,10 +128,10 @@ impl Reader {
                 None => Box::pin(self.receive_rest(input, &mut buffer, parser.held_bytes())).await?,
             };
             if received == Received::End || !self.start_received(input, &mut parser, &mut buffer).await? {
-                return Ok(());
+                return Box::pin(self.finish_subscriptions()).await;
             }
             if received == Received::Last && buffer.is_empty() && parser.held_bytes() == 0 {
-                return Ok(());
+                return Box::pin(self.finish_subscriptions()).await;
             }
         }
     }
@@ -146,7 +146,7 @@ impl Reader {
         let connection = self.connection.clone();
         let mut has_continued = false;
         loop {
-            if connection.outbox.bytes() > OUTBOX_BYTES_SOFT {
+            if connection.unread_reply_bytes() > OUTBOX_BYTES_SOFT {
                 let drained = connection.close.halt.run_until_cancelled(self.until_drained(input));
                 Box::pin(drained).await.ok_or_else(closing::halted)??;
             }
@@ -221,6 +221,13 @@ impl Reader {
     /// Reads more bytes, as far as the process has [memory for requests](shkv_net::intake).
     async fn receive(&mut self, input: &mut Input, buffer: &mut BytesMut, parser_bytes: usize) -> io::Result<usize> {
         let incomplete_bytes = buffer.len() + parser_bytes + self.session.queued_bytes();
+        if self.has_unconfirmed_subscriptions() {
+            tokio::select! { // cancel-safe: bytes that were read are in the buffer
+                biased;
+                finished = Box::pin(self.finish_subscriptions()) => finished?,
+                read = input.read(buffer), if incomplete_bytes <= FREE_BYTES => return read,
+            }
+        }
         if self.started_bytes > FREE_BYTES {
             self.intake.end_turn();
             self.intake.hold(incomplete_bytes + self.started_bytes);
@@ -316,12 +323,16 @@ impl Reader {
                 Ok(Some(request)) => request,
                 Err(error) => {
                     tracing::info!(%error, client = ?self.connection.peer_addr, "closing a Redis connection after a protocol error");
+                    Box::pin(self.finish_subscriptions()).await?;
                     self.reply(Reply::error(error)).await?;
                     return Ok(ReadOutcome::Close);
                 }
             };
             self.connection.server.stats.count_command();
             self.segment.bytes += buffered - buffer.len();
+            if self.has_unconfirmed_subscriptions() && !changes_subscriptions(&request) {
+                Box::pin(self.finish_subscriptions()).await?;
+            }
             let action = match request {
                 Request::Command(words) => {
                     let prepared = match self.session.preparation(&words) {
@@ -353,7 +364,13 @@ impl Reader {
             }
             match action {
                 Action::Rows(command) => self.add(Entry::Command(command)).await?,
-                Action::Reply(reply) => self.reply(reply).await?,
+                Action::Reply(reply) => {
+                    // An invalid or redirected change of subscriptions has not waited above.
+                    if self.has_unconfirmed_subscriptions() {
+                        Box::pin(self.finish_subscriptions()).await?;
+                    }
+                    self.reply(reply).await?;
+                }
                 Action::Block(blocking) => return Ok(ReadOutcome::Block(blocking, position)),
                 Action::Close => {
                     self.reply(Reply::OK).await?;
@@ -479,11 +496,19 @@ impl Reader {
             subscribed.set_identity(self.identity());
         }
         let (name, database, protocol, subscriptions) = (name.clone(), *database, *protocol, *subscriptions);
-        self.caching.inbox.update(caller.is_some().then(|| self.identity()), subscriptions != [0; 3]);
+        let is_listening =
+            subscriptions != [0; 3] && self.subscriptions.as_ref().is_some_and(Subscriptions::is_listening);
+        self.caching.inbox.update(caller.is_some().then(|| self.identity()), is_listening);
         let tracking =
             self.session.tracking.as_ref().map(|settings| (settings.mode, Settings::redirect_id(Some(settings))));
         let inbox = Arc::downgrade(&self.caching.inbox);
         let state = ClientState { name, database, protocol, caller, subscriptions, tracking, inbox };
         self.connection.server.clients.update(self.connection.id, state);
     }
+}
+
+/// Returns whether a request is `SUBSCRIBE`, `UNSUBSCRIBE`, or one of their forms for patterns and shards.
+fn changes_subscriptions(request: &Request) -> bool {
+    let Request::Command(words) = request else { return false };
+    words.first().is_some_and(|name| name.to_ascii_uppercase().ends_with(b"SUBSCRIBE"))
 }

@@ -5,7 +5,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: backs off after conflicts")]
 
-use super::Executor;
 use super::commit::Access;
 use super::contention::Contention;
 use super::deadline::Deadline;
@@ -14,6 +13,7 @@ use super::heavy::Heavy;
 use super::queues::Batch;
 use super::transaction::{Committed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
+use super::{Executor, stopping};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row};
@@ -145,7 +145,7 @@ impl Group {
             let Some(first) = self.requests.front() else { return };
             // A long batch would be cut off within a commit, whose commands would get no reply.
             if self.executor.store.process().stop.is_cancelled() {
-                self.finish(0, Err(Failure::Busy { retry_after_ms: 0, text: "the balancer is stopping".into() }));
+                self.finish(0, Err(stopping()));
                 continue;
             }
             let count = if first.parts.is_some() { 1 } else { self.requests.len().min(count_max) };

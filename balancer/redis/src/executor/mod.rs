@@ -82,6 +82,11 @@ const THREADS_MAX: usize = 4;
 /// Interval at which the deadlines of waiting requests are checked.
 const LATE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Returns the failure of a command that a stop has kept from being executed.
+pub(crate) fn stopping() -> Failure {
+    Failure::Busy { retry_after_ms: 0, text: "the balancer is stopping".into() }
+}
+
 /// The queues, caches and blocked clients of a balancer.
 #[derive(Debug)]
 pub(crate) struct Executor {

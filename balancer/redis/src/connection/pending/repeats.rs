@@ -4,15 +4,21 @@ use super::Pending;
 use crate::connection::segment::Entry;
 use crate::resp::reply::Reply;
 use crate::tracking::Tracker;
+use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
 use std::ops::Range;
 use std::sync::Weak;
 
-/// Expected bytes of the replies of a round, unless one is larger.
-pub(in crate::connection) const ROUND_BYTES: usize = OUTBOX_BYTES_SOFT;
+/// The pool of responses divided by this is the size of a round.
+const ROUND_DIVISOR: usize = 64;
 /// Number of successive rounds without a reply after which a timeout is final.
 const FAILED_ROUNDS_MAX: u32 = 3;
+
+/// Returns the expected bytes of the replies of a round, unless one is larger. A slow client keeps that much.
+pub(in crate::connection) fn round_bytes() -> usize {
+    OUTBOX_BYTES_SOFT.min(Pool::Responses.bytes() / ROUND_DIVISOR)
+}
 
 /// Adjacent commands without an effect.
 #[derive(Debug, Default)]
@@ -56,7 +62,7 @@ impl Deferral {
     fn next_round_len(&self) -> usize {
         // One small reply says little about the next ones.
         let doubled = if self.round.is_empty() { usize::MAX } else { 2 * (self.round.end - self.round.start) as usize };
-        (ROUND_BYTES / self.reply_bytes.max(1)).min(doubled).min(self.count).max(1)
+        (round_bytes() / self.reply_bytes.max(1)).min(doubled).min(self.count).max(1)
     }
 }
 
@@ -195,7 +201,7 @@ mod tests {
         #[test]
         fn no_reply_is_older_than_an_earlier_one(
             lengths in prop::collection::vec(1..9_usize, 1..5),
-            choices in prop::collection::vec((any::<prop::sample::Index>(), 0..ROUND_BYTES), 1..50),
+            choices in prop::collection::vec((any::<prop::sample::Index>(), 0..round_bytes()), 1..50),
         ) {
             let mut pending = Pending::default();
             for length in &lengths {
@@ -212,7 +218,7 @@ mod tests {
                     prop_assert!(!pending.is_settled());
                     let (index, bytes) = choices.next().unwrap();
                     let number = in_flight.swap_remove(index.index(in_flight.len()));
-                    let fits = pending.take_reserved(number, *bytes) || *bytes < ROUND_BYTES / 4;
+                    let fits = pending.take_reserved(number, *bytes) || *bytes < round_bytes() / 4;
                     if fits && !pending.follows_deferred(number) {
                         pending.answer(number, Reply::Int(round));
                     } else {

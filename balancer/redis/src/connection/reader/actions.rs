@@ -10,6 +10,7 @@ use crate::commands::info::{self, ServerInfo};
 use crate::connection::clients::check_writer;
 use crate::connection::dispatch::Needs;
 use crate::connection::functions::FunctionContext;
+use crate::connection::large_replies::within_budget;
 use crate::connection::pending::Path;
 use crate::connection::segment::{Entry, PENDING_MAX};
 use crate::connection::session::Action;
@@ -106,6 +107,9 @@ impl Reader {
                 }
                 let reply = self.channels(command).await;
                 self.caching.inbox.resume();
+                if reply.is_some() || self.subscriptions.as_ref().is_some_and(Subscriptions::is_full) {
+                    self.finish_subscriptions().await?;
+                }
                 match reply {
                     Some(reply) => self.reply(reply).await?,
                     None => server.recorder().record(&std::mem::take(&mut self.call), &Reply::OK, &self.origin()),
@@ -202,7 +206,7 @@ impl Reader {
             Action::Info(sections) => self.info(&sections).await,
             Action::SlowLog(words) => {
                 let reply = self.connection.server.slow_log.execute(&words, &self.caller());
-                self.connection.within_budget(&self.connection.pending.lock(), reply)
+                within_budget(&self.connection.pending.lock(), reply)
             }
             Action::Wait { is_for_disk } => {
                 let replicas =
@@ -226,7 +230,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Executes a command for channels. Returns `None` if confirmations were sent in place of a reply.
+    /// Executes a command for channels. Returns `None` if confirmations are sent in place of a reply.
     async fn channels(&mut self, command: ChannelCommand) -> Option<Reply> {
         let (connection, identity) = (self.connection.clone(), self.identity());
         let (channels, options) =
@@ -241,9 +245,9 @@ impl Reader {
         });
         subscriptions.set_identity(identity);
         let reply = match command {
-            ChannelCommand::Subscribe(kind, names) => subscriptions.subscribe(kind, &names).await.err(),
+            ChannelCommand::Subscribe(kind, names) => subscriptions.subscribe(kind, &names).err(),
             ChannelCommand::Unsubscribe(kind, names) => {
-                subscriptions.unsubscribe(kind, names).await;
+                subscriptions.unsubscribe(kind, names);
                 None
             }
             ChannelCommand::Query(query) => Some(
@@ -256,6 +260,25 @@ impl Reader {
         self.session.subscriptions = subscriptions.counts();
         self.share_state();
         reply
+    }
+
+    pub(super) fn has_unconfirmed_subscriptions(&self) -> bool {
+        self.subscriptions.as_ref().is_some_and(Subscriptions::has_unconfirmed)
+    }
+
+    /// Waits until the changes of subscriptions are confirmed, and replies to the failed ones. Cancel-safe: those
+    /// replies do not wait, because no other command is pending.
+    pub(super) async fn finish_subscriptions(&mut self) -> io::Result<()> {
+        let Some(subscriptions) = self.subscriptions.as_mut().filter(|it| it.has_unconfirmed()) else { return Ok(()) };
+        let errors = subscriptions.confirmed().await;
+        self.session.subscriptions = subscriptions.counts();
+        self.share_state();
+        let current = std::mem::take(&mut self.call);
+        for error in errors {
+            self.reply(error).await?;
+        }
+        self.call = current;
+        self.segment.start(&self.connection).await
     }
 
     async fn info(&mut self, sections: &[Bytes]) -> Reply {
