@@ -51,8 +51,8 @@ impl Passwords {
     /// [`PasswordsError`]; nothing changes then.
     pub fn replace(&self, text: &str) -> Result<bool, PasswordsError> {
         // Joined files have a byte-order mark at the start of each part.
-        let lines = text.split(['\r', '\n']).map(|line| line.trim_start_matches('\u{feff}'));
-        let lines = Vec::from_iter(lines.filter(|line| !line.trim().is_empty() && !is_comment(line)));
+        let all_lines = || text.lines().map(|line| line.trim_start_matches('\u{feff}'));
+        let lines = Vec::from_iter(all_lines().filter(|line| !line.trim().is_empty() && !is_comment(line)));
         if !(1..=PASSWORDS_MAX).contains(&lines.len()) {
             return Err(PasswordsError::Count(lines.len()));
         }
@@ -64,10 +64,18 @@ impl Passwords {
             }
         };
         let new = lines.into_iter().map(password).collect::<Result<Vec<_>, _>>()?;
-        Ok(self.0.send_if_modified(|current| {
+        let has_changed = self.0.send_if_modified(|current| {
             let old = std::mem::replace(current, new);
             !old.iter().map(|password| &password.hash).eq(current.iter().map(|password| &password.hash))
-        }))
+        });
+        for (at, _) in all_lines().enumerate().filter(|(_, line)| has_changed && resembles_comment(line)) {
+            tracing::warn!(
+                "line {} of the Redis password file looks like a comment, but is a password; start a comment with one \
+                 `#` and a space",
+                at + 1
+            );
+        }
+        Ok(has_changed)
     }
 
     /// Returns values by which members compare their passwords.
@@ -109,9 +117,14 @@ pub(crate) fn has_password(caller: &Caller) -> bool {
     matches!(caller, Caller::Token(grant) if grant.id == PASSWORD_ID)
 }
 
-/// Returns whether the first word of a line consists of `#`. Generated passwords can start with that character.
+/// Returns whether a line is a comment. Passwords can start with `#`, too.
 fn is_comment(line: &str) -> bool {
-    line.split_whitespace().next().is_some_and(|word| word.bytes().all(|byte| byte == b'#'))
+    line == "#" || line.starts_with("# ")
+}
+
+/// Returns whether a password may be meant as a comment.
+fn resembles_comment(line: &str) -> bool {
+    line.trim_start().starts_with('#') && !is_comment(line)
 }
 
 fn hash(password: &[u8]) -> Vec<u8> {
@@ -133,10 +146,20 @@ mod tests {
     fn comments_and_byte_order_marks_are_not_passwords() {
         let passwords = Passwords::default();
         passwords.replace("#abc\nlast # kept").unwrap();
-        let saved = "\u{feff}#\r\n# Ansible managed\r\n####\n  #\told\n\u{feff}#abc\rlast # kept\r";
+        let saved = "\u{feff}#\r\n# Ansible managed\r\n\u{feff}#abc\nlast # kept\r\n";
         assert_eq!(passwords.replace(saved), Ok(false));
         assert!(passwords.verify(b"#abc").is_some() && passwords.verify(b"last # kept").is_some());
         assert_eq!(passwords.replace("# only this"), Err(PasswordsError::Count(0)));
+    }
+
+    #[test]
+    fn passwords_of_earlier_releases_keep_working() {
+        let passwords = Passwords::default();
+        for line in ["## x", "####", " #", " # x", "#\tx", "#abc", "a\rb"] {
+            assert_eq!(passwords.replace(line), Ok(true), "{line:?}");
+            assert!(passwords.verify(line.as_bytes()).is_some(), "{line:?}");
+            assert_eq!(resembles_comment(line), line.contains('#'), "{line:?}");
+        }
     }
 
     #[test]
