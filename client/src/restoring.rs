@@ -205,6 +205,9 @@ pub async fn obstacles(
     if keyspace.has_client_rows(client, &open).await? {
         found.push(has_rows(name));
     }
+    if keyspace.is_closed && open == keyspace.shards && Box::pin(keyspace.has_etcd_history(client)).await? {
+        found.push(used_by_etcd(name));
+    }
     if keyspace.is_closed && open == keyspace.shards && keyspace.is_being_resharded(client).await? {
         found.push(being_resharded(name));
     }
@@ -307,6 +310,12 @@ fn has_rows(name: &str) -> Error {
         RefusalCode::Conflict,
         format!("keyspace {name:?} has rows; {advice}: `shkv del --all --keyspace {name}`"),
     )
+}
+
+fn used_by_etcd(name: &str) -> Error {
+    let advice = format!("drop it first: `shkv keyspace drop {name} --yes`");
+    let text = format!("etcd clients have used keyspace {name:?}, and it has old revisions or leases; {advice}");
+    Error::refused(RefusalCode::Conflict, text)
 }
 
 /// Closes the shards that are still open.

@@ -176,6 +176,23 @@ fn commands_for_other_keyspaces_say_what_they_did() {
     assert!(reply.starts_with("UNKNOWN ") && reply.contains("only the databases before db2 were emptied"), "{reply}");
 }
 
+#[test]
+fn restore_names_revisions_and_leases_with_other_reasons() {
+    let (data, cluster, etcd) = start(&["--etcd", "127.0.0.1:0=leased", "--etcd", "127.0.0.1:0=unused"]);
+    etcd.put("gone", "1");
+    etcd.call("kv/deleterange", &all_keys(json!({})));
+    Gateway::of(&cluster, 1).call("lease/grant", &json!({ "TTL": 600 }));
+    assert!(Gateway::of(&cluster, 2).all().is_empty());
+    shkv(&cluster, &["put", "row", "1"]);
+    let backup = format!("{}/backup", data.path().display());
+    shkv(&cluster, &["backup", &backup]);
+    let error = stderr_of(&mut cluster.command(&["restore", &backup]));
+    for reason in ["3 reasons", "\"default\" has rows", "\"etcd\", and it has old", "\"leased\", and it has old"] {
+        assert!(error.contains(reason), "{error}");
+    }
+    shkv(&cluster, &["restore", &backup, "--only", "unused"]);
+}
+
 /// Imports the sample from `source` into the keyspace of `copy`.
 fn check_import(cluster: &Cluster, source: &Gateway, copy: &Gateway) {
     let copied_at = write_sample(source);
