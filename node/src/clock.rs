@@ -34,10 +34,12 @@ impl Clock {
 pub struct ShardTime {
     /// Whether the shard clock was ahead at the last call.
     is_ahead: AtomicBool,
-    /// A time of the shard clock in milliseconds since 1970, and the boot time at that moment.
+    /// A time of the shard clock in milliseconds since 1970, and the boot time from which it runs.
     reference: Mutex<(u64, u64)>,
     /// The shard clock after the last applied entry; 0 if it is not known yet.
     applied_ms: AtomicU64,
+    /// The time at which the last hold has stopped the clock.
+    held_ms: AtomicU64,
 }
 
 impl ShardTime {
@@ -51,6 +53,17 @@ impl ShardTime {
         let mut reference = self.reference.lock();
         *reference = (0, 0);
         self.record_applied(clock_ms);
+    }
+
+    /// Stops a time that is ahead for `hold_ms` from now, or until the log or the time of day passes it. It then
+    /// continues without a jump. Returns that time.
+    pub fn hold(&self, clock_ms: u64, hold_ms: u64) -> u64 {
+        let mut reference = self.reference.lock();
+        let boot_ms = platform::boot_time().as_millis() as u64;
+        let now_ms = time_at(*reference, boot_ms).max(clock_ms);
+        *reference = (now_ms, boot_ms.saturating_add(hold_ms));
+        self.held_ms.store(now_ms, Ordering::Relaxed);
+        now_ms
     }
 
     /// Returns how far the shard's time is ahead of the time of day, in milliseconds.
@@ -77,21 +90,23 @@ impl ShardTime {
 
     fn ahead_ms(&self, clock_ms: u64, unix_ms: u64, boot_ms: u64) -> u64 {
         let mut reference = self.reference.lock();
-        // A reader may have its value from before a reset, and must not bring the lead back.
-        let clock_ms = match self.applied_ms.load(Ordering::Relaxed) {
-            0 => clock_ms,
-            applied_ms => clock_ms.min(applied_ms),
-        };
-        let now = |(clock, at): (u64, u64)| {
-            let elapsed = boot_ms.saturating_sub(at);
-            clock.saturating_add(elapsed - elapsed / SHARD_CLOCK_SLOWDOWN)
-        };
-        if now(*reference) < clock_ms {
+        // A reader with rows from before a reset needs the time of those rows, but must not bring the lead back.
+        if (1..clock_ms).contains(&self.applied_ms.load(Ordering::Relaxed)) {
+            return clock_ms.max(self.held_ms.load(Ordering::Relaxed)).max(unix_ms);
+        }
+        if time_at(*reference, boot_ms) < clock_ms {
             *reference = (clock_ms, boot_ms);
         }
-        self.is_ahead.store(now(*reference) > unix_ms, Ordering::Relaxed);
-        now(*reference).max(unix_ms)
+        let now_ms = time_at(*reference, boot_ms);
+        self.is_ahead.store(now_ms > unix_ms, Ordering::Relaxed);
+        now_ms.max(unix_ms)
     }
+}
+
+/// Returns the time that follows from [`ShardTime::reference`] at a boot time.
+fn time_at((clock_ms, runs_from_ms): (u64, u64), boot_ms: u64) -> u64 {
+    let elapsed = boot_ms.saturating_sub(runs_from_ms);
+    clock_ms.saturating_add(elapsed - elapsed / SHARD_CLOCK_SLOWDOWN)
 }
 
 fn boot_time() -> u64 {
@@ -107,7 +122,7 @@ mod tests {
         let time = ShardTime::default();
         assert_eq!(time.ahead_ms(900_000, 100_000, 5), 900_000);
         time.restart(100_000);
-        assert_eq!(time.ahead_ms(900_000, 100_001, 6), 100_001);
+        assert_eq!(time.ahead_ms(900_000, 100_001, 6), 900_000);
         assert_eq!(time.ahead_ms(100_000, 100_002, 7), 100_002);
     }
 

@@ -3,6 +3,7 @@
 
 use crate::clock::ShardTime;
 use crate::machine::{self, check_key};
+use crate::rows::clock_hold::ClockHold;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::StoreError;
 use crate::rows::view::{FastGetResult, OwnedRow, View};
@@ -361,6 +362,12 @@ impl ReplicaView {
     /// Returns the shard's time of day, given the shard clock of a [`Lookup`].
     pub fn now_ms(&self, clock_ms: u64) -> u64 {
         self.time.now_ms(clock_ms)
+    }
+
+    /// Returns the hold that stops the shard's time now.
+    #[must_use]
+    pub fn clock_hold<'a>(&self, view: &'a View) -> Option<&'a ClockHold> {
+        view.clock_hold.as_deref().filter(|hold| hold.lasts(view.applied, self.now_ms(view.state.clock_ms)))
     }
 
     /// Returns whether a row that was visible at the shard clock `clock_ms` has expired by now. A linearizable read must not return it,

@@ -9,6 +9,7 @@ pub mod changes_page;
 pub mod codec;
 pub mod etcd;
 pub mod feature;
+pub mod field_expiry;
 pub mod frame;
 pub mod idempotency;
 pub mod ids;

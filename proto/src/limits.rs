@@ -53,6 +53,8 @@ pub const REMOVED_ROWS_MAX: usize = 2_000;
 /// Time by which a shard clock may be ahead of the time of day, or of another shard's, before operations that would lose
 /// rows by the difference are refused.
 pub const SHARD_CLOCK_LEAD_MS_MAX: u64 = 5_000;
+/// Time for which one request stops the time of a shard. Rows expire again if the caller is killed.
+pub const CLOCK_HOLD_MS: u64 = 15_000;
 /// A shard clock that is ahead of the time of day runs slower by 1/16: a lead of one hour disappears in 16 hours.
 pub const SHARD_CLOCK_SLOWDOWN: u64 = 16;
 /// Maximum length of the name of a node or a keyspace.

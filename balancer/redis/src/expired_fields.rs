@@ -14,7 +14,6 @@ use shkv_client::connection::{Connection, Op, RequestOptions};
 use shkv_proto::message::{Expiry, Failure, NEVER, RefusalCode, Scan};
 use shkv_proto::reserved::PAGE_ROWS;
 use shkv_proto::{KeyspaceId, ShardId};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Timeout of a request.
@@ -25,83 +24,53 @@ const FIELDS_MAX: usize = 256;
 const HASHES_MAX: usize = 32;
 /// Maximum number of consecutive conflicts with the writers of a hash.
 const CONFLICTS_MAX: u32 = 200;
-/// Maximum number of hashes whose next expiry is tracked.
-const UPCOMING_HASHES_MAX: usize = 1_000_000;
-/// Maximum number of passes over those after the read.
-const PASSES_MAX: u32 = 16;
 
 fn options() -> RequestOptions {
     RequestOptions { hides_pages: false, ..RequestOptions::within(REQUEST_TIMEOUT) }
 }
 
-/// Reads all rows of a shard, and removes the expired fields, including those that expire meanwhile. `clock` returns
-/// the shard's time.
-///
-/// # Errors
-/// Errors of `clock`; [`Failure`], also if a hash is damaged, or is written without a pause.
-pub async fn remove_expired_fields<E: From<Failure>, F: Future<Output = Result<u64, E>>>(
-    connection: &Connection,
-    (keyspace, shard): (KeyspaceId, ShardId),
-    clock: impl Fn() -> F,
-) -> Result<(), E> {
-    let mut removal = FieldRemoval { connection, keyspace, now_ms: clock().await? };
-    let mut hashes = ByExpiry::new();
-    for (start, end) in [(vec![], Some(PAGE_ROWS.start.to_vec())), (PAGE_ROWS.end.to_vec(), None)] {
-        let mut next = Some(start);
-        while let Some(start) = next {
-            let found = connection.scan(&Scan::range(keyspace, start, end.clone()), Some(shard), &options()).await?;
-            for row in &found.rows {
-                hashes.extend(first_field_expiry(&row.value).map(|at| (at, Bytes::copy_from_slice(&row.key))));
-            }
-            removal.remove_due(&mut hashes).await?;
-            while hashes.len() > UPCOMING_HASHES_MAX {
-                hashes.pop_last();
-            }
-            next = found.next;
-        }
-    }
-    // Each pass removes what has expired during the previous one, and is shorter.
-    for _ in 0..PASSES_MAX {
-        removal.now_ms = clock().await?;
-        if !removal.remove_due(&mut hashes).await? {
-            break;
-        }
-    }
-    Ok(())
+/// Removes the fields that have expired by the time of one shard. Fails if a hash is damaged, or never stops changing.
+pub(crate) struct FieldRemoval {
+    pub(crate) connection: Connection,
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) now_ms: u64,
 }
 
-/// The keys of hashes, by the first expiry of their fields.
-type ByExpiry = BTreeSet<(u64, Bytes)>;
-
-struct FieldRemoval<'a> {
-    connection: &'a Connection,
-    keyspace: KeyspaceId,
-    now_ms: u64,
-}
-
-impl FieldRemoval<'_> {
-    /// Removes the expired fields of these hashes, and updates their expiries. Returns whether there were any.
-    async fn remove_due(&self, hashes: &mut ByExpiry) -> Result<bool, Failure> {
-        let later = hashes.split_off(&(self.now_ms + 1, Bytes::new()));
-        let due = Vec::from_iter(std::mem::replace(hashes, later).into_iter().map(|(_, key)| key));
-        for keys in due.chunks(HASHES_MAX) {
-            let expiries = try_join_all(keys.iter().map(|key| self.remove_all(key))).await?;
-            hashes.extend(expiries.into_iter().zip(keys).filter_map(|(at, key)| Some((at?, key.clone()))));
+impl FieldRemoval {
+    /// Reads all rows of the shard, and removes their expired fields.
+    pub(crate) async fn scan(&self, shard: ShardId) -> Result<(), Failure> {
+        for (start, end) in [(vec![], Some(PAGE_ROWS.start.to_vec())), (PAGE_ROWS.end.to_vec(), None)] {
+            let mut next = Some(start);
+            while let Some(start) = next {
+                let scan = Scan::range(self.keyspace, start, end.clone());
+                let found = self.connection.scan(&scan, Some(shard), &options()).await?;
+                let due = found.rows.iter().filter(|row| self.is_due(&row.value));
+                let keys = Vec::from_iter(due.map(|row| Bytes::copy_from_slice(&row.key)));
+                self.remove_from(&keys).await?;
+                next = found.next;
+            }
         }
-        Ok(!due.is_empty())
+        Ok(())
     }
 
-    /// Returns the first expiry of the remaining fields.
-    async fn remove_all(&self, key: &Bytes) -> Result<Option<u64>, Failure> {
+    /// Removes the expired fields of these hashes.
+    pub(crate) async fn remove_from(&self, keys: &[Bytes]) -> Result<(), Failure> {
+        for keys in keys.chunks(HASHES_MAX) {
+            try_join_all(keys.iter().map(|key| self.remove_all(key))).await?;
+        }
+        Ok(())
+    }
+
+    fn is_due(&self, value: &Bytes) -> bool {
+        first_field_expiry(value).is_some_and(|at| at <= self.now_ms)
+    }
+
+    async fn remove_all(&self, key: &Bytes) -> Result<(), Failure> {
         let mut count_max = FIELDS_MAX;
         let mut conflicts = 0;
         while conflicts < CONFLICTS_MAX {
             let read = self.connection.get_with_expiry(self.keyspace, key, &options()).await?;
-            let Some(stored) = read.row else { return Ok(None) };
-            let first_expiry = first_field_expiry(&stored.value);
-            if first_expiry.is_none_or(|at| at > self.now_ms) {
-                return Ok(first_expiry);
-            }
+            let Some(stored) = read.row.filter(|row| self.is_due(&row.value)) else { return Ok(()) };
             let row = visible_row(Row { value: stored.value, expires: read.expires.unwrap_or(NEVER) });
             conflicts += 1;
             let Some(ops) = self.writes(key, &row, stored.version, count_max).await? else { continue };
@@ -127,7 +96,8 @@ impl FieldRemoval<'_> {
             if missing.is_empty() {
                 break value.map_err(|text| Failure::refusal(RefusalCode::Conflict, cannot_remove(key, &text)))?;
             }
-            let load = async |(version, tree): (page::PageVersion, u64)| {
+            let pages = &pages;
+            let load = |(version, tree): (page::PageVersion, u64)| async move {
                 let read =
                     self.connection.get(self.keyspace, &page::page_key(tree, version.number), &options()).await?;
                 let page = read.row.and_then(|row| Page::decode(row.value, version));

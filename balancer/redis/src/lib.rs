@@ -7,6 +7,7 @@
 //! balancer to use. `cluster` adapts connections to clients of Redis Cluster.
 
 mod channels;
+mod clock_reset;
 mod cluster;
 mod commands;
 mod connection;
@@ -21,9 +22,9 @@ mod sentinel;
 mod storage;
 mod tracking;
 
+pub use clock_reset::reset_shard_clocks;
 pub use connection::listen::{Ports, serve};
 pub use connection::server::Server;
-pub use expired_fields::remove_expired_fields;
 pub use passwords::{Passwords, PasswordsError};
 pub use sentinel::{SentinelEndpoint, serve_sentinel};
 use shkv_net::distance::PeerTime;

@@ -27,7 +27,7 @@ use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
 pub use shkv_redis::{
     DATABASES as REDIS_DATABASES, Passwords as RedisPasswords, SentinelEndpoint, encoding as redis_collections,
-    import as redis_import, library_rows as redis_libraries, remove_expired_fields,
+    import as redis_import, library_rows as redis_libraries, reset_shard_clocks,
 };
 use std::io;
 use std::net::SocketAddr;

@@ -80,21 +80,3 @@ async fn reset_of_shard_clocks_revives_no_field() {
     let has_ended = async || client.warnings().await.unwrap().iter().all(|it| it.kind != "shard_clock");
     wait_until("the warning ends", has_ended).await;
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn fields_that_expire_during_a_reset_are_removed() {
-    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0"]);
-    let mut redis = Redis::connect(&cluster);
-    for (field, secs) in [("first", 1_000), ("second", 3_000), ("kept", 9_000)] {
-        crate::redis::execute(&mut redis, &format!("HSETEX hash EX {secs} FIELDS 1 {field} 1"));
-    }
-    let client = cluster.client().await;
-    let map = client.newest_map().await.unwrap();
-    let keyspace = map.keyspace("default").unwrap().id;
-    let shard = (keyspace, map.shards_of(keyspace).next().unwrap().id);
-    // Each step takes 2,000 s.
-    let now_ms = std::cell::Cell::new(shkv_net::platform::unix_time().as_millis() as u64);
-    let clock = || std::future::ready(Ok::<_, shkv_client::Error>(now_ms.replace(now_ms.get() + 2_000_000)));
-    shkv_server::remove_expired_fields(&client.connection(), shard, clock).await.unwrap();
-    redis.check_replies("HLEN hash => 1\nHEXISTS hash kept => 1");
-}

@@ -1,6 +1,7 @@
 //! Changes of a row that depend on its value, and expiry of rows. Pure: time is the shard clock, which log entries advance.
 
 use super::{Answer, AppliedWrite, BadEntry, Done, RetriedKind, WriteKind, ops};
+use crate::rows::clock_hold::ClockChange;
 use crate::rows::view::OwnedRow;
 use crate::rows::write_outcomes::Outcome;
 #[cfg(debug_assertions)]
@@ -248,12 +249,15 @@ impl AppliedWrite<'_> {
         Ok(Ok(Done::Internal))
     }
 
-    /// Sets the shard clock back. The outcomes of writes are kept by the log time, or as rows, so none is lost.
+    /// Applies a [`ClockChange`]. The outcomes of writes are kept by the log time, or as rows, so none is lost.
     pub(super) fn reset_clock(&mut self, head: &[u8]) -> Answer {
-        let now: u64 = codec::decode(head).map_err(BadEntry::from)?;
-        let clock_ms = &mut self.view.state.clock_ms;
-        *clock_ms = now.max(1).min(*clock_ms); // 0 means that no row expires
-        self.view.is_clock_reset = true;
+        let change = codec::decode(head).map_err(BadEntry::from)?;
+        if let ClockChange::Reset(now) = change {
+            let clock_ms = &mut self.view.state.clock_ms;
+            *clock_ms = now.max(1).min(*clock_ms); // 0 means that no row expires
+            self.view.clock_hold = None;
+        }
+        self.view.clock_change = Some(change);
         Ok(Ok(Done::Internal))
     }
 

@@ -59,7 +59,7 @@ pub enum WriteKind {
     EtcdTick,
     /// Closes the shard before the map discards it. Since level 5.
     Close,
-    /// Lowers the shard clock to a `u64`. The leader proposes it only if no expired row is stored. Since level 7.
+    /// Holds the shard's time, or lowers its clock while no expired row is stored. Since level 7.
     ResetClock,
 }
 

@@ -38,6 +38,8 @@ const DEBT_PER_ROW: usize = 2;
 pub struct ExpiryState {
     /// Whether an entry should be proposed even without clients' writes.
     pub is_due: bool,
+    /// Whether the shard's time is stopped until a proposed reset is applied or lost.
+    pub is_resetting: bool,
     /// Whether the last proposed entry has left expired rows.
     is_behind: bool,
     /// Index of the last proposed entry that has searched for expired rows and found some.

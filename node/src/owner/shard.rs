@@ -277,6 +277,7 @@ impl Shard {
         }
         let has_hold = self.check_marks(now, round);
         self.expire_copies(now);
+        self.check_reset();
         // The log time of a term is taken from the applied entries, so all earlier ones must be applied.
         let timer = self.etcd;
         if timer.is_due(now, || self.replica_view.term().map(|_| self.log_time(now))) {
@@ -556,8 +557,8 @@ impl Shard {
                     self.has_decisions = !view.state.decisions.is_empty();
                     (self.rules, self.shard_clock) = (view.state.rules, view.state.clock_ms);
                     self.replica_view.time.record_applied(self.shard_clock);
-                    if std::mem::take(&mut view.is_clock_reset) {
-                        self.replica_view.time.restart(self.shard_clock);
+                    if let Some(change) = view.clock_change.take() {
+                        self.follow_clock_change(change, entry.term);
                     }
                     self.etcd = etcd::EtcdTimer::of(&view.state);
                     let opened = view.opened_keyspace.take();

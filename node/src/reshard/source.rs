@@ -40,8 +40,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// * [`Failure::WrongShard`], [`Failure::NotLeader`] or [`Failure::Behind`] if another replica must respond.
-/// * [`Failure::Busy`] while a backup is being restored, or if the deadline passes while the request waits for
-///   transactions or for its turn.
+/// * [`Failure::Busy`] while a backup is being restored or the clock is held, or if the deadline passes while the
+///   request waits for transactions or for its turn.
 /// * [`copy::changes_lost`] if the target must copy all rows again.
 pub async fn fetch(
     shared: &Arc<Shared>,
@@ -56,6 +56,11 @@ pub async fn fetch(
     }
     if replica_view.view.read().state.etcd.is_some() {
         return Err(machine::only_for_etcd());
+    }
+    // A merge compares the clocks of its sources. After a reset, it would give these rows the lead of another source.
+    let is_held = replica_view.clock_hold(&replica_view.view.read()).is_some();
+    if is_held && !request.close {
+        return Err(Failure::Busy { retry_after_ms: 100, text: "its clock is being set back".into() });
     }
     let needs_leader = tail == FROM_LEADER;
     #[cfg(debug_assertions)]

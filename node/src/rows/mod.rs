@@ -5,6 +5,7 @@ pub mod arena;
 pub mod change_log;
 pub mod changed_keys;
 pub mod chunk;
+pub mod clock_hold;
 pub mod etcd_state;
 mod evicted_clients;
 #[cfg(test)]

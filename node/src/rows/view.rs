@@ -5,6 +5,7 @@ use crate::log::EntryId;
 use crate::rows::arena::Slot;
 use crate::rows::change_log::LoggedChange;
 use crate::rows::changed_keys::ChangedKeys;
+use crate::rows::clock_hold::{ClockChange, ClockHold};
 use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
@@ -61,8 +62,10 @@ pub struct View {
     pub changed_keys: Mutex<Option<Box<ChangedKeys>>>,
     /// Set when the shard starts to serve this keyspace after a reshard. The shard's owner takes the value.
     pub opened_keyspace: Option<KeyspaceId>,
-    /// Set when the shard clock is set back. The shard's owner takes the value.
-    pub is_clock_reset: bool,
+    /// Set when the shard clock is held or set back. The shard's owner takes the value.
+    pub clock_change: Option<ClockChange>,
+    /// The last hold that this replica has started as the leader.
+    pub clock_hold: Option<Box<ClockHold>>,
 }
 
 impl View {
@@ -85,7 +88,8 @@ impl View {
             history,
             changed_keys: Mutex::default(),
             opened_keyspace: None,
-            is_clock_reset: false,
+            clock_change: None,
+            clock_hold: None,
         }
     }
 
@@ -119,6 +123,7 @@ impl View {
         if let Some(changed_keys) = self.changed_keys.get_mut() {
             changed_keys.record(key, self.revision);
         }
+        self.clock_hold.take_if(|hold| !hold.record(key, value, self.state.clock_ms));
         if self.state.marks.changes_after().is_some() && !is_hidden(key) {
             let (version, txn, expires) = (self.revision, self.history.txn(), (expires != NEVER).then_some(expires));
             let change =

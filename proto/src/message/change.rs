@@ -5,6 +5,7 @@
 
 use super::{Condition, RetryId};
 use crate::ids::KeyspaceId;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// Expiry time of a row that never expires.
@@ -194,15 +195,39 @@ pub struct GetWithExpiryDone {
 pub struct ShardClock {
     /// Keyspace of the shard.
     pub keyspace: KeyspaceId,
-    /// Whether a clock with a lead is set back.
-    pub reset: bool,
+    /// What is done if the clock has a lead.
+    pub step: ClockStep,
 }
 
-/// Response head of a [`ShardClock`], with the state before the request.
+/// A step of a [`ShardClock`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ClockStep {
+    /// Changes nothing.
+    Read,
+    /// Stops the shard's time for [`crate::limits::CLOCK_HOLD_MS`].
+    Hold,
+    /// Sets the clock back, if a hold still lasts and has no late keys.
+    Reset {
+        /// The hold during which the caller has removed the expired fields of all hashes.
+        hold: HoldId,
+    },
+}
+
+/// Identifies a period in which a shard's time stands still under one leader: the index of its first log entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HoldId(pub u64);
+
+/// Response head of a [`ShardClock`], with the state after the step.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardClockDone {
     /// Time of the shard, in milliseconds since 1970.
     pub now_ms: u64,
     /// How far it is ahead of the time of day; 0 up to [`crate::limits::SHARD_CLOCK_LEAD_MS_MAX`].
     pub lead_ms: u64,
+    /// The current hold.
+    pub hold: Option<HoldId>,
+    /// Number of times that a hash with expired fields was written during the hold.
+    pub late_writes: u64,
+    /// Some of the hashes that still have such fields, or get them from a prepared transaction.
+    pub late_keys: Vec<Bytes>,
 }

@@ -128,6 +128,7 @@ fn limits_are_documented() {
         ("COUNT_ROWS_MAX", COUNT_ROWS_MAX as u64),
         ("REMOVED_ROWS_MAX", REMOVED_ROWS_MAX as u64),
         ("SHARD_CLOCK_LEAD_MS_MAX", SHARD_CLOCK_LEAD_MS_MAX),
+        ("CLOCK_HOLD_MS", CLOCK_HOLD_MS),
         ("SHARD_CLOCK_SLOWDOWN", SHARD_CLOCK_SLOWDOWN),
         ("NAME_BYTES_MAX", NAME_BYTES_MAX as u64),
         ("MAP_NODES_MAX", MAP_NODES_MAX as u64),

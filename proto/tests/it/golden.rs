@@ -385,9 +385,13 @@ fn claims_encode_as_documented() {
 
 #[test]
 fn shard_clock_messages_encode_as_documented() {
-    use shkv_proto::message::{ShardClock, ShardClockDone};
-    assert_eq!(codec::encode(&ShardClock { keyspace: KeyspaceId(3), reset: true }).unwrap(), [3, 1]);
-    assert_eq!(codec::encode(&ShardClockDone { now_ms: 300, lead_ms: 7 }).unwrap(), [251, 44, 1, 7]);
+    use shkv_proto::message::{ClockStep, HoldId, ShardClock, ShardClockDone};
+    let encode = |step| codec::encode(&ShardClock { keyspace: KeyspaceId(3), step }).unwrap();
+    assert_eq!([ClockStep::Read, ClockStep::Hold].map(encode), [[3, 0], [3, 1]]);
+    assert_eq!(encode(ClockStep::Reset { hold: HoldId(9) }), [3, 2, 9]);
+    let done =
+        ShardClockDone { now_ms: 300, lead_ms: 7, hold: Some(HoldId(9)), late_writes: 2, late_keys: vec!["k".into()] };
+    assert_eq!(codec::encode(&done).unwrap(), [251, 44, 1, 7, 1, 9, 2, 1, 1, b'k']);
 }
 
 #[test]

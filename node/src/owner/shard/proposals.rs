@@ -59,8 +59,7 @@ impl Shard {
             }
             self.has_barrier = !waiters.is_empty();
             if self.is_reset_next() {
-                let removes_all = self.add_expiry(entry_builder, &mut waiters);
-                self.add_reset(removes_all, entry_builder, &mut waiters);
+                self.add_clock_step(entry_builder, &mut waiters);
                 self.propose_entry(waiters, round);
                 continue;
             }

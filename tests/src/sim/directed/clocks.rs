@@ -12,9 +12,9 @@ use rand::RngExt;
 use shkv_client::{Admin, Client, Error, Keyspace};
 use shkv_net::platform;
 use shkv_net::platform::sim::ConnectionLoss;
-use shkv_proto::ShardId;
 use shkv_proto::map::Part;
-use shkv_proto::message::NewShard;
+use shkv_proto::message::{ClockStep, NewShard, ShardClockDone};
+use shkv_proto::{KeyspaceId, ShardId};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -58,20 +58,20 @@ pub const ISOLATED_WRONG_CLOCK: Scenario = Scenario {
 const HOUR_MS: i64 = 3_600_000;
 const TTL: Duration = Duration::from_mins(10);
 /// The keyspace of the scenarios, which is a Redis database, and enough rows to reach each of its shards.
-const KEYSPACE: &str = "db7";
-const ROWS: usize = 12;
+pub(super) const KEYSPACE: &str = "db7";
+pub(super) const ROWS: usize = 12;
 /// Time in which nodes read the clocks of their peers, in milliseconds.
 const COMPARISON_MS: u64 = 2_000;
 /// Time in which a reshard of the rows would end.
 const RESHARD_TIME: Duration = Duration::from_secs(12);
 
-struct Clients {
-    client: Client,
-    keyspace: Keyspace,
-    redis: Connection,
+pub(super) struct Clients {
+    pub(super) client: Client,
+    pub(super) keyspace: Keyspace,
+    pub(super) redis: Connection,
 }
 
-fn with_clients<F>(run: &mut Run, task: impl FnOnce(Clients) -> F + Send + 'static)
+pub(super) fn with_clients<F>(run: &mut Run, task: impl FnOnce(Clients) -> F + Send + 'static)
 where
     F: Future<Output = ClientResult> + Send,
 {
@@ -88,7 +88,7 @@ fn set_clock(run: &Run, host: usize, jump_ms: i64) {
     run.sim.context(host).expect("the process runs").clock_jump_ms.store(jump_ms, Ordering::Relaxed);
 }
 
-fn create_keyspace(run: &mut Run) {
+pub(super) fn create_keyspace(run: &mut Run) {
     let addrs = run.cluster.addrs(&run.sim);
     run.run_clients("creating the keyspace", async move {
         workload::connect(&addrs).await.create_keyspace(KEYSPACE).shards(3).await?;
@@ -97,7 +97,7 @@ fn create_keyspace(run: &mut Run) {
     run.run_for(COMPARISON_MS);
 }
 
-fn drop_keyspace(run: &mut Run) {
+pub(super) fn drop_keyspace(run: &mut Run) {
     with_clients(run, async |clients| Ok(clients.client.drop_keyspace(KEYSPACE).await?));
 }
 
@@ -304,7 +304,7 @@ fn isolate_wrong_clock(run: &mut Run) {
 }
 
 /// Leaves the clocks of all shards of the keyspace an hour ahead.
-fn gain_lead(run: &mut Run) {
+pub(super) fn gain_lead(run: &mut Run) {
     for jump_ms in [HOUR_MS, 0] {
         NODES.for_each(|at| set_clock(run, run.cluster.nodes[at].host, jump_ms));
         run.run_for(COMPARISON_MS);
@@ -312,12 +312,33 @@ fn gain_lead(run: &mut Run) {
     }
 }
 
-/// Returns how many shards of the keyspace have a lead. With `reset`, sets their clocks back.
-async fn count_leads(client: &Client, reset: bool) -> Result<usize, Error> {
+pub(super) async fn shards(client: &Client) -> Result<Vec<(KeyspaceId, ShardId)>, Error> {
     let map = client.newest_map().await?;
     let shards = map.keyspace(KEYSPACE).into_iter().flat_map(|info| map.shards_of(info.id));
-    let requests: Vec<_> = shards.map(|shard| client.shard_clock((shard.keyspace, shard.id), reset)).collect();
-    Ok(futures_util::future::try_join_all(requests).await?.iter().filter(|clock| clock.lead_ms > 0).count())
+    Ok(shards.map(|shard| (shard.keyspace, shard.id)).collect())
+}
+
+pub(super) async fn step_all(client: &Client, step: ClockStep) -> Result<Vec<ShardClockDone>, Error> {
+    let requests = shards(client).await?.into_iter().map(|shard| client.shard_clock(shard, step));
+    futures_util::future::try_join_all(requests).await
+}
+
+/// Returns how many shards of the keyspace have a lead.
+pub(super) async fn count_leads(client: &Client) -> Result<usize, Error> {
+    Ok(step_all(client, ClockStep::Read).await?.iter().filter(|clock| clock.lead_ms > 0).count())
+}
+
+/// Sets the clock of a shard back, without the checks and the scan of the operator's command.
+async fn reset_at_once(client: &Client, shard: (KeyspaceId, ShardId)) -> Result<(), Error> {
+    while let Some(hold) = client.shard_clock(shard, ClockStep::Hold).await?.hold {
+        client.shard_clock(shard, ClockStep::Reset { hold }).await?;
+    }
+    Ok(())
+}
+
+async fn reset_all_at_once(client: &Client) -> Result<(), Error> {
+    let resets = shards(client).await?.into_iter().map(|shard| reset_at_once(client, shard));
+    futures_util::future::try_join_all(resets).await.map(drop)
 }
 
 fn reset_clocks(run: &mut Run) {
@@ -354,7 +375,7 @@ fn reset_clocks(run: &mut Run) {
 
 /// Lets more rows expire at once than ten entries remove.
 async fn expire_many_rows(Clients { client, keyspace, .. }: Clients) -> ClientResult {
-    if count_leads(&client, false).await? != 3 {
+    if count_leads(&client).await? != 3 {
         return Err("not all shards have a lead".into());
     }
     let ttl = Duration::from_millis(500);
@@ -376,14 +397,14 @@ async fn reset_beside_counters(client: Client) -> ClientResult {
         Ok(())
     };
     let counters = futures_util::future::try_join_all((0..ROWS).map(count));
-    let (counted, reset) = futures_util::future::join(counters, count_leads(&client, true)).await;
-    counted.and(Ok(reset.map(drop)?))
+    let (counted, reset) = futures_util::future::join(counters, reset_all_at_once(&client)).await;
+    counted.and(Ok(reset?))
 }
 
 async fn check_reset(Clients { client, keyspace, .. }: Clients) -> ClientResult {
     let returned = keyspace.count("short/".."short0").await?;
     let kept = keyspace.count("0"..":").await?;
-    let leads = count_leads(&client, false).await?;
+    let leads = count_leads(&client).await?;
     if (returned, kept, leads) != (0, ROWS as u64, 0) {
         return Err(format!("{returned} expired rows are back, {kept} rows were kept, {leads} shards lead").into());
     }
@@ -393,14 +414,12 @@ async fn check_reset(Clients { client, keyspace, .. }: Clients) -> ClientResult 
 /// Resets the sources of a merge whose target has copied them, and waits because their clocks differ.
 async fn reset_during_merge(clients: Clients) -> ClientResult {
     let client = clients.client.clone();
-    let map = client.newest_map().await?;
-    let first = map.keyspace(KEYSPACE).and_then(|info| map.shards_of(info.id).next()).ok_or("there is no shard")?;
-    client.shard_clock((first.keyspace, first.id), true).await?;
+    reset_at_once(&client, shards(&client).await?[0]).await?;
     client.reshard(KEYSPACE).shards(1).await?;
     while !client.reshards().await?.iter().any(|it| it.trouble.as_ref().is_some_and(|text| text.contains("clock"))) {
         sleep(Duration::from_millis(50)).await;
     }
-    count_leads(&client, true).await?;
+    reset_all_at_once(&client).await?;
     write_rows(clients).await?;
     while !client.reshards().await?.is_empty() {
         sleep(Duration::from_millis(50)).await;

@@ -3,6 +3,7 @@
 
 mod caches;
 mod clients;
+mod clock_holds;
 mod clocks;
 mod endless_writes;
 mod etcd;
@@ -39,6 +40,7 @@ use std::sync::atomic::Ordering;
 
 pub use caches::{CACHE_TRAFFIC, CACHES};
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
+pub use clock_holds::{ABANDONED_HOLDS, RESET_FIELDS};
 pub use clocks::{
     CLOCK_RESETS, FAST_LEADER_CLOCKS, ISOLATED_WRONG_CLOCK, ONE_WRONG_CLOCK, SHARD_CLOCK_AHEAD, TIED_CLOCKS,
 };
@@ -78,7 +80,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 71] = [
+pub const ALL: [Scenario; 73] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -110,6 +112,8 @@ pub const ALL: [Scenario; 71] = [
     TIED_CLOCKS,
     SHARD_CLOCK_AHEAD,
     CLOCK_RESETS,
+    RESET_FIELDS,
+    ABANDONED_HOLDS,
     ISOLATED_WRONG_CLOCK,
     FAST_LEADER_CLOCKS,
     BUSY_SWEEP,

@@ -77,7 +77,7 @@ impl Header {
 /// Returns the earliest expiry of a field if a value is a hash with such fields.
 #[must_use]
 pub fn first_field_expiry(value: &Bytes) -> Option<u64> {
-    Header::in_value(value).map(|(header, _)| header.first)
+    shkv_proto::field_expiry::first_field_expiry(value)
 }
 
 /// Returns the time at which a value expires as a whole, if it is a hash in which all fields expire.

@@ -1,0 +1,136 @@
+//! Sets the shard clocks of a keyspace back, so that no expired field of a hash reappears.
+//!
+//! The shards' times are held while those fields are removed. A shard accepts its reset only if its hold has lasted.
+//! All shards are held together, because `RENAME` moves expired fields between them.
+
+#![expect(clippy::disallowed_methods, reason = "starts timers: between renewals of holds")]
+
+use crate::expired_fields::FieldRemoval;
+use futures_util::future::{join_all, try_join_all};
+use shkv_client::{Client, Error};
+use shkv_proto::limits::CLOCK_HOLD_MS;
+use shkv_proto::message::{ClockStep, HoldId, ShardClockDone};
+use shkv_proto::{KeyspaceId, ShardId};
+use std::time::Duration;
+
+/// Interval at which holds are renewed.
+const RENEW_EVERY: Duration = Duration::from_millis(CLOCK_HOLD_MS / 8);
+/// Maximum number of attempts. Each new leader needs another one.
+const ATTEMPTS_MAX: u32 = 5;
+/// Maximum number of times that an attempt lists the late keys of each shard.
+const ROUNDS_MAX: u32 = 2_000;
+
+/// Ends the leads of all shards of a keyspace, and returns them in milliseconds.
+///
+/// # Errors
+/// [`Error::Unavailable`], also during a reshard or a restore; [`Error::Refused`]. The holds then time out.
+pub async fn reset_shard_clocks(client: &Client, keyspace: KeyspaceId) -> Result<Vec<u64>, Error> {
+    let shards = client.newest_map().await?.shards_of(keyspace).map(|shard| shard.id).collect();
+    let reset = KeyspaceReset { client, keyspace, shards };
+    let clocks = reset.step_all(ClockStep::Read).await?;
+    let leads_ms = Vec::from_iter(clocks.iter().map(|clock| clock.lead_ms).filter(|ms| *ms > 0));
+    for _ in 0..ATTEMPTS_MAX {
+        if leads_ms.is_empty() || Box::pin(reset.attempt()).await? {
+            return Ok(leads_ms);
+        }
+    }
+    Err(unavailable("its leaders, or its hashes with expired fields, keep changing"))
+}
+
+struct KeyspaceReset<'a> {
+    client: &'a Client,
+    keyspace: KeyspaceId,
+    shards: Vec<ShardId>,
+}
+
+impl KeyspaceReset<'_> {
+    /// Returns whether all leads have ended.
+    async fn attempt(&self) -> Result<bool, Error> {
+        self.check_no_job().await?; // a hold would stall it
+        let held = self.step_all(ClockStep::Hold).await?;
+        let renewals = join_all(self.shards.iter().map(|shard| self.renew(*shard)));
+        // A cancelled renewal has no effect after the reset.
+        tokio::select! {
+            biased;
+            result = Box::pin(self.reset_held(&held)) => result,
+            _ = renewals => Ok(false),
+        }
+    }
+
+    /// Renews the hold of a shard. Never returns.
+    async fn renew(&self, shard: ShardId) {
+        loop {
+            tokio::time::sleep(RENEW_EVERY).await;
+            let _ = self.step(shard, ClockStep::Hold).await; // the shard refuses the reset if its hold has ended
+        }
+    }
+
+    /// Removes the expired fields, and resets the clocks. Returns `false` if a hold has ended before.
+    async fn reset_held(&self, held: &[ShardClockDone]) -> Result<bool, Error> {
+        // A reshard that starts after this check cannot read the held shards.
+        self.check_no_job().await?;
+        for (shard, clock) in self.shards.iter().zip(held) {
+            if clock.hold.is_some() && *shard != ShardId::SYSTEM {
+                self.removal(clock).scan(*shard).await?;
+            }
+        }
+        let mut earlier_writes = None;
+        for _ in 0..ROUNDS_MAX {
+            let clocks = self.step_all(ClockStep::Read).await?;
+            let Some(holds) = self.remaining_holds(held, &clocks) else { return Ok(false) };
+            if holds.is_empty() {
+                return Ok(true);
+            }
+            for clock in &clocks {
+                self.removal(clock).remove_from(&clock.late_keys).await?;
+            }
+            // Shards respond at different times. Two equal rounds show that no hash has moved between their responses.
+            let is_clean = clocks.iter().all(|clock| clock.late_keys.is_empty());
+            let writes = is_clean.then(|| Vec::from_iter(clocks.iter().map(|clock| clock.late_writes)));
+            if is_clean && writes == earlier_writes {
+                try_join_all(holds.into_iter().map(|(shard, hold)| self.step(shard, ClockStep::Reset { hold })))
+                    .await?;
+            }
+            earlier_writes = writes;
+        }
+        Ok(false)
+    }
+
+    /// Returns the holds of the shards that still have a lead; `None` if one of them has ended.
+    fn remaining_holds(&self, held: &[ShardClockDone], clocks: &[ShardClockDone]) -> Option<Vec<(ShardId, HoldId)>> {
+        let ahead = self.shards.iter().zip(held).zip(clocks).filter(|(_, now)| now.lead_ms > 0);
+        ahead.map(|((shard, held), now)| Some((*shard, held.hold.filter(|_| now.hold == held.hold)?))).collect()
+    }
+
+    async fn check_no_job(&self) -> Result<(), Error> {
+        if self.keyspace == KeyspaceId::SYSTEM {
+            return Ok(());
+        }
+        let map = self.client.newest_map().await?;
+        let is_same = map.shards_of(self.keyspace).map(|shard| shard.id).eq(self.shards.iter().copied());
+        if !is_same || self.client.reshards().await?.iter().any(|reshard| reshard.keyspace == self.keyspace) {
+            return Err(unavailable("it is being resharded; wait for that, or stop it"));
+        }
+        let states = try_join_all(self.shards.iter().map(|shard| self.client.restore_state((self.keyspace, *shard))));
+        if states.await?.iter().any(Option::is_some) {
+            return Err(unavailable("it is closed; complete its restore, or drop it"));
+        }
+        Ok(())
+    }
+
+    fn removal(&self, clock: &ShardClockDone) -> FieldRemoval {
+        FieldRemoval { connection: self.client.connection(), keyspace: self.keyspace, now_ms: clock.now_ms }
+    }
+
+    async fn step_all(&self, step: ClockStep) -> Result<Vec<ShardClockDone>, Error> {
+        try_join_all(self.shards.iter().map(|shard| self.step(*shard, step))).await
+    }
+
+    async fn step(&self, shard: ShardId, step: ClockStep) -> Result<ShardClockDone, Error> {
+        self.client.shard_clock((self.keyspace, shard), step).await
+    }
+}
+
+fn unavailable(text: &str) -> Error {
+    Error::Unavailable { text: text.into() }
+}
