@@ -48,6 +48,8 @@ impl Readings {
     /// Discards old readings, unless they correct the local clock: it does not become right when peers fall silent.
     fn end_interval(&mut self, local: i64) {
         let is_corrected = self.median.is_some_and(|median| median.abs_diff(local) > agreed_time::TOLERANCE_MS);
+        #[cfg(debug_assertions)]
+        let is_corrected = is_corrected && !planted(Bug::CorrectionForgotten);
         self.peers.retain(|_, (_, intervals)| {
             *intervals = intervals.saturating_sub(1);
             *intervals > 0 || is_corrected

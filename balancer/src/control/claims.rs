@@ -13,6 +13,7 @@ use crate::health::Health;
 use crate::system_rows::{RestoreClaim, SystemState};
 use serde::Serialize;
 use shkv_net::distance::PeerTime;
+use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::message::{
     Advance, ClaimKeyspace, ClaimStep, Consistency, Failure, REVISION_JUMP_MAX, RefusalCode, Restore, RestoreDone,
@@ -107,7 +108,9 @@ async fn release(cluster: &Arc<Cluster>, state: &SystemState, claim: &RestoreCla
     // A shard closes only at the revision that was claimed. Shards that were restored are far beyond it already.
     let beyond = |revision: u64| Advance { keyspace, revision: revision.saturating_add(1).min(REVISION_JUMP_MAX) };
     let fences = claim.revisions.iter().map(|(shard, revision)| (*shard, beyond(*revision))).collect();
-    send_all(cluster, Kind::Advance, fences).await?;
+    if !platform::has_fault(platform::FAULT_RELEASE_NOT_FENCED) {
+        send_all(cluster, Kind::Advance, fences).await?;
+    }
     if has_closed_shard(cluster, state, keyspace).await? {
         return Ok(());
     }

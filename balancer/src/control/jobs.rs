@@ -5,6 +5,7 @@
 
 use crate::reshards::Reshard;
 use crate::system_rows::{RestoreClaim, SystemState};
+use shkv_net::platform;
 use shkv_proto::map::KeyspaceInfo;
 use shkv_proto::message::{Failure, MOMENT_BYTES_MAX, RefusalCode};
 use shkv_proto::{Feature, KeyspaceId, ShardId};
@@ -39,6 +40,9 @@ impl Job {
     /// # Errors
     /// A refusal during a reshard; [`Failure::Busy`] during another job.
     pub(super) fn check_start(self, state: &SystemState, keyspace: &KeyspaceInfo) -> Result<(), Failure> {
+        if platform::has_fault(platform::FAULT_JOBS_OVERLAP) {
+            return Ok(());
+        }
         let name = &keyspace.name;
         let busy = |text| Err(Failure::Busy { retry_after_ms: RETRY_MS, text });
         let all = [Self::Reshard, Self::Restore, Self::Swap];

@@ -66,6 +66,8 @@ impl AppliedWrite<'_> {
         let Some(progress) = progress.filter(|progress| **progress == previous) else { return Ok(Ok(Done::Internal)) };
         // A source's clock can be set back until it is closed. Before that, only record that rows may expire.
         let may_be_reset = view.state.rules.have(Feature::ClockResets) && !done.progress.is_final;
+        #[cfg(debug_assertions)]
+        let may_be_reset = may_be_reset && !planted(Bug::MergeKeepsEarlyClock);
         let clock_ms = if may_be_reset { done.clock_ms.min(1) } else { done.clock_ms };
         *progress = done.progress;
         let mut tail = self.data.slice_ref(tail);

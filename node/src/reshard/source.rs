@@ -59,6 +59,8 @@ pub async fn fetch(
     }
     // A merge compares the clocks of its sources. After a reset, it would give these rows the lead of another source.
     let is_held = replica_view.clock_hold(&replica_view.view.read()).is_some();
+    #[cfg(debug_assertions)]
+    let is_held = is_held && !planted(Bug::HeldSourceCopied);
     if is_held && !request.close {
         return Err(Failure::Busy { retry_after_ms: 100, text: "its clock is being set back".into() });
     }
@@ -153,6 +155,10 @@ async fn close(shared: &Arc<Shared>, replica_view: &ReplicaView, deadline: Insta
 /// before its first row. It cannot be continued either, because the shard has left its keyspace.
 async fn cancel_restore(shared: &Shared, replica_view: &ReplicaView, deadline: Instant) -> Result<(), Failure> {
     let Some(restore) = replica_view.view.read().state.restore.clone() else { return Ok(()) };
+    #[cfg(debug_assertions)]
+    if planted(Bug::ClosedSourceAwaited) {
+        return Err(machine::being_restored());
+    }
     let open = Restore { keyspace: replica_view.keyspace(), moment: restore.moment, step: RestoreStep::Open };
     let head = codec::encode(&open).map_err(|error| Failure::malformed(&error))?.into();
     call::propose(shared, replica_view.shard, WriteKind::Restore, head, Bytes::new(), Some(deadline)).await.map(drop)

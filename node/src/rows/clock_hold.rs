@@ -5,6 +5,8 @@
 
 use crate::log::EntryId;
 use crate::rows::locks::Locks;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
@@ -56,6 +58,8 @@ impl ClockHold {
     /// Returns whether the term and the shard's time are unchanged since its start.
     #[must_use]
     pub fn lasts(&self, applied: EntryId, now_ms: u64) -> bool {
+        #[cfg(debug_assertions)]
+        let now_ms = if planted(Bug::TimeNotHeld) { self.at_ms } else { now_ms };
         self.term == applied.term && self.at_ms == now_ms
     }
 
@@ -69,6 +73,8 @@ impl ClockHold {
             self.keys.insert(Bytes::copy_from_slice(key));
             self.key_bytes += KEY_OVERHEAD_BYTES + key.len();
         }
+        #[cfg(debug_assertions)]
+        let clock_ms = if planted(Bug::TimeNotHeld) { self.at_ms } else { clock_ms };
         clock_ms <= self.at_ms && self.key_bytes <= KEY_BYTES_MAX
     }
 
@@ -90,6 +96,10 @@ impl ClockHold {
     }
 
     fn has_expired_field(&self, key: &[u8], value: &[u8]) -> bool {
+        #[cfg(debug_assertions)]
+        if planted(Bug::LateKeysIgnored) {
+            return false;
+        }
         first_field_expiry(value).is_some_and(|at| at <= self.at_ms) && !is_hidden(key) && !PAGE_ROWS.contains(&key)
     }
 }

@@ -384,6 +384,26 @@ pub enum Bug {
     OverwrittenEntriesAwaited = 341,
     /// Voters campaign at fixed times, however long a round trip takes.
     ElectionIgnoresDistance = 342,
+    /// A shard clock is set back while expired rows are stored.
+    ResetKeepsExpired = 370,
+    /// A reshard target keeps the clock that a source had before its reset.
+    MergeKeepsEarlyClock = 371,
+    /// The time of a shard keeps running during a hold.
+    TimeNotHeld = 372,
+    /// A leader does not list the hashes that are written with expired fields during a hold.
+    LateKeysIgnored = 373,
+    /// A hold stops only the leader's time.
+    FollowersNotHeld = 374,
+    /// A reshard copies a shard whose clock is about to be set back.
+    HeldSourceCopied = 375,
+    /// A node returns to its wrong clock when its peers are silent.
+    CorrectionForgotten = 376,
+    /// A reshard that has switched waits for a restore that has closed its source.
+    ClosedSourceAwaited = 377,
+    /// A restore and a reshard can start in the same keyspace.
+    JobsOverlap = platform::FAULT_JOBS_OVERLAP,
+    /// A restore can still close a shard after the release of its claim.
+    ReleaseNotFenced = platform::FAULT_RELEASE_NOT_FENCED,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -399,7 +419,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 104] = [
+    pub const ALL: [Self; 114] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -444,6 +464,16 @@ impl Bug {
         Self::CalendarBack,
         Self::OwnClockTrusted,
         Self::LedBeforeClocksCompared,
+        Self::ResetKeepsExpired,
+        Self::MergeKeepsEarlyClock,
+        Self::TimeNotHeld,
+        Self::LateKeysIgnored,
+        Self::FollowersNotHeld,
+        Self::HeldSourceCopied,
+        Self::CorrectionForgotten,
+        Self::ClosedSourceAwaited,
+        Self::JobsOverlap,
+        Self::ReleaseNotFenced,
         Self::ExpiredUnseen,
         Self::ExpiryOutpaced,
         Self::TreesSweptSingly,

@@ -200,6 +200,15 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::OwnClockTrusted | Bug::LedBeforeClocksCompared => {
             aimed(directed::ONE_WRONG_CLOCK, &["a wrong clock has changed the expiry"]).long()
         }
+        Bug::ResetKeepsExpired => aimed(directed::CLOCK_RESETS, &["expired rows are back"]).long(),
+        Bug::MergeKeepsEarlyClock => aimed(directed::CLOCK_RESETS, &["a wrong clock has changed the expiry"]).long(),
+        Bug::TimeNotHeld => aimed(directed::RESET_FIELDS, &["an expired field of new/"]).long(),
+        Bug::LateKeysIgnored => aimed(directed::RESET_FIELDS, &["an expired field of renamed/"]).long(),
+        Bug::FollowersNotHeld => aimed(directed::ABANDONED_HOLDS, &["has expired early after a hold"]).long(),
+        Bug::HeldSourceCopied => aimed(directed::ABANDONED_HOLDS, &["a merge has relied on clocks"]).long(),
+        Bug::CorrectionForgotten => {
+            aimed(directed::ISOLATED_WRONG_CLOCK, &["a wrong clock has changed the expiry"]).long()
+        }
         Bug::CalendarBack => aimed(directed::FAST_LEADER_CLOCKS, &[r#""shard clock") has decreased"#]).long(),
         Bug::ExpiredUnseen => {
             aimed(directed::EXPIRY_OVERWRITES, &["overwritten without an expiry, but has expired", REPLICAS_DIFFER])
@@ -254,6 +263,9 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
 
         // Backups and restores.
         Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer"]).long(),
+        Bug::ClosedSourceAwaited => aimed(directed::LATE_CLOSES, &["a restore beside a reshard"]).long(),
+        Bug::JobsOverlap => aimed(directed::KILLED_RESTORES, &["a restore has made a reshard fail"]).long(),
+        Bug::ReleaseNotFenced => aimed(directed::LATE_CLOSES, &["after the end of its claim"]).long(),
         Bug::OpenDuringRestore => {
             return vec![
                 scenario(restore_beside_program, &[IDS_REPEATED]).seeds(0, PROGRAM_STARTS),

@@ -5,6 +5,8 @@
 use super::{Shard, Waiters};
 use crate::machine::{Done, EntryBuilder, WriteKind};
 use crate::rows::clock_hold::{ClockChange, ClockHold};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use shkv_net::agreed_time;
 use shkv_proto::codec;
 use shkv_proto::limits::{CLOCK_HOLD_MS, SHARD_CLOCK_LEAD_MS_MAX};
@@ -38,6 +40,8 @@ impl Shard {
             Some(ClockStep::Read) | None => None,
         };
         let removes_all = self.add_expiry(entry_builder, waiters);
+        #[cfg(debug_assertions)]
+        let removes_all = removes_all || planted(Bug::ResetKeepsExpired);
         let Some(change) = change else { return job.waiter.answer(Ok(Done::Internal)) };
         match codec::encode(&change) {
             Ok(head) if removes_all || change == ClockChange::Hold => {
@@ -55,6 +59,10 @@ impl Shard {
     /// Starts or extends a hold.
     fn hold_clock(&self) -> ClockChange {
         let at_ms = self.replica_view.time.hold(self.shard_clock, CLOCK_HOLD_MS);
+        #[cfg(debug_assertions)]
+        if planted(Bug::TimeNotHeld) {
+            self.replica_view.time.hold(self.shard_clock, 0);
+        }
         let mut view = self.replica_view.view.write();
         if self.replica_view.clock_hold(&view).is_none() {
             view.clock_hold = Some(Box::new(ClockHold::new(view.applied, at_ms)));
@@ -91,6 +99,8 @@ impl Shard {
         match change {
             ClockChange::Reset(_) => time.restart(self.shard_clock),
             ClockChange::Hold if self.replica.leads() && term == self.replica.term() => {}
+            #[cfg(debug_assertions)]
+            ClockChange::Hold if planted(Bug::FollowersNotHeld) => {}
             // Otherwise the time would jump when this replica becomes the leader, and locks would expire early.
             ClockChange::Hold => {
                 time.restart(self.shard_clock);

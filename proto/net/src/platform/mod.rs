@@ -80,6 +80,12 @@ pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
 /// Fault for [`has_fault`]: the balancer drops a keyspace without closing its shards.
 pub const FAULT_DROP_NOT_CLOSED: u64 = 1_005;
 
+/// Fault for [`has_fault`]: the balancer starts a job in a keyspace that has another one.
+pub const FAULT_JOBS_OVERLAP: u64 = 1_130;
+
+/// Fault for [`has_fault`]: the balancer releases the claim of a restore without fencing its requests.
+pub const FAULT_RELEASE_NOT_FENCED: u64 = 1_131;
+
 /// Fault for [`has_fault`]: the balancer takes a copy for complete if it lacks few log entries, however old they are.
 pub const FAULT_LAG_IN_ENTRIES: u64 = 1_010;
 
