@@ -8,7 +8,7 @@
 use crate::expired_fields::FieldRemoval;
 use futures_util::future::{join_all, try_join_all};
 use shkv_client::{Client, Error};
-use shkv_proto::limits::CLOCK_HOLD_MS;
+use shkv_proto::limits::{CLOCK_HOLD_MS, SHARD_CLOCK_LEAD_MS_MAX};
 use shkv_proto::message::{ClockStep, HoldId, ShardClockDone};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::time::Duration;
@@ -47,7 +47,7 @@ impl KeyspaceReset<'_> {
     /// Returns whether all leads have ended.
     async fn attempt(&self) -> Result<bool, Error> {
         self.check_no_job().await?; // a hold would stall it
-        let held = self.step_all(ClockStep::Hold).await?;
+        let held = self.hold_all().await?;
         let renewals = join_all(self.shards.iter().map(|shard| self.renew(*shard)));
         // A cancelled renewal has no effect after the reset.
         tokio::select! {
@@ -57,11 +57,24 @@ impl KeyspaceReset<'_> {
         }
     }
 
+    /// Holds each shard at the latest time of the shards with which a command may combine it. Clients have seen its
+    /// fields expire by that time.
+    async fn hold_all(&self) -> Result<Vec<ShardClockDone>, Error> {
+        let clocks = self.step_all(ClockStep::HOLD).await?;
+        let mut holds = vec![];
+        for (shard, clock) in self.shards.iter().zip(&clocks) {
+            let near =
+                clocks.iter().map(|other| other.now_ms).filter(|ms| *ms <= clock.now_ms + SHARD_CLOCK_LEAD_MS_MAX);
+            holds.push(self.step(*shard, ClockStep::Hold { at_ms: near.max().unwrap_or(0) }));
+        }
+        try_join_all(holds).await
+    }
+
     /// Renews the hold of a shard. Never returns.
     async fn renew(&self, shard: ShardId) {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
-            let _ = self.step(shard, ClockStep::Hold).await; // the shard refuses the reset if its hold has ended
+            let _ = self.step(shard, ClockStep::HOLD).await; // the shard refuses the reset if its hold has ended
         }
     }
 

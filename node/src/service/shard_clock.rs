@@ -35,7 +35,7 @@ pub(super) async fn serve(shared: &Shared, frame: &Frame) -> Result<ShardClockDo
     let head = codec::encode(&step).map_err(|error| Failure::malformed(&error))?.into();
     propose(shared, shard, WriteKind::ResetClock, head, Bytes::new(), Some(deadline_of(frame))).await?;
     let after = describe(&replica_view);
-    if step != ClockStep::Hold && after.lead_ms == 0 {
+    if matches!(step, ClockStep::Reset { .. }) && after.lead_ms == 0 {
         let lead_ms = before.lead_ms;
         tracing::info!(target: "shkv::audit", %shard, lead_ms, "an operator has set the clock of a shard back");
     }

@@ -205,12 +205,20 @@ pub enum ClockStep {
     /// Changes nothing.
     Read,
     /// Stops the shard's time for [`crate::limits::CLOCK_HOLD_MS`].
-    Hold,
+    Hold {
+        /// The time to stop at, if it is later by at most [`crate::limits::SHARD_CLOCK_LEAD_MS_MAX`].
+        at_ms: u64,
+    },
     /// Sets the clock back, if a hold still lasts and has no late keys.
     Reset {
         /// The hold during which the caller has removed the expired fields of all hashes.
         hold: HoldId,
     },
+}
+
+impl ClockStep {
+    /// Stops the shard's time where it is.
+    pub const HOLD: Self = Self::Hold { at_ms: 0 };
 }
 
 /// Identifies a period in which a shard's time stands still under one leader: the index of its first log entry.

@@ -387,7 +387,8 @@ fn claims_encode_as_documented() {
 fn shard_clock_messages_encode_as_documented() {
     use shkv_proto::message::{ClockStep, HoldId, ShardClock, ShardClockDone};
     let encode = |step| codec::encode(&ShardClock { keyspace: KeyspaceId(3), step }).unwrap();
-    assert_eq!([ClockStep::Read, ClockStep::Hold].map(encode), [[3, 0], [3, 1]]);
+    assert_eq!(encode(ClockStep::Read), [3, 0]);
+    assert_eq!(encode(ClockStep::Hold { at_ms: 8 }), [3, 1, 8]);
     assert_eq!(encode(ClockStep::Reset { hold: HoldId(9) }), [3, 2, 9]);
     let done =
         ShardClockDone { now_ms: 300, lead_ms: 7, hold: Some(HoldId(9)), late_writes: 2, late_keys: vec!["k".into()] };

@@ -263,7 +263,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
 
         // Backups and restores.
         Bug::MomentInBatch => aimed(directed::BACKUPS, &[TOKEN_NOT_ATOMIC, "a read returns part of a transfer"]).long(),
-        Bug::ClosedSourceAwaited => aimed(directed::LATE_CLOSES, &["a restore beside a reshard"]).long(),
+        Bug::ClosedSourceAwaited => aimed(directed::LATE_CLOSES, &["a restore beside a reshard does not end"]).long(),
         Bug::JobsOverlap => aimed(directed::KILLED_RESTORES, &["a restore has made a reshard fail"]).long(),
         Bug::ReleaseNotFenced => aimed(directed::LATE_CLOSES, &["after the end of its claim"]).long(),
         Bug::OpenDuringRestore => {

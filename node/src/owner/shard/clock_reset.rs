@@ -35,7 +35,7 @@ impl Shard {
         let has_lead = self.replica_view.time.lead_ms(self.shard_clock) > SHARD_CLOCK_LEAD_MS_MAX;
         // The time is stopped first, so that the entry has the last time that a reader can see.
         let change = match codec::decode(&job.head).ok().filter(|_| is_applied && has_lead) {
-            Some(ClockStep::Hold) => Some(self.hold_clock()),
+            Some(ClockStep::Hold { at_ms }) => Some(self.hold_clock(at_ms)),
             Some(ClockStep::Reset { hold }) => self.begin_reset(hold),
             Some(ClockStep::Read) | None => None,
         };
@@ -57,8 +57,10 @@ impl Shard {
     }
 
     /// Starts or extends a hold.
-    fn hold_clock(&self) -> ClockChange {
-        let at_ms = self.replica_view.time.hold(self.shard_clock, CLOCK_HOLD_MS);
+    fn hold_clock(&self, requested_ms: u64) -> ClockChange {
+        let now_ms = self.replica_view.now_ms(self.shard_clock);
+        let is_near = (now_ms..=now_ms + SHARD_CLOCK_LEAD_MS_MAX).contains(&requested_ms);
+        let at_ms = self.replica_view.time.hold(if is_near { requested_ms } else { now_ms }, CLOCK_HOLD_MS);
         #[cfg(debug_assertions)]
         if planted(Bug::TimeNotHeld) {
             self.replica_view.time.hold(self.shard_clock, 0);

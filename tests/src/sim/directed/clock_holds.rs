@@ -123,7 +123,7 @@ fn abandon_holds(run: &mut Run) {
 }
 
 async fn merge_during_holds(Clients { client, keyspace, .. }: Clients) -> ClientResult {
-    step_all(&client, ClockStep::Hold).await?;
+    step_all(&client, ClockStep::HOLD).await?;
     client.reshard(KEYSPACE).shards(1).await?;
     sleep(2 * LOCK_TTL).await;
     let shards = shards(&client).await?;
@@ -144,12 +144,12 @@ async fn reset_after_holds(Clients { client, keyspace, .. }: Clients) -> ClientR
     for row in 0..ROWS {
         keyspace.get(row.to_string()).await?.ok_or("a row has expired early after a hold")?;
     }
-    let held = step_all(&client, ClockStep::Hold).await?;
+    let held = step_all(&client, ClockStep::HOLD).await?;
     sleep(Duration::from_millis(CLOCK_HOLD_MS) + LOCK_TTL * 3 / 2).await;
     if keyspace.count(..).await? != 0 {
         return Err("no row expires after an abandoned hold".into());
     }
-    for step in [ClockStep::Read, ClockStep::Hold] {
+    for step in [ClockStep::Read, ClockStep::HOLD] {
         step_all(&client, step).await?;
         for (shard, clock) in shards(&client).await?.into_iter().zip(&held) {
             let hold = clock.hold.ok_or("a shard was not held")?;

@@ -330,7 +330,7 @@ pub(super) async fn count_leads(client: &Client) -> Result<usize, Error> {
 
 /// Sets the clock of a shard back, without the checks and the scan of the operator's command.
 async fn reset_at_once(client: &Client, shard: (KeyspaceId, ShardId)) -> Result<(), Error> {
-    while let Some(hold) = client.shard_clock(shard, ClockStep::Hold).await?.hold {
+    while let Some(hold) = client.shard_clock(shard, ClockStep::HOLD).await?.hold {
         client.shard_clock(shard, ClockStep::Reset { hold }).await?;
     }
     Ok(())
