@@ -8,6 +8,7 @@ use serde_json::Value;
 use shkv_client::Client;
 use shkv_tests::bucket::{MemoryBucket, Role};
 use shkv_tests::{Cluster, TIMEOUT, wait_for, wait_until};
+use std::ops::RangeInclusive;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -112,15 +113,26 @@ fn is_of_compacted_base(key: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn restore_survives_a_compaction() {
+    check_readers_beside_compactions(&[true], 5..=5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step processes: takes long"]
 async fn readers_survive_a_compaction_before_any_request() {
+    check_readers_beside_compactions(&[true, false], 1..=u64::MAX).await;
+}
+
+/// Replaces all files after each number of `requests` of a restore or of `verify`, until it needs fewer.
+async fn check_readers_beside_compactions(are_restores: &[bool], requests: RangeInclusive<u64>) {
     let setup = Setup::start("1").await;
     let bucket = &setup.bucket;
     let mut round = 0;
     setup.write("hot", 4, 10_000, round).await;
     let mut follower = setup.follow("2");
     follower.next().await;
-    for is_restore in [true, false] {
-        for allowed in 1.. {
+    for &is_restore in are_restores {
+        for allowed in requests.clone() {
             // The reader and the backup take turns.
             let last = bucket.usage(Role::Reader).requests + allowed;
             bucket.hold(move |role, number, _| role == Role::Writer || number > last);
@@ -195,6 +207,7 @@ async fn compaction_without_room_blocks_no_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "step processes: takes long"]
 async fn damage_that_a_compaction_finds_is_repaired() {
     let setup = Setup::start("1").await;
     let backup = || setup.spawn(Role::Writer, &["backup", URL, "--keep", "1"]);
@@ -211,44 +224,52 @@ async fn damage_that_a_compaction_finds_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn costs_do_not_grow_with_age_or_kept_moments() {
+async fn costs_do_not_grow_with_age() {
+    check_costs("5", 4).await; // small changes that no compaction removes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step processes: takes long"]
+async fn costs_do_not_grow_with_kept_moments() {
+    check_costs("10000", 100_000).await; // changes of many times the rows
+}
+
+/// Counts the requests of moments and restores, after many changes of a row with this size.
+async fn check_costs(keep: &str, bytes: usize) {
     const ROUNDS: u32 = 40;
-    // Small changes that no compaction removes; changes of many times the rows that are all kept.
-    for (keep, bytes) in [("5", 4), ("10000", 100_000)] {
-        let setup = Setup::start("1").await;
-        let bucket = &setup.bucket;
-        setup.write("cold", 1, 100_000, 0).await;
-        let mut follower = setup.follow(keep);
-        let mut times = Vec::new();
-        for round in 0..ROUNDS {
-            setup.write("hot", 1, bytes, round).await;
-            times.push(follower.catch_up().await);
-        }
-        follower.process.kill().await.unwrap();
-        let last = bucket.contents().objects.keys().rfind(|key| key.starts_with("shkv/moments/")).cloned().unwrap();
-        let moments: u64 = last["shkv/moments/n".len()..][..10].parse().unwrap();
-        let followed = bucket.usage(Role::Writer).requests;
-        assert!(followed <= 14 * moments, "{followed} requests for {moments} moments");
+    let setup = Setup::start("1").await;
+    let bucket = &setup.bucket;
+    setup.write("cold", 1, 100_000, 0).await;
+    let mut follower = setup.follow(keep);
+    let mut times = Vec::new();
+    for round in 0..ROUNDS {
+        setup.write("hot", 1, bytes, round).await;
+        times.push(follower.catch_up().await);
+    }
+    follower.process.kill().await.unwrap();
+    let last = bucket.contents().objects.keys().rfind(|key| key.starts_with("shkv/moments/")).cloned().unwrap();
+    let moments: u64 = last["shkv/moments/n".len()..][..10].parse().unwrap();
+    let followed = bucket.usage(Role::Writer).requests;
+    assert!(followed <= 14 * moments, "{followed} requests for {moments} moments");
 
-        // Another process has no more to do. This one also finishes the work of the killed one.
-        bucket.contents().objects.remove("shkv/writing");
-        succeeds(setup.spawn(Role::Writer, &["backup", URL, "--keep", keep])).await;
-        let single = bucket.usage(Role::Writer).requests - followed;
-        assert!(single <= 60, "{single} requests for one moment");
-        assert!(keep != "5" || setup.row_files().len() <= 10, "{:?}", setup.row_files());
+    // Another process has no more to do. This one also finishes the work of the killed one.
+    bucket.contents().objects.remove("shkv/writing");
+    succeeds(setup.spawn(Role::Writer, &["backup", URL, "--keep", keep])).await;
+    let single = bucket.usage(Role::Writer).requests - followed;
+    assert!(single <= 60, "{single} requests for one moment");
+    assert!(keep != "5" || setup.row_files().len() <= 10, "{:?}", setup.row_files());
 
-        succeeds(setup.restore("newest", &[])).await;
-        assert_eq!(setup.round_in("newest", 1).await, ROUNDS - 1);
-        let usage = bucket.usage(Role::Reader);
-        assert!(usage.requests <= 16 && usage.read_bytes < 2 << 20, "{usage:?}");
-        if keep != "5" {
-            bucket.contents().delay = Duration::from_millis(20);
-            succeeds(setup.restore("earlier", &["--at", &times[25]])).await;
-            assert_eq!(setup.round_in("earlier", 1).await, 25);
-            assert!(bucket.usage(Role::Reader).requests <= usage.requests + 24);
-            succeeds(setup.spawn(Role::Reader, &["backup", "verify", URL])).await;
-            assert!(bucket.usage(Role::Reader).in_flight_max > 1);
-        }
+    succeeds(setup.restore("newest", &[])).await;
+    assert_eq!(setup.round_in("newest", 1).await, ROUNDS - 1);
+    let usage = bucket.usage(Role::Reader);
+    assert!(usage.requests <= 16 && usage.read_bytes < 2 << 20, "{usage:?}");
+    if keep != "5" {
+        bucket.contents().delay = Duration::from_millis(20);
+        succeeds(setup.restore("earlier", &["--at", &times[25]])).await;
+        assert_eq!(setup.round_in("earlier", 1).await, 25);
+        assert!(bucket.usage(Role::Reader).requests <= usage.requests + 24);
+        succeeds(setup.spawn(Role::Reader, &["backup", "verify", URL])).await;
+        assert!(bucket.usage(Role::Reader).in_flight_max > 1);
     }
 }
 

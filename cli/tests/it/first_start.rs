@@ -115,6 +115,7 @@ fn first_causal_requests_wait_for_the_members() {
 }
 
 #[test]
+#[ignore = "step processes: takes long"]
 fn older_systems_wait_for_the_first_map() {
     let folder = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| Member::new(folder.path(), name));

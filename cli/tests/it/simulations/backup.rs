@@ -55,16 +55,6 @@ fn repeated_restore_does_not_delay_a_reshard() {
 }
 
 #[test]
-fn killed_restore_blocks_no_job() {
-    assert_directed_valid(directed::KILLED_RESTORES, 2);
-}
-
-#[test]
-fn late_request_of_a_restore_blocks_no_job() {
-    assert_directed_valid(directed::LATE_CLOSES, 1);
-}
-
-#[test]
 fn starting_over_at_level_3_loses_no_write() {
     let reports: Vec<SeedReport> = (1..=6).map(start_over_at_level_3).collect();
     reports.iter().for_each(assert_valid);

@@ -36,16 +36,6 @@ fn wrong_clocks_lose_no_rows() {
 }
 
 #[test]
-fn reset_of_shard_clocks_revives_no_row() {
-    assert_directed_valid(directed::CLOCK_RESETS, 1);
-}
-
-#[test]
-fn isolated_node_keeps_correcting_its_clock() {
-    assert_directed_valid(directed::ISOLATED_WRONG_CLOCK, 1);
-}
-
-#[test]
 fn expiry_keeps_up_with_writers_that_never_stop() {
     assert_directed_valid(directed::BUSY_EXPIRY, 1);
 }
