@@ -48,6 +48,10 @@ id!(
     /// Id of a snapshot of keyspaces: random, and chosen by its coordinator.
     SnapshotId(u64), "{:016x}"
 );
+id!(
+    /// Id of a period in which a shard's time stands still under one leader: the index of its first log entry.
+    HoldId(u64), "{}"
+);
 
 impl SnapshotId {
     /// The bits that are set in the ids of the snapshots of backups, and not all set in any other.

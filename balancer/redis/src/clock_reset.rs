@@ -8,8 +8,9 @@
 use crate::expired_fields::FieldRemoval;
 use futures_util::future::{join_all, try_join_all};
 use shkv_client::{Client, Error};
+use shkv_proto::ids::HoldId;
 use shkv_proto::limits::{CLOCK_HOLD_MS, SHARD_CLOCK_LEAD_MS_MAX};
-use shkv_proto::message::{ClockStep, HoldId, ShardClockDone};
+use shkv_proto::message::{ClockStep, ShardClockDone};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::time::Duration;
 

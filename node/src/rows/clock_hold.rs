@@ -11,7 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
 use shkv_proto::field_expiry::first_field_expiry;
-use shkv_proto::message::{HoldId, Prepare};
+use shkv_proto::ids::HoldId;
+use shkv_proto::message::Prepare;
 use shkv_proto::reserved::{PAGE_ROWS, is_hidden};
 use std::collections::BTreeSet;
 

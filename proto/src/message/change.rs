@@ -4,7 +4,7 @@
 //! after all expired rows were removed, so none reappears.
 
 use super::{Condition, RetryId};
-use crate::ids::KeyspaceId;
+use crate::ids::{HoldId, KeyspaceId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -220,10 +220,6 @@ impl ClockStep {
     /// Stops the shard's time where it is.
     pub const HOLD: Self = Self::Hold { at_ms: 0 };
 }
-
-/// Identifies a period in which a shard's time stands still under one leader: the index of its first log entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HoldId(pub u64);
 
 /// Response head of a [`ShardClock`], with the state after the step.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

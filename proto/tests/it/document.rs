@@ -315,7 +315,7 @@ fn notation(kind: &str) -> String {
         "Vec<u8>" | "Bytes" | "&'a [u8]" => return "bytes".into(),
         "String" => return "text".into(),
         "ClusterId" => return "u128".into(),
-        "NodeId" | "ReplicaId" | "Epoch" | "AccessId" | "SnapshotId" => return "u64".into(),
+        "NodeId" | "ReplicaId" | "Epoch" | "AccessId" | "SnapshotId" | "HoldId" => return "u64".into(),
         "ShardId" | "KeyspaceId" => return "u32".into(),
         _ => {}
     }

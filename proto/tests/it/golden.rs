@@ -385,7 +385,8 @@ fn claims_encode_as_documented() {
 
 #[test]
 fn shard_clock_messages_encode_as_documented() {
-    use shkv_proto::message::{ClockStep, HoldId, ShardClock, ShardClockDone};
+    use shkv_proto::ids::HoldId;
+    use shkv_proto::message::{ClockStep, ShardClock, ShardClockDone};
     let encode = |step| codec::encode(&ShardClock { keyspace: KeyspaceId(3), step }).unwrap();
     assert_eq!(encode(ClockStep::Read), [3, 0]);
     assert_eq!(encode(ClockStep::Hold { at_ms: 8 }), [3, 1, 8]);

@@ -9,8 +9,9 @@ use crate::rows::clock_hold::{ClockChange, ClockHold};
 use crate::testing::faults::{Bug, planted};
 use shkv_net::agreed_time;
 use shkv_proto::codec;
+use shkv_proto::ids::HoldId;
 use shkv_proto::limits::{CLOCK_HOLD_MS, SHARD_CLOCK_LEAD_MS_MAX};
-use shkv_proto::message::{ClockStep, Failure, HoldId};
+use shkv_proto::message::{ClockStep, Failure};
 
 /// Retry delay in milliseconds for a reset that has found too many expired rows.
 const RETRY_MS: u32 = 20;
