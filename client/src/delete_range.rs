@@ -15,9 +15,9 @@ use std::time::Duration;
 /// A deletion of all rows of a range; see [`crate::Client::delete_range`]. It is sent when awaited, and returns the number of deleted
 /// rows.
 ///
-/// It is not atomic: readers can find some rows deleted and others not. After an error, some rows may remain; repeat the call to delete
-/// them. Rows that are written to the range during the call may be deleted or not. To count the rows first, use
-/// [`crate::Client::count`].
+/// It is not atomic: readers can find some rows deleted and others not. Once a row is deleted, every error is
+/// [`Error::Unknown`]; repeat the call to delete the rest. Rows that are written to the range during the call may be
+/// deleted or not. To count the rows first, use [`crate::Client::count`].
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -90,8 +90,18 @@ impl DeleteRange {
 
     async fn send(self) -> Result<u64, Error> {
         let mut steps = self.steps();
-        while steps.next().await?.is_some() {}
+        while steps.next().await.map_err(|error| after_deleting(steps.removed, error))?.is_some() {}
         Ok(steps.removed())
+    }
+}
+
+/// Converts the error of a call that has deleted `rows`, so that it does not claim to have had no effect.
+fn after_deleting(rows: u64, error: Error) -> Error {
+    match error {
+        Error::Refused { text, .. } | Error::Unavailable { text } if rows > 0 => {
+            Error::Unknown { text: format!("{rows} rows were deleted, and others may remain: {text}") }
+        }
+        error => error,
     }
 }
 
@@ -131,8 +141,8 @@ impl DeleteSteps {
     /// Cancel safe. It can be called again after an error, and then continues with the same step.
     ///
     /// # Errors
-    /// [`Error::Refused`], [`Error::Unavailable`] or [`Error::Unknown`]. Some rows of this step may remain; the rows of earlier steps are
-    /// deleted.
+    /// [`Error::Refused`] or [`Error::Unavailable`] if this call has deleted no row, otherwise [`Error::Unknown`]. The
+    /// rows of earlier steps are deleted.
     ///
     /// ```no_run
     /// # async fn example(mut steps: shkv_client::DeleteSteps) -> Result<(), shkv_client::Error> {
@@ -163,7 +173,10 @@ impl DeleteSteps {
             self.skips_pages = false;
             return Ok(None);
         }
-        self.keyspace.connection().delete_keys(keyspace, self.found.clone(), &options, &mut self.removed).await?;
+        let before = self.removed;
+        let deleted =
+            self.keyspace.connection().delete_keys(keyspace, self.found.clone(), &options, &mut self.removed).await;
+        deleted.map_err(|failure| after_deleting(self.removed - before, failure.into()))?;
         self.found.clear();
         Ok(Some(self.removed))
     }

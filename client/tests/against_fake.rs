@@ -80,6 +80,21 @@ async fn delete_range_continues_after_a_failure() {
 }
 
 #[tokio::test]
+async fn delete_range_that_stops_halfway_has_an_unknown_outcome() {
+    let (fake, addr) = Fake::start(1, true).await;
+    let client = Client::connect([addr]).await.unwrap();
+    (0..5_000).fold(client.batch(), |batch, n| batch.put(format!("{n}"), "x")).await.unwrap();
+    let mut deletion = client.delete_range(..).into_future();
+    let refuse_after_first_step = std::future::poll_fn(|context| {
+        fake.refuses_writes.store(fake.rows.lock().len() < 5_000, Ordering::SeqCst);
+        deletion.as_mut().poll(context)
+    });
+    let error = refuse_after_first_step.await.unwrap_err();
+    assert!(matches!(&error, Error::Unknown { text } if text.starts_with("2000 rows")), "{error}");
+    assert_eq!(client.delete_range(..).await.unwrap_err().code(), Some(RefusalCode::DiskFull));
+}
+
+#[tokio::test]
 async fn unreachable_node_is_used_through_the_balancer() {
     let (fake, addr) = Fake::start(4, false).await;
     let client = Client::connect([addr]).await.unwrap();

@@ -72,7 +72,7 @@ pub async fn run(global: &Global, address: &str, args: &Load) -> Result<Outcome,
     bar.finish_and_clear();
     if let Err(error) = copied {
         outcome::warn(global.output, &format!("keyspace {name} stays closed; run the import again, or drop it"));
-        return Err(error);
+        return Err(error.after_effect());
     }
     warn_if_swapped(&client, &keyspace, global.output).await;
     let quota = client.keyspace_status().await.ok().and_then(|status| status.quota(keyspace.id));

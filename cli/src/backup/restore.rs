@@ -106,7 +106,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         if is_closed {
             outcome::warn(global.output, &format!("{text} {}", restore_point.time));
         }
-        return Err(error);
+        return Err(error.after_effect());
     }
     bar.finish_and_clear();
     for (_, keyspace) in &closed {

@@ -71,7 +71,8 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     for warning in of_lines.chain(repeated_keys.warnings(args.if_absent)).chain(warnings) {
         outcome::warn(global.output, &warning);
     }
-    match result {
+    // Even if the first batch fails, other shards may have their parts of it.
+    match result.map_err(CliError::after_effect) {
         Ok(()) => {}
         Err(CliError::Usage(reason)) if rows > 0 && input.can_resume() => {
             return Err(CliError::Usage(format!("{reason}; correct it, and continue with --resume")));
@@ -90,7 +91,9 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         text += &format!("; kept {kept} existing rows");
     }
     let libraries = match address.filter(|_| !args.json) {
-        Some(address) => libraries::copy(&client, address, &args, global.output).await?,
+        Some(address) => {
+            libraries::copy(&client, address, &args, global.output).await.map_err(CliError::after_effect)?
+        }
         None => 0,
     };
     if libraries > 0 {

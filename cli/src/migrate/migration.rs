@@ -67,11 +67,12 @@ impl Migration {
                 &json!({"keys": keys}),
             );
         }
-        let (copied, keys) = self.copy(sides, connect).inspect_err(|failure| {
+        let (copied, keys) = self.copy(sides, connect).map_err(|failure| {
             self.warn(match failure {
                 Failure::Busy(_) | Failure::Lost(_) => "the copy is incomplete; repeat the command with --replace",
                 Failure::Fatal(_) => "the copy is incomplete",
             });
+            CliError::from(failure).after_effect()
         })?;
         if copied.is_changing {
             self.warn("keys of the source still change or expire, so the copy may differ; run `shkv migrate verify`");

@@ -58,7 +58,8 @@ pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, 
         if removed > 0 || !matches!(error, Error::Refused { .. }) {
             outcome::warn(global.output, &format!("{removed} rows were removed; run the same command to continue"));
         }
-        return with_cause(&client, global, None, Err(error)).await;
+        let failed = with_cause(&client, global, None, Err(error)).await;
+        return if removed > 0 { failed.map_err(CliError::after_effect) } else { failed };
     }
     let mut json = json!({"removed": removed, "token": client.token().to_string()});
     if let Some((_, command)) = undo {

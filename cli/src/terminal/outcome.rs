@@ -98,6 +98,16 @@ impl CliError {
         }
     }
 
+    /// Converts the error of a command that has already had an effect, so that it does not claim the opposite.
+    pub fn after_effect(self) -> Self {
+        match self {
+            Self::Client(Error::Unavailable { text }) | Self::NoServer(text) | Self::Unavailable(text) => {
+                Self::Client(Error::Unknown { text: format!("it stopped before its end: {text}") })
+            }
+            error => error,
+        }
+    }
+
     /// Adds the number of the line in a file of commands.
     pub fn at_line(self, number: u64) -> Self {
         Self::AtLine(number, Box::new(self))

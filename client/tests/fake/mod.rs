@@ -32,7 +32,7 @@ pub struct Fake {
     pub map: Mutex<Map>,
     /// The map that the balancer switches to when a client reports that the current map is outdated.
     pub newer_map: Mutex<Option<Map>>,
-    rows: Mutex<BTreeMap<Vec<u8>, (u64, Bytes)>>,
+    pub rows: Mutex<BTreeMap<Vec<u8>, (u64, Bytes)>>,
     revision: Mutex<u64>,
     /// Number of writes received by the node and by the balancer.
     pub writes_at_nodes: AtomicU32,

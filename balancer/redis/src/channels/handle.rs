@@ -74,11 +74,14 @@ impl Channels {
         let deadline = options.deadline + time_for_size(0, 2 * queued_bytes);
         async move {
             let mut receivers = vec![];
-            for result in queued? {
+            let parts = queued?;
+            // The other parts are sent, even if the first one fails.
+            let is_one_part = parts.len() == 1;
+            for result in parts {
                 let late = |_| Failure::unknown("the message is queued, but its delivery is not confirmed yet");
                 match timeout_at(deadline, result).await.map_err(late)? {
                     Ok(counts) => receivers.extend(counts),
-                    Err(failure) if receivers.is_empty() => return Err(failure),
+                    Err(failure) if is_one_part => return Err(failure),
                     Err(failure) => return Err(Failure::unknown(failure.to_string())),
                 }
             }

@@ -1,6 +1,7 @@
 //! Commands that cannot be part of a transaction, because they concern whole databases or two of them.
 
 use super::command::Command;
+use super::flush;
 use super::keys::{self, KeyScope};
 use crate::connection::watch;
 use crate::executor::{Executor, Transaction};
@@ -97,7 +98,7 @@ impl DatabaseCommand {
                 keys::list(listing, &executor.store, &executor.cursors, database, scope, options).await
             }
             Self::Flush { all } => {
-                keys::flush(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)
+                flush::run(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)
             }
             Self::Copy { from, to, database: target, .. } if (database, &from) == (target, &to) => Ok(same_objects()),
             Self::Copy { from, to, database: target, replaces } => {

@@ -1,28 +1,24 @@
-//! Commands on all keys of a database: SCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB and FLUSHALL. They leave out hidden rows.
-
-#![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
+//! Commands on all keys of a database: SCAN, KEYS, RANDOMKEY and DBSIZE. They leave out hidden rows.
 
 use super::cursors::{Cursors, Position};
+use crate::HIDDEN_PREFIX;
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
 use crate::storage::listing::KeyListing;
 use crate::storage::names;
-use crate::{DATABASES, HIDDEN_PREFIX};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::platform;
-use shkv_proto::access::Caller;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
 use shkv_proto::slots::{SLOTS, slot_of};
-use shkv_proto::{Feature, KeyspaceId, ShardId, keys};
+use shkv_proto::{KeyspaceId, ShardId, keys};
 use std::ops::Range;
-use tokio::time::Instant;
 
 /// Byte comparisons after which the task yields.
 const YIELD_AFTER_COMPARISONS: usize = 4 << 20;
@@ -126,71 +122,6 @@ fn bulks(keys: Vec<Bytes>) -> Reply {
 pub(super) fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     let after = keys::prefix_end(HIDDEN_PREFIX).expect("the prefix has bytes other than 0xff");
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
-}
-
-/// Removes all keys of a database, or of all databases. Pages are left to [`crate::executor::sweep`], because a collection may be created
-/// concurrently.
-pub(crate) async fn flush(store: &Store, database: Option<usize>, options: &RequestOptions) -> Result<(), Failure> {
-    let keyspaces = match database {
-        Some(database) => Vec::from_iter(names::confirm(store, (database, b""), options).await?),
-        // All names are looked up in one map. Otherwise a concurrent swap could let a keyspace be left out.
-        None => {
-            store.catch_up(options).await?;
-            let routes = store.routes();
-            DATABASES.iter().filter_map(|name| Some(routes.map().keyspace(name)?.id)).collect()
-        }
-    };
-    // In turn, the databases would outlast a client's timeout between regions. But a refusal must stop the command.
-    let in_turn = keyspaces.len() <= 2 || Box::pin(may_refuse(store, &keyspaces, options)).await;
-    let flush = |keyspace| async move {
-        let [before, after] = visible(keyspace).map(|range| flush_range(store, range, options));
-        let (before, after) = tokio::join!(Box::pin(before), Box::pin(after));
-        (keyspace, before.and(after))
-    };
-    for together in keyspaces.chunks(if in_turn { 1 } else { DATABASES.len() }) {
-        for (keyspace, flushed) in join_all(together.iter().copied().map(flush)).await {
-            match flushed {
-                // An etcd keyspace. A refusal would claim that nothing was done.
-                Err(Failure::Refusal { code: RefusalCode::Conflict, text, .. }) if keyspace != keyspaces[0] => {
-                    let routes = store.routes();
-                    let info = routes.map().keyspaces.iter().find(|info| info.id == keyspace);
-                    let name = info.map_or("a dropped one", |info| &info.name);
-                    return Err(Failure::unknown(format!("only the databases before {name} were emptied: {text}")));
-                }
-                flushed => flushed?,
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether the caller lacks the right to flush some database, or one of them may be an etcd keyspace.
-async fn may_refuse(store: &Store, keyspaces: &[KeyspaceId], options: &RequestOptions) -> bool {
-    if let Caller::Token(grant) = &options.caller
-        && !DATABASES.iter().all(|name| grant.rights.cover(name, b"", None, true))
-    {
-        return true;
-    }
-    let routes = store.routes();
-    let trusted = RequestOptions::until(options.deadline);
-    let candidates =
-        keyspaces.iter().filter(|id| store.has(Feature::Etcd) && routes.map().shards_of(**id).count() == 1);
-    let checks = Vec::from_iter(candidates.map(|id| store.is_etcd(*id, &trusted)));
-    join_all(checks).await.into_iter().any(|is_etcd| is_etcd != Ok(false))
-}
-
-async fn flush_range(store: &Store, mut range: Scan, options: &RequestOptions) -> Result<(), Failure> {
-    loop {
-        let removed = store.delete_range(range.clone(), options).await?;
-        match removed.next {
-            None => return Ok(()),
-            Some(next) if Instant::now() < options.deadline => range = range.resumed(next),
-            Some(_) => {
-                let text = "the command timed out before all rows were removed; repeat it".to_owned();
-                return Err(Failure::Busy { retry_after_ms: 0, text });
-            }
-        }
-    }
 }
 
 /// A keyspace to scan, and the options of requests to it.

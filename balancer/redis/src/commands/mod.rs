@@ -10,6 +10,7 @@ pub(crate) mod databases;
 mod effect;
 pub(crate) mod evaluate;
 pub(crate) mod extra;
+mod flush;
 pub(crate) mod info;
 mod key_listing;
 pub(crate) mod keys;

@@ -209,7 +209,7 @@ impl Executor {
         loop {
             tokio::time::sleep(LATE_CHECK_INTERVAL).await;
             let (late, batches) = self.queues.remove_late(Instant::now());
-            late.into_iter().for_each(|request| (request.on_done)(Err(Request::late())));
+            late.into_iter().for_each(|request| request.refuse(Request::late()));
             batches.into_iter().for_each(|batch| self.start(batch));
             // The flag is cleared first: a request that is queued after the check finds it cleared, and notifies.
             self.checks_deadlines.store(false, Ordering::SeqCst);

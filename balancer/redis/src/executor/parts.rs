@@ -18,7 +18,19 @@ pub(super) struct Parts {
     removed: i64,
 }
 
+impl Parts {
+    fn stopped(&self, reason: &impl std::fmt::Display) -> Failure {
+        Failure::unknown(format!("it stopped after {} items: {reason}", self.removed))
+    }
+}
+
 impl Request {
+    /// Ends a request that waits for a round. Earlier parts may have had an effect.
+    pub(crate) fn refuse(self, failure: Failure) {
+        let stopped = self.parts.filter(|parts| parts.removed > 0).map(|parts| parts.stopped(&failure));
+        (self.on_done)(Err(stopped.unwrap_or(failure)));
+    }
+
     /// Returns whether [`Request::split`] can succeed.
     pub(super) fn can_split(&self) -> bool {
         match (&self.parts, &self.transaction.commands[..]) {
@@ -51,9 +63,13 @@ impl Request {
         let Some(parts) = &mut self.parts else { return Some(outcome) };
         let removed = match outcome {
             Ok(Some(Committed { ref replies, .. })) if let [Reply::Int(removed)] = replies[..] => removed,
-            Err(failure) if parts.removed > 0 => {
-                return Some(Err(Failure::unknown(format!("it stopped after {} items: {failure}", parts.removed))));
+            Ok(Some(Committed { ref replies, .. }))
+                if parts.removed > 0
+                    && let [Reply::Error(text)] = &replies[..] =>
+            {
+                return Some(Err(parts.stopped(text)));
             }
+            Err(failure) if parts.removed > 0 => return Some(Err(parts.stopped(&failure))),
             outcome => return Some(outcome),
         };
         parts.removed += removed;
@@ -62,5 +78,27 @@ impl Request {
         }
         self.select_part();
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::command::tests::parsed;
+    use crate::executor::Transaction;
+    use crate::resp::reply::wrong_type;
+    use shkv_client::connection::RequestOptions;
+    use std::time::Duration;
+
+    #[test]
+    fn any_error_after_the_first_part_is_an_unknown_outcome() {
+        let assert_unknown = |outcome: Outcome| assert!(matches!(outcome, Err(Failure::Unknown { .. })));
+        let replied = |reply| Ok(Some(Committed { replies: vec![reply], ..Committed::default() }));
+        let transaction = Transaction::of(0, parsed("LREM list 0 item").unwrap().unwrap());
+        let mut request = Request::new(transaction, RequestOptions::within(Duration::ZERO), assert_unknown);
+        request.split();
+        assert!(request.advance(replied(Reply::Int(PART_ITEMS_MAX as i64))).is_none());
+        assert_unknown(request.advance(replied(wrong_type())).unwrap());
+        request.refuse(Request::late());
     }
 }

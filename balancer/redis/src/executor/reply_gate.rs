@@ -4,7 +4,6 @@ use super::deadline::Deadline;
 use super::transaction::{Committed, NO_TICKET, Request};
 use crate::resp::reply::Reply;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
-use shkv_proto::message::Failure;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -42,11 +41,6 @@ impl Request {
         self.deadline.allow_size(self.size(), 0);
         self.ticket = NO_TICKET;
         self
-    }
-
-    /// Ends a suspended request without an effect.
-    pub(crate) fn refuse(self, failure: Failure) {
-        (self.on_done)(Err(failure));
     }
 
     pub(crate) fn writes(&self) -> bool {

@@ -1,0 +1,106 @@
+//! FLUSHDB and FLUSHALL.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
+
+use super::keys::visible;
+use crate::DATABASES;
+use crate::storage::names;
+use futures_util::future::join_all;
+use shkv_client::connection::{RequestOptions, add_failure};
+use shkv_client::store::Store;
+use shkv_proto::access::Caller;
+use shkv_proto::message::{Failure, RefusalCode, Scan};
+use shkv_proto::{Feature, KeyspaceId};
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::time::Instant;
+
+/// Removes all keys of a database, or of all databases.
+///
+/// # Errors
+/// [`Failure::Unknown`] if any key may have been removed.
+pub(crate) async fn run(store: &Store, database: Option<usize>, options: &RequestOptions) -> Result<(), Failure> {
+    let keyspaces = match database {
+        Some(database) => Vec::from_iter(names::confirm(store, (database, b""), options).await?),
+        // All names are looked up in one map. Otherwise a concurrent swap could let a keyspace be left out.
+        None => {
+            store.catch_up(options).await?;
+            let routes = store.routes();
+            DATABASES.iter().filter_map(|name| Some(routes.map().keyspace(name)?.id)).collect()
+        }
+    };
+    let flush = Flush { store, options, has_removed: AtomicBool::new(false) };
+    flush.empty_all(&keyspaces).await.map_err(|failure| match failure {
+        Failure::Unknown { .. } => failure,
+        _ if !flush.has_removed.load(Ordering::Relaxed) => failure,
+        _ => Failure::unknown(format!("some keys were removed, and others may remain: {failure}")),
+    })
+}
+
+/// A command in progress.
+struct Flush<'a> {
+    store: &'a Store,
+    options: &'a RequestOptions,
+    has_removed: AtomicBool,
+}
+
+impl Flush<'_> {
+    async fn empty_all(&self, keyspaces: &[KeyspaceId]) -> Result<(), Failure> {
+        // In turn, the databases would outlast a client's timeout between regions. But a refusal must stop the command.
+        let in_turn = keyspaces.len() <= 2 || Box::pin(may_refuse(self.store, keyspaces, self.options)).await;
+        let empty = |keyspace| async move {
+            match self.delete_keys(keyspace).await {
+                // An etcd keyspace.
+                Err(Failure::Refusal { code: RefusalCode::Conflict, text, .. }) if keyspace != keyspaces[0] => {
+                    let routes = self.store.routes();
+                    let info = routes.map().keyspaces.iter().find(|info| info.id == keyspace);
+                    let name = info.map_or("a dropped one", |info| &info.name);
+                    Err(Failure::unknown(format!("only the databases before {name} were emptied: {text}")))
+                }
+                emptied => emptied,
+            }
+        };
+        for together in keyspaces.chunks(if in_turn { 1 } else { DATABASES.len() }) {
+            common_result(join_all(together.iter().copied().map(empty)).await)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys in batches. Pages are left to [`crate::executor::sweep`], because a collection may be created
+    /// concurrently.
+    async fn delete_keys(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
+        common_result(join_all(visible(keyspace).map(|range| self.delete_range(range))).await)
+    }
+
+    async fn delete_range(&self, mut range: Scan) -> Result<(), Failure> {
+        loop {
+            let removed = self.store.delete_range(range.clone(), self.options).await?;
+            self.has_removed.fetch_or(removed.rows > 0, Ordering::Relaxed);
+            match removed.next {
+                None => return Ok(()),
+                Some(next) if Instant::now() < self.options.deadline => range = range.resumed(next),
+                Some(_) => return Err(Failure::Busy { retry_after_ms: 0, text: "it timed out; repeat it".into() }),
+            }
+        }
+    }
+}
+
+fn common_result(results: Vec<Result<(), Failure>>) -> Result<(), Failure> {
+    let mut common = Ok(());
+    results.into_iter().filter_map(Result::err).for_each(|failure| add_failure(&mut common, failure));
+    common
+}
+
+/// Returns whether the caller lacks the right to flush some database, or one of them may be an etcd keyspace.
+async fn may_refuse(store: &Store, keyspaces: &[KeyspaceId], options: &RequestOptions) -> bool {
+    if let Caller::Token(grant) = &options.caller
+        && !DATABASES.iter().all(|name| grant.rights.cover(name, b"", None, true))
+    {
+        return true;
+    }
+    let routes = store.routes();
+    let trusted = RequestOptions::until(options.deadline);
+    let candidates =
+        keyspaces.iter().filter(|id| store.has(Feature::Etcd) && routes.map().shards_of(**id).count() == 1);
+    let checks = Vec::from_iter(candidates.map(|id| store.is_etcd(*id, &trusted)));
+    join_all(checks).await.into_iter().any(|is_etcd| is_etcd != Ok(false))
+}
