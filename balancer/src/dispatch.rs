@@ -9,7 +9,9 @@ use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::etcd::FROM_ANY_REPLICA;
-use shkv_proto::message::{Batch, Changes, Consistency, Failure, GetManyAt, RefusalCode, Scan, WITH_EXPIRING_ROWS};
+use shkv_proto::message::{
+    Batch, Changes, Consistency, Failure, GetManyAt, MAY_ESTIMATE, RefusalCode, Scan, WITH_EXPIRING_ROWS,
+};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Kind, ShardId};
 
@@ -47,8 +49,9 @@ pub(crate) fn start(
         }
         Ok(Destination::Merged(scan, shards)) => {
             let Request { frame, deadline, link_index, .. } = request;
-            let counts_expiring = frame.header.kind == Kind::Count && frame.tail == WITH_EXPIRING_ROWS;
-            let read = MultiShardRead { header: frame.header, scan, counts_expiring, deadline, link_index };
+            let is_requested = |tail: &&[u8]| frame.header.kind == Kind::Count && frame.tail == *tail;
+            let count_tail = [WITH_EXPIRING_ROWS, MAY_ESTIMATE].into_iter().find(is_requested).unwrap_or_default();
+            let read = MultiShardRead { header: frame.header, scan, count_tail, deadline, link_index };
             cluster.tasks.spawn(boxed(async move {
                 let cluster = completion.cluster().clone();
                 completion.complete(Box::pin(scan::read_shards(&cluster, read, shards)).await);

@@ -12,7 +12,7 @@ use crate::node_metrics::NodeMetrics;
 use copies::LeaderReports;
 use links::FailingLinks;
 use shkv_net::local::{ClusterReadiness, ShardProgress};
-use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole};
+use shkv_proto::map::{NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::{
     ClientSetting, MemberLevels, NodeCapacity, NodeDetails, NodeHealth, NodeHistory, NodeKeyspaces, NodeLoad,
     NodeNotice, NodeStatus, NodeStorage, ReplicaStatus,
@@ -391,6 +391,13 @@ impl Health {
     pub(crate) fn loads(&self, map: &Map) -> Vec<(NodeId, NodeLoad)> {
         let loads = self.loads.iter().filter(|(node, _)| map.node(**node).is_some());
         loads.map(|(node, load)| (*node, (**load).clone())).collect()
+    }
+
+    /// Returns the rows of a shard as its leader has reported them, or else the most that a replica has reported.
+    pub(crate) fn rows_of(&self, shard: &ShardInfo, now: Instant) -> u64 {
+        let rows_at = |node| Some(self.loads.get(&node)?.shards.iter().find(|load| load.shard == shard.id)?.rows);
+        let at_replicas = || shard.replicas.iter().filter_map(|replica| rows_at(replica.node)).max();
+        self.leader(shard.id, now).and_then(rows_at).or_else(at_replicas).unwrap_or(0)
     }
 
     /// Returns how far the clock of each live node is ahead of their median, in milliseconds.

@@ -164,6 +164,12 @@ impl LocalBalancer for Local {
         self.cluster.pool.get(node).is_some_and(|links| links.links_up() > 0)
     }
 
+    fn reported_rows(&self, keyspace: KeyspaceId) -> u64 {
+        let routes = self.cluster.routes();
+        let shards = routes.map().shards_of(keyspace);
+        shards.map(|shard| self.cluster.health(|health, now| health.rows_of(shard, now))).sum()
+    }
+
     fn refuses_puts(&self, keyspace: KeyspaceId) -> bool {
         let quota = self.cluster.keyspaces().and_then(|keyspaces| keyspaces.quota(keyspace));
         let has_full_leader = |shard| {

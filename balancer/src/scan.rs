@@ -16,7 +16,7 @@ use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::limits::{MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use shkv_proto::merge::{self, MERGED_TIME_MAX, Merge, Row, rows_per_shard};
-use shkv_proto::message::{Consistency, CountDone, Failure, RowHead, Scan, ScanDone, WITH_EXPIRING_ROWS};
+use shkv_proto::message::{Consistency, CountDone, Failure, RowHead, Scan, ScanDone};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, Kind, NodeId, ShardId, keys};
 use std::collections::BTreeMap;
@@ -36,8 +36,8 @@ pub(crate) struct MultiShardRead {
     pub(crate) header: Header,
     /// The keyspace, the range, and the limits of the page.
     pub(crate) scan: Scan,
-    /// Whether a count also returns the number of rows that expire.
-    pub(crate) counts_expiring: bool,
+    /// The tail of a count. Unless it is empty, the count also returns the number of rows that expire.
+    pub(crate) count_tail: &'static [u8],
     /// When the client stops waiting.
     pub(crate) deadline: Instant,
     /// Selects one of the links to each node.
@@ -62,7 +62,7 @@ pub(crate) async fn read_shards(
     if read.header.kind == Kind::Count {
         let RowCounts { rows, expiring } = count(cluster, &read, &shards).await?;
         let head = codec::encode(&CountDone { rows, next: None }).map_err(encoding)?;
-        let tail = if read.counts_expiring { expiring.to_le_bytes().to_vec() } else { vec![] };
+        let tail = if read.count_tail.is_empty() { vec![] } else { expiring.to_le_bytes().to_vec() };
         return Ok(Frame::new(header, head, tail));
     }
     let mut revisions = BTreeMap::new();
@@ -271,9 +271,8 @@ async fn count_shard(cluster: &Arc<Cluster>, read: &MultiShardRead, shard: Shard
 
 fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request, Failure> {
     let head = codec::encode(scan).map_err(|error| Failure::malformed(&error))?;
-    let tail = if read.counts_expiring { WITH_EXPIRING_ROWS } else { &[] };
     Ok(Request {
-        frame: Frame::new(Header::new(read.header.kind), head, Bytes::from_static(tail)),
+        frame: Frame::new(Header::new(read.header.kind), head, Bytes::from_static(read.count_tail)),
         selector: ShardSelector::Shard(shard, scan.consistency),
         received: Instant::now(),
         is_internal: false,

@@ -19,6 +19,7 @@ use crate::peers::Peers;
 use crate::read_mode::KnownReadMode;
 use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
+use crate::rows::count_cache::SpanMemory;
 use crate::rows::flusher::{Flusher, Job};
 use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::{PageChecksums, ShardSize, ShardSizes};
@@ -107,6 +108,8 @@ pub struct Shared {
     pub reshard_targets: ReshardTargets,
     /// The backups and reshards that read from this node.
     pub copies: Copies,
+    /// The memory of cached counts.
+    pub span_memory: SpanMemory,
     /// The pause of clients' writes during a backup.
     pub write_pause: WritePause,
     /// Requests for snapshots that this node coordinates.
@@ -186,6 +189,7 @@ impl Shared {
             replica_guards: ReplicaGuards::default(),
             reshard_targets: ReshardTargets::default(),
             copies: Copies::new(owners.len()),
+            span_memory: SpanMemory::default(),
             write_pause: WritePause::default(),
             snapshot_queues: SnapshotQueues::default(),
             txns: Mutex::default(),

@@ -117,6 +117,7 @@ features! {
 
     /// After a downgrade, 0.2.4 could not compact them.
     BackupPacks = 7, Members, "packs and checkpoints in backups" need;
+    EstimatedCounts = 7, Members, "estimated counts" need;
     OverloadReports = 7, Members, "reports of overload" need;
     ClientSettings = 7, Members, "a comparison of the members' settings" needs;
     /// A message that does not fit into one row with its channel continues in a second row.

@@ -233,7 +233,7 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the number of keys of each database that has any.
+    /// Returns the number of keys of each database that has any. May select any database.
     pub fn key_counts(&mut self) -> Result<BTreeMap<u32, u64>> {
         let mut counts = BTreeMap::new();
         for master in &mut self.masters {
@@ -241,6 +241,14 @@ impl Server {
                 .info("keyspace")?
                 .databases()
                 .for_each(|(database, keys)| *counts.entry(database).or_default() += keys);
+        }
+        // shkv's `INFO` only estimates a large database.
+        if self.shkv_cluster.is_some() {
+            for (database, keys) in &mut counts {
+                self.select(*database)?;
+                *keys = self.call_all(&Command::new("DBSIZE"))?.iter().filter_map(Value::number).sum();
+            }
+            counts.retain(|_, keys| *keys > 0);
         }
         Ok(counts)
     }
@@ -251,7 +259,7 @@ impl Server {
             known.extend(self.key_counts()?.keys());
             return Ok(known);
         }
-        // For `INFO keyspace`, shkv would count all keys.
+        // For `key_counts`, shkv may read all keys.
         for database in &BTreeSet::from_iter(0..REDIS_DATABASES.len() as u32) - &known {
             let mut scan = Scan::new(database);
             while !known.contains(&database)

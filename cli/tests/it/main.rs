@@ -60,6 +60,7 @@ mod redis_channels;
 mod redis_collections;
 mod redis_commands;
 mod redis_connections;
+mod redis_counts;
 mod redis_differential;
 mod redis_exports;
 mod redis_functions;

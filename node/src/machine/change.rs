@@ -256,6 +256,7 @@ impl AppliedWrite<'_> {
             let clock_ms = &mut self.view.state.clock_ms;
             *clock_ms = now.max(1).min(*clock_ms); // 0 means that no row expires
             self.view.clock_hold = None;
+            self.view.counts = parking_lot::Mutex::default(); // they assume that the clock only advances
         }
         self.view.clock_change = Some(change);
         Ok(Ok(Done::Internal))

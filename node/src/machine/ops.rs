@@ -190,7 +190,7 @@ pub fn put_until(
 pub fn expire(view: &mut View, key: &[u8]) -> Result<(), BadEntry> {
     check_key(key)?;
     view.revision += 1;
-    view.active.delete(key, view.revision);
+    view.delete(key, view.revision);
     view.record_change(key, None, view.state.clock_ms);
     Ok(())
 }
@@ -213,7 +213,7 @@ pub fn delete(view: &mut View, key: &[u8], count_deleted: bool) -> Result<u32, B
     }
     let existed = stored.is_some();
     view.revision += 1;
-    view.active.delete(key, view.revision);
+    view.delete(key, view.revision);
     match count_deleted && !existed {
         true => view.history.skip(view.revision),
         false => view.record_change(key, None, NEVER),

@@ -77,7 +77,7 @@ impl AppliedWrite<'_> {
                 if planted(Bug::RemovalsNotInherited) {
                     continue;
                 }
-                view.active.delete(&key, version);
+                view.delete(&key, version);
                 continue;
             };
             if length > tail.len() {

@@ -13,7 +13,9 @@
 )]
 
 pub mod copy;
+pub mod count;
 pub mod direct;
+mod estimate;
 pub mod etcd;
 pub mod get_many;
 pub mod past;

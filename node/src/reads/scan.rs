@@ -1,9 +1,9 @@
-//! Scans and counts of one shard, and scans merged over several. Small pages are read on the connection's thread, as
+//! Scans of one shard, and scans merged over several. Small pages are read on the connection's thread, as
 //! gets are; larger ones on a thread that may block on the disk.
 
 use super::{ReadState, is_consistent, past, read_blocking, read_consistent, resharded};
 use crate::replica_view::{ReplicaView, read_failed};
-use crate::reply::{Reply, deadline_of, head_of, timeout_of};
+use crate::reply::{Reply, deadline_of, head_of};
 use crate::request_stats::LongestWait;
 use crate::rows::page::{self, Page, PageLimits, PageReader};
 use crate::rows::store::StoreError;
@@ -15,10 +15,9 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use shkv_proto::codec;
 use shkv_proto::limits::{
-    COUNT_ROWS_MAX, KEY_BYTES_MAX, MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX,
-    PAGE_ROWS_MAX,
+    KEY_BYTES_MAX, MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX, PAGE_ROWS_MAX,
 };
-use shkv_proto::message::{Consistency, CountDone, Failure, RefusalCode, Scan, WITH_EXPIRING_ROWS};
+use shkv_proto::message::{Consistency, Failure, RefusalCode, Scan};
 use shkv_proto::{Epoch, Frame, ShardId};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -247,39 +246,8 @@ fn not_merged(reason: &str) -> Failure {
     }
 }
 
-/// Handles a count: replies with the number of rows in a range. If only the first part of the range was counted, the reply also has the key
-/// from which to continue.
-pub async fn count(shared: Arc<Shared>, frame: Frame, reply: Reply) {
-    let Some((mut scan, mut reply)) = head_of::<Scan>(&frame, reply) else { return };
-    if !scan.other_shards.is_empty() {
-        return reply.failed(&Failure::refusal(RefusalCode::Malformed, "a count can read only one shard"));
-    }
-    scan.keys_only = true;
-    let context = ScanContext::of(&frame);
-    // Replies after half of the caller's timeout even if rows are left. If the caller timed out, it would lose the partial count.
-    let half_deadline = shared.clock.now() + timeout_of(&frame).as_nanos() as u64 / 2;
-    let limits = PageLimits { rows: PAGE_ROWS_MAX, bytes: PAGE_BYTES_MAX };
-    let mut rows = 0;
-    let mut expiring_rows = 0_u64;
-    let next = loop {
-        let page = match page(&shared, context, scan.clone(), limits, &mut reply.longest).await {
-            Ok(page) => page,
-            Err(failure) => return reply.failed(&failure),
-        };
-        rows += page.rows.len() as u64;
-        expiring_rows += page.expiring_rows;
-        match page.next {
-            Some(next) if rows < COUNT_ROWS_MAX as u64 && shared.clock.now() < half_deadline => {
-                scan = scan.resumed(next);
-            }
-            next => break next,
-        }
-    };
-    let tail = expiring_rows.to_le_bytes();
-    reply.done_copied(&CountDone { rows, next }, if frame.tail == WITH_EXPIRING_ROWS { &tail } else { &[] });
-}
-
-async fn page(
+/// Reads a page with the consistency of the scan.
+pub(super) async fn page(
     shared: &Arc<Shared>,
     context: ScanContext,
     scan: Scan,
@@ -309,7 +277,7 @@ async fn page(
 }
 
 /// Returns the replica of a shard, after checking that it may serve the scan.
-fn replica_for_scan(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<Arc<ReplicaView>, Failure> {
+pub(super) fn replica_for_scan(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<Arc<ReplicaView>, Failure> {
     let epoch = shared.epoch();
     let replica_view = shared.replica_view(shard).ok_or(Failure::WrongShard { epoch })?;
     replica_view.check_serves(scan.keyspace, epoch)?;
@@ -389,7 +357,7 @@ mod tests {
     #[test]
     fn page_head_encodes_as_scan_done() {
         for next in [None, Some(b"next".to_vec())] {
-            let row = |key_bytes, version, value_bytes| PageRow { key_bytes, version, value_bytes };
+            let row = |key_bytes, version, value_bytes| PageRow { key_bytes, version, value_bytes, expires: 0 };
             let rows = vec![row(1, 7, 0), row(300, 1 << 40, 5), row(2, 8, 100_000)];
             let keys = vec![b'k'; 303];
             let page = Page { rows, keys, next: next.clone(), ..Page::default() };

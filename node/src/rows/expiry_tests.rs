@@ -13,7 +13,7 @@ use shkv_proto::{KeyspaceId, ReplicaId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-const SHARD: ShardId = ShardId(1);
+pub(super) const SHARD: ShardId = ShardId(1);
 const KEYS: u8 = 30;
 /// Value lengths around the limits for separate and for shared values.
 const LENGTHS: [usize; 5] = [0, 7, 1_016, 1_024, (64 << 10) + 1];
@@ -42,19 +42,19 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..100)
 }
 
-fn meta(revision: u64) -> ReplicaMeta {
+pub(super) fn meta(revision: u64) -> ReplicaMeta {
     let state = SnapshotHead { index: revision, term: 1, ..SnapshotHead::default() };
     let (keyspace, part) = (KeyspaceId(1), Part::all());
     ReplicaMeta { replica: ReplicaId(1), keyspace, part, replica_nodes: vec![], state, revision }
 }
 
-fn seal(view: &mut View) {
+pub(super) fn seal(view: &mut View) {
     if view.sealed.is_none() {
         view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
     }
 }
 
-fn flush(view: &mut View, store: &Store) {
+pub(super) fn flush(view: &mut View, store: &Store) {
     if let Some(table) = view.sealed.take() {
         let flush = ShardFlush { shard: SHARD, meta: meta(view.revision), table, shard_state: view.state.clone() };
         store.flush(&[flush], &Default::default()).unwrap();

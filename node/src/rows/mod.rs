@@ -6,6 +6,7 @@ pub mod change_log;
 pub mod changed_keys;
 pub mod chunk;
 pub mod clock_hold;
+pub mod count_cache;
 pub mod etcd_state;
 mod evicted_clients;
 #[cfg(test)]

@@ -41,8 +41,6 @@ pub struct Page {
     pub is_locked: bool,
     /// The earliest expiry time of the rows that were read from a shard.
     pub first_expiry: Option<u64>,
-    /// Number of rows that expire. It is 0 at a snapshot, and for a shard that a reshard has replaced.
-    pub expiring_rows: u64,
     /// The revision at which each shard was read.
     pub revisions: SmallVec<[u64; SHARDS_INLINE]>,
 }
@@ -56,6 +54,8 @@ pub struct PageRow {
     pub version: u64,
     /// Length of the value; 0 in a `keys_only` scan.
     pub value_bytes: u32,
+    /// Expiry time. It is [`NEVER`] at a snapshot, and for a shard that a reshard has replaced.
+    pub expires: u64,
 }
 
 /// Limits of a page.
@@ -70,9 +70,13 @@ pub struct PageLimits {
 impl Page {
     /// Appends a row.
     pub fn add(&mut self, key: &[u8], version: u64, value: &[u8]) {
+        self.add_until(key, version, NEVER, value);
+    }
+
+    fn add_until(&mut self, key: &[u8], version: u64, expires: u64, value: &[u8]) {
         self.keys.extend_from_slice(key);
         self.values.extend_from_slice(value);
-        self.rows.push(PageRow { key_bytes: key.len() as u32, version, value_bytes: value.len() as u32 });
+        self.rows.push(PageRow { key_bytes: key.len() as u32, version, value_bytes: value.len() as u32, expires });
     }
 
     fn note_expiry(&mut self, expires: u64) {
@@ -469,10 +473,10 @@ impl<'a> ShardRows<'a> {
             self.finish_gap();
             self.skip_gaps()?;
             page.note_expiry(stored.expires);
-            page.expiring_rows += u64::from(stored.expires != NEVER);
-            page.add(
+            page.add_until(
                 row.key(),
                 stored.version.max(self.source.version_min),
+                stored.expires,
                 if keys_only { &[] } else { stored.value },
             );
             return Ok(Advanced::Row);
@@ -481,8 +485,12 @@ impl<'a> ShardRows<'a> {
             Slot::Live { version, value, expires } => {
                 self.finish_gap();
                 page.note_expiry(expires);
-                page.expiring_rows += u64::from(expires != NEVER);
-                page.add(key, version.max(self.source.version_min), if keys_only { &[] } else { &value });
+                page.add_until(
+                    key,
+                    version.max(self.source.version_min),
+                    expires,
+                    if keys_only { &[] } else { &value },
+                );
                 Advanced::Row
             }
             Slot::Tombstone => {

@@ -6,6 +6,7 @@ use crate::rows::arena::Slot;
 use crate::rows::change_log::LoggedChange;
 use crate::rows::changed_keys::ChangedKeys;
 use crate::rows::clock_hold::{ClockChange, ClockHold};
+use crate::rows::count_cache::CountCache;
 use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
@@ -56,6 +57,8 @@ pub struct View {
     pub finished: FinishedTxns,
     /// Key ranges in which scans found only deleted rows.
     pub gaps: Gaps,
+    /// The results of counts. Code that changes rows other than by the methods of this type must replace it.
+    pub counts: Mutex<CountCache>,
     /// The last changes, for watches.
     pub history: ChangeHistory,
     /// The changed keys, while a backup or a reshard reads them.
@@ -85,6 +88,7 @@ impl View {
             state,
             finished: FinishedTxns::default(),
             gaps,
+            counts: Mutex::default(),
             history,
             changed_keys: Mutex::default(),
             opened_keyspace: None,
@@ -107,13 +111,24 @@ impl View {
     /// are not copied.
     pub fn put(&mut self, key: &[u8], version: u64, value: &[u8], share: impl FnOnce() -> Bytes) {
         self.gaps.row_written(key);
+        let before = (self.active.live(), self.active.expiring_len());
         self.active.put(key, version, value, share);
+        if before != (self.active.live(), self.active.expiring_len()) {
+            self.counts.get_mut().row_changed(key);
+        }
     }
 
     /// Writes a row that expires at `expires`, in milliseconds since 1970.
     pub fn put_until(&mut self, key: &[u8], version: u64, expires: u64, value: &[u8]) {
         self.gaps.row_written(key);
         self.active.put_until(key, version, expires, value);
+        self.counts.get_mut().row_changed(key);
+    }
+
+    /// Writes a tombstone.
+    pub fn delete(&mut self, key: &[u8], version: u64) {
+        self.active.delete(key, version);
+        self.counts.get_mut().row_changed(key);
     }
 
     /// Records the change of a row at the current revision, for watches. `value` is `None` if the row was deleted; `expires`

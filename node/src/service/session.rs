@@ -398,7 +398,7 @@ impl Connection {
                     tokio::task::yield_now().await; // lets the thread's other connections run between the merged scans of a batch
                 }
             }
-            Kind::Count => drop(tokio::spawn(boxed(scan::count(shared.clone(), frame, reply)))),
+            Kind::Count => drop(tokio::spawn(boxed(reads::count::count(shared.clone(), frame, reply)))),
             Kind::ScanClosed => drop(tokio::spawn(boxed(scan::scan_closed(shared.clone(), frame, reply)))),
             Kind::Changes => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };

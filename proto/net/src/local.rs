@@ -76,6 +76,9 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Returns whether a keyspace has reached its quota, or one of its shards has a leader with a full disk.
     fn refuses_puts(&self, keyspace: KeyspaceId) -> bool;
 
+    /// Returns the estimated rows of a keyspace, as its nodes have last reported them. Includes pages of collections.
+    fn reported_rows(&self, keyspace: KeyspaceId) -> u64;
+
     /// Returns whether this balancer should receive requests.
     fn readiness(&self) -> BalancerReadiness;
 

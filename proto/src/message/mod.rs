@@ -354,6 +354,10 @@ pub struct RowHead {
 /// little-endian. Since feature level 6.
 pub const WITH_EXPIRING_ROWS: &[u8] = &[1];
 
+/// Like [`WITH_EXPIRING_ROWS`], but a shard with many rows in the range may return an estimate of all its rows. Since
+/// feature level 7.
+pub const MAY_ESTIMATE: &[u8] = &[2];
+
 /// Response head of a count.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CountDone {

@@ -1,21 +1,30 @@
-//! Counts the keys and the expiring keys of a database in one round trip.
+//! Counts the keys and the expiring keys of a database in one round trip. Large shards return estimates.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of a request")]
 
 use super::info::DatabaseSize;
 use super::keys::visible;
+use crate::DATABASES;
 use crate::storage::names::{self, Resolved};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::local::LocalRequest;
-use shkv_proto::message::{CountDone, Failure, Scan, WITH_EXPIRING_ROWS};
+use shkv_proto::message::{CountDone, Failure, MAY_ESTIMATE, Scan, WITH_EXPIRING_ROWS};
 use shkv_proto::{Feature, Frame, Header, KeyspaceId, Kind, codec};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Maximum number of times that a count continues with other shards, after a reshard.
 const REROUTES_MAX: usize = 3;
+/// Maximum number of rows that are counted while the feature level allows no estimates by shards.
+const COUNTED_ROWS_MAX: u64 = 100_000;
+
+/// Returns the size of a database by the last heartbeats, which do not count the expiring keys.
+pub(crate) fn reported(store: &Store, database: usize) -> DatabaseSize {
+    let keyspace = store.routes().map().keyspace(DATABASES[database]).map(|info| info.id);
+    DatabaseSize { keys: keyspace.map_or(0, |keyspace| store.balancer().reported_rows(keyspace)), expiring: 0 }
+}
 
 /// Returns the size of a database, or `None` if it is unavailable. Checks no rights.
 pub(crate) async fn of_database(store: &Store, database: usize, options: &RequestOptions) -> Option<DatabaseSize> {
@@ -29,6 +38,12 @@ pub(crate) async fn of_database(store: &Store, database: usize, options: &Reques
 
 async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Instant) -> Option<DatabaseSize> {
     let Some(keyspace) = keyspace else { return Some(DatabaseSize::default()) };
+    if !store.has(Feature::EstimatedCounts) {
+        let keys = store.balancer().reported_rows(keyspace);
+        if keys > COUNTED_ROWS_MAX {
+            return Some(DatabaseSize { keys, expiring: 0 });
+        }
+    }
     let [before, after] = visible(keyspace).map(|range| of_range(store, range, deadline));
     let (before, after) = tokio::join!(before, after);
     Some(DatabaseSize { keys: before?.keys + after?.keys, expiring: before?.expiring + after?.expiring })
@@ -37,6 +52,7 @@ async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Inst
 /// Counts a range in steps. The deadline bounds their number.
 async fn of_range(store: &Store, mut range: Scan, deadline: Instant) -> Option<DatabaseSize> {
     let tail = if store.has(Feature::ExpiryCounts) { WITH_EXPIRING_ROWS } else { &[] };
+    let tail = if store.has(Feature::EstimatedCounts) { MAY_ESTIMATE } else { tail };
     let mut size = DatabaseSize::default();
     let mut reroutes = 0;
     loop {

@@ -1,5 +1,5 @@
-//! The numbers of keys in the databases, for INFO. Many clients send INFO whenever they connect, so it must neither count a large database
-//! each time, nor wait for a shard that is unavailable.
+//! The numbers of keys in the databases, for INFO. Many clients send INFO whenever they connect, so they share counts,
+//! and do not wait for a shard that is unavailable.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the age of the counts")]
 
@@ -17,12 +17,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Number of keys up to which each INFO counts them again.
-const EXACT_KEYS_MAX: u64 = 10_000;
-/// Minimum time for which larger counts are reused, and between two attempts after a failure.
-const REUSE_TIME_MIN: Duration = Duration::from_secs(10);
-/// Factor by which they are reused longer than it took to count them.
-const REUSE_FACTOR: u32 = 50;
+/// Time between two attempts after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Time for which INFO waits for a count. It then reports the previous one.
 const WAIT_TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -33,7 +29,9 @@ pub(crate) struct KeyCounts(watch::Sender<Counts>);
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     keys: [DatabaseSize; DATABASES.len()],
-    /// A request until this time is answered by `keys`.
+    /// The start of each database's last successful count.
+    counted_at: [Option<Instant>; DATABASES.len()],
+    /// A request until this time starts no further count.
     valid_until: Option<Instant>,
     /// Start of the count that is running.
     running_since: Option<Instant>,
@@ -50,8 +48,10 @@ impl KeyCounts {
                 break;
             }
         }
-        let keys = counts.borrow().keys;
-        keys.into_iter().enumerate().filter(|(database, size)| size.keys > 0 && may_read(caller, *database)).collect()
+        let Counts { keys, counted_at, .. } = *counts.borrow();
+        // An earlier count of 0 is not reused, because the database may have been filled since.
+        let size_of = |at: usize| (keys[at].keys > 0 || counted_at[at] >= Some(requested)).then_some(keys[at]);
+        listed(executor, caller, (0..DATABASES.len()).map(size_of))
     }
 
     /// Starts a count unless one is running. Returns the start of the running one.
@@ -73,23 +73,22 @@ impl KeyCounts {
 }
 
 async fn count(counts: watch::Sender<Counts>, executor: Arc<Executor>, started: Instant) {
-    let mut keys = counts.borrow().keys;
+    let Counts { mut keys, mut counted_at, .. } = *counts.borrow();
     let mut has_failed = false;
     let routes = executor.store.routes();
     let exists = |database: usize| routes.map().keyspace(DATABASES[database]).is_some();
     let sizes = sizes(&executor, exists, &RequestOptions::within(LONG_COMMAND_TIMEOUT)).await;
     for (database, size) in sizes.into_iter().enumerate() {
         match size {
-            Some(size) => keys[database] = size,
+            Some(size) => {
+                keys[database] = size;
+                counted_at[database] = Some(started);
+            }
             None => has_failed = true,
         }
     }
-    let valid_until = match keys.iter().map(|size| size.keys).sum() {
-        _ if has_failed => Instant::now() + REUSE_TIME_MIN,
-        0..=EXACT_KEYS_MAX => started,
-        _ => Instant::now() + REUSE_TIME_MIN.max(started.elapsed() * REUSE_FACTOR),
-    };
-    counts.send_replace(Counts { keys, valid_until: Some(valid_until), running_since: None });
+    let valid_until = if has_failed { Instant::now() + RETRY_PAUSE } else { started };
+    counts.send_replace(Counts { keys, counted_at, valid_until: Some(valid_until), running_since: None });
 }
 
 /// Counts the wanted databases concurrently. The others count as empty, and an unavailable one is `None`.
@@ -110,6 +109,18 @@ async fn sizes(
     join_all((0..DATABASES.len()).map(count)).await
 }
 
+/// Returns the databases that have keys and that the caller may read. Heartbeats provide the sizes that are `None`.
+fn listed(
+    executor: &Executor,
+    caller: &Caller,
+    sizes: impl Iterator<Item = Option<DatabaseSize>>,
+) -> Vec<(usize, DatabaseSize)> {
+    let readable = sizes.enumerate().filter(|(database, _)| may_read(caller, *database));
+    let sizes =
+        readable.map(|(database, size)| (database, size.unwrap_or_else(|| size::reported(&executor.store, database))));
+    sizes.filter(|(_, size)| size.keys > 0).collect()
+}
+
 fn may_read(caller: &Caller, database: usize) -> bool {
     match caller {
         Caller::Trusted => true,
@@ -117,8 +128,8 @@ fn may_read(caller: &Caller, database: usize) -> bool {
     }
 }
 
-/// Like [`KeyCounts::recent`], but counts the keys now, however long that takes.
-pub(crate) async fn exact(executor: &Arc<Executor>, options: &RequestOptions) -> Vec<(usize, DatabaseSize)> {
+/// Like [`KeyCounts::recent`], but waits for the shards until the deadline.
+pub(crate) async fn current(executor: &Arc<Executor>, options: &RequestOptions) -> Vec<(usize, DatabaseSize)> {
     let sizes = sizes(executor, |database| may_read(&options.caller, database), options).await;
-    sizes.into_iter().map(Option::unwrap_or_default).enumerate().filter(|(_, size)| size.keys > 0).collect()
+    listed(executor, &options.caller, sizes.into_iter())
 }

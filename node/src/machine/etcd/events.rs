@@ -154,7 +154,7 @@ fn write_event_row(view: &mut View, key: &[u8], value: Option<Bytes>) {
     view.revision += 1;
     match value {
         Some(value) => view.put(key, view.revision, &value, || value.clone()),
-        None => view.active.delete(key, view.revision),
+        None => view.delete(key, view.revision),
     }
     view.history.skip(view.revision);
 }

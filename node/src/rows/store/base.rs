@@ -109,6 +109,12 @@ impl FlushedRows {
         self.flushed.as_ref().map_or(0, |flushed| flushed.rows.tables.len())
     }
 
+    /// Returns the estimated number of rows that expire. It includes replaced rows until they are compacted.
+    #[must_use]
+    pub fn expiring_len(&self) -> u64 {
+        self.flushed.as_ref().and_then(|flushed| flushed.rows.expiries.as_ref()).map_or(0, RowTables::len)
+    }
+
     /// Reads the filters of a key range, which neither gets nor scans may read for a long time.
     ///
     /// # Errors

@@ -286,7 +286,7 @@ impl Reader {
         let server = self.connection.server.clone();
         let options = self.connection.request_options(&self.caller(), LONG_COMMAND_TIMEOUT);
         let keys = if info::names(sections, "keyspace") {
-            key_counts::exact(&server.executor, &options).await
+            key_counts::current(&server.executor, &options).await
         } else if info::includes(sections, "keyspace") {
             server.key_counts.recent(&server.executor, &options.caller).await
         } else {

@@ -202,6 +202,15 @@ impl Layout {
         self.size
     }
 
+    /// Returns the estimated number of rows. Flushes do not count the entries of an index, which are rarely replaced.
+    pub(super) fn estimated_rows(&self, tree: Tree) -> u64 {
+        if !matches!(tree, Tree::Expiries(_)) {
+            return self.size.rows;
+        }
+        let runs = self.runs_size();
+        (self.settled_size().rows + runs.rows).saturating_sub(runs.tombstones)
+    }
+
     /// Returns the names of the tables of all runs and of the base.
     pub fn table_names(&self, tree: Tree) -> impl Iterator<Item = String> {
         self.runs.iter().map(|run| run.number).chain([BASE]).flat_map(move |run| tree.run_names(run))

@@ -83,7 +83,7 @@ impl RowTables {
             runs: layout.runs.iter().map(|run| open_run(run.number)).collect::<Result<_, StoreError>>()?,
             plain: layout.plain.map(|_| open_plain()).transpose().map_err(StoreError::of)?,
             base: (!layout.base.is_empty()).then(|| open_run(BASE)).transpose()?,
-            rows: layout.size.rows,
+            rows: layout.estimated_rows(tree),
             file: file.clone(),
         }))
     }
