@@ -117,8 +117,9 @@ pub struct Setup {
     pub(crate) provisioner: Arc<dyn Provisioner>,
     /// How long a node must be silent before it is replaced.
     pub(crate) replace_after: Duration,
-    /// Shard size in bytes above which a keyspace with automatic sharding gets more shards.
-    pub(crate) shard_bytes: u64,
+    /// Shard size in bytes above which a keyspace with automatic sharding gets more shards. The default depends on
+    /// the number of nodes.
+    pub(crate) shard_bytes: Option<u64>,
     /// Whether the default keyspace of a new cluster has automatic sharding.
     pub(crate) is_default_auto: bool,
     /// Secrets of the cluster; `None` if it is open.
@@ -578,7 +579,7 @@ impl Cluster {
             listeners: Default::default(),
             provisioner: Arc::new(crate::provision::NoProvisioner),
             replace_after: Duration::ZERO,
-            shard_bytes: 1,
+            shard_bytes: Some(1),
             is_default_auto: false,
             keyring: None,
         };

@@ -79,7 +79,7 @@ pub struct CoreConfig {
     pub cluster: Option<ClusterId>,
     pub provisioner: Arc<dyn Provisioner>,
     pub replace_after: Duration,
-    pub shard_bytes: u64,
+    pub shard_bytes: Option<u64>,
     pub is_default_auto: bool,
     pub never_controls: bool,
     pub keyring: Option<Arc<Keyring>>,
@@ -204,7 +204,7 @@ pub async fn start(
         listeners: config.published.for_status(),
         provisioner: config.provisioner,
         replace_after: config.replace_after,
-        shard_bytes: config.shard_bytes.max(1),
+        shard_bytes: config.shard_bytes.map(|bytes| bytes.max(1)),
         is_default_auto: config.is_default_auto,
         keyring: config.keyring,
     };

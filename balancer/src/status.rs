@@ -4,6 +4,7 @@
 
 use crate::cluster::Cluster;
 use crate::control;
+use crate::control::auto_sharding::SHARD_BYTES;
 use crate::health::Health;
 use crate::problems::{self, ClientEvidence, Evidence};
 use crate::reshards::Reshard;
@@ -111,7 +112,8 @@ fn client_evidence(cluster: &Cluster) -> Option<ClientEvidence> {
         let sizes = cluster.health(|health, _| health.loads(map)).into_iter().flat_map(|(_, load)| load.shards);
         let sizes = BTreeMap::from_iter(sizes.filter_map(|load| Some((load.shard, load.bytes?))));
         let bytes: u64 = map.shards_of(keyspace).filter_map(|shard| sizes.get(&shard.id)).sum();
-        bytes < cluster.setup.shard_bytes && state.autos.iter().all(|auto| auto.keyspace != keyspace)
+        bytes < cluster.setup.shard_bytes.unwrap_or(SHARD_BYTES)
+            && state.autos.iter().all(|auto| auto.keyspace != keyspace)
     };
     Some(ClientEvidence {
         settings,

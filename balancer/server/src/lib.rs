@@ -50,9 +50,6 @@ const READY_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Default of [`BalancerConfig::replace_after`].
 pub const REPLACE_AFTER: Duration = Duration::from_secs(10);
 
-/// Default of [`BalancerConfig::shard_bytes`].
-pub const SHARD_BYTES: u64 = 1 << 30;
-
 /// Configuration of a balancer.
 #[derive(Clone, Debug)]
 pub struct BalancerConfig {
@@ -88,8 +85,9 @@ pub struct BalancerConfig {
     pub provisioner: Arc<dyn Provisioner>,
     /// How long a node must be silent before it is replaced.
     pub replace_after: Duration,
-    /// Shard size in bytes above which a keyspace with automatic sharding gets more shards.
-    pub shard_bytes: u64,
+    /// Shard size in bytes above which a keyspace with automatic sharding gets more shards. The default depends on
+    /// the number of nodes.
+    pub shard_bytes: Option<u64>,
     /// Whether the default keyspace of a new cluster has automatic sharding.
     pub is_default_auto: bool,
     /// Name of the node that the HTTP listener belongs to; `None` if it belongs to the balancer.
@@ -133,7 +131,7 @@ impl BalancerConfig {
             cluster: None,
             provisioner: Arc::new(NoProvisioner),
             replace_after: REPLACE_AFTER,
-            shard_bytes: SHARD_BYTES,
+            shard_bytes: None,
             is_default_auto: false,
             http_node: None,
             node_http: None,

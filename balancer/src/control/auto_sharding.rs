@@ -16,7 +16,7 @@ use crate::reshards::{AutoSharding, Reshard};
 use crate::system_rows::SystemState;
 use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
-use shkv_proto::map::{KeyspaceInfo, NodeState, Part};
+use shkv_proto::map::{KeyspaceInfo, Map, NodeState, Part};
 use shkv_proto::message::{Failure, NewShard, NodeHealth, NodeLoad, RefusalCode};
 use shkv_proto::slots::HashFunction;
 use shkv_proto::{KeyspaceId, NodeId, ShardId};
@@ -40,6 +40,17 @@ const GROWTH_PAUSE_S: u64 = 30;
 const SHRINK_AFTER_S: u64 = 24 * 3600;
 /// Maximum number of shards for each thread of the nodes.
 const SHARDS_PER_THREAD_MAX: usize = 4;
+/// Default size above which a shard is split, so that its parts can be spread over the nodes.
+pub(crate) const SHARD_BYTES: u64 = 1 << 30;
+/// The same while every node has every shard. A split then only slows requests with several keys. But a failed copy of
+/// a replica starts again, and its leader keeps the log until it ends: at this size for 90 s, or minutes under load.
+const UNSPREAD_SHARD_BYTES: u64 = 8 << 30;
+
+/// Returns the size above which the shards of a keyspace are split. An operator's setting applies in any cluster.
+fn split_bytes(map: &Map, keyspace: &KeyspaceInfo, configured: Option<u64>) -> u64 {
+    let nodes = map.nodes.iter().filter(|node| matches!(node.state, NodeState::Joining | NodeState::Up)).count();
+    configured.unwrap_or(if nodes > keyspace.replicas as usize { SHARD_BYTES } else { UNSPREAD_SHARD_BYTES })
+}
 
 /// Enables automatic sharding for a keyspace.
 ///
@@ -153,7 +164,7 @@ impl LoadSamples {
 
     /// Starts a reshard in `state` for a keyspace that needs more or fewer shards: one at a time, and only while all nodes are up and no
     /// other reshard makes progress.
-    pub(crate) fn reshard(&mut self, state: &mut SystemState, observed: &Observations, shard_bytes: u64) {
+    pub(crate) fn reshard(&mut self, state: &mut SystemState, observed: &Observations, configured_bytes: Option<u64>) {
         abort_for_past(state, observed);
         if Feature::Slots.is_in(state.level.level) {
             self.saturation.sample(observed);
@@ -169,6 +180,7 @@ impl LoadSamples {
                 && state.map.nodes.iter().all(|node| node.stays() && is_up(node.id));
         let threads = observed.nodes.iter().filter_map(|(node, report)| reported_load(*node, report));
         let shards_max = threads.map(|(_, load, _)| load.threads_us.len()).sum::<usize>() * SHARDS_PER_THREAD_MAX;
+        let shard_bytes = configured_bytes.unwrap_or(SHARD_BYTES);
         for at in 0..state.autos.len() {
             let auto = &mut state.autos[at];
             // If the clock was set back, stored times may be in the future. They would delay reshards until the clock has caught up.
@@ -179,18 +191,19 @@ impl LoadSamples {
                 continue;
             };
             let shards: Vec<ShardId> = state.map.shards_of(keyspace.id).map(|info| info.id).collect();
+            let split_bytes = split_bytes(&state.map, &keyspace, configured_bytes);
             let has_job = Job::Reshard.check_start(state, &keyspace).is_err();
             let may_change_after = |pause_s| is_stable && !has_job && observed.unix_s >= auto.changed_unix_s + pause_s;
             let may_change = may_change_after(CHANGE_PAUSE_S);
             let has_past = observed.keyspaces_with_past.contains(&keyspace.id);
             state.autos[at].is_postponed =
-                has_past && shards.len() < shards_max && !self.overloaded(&shards, observed, shard_bytes).is_empty();
+                has_past && shards.len() < shards_max && !self.overloaded(&shards, observed, split_bytes).is_empty();
             // A restore of an earlier release has no claim, and its closed shards cannot be copied.
             if has_past || observed.closed_keyspaces.contains(&keyspace.id) {
                 continue;
             }
             if state.separators.contains_key(&keyspace.id) {
-                let overloaded = self.overloaded(&shards, observed, shard_bytes);
+                let overloaded = self.overloaded(&shards, observed, split_bytes);
                 let splits_max = shards_max.saturating_sub(shards.len());
                 if may_change && self.splits.split(state, observed, &keyspace, &overloaded, splits_max) {
                     state.autos[at].changed_unix_s = observed.unix_s;
@@ -213,7 +226,7 @@ impl LoadSamples {
             }
             let is_busy = shards.iter().any(|shard| self.is_busy(*shard));
             let mut count = for_nodes.unwrap_or(if is_busy { shards.len() * 2 } else { shards.len() });
-            while bytes > count as u64 * shard_bytes {
+            while bytes > count as u64 * split_bytes {
                 count *= 2;
             }
             count = count.min(shards_max.max(shards.len()));

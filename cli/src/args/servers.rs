@@ -142,9 +142,10 @@ pub struct Healing {
     /// other machines, which may be restarting]
     #[arg(long, value_parser = timeout, value_name = "TIME")]
     replace_after: Option<Duration>,
-    /// Add shards to a keyspace with `--shards auto` when they are larger than this
-    #[arg(long, default_value = "1GiB", value_parser = sizes::parse, value_name = "SIZE")]
-    pub shard_bytes: u64,
+    /// Add shards to a keyspace with `--shards auto` when they are larger than this [default: 1GiB; 8GiB while there
+    /// are no more nodes than replicas]
+    #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
+    pub shard_bytes: Option<u64>,
     /// Memory for the requests and responses of all clients, at least 416MiB [default: half of the memory limit of the container or
     /// service, at most 4GiB]
     #[arg(long, value_parser = balancer_memory, value_name = "SIZE")]

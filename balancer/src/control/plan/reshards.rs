@@ -187,7 +187,7 @@ mod tests {
         let mut run = |model: &mut Model, seconds: u64, bytes: u64, busy: u64| {
             for _ in 0..seconds / 20 {
                 let observed = with_loads(model, bytes, busy);
-                samples.reshard(&mut model.state, &observed, LIMIT);
+                samples.reshard(&mut model.state, &observed, Some(LIMIT));
                 model.unix_s += 20;
             }
             model.settle();
@@ -224,6 +224,33 @@ mod tests {
     }
 
     #[test]
+    fn shards_that_cannot_be_spread_are_split_late() {
+        const GIB: u64 = 1 << 30;
+        for (nodes, configured, bytes, expected) in [
+            (3, None, 8 * GIB, 1),
+            (1, None, 8 * GIB, 1),
+            (3, None, 8 * GIB + 1, 2),
+            (4, None, GIB, 1),
+            (4, None, 3 * GIB, 4),
+            (3, Some(GIB), GIB + 1, 2),
+            (3, Some(20 * GIB), 20 * GIB, 1),
+        ] {
+            let mut model = Model::new(nodes, 1, 3);
+            model.settle();
+            model.state.level.level = 2;
+            model.command(|state, observed| admin::reshard_manually(state, observed, DEFAULT_KEYSPACE, &[])).unwrap();
+            let mut samples = LoadSamples::default();
+            for _ in 0..40 {
+                let observed = with_loads(&model, bytes, 50);
+                samples.reshard(&mut model.state, &observed, configured);
+                model.unix_s += 20;
+            }
+            model.settle();
+            assert_eq!(parts(&model).len(), expected, "{bytes} bytes on {nodes} nodes, with {configured:?}");
+        }
+    }
+
+    #[test]
     fn automatic_sharding_waits_for_a_restore() {
         let mut model = partitioned_model();
         model.command(|state, observed| admin::reshard_manually(state, observed, DEFAULT_KEYSPACE, &[])).unwrap();
@@ -234,7 +261,7 @@ mod tests {
                 if is_closed {
                     observed.closed_keyspaces = model.state.autos.iter().map(|auto| auto.keyspace).collect();
                 }
-                samples.reshard(&mut model.state, &observed, 1_000);
+                samples.reshard(&mut model.state, &observed, Some(1_000));
                 model.unix_s += 20;
             }
             (model.state.reshards.len(), samples.splits.requests.len())
@@ -296,7 +323,7 @@ mod tests {
         let mut scans = 0;
         for _ in 0..seconds / 20 {
             let observed = with_loads(model, bytes, 50);
-            samples.reshard(&mut model.state, &observed, 1_000);
+            samples.reshard(&mut model.state, &observed, Some(1_000));
             for request in std::mem::take(&mut samples.splits.requests) {
                 samples.splits.record(&mut model.state, &observed, request.shard.id, middle.clone());
                 scans += 1;
@@ -335,7 +362,7 @@ mod tests {
                     replica.revision = model.unix_s * u64::from(replica.shard == shard);
                 }
             }
-            samples.reshard(&mut model.state, &observed, 1_000);
+            samples.reshard(&mut model.state, &observed, Some(1_000));
             model.unix_s += 20;
         }
         assert_eq!(samples.splits.requests.first().map(|request| request.shard.id), Some(shard));

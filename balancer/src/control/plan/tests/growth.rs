@@ -52,7 +52,7 @@ fn saturate(model: &mut Model, load: Load) -> (usize, String) {
             report.capacity.as_mut().unwrap().spare_percent =
                 if *id == busy && second % 7 < load.busy_s { 0 } else { 100 };
         }
-        samples.reshard(&mut model.state, &observed, 1 << 30);
+        samples.reshard(&mut model.state, &observed, None);
     }
     model.settle();
     (leaders(model).len(), model.state.leaders.bottleneck.clone().unwrap_or_default())
