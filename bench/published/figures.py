@@ -20,6 +20,7 @@ VALKEY = "Valkey"
 EVERYSEC_VALKEY = "Valkey with everysec"
 DURABLE_VALKEY = "Valkey with WAITAOF"
 ETCD = "etcd"
+KVROCKS = "Kvrocks"
 
 KILLED = "killed process"
 FROZEN = "lost machine"

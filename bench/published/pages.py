@@ -11,12 +11,14 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 import figures
+import large_bars
 import overload_bars
 import soak_bars
-from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, PREVIOUS, SHKV, SPLIT_SHKV, VALKEY, Record
+from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, KVROCKS, PREVIOUS, SHKV, SPLIT_SHKV, VALKEY, Record
 
 PAGES = ("README.md", "docs/internals/benchmarks.md")
 MARKED = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+LARGE_PARTS = ("small", "cached", "cold")
 TITLES = {VALKEY: "Valkey, `always`", EVERYSEC_VALKEY: "Valkey, `everysec`"}
 
 
@@ -48,12 +50,12 @@ def origin(section: str) -> str:
     if machine.get("built_by"):
         build += f" from `{machine['built_by']}`"
     systems = " ".join(system for it in records for system in it.get("rounds", [it.get("system", "")]))
-    peers = [f"{it} {machine['versions'][it]}" for it in (VALKEY, ETCD, PREVIOUS) if it in systems]
+    peers = [f"{it} {machine['versions'][it]}" for it in (VALKEY, KVROCKS, ETCD, PREVIOUS) if it in systems]
     text = (
         f"Measured: {', '.join([build, *peers])}; on {machine['cores']} cores ({machine['processor']}) with "
         f"{machine['memory_bytes'] / 2**30:.0f} GiB."
     )
-    if section not in ("failover", "soak"):
+    if section not in ("failover", "soak", "large_cold"):
         text += f" A turn takes {machine['turn_s']} s."
     if "rounds" in records[0]:
         if turns := machine.get("round_turns"):
@@ -167,6 +169,37 @@ def overload() -> str:
     return "\n\n".join([chart, overload_tables(records), origin("overload")])
 
 
+def large_tables(records: list[Record]) -> str:
+    first = records[0]
+    text = f"With {first['keys']:,} keys."
+    columns = {"us": "processor µs"}
+    if "write_s" in first:
+        text += f" Turns with writes take {first['write_s']:g} s."
+    if "restart_s" in first:
+        columns = {"disk_reads": "disk reads for each", "hot_ms": "p99 of hot keys, ms"}
+        restarts = ", ".join(f"{it['system']} {it['restart_s']} s" for it in records)
+        text += (
+            f" Values have {first['value_bytes']:,} bytes, a member has {first['memory_mib']:,} MiB, and a read takes "
+            f"{first['read_ms']} ms. The turns under the limit take {first['minutes']:g} min. Cold restart: {restarts}."
+        )
+
+    def cells(record: Record, work: str) -> list[str]:
+        turns = record["works"][work]
+        errors = sum(sum(turn["errors"].values()) for turn in turns)
+        per_s = rate(large_bars.median(record, work, "per_s")) + (f" ({errors:,} errors)" if errors else "")
+        return [per_s, *(f"{large_bars.median(record, work, it):,g}" if it in turns[0] else "" for it in columns)]
+
+    head = ["per second", *(title for it in records for title in (it["system"], *columns.values()))]
+    rows = ([work, *(cell for it in records for cell in cells(it, work))] for work in first["works"])
+    bars = list(large_bars.check(records))
+    return "\n\n".join([paragraph(text), table(head, rows), *([bars_table(bars)] if bars else [])])
+
+
+def large(section: str) -> str:
+    records = figures.read(section)
+    return f"{large_tables(records)}\n\n{origin(section)}" if records else ""
+
+
 def highlights() -> str:
     pauses = {(it["system"], it["fault"]): figures.pause_s(figures.median_kill(it)) for it in figures.read("failover")}
 
@@ -201,6 +234,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "latency": partial(origin, "latency"),
     "soak": soak,
     "overload": overload,
+    **{f"large_{it}": partial(large, f"large_{it}") for it in LARGE_PARTS},
     "highlights": highlights,
 }
 

@@ -63,6 +63,8 @@ class Cluster:
         self.members = range(size)
         self.folder = Path(tempfile.mkdtemp(prefix="shkv-bench-"))
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        # Words before the command of a member.
+        self.launchers: dict[int, Sequence[object]] = {}
 
     def command(self, member: int) -> Sequence[object]:
         raise NotImplementedError
@@ -73,7 +75,7 @@ class Cluster:
     def start(self, member: int) -> None:
         (self.folder / str(member)).mkdir(exist_ok=True)
         with (self.folder / f"{member}.log").open("ab") as log:
-            command = [str(word) for word in self.command(member)]
+            command = [str(word) for word in (*self.launchers.get(member, ()), *self.command(member))]
             self.processes[member] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def kill(self, member: int) -> None:
