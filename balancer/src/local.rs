@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::cluster::Cluster;
-use crate::control::{self, admin, auto_sharding, removal, retiring, swap};
+use crate::control::{self, admin, auto_sharding, emptying, removal, retiring, swap};
 use crate::dispatch::Stage;
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
@@ -108,6 +108,10 @@ impl LocalBalancer for Local {
 
     fn swap_keyspaces(&self, names: [String; 2], deadline: Instant) -> LocalCall<'_, ()> {
         Box::pin(swap::run(&self.cluster, names, deadline))
+    }
+
+    fn empty_keyspace(&self, keyspace: KeyspaceId, deadline: Instant) -> LocalCall<'_, ()> {
+        Box::pin(emptying::run(&self.cluster, keyspace, deadline))
     }
 
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()> {

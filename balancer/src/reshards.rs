@@ -44,6 +44,9 @@ pub(crate) struct Reshard {
     pub(crate) opened_unix_s: Option<u64>,
     /// Since when the reshard has made no progress, in seconds since 1970, and why.
     pub(crate) trouble: Option<(u64, String)>,
+    /// Whether it [empties the keyspace](crate::control::emptying).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_emptying: bool,
 }
 
 impl Reshard {
@@ -69,6 +72,7 @@ impl Reshard {
             is_switched,
             opened_unix_s,
             trouble,
+            is_emptying: false,
         }
     }
 
@@ -83,7 +87,10 @@ impl Reshard {
     pub(crate) fn after(self, previous: Option<&Self>) -> Self {
         let earlier_sources = previous.and_then(|previous| {
             let mut sources = previous.old.clone();
-            sources.extend(&previous.earlier_sources.0);
+            // Otherwise a keyspace that is emptied every minute would never lose a source.
+            if !self.is_emptying {
+                sources.extend(&previous.earlier_sources.0);
+            }
             Some((sources, previous.source_removal_unix_s()?))
         });
         Self { earlier_sources: earlier_sources.unwrap_or_default(), ..self }

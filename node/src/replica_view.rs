@@ -9,7 +9,7 @@ use crate::rows::store::StoreError;
 use crate::rows::view::{FastGetResult, OwnedRow, View};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use shkv_proto::Feature;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
@@ -80,6 +80,8 @@ pub struct ReplicaView {
     changed: Notify,
     /// Number of watchers.
     watched: AtomicUsize,
+    /// In an emptied shard: ascending keys at which watches can continue, each with the number of rows before it.
+    pub row_numbers: Mutex<Vec<(Vec<u8>, u64)>>,
 }
 
 /// Watches a replica for changes until dropped.
@@ -126,6 +128,7 @@ impl ReplicaView {
             lock_resolution_requested: AtomicBool::new(false),
             changed: Notify::new(),
             watched: AtomicUsize::new(0),
+            row_numbers: Mutex::default(),
         }
     }
 

@@ -125,6 +125,8 @@ features! {
     RestoreClaims = 7, Users, "restores that exclude reshards and swaps" need;
     /// The target of a reshard takes only the last clock of each source.
     ClockResets = 7, Users, "resetting shard clocks" needs;
+    /// By a reshard that copies no rows of clients.
+    Emptying = 7, Users, "emptying a large Redis database at once" needs;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

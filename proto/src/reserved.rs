@@ -105,6 +105,9 @@ pub enum RedisRow {
 /// The keys of the pages of large Redis collections, and of their owners. Ranges of other clients skip them.
 pub const PAGE_ROWS: Range<&[u8]> = RedisRow::PageOwner.prefix().as_slice()..b"\xff\xffshkvq";
 
+/// The keys that remain when a keyspace is emptied: cursors and hidden rows.
+pub const KEPT_BY_EMPTYING: Range<&[u8]> = PREFIX..HIDDEN_END;
+
 impl RedisRow {
     /// Returns the start of the keys of this kind.
     #[must_use]

@@ -7,6 +7,7 @@ pub mod admin;
 pub(crate) mod auto_sharding;
 mod capacity;
 pub(crate) mod claims;
+pub(crate) mod emptying;
 mod executor;
 pub(crate) mod feature_level;
 pub(crate) mod homes;
@@ -45,6 +46,7 @@ use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
+use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{
     Admin, AdminDone, BuildInfo, Consistency, Control, Controller, Failure, Join, JoinProcess, LeaderMode,
     LeaderPlacement, LeadersRequest, NodeHealth, RefusalCode, Role, SetQuota,
@@ -325,9 +327,14 @@ async fn update_state_from<T>(
 fn create_new_keyspace(cluster: &Arc<Cluster>, before: &SystemState, after: &SystemState) {
     let Some(keyspace) = after.map.keyspaces.last().filter(|last| last.id >= before.map.next_keyspace) else { return };
     let [shard] = Vec::from_iter(after.map.shards_of(keyspace.id))[..] else { return };
+    create_replicas(cluster, after, shard);
+}
+
+/// Starts to create the replicas of a new shard. The controller repeats what fails.
+fn create_replicas(cluster: &Arc<Cluster>, state: &SystemState, shard: &ShardInfo) {
     let creations =
         shard.voters().filter_map(|it| Some((it.node, crate::layout::creation(cluster.id, shard, it.node)?))).collect();
-    let revision = after.first_revisions.of_shard(shard.id);
+    let revision = state.first_revisions.of_shard(shard.id);
     let creator = cluster.clone();
     let create = async move { drop(system::create_all(&creator, creations, revision).await) };
     cluster.tasks.spawn(boxed(cluster.stop.clone().run_until_cancelled_owned(create)));

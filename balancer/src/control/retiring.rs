@@ -57,8 +57,18 @@ type Revisions = BTreeMap<ShardId, u64>;
 /// The errors of [`update_state`]; [`RefusalCode::WouldLose`] if a shard has no quorum.
 pub(crate) async fn update<T>(
     cluster: &Arc<Cluster>,
+    change: impl FnMut(&mut SystemState) -> Result<T, Failure>,
+    without_quorum: bool,
+) -> Result<T, Failure> {
+    update_with_tail(cluster, change, without_quorum, &[]).await
+}
+
+/// Like [`update`], with a tail for the requests of step 3. A shard that refuses one counts as not available.
+pub(super) async fn update_with_tail<T>(
+    cluster: &Arc<Cluster>,
     mut change: impl FnMut(&mut SystemState) -> Result<T, Failure>,
     without_quorum: bool,
+    close_tail: &'static [u8],
 ) -> Result<T, Failure> {
     let mut probed = None;
     let change_if_harmless = |state: &mut SystemState| {
@@ -84,7 +94,7 @@ pub(crate) async fn update<T>(
         return Err(no_quorum(&silent));
     }
 
-    let mut retirement = Retirement { cluster, change, shards, silent, revisions };
+    let mut retirement = Retirement { cluster, change, shards, silent, revisions, close_tail };
     let result = if !before.has(Feature::FinalDrops) || is_unchecked {
         update_state(cluster, |state| retirement.apply_unclosed(&before, state)).await?
     } else {
@@ -108,6 +118,7 @@ struct Retirement<'a, F> {
     /// The shards that have not responded, and are discarded nevertheless.
     silent: BTreeSet<ShardId>,
     revisions: Revisions,
+    close_tail: &'static [u8],
 }
 
 impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
@@ -152,7 +163,8 @@ impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
         self.shards = discarded_shards(&closed, &after);
         let to_close = &self.shards - &self.silent;
         let close = Close { until: Epoch(closed.map.epoch.0 + 1) };
-        self.revisions = send(self.cluster, to_close.iter().map(|shard| (*shard, close)), Kind::Close, deadline).await;
+        let requests = to_close.iter().map(|shard| (*shard, close));
+        self.revisions = send(self.cluster, requests, Kind::Close, self.close_tail, deadline).await;
         if let Some(shard) = to_close.iter().find(|shard| !self.revisions.contains_key(shard)) {
             return Err(busy(format!("shard {shard} is not available")));
         }
@@ -236,10 +248,10 @@ async fn probe(cluster: &Arc<Cluster>, state: &SystemState, shards: &BTreeSet<Sh
     let infos = shards.iter().filter_map(|shard| state.map.shard(*shard));
     if state.has(Feature::FinalDrops) {
         let requests: Vec<_> = infos.map(|info| (info.id, Close { until: Epoch::NONE })).collect();
-        send(cluster, requests, Kind::Close, deadline).await
+        send(cluster, requests, Kind::Close, &[], deadline).await
     } else if state.has(Kind::Advance.feature()) {
         let requests: Vec<_> = infos.map(|info| (info.id, Advance { keyspace: info.keyspace, revision: 0 })).collect();
-        send(cluster, requests, Kind::Advance, deadline).await
+        send(cluster, requests, Kind::Advance, &[], deadline).await
     } else {
         Revisions::new()
     }
@@ -250,11 +262,12 @@ async fn send(
     cluster: &Arc<Cluster>,
     heads: impl IntoIterator<Item = (ShardId, impl serde::Serialize)>,
     kind: Kind,
+    tail: &'static [u8],
     deadline: Instant,
 ) -> Revisions {
     let mut requests = JoinSet::new();
     for (shard, head) in heads {
-        let frame = Frame::new(Header::new(kind), codec::encode(&head).expect("the head is small"), vec![]);
+        let frame = Frame::new(Header::new(kind), codec::encode(&head).expect("the head is small"), tail);
         let selector = ShardSelector::Shard(shard, Consistency::Linearizable);
         let request = Request { selector, is_internal: true, ..Request::new(frame, Instant::now(), deadline, 0) };
         let cluster = cluster.clone();

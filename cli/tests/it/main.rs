@@ -63,6 +63,7 @@ mod redis_connections;
 mod redis_counts;
 mod redis_differential;
 mod redis_exports;
+mod redis_flush;
 mod redis_functions;
 mod redis_info;
 mod redis_limits;

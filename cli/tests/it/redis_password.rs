@@ -72,6 +72,31 @@ async fn password_opens_the_redis_databases_only() {
 }
 
 #[test]
+fn flush_needs_the_right_to_write_all_keys() {
+    let files = Credentials::new("sesame");
+    let (_data, cluster) = files.start();
+    let mut owner = log_in(&cluster, &files.token(&cluster, "owner --write default"));
+    let fill = |owner: &mut Redis, parts| {
+        for part in 0..parts {
+            let pairs = Vec::from_iter((0..5_000).map(|n| format!("{part}/{n} 1")));
+            assert_eq!(execute(owner, &format!("MSET {}", pairs.join(" "))), "OK");
+        }
+    };
+    fill(&mut owner, 11);
+    let mut reader = log_in(&cluster, &files.token(&cluster, "reader --read default --write default/web/"));
+    assert!(execute(&mut reader, "FLUSHDB").starts_with("NOPERM "));
+    owner.check_replies("DBSIZE => 55000\nFLUSHDB => OK\nDBSIZE => 0");
+
+    // A refusal after the first database must not claim that nothing was done.
+    let mut other = log_in(&cluster, "sesame");
+    other.check_replies("SELECT 1 => OK");
+    fill(&mut other, 1);
+    fill(&mut owner, 1);
+    let reply = execute(&mut owner, "FLUSHALL");
+    assert!(reply.starts_with("UNKNOWN "), "{reply}");
+}
+
+#[test]
 fn rotation_closes_connections_of_the_removed_password() {
     let files = Credentials::new("old\nkept\n");
     let (_data, cluster) = files.start();

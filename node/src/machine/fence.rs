@@ -6,7 +6,7 @@
 use super::{Answer, AppliedWrite, BadEntry, Done};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::message::{Close, Failure, Fence, Renumber, WriteDone};
+use shkv_proto::message::{Close, EMPTYING, Failure, Fence, RefusalCode, Renumber, WriteDone};
 use shkv_proto::{Epoch, codec};
 
 impl AppliedWrite<'_> {
@@ -30,9 +30,17 @@ impl AppliedWrite<'_> {
     }
 
     /// Closes the shard. Sessions refuse new requests from then on, and the fence stops the writes that they have accepted before.
-    pub(super) fn close(&mut self, head: &[u8]) -> Answer {
+    pub(super) fn close(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let Close { until } = codec::decode(head).map_err(BadEntry::from)?;
         let shard_state = &mut self.view.state;
+        let marks = &shard_state.marks;
+        let has_past = marks.setting().keep_ms > 0 || marks.snapshots().any(|(id, ..)| !id.is_of_backup());
+        #[cfg(debug_assertions)]
+        let has_past = has_past && !planted(Bug::EmptyingEndsSnapshots);
+        if tail == EMPTYING && (has_past || shard_state.etcd.is_some()) {
+            let text = "the shard has a history, a snapshot or etcd revisions, which would end with it";
+            return Ok(Err(Failure::refusal(RefusalCode::Conflict, text).into()));
+        }
         shard_state.closed_until = shard_state.closed_until.max(until);
         shard_state.fence = shard_state.fence.max(until);
         Ok(Ok(Done::Write(WriteDone { revision: self.view.revision, removed: 0 })))

@@ -227,7 +227,7 @@ pub fn apply(
                 routed_by = Some(codec::decode(head).map_err(BadEntry::from)?);
                 Ok(Ok(Done::Internal))
             }
-            WriteKind::Close => step.close(head), // a shard can be discarded in any state
+            WriteKind::Close => step.close(head, tail), // a shard can be discarded in any state
             _ if step.view.state.is_closed && !kind.allowed_after_close() => Ok(Err(reshard::moved().into())),
             _ if step.view.state.reshard_target.is_some() && !kind.allowed_before_open() => {
                 Ok(Err(not_serving_yet().into()))
@@ -253,10 +253,10 @@ pub fn apply(
             WriteKind::Clock => step.clock(head),
             WriteKind::ResetClock => step.reset_clock(head),
             WriteKind::Expire => step.expire(head),
-            WriteKind::ReshardBegin => step.reshard_begin(head),
+            WriteKind::ReshardBegin => step.reshard_begin(head, tail),
             WriteKind::ReshardCopy => step.reshard_copy(head, tail),
             WriteKind::ReshardOpen => step.reshard_open(),
-            WriteKind::ReshardClose => step.reshard_close(),
+            WriteKind::ReshardClose => step.reshard_close(tail),
             WriteKind::Advance => step.advance(head),
             WriteKind::Restore => step.restore(head),
             WriteKind::FillRows => step.fill_rows(head, tail),

@@ -7,7 +7,7 @@ use crate::rows::reshard_target::{HISTORY_ITEM, ReshardTarget, VERSION_MIN_ITEM}
 use crate::testing::faults::{Bug, Point, planted, reached};
 use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
-use shkv_proto::message::{Advance, CopiedRow, CopyProgress, FetchRowsDone, WriteDone};
+use shkv_proto::message::{Advance, CopiedRow, CopyProgress, EMPTYING, EMPTYING_REVISIONS, FetchRowsDone, WriteDone};
 use shkv_proto::{Epoch, Feature, KeyspaceId, ShardId};
 
 /// Retry delay in milliseconds for requests to a target that is not open yet.
@@ -50,10 +50,11 @@ pub fn moved() -> Failure {
 
 impl AppliedWrite<'_> {
     /// Turns the shard into a reshard target. Has no effect if the shard is one already or was ever written to.
-    pub(super) fn reshard_begin(&mut self, head: &[u8]) -> Answer {
+    pub(super) fn reshard_begin(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let ReshardStart { keyspace, from } = codec::decode(head).map_err(BadEntry::from)?;
         if self.view.revision == 0 && self.view.state.reshard_target.is_none() {
             self.view.state.reshard_target = Some(Box::new(ReshardTarget::new(keyspace, from)));
+            self.view.state.is_emptying = tail == EMPTYING;
         }
         Ok(Ok(Done::Internal))
     }
@@ -130,6 +131,9 @@ impl AppliedWrite<'_> {
             return Ok(Ok(Done::Internal));
         };
         view.revision = view.revision.max(1); // 0 would allow another `ReshardBegin`
+        if std::mem::take(&mut view.state.is_emptying) {
+            view.revision = view.revision.saturating_add(EMPTYING_REVISIONS);
+        }
         #[cfg(debug_assertions)]
         if planted(Bug::VersionsRestarted) {
             view.revision = 1;
@@ -155,7 +159,7 @@ impl AppliedWrite<'_> {
     }
 
     /// Closes a source shard to writes, unless it has unfinished transactions.
-    pub(super) fn reshard_close(&mut self) -> Answer {
+    pub(super) fn reshard_close(&mut self, tail: &[u8]) -> Answer {
         let shard_state = &mut self.view.state;
         if !shard_state.locks.is_empty() || !shard_state.decisions.is_empty() {
             let text = "transactions over this and other shards are not finished yet".into();
@@ -166,6 +170,7 @@ impl AppliedWrite<'_> {
             return Ok(Ok(Done::Internal));
         }
         shard_state.is_closed = true;
+        shard_state.is_emptying |= tail == EMPTYING;
         #[cfg(debug_assertions)]
         reached(Point::ShardClosed);
         Ok(Ok(Done::Internal))

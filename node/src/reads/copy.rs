@@ -19,7 +19,7 @@ use shkv_net::platform;
 use shkv_proto::SnapshotId;
 use shkv_proto::map::Part;
 use shkv_proto::message::{CopiedRow, CopyProgress, Failure, FetchRowsDone, ListChangedDone, NEVER, RefusalCode, Scan};
-use shkv_proto::reserved::{BACKED_UP, HIDDEN_END, HIDDEN_START, HiddenRow, is_hidden};
+use shkv_proto::reserved::{BACKED_UP, HIDDEN_END, HIDDEN_START, HiddenRow, KEPT_BY_EMPTYING, is_hidden};
 use std::ops::Range;
 
 /// Limits of one step of a page. They are low because writes wait while a step copies its rows from the memtables.
@@ -44,6 +44,8 @@ pub type SourcePage = (FetchRowsDone, Bytes);
 pub enum CopyPurpose {
     /// A target takes over keys, and must recognize repetitions of their writes.
     Reshard,
+    /// Like `Reshard`, but without the rows of clients.
+    Emptying,
     /// A backup or a recovery stores the rows of clients, and what etcd keeps about its keys and leases.
     Backup,
 }
@@ -57,6 +59,7 @@ impl CopyPurpose {
         }
         match self {
             Self::Reshard => part.has_key(keyspace, key) || HiddenRow::Outcome.has_key(key),
+            Self::Emptying => KEPT_BY_EMPTYING.contains(&key) && Self::Reshard.includes(keyspace, part, key),
             Self::Backup => part.has_key(keyspace, key) && (!is_hidden(key) || BACKED_UP.contains(&key)),
         }
     }
@@ -154,11 +157,16 @@ impl<'a> PageBuilder<'a> {
             let Some(before) = self.head.progress.copied_before.as_ref().filter(|_| !self.is_full()) else { break };
             self.replica_view.sort_memtables();
             let view = self.replica_view.view.read();
-            let hidden = match purpose {
-                CopyPurpose::Reshard => HIDDEN_START..HIDDEN_END,
-                CopyPurpose::Backup => BACKED_UP,
+            let ranges = match purpose {
+                CopyPurpose::Reshard => ranges_to_scan(part, before, HIDDEN_START..HIDDEN_END),
+                CopyPurpose::Emptying => {
+                    let Range { start, end } = KEPT_BY_EMPTYING;
+                    let kept = Part::Range { start: start.to_vec(), end: Some(end.to_vec()) };
+                    ranges_to_scan(&kept, before, HIDDEN_START..HIDDEN_END)
+                }
+                CopyPurpose::Backup => ranges_to_scan(part, before, BACKED_UP),
             };
-            let mut ranges = ranges_to_scan(part, before, hidden).into_iter();
+            let mut ranges = ranges.into_iter();
             let Some((start, end)) = ranges.next() else {
                 self.head.progress.copied_before = None;
                 break;

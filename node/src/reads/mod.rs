@@ -16,6 +16,7 @@ pub mod copy;
 pub mod count;
 pub mod direct;
 mod estimate;
+pub mod emptied;
 pub mod etcd;
 pub mod get_many;
 pub mod past;

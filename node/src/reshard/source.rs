@@ -23,7 +23,7 @@ use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
 use shkv_proto::hashing::key_hash;
-use shkv_proto::message::{FROM_LEADER, Failure, FetchRows, ListChangedDone, Restore, RestoreStep};
+use shkv_proto::message::{EMPTYING, FROM_LEADER, Failure, FetchRows, ListChangedDone, Restore, RestoreStep};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,8 @@ pub async fn fetch(
     if is_held && !request.close {
         return Err(Failure::Busy { retry_after_ms: 100, text: "its clock is being set back".into() });
     }
-    let needs_leader = tail == FROM_LEADER;
+    let purpose = if tail == EMPTYING { CopyPurpose::Emptying } else { CopyPurpose::Reshard };
+    let needs_leader = tail == FROM_LEADER || tail == EMPTYING;
     #[cfg(debug_assertions)]
     let needs_leader = needs_leader && !planted(Bug::CopiedFromFollower);
     if (request.close || needs_leader) && !replica_view.view.read().state.is_closed {
@@ -72,7 +73,7 @@ pub async fn fetch(
             return Err(Failure::NotLeader { hint: replica_view.leader().filter(|node| *node != shared.peers.me()) });
         }
         if request.close {
-            close(shared, &replica_view, deadline).await?;
+            close(shared, &replica_view, purpose, deadline).await?;
         }
     }
     request.include_rows = request.close
@@ -96,7 +97,7 @@ pub async fn fetch(
     };
     let read = {
         let shared = shared.clone();
-        move || read_page(&shared, &replica_view, reader, &request)
+        move || read_page(&shared, &replica_view, reader, &request, purpose)
     };
     if is_urgent { read_blocking(move || Ok(read())).await? } else { copy::read_timed(shared, is_written, read).await }
 }
@@ -106,7 +107,12 @@ fn no_turn() -> Failure {
 }
 
 /// Closes the shard: waits until it has no unfinished transactions, then proposes the entry after which it accepts no more writes.
-async fn close(shared: &Arc<Shared>, replica_view: &ReplicaView, deadline: Instant) -> Result<(), Failure> {
+async fn close(
+    shared: &Arc<Shared>,
+    replica_view: &ReplicaView,
+    purpose: CopyPurpose,
+    deadline: Instant,
+) -> Result<(), Failure> {
     // Refuses new requests. The target's map assigns the keyspace to the targets, but this node may not have received that map yet.
     replica_view.set_retired(true);
     loop {
@@ -130,7 +136,7 @@ async fn close(shared: &Arc<Shared>, replica_view: &ReplicaView, deadline: Insta
                 replica_view.shard,
                 WriteKind::ReshardClose,
                 Bytes::new(),
-                Bytes::new(),
+                if purpose == CopyPurpose::Emptying { EMPTYING.into() } else { Bytes::new() },
                 Some(deadline),
             );
             match closing.await {
@@ -171,6 +177,7 @@ fn read_page(
     replica_view: &ReplicaView,
     reader: ReaderId,
     request: &FetchRows,
+    purpose: CopyPurpose,
 ) -> Result<SourcePage, Failure> {
     let FetchRows { part, progress, .. } = request;
     let limits =
@@ -192,7 +199,7 @@ fn read_page(
         let is_copied = progress.copied_before.as_ref().is_none_or(|before| key[..] < before[..]);
         #[cfg(debug_assertions)]
         let is_copied = is_copied && !planted(Bug::ChangesNotInherited);
-        if is_copied && CopyPurpose::Reshard.includes(replica_view.keyspace(), part, key) {
+        if is_copied && purpose.includes(replica_view.keyspace(), part, key) {
             if page.is_full() {
                 read.upto = changed_at - 1;
                 break;
@@ -213,7 +220,7 @@ fn read_page(
 
     if !read.has_all_rows && request.include_rows && !read.omits_rows {
         page.room = limits; // rows have room of their own, so that no load stops them
-        page.add_next_rows(part, CopyPurpose::Reshard)?;
+        page.add_next_rows(part, purpose)?;
     } else if read.has_all_rows && is_closed && read.upto == revision && !page.is_full() {
         let (count, is_all) =
             copy_outcomes(&replica_view.view.read().state.outcomes, progress.outcomes, limits.bytes, &mut page.tail);

@@ -25,8 +25,8 @@ use shkv_proto::codec;
 use shkv_proto::limits::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{
-    CopiedRow, CopyProgress, CopyShards, CopyShardsDone, FROM_LEADER, Failure, FetchRows, FetchRowsDone, RefusalCode,
-    Scan,
+    CopiedRow, CopyProgress, CopyShards, CopyShardsDone, EMPTYING, FROM_LEADER, Failure, FetchRows, FetchRowsDone,
+    RefusalCode, Scan,
 };
 use shkv_proto::{Kind, ShardId};
 use std::collections::BTreeSet;
@@ -53,7 +53,12 @@ const RETRY_PAUSE_CLOSING: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 /// [`Failure::NotLeader`] and [`Failure::WrongShard`]; a refusal if the shard already has rows.
-pub async fn take_over(shared: &Arc<Shared>, shard: ShardId, request: CopyShards) -> Result<CopyShardsDone, Failure> {
+pub async fn take_over(
+    shared: &Arc<Shared>,
+    shard: ShardId,
+    request: CopyShards,
+    tail: &[u8],
+) -> Result<CopyShardsDone, Failure> {
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
     let not_leader = || Failure::NotLeader { hint: replica_view.leader().filter(|node| *node != shared.peers.me()) };
     replica_view.term().ok_or_else(not_leader)?;
@@ -64,7 +69,8 @@ pub async fn take_over(shared: &Arc<Shared>, shard: ShardId, request: CopyShards
     if !is_target {
         let head = codec::encode(&ReshardStart { keyspace: request.keyspace, from: request.from });
         let head = head.map_err(|error| Failure::malformed(&error))?.into();
-        call::propose(shared, shard, WriteKind::ReshardBegin, head, Bytes::new(), None).await?;
+        let tail = if tail == EMPTYING { EMPTYING.into() } else { Bytes::new() };
+        call::propose(shared, shard, WriteKind::ReshardBegin, head, tail, None).await?;
         if replica_view.view.read().state.reshard_target.is_none() {
             let text = format!("shard {shard} already has rows, and cannot become the target of a reshard");
             return Err(Failure::refusal(RefusalCode::Conflict, text));
@@ -87,11 +93,12 @@ pub fn start(shared: &Arc<Shared>, shard: ShardId) {
     let view = replica_view.view.read();
     let sources = view.state.reshard_target.iter().flat_map(|target| target.from.keys().copied());
     let progress = Arc::new(TargetProgress::new(term, view.base.len() + view.active.live() as u64, sources));
+    let is_emptying = view.state.is_emptying;
     drop(view);
     let replaced = tasks.insert(shard, progress.clone());
     debug_assert!(replaced.is_none_or(|replaced| replaced.term < term), "shard {shard} has a newer copier");
     drop(tasks);
-    let copier = Arc::new(Copier { shared: shared.clone(), replica_view, progress });
+    let copier = Arc::new(Copier { shared: shared.clone(), replica_view, progress, is_emptying });
     tokio::spawn(boxed(async move {
         copier.run().await;
         let mut tasks = copier.shared.reshard_targets.active.lock();
@@ -113,6 +120,8 @@ struct Copier {
     shared: Arc<Shared>,
     replica_view: Arc<ReplicaView>,
     progress: Arc<TargetProgress>,
+    /// Whether the rows of clients are left out.
+    is_emptying: bool,
 }
 
 /// Options of a request to a source.
@@ -201,7 +210,8 @@ impl Copier {
         let retry_pause = if close { RETRY_PAUSE_CLOSING } else { RETRY_PAUSE };
         let started = Instant::now();
         let include_rows = !is_copying || shared.reshard_targets.incoming.may_copy(&shared.reshard_targets, started);
-        if shared.space.is_full() {
+        // The space of an emptied source returns only after its target has opened.
+        if shared.space.is_full() && !(self.is_emptying && close) {
             progress.record_error(source, "the disk is full".into());
             return RETRY_PAUSE;
         }
@@ -278,14 +288,15 @@ impl Copier {
             codec::encode(&request).map(Bytes::from).map_err(|error| Failure::malformed(&error))
         };
         let head = encode(previous)?;
+        let tail = if self.is_emptying { EMPTYING } else { FROM_LEADER };
         let deadline = Instant::now() + REQUEST_TIME_MAX;
-        let response =
-            call::leader_raw(shared, source, Kind::FetchRows, head.clone(), FROM_LEADER.into(), deadline).await;
+        let response = call::leader_raw(shared, source, Kind::FetchRows, head.clone(), tail.into(), deadline).await;
         if !matches!(response, Err(Failure::Refusal { code: RefusalCode::Forgotten, .. })) {
             return Ok(FetchedPage { page: response?, requested: previous.clone(), is_from_leader: true });
         }
         let routes = shared.routes();
-        let info = routes.as_ref().and_then(|routes| routes.map().shard(source));
+        // Without the tail, a voter would return the rows of clients.
+        let info = routes.as_ref().and_then(|routes| routes.map().shard(source)).filter(|_| !self.is_emptying);
         let (mut requests, until) = (JoinSet::new(), Instant::now() + REPLICAS_TIME_MAX.get());
         for replica_node in info.into_iter().flat_map(ShardInfo::voters) {
             let (shared, head, node) = (shared.clone(), head.clone(), replica_node.node);
@@ -305,7 +316,7 @@ impl Copier {
         let (restart, deadline) =
             (CopyProgress { is_recopy: true, ..CopyProgress::default() }, Instant::now() + REQUEST_TIME_MAX);
         let response =
-            call::leader_raw(shared, source, Kind::FetchRows, encode(&restart)?, FROM_LEADER.into(), deadline).await;
+            call::leader_raw(shared, source, Kind::FetchRows, encode(&restart)?, tail.into(), deadline).await;
         Ok(FetchedPage { page: response?, requested: restart, is_from_leader: true })
     }
 

@@ -97,6 +97,7 @@ impl Rules {
 /// * `clock_ms` decreases only while no expired row is stored.
 /// * `closed_until` is at most `fence`.
 /// * A closed shard has no locks and no decisions, and is neither the target of a reshard nor being restored.
+/// * `is_emptying` is not set in a shard that serves.
 /// * There are at most [`DECISIONS_MAX`] decisions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardState {
@@ -129,6 +130,8 @@ pub struct ShardState {
     pub etcd: Option<Box<EtcdState>>,
     /// The lowest epoch of a map with which a node may serve the shard; see [`Close`](shkv_proto::message::Close). Since level 5.
     pub closed_until: Epoch,
+    /// Whether the shard is an unopened target or a closed source of a reshard that copies no rows. Since level 7.
+    pub is_emptying: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -154,6 +157,7 @@ enum Record<'a> {
     Etcd(Box<EtcdState>),
     /// 0 is not stored.
     ClosedUntil(Epoch),
+    Emptying,
 }
 
 impl ShardState {
@@ -202,6 +206,9 @@ impl ShardState {
         if self.closed_until != Epoch::NONE {
             put(&Record::ClosedUntil(self.closed_until), b"");
         }
+        if self.is_emptying {
+            put(&Record::Emptying, b"");
+        }
         result.map(|()| out)
     }
 
@@ -240,6 +247,7 @@ impl ShardState {
                 Record::Marks(marks) => state.marks = marks,
                 Record::Etcd(etcd) => state.etcd = Some(etcd),
                 Record::ClosedUntil(epoch) => state.closed_until = epoch,
+                Record::Emptying => state.is_emptying = true,
             }
             Ok(())
         })?;
@@ -267,6 +275,7 @@ impl ShardState {
         debug_assert!(!self.is_closed || self.decisions.is_empty(), "a closed shard has decisions");
         debug_assert!(!self.is_closed || self.reshard_target.is_none(), "a closed shard is the target of a reshard");
         debug_assert!(!self.is_closed || self.restore.is_none(), "a closed shard is being restored");
+        debug_assert!(!self.is_emptying || self.is_closed || self.reshard_target.is_some(), "an emptied shard serves");
         debug_assert!(self.closed_until <= self.fence, "a closed shard has no fence");
         debug_assert!(self.decisions.len() <= DECISIONS_MAX, "{} decisions", self.decisions.len());
     }

@@ -6,7 +6,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts timers: for changes; reads the clock: for deadlines")]
 
-use crate::reads::{ReadState, read_blocking, read_consistent, read_index};
+use crate::reads::{ReadState, emptied, read_blocking, read_consistent, read_index};
 use crate::replica_view::ReplicaView;
 use crate::reply::Reply;
 use crate::request_stats::LongestWait;
@@ -14,6 +14,8 @@ use crate::rows::change_log::ChangeReader;
 use crate::rows::history::ChangePage;
 use crate::rows::past::read_changes;
 use crate::shared::Shared;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX};
@@ -79,7 +81,7 @@ async fn behind(shared: &Shared, replica_view: &ReplicaView, consistency: Consis
         return failure;
     }
     let revision = replica_view.view.read().revision;
-    if consistency != Consistency::Linearizable || revision >= after {
+    if consistency != Consistency::Linearizable || revision >= after || is_emptied(replica_view) {
         return Failure::Behind { revision };
     }
     let text = format!(
@@ -148,7 +150,14 @@ async fn wait(
             let read = view.history.read(after, &request.start, request.end.as_deref(), bytes_max);
             (read.filter(|_| after >= first), view.revision, (first, view.history.opened()), view.state.is_closed)
         };
+        if is_closed && at.is_some() {
+            check_successors(shared, &replica_view)?;
+        }
+        let has_deletions = is_closed && at.is_some() && is_emptied(&replica_view);
         let (read, revision, first) = match at {
+            Some(after) if has_deletions && after >= revision => {
+                (Some(read_deletions(&replica_view, request, after, bytes_max, until).await?), revision, first)
+            }
             Some(after) if read.is_none() && after >= first => {
                 read_logged(&replica_view, request, after, bytes_max).await?
             }
@@ -162,7 +171,14 @@ async fn wait(
             let is_expired = |(change, expires): (&ChangeHead, u64)| change.value_bytes.is_none() && expires != NEVER;
             values.extend(changes.iter().zip(expires).map(is_expired).map(u8::from));
         }
-        if is_closed && !has_more && upto >= revision {
+        if has_deletions && at >= Some(revision) {
+            return Ok((ChangesDone { changes, upto, first, opened, is_over: !has_more }, values));
+        }
+        if has_deletions && changes.is_empty() && upto >= revision {
+            at = Some(upto);
+            continue;
+        }
+        if is_closed && !has_deletions && !has_more && upto >= revision {
             return Ok((ChangesDone { changes, upto, first, opened, is_over: true }, values));
         }
         let is_over = at.is_none() || !request.wait || now >= until;
@@ -180,6 +196,49 @@ async fn wait(
         }
         let _ = timeout_at(until.min(now + RECHECK_INTERVAL), changed).await; // read again in either case
         sleep_until(now + SCAN_INTERVAL_MIN).await;
+    }
+}
+
+/// Returns whether the deletions of all its rows follow the shard's last change.
+fn is_emptied(replica_view: &ReplicaView) -> bool {
+    #[cfg(debug_assertions)]
+    if planted(Bug::EmptyingNotReported) {
+        return false;
+    }
+    let shard_state = &replica_view.view.read().state;
+    shard_state.is_closed && shard_state.is_emptying
+}
+
+/// Refuses a watch of a closed shard whose successor is closed too, if one of them was emptied. The watch would
+/// continue in the current shards, and miss the successor's changes. Emptying keeps shards on the same nodes.
+fn check_successors(shared: &Shared, closed: &ReplicaView) -> Result<(), Failure> {
+    let Some(routes) = shared.routes() else { return Ok(()) };
+    let later = routes.map().shards.iter().filter(|info| info.id > closed.shard && info.part.overlaps(&closed.part));
+    let mut successors =
+        later.filter_map(|info| shared.replica_view(info.id)).filter(|it| it.keyspace() == closed.keyspace());
+    if successors.any(|successor| successor.is_closed() && (is_emptied(closed) || is_emptied(&successor))) {
+        let text = "the keyspace has got new shards twice since then: read the rows and start a new watch";
+        return Err(Failure::refusal(RefusalCode::Forgotten, text));
+    }
+    Ok(())
+}
+
+/// Reads the deletions of an emptied shard until one matches, or until the time `until`.
+async fn read_deletions(
+    replica_view: &Arc<ReplicaView>,
+    request: &Changes,
+    mut after: u64,
+    bytes_max: usize,
+    until: Instant,
+) -> Result<ChangePage, Failure> {
+    loop {
+        let replica_view = replica_view.clone();
+        let request = request.clone();
+        let page = read_blocking(move || Ok(emptied::deletions(&replica_view, &request, after, bytes_max))).await??;
+        if !page.changes.is_empty() || !page.has_more || Instant::now() >= until {
+            return Ok(page);
+        }
+        after = page.upto;
     }
 }
 

@@ -469,7 +469,9 @@ impl Connection {
             Kind::CopyShards => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shared, shard) = (shared.clone(), frame.header.shard);
-                tokio::spawn(boxed(async move { reply.result(target::take_over(&shared, shard, request).await) }));
+                tokio::spawn(boxed(async move {
+                    reply.result(target::take_over(&shared, shard, request, &frame.tail).await)
+                }));
             }
             Kind::FetchRows => {
                 let (shared, context) = (shared.clone(), scan::ScanContext::of(&frame));

@@ -404,6 +404,10 @@ pub enum Bug {
     JobsOverlap = platform::FAULT_JOBS_OVERLAP,
     /// A restore can still close a shard after the release of its claim.
     ReleaseNotFenced = platform::FAULT_RELEASE_NOT_FENCED,
+    /// The shards of a keyspace with a snapshot or a history are replaced by empty ones.
+    EmptyingEndsSnapshots = 470,
+    /// Watches get no deletions for the rows of an emptied keyspace.
+    EmptyingNotReported = 471,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -419,7 +423,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 114] = [
+    pub const ALL: [Self; 116] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -516,6 +520,8 @@ impl Bug {
         Self::RepliesOvertake,
         Self::RevisionIgnoresLocks,
         Self::DropNotClosed,
+        Self::EmptyingEndsSnapshots,
+        Self::EmptyingNotReported,
         Self::EvictedClientsForgotten,
         Self::RemedyRefused,
         Self::MarginUnbounded,

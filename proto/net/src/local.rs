@@ -64,6 +64,10 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Exchanges the names of two keyspaces atomically. After any failure but [`Failure::Unknown`] the names are unchanged.
     fn swap_keyspaces(&self, names: [String; 2], deadline: Instant) -> LocalCall<'_, ()>;
 
+    /// Removes all rows of a keyspace atomically, in a time that does not depend on their number. After any failure but
+    /// [`Failure::Unknown`] they are unchanged. After a refusal it may still be possible to delete them.
+    fn empty_keyspace(&self, keyspace: KeyspaceId, deadline: Instant) -> LocalCall<'_, ()>;
+
     /// Applies several changes to the latest map atomically. Nothing is changed if `edit` fails.
     fn edit_map<'a>(&'a self, edit: MapEdit<'a>) -> LocalCall<'a, ()>;
 

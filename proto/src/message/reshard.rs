@@ -34,6 +34,14 @@ pub struct CopyShardsDone {
 /// Tail of a [`FetchRows`] to which only the leader of an open source may respond. Releases before level 6 ignore it.
 pub const FROM_LEADER: &[u8] = &[1];
 
+/// Tail of a [`CopyShards`], a [`FetchRows`] or a [`Close`](super::Close) for a reshard that empties its keyspace: it
+/// copies only the rows in [`KEPT_BY_EMPTYING`](crate::reserved::KEPT_BY_EMPTYING). Implies [`FROM_LEADER`].
+/// Since level 7.
+pub const EMPTYING: &[u8] = &[2];
+
+/// Number of revisions that the target of such a reshard skips. Its sources report their rows as deleted at these.
+pub const EMPTYING_REVISIONS: u64 = 1 << 28;
+
 /// Head of [`crate::Kind::FetchRows`], sent by the leader of a target shard to the source shard that the header names. Any replica
 /// that has reached the revision in `progress` may respond, unless the tail is [`FROM_LEADER`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -286,6 +286,8 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::DropNotClosed => {
             return [directed::DROPS, directed::DROP_IN_PARTITION].map(|it| aimed(it, &["after a drop"])).into();
         }
+        Bug::EmptyingEndsSnapshots => aimed(directed::FLUSHES_AND_THE_PAST, &["and its snapshot have"]).long(),
+        Bug::EmptyingNotReported => aimed(directed::FLUSHES, &["the watch lacks deletions"]).long(),
         Bug::LocksTakenOver => aimed(directed::BUSY_LOCKS, &["a command is starved"]),
         Bug::ReadsIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::WritesIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),

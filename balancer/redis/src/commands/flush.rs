@@ -1,4 +1,4 @@
-//! FLUSHDB and FLUSHALL.
+//! FLUSHDB and FLUSHALL. A large database gets new, empty shards. The keys of a small one are deleted.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
@@ -8,11 +8,17 @@ use crate::storage::names;
 use futures_util::future::join_all;
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
+use shkv_net::platform;
 use shkv_proto::access::Caller;
+use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
 use shkv_proto::{Feature, KeyspaceId};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
+
+/// Number of keys up to which deleting them takes no longer than replacing the shards, and that number in a simulation.
+const DELETED_KEYS_MAX: usize = 50_000;
+const SIMULATED_DELETED_KEYS_MAX: usize = 16;
 
 /// Removes all keys of a database, or of all databases.
 ///
@@ -48,7 +54,7 @@ impl Flush<'_> {
         // In turn, the databases would outlast a client's timeout between regions. But a refusal must stop the command.
         let in_turn = keyspaces.len() <= 2 || Box::pin(may_refuse(self.store, keyspaces, self.options)).await;
         let empty = |keyspace| async move {
-            match self.delete_keys(keyspace).await {
+            match Box::pin(self.empty(keyspace)).await {
                 // An etcd keyspace.
                 Err(Failure::Refusal { code: RefusalCode::Conflict, text, .. }) if keyspace != keyspaces[0] => {
                     let routes = self.store.routes();
@@ -63,6 +69,43 @@ impl Flush<'_> {
             common_result(join_all(together.iter().copied().map(empty)).await)?;
         }
         Ok(())
+    }
+
+    async fn empty(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
+        let Self { store, options, .. } = self;
+        if store.has(Feature::Emptying) && self.may_write_all(keyspace) && self.is_large(keyspace).await? {
+            match store.balancer().empty_keyspace(keyspace, options.deadline).await {
+                Err(Failure::Refusal { text, .. }) => {
+                    tracing::info!(%keyspace, "deletes the keys of a large Redis database in batches: {text}");
+                }
+                emptied => return emptied.map(|()| self.has_removed.store(true, Ordering::Relaxed)),
+            }
+        }
+        self.delete_keys(keyspace).await
+    }
+
+    fn may_write_all(&self, keyspace: KeyspaceId) -> bool {
+        let Caller::Token(grant) = &self.options.caller else { return self.options.caller.is_trusted() };
+        let routes = self.store.routes();
+        routes.map().keyspaces.iter().any(|info| info.id == keyspace && grant.rights.cover(&info.name, b"", None, true))
+    }
+
+    /// Returns whether a database has more than [`DELETED_KEYS_MAX`] keys. Reported sizes would miss the latest writes.
+    async fn is_large(&self, keyspace: KeyspaceId) -> Result<bool, Failure> {
+        let keys_max = if platform::is_simulated() { SIMULATED_DELETED_KEYS_MAX } else { DELETED_KEYS_MAX };
+        let count = |range: Scan| async move {
+            let mut scan = Scan { keys_only: true, ..range };
+            let mut keys = 0;
+            loop {
+                scan.rows_max = (keys_max + 1 - keys).min(PAGE_ROWS_MAX) as u32;
+                let page = self.store.scan(&scan, None, self.options).await?;
+                keys += page.rows.len();
+                let Some(next) = page.next.filter(|_| keys <= keys_max) else { return Ok(keys) };
+                scan = scan.resumed(next);
+            }
+        };
+        let keys: Result<usize, Failure> = join_all(visible(keyspace).map(count)).await.into_iter().sum();
+        Ok(keys? > keys_max)
     }
 
     /// Deletes the keys in batches. Pages are left to [`crate::executor::sweep`], because a collection may be created

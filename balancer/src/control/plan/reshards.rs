@@ -10,6 +10,9 @@ use std::time::Duration;
 
 /// Seconds without progress after which a reshard is aborted.
 const STALLED_S_MAX: u64 = 30;
+/// Seconds after which an emptying reshard is aborted, because its balancer has failed. A command that still
+/// runs starts another.
+const EMPTYING_S_MAX: u64 = 60;
 /// Time after which a target shard without a leader is reported as a problem.
 const LEADER_WITHIN: PeerTime = PeerTime::new(Duration::from_secs(5), 30);
 /// Interval at which the progress is written to the system shard. An iteration that writes starts no steps, so this
@@ -51,6 +54,14 @@ impl Planner<'_> {
                 old.flat_map(|info| &info.replicas).any(|replica| self.evacuating.contains(&replica.node));
             let is_over = now >= removal_unix_s || blocks_evacuation;
             return (!is_over).then_some(after);
+        }
+        if reshard.is_emptying && !reshard.is_switched {
+            if now < reshard.begun_unix_s + EMPTYING_S_MAX {
+                return Some(after);
+            }
+            reshard.abort(&mut self.after.map);
+            self.note(format!("keyspace {name} keeps its rows: the command that empties it was interrupted"));
+            return None;
         }
         let targets: Vec<&ShardInfo> = map.shards.iter().filter(|info| reshard.new.contains(&info.id)).collect();
         for target in &targets {
@@ -120,10 +131,10 @@ impl Planner<'_> {
 mod tests {
     use super::super::Observations;
     use super::super::simulation::{Model, node};
-    use crate::control::admin;
     use crate::control::auto_sharding::LoadSamples;
     use crate::control::jobs::{Claimant, Job};
     use crate::control::partition_splits::Middle;
+    use crate::control::{admin, emptying};
     use shkv_proto::map::{DEFAULT_KEYSPACE, Part};
     use shkv_proto::message::{NewShard, NodeLoad, PartitionRule, ReplicaStatus, ShardLoad};
     use shkv_proto::partition::{KeySample, Separator};
@@ -412,6 +423,40 @@ mod tests {
         model.revive(node(2));
         model.settle();
         assert_eq!((parts(&model), model.state.map.shards.len()), (Part::hash_split(2), 3));
+    }
+
+    #[test]
+    fn controller_never_finishes_an_interrupted_emptying() {
+        let mut model = Model::new(3, 2, 3);
+        model.settle();
+        let before = model.state.map.clone();
+        let id = before.keyspace(DEFAULT_KEYSPACE).unwrap().id;
+        let start = |state: &mut _, observed: &_| emptying::start(state, observed, id);
+        model.state.level.level = 6;
+        assert!(model.command(start).is_err());
+        model.state.level.level = 7;
+        assert_eq!(model.command(start).unwrap(), model.command(start).unwrap(), "commands share the reshard");
+        model.settle();
+        assert!(model.state.map.shards.iter().map(|it| it.id).eq(before.shards.iter().map(|it| it.id)));
+    }
+
+    #[test]
+    fn repeated_emptying_keeps_the_layout_and_few_sources() {
+        let mut model = Model::new(3, 2, 3);
+        model.settle();
+        model.state.level.level = 7;
+        let id = model.state.map.keyspace(DEFAULT_KEYSPACE).unwrap().id;
+        model.command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3))).unwrap();
+        for _ in 0..5 {
+            let staging = model.command(|state, observed| emptying::start(state, observed, id)).unwrap().staging;
+            model.steps(20);
+            model.command(|state, observed| emptying::switch(state, staging, observed.unix_s)).unwrap();
+            model.steps(40);
+            assert_eq!(parts(&model), Part::hash_split(3), "the result of the reshard that it has replaced");
+            assert!(model.state.map.shards.len() <= 1 + 3 * 3);
+        }
+        model.settle();
+        assert_eq!(model.state.map.shards.len(), 1 + 3);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Simulated clusters with drops, quotas and late attempts.
+//! Simulated clusters with drops, flushes, quotas and late attempts.
 
 use crate::simulation_checks::assert_directed_valid;
 use shkv_tests::sim::directed;
@@ -11,6 +11,16 @@ fn drop_takes_effect_at_all_balancers_before_its_reply() {
 #[test]
 fn drop_beside_a_partition_is_final_or_fails() {
     assert_directed_valid(directed::DROP_IN_PARTITION, 4);
+}
+
+#[test]
+fn flush_of_a_large_database_is_atomic_under_faults() {
+    assert_directed_valid(directed::FLUSHES, 1);
+}
+
+#[test]
+fn flush_keeps_snapshots_and_hides_no_change() {
+    assert_directed_valid(directed::FLUSHES_AND_THE_PAST, 1);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod endless_writes;
 mod etcd;
 mod expiry;
 mod fairness;
+mod flushes;
 mod founding;
 mod full_disks;
 mod growth;
@@ -48,6 +49,7 @@ pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_TO_OTHER_NODES, RE
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
+pub use flushes::{FLUSHES, FLUSHES_AND_THE_PAST, HALF_A_FLUSH};
 pub use founding::{INTERRUPTED_CREATION, WIPED_DISKS, WIPED_DISKS_SEEDS, wipe_disks};
 pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS};
 pub use growth::{SIZE, SLOTS};
@@ -80,7 +82,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 73] = [
+pub const ALL: [Scenario; 76] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -132,6 +134,9 @@ pub const ALL: [Scenario; 73] = [
     SWAP_OF_EQUALS,
     DROPS,
     DROP_IN_PARTITION,
+    FLUSHES,
+    FLUSHES_AND_THE_PAST,
+    HALF_A_FLUSH,
     LATE_ATTEMPTS,
     QUOTAS,
     SWAP_BEFORE_RESTORE,
