@@ -9,15 +9,13 @@ pub enum Optimisation {
     /// Entries for followers that are up to date bypass raft-rs. Without it, `put --conns 1 --depth 1` takes 1.1 times
     /// the processor time, and 1.2 to 1.3 times with 64 shards.
     FastPath,
-    /// Rows from redb are cached singly, in addition to redb's pages. Without it, `get --keys 1000000` takes twice the
-    /// processor time once the rows are flushed.
-    RowCache,
+    /// Blocks and filters are cached in front of redb. Without it, each read of a flushed row changes threads.
+    BlockCache,
     /// A session answers a get itself if the row is in memory. That multiplies the rate of `get` by 3 to 5.
     InlineReads,
     /// One request reads many rows. That triples the rate of `get --peer redis://…`.
     GetMany,
-    /// Rows on disk that an entry needs are read before it is applied. That adds a quarter to the rate of
-    /// `put --if-present` with data three times the size of the memory.
+    /// Compaction, scans and copies read ahead. Without it, they wait for one page after another.
     Prefetch,
     /// A balancer reads from a node in its process without the socket. That doubles the rate of
     /// `get --conns 1 --depth 1 --peer redis://…`.

@@ -7,9 +7,10 @@ use crate::rows::clock_hold::ClockHold;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::StoreError;
 use crate::rows::view::{FastGetResult, OwnedRow, View};
+use crate::rows::view_lock::ViewLock;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use shkv_proto::Feature;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
@@ -21,6 +22,8 @@ use tokio::sync::futures::Notified;
 
 /// Minimum number of keys for which prefetching their rows saves time.
 pub const PREFETCHED_MIN: usize = 8;
+/// Maximum number of keys of a [`ReplicaView::read_ahead`]. Writes wait while they are looked up in the memtables.
+pub const AHEAD_KEYS_MAX: usize = 256;
 
 /// The result of looking up a key.
 pub struct Lookup<T = Option<OwnedRow>> {
@@ -49,7 +52,7 @@ pub struct ReplicaView {
     /// The part of the keyspace that the shard covers.
     pub part: Part,
     /// The rows.
-    pub view: RwLock<View>,
+    pub view: ViewLock,
     /// The shard's time of day.
     pub time: ShardTime,
     /// End of the lease in nanoseconds of the node's clock; 0 without a lease.
@@ -118,7 +121,7 @@ impl ReplicaView {
             fence: AtomicU64::new(view.state.fence.0),
             closed_until: AtomicU64::new(view.state.closed_until.0),
             map_epoch: AtomicU64::new(0),
-            view: RwLock::new(view),
+            view: ViewLock::new(view),
             lease_until,
             leader,
             active_member,
@@ -380,12 +383,20 @@ impl ReplicaView {
         expires != NEVER && self.expires_rows() && expires <= self.now_ms(clock_ms)
     }
 
-    /// Returns whether a small page can be read without delay: most rows in memory are sorted, and the disk is not slow.
+    /// Returns whether most rows in the memtables are sorted, so that a small page can be read without delay.
     #[must_use]
-    pub fn can_read_page_now(&self) -> bool {
+    pub fn is_sorted(&self) -> bool {
         let view = self.view.read();
-        let is_in_order = view.active.is_sorted() && view.sealed.as_ref().is_none_or(|table| table.is_sorted());
-        is_in_order && !view.base.is_slow()
+        view.active.is_sorted() && view.sealed.as_ref().is_none_or(|table| table.is_sorted())
+    }
+
+    /// Reads the flushed rows of some keys in parallel, before the caller gets them one after another.
+    pub fn read_ahead<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let view = self.view.read();
+        let flushed = Vec::from_iter(keys.take(AHEAD_KEYS_MAX).filter(|key| !view.has_in_memory(key)));
+        let base = view.base.clone();
+        drop(view);
+        base.read_ahead(flushed.into_iter());
     }
 
     /// Sorts the rows in memory in small steps, so that writers wait only for one step.
@@ -395,7 +406,7 @@ impl ReplicaView {
         while self.view.read().active.sort_some() {}
     }
 
-    /// Like [`ReplicaView::get`], but returns `None` if the row would have to be read from a slow disk. A small value is appended
+    /// Like [`ReplicaView::get`], but returns `None` if the row is not in memory. A small value is appended
     /// to `small_value`.
     ///
     /// # Errors
@@ -416,7 +427,7 @@ impl ReplicaView {
         values.clear();
         let view = self.view.read();
         if keys.len() >= PREFETCHED_MIN {
-            view.prefetch(keys.iter().copied());
+            view.active.prefetch(keys.iter().copied());
         }
         let mut read_row = |key: &&[u8]| {
             let before = values.len();

@@ -14,6 +14,7 @@ use crate::peers::Peers;
 use crate::reads::direct::OwnReads;
 use crate::reads::scrub;
 use crate::rows::flusher::{Flusher, FlusherEvent};
+use crate::rows::store::readers;
 use crate::rows::store::{Store, StoreError};
 use crate::service::admin::open_shard;
 use crate::service::join::{Registration, keep_registered};
@@ -43,9 +44,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::TaskTracker;
 
-/// Maximum number of additional threads per owner for operations that may block: large pages, counts, snapshots. Each thread uses memory
+/// Maximum number of additional threads per owner for operations that may block: gets, large pages, counts, snapshots. Each thread uses memory
 /// and processor time; further operations wait for a free thread.
-const READERS_MAX: usize = 16;
+const READERS_MAX: usize = readers::READERS_MAX + 8;
 /// Maximum number of connections that the operating system queues until they are accepted.
 const ACCEPT_BACKLOG: u32 = 4096;
 /// Interval at which free disk space is checked.

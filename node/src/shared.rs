@@ -21,7 +21,7 @@ use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
 use crate::rows::count_cache::SpanMemory;
 use crate::rows::flusher::{Flusher, Job};
-use crate::rows::store::row_cache::RowCache;
+use crate::rows::store::BlockCache;
 use crate::rows::store::{PageChecksums, ShardSize, ShardSizes};
 use crate::snapshot_queues::SnapshotQueues;
 use crate::targets::ReshardTargets;
@@ -65,7 +65,7 @@ pub struct Shared {
     /// The flusher.
     pub flusher: Flusher,
     /// Recently read rows.
-    pub cache: Arc<RowCache>,
+    pub cache: Arc<BlockCache>,
     /// Sizes of the shards in redb.
     pub sizes: Arc<ShardSizes>,
     /// Checksums of redb's pages.
@@ -148,7 +148,7 @@ impl Shared {
         clock: Clock,
         log: LogWriter,
         flusher: Flusher,
-        (cache, sizes, checksums): (Arc<RowCache>, Arc<ShardSizes>, Arc<PageChecksums>),
+        (cache, sizes, checksums): (Arc<BlockCache>, Arc<ShardSizes>, Arc<PageChecksums>),
         space: Arc<DiskSpace>,
         (peers, levels): (Peers, Arc<Levels>),
         owners: Vec<mpsc::Sender<Message>>,

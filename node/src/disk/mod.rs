@@ -100,7 +100,7 @@ pub trait DiskFile: Send + Sync {
     /// The operating system's; also if the file ends before `bytes` is full.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Like [`DiskFile::read_at`], but does not wait for the disk. Returns whether all data was in the page cache; if not, `bytes` may be
+    /// Like [`DiskFile::read_at`], but does not wait for the disk. Returns whether all data is known to be in the page cache; if not, `bytes` may be
     /// partially filled. Timing an ordinary read cannot replace this: under load, a wait for the disk cannot be distinguished from a wait
     /// for the processor.
     ///
@@ -313,14 +313,18 @@ mod real {
 
         #[cfg(target_os = "linux")]
         fn read_in_memory(&self, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
-            use rustix::io::{Errno, ReadWriteFlags, preadv2};
+            use rustix::io::{ReadWriteFlags, preadv2};
             let length = bytes.len();
             match preadv2(self, &mut [io::IoSliceMut::new(bytes)], offset, ReadWriteFlags::NOWAIT) {
                 Ok(read) => Ok(read == length),
-                Err(Errno::AGAIN | Errno::INTR) => Ok(false),
-                // Not all file systems support `RWF_NOWAIT`.
-                Err(_) => DiskFile::read_at(self, bytes, offset).map(|()| true),
+                // Not all file systems support `RWF_NOWAIT`. The blocking read reports any other error.
+                Err(_) => Ok(false),
             }
+        }
+
+        #[cfg(not(target_os = "linux"))]
+        fn read_in_memory(&self, _: &mut [u8], _: u64) -> io::Result<bool> {
+            Ok(false)
         }
 
         fn sync(&self) -> io::Result<()> {

@@ -10,6 +10,7 @@
 //! * A deleted shard ([`ShardWrite::delete_shard`]) leaves no trace: no segment is retained for it, and new segments have no record of it.
 
 pub mod format;
+mod reading;
 pub mod records;
 pub mod recover;
 pub mod terms;
@@ -20,9 +21,7 @@ use crate::disk::{Disk, DiskFile};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
-use format::{
-    RECORD_HEADER_BYTES, Record, RecordPosition, SEGMENT_HEADER_BYTES, SegmentHeader, record_bytes, record_length,
-};
+use format::{Record, RecordPosition, SEGMENT_HEADER_BYTES, SegmentHeader, record_bytes};
 use parking_lot::Mutex;
 use records::{RecordBatch, RecordRef, RecordSummary};
 use shkv_proto::{NodeId, ShardId};
@@ -48,8 +47,6 @@ const SEGMENT: &str = ".log";
 const RECORD_ALIGNMENT: u64 = 8;
 /// The largest segment in which every record offset can be stored as `u32`.
 const SEGMENT_BYTES_MAX: u64 = RECORD_ALIGNMENT << 32;
-/// Number of bytes that are read first when the length of a record is unknown.
-const FIRST_READ_BYTES: usize = 1 << 10;
 
 /// Errors of the log.
 #[derive(Debug, thiserror::Error)]
@@ -590,68 +587,6 @@ impl Log {
         }
         Ok(())
     }
-
-    /// Reads entries `low..high` of a shard from disk: at least one, then up to `bytes_max` of records.
-    ///
-    /// # Errors
-    /// [`LogError::Io`]; [`LogError::Compacted`] if the first entry was removed, which can happen before the caller is notified of the
-    /// compaction; [`LogError::Corrupt`] if an entry is damaged or missing.
-    pub fn read(&self, shard: ShardId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<LogEntry>, LogError> {
-        let read = self.read_entries(shard, low, high, bytes_max);
-        // If the segment was removed during the read, its file may already contain other records.
-        let base = |index: &Index| index.shards.get(shard.0).map_or(0, |log| log.terms.base());
-        if low <= base(&self.index.lock()) { Err(LogError::Compacted) } else { read }
-    }
-
-    fn read_entries(&self, shard: ShardId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<LogEntry>, LogError> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for expected_index in low..high {
-            let found = {
-                let index = self.index.lock();
-                index.shards.get(shard.0).and_then(|log| log.find(expected_index)).and_then(
-                    |(term, segment, offset)| {
-                        let Segment { file, bytes } = index.segments.get(&segment)?;
-                        Some((term, segment, offset, file.clone(), *bytes))
-                    },
-                )
-            };
-            let Some((expected_term, segment, offset, file, end)) = found else {
-                return Err(LogError::Corrupt(format!("entry {expected_index} of shard {shard} is missing")));
-            };
-            let record = read_record(&*file, offset, end).map_err(io_error("read"))?;
-            bytes += record.len() as u64;
-            if !entries.is_empty() && bytes > bytes_max {
-                break;
-            }
-            match format::decode_record(segment, &record).map(|decoded| decoded.record) {
-                Some(Record::Entry { index, term, kind, data }) if index == expected_index && term == expected_term => {
-                    let data = record.slice_ref(data);
-                    entries.push(LogEntry { index, term, kind, data });
-                }
-                _ => {
-                    return Err(LogError::Corrupt(format!(
-                        "entry {expected_index} of shard {shard} is damaged on disk"
-                    )));
-                }
-            }
-        }
-        Ok(entries)
-    }
-}
-
-/// Reads the record at `offset` of a segment of `end` bytes. Most records need one read. If the record's length is invalid, the result is
-/// empty or ends with the segment.
-fn read_record(file: &dyn DiskFile, offset: u64, end: u64) -> io::Result<Bytes> {
-    let free_bytes = end.saturating_sub(offset) as usize;
-    let mut bytes = vec![0; FIRST_READ_BYTES.min(free_bytes)];
-    file.read_at(&mut bytes, offset)?;
-    let length = if bytes.len() < RECORD_HEADER_BYTES { None } else { record_length(&bytes) };
-    let length = length.unwrap_or(0).min(free_bytes);
-    let bytes_read = bytes.len().min(length);
-    bytes.resize(length, 0);
-    file.read_at(&mut bytes[bytes_read..], offset + bytes_read as u64)?;
-    Ok(bytes.into())
 }
 
 pub(crate) fn is_no_space(error: &io::Error) -> bool {

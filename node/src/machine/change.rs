@@ -2,7 +2,7 @@
 
 use super::{Answer, AppliedWrite, BadEntry, Done, RetriedKind, WriteKind, ops};
 use crate::rows::clock_hold::ClockChange;
-use crate::rows::view::OwnedRow;
+use crate::rows::view::{OwnedRow, RowHead};
 use crate::rows::write_outcomes::Outcome;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, entry_clock, planted};
@@ -275,10 +275,10 @@ impl AppliedWrite<'_> {
                 ops::expire(self.view, key)?;
                 continue;
             }
-            let row = self.view.get_with_expired(key).map_err(|error| BadEntry::new(error.to_string()))?;
-            let is_expired = |row: &OwnedRow| row.version == version && row.expires <= self.view.state.clock_ms;
+            let row = self.view.head_with_expired(key).map_err(|error| BadEntry::new(error.to_string()))?;
+            let is_expired = |row: &RowHead| row.version == version && row.expires <= self.view.state.clock_ms;
             #[cfg(debug_assertions)]
-            let is_expired = |row: &OwnedRow| is_expired(row) || planted(Bug::ExpiredUnseen);
+            let is_expired = |row: &RowHead| is_expired(row) || planted(Bug::ExpiredUnseen);
             if row.as_ref().is_some_and(is_expired) {
                 ops::expire(self.view, key)?;
             }

@@ -4,7 +4,7 @@
 //! The value of the row is an encoded [`OutcomeHead`], followed by the values that the write has read.
 
 use super::{AppliedWrite, BadEntry, Done, NotDone, RetriedKind, ops, repeat_outcome};
-use crate::rows::view::View;
+use crate::rows::view::{OwnedRow, View};
 use crate::rows::write_outcomes::{EncodedOutcome, Outcome};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -33,19 +33,19 @@ struct OutcomeRow {
 }
 
 impl OutcomeRow {
-    fn read(view: &View, hash: u64) -> Result<Option<Self>, BadEntry> {
-        let row = view.row(&HiddenRow::Outcome.key(hash)).map_err(|error| BadEntry::new(error.to_string()))?;
-        // A client of the native protocol can write any value to the key. That must not stop the replica.
-        Ok(row.and_then(|row| Self::decode(&row.value, row.expires)))
+    fn read(view: &View, hash: u64) -> Result<Option<OwnedRow>, BadEntry> {
+        view.row(&HiddenRow::Outcome.key(hash)).map_err(|error| BadEntry::new(error.to_string()))
     }
 
-    fn decode(value: &[u8], expires: u64) -> Option<Self> {
+    /// Returns `None` for an invalid row: a client of the native protocol can write any value to the key.
+    fn decode(row: &OwnedRow) -> Option<Self> {
+        let value = &row.value[..];
         let (OutcomeHead { fingerprint, result }, head_bytes) = codec::decode_prefix(value).ok()?;
         let result = match result {
             Ok(encoded) => Ok(encoded.decode(&mut &value[head_bytes..])?),
             Err(failure) => Err(failure),
         };
-        Some(Self { fingerprint, result, expires })
+        Some(Self { fingerprint, result, expires: row.expires })
     }
 
     fn write(&self, view: &mut View, hash: u64) {
@@ -62,18 +62,18 @@ impl OutcomeRow {
     }
 }
 
-/// Returns the result of the write that has used `key` before; `None` if there is none.
+/// Returns the result of the write that has used `key` before, from the row of its outcome.
 pub(super) fn earlier_result(
-    view: &View,
+    row: Option<&OwnedRow>,
     key: RequestKey,
     request: RetriedKind,
-) -> Result<Option<Result<Done, NotDone>>, BadEntry> {
-    let Some(row) = OutcomeRow::read(view, key.hash)? else { return Ok(None) };
-    Ok(Some(match row.result {
+) -> Option<Result<Done, NotDone>> {
+    let row = OutcomeRow::decode(row?)?;
+    Some(match row.result {
         _ if row.fingerprint != key.fingerprint => Err(idempotency::reused().into()),
         Ok(outcome) => repeat_outcome(outcome, request),
         Err(failure) => Err(failure.into()),
-    }))
+    })
 }
 
 impl AppliedWrite<'_> {
@@ -89,7 +89,7 @@ impl AppliedWrite<'_> {
             let text = "the shard does not record idempotency keys yet".into();
             return Ok(Some(Err(Failure::Busy { retry_after_ms: NOT_READY_RETRY_MS, text }.into())));
         }
-        earlier_result(self.view, key, request)
+        Ok(earlier_result(OutcomeRow::read(self.view, key.hash)?.as_ref(), key, request))
     }
 
     /// Records the result of a write. This takes a revision, because a reshard finds the changes of rows by their revisions.
@@ -104,7 +104,7 @@ impl AppliedWrite<'_> {
         hash: u64,
         update: impl FnOnce(&mut BatchDone),
     ) -> Result<(), BadEntry> {
-        if let Some(mut row) = OutcomeRow::read(self.view, hash)?
+        if let Some(mut row) = OutcomeRow::read(self.view, hash)?.as_ref().and_then(OutcomeRow::decode)
             && let Ok(Outcome::Batch(done, _)) = &mut row.result
         {
             update(done);

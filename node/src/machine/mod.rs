@@ -13,6 +13,7 @@ pub mod keys;
 mod marks;
 mod ops;
 mod ranges;
+mod read_set;
 mod reshard;
 mod restore;
 #[cfg(test)]
@@ -24,6 +25,7 @@ pub use change::{Expire, depends_on_clock, expiries};
 pub use check::{WriteScope, check, check_key, scope_with_ranges, takes_shared_locks};
 pub use etcd::{URGENT_TICK, only_for_etcd, only_frees_events};
 pub use ops::check_read_bytes;
+pub use read_set::ReadSet;
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
 pub use restore::being_restored;
 pub use write_kind::WriteKind;
@@ -31,7 +33,7 @@ pub use write_kind::WriteKind;
 use crate::rows::items::{ITEM_FIXED_BYTES, read_items, write_item};
 use crate::rows::locks::PreparedPart;
 use crate::rows::shard_state::{DECISIONS_MAX, Decision, Rules};
-use crate::rows::view::View;
+use crate::rows::view::{OwnedRow, View};
 use crate::rows::write_outcomes::{Outcome, WriteStatus};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
@@ -215,8 +217,7 @@ pub fn apply(
     if data.first() != Some(&FORMAT) {
         return Err(BadEntry::new(format!("format {:?} is not supported; this build reads {FORMAT}", data.first())));
     }
-    let time = data.get(1..ENTRY_FIXED_BYTES).ok_or_else(|| BadEntry::new("it ends before its time"))?;
-    let time = time.iter().rev().fold(0, |time, byte| time << 8 | u64::from(*byte));
+    let time = time_of(data).ok_or_else(|| BadEntry::new("it ends before its time"))?;
     view.state.log_time_ms = view.state.log_time_ms.max(time);
     let mut routed_by = None;
     read_items(data, ENTRY_FIXED_BYTES, |number, head, tail| {
@@ -271,6 +272,11 @@ pub fn apply(
         }
         Ok(())
     })
+}
+
+/// Returns the log time of an entry.
+fn time_of(entry: &[u8]) -> Option<u64> {
+    entry.get(1..)?.first_chunk().map(|time| u64::from_le_bytes(*time))
 }
 
 /// A write of an entry while it is applied.
@@ -335,15 +341,13 @@ fn repeat_outcome(outcome: Outcome, request: RetriedKind) -> Result<Done, NotDon
     }
 }
 
-/// Returns the result of a batch that was applied before; `None` if no outcome is recorded for `id`.
+/// Returns the result of a batch that was applied before; `None` if no outcome is recorded for `id`. `row` is that of
+/// its idempotency key.
 #[must_use]
-pub fn outcome_of(view: &View, id: &RetryId) -> Option<Result<Done, Failure>> {
+pub fn outcome_of(view: &View, id: &RetryId, row: Option<&OwnedRow>) -> Option<Result<Done, Failure>> {
     let result = match id {
         RetryId::Write(id) => repeat_outcome(view.state.outcomes.get(id)?.clone(), RetriedKind::Batch),
-        RetryId::Key(key) => match keyed::earlier_result(view, *key, RetriedKind::Batch) {
-            Ok(result) => result?,
-            Err(error) => Err(Failure::unknown(error.to_string()).into()),
-        },
+        RetryId::Key(key) => keyed::earlier_result(row, *key, RetriedKind::Batch)?,
     };
     Some(result.map_err(into_failure))
 }
@@ -363,10 +367,10 @@ pub fn recorded_result(view: &View, kind: WriteKind, id: RetryId) -> Option<Resu
 
 /// Like [`outcome_of`], but returns an error if the batch may have been applied and its outcome evicted.
 #[must_use]
-pub fn outcome_or_evicted(view: &View, id: &RetryId) -> Option<Result<Done, Failure>> {
+pub fn outcome_or_evicted(view: &View, id: &RetryId, row: Option<&OwnedRow>) -> Option<Result<Done, Failure>> {
     let may_be_evicted =
         || matches!(id, RetryId::Write(id) if view.state.outcomes.may_have_evicted(id, view.state.log_time_ms));
-    outcome_of(view, id).or_else(|| may_be_evicted().then(|| Err(into_failure(evicted()))))
+    outcome_of(view, id, row).or_else(|| may_be_evicted().then(|| Err(into_failure(evicted()))))
 }
 
 fn into_failure(not_done: NotDone) -> Failure {

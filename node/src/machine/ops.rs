@@ -31,6 +31,10 @@ pub fn check_condition(
     if condition == Condition::Always {
         return Ok(None);
     }
+    if !matches!(condition, Condition::Value(_)) {
+        let version = view.version(key).map_err(|error| BadEntry::new(error.to_string()))?;
+        return Ok(check_condition_of(operation, condition, version.map(|version| (version, &[][..]))));
+    }
     let found = view.get(key).map_err(|error| BadEntry::new(error.to_string()))?;
     Ok(check_condition_of(operation, condition, found.as_ref().map(|(version, value)| (*version, &value[..]))))
 }
@@ -124,7 +128,7 @@ pub fn count_removed(view: &View, ops: &[BatchOp<'_>]) -> Result<u32, BadEntry> 
     let mut removed = 0;
     for op in ops {
         if let BatchOp::Delete { key, .. } = op {
-            removed += u32::from(view.get(key).map_err(|error| BadEntry::new(error.to_string()))?.is_some());
+            removed += u32::from(view.version(key).map_err(|error| BadEntry::new(error.to_string()))?.is_some());
         }
     }
     Ok(removed)
@@ -206,7 +210,7 @@ fn check_key(key: &[u8]) -> Result<(), BadEntry> {
 /// Deletes a row. Returns 1 if it existed. With `count_deleted` unset, the row is not looked up, and the result is 0.
 pub fn delete(view: &mut View, key: &[u8], count_deleted: bool) -> Result<u32, BadEntry> {
     check_key(key)?;
-    let stored = if count_deleted { view.get_with_expired(key) } else { Ok(None) };
+    let stored = if count_deleted { view.head_with_expired(key) } else { Ok(None) };
     let stored = stored.map_err(|error| BadEntry::new(error.to_string()))?;
     if stored.as_ref().is_some_and(|row| row.expires <= view.state.clock_ms) {
         return expire(view, key).map(|()| 0); // no later entry would report its removal

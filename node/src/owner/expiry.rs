@@ -6,9 +6,10 @@
 //! * each expiring row that clients write adds to a debt, and their next writes wait until it is paid.
 
 use super::Shard;
+use super::flushed_expiries::FlushedExpiries;
 use super::shard::Waiters;
 use crate::machine::{self, EntryBuilder, Expire, WriteKind};
-use crate::owner::{Waiter, WriteJob};
+use crate::owner::{Round, Waiter, WriteJob};
 use crate::rows::memtable::Key;
 use crate::rows::store::StoreError;
 use crate::rows::view::View;
@@ -16,7 +17,7 @@ use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
-use shkv_proto::message::{self, Failure, RefusalCode};
+use shkv_proto::message::{self, Failure, NEVER, RefusalCode};
 use shkv_proto::{ShardId, codec};
 
 /// Minimum interval in nanoseconds between entries that are proposed only for expiry, unless expired rows remain. Reads
@@ -52,10 +53,7 @@ pub struct ExpiryState {
     last: u64,
     /// The term in which the following fields were determined.
     term: u64,
-    /// Position in redb's index of expiring rows up to which all expired rows were processed.
-    scan_position: Vec<u8>,
-    /// Expiry time of the first row after `scan_position`, if already read.
-    next_expiry: Option<u64>,
+    pub(super) flushed: FlushedExpiries,
     /// Time since the expiry of the oldest row that was not processed at the last check, in milliseconds.
     late_ms: u64,
 }
@@ -85,16 +83,7 @@ impl Removals {
 impl ExpiryState {
     /// Restarts the search in redb, because its rows have changed.
     pub fn restart_scan(&mut self) {
-        (self.scan_position, self.next_expiry) = (vec![], None);
-    }
-
-    /// Continues the search at or before an expiry time, because rows that expire from then on were flushed.
-    pub fn rewind_scan(&mut self, expires: u64) {
-        let position = expires.saturating_sub(1).to_be_bytes();
-        if position[..] < self.scan_position[..] {
-            self.scan_position = if expires == 0 { vec![] } else { position.to_vec() };
-        }
-        self.next_expiry = None;
+        self.flushed = FlushedExpiries::default();
     }
 
     /// Discards the progress and the debt, because proposed removals may not be applied.
@@ -141,36 +130,27 @@ impl ExpiryState {
     }
 
     /// Returns the earliest expiry time of the rows that were not processed yet.
-    fn next(&mut self, view: &View) -> Result<u64, StoreError> {
-        let next = match self.next_expiry {
-            Some(next) => next,
-            None => *self.next_expiry.insert(view.base.next_expiry(&self.scan_position)?),
-        };
+    fn next(&self, view: &View) -> u64 {
         // Rows that are being flushed are removed after the flush.
         let sealed = view.sealed.as_ref().map_or(u64::MAX, |table| table.next_expiry(view.state.clock_ms));
-        Ok(next.min(sealed).min(view.active.next_expiry(0)))
+        self.flushed.next().unwrap_or(NEVER).min(sealed).min(view.active.next_expiry(0))
     }
 
     /// Returns the rows that the next entry removes, and deducts them from the debt.
-    fn take_expired(&mut self, view: &View, now: u64) -> Result<Removals, StoreError> {
+    fn take_expired(&mut self, view: &View, now: u64) -> Removals {
         let examined_max = self.debt_rows.saturating_add(ENTRY_ROWS).min(ENTRY_ROWS_MAX);
         let mut removals = Removals { examined_max, ..Removals::default() };
         // Flushed rows come first, because they have usually waited longest.
-        if self.next_expiry.is_none_or(|next| next <= now) {
-            self.next_expiry = None; // also if none is found: compaction removes outdated entries
-            for row in view.base.expired(&self.scan_position, now, examined_max)? {
-                if removals.is_full() {
-                    break;
-                }
-                removals.examined += 1;
-                row.position().clone_into(&mut self.scan_position);
-                // A row that is also in memory was updated or deleted since.
-                let is_newest = !view.has_in_memory(row.key());
-                #[cfg(debug_assertions)]
-                let is_newest = is_newest || planted(Bug::ExpiredUnseen);
-                if let Some(version) = row.version.filter(|_| is_newest) {
-                    removals.push(row.key(), version);
-                }
+        while !removals.is_full()
+            && let Some(row) = self.flushed.pop(now)
+        {
+            removals.examined += 1;
+            // A row that is also in memory was updated or deleted since.
+            let is_newest = !view.has_in_memory(row.key());
+            #[cfg(debug_assertions)]
+            let is_newest = is_newest || planted(Bug::ExpiredUnseen);
+            if let Some(version) = row.version.filter(|_| is_newest) {
+                removals.push(row.key(), version);
             }
         }
         for (key, version) in view.active.expired(now) {
@@ -182,8 +162,9 @@ impl ExpiryState {
         }
         // In these states removals may be refused, and would be proposed again without a pause.
         self.is_behind = removals.is_full() && view.state.restore.is_none() && view.state.etcd.is_none();
-        self.debt_rows = if self.is_behind { self.debt_rows.saturating_sub(removals.examined) } else { 0 };
-        Ok(removals)
+        let has_more = self.is_behind || self.flushed.is_late(now);
+        self.debt_rows = if has_more { self.debt_rows.saturating_sub(removals.examined) } else { 0 };
+        removals
     }
 }
 
@@ -226,7 +207,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns whether an entry should be proposed to remove expired rows, or to log the time.
+    /// Returns whether expired rows should be searched or removed, or the time logged.
     pub(super) fn check_expiry(&mut self, now: u64) -> bool {
         if self.shard_clock == 0 || !self.replica.leads() || !self.replica_view.expires_rows() {
             self.expiry.late_ms = 0;
@@ -238,8 +219,7 @@ impl Shard {
         }
         self.expiry.start_term(self.replica.term());
         let view = self.replica_view.view.read();
-        // After a read error, the next call tries again.
-        let Ok(next) = self.expiry.next(&view) else { return false };
+        let next = self.expiry.next(&view);
         let oldest = view.sealed.as_ref().map_or(next, |table| next.min(table.next_expiry(0)));
         drop(view);
         let now_ms = self.replica_view.time.now_ms(self.shard_clock);
@@ -248,7 +228,34 @@ impl Shard {
         if self.expiry.is_due {
             self.expiry.last = now;
         }
-        self.expiry.is_due
+        self.expiry.is_due || self.expiry.flushed.wants_read(now_ms, ENTRY_ROWS_MAX)
+    }
+
+    /// Takes the entries of the expiry index that were read for this leader, and starts to read the next ones.
+    pub(super) fn read_expiries(&mut self, round: &mut Round) -> Result<(), StoreError> {
+        if self.shard_clock == 0 || !self.replica_view.expires_rows() {
+            return Ok(());
+        }
+        self.expiry.start_term(self.replica.term());
+        let now_ms = self.replica_view.time.now_ms(self.shard_clock);
+        let flushed = &mut self.expiry.flushed;
+        let was_late = flushed.is_late(now_ms);
+        self.expiry.is_due |= flushed.take_read()? && was_late && flushed.next() <= Some(now_ms);
+        if flushed.wants_read(now_ms, ENTRY_ROWS_MAX) {
+            let base = self.replica_view.view.read().base.clone();
+            flushed.start_read(self.replica_view.shard, base, now_ms, ENTRY_ROWS_MAX, round);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the next entry waits for a read of the expiry index: because it must remove all expired rows, or
+    /// because writes would outpace their removal.
+    pub(super) fn waits_for_expiries(&self, must_remove_all: bool) -> bool {
+        let ExpiryState { flushed, debt_rows, .. } = &self.expiry;
+        (must_remove_all || *debt_rows >= ENTRY_ROWS_MAX)
+            && flushed.is_reading()
+            && self.replica_view.expires_rows()
+            && flushed.is_late(self.replica_view.time.now_ms(self.shard_clock))
     }
 
     /// Returns whether the shard clock is far ahead, and was not logged recently. The next leader cannot derive such a
@@ -282,9 +289,10 @@ impl Shard {
         }
         let view = self.replica_view.view.read();
         let removals = self.expiry.take_expired(&view, now);
-        let removes_all = removals.as_ref().is_ok_and(|removals| !removals.is_full())
+        let removes_all = !removals.is_full()
+            && !self.expiry.flushed.is_late(now)
             && view.sealed.as_ref().is_none_or(|table| table.expired(now).next().is_none());
-        let expired = removals.unwrap_or_default().rows;
+        let expired = removals.rows;
         let seen_revision = view.revision;
         drop(view);
         if !expired.is_empty() || self.expiry.is_behind {
@@ -295,21 +303,5 @@ impl Shard {
             add(WriteKind::Expire, codec::encode(&Expire { seen_revision, rows }));
         }
         removes_all
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::log::EntryId;
-    use crate::rows::shard_state::ShardState;
-    use crate::rows::store::FlushedRows;
-
-    #[test]
-    fn compacted_entry_does_not_stay_due() {
-        let view = View::new(FlushedRows::empty(), ShardState::default(), EntryId::default(), 0);
-        let mut state = ExpiryState { next_expiry: Some(5), ..ExpiryState::default() };
-        assert!(state.take_expired(&view, 5).unwrap().rows.is_empty());
-        assert_eq!(state.next(&view).unwrap(), message::NEVER);
     }
 }

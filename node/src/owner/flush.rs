@@ -9,15 +9,16 @@ use crate::rows::flusher::{FlushEffects, Job};
 use crate::rows::history::HistoryBudget;
 use crate::rows::store::{FlushedRows, ReplicaMeta, ShardFlush};
 use shkv_proto::ShardId;
+use shkv_proto::message::NEVER;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A flush takes shards until their rows use 1/`FLUSH_DIVISOR` of the memory for rows.
 const FLUSH_DIVISOR: usize = 16;
-/// Unused memory for rows is lent to the row cache in units of 1/`CACHE_SHARES` of the memory for rows.
+/// Unused memory for rows is lent to the block cache in units of 1/`CACHE_SHARES` of the memory for rows.
 const CACHE_SHARES: usize = 8;
 /// An owner is idle if the entries that it has applied within `IDLE.0` amount to at most 1/`IDLE.1` of the memory for rows. Only idle
-/// owners increase the memory that they lend to the row cache.
+/// owners increase the memory that they lend to the block cache.
 const IDLE: (Duration, usize) = (Duration::from_secs(5), 256);
 
 /// 1/`FREE_FOR_RESHARD` of the memory for rows is kept free during a reshard, because the copied rows arrive in large pages.
@@ -35,9 +36,9 @@ pub(super) struct MemoryState {
     /// Start of the current interval for detecting idleness, and the owner's `applied_bytes` at that time.
     since: (u64, u64),
     is_idle: bool,
-    /// Whether to flush all rows in memory, so that the memory can be lent to the row cache.
+    /// Whether to flush all rows in memory, so that the memory can be lent to the block cache.
     flush_for_cache: bool,
-    /// Bytes that are lent to the row cache.
+    /// Bytes that are lent to the block cache.
     lent_bytes: usize,
     /// Whether a flush should free space on a full disk, and when that was last requested.
     free_disk_space: (bool, u64),
@@ -60,7 +61,7 @@ impl Owner {
         self.share.of(self.shared.tuning.table_bytes as u64) as usize
     }
 
-    /// Lends unused memory to the row cache. While the owner is idle, its rows are flushed if they use more than half of the memory for
+    /// Lends unused memory to the block cache. While the owner is idle, its rows are flushed if they use more than half of the memory for
     /// rows, or if they use more than 1/`CACHE_SHARES` of it and the cache needs more memory. The cache also has a separate budget: with
     /// one budget for rows and cache, a burst of writes could evict the whole cache, or find no free memory.
     pub(super) fn share_memory(&mut self, now: u64) {
@@ -89,7 +90,7 @@ impl Owner {
         self.lend_to_cache(lent_bytes);
     }
 
-    /// Sets the bytes that are lent to the row cache.
+    /// Sets the bytes that are lent to the block cache.
     pub(super) fn lend_to_cache(&mut self, lent_bytes: usize) {
         if lent_bytes != self.memory.lent_bytes {
             self.shared.cache.grow_by(lent_bytes as isize - self.memory.lent_bytes as isize);
@@ -120,7 +121,7 @@ impl Owner {
     }
 
     /// Starts a flush if one is due: because memory is nearly full, because the log has grown too long since a shard's last flush,
-    /// because the row cache can use the memory, or because the disk is full.
+    /// because the block cache can use the memory, or because the disk is full.
     pub(super) fn flush_if_due(&mut self) {
         if self.flushing {
             return;
@@ -241,9 +242,13 @@ impl Owner {
             {
                 let mut view = shard.replica_view.view.write();
                 view.flushed = meta.revision;
-                if let Some((_, earliest, _)) = view.sealed.as_ref().and_then(|table| table.expiring(0).next()) {
-                    shard.expiry.rewind_scan(earliest);
-                }
+                let earliest = view
+                    .sealed
+                    .as_ref()
+                    .and_then(|table| table.expiring(0).next())
+                    .map_or(NEVER, |(_, expires, _)| expires);
+                shard.expiry.flushed.record_flush(earliest);
+                shard.fetching.discard_rows();
                 before.push((view.sealed.take(), std::mem::replace(&mut view.base, base)));
             }
             debug_assert!(meta.state.index <= shard.meta.state.index, "only applied entries are flushed");

@@ -34,6 +34,8 @@ pub enum Message {
     Writes(Vec<(ShardId, WriteJob)>),
     /// A linearizable read that waits until it may access this replica's rows.
     Read(ShardId, ReplicaId, ReadBarrier),
+    /// A [read](super::disk_reads) of this shard has ended.
+    DiskRead(ShardId),
     /// A request of a snapshot's coordinator.
     Hold(ShardId, Box<HoldRequest>),
     /// Raft messages of a peer, with the data of their entries.

@@ -9,10 +9,12 @@ mod batching;
 pub mod budgets;
 mod change;
 mod disk_budget;
+mod disk_reads;
 mod disk_state;
 mod election_timeout;
 mod expiry;
 mod flush;
+mod flushed_expiries;
 mod idle;
 pub mod message;
 mod peer_batches;
@@ -46,7 +48,7 @@ use crate::replica::{ELECTION_STEP, Outgoing, Output, Replica, TICK};
 use crate::rows::flusher::FlusherEvent;
 use crate::rows::memtable::Memtable;
 use crate::rows::store::ReplicaMeta;
-use crate::rows::view::View;
+use crate::rows::view_lock::ViewGuard;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{self, Bug, planted};
@@ -55,7 +57,6 @@ use batching::ProposalBatch;
 use bytes::Bytes;
 use disk_state::{SentEntries, Stalls};
 use flush::MemoryState;
-use parking_lot::RwLockReadGuard;
 use pending_sync::PendingSyncs;
 use replica_guard::ReplicaGuard;
 use shkv_net::platform;
@@ -306,6 +307,7 @@ impl Owner {
             }
             Message::Raft(from, messages) => self.receive_messages(from, messages),
             Message::Appends(from, appends) => self.receive_appends(from, &appends),
+            Message::DiskRead(shard) => self.mark_dirty(shard.0),
             Message::Synced(write) => self.synced(write),
             Message::Written(FlusherEvent::Flushed(flushed)) => self.flushed(flushed),
             Message::Written(FlusherEvent::AfterFlush(after)) => self.flush_finished(after),
@@ -393,7 +395,6 @@ impl Owner {
             return;
         }
         shard.learn_node(message.from, from);
-        data.iter().for_each(|entry| shard.prefetch_rows(entry));
         if let Some((from, stamp)) = shard.replica.step(message, data, now) {
             self.ticks.election_timeout.record(shard.acknowledged(message.term, from, stamp, now));
             shard.record_sync_wait(message);
@@ -427,7 +428,6 @@ impl Owner {
             }
             let has_work = if is_entry {
                 shard.learn_node(append.from, from);
-                shard.prefetch_rows(shard.replica.last_data());
                 shard.write_entry(&mut self.round)
             } else if shard.replica.leads() {
                 self.ticks.election_timeout.record(shard.acknowledged(append.term, append.from, append.stamp, now));
@@ -512,9 +512,7 @@ impl Owner {
             false => self.shared.log.spare_records(),
         };
         self.round = Round { peer_batches, entry_builder, results, direct, records, ..Round::default() };
-        for shard in round.proposed.iter().filter_map(|number| self.shards.get(*number)) {
-            shard.prefetch_rows(shard.replica.last_data());
-        }
+        round.disk_jobs.into_iter().for_each(|job| self.start_disk_job(job));
         if !round.proposed.is_empty() {
             // Without followers an entry is committed as soon as it is durable here.
             let shards = if round.has_followers || !round.messages.is_empty() { round.proposed } else { vec![] };
@@ -556,7 +554,7 @@ impl Owner {
         let shards = self.dirty.iter().filter_map(|number| self.shards.get(*number));
         let writes = |shard: &&Shard| shard.replica.next_committed().next().is_some();
         let shards = shards.filter(writes).map(|shard| (shard.replica_view.view.read(), &shard.replica));
-        let mut found: SmallVec<[(RwLockReadGuard<'_, View>, &Replica); PREFETCHED]> = SmallVec::new();
+        let mut found: SmallVec<[(ViewGuard<'_>, &Replica); PREFETCHED]> = SmallVec::new();
         found.extend(shards); // built in place, because moving it takes longer than a write
         let mut keys: SmallVec<[(&Memtable, &[u8]); PREFETCHED]> = SmallVec::new();
         for (view, replica) in &found {

@@ -1,5 +1,6 @@
 //! The input and the output of one round of an owner.
 
+use super::disk_reads::DiskJob;
 use super::peer_batches::PeerBatches;
 use crate::log::records::RecordBatch;
 use crate::machine::{Answers, EntryBuilder};
@@ -65,6 +66,8 @@ pub struct Round {
     pub entry_builder: EntryBuilder,
     /// Buffer for the results of an entry's writes.
     pub results: Answers,
+    /// Reads to hand over to other threads.
+    pub disk_jobs: Vec<DiskJob>,
     /// Snapshots to install.
     pub installs: Vec<(u32, Output)>,
     /// Change of the size of active memtables in bytes.

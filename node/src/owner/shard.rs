@@ -4,6 +4,7 @@ mod clock_reset;
 mod configuration;
 mod copies;
 mod etcd;
+mod fetching;
 mod history_release;
 mod lock_watch;
 mod log_output;
@@ -23,11 +24,12 @@ use crate::replica::lease::Lease;
 use crate::replica::{LEASE, Outgoing, Replica, ReplicaError, Tick};
 use crate::replica_view::ReplicaView;
 use crate::rows::shard_state::{Rules, ShardState};
-use crate::rows::store::ReplicaMeta;
+use crate::rows::store::{ReplicaMeta, StoreError, disk_waits};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use crate::testing::txn_points::{Step, crash_at};
 use bytes::Bytes;
+use fetching::{Fetching, Readiness};
 use shkv_proto::limits::REPLICAS_MAX;
 use shkv_proto::message::{Failure, TxnId};
 use shkv_proto::{NodeId, ReplicaId};
@@ -150,6 +152,7 @@ pub struct Shard {
     rules: Rules,
     /// The shard clock after the last applied entry, in Unix milliseconds; 0 until a write has needed the clock.
     pub(super) shard_clock: u64,
+    pub(super) fetching: Fetching,
     /// State of the search for expired rows.
     pub(super) expiry: ExpiryState,
     /// The hold of a snapshot, and when marks are checked.
@@ -221,6 +224,7 @@ impl Shard {
             lock_watch: lock_watch::LockWatch::default(),
             rules,
             shard_clock,
+            fetching: Fetching::default(),
             expiry: ExpiryState::default(),
             marks: marks::MarkState::default(),
             has_locks,
@@ -316,6 +320,7 @@ impl Shard {
             return Ok(());
         }
         self.take_persisted(round);
+        self.take_disk_reads()?;
         self.end_term_after_failed_transfer(round.now);
         if !self.replica.leads() {
             self.reject_queue();
@@ -335,6 +340,7 @@ impl Shard {
             let budget_bytes = u64::try_from(round.table_growth_max.saturating_sub(round.table_growth)).ok();
             if self.replica.leads() && !self.is_held(round.now) {
                 self.release_history(round);
+                self.read_expiries(round)?;
                 if self.waits_for_reshard(round.now) || budget_bytes.is_none() {
                     self.block_writes(round);
                 } else if round.may_propose {
@@ -355,7 +361,9 @@ impl Shard {
             if budget_bytes.is_none() && self.replica.has_unapplied_commits() {
                 self.block(round);
             }
-            let bytes_max = budget_bytes.min(applied_end.checked_sub(round.applied_bytes));
+            let bytes_max = budget_bytes
+                .min(applied_end.checked_sub(round.applied_bytes))
+                .filter(|_| !self.fetching.waits_for_rows());
             let committed = bytes_max.map(|bytes| self.replica.take_committed(bytes)).transpose()?.unwrap_or_default();
             has_progress |= !committed.is_empty();
             self.apply(&committed, round)?;
@@ -364,8 +372,10 @@ impl Shard {
                 break;
             }
         }
+        self.load_entries(round);
         let is_unfinished = round.applied_bytes > applied_end && self.replica.has_unapplied_commits();
-        self.unfinished_since = is_unfinished.then(|| self.unfinished_since.unwrap_or(round.now));
+        self.unfinished_since =
+            (is_unfinished || self.is_outrun_on_disk()).then(|| self.unfinished_since.unwrap_or(round.now));
         round.unfinished_shards.extend(is_unfinished.then_some(self.replica_view.shard.0));
         self.wait_for_log(round);
         self.publish(round);
@@ -512,6 +522,7 @@ impl Shard {
         (self.rules, self.shard_clock) = (shard_state.rules, shard_state.clock_ms);
         self.replica_view.time.restart(self.shard_clock);
         self.expiry.restart_scan();
+        self.fetching.discard_rows();
         self.etcd = etcd::EtcdTimer::of(shard_state);
         self.has_locks = !shard_state.locks.is_empty();
         self.has_decisions = !shard_state.decisions.is_empty();
@@ -519,19 +530,28 @@ impl Shard {
         self.replica_view.unlocked.notify_waiters();
     }
 
-    /// Applies committed entries and responds to the waiters for their writes.
+    /// Applies committed entries and responds to the waiters for their writes. Stops at one that waits for its rows.
     fn apply(&mut self, entries: &[LogEntry], round: &mut Round) -> Result<(), ApplyError> {
-        let Some(last) = entries.last() else { return Ok(()) };
+        if entries.is_empty() {
+            return Ok(());
+        }
         #[cfg(debug_assertions)]
         let follows = entries[0].index == self.meta.state.index + 1 || faults::planted(faults::Bug::AppliedTwice);
         #[cfg(debug_assertions)]
         debug_assert!(follows, "entries are applied in order without gaps");
-        if self.unflushed_since.is_none() {
-            self.unflushed_since = Some(round.applied_bytes);
-            round.unflushed.push((self.replica_view.shard.0, round.applied_bytes));
-        }
         let mut answers = std::mem::take(&mut round.results);
-        for entry in entries {
+        let mut last = None;
+        for (at, entry) in entries.iter().enumerate() {
+            let readiness = self.prepare_rows(entry, &entries[at + 1..], round);
+            if readiness == Readiness::Fetching {
+                self.replica.put_back(&entries[at..]);
+                break;
+            }
+            last = Some(entry);
+            if self.unflushed_since.is_none() {
+                self.unflushed_since = Some(round.applied_bytes);
+                round.unflushed.push((self.replica_view.shard.0, round.applied_bytes));
+            }
             #[cfg(debug_assertions)]
             faults::applied(self.replica_view.shard, self.replica.id(), entry.index, entry.term, &entry.data);
             let waiters = self.take_waiters(entry);
@@ -542,7 +562,11 @@ impl Shard {
                     let before = view.active.bytes();
                     let expiring_before = view.active.expiring_puts();
                     view.history.begin(round.history);
-                    machine::apply(&entry.data, origin, &mut view, waiters.as_ref().map(|_| &mut answers))?;
+                    std::mem::swap(&mut view.fetched, &mut self.fetching.rows);
+                    let mut apply =
+                        || machine::apply(&entry.data, origin, &mut view, waiters.as_ref().map(|_| &mut answers));
+                    if readiness == Readiness::MayWait { disk_waits::permit(apply) } else { apply() }?;
+                    std::mem::swap(&mut view.fetched, &mut self.fetching.rows);
                     self.expiry
                         .record_applied(entry.index, view.active.expiring_puts().saturating_sub(expiring_before));
                     round.history = view.history.end();
@@ -596,9 +620,11 @@ impl Shard {
                 }
             }
             self.requeue_unlocked();
+            self.fetching.record_applied(entry.index);
         }
-        self.replica_view.notify_changes();
         round.results = answers;
+        let Some(last) = last else { return Ok(()) };
+        self.replica_view.notify_changes();
         if last.kind != 0 || last.data.is_empty() {
             self.replica_view.view.write().applied = EntryId { index: last.index, term: last.term };
         }
@@ -617,6 +643,9 @@ pub enum ApplyError {
     /// The entry cannot be read, or its configuration change is invalid.
     #[error(transparent)]
     Replica(#[from] ReplicaError),
+    /// Rows cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
 }
 
 #[cfg(test)]

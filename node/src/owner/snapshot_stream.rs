@@ -8,6 +8,7 @@ use super::replica_guard::{ReplicaGuard, ReplicaTask};
 use crate::replica::COUNTER_MAX;
 use crate::rows::flusher::{Job, StageOutcome};
 use crate::rows::shard_state::{SHARD_STATE_BYTES_MAX, ShardState};
+use crate::rows::store::readers;
 use crate::rows::store::{FlushedRange, FlushedRows, ReplicaMeta, is_history_row, is_row};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
@@ -87,10 +88,15 @@ pub async fn send(
         rows += 1;
         stream.chunk(Kind::SnapshotChunk, vec![(0, piece.len() as u32)], piece).await?;
     }
-    let full_range = (Bound::Unbounded, Bound::Unbounded);
-    rows +=
-        stream.table(Kind::SnapshotChunk, base.range(full_range, false).map_err(|error| error.to_string())?).await?;
-    rows += stream.table(Kind::SnapshotHistory, base.history_range().map_err(|error| error.to_string())?).await?;
+    let ranges = move || {
+        base.range((Bound::Unbounded, Bound::Unbounded), false)
+            .and_then(|current| Ok((current, base.history_range()?, base)))
+    };
+    let ranges = readers::blocking(ranges).await.map_err(|error| error.to_string())?;
+    // The flusher counts the read snapshot only while `base` exists.
+    let (current, history, _base) = ranges.map_err(|error| error.to_string())?;
+    rows += stream.table(Kind::SnapshotChunk, current).await?;
+    rows += stream.table(Kind::SnapshotHistory, history).await?;
     stream.answered_to(0).await?;
     stream.put(Kind::SnapshotEnd, &SnapshotEnd { rows }, Bytes::new()).await?;
     stream.answered_to(0).await
@@ -114,8 +120,7 @@ impl OutgoingSnapshot {
                 let lengths = range.chunk(SNAPSHOT_CHUNK_BYTES, &mut bytes);
                 (range, lengths, bytes)
             };
-            let (returned_range, lengths, bytes) =
-                shkv_net::platform::blocking(read).await.map_err(|error| error.to_string())?;
+            let (returned_range, lengths, bytes) = readers::blocking(read).await.map_err(|error| error.to_string())?;
             range = returned_range;
             let lengths = lengths.map_err(|error| error.to_string())?;
             if lengths.is_empty() {

@@ -55,7 +55,7 @@ impl TickState {
 }
 
 /// What the last check of an idle owner has seen.
-/// A flush empties the row cache of its shard, so each cause starts only one.
+/// Reads are fastest from a memtable, so each cause starts only one.
 #[derive(Default)]
 pub(super) struct IdleState {
     /// Time of the last check, or of the last tick in which the owner was not idle.

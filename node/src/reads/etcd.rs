@@ -10,13 +10,12 @@ use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, timeout_of};
 use crate::rows::etcd_state::Lease;
 use crate::rows::page::{PageLimits, PageReader};
-use crate::rows::store::{StoreError, readers};
-use crate::rows::view::View;
+use crate::rows::store::{Access, StoreError, if_cached, readers};
+use crate::rows::view_lock::ViewGuard;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
-use parking_lot::RwLockReadGuard;
 use shkv_net::platform::is_simulated;
 use shkv_net::task::boxed;
 use shkv_proto::etcd::rows::{self, Event};
@@ -79,24 +78,30 @@ pub fn serve(shared: &Arc<Shared>, frame: Frame, reply: Reply) {
         Ok(checked) => checked,
         Err(failure) => return reply.failed(&failure),
     };
-    if frame.header.kind != Kind::EtcdRead || replica_view.term().is_none() {
-        tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)));
-    } else if is_quick(&replica_view, query) {
-        serve_under_lease(shared, replica_view, frame, reply);
-    } else if is_of_one_key(query) && shared.read_mode.allows_leases() && !is_simulated() {
-        let shared = shared.clone();
-        readers::submit(move || serve_under_lease(&shared, replica_view, frame, reply));
+    if frame.header.kind == Kind::EtcdRead && replica_view.term().is_some() && is_quick(&replica_view, query) {
+        serve_under_lease(shared, replica_view, frame, reply, &Access::MEMORY);
     } else {
         tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)));
     }
 }
 
-/// Reads on this thread, and replies if the lease has covered the read. Otherwise a separate task reads again.
-fn serve_under_lease(shared: &Arc<Shared>, replica_view: Arc<ReplicaView>, frame: Frame, reply: Reply) {
-    match read_under_lease(shared, &replica_view, checked_query(&frame)) {
+/// Reads on this thread, and replies if the lease has covered the read. Otherwise another thread or task reads again.
+fn serve_under_lease(
+    shared: &Arc<Shared>,
+    replica_view: Arc<ReplicaView>,
+    frame: Frame,
+    reply: Reply,
+    access: &Access,
+) {
+    let query = checked_query(&frame);
+    match if_cached(read_under_lease(shared, &replica_view, query, access)) {
         Err(error) => reply.failed(&read_failed(&error)),
-        Ok(Some(found)) => respond(&replica_view, &frame, found, reply),
-        Ok(None) => drop(tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)))),
+        Ok(Some(Some(found))) => respond(&replica_view, &frame, found, reply),
+        Ok(None) if is_of_one_key(query) && shared.read_mode.allows_leases() && !is_simulated() => {
+            let shared = shared.clone();
+            readers::submit(move || serve_under_lease(&shared, replica_view, frame, reply, &Access::DISK));
+        }
+        Ok(None | Some(None)) => drop(tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)))),
     }
 }
 
@@ -105,19 +110,20 @@ fn read_under_lease(
     shared: &Shared,
     replica_view: &ReplicaView,
     query: EtcdQuery<'_>,
+    access: &Access,
 ) -> Result<Option<Found>, StoreError> {
     let term = replica_view.term();
-    let found = evaluate(shared, replica_view, query)?;
+    let found = evaluate(shared, replica_view, query, access)?;
     Ok(is_consistent(shared, replica_view, Consistency::Linearizable, term, 0).then_some(found))
 }
 
 /// Returns the head and the tail of the response to a read of one key, unless it fails or has to wait.
 pub(super) fn read_one_key(shared: &Shared, frame: &Frame) -> Option<(EtcdReadDone, Vec<u8>)> {
     let (replica_view, query) = check(shared, frame).ok()?;
-    if !is_of_one_key(query) || !is_quick(&replica_view, query) {
+    if !is_of_one_key(query) {
         return None;
     }
-    let found = read_under_lease(shared, &replica_view, query).ok()??;
+    let found = read_under_lease(shared, &replica_view, query, &Access::MEMORY).ok()??;
     replica_view.check_fence(frame.header.epoch).ok()?;
     Some((found.done, found.values))
 }
@@ -166,10 +172,12 @@ async fn serve_slowly(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, frame
     let read = || {
         let (shared, replica_view, frame) = (shared.clone(), replica_view.clone(), frame.clone());
         async move {
-            if is_quick(&replica_view, query) {
-                return evaluate(&shared, &replica_view, query).map_err(|error| read_failed(&error));
+            if is_quick(&replica_view, query)
+                && let Some(found) = if_cached(evaluate(&shared, &replica_view, query, &Access::MEMORY)).transpose()
+            {
+                return found.map_err(|error| read_failed(&error));
             }
-            read_blocking(move || evaluate(&shared, &replica_view, checked_query(&frame))).await
+            read_blocking(move || evaluate(&shared, &replica_view, checked_query(&frame), &Access::DISK)).await
         }
     };
     let state = |_: &Found| ReadState { revision: 0, is_locked: false, first_expiry: None };
@@ -196,28 +204,30 @@ async fn wait_for(replica_view: &ReplicaView, revision: i64, until: Instant) {
     }
 }
 
-/// Returns whether a query reads few rows, and probably not from the disk.
+/// Returns whether a query reads few rows, each by its key.
 fn is_quick(replica_view: &ReplicaView, query: EtcdQuery<'_>) -> bool {
     let view = replica_view.view.read();
     let Some(state) = &view.state.etcd else { return true };
     match query {
         EtcdQuery::Status | EtcdQuery::Lease { keys_from: None, .. } => true,
-        EtcdQuery::Range { .. } => is_of_one_key(query) && !view.base.is_slow(),
-        EtcdQuery::Events { from, .. } => {
-            let is_in_memory = || view.has_in_memory(&rows::single_put_key(from.revision));
-            from.revision > state.revision - INLINE_REVISIONS_MAX && (!view.base.is_slow() || is_in_memory())
-        }
+        EtcdQuery::Range { .. } => is_of_one_key(query),
+        EtcdQuery::Events { from, .. } => from.revision > state.revision - INLINE_REVISIONS_MAX,
         EtcdQuery::Lease { .. } | EtcdQuery::Leases => false,
     }
 }
 
-fn evaluate(shared: &Shared, replica_view: &ReplicaView, query: EtcdQuery<'_>) -> Result<Found, StoreError> {
+fn evaluate(
+    shared: &Shared,
+    replica_view: &ReplicaView,
+    query: EtcdQuery<'_>,
+    access: &Access,
+) -> Result<Found, StoreError> {
     let scans = matches!(query, EtcdQuery::Lease { keys_from: Some(_), .. })
         || matches!(query, EtcdQuery::Range { keys, .. } if !keys.is_one());
     if scans {
         replica_view.sort_memtables();
     }
-    let mut reader = Reader { replica_view, found: Found::default() };
+    let mut reader = Reader { replica_view, access, found: Found::default() };
     let result = reader.read(query);
     let mut found = reader.found;
     match result {
@@ -238,8 +248,9 @@ fn evaluate(shared: &Shared, replica_view: &ReplicaView, query: EtcdQuery<'_>) -
 
 /// Returns the state of a key, and the value of the same moment if `needs_value` accepts the state.
 fn read_current(
-    view: RwLockReadGuard<'_, View>,
+    view: ViewGuard<'_>,
     key: &[u8],
+    access: &Access,
     needs_value: impl FnOnce(&KeyState) -> bool,
 ) -> Result<(KeyState, Bytes), StoreError> {
     let index_key = rows::index_key(key);
@@ -248,15 +259,16 @@ fn read_current(
     let base = view.base.clone();
     drop(view);
 
-    let index = index.map_or_else(|| base.get_with_expired(&index_key), Ok)?;
+    let index = index.map_or_else(|| base.get_with_expired(&index_key, access), Ok)?;
     let state = index.map(|row| KeyState::decode(&row.value)).unwrap_or_default();
-    let value = if needs_value(&state) { value.map_or_else(|| base.get_with_expired(key), Ok)? } else { None };
+    let value = if needs_value(&state) { value.map_or_else(|| base.get_with_expired(key, access), Ok)? } else { None };
     Ok((state, value.map(|row| row.value).unwrap_or_default()))
 }
 
 /// Reads one page.
 struct Reader<'a> {
     replica_view: &'a ReplicaView,
+    access: &'a Access,
     found: Found,
 }
 
@@ -302,21 +314,15 @@ impl Reader<'_> {
         }
     }
 
-    fn read_key(
-        &mut self,
-        view: RwLockReadGuard<'_, View>,
-        key: &[u8],
-        before: Position,
-        detail: Detail,
-    ) -> Result<(), ReadError> {
-        let (state, value) = read_current(view, key, |state| state.exists() && detail == Detail::Values)?;
+    fn read_key(&mut self, view: ViewGuard<'_>, key: &[u8], before: Position, detail: Detail) -> Result<(), ReadError> {
+        let (state, value) = read_current(view, key, self.access, |state| state.exists() && detail == Detail::Values)?;
         // A key that was never written has no events to undo.
         if state == KeyState::default() { Ok(()) } else { self.add_as_of(key, (state, &value), before, detail) }
     }
 
     fn read_range(
         &mut self,
-        view: RwLockReadGuard<'_, View>,
+        view: ViewGuard<'_>,
         keys: Keys<'_>,
         before: Position,
         detail: Detail,
@@ -411,7 +417,8 @@ impl Reader<'_> {
 
     /// Adds a key with the value that its event lacks: the current one, or the old one of its next event.
     fn add_omitted(&mut self, key: &[u8], state: KeyState) -> Result<(), ReadError> {
-        let (current, value) = read_current(self.replica_view.view.read(), key, |current| *current == state)?;
+        let (current, value) =
+            read_current(self.replica_view.view.read(), key, self.access, |current| *current == state)?;
         #[cfg(debug_assertions)]
         let current = if planted(Bug::EtcdSuccessorIgnored) { state } else { current };
         if current == state {
@@ -438,11 +445,11 @@ impl Reader<'_> {
         }
         let base = view.base.clone();
         drop(view);
-        let row = keys.iter().flatten().find_map(|key| base.get_with_expired(key).transpose());
+        let row = keys.iter().flatten().find_map(|key| base.get_with_expired(key, self.access).transpose());
         Ok(row.transpose()?.map(|row| row.value))
     }
 
-    fn read_attached(&mut self, view: RwLockReadGuard<'_, View>, lease: i64, from: &[u8]) -> Result<(), ReadError> {
+    fn read_attached(&mut self, view: ViewGuard<'_>, lease: i64, from: &[u8]) -> Result<(), ReadError> {
         let end = prefix_end(&rows::attachment_key(lease, &[]));
         let scan = Scan::range(KeyspaceId::SYSTEM, rows::attachment_key(lease, from), end);
         let limits = PageLimits { rows: PAGE_ROWS_MAX, bytes: PAGE_BYTES_DEFAULT };

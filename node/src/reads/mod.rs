@@ -26,7 +26,7 @@ pub mod scrub;
 mod steps;
 pub mod validate;
 
-pub use steps::{read_blocking, read_index};
+pub use steps::{read_blocking, read_index, read_row_blocking};
 
 use crate::machine::WriteKind;
 use crate::optimisation::Optimisation;
@@ -171,7 +171,7 @@ async fn get_slow(
             if tries_inline && let Some(lookup) = get_without_delay(&replica_view, &key)? {
                 return Ok(lookup);
             }
-            steps::read_row_blocking(move || replica_view.get(&key)).await
+            read_row_blocking(move || replica_view.get(&key)).await
         }
     };
     let state = |lookup: &Lookup| ReadState {
@@ -190,7 +190,7 @@ async fn get_slow(
     }
 }
 
-/// Returns the row of a key, or `None` if it would have to be read from a slow disk.
+/// Returns the row of a key, or `None` if it is not in memory.
 fn get_without_delay(replica_view: &ReplicaView, key: &[u8]) -> Result<Option<Lookup>, Failure> {
     let mut small_value = Vec::new();
     let lookup = replica_view.try_get(key, &mut small_value).map_err(|error| read_failed(&error))?;

@@ -9,8 +9,8 @@ use crate::rows::page::{Page, PageLimits};
 use crate::rows::past::{PageAt, RowsAt};
 use crate::rows::store::StoreError;
 use crate::rows::view::{OwnedRow, View};
+use crate::rows::view_lock::ViewGuard;
 use crate::shared::Shared;
-use parking_lot::RwLockReadGuard;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::message::{
     Consistency, Failure, Get, GetDone, GetManyAt, GetManyDone, GetManyRow, GetWithExpiryDone, NEVER, RefusalCode,
@@ -78,7 +78,7 @@ async fn rows(
         return Err(Failure::WrongShard { epoch: shared.epoch() });
     }
     let keys: Vec<_> = keys.iter().map(|key| frame.head.slice_ref(key)).collect();
-    let read = move |view: RwLockReadGuard<'_, View>, mark| {
+    let read = move |view: ViewGuard<'_>, mark| {
         let reader = RowsAt::begin(&view, mark, keys.iter().map(|key| &key[..]));
         drop(view);
         let (mut rows, mut bytes) = (Vec::with_capacity(keys.len()), 0);
@@ -104,7 +104,7 @@ pub(super) async fn page(
     limits: PageLimits,
 ) -> Result<Page, Failure> {
     let replica_view = replica_of(shared, shard, scan.keyspace)?;
-    let read = move |view: RwLockReadGuard<'_, View>, mark| {
+    let read = move |view: ViewGuard<'_>, mark| {
         let reader = PageAt::begin(&view, mark, &scan, limits);
         drop(view);
         reader.read(&scan, limits)
@@ -127,7 +127,7 @@ async fn read_at<T: Send + 'static>(
     replica_view: &Arc<ReplicaView>,
     id: SnapshotId,
     sorts: bool,
-    read: impl Fn(RwLockReadGuard<'_, View>, Mark) -> Result<T, StoreError> + Send + Sync + 'static,
+    read: impl Fn(ViewGuard<'_>, Mark) -> Result<T, StoreError> + Send + Sync + 'static,
 ) -> Result<T, Failure> {
     let read = Arc::new(read);
     let attempt = || {

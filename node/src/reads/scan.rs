@@ -6,7 +6,7 @@ use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, head_of};
 use crate::request_stats::LongestWait;
 use crate::rows::page::{self, Page, PageLimits, PageReader};
-use crate::rows::store::StoreError;
+use crate::rows::store::{Access, Pins, StoreError, if_cached};
 use crate::rows::view::View;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
@@ -198,8 +198,8 @@ fn merged(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<(Page, Vec<u64
     let replica_views = replica_views.collect::<Result<SmallVec<[Arc<ReplicaView>; 8]>, Failure>>()?;
     let PageLimits { rows, bytes } = limits_of(scan);
     let limits = PageLimits { rows: rows.min(INLINE_MAX.rows), bytes: bytes.min(INLINE_MAX.bytes) };
-    if !replica_views.iter().all(|replica_view| replica_view.can_read_page_now()) {
-        return Err(not_merged("rows in memory must be sorted first, or the disk is slow"));
+    if !replica_views.iter().all(|replica_view| replica_view.is_sorted()) {
+        return Err(not_merged("rows in memory must be sorted first"));
     }
     #[cfg(debug_assertions)]
     let began = faults::now_ms();
@@ -207,7 +207,9 @@ fn merged(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<(Page, Vec<u64
     let page = {
         let views: SmallVec<[_; 8]> = replica_views.iter().map(|replica_view| replica_view.view.read()).collect();
         let views: SmallVec<[&View; 8]> = views.iter().map(|view| &**view).collect();
-        page::read_in_place(&views, scan, limits).map_err(|error| read_failed(&error))?
+        read_in_memory(&views, scan, limits)
+            .map_err(|error| read_failed(&error))?
+            .ok_or_else(|| not_merged("rows are not in memory"))?
     };
     if page.has_only_deleted() {
         return Err(not_merged("many deleted rows come before the first"));
@@ -300,15 +302,26 @@ fn check_bounds(scan: &Scan) -> Result<(), Failure> {
 }
 
 async fn read_page(replica_view: Arc<ReplicaView>, scan: Arc<Scan>, limits: PageLimits) -> Result<Page, Failure> {
-    let is_small = limits.rows <= INLINE_MAX.rows && limits.bytes <= INLINE_MAX.bytes;
-    if is_small && replica_view.can_read_page_now() {
-        let page =
-            page::read_in_place(&[&replica_view.view.read()], &scan, limits).map_err(|error| read_failed(&error))?;
-        if !page.has_only_deleted() {
+    if is_small(limits) && replica_view.is_sorted() {
+        let page = read_in_memory(&[&replica_view.view.read()], &scan, limits).map_err(|error| read_failed(&error))?;
+        if let Some(page) = page.filter(|page| !page.has_only_deleted()) {
             return Ok(page);
         }
     }
     read_blocking(move || read_page_blocking(&replica_view, &scan, limits)).await
+}
+
+fn is_small(limits: PageLimits) -> bool {
+    limits.rows <= INLINE_MAX.rows && limits.bytes <= INLINE_MAX.bytes
+}
+
+/// Reads a page if all its blocks are cached.
+fn read_in_memory(views: &[&View], scan: &Scan, limits: PageLimits) -> Result<Option<Page>, StoreError> {
+    #[cfg(debug_assertions)]
+    if faults::disk_is_slow() {
+        return Ok(None);
+    }
+    if_cached(page::read_with(views, scan, limits, &Access::MEMORY))
 }
 
 /// Reads a page on the calling thread, which may take long. The page is a snapshot of one revision, and has at least
@@ -321,7 +334,8 @@ pub fn read_page_blocking(replica_view: &ReplicaView, scan: &Scan, limits: PageL
     let mut tries = 1;
     loop {
         replica_view.sort_memtables();
-        let page = PageReader::begin(&replica_view.view.read(), scan, limits).read(scan, limits)?;
+        let reader = PageReader::begin(&replica_view.view.read(), scan, limits);
+        let page = if is_small(limits) { reader.through_cache(None) } else { reader }.read(scan, limits)?;
         if !page.has_only_deleted() || tries == TRIES_MAX || !skip_tombstones(replica_view, scan)? {
             return Ok(page);
         }
@@ -330,19 +344,27 @@ pub fn read_page_blocking(replica_view: &ReplicaView, scan: &Scan, limits: PageL
 }
 
 /// Skips tombstones up to the first row of the range, or to its end. Releases the view between steps, so that writes wait for one step at
-/// most. Returns `false` if the limit of steps is reached, or if a page cannot be read without delay.
+/// most. Returns `false` if the limit of steps is reached, or if a step does not fit into the cache.
 fn skip_tombstones(replica_view: &ReplicaView, scan: &Scan) -> Result<bool, StoreError> {
+    let limits = PageLimits { rows: 1, bytes: 1 };
+    let mut access = Access::MEMORY;
+    let mut has_just_loaded = false;
     for _ in 0..TOMBSTONE_STEPS_MAX {
-        if !replica_view.can_read_page_now() {
+        if !replica_view.is_sorted() {
             replica_view.sort_memtables();
-            if !replica_view.can_read_page_now() {
-                return Ok(false);
-            }
         }
-        if !page::read_in_place(&[&replica_view.view.read()], scan, PageLimits { rows: 1, bytes: 1 })?
-            .has_only_deleted()
-        {
-            return Ok(true);
+        let view = replica_view.view.read();
+        match if_cached(page::read_with(&[&view], scan, limits, &access))? {
+            Some(page) if page.has_only_deleted() => has_just_loaded = false,
+            Some(_) => return Ok(true),
+            None if has_just_loaded => break,
+            None => {
+                access.pins = Some(Pins::default());
+                let reader = PageReader::begin(&view, scan, INLINE_MAX).through_cache(access.pins.clone());
+                drop(view);
+                reader.read(scan, limits)?;
+                has_just_loaded = true;
+            }
         }
     }
     Ok(false)

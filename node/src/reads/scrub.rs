@@ -1,9 +1,9 @@
 //! Reads all rows slowly and repeatedly, so that damage to rows that no client reads is found while other replicas still have intact
 //! copies. A page that fails its checksum [stops the node](crate::rows::store::Store::when_unreadable).
 
+use crate::rows::store::readers;
 use crate::rows::store::{FlushedRows, StoreError};
 use crate::shared::Shared;
-use shkv_net::platform;
 use shkv_proto::ShardId;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub async fn run(shared: Arc<Shared>) {
         let all_bytes = shared.space.redb_space().disk_bytes().max(shared.sizes.bytes());
         let bytes = (all_bytes / STEPS_PER_PASS).max(STEP_BYTES_MIN);
         let (node, from) = (shared.clone(), cursor.clone());
-        let read = platform::blocking(move || {
+        let read = readers::blocking(move || {
             read_step(from, bytes, |shard| {
                 let replica_view = node.next_replica_view(shard)?;
                 let base = replica_view.view.read().base.clone();

@@ -36,7 +36,7 @@ pub async fn read_blocking<T: Send + 'static>(
         false => Some(reserve(&READ_MEMORY, predict_read_bytes()).await?),
     };
     lower_prediction();
-    let read = platform::blocking(read).await;
+    let read = readers::blocking(read).await;
     drop(memory);
     #[cfg(debug_assertions)]
     faults::delay_read().await;
@@ -47,7 +47,7 @@ pub async fn read_blocking<T: Send + 'static>(
 }
 
 /// Like [`read_blocking`], for one row. Many such reads fit into the memory, and take turns on few [threads](readers).
-pub(super) async fn read_row_blocking<T: Send + 'static>(
+pub async fn read_row_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Failure> {
     if platform::is_simulated() {

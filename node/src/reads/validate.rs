@@ -10,6 +10,7 @@
 
 use super::scan::read_page_blocking;
 use super::{ReadState, is_consistent, read_blocking, read_consistent};
+use crate::replica_view::AHEAD_KEYS_MAX;
 use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::LongestWait;
@@ -224,6 +225,8 @@ fn compare_on_disk(
     reads: &[EarlierRead<'_>],
     Compared { mut changed, undecided }: Compared,
 ) -> Result<Changed, StoreError> {
+    let key_of = |index: &u32| if let EarlierRead::Key { key, .. } = reads[*index as usize] { Some(key) } else { None };
+    undecided.chunks(AHEAD_KEYS_MAX).for_each(|indexes| replica_view.read_ahead(indexes.iter().filter_map(key_of)));
     for index in undecided {
         let is_unchanged = match reads[index as usize] {
             EarlierRead::Key { key, version, .. } => replica_view.get(key)?.found.map(|row| row.version) == version,

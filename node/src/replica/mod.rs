@@ -13,6 +13,7 @@ mod elections;
 mod fast_path;
 mod flow_control;
 pub mod lease;
+mod loading;
 mod sending;
 mod storage;
 #[cfg(test)]
@@ -31,6 +32,7 @@ pub use convert::{is_member, is_valid};
 pub use elections::{ELECTION_STEP, Tick};
 use elections::{ElectionPause, LostLeader, Promise};
 pub use flow_control::DropReason;
+pub use loading::LoadedEntries;
 use raft::eraftpb::MessageType;
 use raft::{CAMPAIGN_TRANSFER, Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use shkv_proto::append_entries::Append;
@@ -113,7 +115,7 @@ pub struct NewSnapshot {
 /// A replica of a shard.
 ///
 /// # Invariants
-/// * Entries are applied once and in order: `delivered` only increases, and never exceeds the commit index.
+/// * Entries are applied once and in order: `delivered` counts them, and never exceeds the commit index.
 /// * `pending_writes` is sorted by the number of the write.
 /// * While the fast path appends entries, raft-rs has no unstable entries and no snapshot, and the last entry has the current term.
 /// * `broadcast_index` never exceeds the commit index.

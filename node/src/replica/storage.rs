@@ -2,7 +2,7 @@
 
 use crate::log::terms::EntryTerms;
 use crate::log::{Entries, EntryId, HardState, Log, LogEntry, LogError};
-use crate::replica::convert;
+use crate::replica::{LoadedEntries, convert};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use raft::eraftpb::{ConfState, Entry, Snapshot};
@@ -11,6 +11,7 @@ use shkv_proto::message::SnapshotHead;
 use shkv_proto::{ReplicaId, ShardId};
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A replica's log as raft-rs sees it. Entries are readable as soon as they were handed to the log writer.
@@ -19,7 +20,7 @@ use std::sync::Arc;
 /// * `recent` is a contiguous suffix of the entries whose terms are in `terms`.
 pub struct ReplicaLog {
     shard: ShardId,
-    log: Arc<Log>,
+    pub(super) log: Arc<Log>,
     /// The hard state at the time when the replica was opened.
     hard_state: HardState,
     conf: ConfState,
@@ -33,6 +34,9 @@ pub struct ReplicaLog {
     pub(super) flush_wanted: Cell<bool>,
     /// Whether raft-rs receives no entries when it reads some, so that it sends an append without entries.
     pub(super) withholds_entries: bool,
+    /// Entries that a read has not found in memory, and those that were [loaded](super::loading) last.
+    pub(super) wanted: Cell<Option<Range<u64>>>,
+    pub(super) loaded: LoadedEntries,
 }
 
 impl ReplicaLog {
@@ -45,14 +49,26 @@ impl ReplicaLog {
     ) -> Self {
         let conf = convert::conf_state(&flushed);
         let (recent, flush_wanted) = (VecDeque::new(), Cell::new(false));
-        Self { shard, log, hard_state, conf, terms, recent, flushed, flush_wanted, withholds_entries: false }
+        Self {
+            shard,
+            log,
+            hard_state,
+            conf,
+            terms,
+            recent,
+            flushed,
+            flush_wanted,
+            withholds_entries: false,
+            wanted: Cell::default(),
+            loaded: LoadedEntries::default(),
+        }
     }
 
     pub(super) fn first(&self) -> u64 {
         self.terms.base() + 1
     }
 
-    fn recent_first(&self) -> u64 {
+    pub(super) fn recent_first(&self) -> u64 {
         self.terms.last() + 1 - self.recent.len() as u64
     }
 
@@ -117,11 +133,35 @@ impl ReplicaLog {
         Ok(entries)
     }
 
+    /// Like [`ReplicaLog::range`], but returns no entries if the first one must be loaded.
+    fn range_in_memory(&self, low: u64, high: u64, bytes_max: u64) -> Result<Entries, LogError> {
+        if low >= self.recent_first() {
+            return self.range(low, high, bytes_max);
+        }
+        // Some file systems cannot report what they have cached.
+        if self.loaded.0.contains(&low) {
+            return self.range(low, high.min(self.loaded.0.end), bytes_max);
+        }
+        let indexes = low..high.min(self.recent_first());
+        let entries = self.log.read_in_memory(self.shard, indexes.clone(), bytes_max)?;
+        if entries.is_empty() {
+            self.wanted.set(Some(indexes));
+        }
+        Ok(entries.into())
+    }
+
+    /// Returns the last entries of [`ReplicaLog::take`] to memory, unless later ones are not there either.
+    pub(super) fn put_back(&mut self, entries: &[LogEntry]) {
+        if entries.last().is_some_and(|last| last.index + 1 == self.recent_first()) {
+            entries.iter().rev().for_each(|entry| self.recent.push_front(entry.clone()));
+        }
+    }
+
     /// Returns entries `low..high` to be applied, which must be durable: at least one, then up to `bytes_max` of data. Removes them
-    /// from memory.
+    /// from memory. Returns none if the first one must be loaded.
     pub(super) fn take(&mut self, low: u64, high: u64, bytes_max: u64) -> Result<Entries, LogError> {
         if low < self.recent_first() {
-            return self.range(low, high, bytes_max);
+            return self.range_in_memory(low, high, bytes_max);
         }
         let mut entries = Entries::with_capacity(self.recent.len().min((high - low) as usize));
         debug_assert_eq!(low, self.recent_first(), "entries are applied in order");
@@ -165,7 +205,7 @@ impl Storage for ReplicaLog {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low < self.first() {
             return Err(StorageError::Compacted.into());
@@ -176,10 +216,14 @@ impl Storage for ReplicaLog {
         if self.withholds_entries {
             return Ok(vec![]);
         }
-        let entries = self.range(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(|error| match error {
+        let read = if context.can_async() { Self::range_in_memory } else { Self::range };
+        let entries = read(self, low, high, max_size.into().unwrap_or(u64::MAX)).map_err(|error| match error {
             LogError::Compacted => StorageError::Compacted, // the flusher compacted the log and will notify the owner
             error => StorageError::Other(Box::new(error)),
         })?;
+        if entries.is_empty() && low < high {
+            return Err(StorageError::LogTemporarilyUnavailable.into());
+        }
         Ok(entries.into_iter().map(convert::entry).collect())
     }
 

@@ -8,6 +8,7 @@
 use crate::machine::{self, WriteKind};
 use crate::reads::copy::{self, CopyPurpose, PageBuilder, SourcePage};
 use crate::reads::read_blocking;
+use crate::replica_view::AHEAD_KEYS_MAX;
 use crate::replica_view::ReplicaView;
 use crate::rows::changed_keys::{ReadPage, ReaderId};
 use crate::rows::items::write_item;
@@ -195,11 +196,18 @@ fn read_page(
     // A row may be newer than `upto`. Its key is then listed again, so the target ends with its last state.
     let mut read =
         ReadPage { keys: 0, upto, revision, has_all_rows: progress.copied_before.is_none(), omits_rows: false };
-    for (key, changed_at) in &keys {
-        let is_copied = progress.copied_before.as_ref().is_none_or(|before| key[..] < before[..]);
+    let is_wanted = |key: &[u8]| {
+        let is_copied = progress.copied_before.as_ref().is_none_or(|before| *key < before[..]);
         #[cfg(debug_assertions)]
         let is_copied = is_copied && !planted(Bug::ChangesNotInherited);
-        if is_copied && purpose.includes(replica_view.keyspace(), part, key) {
+        is_copied && purpose.includes(replica_view.keyspace(), part, key)
+    };
+    for (at, (key, changed_at)) in keys.iter().enumerate() {
+        if at.is_multiple_of(AHEAD_KEYS_MAX) && !page.is_full() {
+            let next = keys[at..].iter().take(AHEAD_KEYS_MAX).map(|(key, _)| &key[..]);
+            replica_view.read_ahead(next.filter(|key| is_wanted(key)));
+        }
+        if is_wanted(key) {
             if page.is_full() {
                 read.upto = changed_at - 1;
                 break;

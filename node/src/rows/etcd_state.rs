@@ -163,6 +163,13 @@ impl EtcdState {
             .filter(|at| self.trimmed.revision == self.trim_below && at.revision == self.trim_below)
     }
 
+    /// Returns the revision below which events may be deleted, before and after [`Self::advance_history`].
+    #[must_use]
+    pub fn trim_ends(&self, now_ms: u64) -> [i64; 2] {
+        let due = self.next_trim.filter(|(due_ms, _)| *due_ms <= now_ms);
+        [self.trim_below, due.map_or(self.trim_below, |(_, revision)| revision)]
+    }
+
     fn has_events_to_trim(&self) -> bool {
         self.trimmed.revision < self.trim_below
     }
@@ -206,10 +213,9 @@ impl EtcdState {
         }
     }
 
-    /// Returns a lease that has expired.
-    #[must_use]
-    pub fn expired_lease(&self, now_ms: u64) -> Option<i64> {
-        self.deadlines.first().filter(|(deadline_ms, _)| *deadline_ms <= now_ms).map(|(_, id)| *id)
+    /// Returns the leases that have expired, oldest first.
+    pub fn expired_leases(&self, now_ms: u64) -> impl Iterator<Item = i64> {
+        self.deadlines.iter().take_while(move |(deadline_ms, _)| *deadline_ms <= now_ms).map(|(_, id)| *id)
     }
 }
 

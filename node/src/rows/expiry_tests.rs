@@ -3,6 +3,7 @@
 use crate::log::EntryId;
 use crate::rows::page::{self, PageLimits, PageReader};
 use crate::rows::shard_state::ShardState;
+use crate::rows::store::Access;
 use crate::rows::store::{ReplicaMeta, ShardFlush, Store};
 use crate::rows::view::View;
 use bytes::Bytes;
@@ -132,7 +133,7 @@ proptest! {
         flush(&mut view, &store);
         seal(&mut view);
         flush(&mut view, &store);
-        let kept = |key: u8| view.base.get_with_expired(&[key]).unwrap().filter(|row| row.expires != NEVER);
+        let kept = |key: u8| view.base.get_with_expired(&[key], &Access::DISK).unwrap().filter(|row| row.expires != NEVER);
         let mut kept: Vec<_> = (0..KEYS).filter_map(|key| Some((kept(key)?.expires, vec![key], kept(key)?.version))).collect();
         kept.sort();
         let listed = view.base.expired(&[], NEVER, usize::MAX).unwrap();

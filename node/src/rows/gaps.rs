@@ -17,7 +17,8 @@ pub struct Gap {
 }
 
 /// Returns the key that directly follows `key` in byte order.
-fn next_key(key: &[u8]) -> Key {
+#[must_use]
+pub fn next_key(key: &[u8]) -> Key {
     let mut next = Key::from_slice(key);
     next.push(0);
     next

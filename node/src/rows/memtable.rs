@@ -372,8 +372,7 @@ impl Memtable {
 }
 
 /// Returns the length of the common prefix of two keys.
-#[must_use]
-pub fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
+fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }
 

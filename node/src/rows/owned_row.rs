@@ -13,6 +13,13 @@ pub struct OwnedRow {
     pub value: Bytes,
 }
 
+/// A row without its value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RowHead {
+    pub version: u64,
+    pub expires: u64,
+}
+
 /// The result of `View::get_if_fast`: version, expiry time, and the value unless it was appended to the caller's buffer.
 pub type FastGetResult = Option<(u64, u64, Option<Bytes>)>;
 

@@ -3,7 +3,7 @@
 use crate::rows::arena::{Arena, Row, RowOffset, RowOffsets, Slot};
 use crate::rows::gaps::{Gap, Gaps};
 use crate::rows::memtable::{KeyRange, Memtable, Sorted, SortedRange};
-use crate::rows::store::{BaseRow, FlushedRange, FlushedRows, StoreError};
+use crate::rows::store::{Access, BaseRow, FlushedRange, FlushedRows, Pins, StoreError};
 use crate::rows::view::View;
 use bytes::Bytes;
 use shkv_proto::keys;
@@ -121,11 +121,19 @@ impl Page {
     }
 }
 
-/// Reads a page while the caller keeps the shards locked against writes. Meant for few rows; see [`PageReader`] for many.
+/// Reads a page for an entry that is being applied, whose blocks were [fetched](super::fetched).
 ///
 /// # Errors
 /// [`StoreError`].
 pub fn read_in_place(views: &[&View], scan: &Scan, limits: PageLimits) -> Result<Page, StoreError> {
+    read_with(views, scan, limits, &Access::DISK)
+}
+
+/// Reads a page while the caller keeps the shards locked against writes. Meant for few rows; see [`PageReader`] for many.
+///
+/// # Errors
+/// [`StoreError`].
+pub fn read_with(views: &[&View], scan: &Scan, limits: PageLimits, access: &Access) -> Result<Page, StoreError> {
     let revisions = views.iter().map(|view| view.revision).collect();
     let Some(range) = range_of(scan) else { return Ok(Page { revisions, ..Page::default() }) };
     let empty = Memtable::default();
@@ -139,7 +147,16 @@ pub fn read_in_place(views: &[&View], scan: &Scan, limits: PageLimits) -> Result
         let now = view.state.clock_ms;
         let version_min = view.state.version_min;
         let new_gaps = Some(&view.gaps);
-        let source = RowSource { tables: Some(tables), base: &view.base, range, gaps, new_gaps, now, version_min };
+        let source = RowSource {
+            tables: Some(tables),
+            base: &view.base,
+            access: Some(access),
+            range,
+            gaps,
+            new_gaps,
+            now,
+            version_min,
+        };
         shards.push(ShardRows::new(Memory::Shared(memory), false, source, scan.reverse)?);
     }
     let locked = views.iter().filter_map(|view| first_locked_key(view, scan));
@@ -152,6 +169,7 @@ pub struct PageReader {
     memory: Arena,
     truncated: bool,
     base: FlushedRows,
+    access: Option<Access>,
     revision: u64,
     locked: Option<Vec<u8>>,
     gaps: Vec<Gap>,
@@ -203,7 +221,24 @@ impl PageReader {
         }
         let (base, revision, locked) = (view.base.clone(), view.revision, first_locked_key(view, scan));
         let version_min = view.state.version_min;
-        Self { memory, truncated, base, revision, locked, gaps, now: view.state.clock_ms, version_min, expiries }
+        Self {
+            memory,
+            truncated,
+            base,
+            access: None,
+            revision,
+            locked,
+            gaps,
+            now: view.state.clock_ms,
+            version_min,
+            expiries,
+        }
+    }
+
+    /// Makes the reader add its blocks to the cache, so that the page can then be read from memory.
+    #[must_use]
+    pub fn through_cache(self, pins: Option<Pins>) -> Self {
+        Self { access: Some(Access { may_wait: true, pins }), ..self }
     }
 
     /// Reads the page. A `keys_only` scan returns no values.
@@ -217,7 +252,16 @@ impl PageReader {
         let memory = Memory::Copied(&self.memory, self.memory.offsets(RowOffset::default()), self.expiries.iter());
         let (gaps, now) = (self.gaps.clone(), self.now);
         let version_min = self.version_min;
-        let source = RowSource { tables: None, base: &self.base, range, gaps, new_gaps: None, now, version_min };
+        let source = RowSource {
+            tables: None,
+            base: &self.base,
+            access: self.access.as_ref(),
+            range,
+            gaps,
+            new_gaps: None,
+            now,
+            version_min,
+        };
         let mut shards = [ShardRows::new(memory, self.truncated, source, scan.reverse)?];
         read(&mut shards, page, self.locked.as_deref(), scan, limits)
     }
@@ -327,6 +371,8 @@ struct RowSource<'a> {
     /// The memtables; `None` if their rows were copied. Rows in gaps are not copied.
     tables: Option<&'a Tables<'a>>,
     base: &'a FlushedRows,
+    /// `None` bypasses the block cache.
+    access: Option<&'a Access>,
     range: KeyRange<'a>,
     /// Key ranges without live rows.
     gaps: Vec<Gap>,
@@ -336,6 +382,15 @@ struct RowSource<'a> {
     now: u64,
     /// Replaces lower versions.
     version_min: u64,
+}
+
+impl RowSource<'_> {
+    fn flushed(&self, range: KeyRange<'_>, reverse: bool) -> Result<FlushedRange, StoreError> {
+        match self.access {
+            Some(access) => self.base.cached_range(range, reverse, access),
+            None => self.base.range(range, reverse),
+        }
+    }
 }
 
 /// The rows of a shard in scan direction. Rows in memory hide those in redb.
@@ -369,7 +424,7 @@ enum Advanced<'a> {
 
 impl<'a> ShardRows<'a> {
     fn new(mut memory: Memory<'a>, truncated: bool, source: RowSource<'a>, reverse: bool) -> Result<Self, StoreError> {
-        let mut base = source.base.range(source.range, reverse)?;
+        let mut base = source.flushed(source.range, reverse)?;
         let (in_memory, stored) = (memory.next(), base.next_or_tombstone()?);
         let mut rows =
             Self { source, deleted: None, memory, truncated, base, in_memory, stored, order: Ordering::Equal, reverse };
@@ -387,7 +442,7 @@ impl<'a> ShardRows<'a> {
             let gap = self.source.gaps.swap_remove(at);
             match gap.remaining(self.source.range, self.reverse) {
                 Some(rest) => {
-                    self.base = self.source.base.range(rest, self.reverse)?;
+                    self.base = self.source.flushed(rest, self.reverse)?;
                     self.stored = self.base.next_or_tombstone()?;
                     if let Some(tables) = self.source.tables {
                         self.memory = Memory::Shared(MemoryRows::of(tables, rest, self.reverse, 0));

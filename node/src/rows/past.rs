@@ -12,8 +12,8 @@ use crate::rows::page::{MemoryRows, Page, PageLimits, in_direction, range_of};
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{FlushedRows, StoreError};
 use crate::rows::view::{OwnedRow, View};
+use crate::rows::view_lock::ViewGuard;
 use bytes::Bytes;
-use parking_lot::RwLockReadGuard;
 use shkv_proto::keys;
 use shkv_proto::message::Scan;
 use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START, is_hidden};
@@ -73,6 +73,9 @@ impl<'a> RowsAt<'a> {
     /// Returns the row of each key.
     pub fn read(self) -> impl Iterator<Item = Result<Option<OwnedRow>, StoreError>> {
         let Self { mark, base, keys } = self;
+        if keys.len() > 1 {
+            base.read_ahead(keys.iter().filter(|(_, in_memory)| in_memory.is_none()).map(|(key, _)| *key));
+        }
         keys.into_iter().map(move |(key, in_memory)| {
             let row = in_memory.map_or_else(|| base.row_at(key, mark.revision), Ok)?;
             Ok(row.and_then(|row| mark.shown(row)))
@@ -261,10 +264,7 @@ impl View {
 ///
 /// # Errors
 /// [`StoreError`].
-pub fn read_changes(
-    view: RwLockReadGuard<'_, View>,
-    mut reader: ChangeReader<'_>,
-) -> Result<Option<ChangePage>, StoreError> {
+pub fn read_changes(view: ViewGuard<'_>, mut reader: ChangeReader<'_>) -> Result<Option<ChangePage>, StoreError> {
     let (after, revision) = (reader.upto(), view.revision);
     if view.logged_after().is_none_or(|first| after < first) {
         return Ok(None);

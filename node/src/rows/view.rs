@@ -7,15 +7,16 @@ use crate::rows::change_log::LoggedChange;
 use crate::rows::changed_keys::ChangedKeys;
 use crate::rows::clock_hold::{ClockChange, ClockHold};
 use crate::rows::count_cache::CountCache;
+use crate::rows::fetched::{FetchedRow, FetchedRows};
 use crate::rows::finished::FinishedTxns;
 use crate::rows::gaps::Gaps;
 use crate::rows::history::ChangeHistory;
 use crate::rows::memtable::Memtable;
-pub use crate::rows::owned_row::{FastGetResult, GetResult, OwnedRow};
+pub use crate::rows::owned_row::{FastGetResult, GetResult, OwnedRow, RowHead};
 use crate::rows::shard_state::ShardState;
-use crate::rows::store::{FlushedRows, ShardSize, StoreError};
+use crate::rows::store::{Access, FlushedRows, ShardSize, StoreError};
 #[cfg(debug_assertions)]
-use crate::testing::faults::{Bug, planted};
+use crate::testing::faults::{Bug, disk_is_slow, planted};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
@@ -45,6 +46,9 @@ pub struct View {
     pub sealed: Option<Arc<Memtable>>,
     /// The flushed rows.
     pub base: FlushedRows,
+    /// While an entry is applied, those of them that it reads. Other users of the lock read only [from
+    /// memory](View::get_if_fast).
+    pub fetched: FetchedRows,
     /// Revision of the last flushed change.
     pub flushed: u64,
     /// The last applied log entry.
@@ -82,6 +86,7 @@ impl View {
             active,
             sealed: None,
             base,
+            fetched: FetchedRows::default(),
             flushed: revision,
             applied,
             revision,
@@ -173,8 +178,38 @@ impl View {
                 Ok(Some(OwnedRow { version, expires, value: value.to_bytes() }))
             }
             Some(Slot::Tombstone) => Ok(None),
-            None => self.base.get_with_expired(key),
+            None => match self.fetched.get(key) {
+                Some(FetchedRow::Whole(row)) => Ok(Some(row.clone())),
+                Some(FetchedRow::Absent) => Ok(None),
+                Some(FetchedRow::Head(_)) | None => self.base.get_with_expired(key, &Access::DISK),
+            },
         }
+    }
+
+    /// Like [`View::get_with_expired`], without the value.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn head_with_expired(&self, key: &[u8]) -> Result<Option<RowHead>, StoreError> {
+        match self.find_in_memory(key) {
+            Some(Slot::Live { version, expires, .. }) => Ok(Some(RowHead { version, expires })),
+            Some(Slot::Tombstone) => Ok(None),
+            None => match self.fetched.get(key) {
+                Some(FetchedRow::Whole(row)) => Ok(Some(RowHead { version: row.version, expires: row.expires })),
+                Some(FetchedRow::Head(head)) => Ok(Some(*head)),
+                Some(FetchedRow::Absent) => Ok(None),
+                None => self.base.head(key, &Access::DISK),
+            },
+        }
+    }
+
+    /// Returns the version of [`View::row`].
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn version(&self, key: &[u8]) -> Result<Option<u64>, StoreError> {
+        let head = self.head_with_expired(key)?.filter(|head| head.expires > self.state.clock_ms);
+        Ok(head.map(|head| head.version.max(self.state.version_min)))
     }
 
     /// Returns the row of a key with its expiry time.
@@ -184,13 +219,6 @@ impl View {
     pub fn row(&self, key: &[u8]) -> Result<Option<OwnedRow>, StoreError> {
         let row = self.get_with_expired(key)?.filter(|row| row.expires > self.state.clock_ms);
         Ok(row.map(|row| row.renumbered(self.state.version_min)))
-    }
-
-    /// Prefetches the rows of several keys into the processor's cache before they are read, so that the cache misses overlap.
-    pub fn prefetch<'a>(&self, keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) {
-        if self.active.prefetch(keys.clone()) < keys.len() {
-            self.base.prefetch(keys);
-        }
     }
 
     /// Returns the row of a key with its stored version if the memtables have a row or tombstone for it, otherwise `None`.
@@ -207,11 +235,10 @@ impl View {
     /// # Errors
     /// [`StoreError`].
     pub fn get(&self, key: &[u8]) -> Result<GetResult, StoreError> {
-        let row = self.get_in_memory(key).map_or_else(|| self.base.row(key, self.state.clock_ms), Ok)?;
-        Ok(row.map(|row| (row.version.max(self.state.version_min), row.value)))
+        Ok(self.row(key)?.map(|row| (row.version, row.value)))
     }
 
-    /// Returns the row of a key, or `None` if reading it would probably wait for the disk. A small value is appended to `small_value`,
+    /// Returns the row of a key, or `None` if it is not in memory. A small value is appended to `small_value`,
     /// which is cheaper than sharing its memory; a larger value is returned.
     ///
     /// # Errors
@@ -224,6 +251,8 @@ impl View {
             }
             Some(Slot::Live { version, expires, value }) => Some(Some((version, expires, Some(value.to_bytes())))),
             Some(Slot::Tombstone) => Some(None),
+            #[cfg(debug_assertions)]
+            None if disk_is_slow() => None,
             None => self.base.get_if_fast(key, small_value, self.state.clock_ms)?,
         };
         if let Some(Some((version, ..))) = &mut found {
@@ -260,18 +289,13 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::DiskFile;
     use crate::rows::page::{self, Page, PageLimits, PageReader};
-    use crate::rows::prefetch;
     use crate::rows::store::{ReplicaMeta, ShardFlush, Store};
     use proptest::prelude::*;
     use shkv_proto::map::Part;
     use shkv_proto::message::{Consistency, Scan, SnapshotHead};
     use shkv_proto::{KeyspaceId, ReplicaId, ShardId};
     use std::collections::BTreeMap;
-    use std::io;
-    use std::sync::atomic::{AtomicU64, Ordering};
-    use std::time::Duration;
 
     const SHARD: ShardId = ShardId(1);
 
@@ -348,54 +372,6 @@ mod tests {
         View::new(base, ShardState::default(), EntryId::default(), 0)
     }
 
-    /// A file with slow or failing reads. Without a delay it counts as cached in memory.
-    struct FaultyFile {
-        file: std::fs::File,
-        delay: Duration,
-        /// Offset of the last read.
-        last: AtomicU64,
-        /// Reads at this offset fail.
-        failing_offset: AtomicU64,
-    }
-
-    impl FaultyFile {
-        fn new(delay: Duration) -> Arc<Self> {
-            let file = tempfile::tempfile().unwrap();
-            Arc::new(Self { file, delay, last: AtomicU64::new(0), failing_offset: AtomicU64::new(u64::MAX) })
-        }
-    }
-
-    impl DiskFile for FaultyFile {
-        fn read_in_memory(&self, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
-            if self.delay.is_zero() { self.read_at(bytes, offset).map(|()| true) } else { Ok(false) }
-        }
-
-        fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-            self.last.store(offset, Ordering::Relaxed);
-            if self.failing_offset.load(Ordering::Relaxed) == offset {
-                return Err(io::Error::other("this offset fails"));
-            }
-            std::thread::park_timeout(self.delay);
-            DiskFile::read_at(&self.file, bytes, offset)
-        }
-
-        fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-            DiskFile::write_at(&self.file, bytes, offset)
-        }
-
-        fn sync(&self) -> io::Result<()> {
-            DiskFile::sync(&self.file)
-        }
-
-        fn bytes(&self) -> io::Result<u64> {
-            DiskFile::bytes(&self.file)
-        }
-
-        fn resize(&self, bytes: u64) -> io::Result<()> {
-            DiskFile::resize(&self.file, bytes)
-        }
-    }
-
     #[test]
     fn size_counts_rows_that_are_not_flushed() {
         let mut view = view_of(FlushedRows::empty());
@@ -406,93 +382,6 @@ mod tests {
         let size = view.size(on_disk(0));
         assert!(size.rows == 99 && size.bytes > Some(99 * 6), "{size:?}");
         assert_eq!(view.size(on_disk(1_000_000)), on_disk(1_000_000));
-    }
-
-    #[test]
-    fn fast_get_declines_slow_disk_reads() {
-        let (store, _) = Store::open_in(FaultyFile::new(Duration::from_micros(500)), 64 << 10).unwrap();
-        store.create_replica(SHARD, &meta(0)).unwrap();
-        let mut view = view_of(store.base(SHARD).unwrap());
-        let value = Bytes::from(vec![7; 300]);
-        (0..=200).for_each(|key| view.active.put(&[key], 1, &value, || value.clone()));
-        view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
-        flush(&mut view, &store);
-        view.active.put(&[0], 2, &value, || value.clone());
-
-        let at_once =
-            |key| view.get_if_fast(&[key], &mut vec![]).unwrap().map(|found| found.map(|(version, ..)| version));
-        let waited = (1..=200).take_while(|key| at_once(*key) == Some(Some(1))).count();
-        assert!((1..100).contains(&waited), "{waited} slow reads were accepted");
-        assert_eq!(at_once(200), None);
-        assert_eq!(at_once(0), Some(Some(2)), "rows in memory are returned");
-        assert_eq!(view.get(&[200]).unwrap(), Some((1, value)));
-        assert_eq!(at_once(200), Some(Some(1)), "the row is cached now");
-    }
-
-    #[test]
-    fn large_flushed_rows_are_left_to_other_threads() {
-        let (store, _) = Store::open_in(FaultyFile::new(Duration::ZERO), 64 << 20).unwrap();
-        store.create_replica(SHARD, &meta(0)).unwrap();
-        let mut view = view_of(store.base(SHARD).unwrap());
-        let value = Bytes::from(vec![7; 4 << 20]);
-        view.active.put(&[1], 1, &value, || value.clone());
-        view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
-        flush(&mut view, &store);
-        for _ in 0..50 {
-            assert!(view.get(&[1]).unwrap().is_some_and(|(_, found)| found == value));
-            assert!(view.get_if_fast(&[1], &mut vec![]).unwrap().is_none());
-        }
-    }
-
-    #[tokio::test]
-    async fn prefetched_row_is_read_without_the_disk() {
-        let (store, _) = Store::open_in(FaultyFile::new(Duration::from_micros(500)), 64 << 10).unwrap();
-        store.create_replica(SHARD, &meta(0)).unwrap();
-        let mut view = view_of(store.base(SHARD).unwrap());
-        let value = Bytes::from(vec![7; 300]);
-        (0..=200).for_each(|key| view.active.put(&[key], 1, &value, || value.clone()));
-        view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
-        flush(&mut view, &store);
-        let is_fast = |key| view.get_if_fast(&[key], &mut vec![]).unwrap().is_some();
-        assert!(!prefetch::is_useful(&view));
-        assert!((0..100).any(|key| !is_fast(key)) && !is_fast(200) && prefetch::is_useful(&view));
-
-        prefetch::start(&view, &[200]);
-        let cached = async {
-            while !is_fast(200) {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), cached).await.unwrap();
-    }
-
-    #[test]
-    fn unreadable_neighbours_do_not_fail_a_read() {
-        let file = FaultyFile::new(Duration::ZERO);
-        let value = Bytes::from(vec![7; 300]);
-        {
-            let (store, _) = Store::open_in(file.clone(), 0).unwrap();
-            store.create_replica(SHARD, &meta(0)).unwrap();
-            let mut view = view_of(store.base(SHARD).unwrap());
-            (0..2_000_u16).for_each(|key| view.active.put(&key.to_be_bytes(), 1, &value, || value.clone()));
-            view.sealed = Some(Arc::new(std::mem::take(&mut view.active)));
-            flush(&mut view, &store);
-        }
-        // Returns the keys that cannot be read while reads at `failing_offset` fail, and the offset of the last read.
-        let unreadable_rows = |cache_bytes, keys: std::ops::Range<u16>, failing_offset| {
-            let (store, _) = Store::open_in(file.clone(), cache_bytes).unwrap();
-            let base = store.base(SHARD).unwrap();
-            file.failing_offset.store(failing_offset, Ordering::Relaxed);
-            let unreadable: Vec<u16> = keys.filter(|key| base.get(&key.to_be_bytes(), 0).is_err()).collect();
-            file.failing_offset.store(u64::MAX, Ordering::Relaxed);
-            (unreadable, file.last.load(Ordering::Relaxed))
-        };
-        let (none, its_page) = unreadable_rows(0, 1_000..1_001, u64::MAX);
-        assert!(none.is_empty(), "{none:?}");
-        let first = unreadable_rows(0, 0..2_000, its_page).0[0];
-        assert!((980..=1_000).contains(&first), "{first}");
-        let (unreadable, _) = unreadable_rows(128 << 10, first - 1..first, its_page);
-        assert!(unreadable.is_empty(), "only its neighbours are unreadable");
     }
 
     fn flush(view: &mut View, store: &Store) {
@@ -555,7 +444,7 @@ mod tests {
             for key in 0..40 {
                 prop_assert_eq!(view.get(&[key]).unwrap(), model.get(&key).cloned());
                 let mut small = vec![];
-                let into = view.get_if_fast(&[key], &mut small).unwrap().expect("the disk is fast");
+                let into = view.get_if_fast(&[key], &mut small).unwrap().expect("the row was just read");
                 let into = into.map(|(version, _, whole)| (version, whole.unwrap_or_else(|| Bytes::from(small))));
                 prop_assert_eq!(into, model.get(&key).cloned());
             }
@@ -588,7 +477,7 @@ mod tests {
         /// Compares cached with uncached reads across flushes, snapshots, deletion of the replica and restarts. An older read snapshot
         /// keeps returning its own rows.
         #[test]
-        fn row_cache_agrees_with_redb(steps in steps_of_replicas(), cache_bytes in prop_oneof![Just(0_usize), Just(16 << 10), Just(1 << 20)]) {
+        fn block_cache_agrees_with_redb(steps in steps_of_replicas(), cache_bytes in prop_oneof![Just(0_usize), Just(16 << 10), Just(1 << 20)]) {
             let folder = tempfile::tempdir().unwrap();
             let open = || Store::open(&crate::disk::LocalDisk(folder.path().to_owned()), cache_bytes).unwrap().0;
             let mut store = open();

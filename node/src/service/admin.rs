@@ -12,7 +12,7 @@ use crate::replica_view::ReplicaView;
 use crate::reply::{Reply, head_of};
 use crate::rows::flusher::Job;
 use crate::rows::shard_state::ShardState;
-use crate::rows::store::read_latency::disk_wait_us;
+use crate::rows::store::disk_waits::disk_wait_us;
 use crate::rows::store::{FlushedRows, ReplicaMeta, StoreError};
 use crate::rows::view::View;
 use crate::shared::Shared;

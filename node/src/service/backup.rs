@@ -4,6 +4,7 @@ use crate::machine::check_key;
 use crate::reads::copy::{self, CopyPurpose, PageBuilder, SourcePage, page_limits, read_paced};
 use crate::reads::past::{readable_mark, replica_of};
 use crate::reads::{ReadState, read_blocking, read_consistent, read_index};
+use crate::replica_view::AHEAD_KEYS_MAX;
 use crate::replica_view::ReplicaView;
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::LongestWait;
@@ -103,9 +104,12 @@ async fn copy_at(shared: &Shared, shard: ShardId, request: CopyAt) -> Result<Sou
                 page.add_next_rows(&replica_view.part, CopyPurpose::Backup)?;
             }
             RowsToCopy::Keys(keys) => {
-                for key in keys {
-                    check_key(&key)?;
-                    page.add_key(&key)?;
+                for (at, key) in keys.iter().enumerate() {
+                    if at.is_multiple_of(AHEAD_KEYS_MAX) {
+                        replica_view.read_ahead(keys[at..].iter().map(|key| &key[..]));
+                    }
+                    check_key(key)?;
+                    page.add_key(key)?;
                     if page.is_full() {
                         break;
                     }

@@ -245,7 +245,7 @@ impl Connection {
         keys.sort_unstable_by_key(|(shard, _)| *shard);
         for shard_keys in keys.chunk_by(|(one, _), (other, _)| one == other) {
             if let Some(replica_view) = self.shared.replica_view(shard_keys[0].0) {
-                replica_view.view.read().prefetch(shard_keys.iter().map(|(_, key)| *key));
+                replica_view.view.read().active.prefetch(shard_keys.iter().map(|(_, key)| *key));
             }
         }
     }
@@ -485,10 +485,13 @@ impl Connection {
             }
             Kind::FindOutcome => {
                 let Some((FindOutcome { id }, reply)) = head_of(&frame, reply) else { return };
-                match retried::recall(shared, frame.header.shard, &id) {
-                    Ok((done, values)) => reply.done_with(&done, values),
-                    Err(failure) => reply.failed(&failure),
-                }
+                let shared = shared.clone();
+                tokio::spawn(boxed(async move {
+                    match retried::recall(&shared, frame.header.shard, &id).await {
+                        Ok((done, values)) => reply.done_with(&done, values),
+                        Err(failure) => reply.failed(&failure),
+                    }
+                }));
             }
             // Writes and messages without a response are handled before; the others are not for nodes.
             kind @ (Kind::Put

@@ -370,6 +370,10 @@ pub enum Bug {
     TombstoneDroppedEarly = 305,
     /// The filter of a block lacks its first key.
     FilterLacksKey = 306,
+    /// A reader of an older read snapshot adds its blocks to the cache of the newest.
+    OldReaderFillsCache = 570,
+    /// Rows that were fetched for an entry are still used after a flush has replaced them.
+    FetchedRowsKept = 571,
     /// Compaction leaves the entry of a removed row in the expiry index.
     ExpiryStale = 307,
     /// An entry of the expiry index counts although a run hides its row.
@@ -423,10 +427,12 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 116] = [
+    pub const ALL: [Self; 118] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
+        Self::OldReaderFillsCache,
+        Self::FetchedRowsKept,
         Self::ExpiryStale,
         Self::HiddenExpiryTrusted,
         Self::FreePagesKept,
@@ -555,7 +561,15 @@ pub(crate) async fn delay_read() {
     }
 }
 
-/// Returns whether reads from the disk are slow now.
+/// Delays a read that an owner has handed over by the latency of the simulated disk.
+#[expect(clippy::disallowed_methods, reason = "starts timers: simulates a slow disk")]
+pub(crate) async fn delay_disk_job() {
+    if let Some(host) = sim::here() {
+        tokio::time::sleep(host.disk_pause(3)).await;
+    }
+}
+
+/// Returns whether the reads of clients miss the block cache now.
 pub(crate) fn disk_is_slow() -> bool {
     let is_slow = |host: Arc<sim::Host>| {
         host.has_slow_disk() || host.seeded_draw(&[host.elapsed_ms() / SLOW_DISK_MS]).is_multiple_of(SLOW_DISK_OF)

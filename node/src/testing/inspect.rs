@@ -2,6 +2,7 @@
 
 pub use super::faults::{APPLIED, Bug, Point, REACHED, REMOVED, ReplicaState, SENT, SERVED, planted};
 pub use crate::rows::store::check_any_block;
+use crate::rows::store::disk_waits::permit;
 pub use crate::thread_timer::ThreadTimer;
 
 use crate::rows::page::{PageLimits, PageReader};
@@ -103,11 +104,11 @@ impl Inspector {
         let (page, applied, revision, state_hash, (expired, unindexed)) = {
             let view = replica_view.view.read();
             let shard_state = view.state.encode().ok()?;
-            let expiring = expiring(&view)?;
+            let expiring = permit(|| expiring(&view))?;
             let page = PageReader::begin(&view, &full_scan, limits);
             (page, view.applied.index, view.revision, frame_checksum(&shard_state), expiring)
         };
-        let page = page.read(&full_scan, limits).ok()?;
+        let page = permit(|| page.read(&full_scan, limits)).ok()?;
         let rows = page.iter().map(|(key, version, value)| (key.to_vec(), version, value.to_vec())).collect();
         Some(RowsSummary {
             applied,

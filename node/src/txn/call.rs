@@ -173,7 +173,7 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
             Kind::MarkShard => encoded(Ok(marking::serve(shared, shard, &frame.head, deadline).await?), Bytes::new()),
             Kind::FindOutcome => {
                 let FindOutcome { id } = codec::decode(&frame.head).map_err(malformed)?;
-                let (done, tail) = retried::recall(shared, shard, &id)?;
+                let (done, tail) = retried::recall(shared, shard, &id).await?;
                 encoded(codec::encode(&done), tail)
             }
             _ => {

@@ -205,11 +205,14 @@ async fn local_outcome(replica_view: &ReplicaView, batch: &Batch<'_>, deadline: 
     loop {
         let mut released = std::pin::pin!(replica_view.unlocked.notified());
         released.as_mut().enable(); // before the view is read, so that no release is missed
-        let (outcome, is_unfinished) = {
-            let view = replica_view.view.read();
-            let outcome = machine::outcome_of(&view, id)?;
+        let recorded = retried::with_outcome_row(replica_view, id, |view, row| {
+            let outcome = machine::outcome_of(view, id, row)?;
             let sent_as = Some(id.outcome_id());
-            (outcome, view.state.decisions.values().any(|decision| decision.id == sent_as))
+            Some((outcome, view.state.decisions.values().any(|decision| decision.id == sent_as)))
+        });
+        let (outcome, is_unfinished) = match recorded.await {
+            Ok(recorded) => recorded?,
+            Err(failure) => return Some(Err(failure)),
         };
         if !is_unfinished || tokio::time::timeout_at(deadline - REPLY_MARGIN, released).await.is_err() {
             return Some(outcome.map(|done| match done {

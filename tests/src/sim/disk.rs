@@ -30,6 +30,9 @@ pub const PROCESS_ENDED: &str = "the process has ended";
 
 /// Largest read of the log that is treated as the read of a single record.
 const RECORD_READ_BYTES_MAX: usize = 4096;
+/// One in this many parts of a file is not cached, and their size.
+const UNCACHED_PART_OF: u64 = 4;
+const CACHED_PART_BYTES: u64 = 16 << 10;
 
 /// redb's file with the rows.
 const ROWS: &str = "rows.redb";
@@ -527,6 +530,12 @@ impl DiskFile for OpenFile {
             });
             Ok(())
         })
+    }
+
+    /// Some parts of each file are never in the system's cache.
+    fn read_in_memory(&self, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
+        let is_cached = !(self.file + offset / CACHED_PART_BYTES).is_multiple_of(UNCACHED_PART_OF);
+        if is_cached { self.read_at(bytes, offset).map(|()| true) } else { Ok(false) }
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {

@@ -11,7 +11,7 @@ use shkv_proto::keys::prefix_end;
 use std::ops::ControlFlow;
 
 /// A tick ends no further lease once it has ended this many leases and keys together.
-const EXPIRED_PER_TICK: usize = 2_048;
+pub(super) const EXPIRED_PER_TICK: usize = 2_048;
 
 impl Applier<'_> {
     pub(super) fn grant(&mut self, lease: i64, ttl_s: i64) -> Result<(), Stop> {
@@ -49,7 +49,7 @@ impl Applier<'_> {
     pub(super) fn expire_leases(&mut self) -> Result<(), BadEntry> {
         let mut ended = 0;
         while ended < EXPIRED_PER_TICK
-            && let Some(lease) = self.state.expired_lease(self.view.state.log_time_ms)
+            && let Some(lease) = { self.state.expired_leases(self.view.state.log_time_ms).next() }
         {
             ended += 1 + self.end_lease(lease)?;
         }

@@ -2,7 +2,10 @@
 
 mod events;
 mod leases;
+mod read_set;
 mod txn;
+
+pub(super) use read_set::EtcdReads;
 
 use super::{Answer, AppliedWrite, BadEntry, Done, ENTRY_FIXED_BYTES, RetriedKind, WriteKind, ops};
 use crate::rows::etcd_state::EtcdState;
@@ -23,6 +26,9 @@ use std::ops::{ControlFlow, Range};
 
 /// Maximum number of events that one [`WriteKind::EtcdTick`] trims.
 const TRIMMED_PER_TICK: usize = 1_024;
+/// The ranges that are empty in a keyspace that was never used.
+const USED_RANGES: [(&[u8], Option<&[u8]>); 2] =
+    [(&[], None), (reserved::ETCD_ROWS.start, Some(reserved::ETCD_ROWS.end))];
 /// The head of a [`WriteKind::EtcdTick`] whose events the disk has no space for. Since level 5; other ticks have an empty head.
 pub const URGENT_TICK: &[u8] = &[1];
 
@@ -113,7 +119,7 @@ impl AppliedWrite<'_> {
     /// Makes the keyspace an etcd keyspace, if the shard has neither rows nor transactions.
     fn enable_etcd(&mut self) -> Result<(), BadEntry> {
         let mut is_empty = self.view.state.locks.is_empty() && self.view.state.decisions.is_empty();
-        for (start, end) in [(&[][..], None), (reserved::ETCD_ROWS.start, Some(reserved::ETCD_ROWS.end))] {
+        for (start, end) in USED_RANGES {
             scan(self.view, start, end, |_, _| {
                 is_empty = false;
                 ControlFlow::Break(())
@@ -213,6 +219,11 @@ fn put(view: &mut View, key: &[u8], value: &[u8]) -> Result<(), BadEntry> {
     ops::put(view, key, value, || Bytes::copy_from_slice(value))
 }
 
+fn all_rows<'a>(start: &'a [u8], end: Option<&'a [u8]>) -> RangeRows<'a> {
+    let range = KeySpan { start, end, skips_pages: false };
+    RangeRows { range, reverse: false, keys_only: false, rows_max: usize::MAX >> 16 }
+}
+
 /// Calls `visit` with key and value of the rows of a range, until it breaks.
 fn scan(
     view: &View,
@@ -220,10 +231,8 @@ fn scan(
     end: Option<&[u8]>,
     mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
 ) -> Result<(), BadEntry> {
-    let range = KeySpan { start, end, skips_pages: false };
-    let rows = RangeRows { range, reverse: false, keys_only: false, rows_max: usize::MAX >> 16 };
     let read = |scan: &_, limits| page::read_in_place(&[view], scan, limits);
-    rows.visit(read, |key, _, value| visit(key, value)).map_err(unreadable)
+    all_rows(start, end).visit(read, |key, _, value| visit(key, value)).map_err(unreadable)
 }
 
 /// Like [`scan`], for a range with an end.

@@ -12,7 +12,6 @@ use crate::rows::shard_state::ShardState;
 use crate::rows::store::FlushedRows;
 use crate::rows::write_outcomes;
 use shkv_proto::KeyspaceId;
-use shkv_proto::idempotency::RequestKey;
 use shkv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use shkv_proto::message::Condition;
 use shkv_proto::message::WriteId;
@@ -465,7 +464,7 @@ fn decision_needs_its_term_and_applies_once_per_id() {
     let forget = encoded(&ForgetDecision { txn: txn(2), revisions: vec![(ShardId(2), 9)] });
     assert_eq!(apply_one(&mut view, WriteKind::ForgetDecision, forget, b""), Ok(Done::ForgetDecision));
     assert!(view.state.decisions.is_empty());
-    let known = outcome_of(&view, &id(1, 1, 0, 5).into()).expect("the outcome is kept");
+    let known = outcome_of(&view, &id(1, 1, 0, 5).into(), None).expect("the outcome is kept");
     assert!(matches!(known, Ok(Done::Batch(done, _, _)) if done.revisions == [(ShardId(0), 1), (ShardId(2), 9)]));
 }
 
@@ -605,18 +604,4 @@ fn duplicate_batch_key_is_reported() {
             "{text}"
         );
     }
-}
-
-#[test]
-fn only_rows_that_are_read_are_prefetched() {
-    let key = RequestKey { hash: 7, fingerprint: 1 };
-    let mut entry = EntryBuilder::default();
-    entry.begin(0);
-    entry.add(WriteKind::Put, &head(b"blind"), b"");
-    entry.add(WriteKind::Put, &write(b"a", Condition::Absent, Some(RetryId::Key(key).into())), b"");
-    entry.add(WriteKind::Delete, &head(b"b"), b"");
-    entry.add(WriteKind::Batch, &batch(vec![put(b"blind", b""), BatchOp::Read { key: b"c" }], None), b"");
-    let mut keys = Vec::new();
-    keys::keys_read_by(&entry.finish(), |key| keys.push(key.to_vec()));
-    assert_eq!(keys, [&b"a"[..], &shkv_proto::reserved::HiddenRow::Outcome.key(7), b"b", b"c"]);
 }

@@ -150,7 +150,7 @@ impl World {
         let first = *parts.keys().next().expect("two parts");
         let others: Vec<u32> = parts.keys().skip(1).copied().collect();
         let at = &mut self.shards[first as usize];
-        if let Some(known) = outcome_of(&at.view, &RetryId::Write(*id)) {
+        if let Some(known) = outcome_of(&at.view, &RetryId::Write(*id), None) {
             let mine = Some(RetryId::Write(*id).outcome_id());
             if at.view.state.decisions.values().all(|decision| decision.id != mine) {
                 let Ok(Done::Batch(done, _, _)) = known else { panic!("{known:?}") };

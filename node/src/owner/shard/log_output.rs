@@ -1,10 +1,8 @@
 //! A replica's output to the log: writes records, and sends messages that depend on them only when they are durable.
 
 use super::Shard;
-use crate::machine::keys::keys_read_by;
 use crate::owner::Round;
 use crate::replica::Output;
-use crate::rows::prefetch;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 
@@ -45,14 +43,6 @@ impl Shard {
             self.write_out(output, round);
         }
         self.replica.waiting_bytes() >= APPLIED_BYTES
-    }
-
-    /// Starts to read the rows that a new entry needs, if they are probably on disk.
-    pub fn prefetch_rows(&self, entry: &[u8]) {
-        let view = self.replica_view.view.read();
-        if prefetch::is_useful(&view) {
-            keys_read_by(entry, |key| prefetch::start(&view, key));
-        }
     }
 
     /// Records that all log writes up to number `write` are durable. Returns whether the shard has work.

@@ -47,7 +47,10 @@ impl Shard {
 
     /// Proposes the queued writes in as few entries as their size limit allows.
     pub(super) fn propose(&mut self, round: &mut Round) {
-        while (!self.queue.is_empty() || self.expiry.is_due) && self.has_room_in_flight(round) {
+        while (!self.queue.is_empty() || self.expiry.is_due)
+            && self.has_room_in_flight(round)
+            && !self.waits_for_expiries(self.is_reset_next())
+        {
             let entry_builder = &mut round.entry_builder;
             entry_builder.begin(self.log_time(round.now));
             let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));

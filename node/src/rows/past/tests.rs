@@ -5,8 +5,8 @@ use crate::disk::LocalDisk;
 use crate::log::EntryId;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{ReplicaMeta, ShardFlush, Store, is_history_row};
+use crate::rows::view_lock::ViewLock;
 use bytes::BytesMut;
-use parking_lot::RwLock;
 use proptest::prelude::*;
 use shkv_proto::map::Part;
 use shkv_proto::message::{HistorySetting, NEVER, SnapshotHead};
@@ -62,7 +62,7 @@ type Change = (u64, Vec<u8>, Option<u32>);
 struct Replica {
     folder: tempfile::TempDir,
     store: Store,
-    view: RwLock<View>,
+    view: ViewLock,
     /// Revision and state of the sealed memtable.
     sealed: (u64, ShardState),
     rows: Rows,
@@ -91,7 +91,7 @@ impl Replica {
         store.create_replica(SHARD, &meta(0)).unwrap();
         let mut state = ShardState::default();
         state.marks.set_history(HistorySetting { number: 1, keep_ms: u64::from(has_history) }, 0);
-        let view = RwLock::new(View::new(store.base(SHARD).unwrap(), state, EntryId::default(), 0));
+        let view = ViewLock::new(View::new(store.base(SHARD).unwrap(), state, EntryId::default(), 0));
         let (sealed, rows) = Default::default();
         Self { folder, store, view, sealed, rows, marks: vec![], changes: vec![], has_given_up: false }
     }
@@ -154,14 +154,14 @@ impl Replica {
                 history.chunks(3).for_each(|rows| self.store.stage_history(SHARD, rows, false).unwrap());
                 let revision = self.view.get_mut().revision;
                 self.store.install(SHARD, &meta(revision), base.shard_state()).unwrap();
-                self.view = RwLock::new(view_of(&self.store, revision));
+                self.view = ViewLock::new(view_of(&self.store, revision));
             }
             Step::Restart => {
                 self.flush_all();
                 let revision = self.view.into_inner().revision;
                 drop(self.store);
                 self.store = Store::open(&LocalDisk(self.folder.path().to_owned()), 1 << 20).unwrap().0;
-                self.view = RwLock::new(view_of(&self.store, revision));
+                self.view = ViewLock::new(view_of(&self.store, revision));
             }
             Step::Check => self.check(),
         }

@@ -1,31 +1,26 @@
-//! Reads of a shard's flushed rows, from the row cache or from redb.
+//! Reads of a shard's flushed rows, from the block cache or from redb.
 
-use super::blocks::{BaseRow, Layout, MergedRows, RowTables, Tree};
-use super::error::StoreError;
+use super::Store;
+use super::blocks::{Access, BaseRow, CachedTables, Layout, MergedRows, RowTables, Tree, read_ahead};
+use super::error::{StoreError, if_cached};
 use super::rows_file::RowsFile;
 use super::stored_row::{StoredRow, decode_row};
-use crate::optimisation::Optimisation;
 use crate::rows::change_log::ChangeReader;
-use crate::rows::memtable::common_prefix_len;
-use crate::rows::owned_row::{FastGetResult, OwnedRow};
+use crate::rows::memtable::{Key, KeyRange};
+use crate::rows::owned_row::{FastGetResult, OwnedRow, RowHead};
 use crate::rows::store::expiries;
 use crate::rows::store::expiring_row::ExpiringRow;
 use crate::rows::store::history_table::{HistoryTable, OldRows};
-use crate::rows::store::read_latency::ReadLatency;
-use crate::rows::store::row_cache::BaseCache;
 use bytes::{BufMut, Bytes, BytesMut};
 use redb::ReadTransaction;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_proto::ShardId;
-use shkv_proto::message::{NEVER, Scan};
+use shkv_proto::message::Scan;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A read also caches the rows that follow the requested row, up to this many bytes in total: about one page of redb.
-const NEIGHBOUR_BYTES: usize = 4 << 10;
-
 /// A read snapshot of a shard's rows. While it exists, redb reuses no page that was freed after the snapshot was taken, in any table.
-pub type SharedSnapshot = Arc<ReadSnapshot>;
+pub type SharedSnapshot = Arc<CachedSnapshot>;
 
 /// The tables of a shard in one read transaction.
 pub struct ReadSnapshot {
@@ -33,7 +28,7 @@ pub struct ReadSnapshot {
     pub(super) expiries: Option<RowTables>,
     /// Old rows and changes; `None` if the shard has none.
     history: Option<HistoryTable>,
-    pub(super) tables: RowTables,
+    pub(super) tables: Arc<RowTables>,
     _generation: Arc<()>,
 }
 
@@ -43,38 +38,42 @@ impl ReadSnapshot {
         Ok(Self {
             expiries: open(Tree::Expiries(shard))?,
             history: HistoryTable::open(read, shard)?,
-            tables: open(Tree::Rows(shard))?.ok_or_else(|| StoreError::invalid("the table of a shard"))?,
+            tables: open(Tree::Rows(shard))?
+                .map(Arc::new)
+                .ok_or_else(|| StoreError::invalid("the table of a shard"))?,
             _generation: file.generations.current(),
         })
     }
+}
 
-    /// Returns the common prefix of all keys.
-    pub(super) fn key_prefix(&self) -> Result<Vec<u8>, StoreError> {
-        let end = |reverse| MergedRows::of_all(&self.tables, (Bound::Unbounded, Bound::Unbounded), reverse)?.next();
-        let (Some(first), Some(last)) = (end(false)?, end(true)?) else { return Ok(vec![]) };
-        Ok(first.key()[..common_prefix_len(first.key(), last.key())].to_vec())
+/// A [`ReadSnapshot`] with its part of the block cache.
+pub struct CachedSnapshot {
+    cached: CachedTables,
+    stored: ReadSnapshot,
+}
+
+impl CachedSnapshot {
+    /// Opens the tables of a shard in the latest read transaction, between write transactions.
+    pub(super) fn of(store: &Store, read: &ReadTransaction, shard: ShardId) -> Result<SharedSnapshot, StoreError> {
+        let stored = ReadSnapshot::of(&store.current, read, shard)?;
+        Ok(Arc::new(Self { cached: store.versions.open(shard, &stored.tables)?, stored }))
     }
 }
 
 /// A read snapshot of a shard's flushed rows. While it exists, redb cannot reuse pages that are freed in any table of the file. So after
 /// each flush, the snapshots of shards without writes are renewed, too.
+///
+/// Its reads [may wait for the disk](super::disk_waits), unless they say otherwise or take an [`Access`].
 #[derive(Clone)]
 pub struct FlushedRows {
-    flushed: Option<RowSnapshot>,
+    flushed: Option<SharedSnapshot>,
     shard_state: Bytes,
-}
-
-#[derive(Clone)]
-struct RowSnapshot {
-    rows: SharedSnapshot,
-    cache: BaseCache,
-    latency: ReadLatency,
 }
 
 impl FlushedRows {
     /// Creates a snapshot with the encoded shard state as of the same log entry.
-    pub(super) fn new(rows: SharedSnapshot, cache: BaseCache, latency: ReadLatency, shard_state: Bytes) -> Self {
-        Self { flushed: Some(RowSnapshot { rows, cache, latency }), shard_state }
+    pub(super) fn new(rows: SharedSnapshot, shard_state: Bytes) -> Self {
+        Self { flushed: Some(rows), shard_state }
     }
 
     /// Creates a snapshot without rows.
@@ -86,8 +85,7 @@ impl FlushedRows {
     /// Returns the same rows in a newer read snapshot. The shard's rows must be the same in both snapshots.
     #[must_use]
     pub fn renewed(&self, rows: SharedSnapshot) -> Self {
-        let flushed = self.flushed.as_ref().map(|flushed| RowSnapshot { rows, ..flushed.clone() });
-        Self { flushed, shard_state: self.shard_state.clone() }
+        Self::new(rows, self.shard_state.clone())
     }
 
     /// Returns the encoded [`ShardState`](crate::rows::shard_state::ShardState) as of these rows.
@@ -96,23 +94,33 @@ impl FlushedRows {
         &self.shard_state
     }
 
-    /// Loads the cached rows of these keys into the processor's cache. See [`View::prefetch`](crate::rows::view::View::prefetch).
-    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        if let Some(flushed) = &self.flushed {
-            flushed.cache.prefetch(keys);
-        }
+    /// Returns the tables for a read that bypasses the block cache.
+    fn stored(&self) -> Option<&ReadSnapshot> {
+        self.flushed.as_ref().map(|flushed| &flushed.stored).inspect(|stored| stored.tables.file.assert_may_wait())
+    }
+
+    /// Returns whether there are neither rows nor tombstones, so that no read of current rows waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.flushed.as_ref().is_none_or(|flushed| flushed.cached.is_empty())
+    }
+
+    /// Returns whether the shard has an expiry index, without a wait.
+    #[must_use]
+    pub fn has_expiries(&self) -> bool {
+        self.flushed.as_ref().is_some_and(|flushed| flushed.stored.expiries.is_some())
     }
 
     /// Returns the estimated number of rows.
     #[must_use]
     pub fn len(&self) -> u64 {
-        self.flushed.as_ref().map_or(0, |flushed| flushed.rows.tables.len())
+        self.flushed.as_ref().map_or(0, |flushed| flushed.stored.tables.len())
     }
 
     /// Returns the estimated number of rows that expire. It includes replaced rows until they are compacted.
     #[must_use]
     pub fn expiring_len(&self) -> u64 {
-        self.flushed.as_ref().and_then(|flushed| flushed.rows.expiries.as_ref()).map_or(0, RowTables::len)
+        self.flushed.as_ref().and_then(|flushed| flushed.stored.expiries.as_ref()).map_or(0, RowTables::len)
     }
 
     /// Reads the filters of a key range, which neither gets nor scans may read for a long time.
@@ -120,13 +128,16 @@ impl FlushedRows {
     /// # Errors
     /// [`StoreError`].
     pub fn read_filters(&self, range: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), StoreError> {
-        self.flushed.as_ref().map_or(Ok(()), |flushed| flushed.rows.tables.read_filters(range))
+        self.stored().map_or(Ok(()), |stored| stored.tables.read_filters(range))
     }
 
-    /// Returns whether reading a row that is not cached will probably wait for the disk.
-    #[must_use]
-    pub fn is_slow(&self) -> bool {
-        self.flushed.as_ref().is_some_and(|flushed| flushed.latency.is_slow())
+    /// Reads the uncached rows of some keys in parallel, before the caller gets them one after another.
+    pub fn read_ahead<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let uncached = keys.filter(|key| self.get_with(key, &Access::MEMORY, |_| Some(())).is_err());
+        let uncached = Vec::from_iter(uncached.map(Key::from_slice));
+        if let Some(stored) = self.stored().filter(|_| uncached.len() > 1) {
+            read_ahead::rows(&stored.tables, uncached);
+        }
     }
 
     /// Returns the row of a key, unless it has expired at the shard clock `now`.
@@ -134,7 +145,7 @@ impl FlushedRows {
     /// # Errors
     /// [`StoreError`].
     pub fn row(&self, key: &[u8], now: u64) -> Result<Option<OwnedRow>, StoreError> {
-        self.get_with(key, |row| row.visible_at(now).map(owned))
+        self.get_with(key, &Access::DISK, |row| row.visible_at(now).map(owned))
     }
 
     /// Returns the version and the value of [`FlushedRows::row`].
@@ -147,19 +158,32 @@ impl FlushedRows {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn get_with_expired(&self, key: &[u8]) -> Result<Option<OwnedRow>, StoreError> {
-        self.get_with(key, |row| Some(owned(row)))
+    pub fn get_with_expired(&self, key: &[u8], access: &Access) -> Result<Option<OwnedRow>, StoreError> {
+        self.get_with(key, access, |row| Some(owned(row)))
     }
 
-    fn get_with<T>(&self, key: &[u8], copy: impl FnOnce(StoredRow<'_>) -> Option<T>) -> Result<Option<T>, StoreError> {
+    /// Like [`FlushedRows::get_with_expired`], without the value.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn head(&self, key: &[u8], access: &Access) -> Result<Option<RowHead>, StoreError> {
+        self.get_with(key, access, |StoredRow { version, expires, .. }| Some(RowHead { version, expires }))
+    }
+
+    fn get_with<T>(
+        &self,
+        key: &[u8],
+        access: &Access,
+        mut copy: impl FnMut(StoredRow<'_>) -> Option<T>,
+    ) -> Result<Option<T>, StoreError> {
         let Some(flushed) = &self.flushed else { return Ok(None) };
-        match flushed.cache.get(key) {
-            Some(stored) => split_if_row(&stored).map(|row| row.and_then(copy)),
-            None => flushed.read(key, copy),
-        }
+        flushed
+            .cached
+            .get(key, access, &flushed.stored.tables, |stored| decode_row(stored).map(&mut copy))?
+            .unwrap_or(Ok(None))
     }
 
-    /// Like [`FlushedRows::row`], but returns `None` if the read would probably wait for the disk. A value of at most [`TAIL_COPY_BYTES_MAX`] is
+    /// Like [`FlushedRows::row`], but returns `None` if the row is not cached. A value of at most [`TAIL_COPY_BYTES_MAX`] is
     /// appended to `small_value`; a larger one is returned.
     ///
     /// # Errors
@@ -170,7 +194,6 @@ impl FlushedRows {
         small_value: &mut Vec<u8>,
         now: u64,
     ) -> Result<Option<FastGetResult>, StoreError> {
-        let Some(flushed) = &self.flushed else { return Ok(Some(None)) };
         let copy = |row: StoredRow<'_>| {
             let StoredRow { version, expires, value } = row.visible_at(now)?;
             if value.len() > TAIL_COPY_BYTES_MAX {
@@ -179,19 +202,7 @@ impl FlushedRows {
             small_value.extend_from_slice(value);
             Some((version, expires, None))
         };
-        match flushed.cache.get(key) {
-            Some(stored) => split_if_row(&stored).map(|row| Some(row.and_then(copy))),
-            None if flushed.latency.is_slow() => Ok(None),
-            None => flushed.read(key, copy).map(Some),
-        }
-    }
-
-    /// Returns the expiry time of the first entry of the index after the [position](ExpiringRow::position) `after`, or [`NEVER`].
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub fn next_expiry(&self, after: &[u8]) -> Result<u64, StoreError> {
-        Ok(self.expired(after, NEVER, 1)?.first().map_or(NEVER, |row| row.expires()))
+        if_cached(self.get_with(key, &Access::MEMORY, copy))
     }
 
     /// Returns up to `count` entries of the index that have expired at the shard clock `now`, sorted by expiry time, starting after the
@@ -200,7 +211,7 @@ impl FlushedRows {
     /// # Errors
     /// [`StoreError`].
     pub fn expired(&self, after: &[u8], now: u64, count: usize) -> Result<Vec<ExpiringRow>, StoreError> {
-        let Some(ReadSnapshot { expiries: Some(index), tables, .. }) = self.flushed.as_ref().map(|it| &*it.rows) else {
+        let Some(ReadSnapshot { expiries: Some(index), tables, .. }) = self.stored() else {
             return Ok(vec![]);
         };
         let mut entries = expiries::read(index, after, now, count)?;
@@ -208,20 +219,33 @@ impl FlushedRows {
         Ok(entries)
     }
 
-    /// Returns the row of a key from redb, bypassing the row cache. Expired rows are returned, too.
+    /// Returns the row of a key from redb, bypassing the block cache. Expired rows are returned, too.
     #[cfg(test)]
     pub fn get_uncached(&self, key: &[u8]) -> Result<crate::rows::owned_row::GetResult, StoreError> {
         let Some(flushed) = &self.flushed else { return Ok(None) };
-        let Some(stored) = flushed.rows.tables.get(key)? else { return Ok(None) };
+        let Some(stored) = flushed.stored.tables.get(key)? else { return Ok(None) };
         decode_row(stored.as_ref()).map(|row| Some((row.version, Bytes::copy_from_slice(row.value))))
     }
 
-    /// Returns an iterator over the rows of a key range, in descending order if `reverse`.
+    /// Returns an iterator over the rows of a key range, in descending order if `reverse`. It bypasses the block cache.
     ///
     /// # Errors
     /// [`StoreError`].
     pub fn range(&self, range: (Bound<&[u8]>, Bound<&[u8]>), reverse: bool) -> Result<FlushedRange, StoreError> {
-        let open = |it: &RowSnapshot| it.latency.measure(|| MergedRows::of_all(&it.rows.tables, range, reverse));
+        Ok(FlushedRange(self.stored().map(|it| MergedRows::of_all(&it.tables, range, reverse)).transpose()?))
+    }
+
+    /// Like [`FlushedRows::range`], through the block cache.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn cached_range(
+        &self,
+        range: KeyRange<'_>,
+        reverse: bool,
+        access: &Access,
+    ) -> Result<FlushedRange, StoreError> {
+        let open = |it: &SharedSnapshot| MergedRows::of_cached(&it.stored.tables, &it.cached, range, reverse, access);
         Ok(FlushedRange(self.flushed.as_ref().map(open).transpose()?))
     }
 }
@@ -229,19 +253,19 @@ impl FlushedRows {
 /// Reads of old rows and changes.
 impl FlushedRows {
     fn history(&self) -> Option<&HistoryTable> {
-        self.flushed.as_ref()?.rows.history.as_ref()
+        self.stored()?.history.as_ref()
     }
 
     /// Returns whether the shard has a history table.
     #[must_use]
     pub fn has_history(&self) -> bool {
-        self.history().is_some()
+        self.flushed.as_ref().is_some_and(|flushed| flushed.stored.history.is_some())
     }
 
     /// Returns the revision before which old rows and changes were evicted.
     #[must_use]
     pub fn history_floor(&self) -> u64 {
-        self.history().map_or(0, |table| table.header.floor)
+        self.flushed.as_ref().and_then(|flushed| flushed.stored.history.as_ref()).map_or(0, |table| table.header.floor)
     }
 
     /// Returns the row that a key had at the revision of a mark, even if it had expired.
@@ -249,7 +273,7 @@ impl FlushedRows {
     /// # Errors
     /// [`StoreError`].
     pub fn row_at(&self, key: &[u8], revision: u64) -> Result<Option<OwnedRow>, StoreError> {
-        if let Some(row) = self.get_with_expired(key)?.filter(|row| row.version <= revision) {
+        if let Some(row) = self.get_with_expired(key, &Access::DISK)?.filter(|row| row.version <= revision) {
             return Ok(Some(row));
         }
         let stored = self.history().map_or(Ok(None), |table| table.old_row(key, revision))?;
@@ -279,38 +303,7 @@ impl FlushedRows {
     pub fn history_range(&self) -> Result<FlushedRange, StoreError> {
         let Some((flushed, table)) = self.flushed.as_ref().zip(self.history()) else { return Ok(FlushedRange(None)) };
         let rows = table.rows.range::<&[u8]>(..).map_err(StoreError::of)?;
-        Ok(FlushedRange(Some(MergedRows::of_plain(rows, &flushed.rows.tables))))
-    }
-}
-
-impl RowSnapshot {
-    /// Reads a row that is not cached, adds it to the cache, and returns the result of `copy`.
-    fn read<T>(&self, key: &[u8], copy: impl FnOnce(StoredRow<'_>) -> Option<T>) -> Result<Option<T>, StoreError> {
-        let stored = self.latency.measure(|| self.rows.tables.get(key))?;
-        let stored = stored.as_ref().map_or(&[][..], AsRef::as_ref);
-        let has_room = Optimisation::RowCache.is_on() && self.cache.insert(key, stored);
-        if has_room && !self.latency.is_slow() && !self.rows.tables.has_runs() {
-            self.cache_neighbours(key, stored.len());
-        }
-        split_if_row(stored).map(|row| row.and_then(copy))
-    }
-
-    /// Caches the rows after `key`, because most of them are on the page that was just read. Later reads of these rows need no tree lookup.
-    /// Read errors are ignored: a request for the row itself will return them.
-    #[cold]
-    fn cache_neighbours(&self, key: &[u8], stored_bytes: usize) {
-        if stored_bytes >= NEIGHBOUR_BYTES {
-            return;
-        }
-        let after = (Bound::Excluded(key), Bound::Unbounded);
-        let Ok(mut rows) = MergedRows::of_all(&self.rows.tables, after, false) else { return };
-        let mut bytes = stored_bytes;
-        while bytes < NEIGHBOUR_BYTES
-            && let Ok(Some(row)) = rows.next()
-            && self.cache.insert_neighbour(row.key(), row.stored())
-        {
-            bytes += row.key().len() + row.stored().len();
-        }
+        Ok(FlushedRange(Some(MergedRows::of_plain(rows, &flushed.stored.tables))))
     }
 }
 
@@ -369,9 +362,4 @@ impl FlushedRange {
 
 fn owned(StoredRow { version, expires, value }: StoredRow<'_>) -> OwnedRow {
     OwnedRow { version, expires, value: Bytes::copy_from_slice(value) }
-}
-
-/// Decodes the stored form of a row. Returns `None` for an empty slice, by which the cache records that a key has no row.
-fn split_if_row(stored: &[u8]) -> Result<Option<StoredRow<'_>>, StoreError> {
-    if stored.is_empty() { Ok(None) } else { decode_row(stored).map(Some) }
 }

@@ -2,6 +2,7 @@
 //! takes seconds for a few gigabytes. That would block flushes, and in turn writes. So a dropped table is first only renamed, and then
 //! removed in small steps.
 
+use super::blocks::read_ahead::{ScanAhead, entries_with};
 use super::error::StoreError;
 use super::tables::STAGED;
 use super::transaction::{Table, Transaction, yield_every_few_rows};
@@ -66,10 +67,13 @@ impl DroppedTables {
 
 /// Removes about `budget` bytes of rows from the front of a table, and subtracts their size from `budget`. Returns `true` if the whole
 /// table was removed.
-fn remove_front(txn: &Transaction, name: &str, budget: &mut usize) -> Result<bool, StoreError> {
+fn remove_front(txn: &Transaction, number: u64, budget: &mut usize) -> Result<bool, StoreError> {
+    // The filters of a run are dropped directly after its blocks. With another table, the read-ahead is only in vain.
+    let ahead = ScanAhead::of_tables(&txn.file.begin_read()?, [name(number), name(number + 1)]);
+    let name = &name(number);
     let mut table: Table<'_> = txn.table(name)?;
     let mut end = None;
-    for (number, row) in table.range::<&[u8]>(..).map_err(StoreError::of)?.enumerate() {
+    for (number, row) in entries_with(ahead, table.range::<&[u8]>(..).map_err(StoreError::of)?).enumerate() {
         yield_every_few_rows(number);
         let (key, stored) = row.map_err(StoreError::of)?;
         if *budget == 0 {
@@ -102,7 +106,7 @@ impl Store {
         let (mut budget, mut removed) = (STEP_BYTES, vec![]);
         let work = |txn: &Transaction| {
             for number in &numbers {
-                if !remove_front(txn, &name(*number), &mut budget)? {
+                if !remove_front(txn, *number, &mut budget)? {
                     break;
                 }
                 removed.push(*number);

@@ -8,6 +8,8 @@ use shkv_proto::codec;
 const STOPPED: &str = "the node is stopping";
 /// Message of an error for which [`StoreError::is_no_space`] is true.
 const NO_SPACE: &str = "no space left on the disk";
+/// Message of [`StoreError::uncached`].
+const UNCACHED: &str = "a row is not in memory";
 /// Start of the error message for a file that redb can read, but whose contents are inconsistent.
 const INCONSISTENT: &str = "its contents are inconsistent";
 
@@ -27,6 +29,16 @@ impl StoreError {
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.0 == STOPPED
+    }
+
+    pub(super) fn uncached() -> Self {
+        Self(UNCACHED.into())
+    }
+
+    /// Returns whether a read from memory must be repeated on a thread that may wait for the disk.
+    #[must_use]
+    pub fn is_uncached(&self) -> bool {
+        self.0 == UNCACHED
     }
 
     /// Returns whether the disk was full while the store was opened. Later writes wait for space instead.
@@ -53,6 +65,14 @@ impl StoreError {
             other => other.to_string(),
         })
     }
+}
+
+/// Returns the result of a read from memory; `None` if a row [is not cached](StoreError::is_uncached).
+///
+/// # Errors
+/// Its other errors.
+pub fn if_cached<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    read.map(Some).or_else(|error| if error.is_uncached() { Ok(None) } else { Err(error) })
 }
 
 impl From<codec::CodecError> for StoreError {

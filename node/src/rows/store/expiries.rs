@@ -11,15 +11,18 @@
 //! * For each entry, some table of the shard has a row with that key and expiry. So the index has no more entries than the
 //!   tables have rows, and an entry is current unless a run has another row for its key.
 
-use super::blocks::{MergedRows, RowTables, Tree};
+use super::blocks::{MergedRows, RowTables, Tree, read_ahead};
+use super::disk_waits;
 use super::error::StoreError;
 use super::expiring_row::{ExpiringRow, expiry_of};
 use super::stored_row::{StoredRow, split_row};
 use super::transaction::{Table, Transaction};
+use crate::rows::memtable::Key;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_proto::message::NEVER;
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// Returns up to `count` entries that expire at or before `until`, sorted by expiry time, starting after the position
 /// `after`. Outdated entries and tombstones count, so that the time is bounded.
@@ -43,9 +46,19 @@ pub(super) fn mark_outdated(entries: &mut [ExpiringRow], rows: &RowTables) -> Re
     if planted(Bug::HiddenExpiryTrusted) {
         return Ok(());
     }
-    for entry in entries.iter_mut().filter(|entry| entry.version.is_some()) {
-        if rows.get_in_runs(entry.key())?.is_some_and(|newest| expiry_of(&newest) != entry.expires()) {
+    let mut has_read_ahead = false;
+    let mut rest = entries;
+    while let Some(entry) = rest.split_off_first_mut() {
+        if entry.version.is_none() {
+            continue;
+        }
+        let (newest, has_waited) = disk_waits::observe(|| rows.get_in_runs(entry.key()));
+        if newest?.is_some_and(|newest| expiry_of(&newest) != entry.expires()) {
             entry.version = None;
+        }
+        if has_waited && !std::mem::replace(&mut has_read_ahead, true) {
+            let keys = rest.iter().filter(|entry| entry.version.is_some()).map(|entry| Key::from_slice(entry.key()));
+            read_ahead::rows(&Arc::new(rows.only_runs()), keys.collect());
         }
     }
     Ok(())

@@ -1,7 +1,9 @@
 //! Writes sealed memtables to redb in batches. Each batch is a transaction; the last one makes all of them durable.
 
 use super::blocks::block::RowBuffer;
-use super::blocks::{CountedRows, FlushGoal, SortedLookup, Step, StepSpace, Tree, sample_weight};
+use super::blocks::{
+    CountedRows, FlushGoal, RowTables, SortedLookup, Step, StepSpace, Tree, read_ahead, sample_weight,
+};
 use super::error::StoreError;
 use super::expiries::PlainIndex;
 use super::expiring_row::ExpiringRow;
@@ -14,6 +16,7 @@ use super::tables::rows_name;
 use super::transaction::{Table, Transaction, yield_every_few_rows};
 use super::{ReadSnapshot, SMALL_WRITE_BYTES_MAX, ShardFlush, Store, put_meta, put_shard_state};
 use crate::rows::arena::{Row, Slot};
+use crate::rows::memtable::Key;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use redb::{AccessGuard, ReadableTable, ReadableTableMetadata};
@@ -23,6 +26,7 @@ use shkv_proto::{Feature, ShardId};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Maximum number of rows in a batch. Even if each row is on a separate page, the pages fit into half of the smallest usual cache.
@@ -237,6 +241,7 @@ impl<'a> FlushRun<'a> {
             grown.collect::<Result<Vec<(ShardId, ShardSize)>, StoreError>>()
         })?;
         grown.into_iter().for_each(|(shard, size)| store.sizes.set(shard, size));
+        flushes.iter().for_each(|flush| store.versions.count_flush(flush.shard));
         history.publish(store);
         self.next = next;
         self.is_complete = true;
@@ -308,6 +313,7 @@ fn put_batch(
             let before = totals.rows_before(store, flush.shard)?;
             let has_expiries = dependents.expiries.is_some() && before.expiries.as_ref().is_some_and(|it| it.len() > 0);
             let reads_all = has_expiries || !retention.revisions.is_empty() || store.sizes.must_be_exact(flush.shard);
+            read_replaced(&before.tables, || sorted.part(range.clone()).map(|row| row.key), reads_all);
             let (rows, counted) = pack_rows(rows, SortedLookup::new(&before.tables), reads_all, &mut dependents)?;
             store.put_blocks(txn, Tree::Rows(flush.shard), rows.rows(), counted)?;
         } else {
@@ -358,6 +364,13 @@ impl Dependents<'_> {
         }
         let bytes = |stored: Option<&[u8]>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
         Ok(bytes(after) - bytes(before))
+    }
+}
+
+/// Reads ahead for [`pack_rows`]: the sample, and if that waits for the disk, the other rows that it reads.
+fn read_replaced<'a, K: Iterator<Item = &'a [u8]>>(tables: &Arc<RowTables>, keys: impl Fn() -> K, reads_all: bool) {
+    if read_ahead::rows(tables, keys().filter(|key| sample_weight(key) > 0).map(Key::from_slice).collect()) {
+        read_ahead::rows(tables, keys().filter(|key| reads_all || is_hidden(key)).map(Key::from_slice).collect());
     }
 }
 

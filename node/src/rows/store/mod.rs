@@ -9,6 +9,11 @@ mod backlog;
 mod base;
 mod blocks;
 mod branch_cache;
+mod cache;
+mod checksum_cache;
+#[cfg(test)]
+mod cold_tests;
+pub mod disk_waits;
 mod dropped_tables;
 mod error;
 mod expiries;
@@ -23,11 +28,9 @@ mod history_table;
 mod holes;
 mod large_rows;
 mod page_checksums;
-pub mod read_latency;
 pub mod readers;
 mod replaced_expiries;
 mod rewrite;
-pub mod row_cache;
 mod rows_file;
 mod sizes;
 mod staging;
@@ -47,17 +50,18 @@ use crate::log::EntryId;
 use crate::optimisation::Optimisation;
 use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
-use crate::rows::store::read_latency::ReadLatency;
-use crate::rows::store::row_cache::RowCache;
 use crate::rows::store::write_behind::WriteBehind;
+use base::CachedSnapshot;
 pub use base::{FlushedRange, FlushedRows, ReadSnapshot, SharedSnapshot};
-use blocks::Layout;
 #[cfg(debug_assertions)]
 pub use blocks::block::check_any_block;
-pub use blocks::{BaseRow, Limits, Moved, Step, StepSpace, Tree, TreeState};
+pub use blocks::{Access, BaseRow, Limits, Moved, Step, StepSpace, Tree, TreeState};
+use blocks::{Layout, TableVersions};
 use bytes::Bytes;
+pub use cache::{BlockCache, Pins};
 use dropped_tables::DroppedTables;
-pub use error::StoreError;
+pub use error::{StoreError, if_cached};
+pub use expiring_row::ExpiringRow;
 pub use flush_space::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
@@ -99,8 +103,10 @@ const UNFINISHED: &str = "unfinished.redb";
 /// Name of an empty marker file that is created when a read fails. The next start then checks all rows.
 const SUSPECT: &str = "rows.suspect";
 /// Maximum bytes of the cache that are used for redb's pages: inner pages, and the pages of one flush batch. The rest, at least a quarter,
-/// is the row cache, which holds many more of the requested rows than a cache of whole pages would.
+/// is the block cache.
 const PAGES_BYTES_MAX: usize = 32 << 20;
+/// Size of the block cache in a simulation with arbitrary limits, so that its few rows are evicted.
+const SIMULATED_BLOCKS_BYTES: usize = 16 << 10;
 /// redb writes its allocator state with each durable transaction: two bits per page, which is one byte per this many bytes of the file.
 const FILE_BYTES_PER_ALLOCATOR_BYTE: u64 = 4 * PAGE_BYTES as u64;
 /// The page checksums take one byte per this many bytes of the file.
@@ -168,11 +174,11 @@ pub struct Store {
     /// The shards that receive a snapshot.
     staged: Mutex<BTreeMap<ShardId, StagedRows>>,
     cache_bytes: CacheBytes,
-    /// Bytes that the row cache has lent to branch pages and to a rewrite.
+    /// Bytes that the block cache has lent to branch pages, checksums and a rewrite.
     lent_bytes: usize,
-    cache: Arc<RowCache>,
+    cache: Arc<BlockCache>,
     sizes: Arc<ShardSizes>,
-    latency: ReadLatency,
+    versions: Arc<TableVersions>,
     /// Maximum bytes of written pages that redb keeps in memory until a durable transaction.
     unwritten_pages_max: u64,
     /// Upper bound on the bytes of pages that were written since the last durable transaction.
@@ -237,9 +243,9 @@ impl Store {
         check: bool,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
         let io = |error: io::Error| StoreError::of(redb::Error::Io(error));
-        let rows_bytes = rows_bytes(cache_bytes);
-        debug_assert!(rows_bytes <= cache_bytes, "{rows_bytes} of {cache_bytes} bytes are for rows");
-        let cache_bytes = CacheBytes { pages: cache_bytes - rows_bytes, rows: rows_bytes };
+        let blocks_bytes = blocks_bytes(cache_bytes);
+        debug_assert!(blocks_bytes <= cache_bytes, "{blocks_bytes} of {cache_bytes} bytes are for blocks");
+        let cache_bytes = CacheBytes { pages: cache_bytes - blocks_bytes, blocks: blocks_bytes };
         let (is_new, checksums) = (!Self::is_in(disk).map_err(io)?, Arc::new(PageChecksums::default()));
         if is_new {
             // A crash may leave an incomplete file that redb cannot open. So the file gets its final name only when it is complete.
@@ -273,7 +279,7 @@ impl Store {
         cache_bytes: usize,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
         let file = WriteBehind::new(file, Arc::default());
-        Self::open_file(file, CacheBytes { pages: cache_bytes, rows: rows_bytes(cache_bytes) }, false)
+        Self::open_file(file, CacheBytes { pages: cache_bytes, blocks: blocks_bytes(cache_bytes) }, false)
     }
 
     fn open_file(
@@ -281,20 +287,25 @@ impl Store {
         cache_bytes: CacheBytes,
         check: bool,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
+        let limits = Limits::of_process();
+        let is_tiny = limits.is_arbitrary && shkv_net::platform::is_simulated();
+        let cache_bytes =
+            CacheBytes { blocks: if is_tiny { SIMULATED_BLOCKS_BYTES } else { cache_bytes.blocks }, ..cache_bytes };
+        let cache = Arc::new(BlockCache::new(cache_bytes.blocks));
         let mut store = Self {
             current: Arc::new(RowsFile::open(file, cache_bytes, check)?),
             rewrite: None,
             replaced: None,
             level: if cfg!(test) { shkv_proto::feature::level() } else { 1 },
             saves_space: AtomicBool::new(false),
-            limits: Limits::of_process(),
+            limits,
             layouts: Mutex::default(),
             staged: Mutex::default(),
             cache_bytes,
             lent_bytes: 0,
-            cache: Arc::new(RowCache::new(cache_bytes.rows)),
+            versions: Arc::new(TableVersions::new(cache.clone(), limits)),
+            cache,
             sizes: Arc::default(),
-            latency: ReadLatency::default(),
             unwritten_pages_max: (pages_bytes(cache_bytes.pages) / 2) as u64,
             unsynced_bytes_max: AtomicU64::new(0),
             lists_bytes_max: AtomicU64::new(0),
@@ -353,10 +364,11 @@ impl Store {
         self.saves_space.load(Ordering::Relaxed)
     }
 
-    /// Takes the memory of cached branch pages, and of the second file of a rewrite, from the row cache.
+    /// Takes the memory of cached branch pages and checksums, and of the second file of a rewrite, from the block cache.
     pub fn balance_caches(&mut self) {
         let second_file = if self.is_rewriting() || self.has_replaced_file() { self.cache_bytes.pages } else { 0 };
-        let lent_bytes = (self.current.branches.bytes() + second_file).min(self.cache_bytes.rows);
+        let lent_bytes = (self.current.branches.bytes() + self.checksums().cache.bytes() + second_file)
+            .min(self.cache_bytes.blocks / 2);
         self.cache.grow_by(self.lent_bytes as isize - lent_bytes as isize);
         self.lent_bytes = lent_bytes;
     }
@@ -409,15 +421,16 @@ impl Store {
         &self.sizes
     }
 
-    /// Returns the cache of recently read rows.
+    /// Returns the cache of blocks and filters.
     #[must_use]
-    pub fn cache(&self) -> &Arc<RowCache> {
+    pub fn cache(&self) -> &Arc<BlockCache> {
         &self.cache
     }
 
     fn begin_write(&self) -> Result<Transaction, StoreError> {
         let backlog = self.rewrite.as_ref().map(|rewrite| rewrite.backlog.clone());
-        Ok(Transaction { redb: self.current.db.begin_write().map_err(StoreError::of)?, backlog })
+        let redb = self.current.db.begin_write().map_err(StoreError::of)?;
+        Ok(Transaction { redb, backlog, versions: self.versions.clone(), file: self.current.clone() })
     }
 
     /// Runs a durable transaction.
@@ -513,6 +526,7 @@ impl Store {
         })?;
         self.sizes.remove(shard);
         self.history.remove(shard);
+        self.versions.forget_shard(shard);
         Ok(())
     }
 
@@ -562,7 +576,7 @@ impl Store {
     /// [`StoreError`].
     pub fn base(&self, shard: ShardId) -> Result<FlushedRows, StoreError> {
         let read = self.current.begin_read()?;
-        let rows = ReadSnapshot::of(&self.current, &read, shard)?;
+        let rows = CachedSnapshot::of(self, &read, shard)?;
         let shard_state = match read.open_table(SHARD_STATES) {
             Ok(states) => {
                 states.get(shard.0).map_err(StoreError::of)?.map(|bytes| Bytes::copy_from_slice(bytes.value()))
@@ -570,8 +584,7 @@ impl Store {
             Err(redb::TableError::TableDoesNotExist(_)) => None,
             Err(error) => return Err(StoreError::of(error)),
         };
-        let cache = self.cache.for_base(&rows.key_prefix()?);
-        Ok(FlushedRows::new(Arc::new(rows), cache, self.latency.clone(), shard_state.unwrap_or_default()))
+        Ok(FlushedRows::new(rows, shard_state.unwrap_or_default()))
     }
 
     /// Takes read snapshots of the rows of several shards.
@@ -583,13 +596,17 @@ impl Store {
         shards: impl Iterator<Item = ShardId>,
     ) -> Result<Vec<(ShardId, SharedSnapshot)>, StoreError> {
         let read = self.current.begin_read()?;
-        shards.map(|shard| Ok((shard, Arc::new(ReadSnapshot::of(&self.current, &read, shard)?)))).collect()
+        shards.map(|shard| Ok((shard, CachedSnapshot::of(self, &read, shard)?))).collect()
     }
 }
 
-/// Returns the part of the cache that is for single rows, in bytes.
-fn rows_bytes(cache_bytes: usize) -> usize {
-    if Optimisation::RowCache.is_on() { (cache_bytes / 4).max(cache_bytes.saturating_sub(PAGES_BYTES_MAX)) } else { 0 }
+/// Returns the part of the cache that is for blocks, in bytes.
+fn blocks_bytes(cache_bytes: usize) -> usize {
+    if Optimisation::BlockCache.is_on() {
+        (cache_bytes / 4).max(cache_bytes.saturating_sub(PAGES_BYTES_MAX))
+    } else {
+        0
+    }
 }
 
 /// Reports a panic of `open` as damage. redb panics on some damaged pages, and pages from a release without page checksums reach it

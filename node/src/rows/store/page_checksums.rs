@@ -11,6 +11,8 @@
 //! commit that no longer uses it is durable, so only unused pages can then differ from their checksums. The exception is the first page,
 //! which redb updates in place. That page has no checksum here, because redb always verifies it.
 
+use super::checksum_cache::ChecksumCache;
+use super::disk_waits;
 use crate::disk::{Disk, DiskFile};
 use crc32fast::Hasher;
 use parking_lot::Mutex;
@@ -55,6 +57,7 @@ pub struct PageChecksums {
     early: Mutex<Vec<u8>>,
     bytes: AtomicU64,
     is_unsynced: AtomicBool,
+    pub(super) cache: ChecksumCache,
 }
 
 impl PageChecksums {
@@ -162,6 +165,7 @@ impl PageChecksums {
         {
             file.resize(bytes)?;
             self.bytes.store(bytes, Ordering::Release);
+            self.cache.truncated(bytes);
         }
         Ok(())
     }
@@ -186,7 +190,7 @@ impl PageChecksums {
             self.bytes.store(bytes, Ordering::Release);
         }
         self.is_unsynced.store(true, Ordering::Release);
-        file.write_at(checksums, at)
+        file.write_at(checksums, at).map(|()| self.cache.written(checksums, at))
     }
 
     /// Compares pages that were read at `offset` with their checksums, except the page numbers in `skip`, which is sorted. A read that does
@@ -201,9 +205,11 @@ impl PageChecksums {
         let mut checksums: SmallVec<[u8; INLINE_PAGES * CHECKSUM_BYTES]> =
             SmallVec::from_elem(0, count * CHECKSUM_BYTES);
         let at = first * CHECKSUM_BYTES as u64;
-        let stored_bytes = self.bytes.load(Ordering::Acquire).saturating_sub(at).min(checksums.len() as u64) as usize;
+        let file_bytes = self.bytes.load(Ordering::Acquire);
+        let stored_bytes = file_bytes.saturating_sub(at).min(checksums.len() as u64) as usize;
         if stored_bytes > 0 {
-            file.read_at(&mut checksums[..stored_bytes], at)?;
+            self.cache
+                .read(&mut checksums[..stored_bytes], at, file_bytes, |out, at| disk_waits::read(&**file, out, at))?;
         }
         let mut compared = Comparison::Match;
         for ((number, page), stored) in

@@ -1,15 +1,27 @@
 //! Runs short reads that may wait for the disk on other threads. One thread takes them in turn, because waking a thread
 //! costs more than reading a page from the system's cache. Another one starts only when all others wait for the disk.
 
-#![expect(clippy::disallowed_methods, reason = "starts tasks: the reads block")]
-
+use super::disk_waits;
 use parking_lot::Mutex;
+use shkv_net::platform;
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, mpsc};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinError;
 
-/// Maximum number of readers of an owner. Its other threads that may block are left to scans and snapshots.
-const READERS_MAX: usize = 12;
+/// Maximum number of readers of one queue. At 1 ms for a read, they exceed what most cloud volumes allow.
+pub const READERS_MAX: usize = 24;
+/// The maximum while a read of more than [`LARGE_READ_BYTES`] is in flight, which bounds their memory.
+const LARGE_READERS_MAX: usize = 4;
+const LARGE_READ_BYTES: usize = 256 << 10;
+/// Maximum number of threads that help in all calls of [`in_parallel`] of this process.
+const HELPERS_MAX: usize = 4 * READERS_MAX;
+
+/// The pool of these threads, which start on demand and end when idle. Without it, reads run one after another.
+static HELPERS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+    Builder::new_current_thread().max_blocking_threads(HELPERS_MAX).thread_name("reader").build().ok()
+});
 
 type Read = Box<dyn FnOnce() + Send>;
 
@@ -21,59 +33,111 @@ thread_local! {
 }
 
 /// # Invariants
-/// * While `reads` is not empty, a reader does not wait for the disk, or there are [`READERS_MAX`] readers.
+/// * While `reads` is not empty, there is a reader.
 #[derive(Default)]
 struct Queue {
     reads: VecDeque<Read>,
+    /// The runtime in which readers start, if not the current one.
+    runtime: Option<Handle>,
     readers: usize,
-    /// Number of readers that wait for the disk.
+    /// Number of readers that wait for the disk, and of those whose read is large.
     waiting: usize,
+    waiting_for_large: usize,
 }
 
-/// Returns the number of reads of this thread that have not started.
-pub fn queued() -> usize {
-    OWN.with(|queue| queue.lock().reads.len())
+impl Queue {
+    fn readers_max(&self) -> usize {
+        if self.waiting_for_large > 0 { LARGE_READERS_MAX } else { READERS_MAX }
+    }
 }
 
 /// Queues a read. Must be called in a runtime.
 pub fn submit(read: impl FnOnce() + Send + 'static) {
-    OWN.with(|queue| update(queue, |queue| queue.reads.push_back(Box::new(read))));
+    OWN.with(|queue| update(queue, |queue| queue.reads.push_back(Box::new(|| disk_waits::permit(read)))));
+}
+
+/// Runs a long read on a thread of its own.
+///
+/// # Errors
+/// If it panics, or the runtime shuts down before it starts.
+pub async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+    platform::blocking(|| disk_waits::permit(read)).await
+}
+
+/// Calls `read` with each number below `count`, and returns when all calls have ended. Other threads help while this one
+/// waits for the disk. A call that panics is skipped.
+pub fn in_parallel(count: usize, read: impl Fn(usize) + Send + Sync + 'static) {
+    let helpers = if count > 1 && !platform::is_simulated() { HELPERS.as_ref() } else { None };
+    let Some(helpers) = helpers else { return (0..count).for_each(read) };
+    let (sender, ended) = mpsc::channel::<()>();
+    // The sender is dropped last. So no helper keeps the file open after this function.
+    let shared = Arc::new((read, sender));
+    let is_permitted = disk_waits::is_permitted();
+    let reads = VecDeque::from_iter((0..count).map(move |number| {
+        let shared = shared.clone();
+        let read = move || (shared.0)(number);
+        Box::new(move || if is_permitted { disk_waits::permit(read) } else { read() }) as Read
+    }));
+    let queue = Queue { reads, runtime: Some(helpers.handle().clone()), readers: 1, ..Queue::default() };
+    let queue = Arc::new(Mutex::new(queue));
+    read_all(&queue, Reader::Caller);
+    let _ = ended.recv(); // fails once the sender is dropped
 }
 
 /// Runs a read from the disk. If this thread is a reader, another one takes the queued reads during it.
-pub(super) fn while_waiting<T>(read: impl FnOnce() -> T) -> T {
+pub(super) fn while_waiting<T>(bytes: usize, read: impl FnOnce() -> T) -> T {
     let Some(queue) = SERVED.with_borrow(Clone::clone) else { return read() };
-    update(&queue, |queue| queue.waiting += 1);
+    let large = usize::from(bytes > LARGE_READ_BYTES);
+    update(&queue, |queue| {
+        queue.waiting += 1;
+        queue.waiting_for_large += large;
+    });
     let done = read();
-    queue.lock().waiting -= 1;
+    let mut queue = queue.lock();
+    queue.waiting -= 1;
+    queue.waiting_for_large -= large;
     done
 }
 
-/// Changes a queue, and starts a reader if its invariant needs one.
+#[cfg(test)]
+pub(super) fn is_reader() -> bool {
+    SERVED.with_borrow(Option::is_some)
+}
+
+/// Changes a queue, and starts a reader if all others wait.
 fn update(shared: &Arc<Mutex<Queue>>, change: impl FnOnce(&mut Queue)) {
     let mut queue = shared.lock();
     change(&mut queue);
-    if !queue.reads.is_empty() && queue.waiting == queue.readers && queue.readers < READERS_MAX {
+    if !queue.reads.is_empty() && queue.waiting == queue.readers && queue.readers < queue.readers_max() {
         queue.readers += 1;
+        let runtime = queue.runtime.clone().unwrap_or_else(Handle::current);
         drop(queue);
         let shared = shared.clone();
-        tokio::task::spawn_blocking(move || read_all(&shared));
+        runtime.spawn_blocking(move || read_all(&shared, Reader::Helper));
     }
 }
 
-fn read_all(shared: &Arc<Mutex<Queue>>) {
-    SERVED.set(Some(shared.clone()));
-    while let Some(read) = next(shared) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    /// It stays until the queue is empty, because the helpers may still wait for a thread.
+    Caller,
+    Helper,
+}
+
+fn read_all(shared: &Arc<Mutex<Queue>>, reader: Reader) {
+    let outer = SERVED.replace(Some(shared.clone()));
+    while let Some(read) = next(shared, reader) {
         // redb panics on some damaged pages. The other reads must still be run.
         let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(read));
     }
-    SERVED.set(None);
+    SERVED.set(outer);
 }
 
 /// Returns the next read, or ends the caller's turn as a reader.
-fn next(shared: &Mutex<Queue>) -> Option<Read> {
+fn next(shared: &Mutex<Queue>, reader: Reader) -> Option<Read> {
     let mut queue = shared.lock();
-    let read = queue.reads.pop_front();
+    let is_surplus = reader == Reader::Helper && queue.readers > queue.readers_max();
+    let read = if is_surplus { None } else { queue.reads.pop_front() };
     queue.readers -= usize::from(read.is_none());
     read
 }
@@ -81,7 +145,7 @@ fn next(shared: &Mutex<Queue>) -> Option<Read> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::mpsc;
+    use std::sync::Barrier;
     use std::time::Duration;
 
     const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -90,7 +154,7 @@ mod tests {
     async fn read_that_waits_for_the_disk_delays_no_other() {
         let (second_done, second) = mpsc::channel();
         let (first_done, first) = mpsc::channel();
-        submit(move || first_done.send(while_waiting(|| second.recv_timeout(WAIT_MAX))).unwrap());
+        submit(move || first_done.send(while_waiting(0, || second.recv_timeout(WAIT_MAX))).unwrap());
         submit(move || second_done.send(()).unwrap());
         assert_eq!(first.recv(), Ok(Ok(())));
     }
@@ -101,9 +165,16 @@ mod tests {
         submit(|| panic!("a damaged page"));
         for number in 0..1_000 {
             let sender = sender.clone();
-            submit(move || while_waiting(|| sender.send(number).unwrap()));
+            submit(move || while_waiting(number << 10, || sender.send(number).unwrap()));
         }
-        let sum: u32 = (0..1_000).map(|_| receiver.recv_timeout(WAIT_MAX).unwrap()).sum();
-        assert_eq!((sum, queued()), (499_500, 0));
+        assert_eq!((0..1_000).map(|_| receiver.recv_timeout(WAIT_MAX).unwrap()).sum::<usize>(), 499_500);
+    }
+
+    #[test]
+    fn parallel_reads_wait_together_and_end_before_the_call() {
+        let all_wait = Arc::new(Barrier::new(READERS_MAX));
+        let barrier = all_wait.clone();
+        in_parallel(READERS_MAX, move |_| _ = while_waiting(0, || barrier.wait()));
+        assert_eq!(Arc::strong_count(&all_wait), 1);
     }
 }

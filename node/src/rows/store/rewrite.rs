@@ -5,6 +5,7 @@
 //! renamed, a crash or an error loses only the work. Read snapshots of the replaced file stay valid.
 
 use super::backlog::{Backlog, TableBacklog};
+use super::blocks::read_ahead::{ScanAhead, entries_with};
 use super::error::StoreError;
 use super::page_checksums::{self, PageChecksums};
 use super::rows_file::RowsFile;
@@ -268,7 +269,9 @@ fn copy_part<const SHORTENS: bool>(
     }
     let Some(start) = backlog.uncopied.take() else { return Ok(()) };
     let mut end = to.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
-    for (number, entry) in from.range::<&[u8]>((start.as_ref().map(Vec::as_slice), Bound::Unbounded))?.enumerate() {
+    let entries = from.range::<&[u8]>((start.as_ref().map(Vec::as_slice), Bound::Unbounded))?;
+    let ahead = blocks::filters_name(name).and_then(|filters| ScanAhead::of_tables(read, [name.to_owned(), filters]));
+    for (number, entry) in entries_with(ahead, entries).enumerate() {
         yield_every_few_rows(number);
         let (key, value) = entry?;
         if *bytes == 0 {

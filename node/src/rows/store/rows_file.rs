@@ -1,6 +1,7 @@
 //! An open redb file.
 
 use super::branch_cache::BranchCache;
+use super::disk_waits;
 use super::error::StoreError;
 use super::write_behind::WriteBehind;
 use parking_lot::Mutex;
@@ -13,14 +14,17 @@ use std::sync::Arc;
 /// more memory than configured: with its header of 16 bytes, a page of 4 KiB takes 5 KiB from the allocator, and up to
 /// half of the pages are in memory twice while they are written.
 const REDB_SHARE_OF_CACHE: (usize, usize) = (8, 15);
+/// Branch pages and page checksums may take these fractions of the block cache.
+const BRANCHES_DIVISOR: usize = 4;
+const CHECKSUMS_DIVISOR: usize = 8;
 
 /// The bytes of the caches of a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CacheBytes {
     /// redb's own cache.
     pub(super) pages: usize,
-    /// The row cache, of which branch pages may take three quarters.
-    pub(super) rows: usize,
+    /// The block cache.
+    pub(super) blocks: usize,
 }
 
 /// A database and its file. Each read snapshot keeps it open, also after a rewrite has replaced it.
@@ -67,10 +71,19 @@ impl RowsFile {
         let file = Arc::new(file);
         let mut builder = Builder::new();
         builder.set_cache_size(pages_bytes(cache_bytes.pages)).set_check_integrity_on_open(check);
-        let branches = Arc::new(BranchCache::new(cache_bytes.rows / 4 * 3));
+        let branches = Arc::new(BranchCache::new(cache_bytes.blocks / BRANCHES_DIVISOR));
+        file.checksums().cache.set_bytes_max(cache_bytes.blocks / CHECKSUMS_DIVISOR);
         let backend = FileBackend { file: file.clone(), branches: branches.clone() };
         let db = builder.create_with_backend(backend).map_err(StoreError::of)?;
         Ok(Self { db, file, branches, generations: Generations::default() })
+    }
+
+    /// Asserts the rules of [`disk_waits`] before a read of a shard's rows calls redb.
+    pub(super) fn assert_may_wait(&self) {
+        debug_assert!(
+            disk_waits::is_permitted() || !self.file.is_served(),
+            "the disk is read by a thread that drives Raft or connections, or under the lock of a shard"
+        );
     }
 
     pub(super) fn begin_read(&self) -> Result<ReadTransaction, StoreError> {

@@ -1,8 +1,10 @@
 //! Write transactions and their tables. All changes of redb's file pass through these types, so that a
-//! [rewrite](super::rewrite) of the file learns of each one.
+//! [rewrite](super::rewrite) of the file and the block cache learn of each one.
 
 use super::backlog::Backlog;
+use super::blocks::TableVersions;
 use super::error::StoreError;
+use super::rows_file::RowsFile;
 use crate::yielding::yield_thread;
 use parking_lot::Mutex;
 use redb::{AccessGuard, CursorMut, StorageError, TableDefinition, TableError, TypeName, WriteTransaction};
@@ -71,6 +73,8 @@ pub(super) struct Transaction {
     pub(super) redb: WriteTransaction,
     /// `None` unless the file is being rewritten.
     pub(super) backlog: Option<Arc<Mutex<Backlog>>>,
+    pub(super) versions: Arc<TableVersions>,
+    pub(super) file: Arc<RowsFile>,
 }
 
 impl Transaction {
@@ -85,6 +89,9 @@ impl Transaction {
 
     /// Opens or creates a table of bytes.
     pub(super) fn table<const SHORTENS: bool>(&self, name: &str) -> Result<Table<'_, SHORTENS>, StoreError> {
+        if SHORTENS {
+            self.versions.forget(name); // only the writers of runs record their changes
+        }
         let table = self.redb.open_table(bytes_table(name)).map_err(StoreError::of)?;
         let changes = self.backlog.as_deref().map(|backlog| Changes { backlog, name: name.to_owned(), keys: vec![] });
         Ok(Table { table, changes })
@@ -92,6 +99,8 @@ impl Transaction {
 
     /// Renames a table of bytes. Returns whether it exists.
     pub(super) fn rename(&self, from: &str, to: &str) -> Result<bool, StoreError> {
+        self.versions.forget(from);
+        self.versions.forget(to);
         match self.redb.rename_table(bytes_table::<true>(from), bytes_table::<true>(to)) {
             Ok(()) => self.backlog.iter().for_each(|backlog| backlog.lock().record_move(from, Some(to))),
             Err(TableError::TableDoesNotExist(_)) => return Ok(false),
@@ -103,6 +112,7 @@ impl Transaction {
     /// Deletes a table of bytes, if it exists. That reads all its pages.
     pub(super) fn delete(&self, name: &str) -> Result<(), StoreError> {
         self.backlog.iter().for_each(|backlog| backlog.lock().record_move(name, None));
+        self.versions.forget(name);
         self.redb.delete_table(bytes_table::<true>(name)).map(drop).map_err(StoreError::of)
     }
 }

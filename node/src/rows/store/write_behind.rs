@@ -11,9 +11,9 @@
 use crate::disk::redb_space::RedbSpace;
 use crate::disk::{Allocation, DiskFile, UNSYNCED_BYTES_MAX};
 use crate::log::is_no_space;
+use crate::rows::store::disk_waits;
 use crate::rows::store::holes::Holes;
 use crate::rows::store::page_checksums::{CHECKSUM_MISMATCH, Comparison, PAGE_BYTES, PageChecksums};
-use crate::rows::store::read_latency;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -108,6 +108,11 @@ impl WriteBehind {
     /// Sets the function to call when the file cannot be read or a page does not match its checksum. redb cannot be used after that.
     pub fn on_unreadable(&self, notify: OnUnreadable) {
         let _ = self.on_unreadable.set(notify); // set only once
+    }
+
+    /// Returns whether the file belongs to a node that runs, rather than to an offline command.
+    pub fn is_served(&self) -> bool {
+        self.on_unreadable.get().is_some()
     }
 
     /// Returns the report of the file's space.
@@ -258,9 +263,7 @@ impl WriteBehind {
     }
 
     fn fetch_checked(&self, bytes: &mut [u8], offset: u64, skip: &[u64]) -> io::Result<()> {
-        if !self.file.read_in_memory(bytes, offset)? {
-            read_latency::disk_wait(|| self.file.read_at(bytes, offset))?;
-        }
+        disk_waits::read(&*self.file, bytes, offset)?;
         match self.checksums.compare(bytes, offset, skip)? {
             Comparison::Match => Ok(()),
             uncertain => self.recheck(bytes, offset, skip, uncertain),

@@ -12,6 +12,7 @@ use super::limits::Limits;
 use super::short_block;
 use bytes::{Buf, Bytes};
 use shkv_proto::limits::FRAME_BYTES_MAX;
+use std::cell::RefCell;
 use std::ops::Range;
 
 const RAW: u8 = 0;
@@ -25,6 +26,11 @@ const SAVED_DIVISOR: usize = 8;
 const LZ4_ROWS_BYTES_MAX: usize = FRAME_BYTES_MAX;
 /// One byte of LZ4 expands to at most this many bytes.
 const LZ4_RATIO_MAX: usize = 255;
+
+thread_local! {
+    /// The buffer into which a get decompresses its chunk.
+    static CHUNK_ROWS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
 
 /// A row of a block.
 #[derive(Clone, Copy, Debug)]
@@ -198,7 +204,7 @@ fn decompress(chunk: PackedRow<'_>, out: &mut Vec<u8>) -> Result<(), InvalidBloc
 }
 
 /// The chunks of a block that were not read yet. Uncompressed rows count as one chunk, and are not copied.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Chunks {
     bytes: Bytes,
     is_compressed: bool,
@@ -215,6 +221,51 @@ impl Chunks {
         };
         block.advance(1);
         Ok(Self { bytes: block, is_compressed })
+    }
+
+    /// Creates the chunk of one row.
+    pub(super) fn of_row(key: &[u8], stored: &[u8]) -> Self {
+        let mut rows = RowBuffer::default();
+        rows.push(key, |out| out.extend_from_slice(stored));
+        Self { bytes: rows.0.into(), is_compressed: false }
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the bytes that the rows claim to have without compression.
+    pub(super) fn rows_bytes(&self) -> usize {
+        let length = |chunk: PackedRow<'_>| chunk.stored.first_chunk().map_or(0, |it| u32::from_le_bytes(*it) as usize);
+        if self.is_compressed { PackedRows(&self.bytes).map(length).sum() } else { self.bytes.len() }
+    }
+
+    /// Returns the chunks in a buffer of their own size.
+    pub(super) fn copied(&self) -> Self {
+        Self { bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
+    }
+
+    /// Returns all rows as one chunk.
+    pub(super) fn decompressed(&self) -> Result<Self, InvalidBlock> {
+        if !self.is_compressed {
+            return Ok(self.clone());
+        }
+        let mut rows = Vec::with_capacity(self.rows_bytes().min(LZ4_ROWS_BYTES_MAX));
+        PackedRows(&self.bytes).try_for_each(|chunk| decompress(chunk, &mut rows))?;
+        Ok(Self { bytes: rows.into(), is_compressed: false })
+    }
+
+    /// Calls `copy` with the stored row or the tombstone of a key, without an allocation.
+    pub(super) fn with_row<T>(&self, key: &[u8], copy: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, InvalidBlock> {
+        let find = |rows: &[u8]| PackedRows(rows).find(|row| row.key == key).map(|row| copy(row.stored));
+        if !self.is_compressed {
+            return Ok(find(&self.bytes));
+        }
+        let chunk = PackedRows(&self.bytes[self.position_of(Some(key))]).peek().ok_or(InvalidBlock)?;
+        CHUNK_ROWS.with_borrow_mut(|rows| {
+            rows.clear();
+            decompress(chunk, rows).map(|()| find(rows))
+        })
     }
 
     /// Returns the position of the first chunk that may have `key` or a greater one, or else of the last chunk.

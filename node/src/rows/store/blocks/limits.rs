@@ -11,6 +11,8 @@ pub struct Limits {
     /// one chunk per block, and a get costs a quarter less.
     pub(super) chunk_bytes: usize,
     pub(super) chunk_rows: usize,
+    /// Number of blocks whose filters are cached together.
+    pub(super) span_blocks: usize,
     /// Bytes of rows that a step moves, and number of blocks that it rewrites in the run that receives them.
     pub step_bytes: usize,
     pub(super) step_blocks: usize,
@@ -36,6 +38,7 @@ impl Limits {
         block_rows_bytes: 4 * PAGE_BYTES,
         chunk_bytes: 2 << 10,
         chunk_rows: 4,
+        span_blocks: 48,
         step_bytes: 1 << 20,
         step_blocks: 512,
         step_disk_bytes: 8 << 20,
@@ -52,6 +55,7 @@ impl Limits {
         block_rows_bytes: 160,
         chunk_bytes: 40,
         chunk_rows: 1,
+        span_blocks: 4,
         step_bytes: 200,
         step_blocks: 3,
         step_disk_bytes: 128 << 10,

@@ -18,11 +18,13 @@
 //! `blocks/expiries/SHARD/RUN`, `filters/expiries/SHARD/RUN`, `expiry layouts`, and the plain `expiries/SHARD`.
 
 pub mod block;
+mod cached;
 mod filter;
 mod layout;
 mod limits;
 mod merged_rows;
 mod packer;
+pub(super) mod read_ahead;
 mod reading;
 mod run_writer;
 mod short_block;
@@ -38,6 +40,8 @@ use super::tables::STAGED;
 use super::transaction::Transaction;
 use block::RowBuffer;
 use bytes::Bytes;
+pub use cached::Access;
+pub(super) use cached::{CachedTables, TableVersions};
 pub(super) use layout::{CountedRows, FlushGoal, Layout, RunSize, sample_weight};
 pub use layout::{Moved, Step};
 pub use limits::Limits;
@@ -58,6 +62,11 @@ pub(super) fn is_table_of_run(name: &str) -> bool {
     name.starts_with("blocks/") || name.starts_with("filters/")
 }
 
+/// Returns the name of the table with the filters for a table of blocks.
+pub(super) fn filters_name(name: &str) -> Option<String> {
+    name.contains("blocks/").then(|| name.replace("blocks/", "filters/"))
+}
+
 /// Appends sorted rows to the staged base of a shard, whose size is `size`.
 pub(super) fn stage(
     txn: &Transaction,
@@ -69,5 +78,5 @@ pub(super) fn stage(
     let mut buffer = RowBuffer::default();
     rows.iter().for_each(|(key, stored)| _ = buffer.push(key, |out| out.extend_from_slice(stored)));
     let packer = Packer::new(size, limits);
-    RunWriter::open(txn, &staged_names(shard), size, packer, None)?.apply_all(buffer.rows(), Change::PutIntoBase)
+    RunWriter::open(txn, staged_names(shard), size, packer, None, None)?.apply_all(buffer.rows(), Change::PutIntoBase)
 }

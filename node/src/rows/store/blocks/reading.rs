@@ -1,11 +1,10 @@
-//! Reads single rows from the tables of a shard.
+//! Reads single rows from the tables of a shard in redb, bypassing the block cache.
 
 use super::block::{Chunks, PackedRows};
 use super::filter::{self, KeyHash};
 use super::layout::{BASE, Layout};
 use super::tree::Tree;
 use crate::rows::store::error::StoreError;
-use crate::rows::store::read_latency;
 use crate::rows::store::rows_file::RowsFile;
 use crate::rows::store::tables::{Rows, rows_named};
 use crate::rows::store::transaction::{ByteSlice, BytesKey, bytes_table};
@@ -35,11 +34,18 @@ impl AsRef<[u8]> for FoundRow {
 
 /// The tables of a run in a read snapshot.
 pub(super) struct RunTables {
+    /// The name of the table of blocks.
+    pub(super) name: String,
     pub(super) blocks: RunTable,
-    filters: RunTable,
+    pub(super) filters: RunTable,
 }
 
 impl RunTables {
+    pub(super) fn open(read: &ReadTransaction, [name, filters]: [String; 2]) -> Result<Arc<Self>, StoreError> {
+        let open = |name: &str| read.open_table(bytes_table(name)).map_err(StoreError::of);
+        Ok(Arc::new(Self { blocks: open(&name)?, filters: open(&filters)?, name }))
+    }
+
     /// Returns whether the filters admit a key.
     pub(super) fn may_contain(&self, key: &[u8]) -> Result<bool, StoreError> {
         let next = self.filters.range(key..).map_err(StoreError::of)?.next().transpose().map_err(StoreError::of)?;
@@ -50,12 +56,12 @@ impl RunTables {
 /// The tables with the rows of a shard in a read snapshot.
 pub struct RowTables {
     /// From old to new.
-    pub(super) runs: Vec<RunTables>,
-    pub(super) plain: Option<Rows>,
-    pub(super) base: Option<RunTables>,
+    pub(super) runs: Vec<Arc<RunTables>>,
+    pub(super) plain: Option<Arc<Rows>>,
+    pub(super) base: Option<Arc<RunTables>>,
     rows: u64,
     /// Last, so that it is dropped after the tables.
-    pub(super) file: Arc<RowsFile>,
+    pub(in crate::rows::store) file: Arc<RowsFile>,
 }
 
 impl RowTables {
@@ -66,11 +72,8 @@ impl RowTables {
         tree: Tree,
         layout: Option<&Layout>,
     ) -> Result<Option<Self>, StoreError> {
-        let open_plain = || read.open_table(rows_named(&tree.plain_name()));
-        let open_run = |number: u32| {
-            let [blocks, filters] = tree.run_names(number).map(|name| read.open_table(bytes_table(&name)));
-            Ok(RunTables { blocks: blocks.map_err(StoreError::of)?, filters: filters.map_err(StoreError::of)? })
-        };
+        let open_plain = || read.open_table(rows_named(&tree.plain_name())).map(Arc::new);
+        let open_run = |number: u32| RunTables::open(read, tree.run_names(number));
         let Some(layout) = layout else {
             let plain = match open_plain() {
                 Err(TableError::TableDoesNotExist(_)) => return Ok(None),
@@ -96,6 +99,11 @@ impl RowTables {
     /// Returns whether there are runs above the base, each of which a scan must read.
     pub fn has_runs(&self) -> bool {
         !self.runs.is_empty()
+    }
+
+    /// Returns the runs above the base as tables of their own.
+    pub fn only_runs(&self) -> Self {
+        Self { runs: self.runs.clone(), plain: None, base: None, rows: 0, file: self.file.clone() }
     }
 
     /// Returns the stored row of a key.
@@ -138,10 +146,9 @@ impl RowTables {
         if let Some(plain) = &self.plain
             && let Some(stored) = plain.get(key).map_err(StoreError::of)?
         {
-            read_latency::unpacked(stored.value().len());
             return Ok(Some(FoundRow::Plain(stored)));
         }
-        Ok(self.base.as_ref().map_or(Ok(None), in_base)?.map(FoundRow::Packed))
+        Ok(self.base.as_deref().map_or(Ok(None), in_base)?.map(FoundRow::Packed))
     }
 
     /// Reads the filters of a key range, so that their pages are compared with their checksums.
@@ -234,7 +241,6 @@ impl BlockRows {
     /// Continues with the next chunk. There are no rows after the last one.
     pub(super) fn read_chunk(&mut self, reverse: bool, file: &RowsFile) -> Result<(), StoreError> {
         self.rows = self.chunks.pop(reverse).map_err(|_| report_invalid("a block", file))?;
-        read_latency::unpacked(self.rows.len());
         Ok(())
     }
 
@@ -257,7 +263,7 @@ impl BlockRows {
 }
 
 #[cold]
-fn report_invalid(what: &str, file: &RowsFile) -> StoreError {
+pub(super) fn report_invalid(what: &str, file: &RowsFile) -> StoreError {
     let error = StoreError::invalid(what);
     file.file.report_unreadable(&io::Error::other(error.0.clone()));
     error

@@ -1,18 +1,26 @@
 //! Writes sorted rows into one run, or removes them from it. Only the blocks that change are read and replaced.
 
 use super::block::{self, PackedRow, PackedRows};
+use super::cached::ChangeRecorder;
 use super::filter::{self, Fill, KeyHash};
 use super::layout::RunSize;
 use super::packer::{NewBlock, Packer, leaf_bytes};
+use super::read_ahead::{self, ChangedKey};
+use super::reading::RunTables;
+use crate::rows::memtable::Key;
+use crate::rows::store::disk_waits;
 use crate::rows::store::error::StoreError;
 use crate::rows::store::expiring_row::ExpiringRow;
 use crate::rows::store::transaction::{Table, Transaction};
 use crate::yielding::yield_thread;
-use redb::ReadableTable;
+use redb::{ReadableTable, ReadableTableMetadata};
+use shkv_proto::ShardId;
 use std::ops::Bound::{Excluded, Included};
 
 /// Pages that a group may rewrite besides its blocks: a leaf of the filters, and a branch of each table.
 const GROUP_PAGES: u64 = 3;
+/// Number of rows whose blocks are read ahead together.
+const AHEAD_ROWS: usize = 1_024;
 
 /// What a transaction may still rewrite.
 #[derive(Clone, Copy, Debug)]
@@ -63,27 +71,44 @@ pub(super) struct RunWriter<'a> {
     packer: Packer,
     /// Collects the entries of a lazy expiry index whose rows are removed.
     outdated: Option<&'a mut Vec<ExpiringRow>>,
+    /// `None` for tables that are not read through the block cache.
+    recorder: Option<ChangeRecorder<'a>>,
+    ahead: RewriteAhead<'a>,
+}
+
+/// The read-ahead of a [`RunWriter`], in the run as of the last commit.
+struct RewriteAhead<'a> {
+    txn: &'a Transaction,
+    names: [String; 2],
+    /// The last key whose block was read ahead.
+    last_key: Key,
 }
 
 /// Adjacent blocks that are replaced together, so that only the last of the new ones are partly filled.
 #[derive(Default)]
 struct Group {
-    /// The keys of the first and of the last replaced block.
-    replaced: Option<(Vec<u8>, Vec<u8>)>,
+    /// The last keys of the replaced blocks.
+    replaced: Vec<Key>,
     replaced_size: RunSize,
     is_end_of_run: bool,
 }
 
 impl<'a> RunWriter<'a> {
-    /// Opens or creates the tables of a run.
+    /// Opens or creates the tables of a run. `shard` is set if they have its current rows.
     pub(super) fn open(
         txn: &'a Transaction,
-        [blocks, filters]: &[String; 2],
+        names: [String; 2],
         size: &'a mut RunSize,
         packer: Packer,
         outdated: Option<&'a mut Vec<ExpiringRow>>,
+        shard: Option<ShardId>,
     ) -> Result<Self, StoreError> {
-        Ok(Self { blocks: txn.table(blocks)?, filters: txn.table(filters)?, size, packer, outdated })
+        let blocks = txn.table(&names[0])?;
+        let filters = txn.table(&names[1])?;
+        let is_empty = filters.is_empty().map_err(StoreError::of)?;
+        let recorder = shard.map(|shard| txn.versions.recorder(shard, names[0].clone(), is_empty));
+        let ahead = RewriteAhead { txn, names, last_key: Key::new() };
+        Ok(Self { blocks, filters, size, packer, outdated, recorder, ahead })
     }
 
     /// Returns whether at most `count` blocks end within the range of these rows. Reads only filters.
@@ -118,6 +143,9 @@ impl<'a> RunWriter<'a> {
             new.iter().for_each(|block| self.size.combine(block.size, u64::saturating_add));
             replace(&mut self.blocks, &group, &new, |block| &block.block)?;
             replace(&mut self.filters, &group, &new, |block| &block.filter)?;
+            if let Some(recorder) = &self.recorder {
+                recorder.replaced(&group.replaced, new);
+            }
         }
         Ok(())
     }
@@ -176,12 +204,32 @@ impl<'a> RunWriter<'a> {
             if !own.clone().any(|row| change.writes(row.stored) || filter::may_contain(filter, KeyHash::of(row.key))) {
                 return Ok(());
             }
-            pack(&group.add(&self.blocks, last_key)?, own);
+            let (old, has_waited) = disk_waits::observe(|| group.add(&self.blocks, last_key));
+            pack(&old?, own);
+            if has_waited {
+                self.ahead.read(*rows, change);
+            }
             yield_thread();
         }
         pack(&[], std::mem::take(rows));
         group.is_end_of_run = true;
         Ok(())
+    }
+}
+
+impl RewriteAhead<'_> {
+    /// Reads the blocks of the leading rows, unless that was done.
+    fn read(&mut self, rows: PackedRows<'_>, change: Change) {
+        if rows.peek().is_none_or(|first| *first.key <= *self.last_key) {
+            return;
+        }
+        let key_of =
+            |row: PackedRow<'_>| ChangedKey { key: Key::from_slice(row.key), is_written: change.writes(row.stored) };
+        let keys = Vec::from_iter(rows.take(AHEAD_ROWS).map(key_of));
+        self.last_key = keys[keys.len() - 1].key.clone();
+        if let Ok(run) = self.txn.file.begin_read().and_then(|read| RunTables::open(&read, self.names.clone())) {
+            read_ahead::rewritten_blocks(run, keys);
+        }
     }
 }
 
@@ -192,8 +240,7 @@ impl Group {
         let rows = block::decode(last_key, block.value()).map_err(|_| StoreError::invalid("a block"))?;
         let size = RunSize::of_block(PackedRows(&rows), last_key, block.value().len());
         self.replaced_size.combine(size, u64::saturating_add);
-        let (_, last) = self.replaced.get_or_insert_with(|| (last_key.to_vec(), vec![]));
-        last_key.clone_into(last);
+        self.replaced.push(Key::from_slice(last_key));
         Ok(rows)
     }
 }
@@ -205,10 +252,10 @@ fn replace(
     new: &[NewBlock],
     value: fn(&NewBlock) -> &[u8],
 ) -> Result<(), StoreError> {
-    if let Some((first, last)) = &group.replaced {
+    if let Some((first, last)) = group.replaced.first().zip(group.replaced.last()) {
         // Removing and inserting an entry would also rewrite the page of a neighbour.
         if let [only] = new
-            && only.last_key == *first
+            && only.last_key == **first
             && first == last
         {
             return table.insert(first, value(only)).map(drop).map_err(StoreError::of);

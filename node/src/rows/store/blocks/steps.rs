@@ -1,17 +1,18 @@
 //! Steps of compaction: transactions that move rows from newer tables of a tree into an older one.
 //!
-//! A step never changes the rows that reads see. So it need not be durable, a crash loses only its work, and cached
-//! rows stay valid.
+//! A step never changes the rows that reads see. So it need not be durable, and a crash loses only its work.
 
 use super::block::{PackedRows, ROW_HEAD_BYTES, RowBuffer};
 use super::layout::{Layout, Moved, RUNS_MAX, Step};
 use super::merged_rows::MergedRows;
 use super::packer::leaf_bytes;
+use super::read_ahead;
 use super::reading::{RowTables, SortedLookup};
 use super::run_writer::{Allowance, Change};
 use super::step_space::StepSpace;
 use super::tree::{Tree, TreeState};
 use super::writing::TreeWriter;
+use crate::rows::memtable::Key;
 use crate::rows::store::Store;
 use crate::rows::store::error::StoreError;
 use crate::rows::store::expiring_row::{ExpiringRow, expiry_of};
@@ -20,6 +21,7 @@ use crate::testing::faults::{Bug, Point, planted, reached};
 use shkv_proto::Feature;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
+use std::sync::Arc;
 
 /// A step reads rows for this fraction of its disk space, and rewrites blocks of its target for half of it.
 const READ_DIVISOR: u64 = 8;
@@ -108,7 +110,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let layout = self.layout(tree)?;
         let tables = RowTables::open(&self.current, &self.current.begin_read()?, tree, Some(&layout))?;
-        let tables = tables.ok_or_else(|| StoreError::invalid("a layout"))?;
+        let tables = Arc::new(tables.ok_or_else(|| StoreError::invalid("a layout"))?);
         self.write_unsynced(space.disk_bytes, |txn| {
             // The read snapshot ends before the commit, which can then reuse its pages.
             self.change_blocks(txn, tree, move |writer| match step {
@@ -163,7 +165,7 @@ impl Store {
     fn merge(
         &self,
         writer: &mut TreeWriter<'_>,
-        tables: &RowTables,
+        tables: &Arc<RowTables>,
         mut sources: Range<usize>,
         space: StepSpace,
     ) -> Result<(), StoreError> {
@@ -246,8 +248,9 @@ fn read_runs(sources: Range<usize>) -> Range<usize> {
 }
 
 /// Keeps those entries in the expiry index that a newer run needs, because its row has the same expiry as a removed one.
-fn keep_reused(outdated: &mut Vec<ExpiringRow>, tables: &RowTables) -> Result<(), StoreError> {
+fn keep_reused(outdated: &mut Vec<ExpiringRow>, tables: &Arc<RowTables>) -> Result<(), StoreError> {
     outdated.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+    read_ahead::rows(tables, outdated.iter().map(|entry| Key::from_slice(entry.key())).collect());
     let mut newest = SortedLookup::new(tables);
     for entry in std::mem::take(outdated) {
         if newest.get(entry.key())?.is_none_or(|row| expiry_of(row.as_ref()) != entry.expires()) {

@@ -13,7 +13,7 @@ use crate::rows::store::sizes::ShardSize;
 use crate::rows::store::stored_row::encode_row;
 use crate::rows::store::tables::rows_named;
 use crate::rows::store::tests::{PLAIN_LEVEL, SHARD, meta};
-use crate::rows::store::{FlushedRows, RewriteProgress, ShardFlush, Store};
+use crate::rows::store::{Access, FlushedRows, RewriteProgress, ShardFlush, Store};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -61,8 +61,14 @@ fn stored(version: u64, expires: u64, value: &[u8]) -> Vec<u8> {
 }
 
 fn rows_in(base: &FlushedRows, range: (Bound<&[u8]>, Bound<&[u8]>), reverse: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut rows = base.range(range, reverse).unwrap();
-    std::iter::from_fn(|| rows.next().unwrap()).map(|row| (row.key().to_vec(), row.stored().to_vec())).collect()
+    let [stored, cached] = [base.range(range, reverse), base.cached_range(range, reverse, &Access::DISK)].map(|rows| {
+        let mut rows = rows.unwrap();
+        Vec::from_iter(
+            std::iter::from_fn(|| rows.next().unwrap()).map(|row| (row.key().to_vec(), row.stored().to_vec())),
+        )
+    });
+    assert!(cached == stored, "the block cache differs from redb");
+    stored
 }
 
 fn expected(model: &Model) -> impl DoubleEndedIterator<Item = (Vec<u8>, Vec<u8>)> {
@@ -304,10 +310,13 @@ fn run(actions: Vec<Action>) {
                 for key in (0..KEYS).map(key_of) {
                     let row = fixture.model.get(&key).map(|(version, _, value)| (*version, Bytes::from(value.clone())));
                     assert_eq!(base.get_uncached(&key).unwrap(), row);
-                    assert_eq!(base.get(&key, 0).unwrap(), row, "through the row cache");
+                    assert_eq!(base.get(&key, 0).unwrap(), row, "through the block cache");
                 }
             }
         }
+        // Evicts a part of the cache.
+        let lent_bytes = fixture.store.cache_bytes.blocks.saturating_sub(number % 5 * 4_000) as isize;
+        [-lent_bytes, lent_bytes].into_iter().for_each(|bytes| fixture.store.cache.grow_by(bytes));
         fixture.assert_rows();
         fixture.assert_tables();
         if number % 8 == 0

@@ -217,7 +217,8 @@ impl TreeWriter<'_> {
             None => (BASE, &mut self.layout.base),
         };
         let packer = Packer::new(if size.is_empty() { &like } else { size }, self.limits);
-        RunWriter::open(self.txn, &self.tree.run_names(number), size, packer, self.outdated.as_mut())
+        let shard = if let Tree::Rows(shard) = self.tree { Some(shard) } else { None };
+        RunWriter::open(self.txn, self.tree.run_names(number), size, packer, self.outdated.as_mut(), shard)
     }
 
     fn belongs_in_base(&mut self, rows: PackedRows<'_>, goal: FlushGoal) -> Result<bool, StoreError> {

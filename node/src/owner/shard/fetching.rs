@@ -1,0 +1,126 @@
+//! Holds back an entry until the rows that it reads are in memory, and loads log entries that are not.
+
+use super::{ApplyError, Shard};
+use crate::log::LogEntry;
+use crate::machine::ReadSet;
+use crate::owner::Round;
+use crate::owner::disk_reads::DiskRead;
+use crate::replica::LoadedEntries;
+use crate::rows::fetched::FetchedRows;
+use crate::rows::store::StoreError;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
+
+/// Number of committed entries from which a replica that waits for the disk counts as falling behind.
+const BACKLOG_ENTRIES_MIN: u64 = 64;
+
+/// The reads that a shard's entries wait for.
+///
+/// # Invariants
+/// * No entry is applied during `rows_read`, which has taken `rows`.
+#[derive(Default)]
+pub struct Fetching {
+    pub(super) rows: FetchedRows,
+    /// The last entry for which rows were fetched.
+    last_index: u64,
+    /// The size of `rows` before the last fetch for the next entry.
+    bytes_before: Option<usize>,
+    rows_read: Option<DiskRead<Result<FetchedRows, StoreError>>>,
+    log_read: Option<DiskRead<LoadedEntries>>,
+}
+
+/// Whether an entry can be applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Readiness {
+    InMemory,
+    /// It may read more than was predicted, or than fits into memory.
+    MayWait,
+    Fetching,
+}
+
+impl Fetching {
+    /// Discards the rows, because the flushed rows of the shard have changed.
+    pub fn discard_rows(&mut self) {
+        self.rows_read = None;
+        self.bytes_before = None;
+        self.clear();
+    }
+
+    /// Frees the rows after an entry, unless later ones need them.
+    pub(super) fn record_applied(&mut self, index: u64) {
+        self.bytes_before = None;
+        if index >= self.last_index || self.rows.is_bloated() {
+            self.clear();
+        }
+    }
+
+    fn clear(&mut self) {
+        #[cfg(debug_assertions)]
+        if planted(Bug::FetchedRowsKept) {
+            return;
+        }
+        self.rows = FetchedRows::default();
+    }
+
+    pub(super) fn waits_for_rows(&self) -> bool {
+        self.rows_read.is_some()
+    }
+}
+
+impl Shard {
+    /// Takes the results of the reads that have ended.
+    pub(super) fn take_disk_reads(&mut self) -> Result<(), ApplyError> {
+        if let Some(rows) = DiskRead::take(&mut self.fetching.rows_read) {
+            self.fetching.rows = rows?;
+        }
+        if let Some(loaded) = DiskRead::take(&mut self.fetching.log_read) {
+            self.replica.entries_loaded(loaded);
+        }
+        Ok(())
+    }
+
+    /// Starts to load the log entries that the replica has not found in memory.
+    pub(super) fn load_entries(&mut self, round: &mut Round) {
+        if self.fetching.log_read.is_none()
+            && let Some(load) = self.replica.take_wanted_load()
+        {
+            self.fetching.log_read = Some(DiskRead::start(round, self.replica_view.shard, |_| load()));
+        }
+    }
+
+    /// Returns whether entries are committed faster than the disk can provide their rows.
+    pub(super) fn is_outrun_on_disk(&self) -> bool {
+        let waits = self.fetching.waits_for_rows() || self.fetching.log_read.is_some();
+        waits && self.replica.committed() >= self.meta.state.index + BACKLOG_ENTRIES_MIN
+    }
+
+    /// Collects the rows of the next entry. If some are not cached, starts to fetch them, with those of `later` entries.
+    pub(super) fn prepare_rows(&mut self, entry: &LogEntry, later: &[LogEntry], round: &mut Round) -> Readiness {
+        if entry.kind != 0 {
+            return Readiness::InMemory;
+        }
+        let wants_answers = self.has_in_flight();
+        let view = self.replica_view.view.read();
+        let fetching = &mut self.fetching;
+        let has_fetched_in_vain = fetching.bytes_before == Some(fetching.rows.bytes());
+        let mut set = ReadSet::of(&entry.data, &view, &mut fetching.rows, wants_answers);
+        match set.misses.len() {
+            0 if set.is_complete => Readiness::InMemory,
+            0 => Readiness::MayWait,
+            // Each further fetch takes memory, which is limited. So they end.
+            _ if has_fetched_in_vain => Readiness::MayWait,
+            needed => {
+                later.iter().filter(|entry| entry.kind == 0).for_each(|entry| set.add_later(&entry.data));
+                let misses = set.misses;
+                let rows = std::mem::take(&mut fetching.rows);
+                let base = view.base.clone();
+                fetching.last_index = later.last().unwrap_or(entry).index;
+                fetching.bytes_before = Some(rows.bytes());
+                fetching.rows_read = Some(DiskRead::start(round, self.replica_view.shard, move |requester| {
+                    rows.fetch(base, misses, needed, move || requester.has_left())
+                }));
+                Readiness::Fetching
+            }
+        }
+    }
+}

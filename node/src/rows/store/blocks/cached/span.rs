@@ -1,0 +1,122 @@
+//! The filters of some adjacent blocks in memory. Pure.
+
+use super::block::CachedBlock;
+use crate::rows::memtable::Key;
+use crate::rows::store::cache::{BlockCache, Charge, Slot};
+use std::sync::{Arc, OnceLock};
+
+/// Memory of a span, and of each of its blocks, besides keys and filters.
+const SPAN_BYTES: usize = 448;
+const ENTRY_BYTES: usize = 72;
+
+pub(super) type BlockSlot = Arc<Slot<CachedBlock>>;
+
+/// A place in a table.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Probe<'a> {
+    At(&'a [u8]),
+    /// Directly before a key that is not empty.
+    Before(&'a [u8]),
+    End,
+}
+
+/// The keys from `start` on that are below `end`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Interval {
+    pub(super) start: Key,
+    pub(super) end: Option<Key>,
+}
+
+/// A block of a table. In a plain table each row counts as one, without a filter.
+#[derive(Clone, Copy)]
+pub(super) struct BlockEntry<'a> {
+    pub(super) last_key: &'a [u8],
+    pub(super) filter: &'a [u8],
+    pub(super) slot: Option<&'a BlockSlot>,
+}
+
+/// All blocks of a table whose last keys are in an interval. There may be none.
+pub(super) struct Span {
+    pub(super) interval: Interval,
+    last_keys: Strings,
+    filters: Strings,
+    slots: Box<[OnceLock<BlockSlot>]>,
+    pub(super) charge: Charge,
+}
+
+/// Byte strings in one allocation.
+struct Strings {
+    bytes: Box<[u8]>,
+    /// The start and the end of each.
+    bounds: Box<[[u32; 2]]>,
+}
+
+impl Interval {
+    pub(super) fn contains(&self, probe: Probe<'_>) -> bool {
+        let end = self.end.as_deref();
+        match probe {
+            Probe::At(key) => *self.start <= *key && end.is_none_or(|end| key < end),
+            Probe::Before(key) => *self.start < *key && end.is_none_or(|end| key <= end),
+            Probe::End => end.is_none(),
+        }
+    }
+}
+
+impl Span {
+    pub(super) fn new(interval: Interval, entries: &[BlockEntry<'_>], cache: &BlockCache) -> Self {
+        debug_assert!(entries.is_sorted_by(|one, next| one.last_key < next.last_key), "blocks are in order");
+        debug_assert!(entries.iter().all(|entry| interval.contains(Probe::At(entry.last_key))), "{interval:?}");
+        let last_keys = Strings::of(entries, |entry| entry.last_key);
+        let filters = Strings::of(entries, |entry| entry.filter);
+        let slots =
+            entries.iter().map(|entry| entry.slot.cloned().map_or_else(OnceLock::new, OnceLock::from)).collect();
+        let bytes = SPAN_BYTES + entries.len() * ENTRY_BYTES + last_keys.bytes.len() + filters.bytes.len();
+        Self { interval, last_keys, filters, slots, charge: cache.spans.charge(bytes) }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns the number of blocks that end below a key.
+    #[inline]
+    pub(super) fn position(&self, key: &[u8]) -> usize {
+        self.last_keys.bounds.partition_point(|bounds| self.last_keys.within(*bounds) < key)
+    }
+
+    #[inline]
+    pub(super) fn entry(&self, at: usize) -> BlockEntry<'_> {
+        BlockEntry { last_key: self.last_keys.get(at), filter: self.filters.get(at), slot: self.slots[at].get() }
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = BlockEntry<'_>> {
+        (0..self.len()).map(|at| self.entry(at))
+    }
+
+    /// Returns the slot of a block, which is created on demand.
+    pub(super) fn slot(&self, at: usize) -> &BlockSlot {
+        self.slots[at].get_or_init(|| Slot::new(None))
+    }
+}
+
+impl Strings {
+    fn of<'a>(entries: &[BlockEntry<'a>], part: fn(&BlockEntry<'a>) -> &'a [u8]) -> Self {
+        let mut bytes = Vec::with_capacity(entries.iter().map(|entry| part(entry).len()).sum());
+        let bounds = Box::from_iter(entries.iter().map(|entry| {
+            let start = bytes.len() as u32;
+            bytes.extend_from_slice(part(entry));
+            [start, bytes.len() as u32]
+        }));
+        Self { bytes: bytes.into(), bounds }
+    }
+
+    #[inline]
+    fn get(&self, at: usize) -> &[u8] {
+        self.within(self.bounds[at])
+    }
+
+    #[inline]
+    fn within(&self, [start, end]: [u32; 2]) -> &[u8] {
+        &self.bytes[start as usize..end as usize]
+    }
+}
