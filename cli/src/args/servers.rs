@@ -186,7 +186,7 @@ pub struct Tuning {
     /// Memory for rows that are not yet in the store (memtables), such as 64MiB
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub table_bytes: Option<u64>,
-    /// Memory for the store's cache of pages and rows
+    /// Memory for the store's cache; by default an eighth of the memory for `serve` and `node`, otherwise 64MiB
     #[arg(long, value_parser = sizes::parse, value_name = "SIZE")]
     pub cache_bytes: Option<u64>,
     /// Memory for the change buffer: recent changes, which watches need; 0 disables watches
@@ -238,7 +238,7 @@ impl Tuning {
         }
     }
 
-    /// Returns the command-line arguments that set these budgets.
+    /// Returns the command-line arguments that set these budgets for a node that shares its machine with others.
     pub fn arguments(&self) -> Vec<String> {
         let Self {
             table_bytes,
@@ -252,7 +252,7 @@ impl Tuning {
         } = self;
         let named = [
             ("--table-bytes", *table_bytes),
-            ("--cache-bytes", *cache_bytes),
+            ("--cache-bytes", cache_bytes.or(Some(shkv_node::Tuning::default().cache_bytes as u64))),
             ("--history-bytes", *history_bytes), // the name that images of all releases know
             ("--history-disk-bytes", *history_disk_bytes),
             ("--log-segment-bytes", *log_segment_bytes),

@@ -194,6 +194,6 @@ mod tests {
         assert_eq!((node.listen.as_str(), node.exit_with_parent), ("127.0.0.1:0", true));
         assert_eq!(node.join, ["a:1", "b:2"]);
         assert_eq!((node.tuning.table_bytes, node.tuning.log_retain_bytes), (Some(1 << 20), Some(5)));
-        assert_eq!(node.tuning.cache_bytes, None);
+        assert_eq!(node.tuning.cache_bytes, Some(64 << 20), "not an eighth of the memory for each");
     }
 }

@@ -1,4 +1,4 @@
-//! Configuration of nodes and balancers from the command line. Pure, except that it reads the limit of open files.
+//! Configuration of nodes and balancers from the command line. Pure, except that it reads the limits of open files and memory.
 
 use crate::args;
 use crate::server::security::Security;
@@ -10,6 +10,8 @@ use shkv_server::{Bootstrap, Discovery, EtcdEndpoint, HttpLimits};
 
 /// Default replication factor.
 const REPLICAS: u32 = 3;
+/// The cache of a node that has a process of its own may take this fraction of the memory.
+const CACHE_DIVISOR: u64 = 8;
 
 /// Returns the limits of one HTTP listener in a process with `listeners` of them. Their connections together may use a quarter of the
 /// process's limit of open files.
@@ -34,6 +36,11 @@ pub fn node_tuning(args: &args::Tuning) -> Tuning {
         disk_reserve_bytes: args.disk_reserve_bytes.unwrap_or(defaults.disk_reserve_bytes),
         threads: args.threads.map_or(defaults.threads, |threads| threads as usize),
     }
+}
+
+/// Returns the size of the cache of `serve` and `node` in a process that may use this much memory.
+fn default_cache_bytes(limit_bytes: u64) -> u64 {
+    (limit_bytes / CACHE_DIVISOR).max(Tuning::default().cache_bytes as u64)
 }
 
 /// Returns whether the default keyspace of a new cluster starts with one shard, and is split automatically. Redis
@@ -88,6 +95,7 @@ pub fn node_config(
     tuning: &args::Tuning,
     security: &Security,
 ) -> NodeConfig {
+    let cache_bytes = tuning.cache_bytes.or_else(|| shkv_net::memory::limit_bytes().map(default_cache_bytes));
     NodeConfig {
         join,
         keyring: security.keyring.clone(),
@@ -96,7 +104,7 @@ pub fn node_config(
         domain: member.fallback_domain.as_ref().filter(|_| member.domain.is_empty()).unwrap_or(&member.domain).clone(),
         capacity: member.capacity,
         instance: member.instance.clone(),
-        tuning: node_tuning(tuning),
+        tuning: node_tuning(&args::Tuning { cache_bytes, ..tuning.clone() }),
         ..NodeConfig::new(&member.name, &member.data, listen)
     }
 }

@@ -97,12 +97,17 @@ pub fn budget_bytes() -> usize {
         return BUDGET_BYTES_USUAL;
     }
     *BUDGET_BYTES.get_or_init(|| {
-        let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let machine = machine_bytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default());
-        let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min();
-        let share = limit.map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
+        let share = limit_bytes().map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
         usize::try_from(share).unwrap_or(usize::MAX).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_USUAL)
     })
+}
+
+/// Returns the memory that this process may use: that of the machine, or the limit of its control group.
+#[must_use]
+pub fn limit_bytes() -> Option<u64> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let machine = machine_bytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default());
+    group_limit(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
 }
 
 /// Returns the machine's memory from the text of `/proc/meminfo`.
