@@ -6,7 +6,7 @@ use crate::rows::arena::Slot;
 use crate::rows::count_cache::RowCount;
 use crate::rows::memtable::{Key, Memtable};
 use crate::rows::page::{Page, PageLimits, PageReader};
-use crate::rows::store::{FlushedRows, StoreError};
+use crate::rows::store::{Access, FlushedRows, StoreError};
 use crate::shared::Shared;
 use shkv_proto::message::{Failure, NEVER, Scan};
 use shkv_proto::reserved::{PAGE_ROWS, is_hidden};
@@ -115,12 +115,13 @@ impl TableSample {
 
     /// Returns the rows that result from writing the table over the `older` rows of `sealed` and `base`.
     fn add_to(&self, older: RowCount, sealed: Option<&Memtable>, base: &FlushedRows) -> Result<RowCount, StoreError> {
+        base.read_ahead(self.keys.iter().map(|key| &key[..]));
         let mut replaced = RowCount::default();
         for key in self.keys.iter().filter(|key| !is_hidden(key)) {
             let expires = match sealed.and_then(|table| table.get(key)) {
                 Some(Slot::Live { expires, .. }) => Some(expires),
                 Some(Slot::Tombstone) => None,
-                None => base.get_with_expired(key)?.map(|row| row.expires),
+                None => base.head(key, &Access::DISK)?.map(|row| row.expires),
             };
             if let Some(expires) = expires {
                 replaced += RowCount { rows: 1, expiring: u64::from(expires != NEVER) };
