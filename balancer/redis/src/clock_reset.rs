@@ -61,14 +61,18 @@ impl KeyspaceReset<'_> {
     /// Holds each shard at the latest time of the shards with which a command may combine it. Clients have seen its
     /// fields expire by that time.
     async fn hold_all(&self) -> Result<Vec<ShardClockDone>, Error> {
-        let clocks = self.step_all(ClockStep::HOLD).await?;
-        let mut holds = vec![];
-        for (shard, clock) in self.shards.iter().zip(&clocks) {
-            let near =
-                clocks.iter().map(|other| other.now_ms).filter(|ms| *ms <= clock.now_ms + SHARD_CLOCK_LEAD_MS_MAX);
-            holds.push(self.step(*shard, ClockStep::Hold { at_ms: near.max().unwrap_or(0) }));
+        let mut clocks = self.step_all(ClockStep::HOLD).await?;
+        // A hash can move along a chain of shards, so the latest time is passed on until no further shard is near.
+        for _ in 1..self.shards.len() {
+            let times = latest_near(&Vec::from_iter(clocks.iter().map(|clock| clock.now_ms)));
+            if clocks.iter().zip(&times).all(|(clock, at_ms)| clock.hold.is_none() || clock.now_ms == *at_ms) {
+                break;
+            }
+            let holds =
+                self.shards.iter().zip(times).map(|(shard, at_ms)| self.step(*shard, ClockStep::Hold { at_ms }));
+            clocks = try_join_all(holds).await?;
         }
-        try_join_all(holds).await
+        Ok(clocks)
     }
 
     /// Renews the hold of a shard. Never returns.
@@ -145,6 +149,24 @@ impl KeyspaceReset<'_> {
     }
 }
 
+/// Returns for each time the latest one with which a command may combine it.
+fn latest_near(times_ms: &[u64]) -> Vec<u64> {
+    let near = |own: u64| times_ms.iter().copied().filter(move |other| *other <= own + SHARD_CLOCK_LEAD_MS_MAX);
+    times_ms.iter().map(|own| near(*own).fold(*own, u64::max)).collect()
+}
+
 fn unavailable(text: &str) -> Error {
     Error::Unavailable { text: text.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chain_of_clocks_reaches_one_time() {
+        let first = latest_near(&[0, 4_000, 8_000, 60_000]);
+        assert_eq!(first, [4_000, 8_000, 8_000, 60_000]);
+        assert_eq!(latest_near(&first), [8_000, 8_000, 8_000, 60_000]);
+    }
 }

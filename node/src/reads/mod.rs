@@ -15,8 +15,8 @@
 pub mod copy;
 pub mod count;
 pub mod direct;
-mod estimate;
 pub mod emptied;
+mod estimate;
 pub mod etcd;
 pub mod get_many;
 pub mod past;
