@@ -42,11 +42,6 @@ impl Chunk {
         self.memory[self.used..][..bytes.len()].copy_from_slice(bytes);
         self.used += bytes.len();
     }
-
-    /// Removes all bytes and keeps the memory.
-    pub fn clear(&mut self) {
-        self.used = 0;
-    }
 }
 
 impl Deref for Chunk {
@@ -77,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_keeps_pushed_bytes_until_cleared() {
+    fn chunk_keeps_pushed_bytes() {
         let mut chunk = Chunk::new(4 << 10);
         assert!(chunk.is_empty() && chunk.has_room(4 << 10) && !chunk.has_room((4 << 10) + 1));
         chunk.push(b"some");
@@ -85,7 +80,5 @@ mod tests {
         assert!(chunk.starts_with(b"some\x07") && chunk.len() == 4 << 10 && !chunk.has_room(1));
         chunk[0] = b'S';
         assert!(chunk.starts_with(b"Some"));
-        chunk.clear();
-        assert!(chunk.is_empty() && chunk.has_room(4 << 10));
     }
 }

@@ -13,7 +13,7 @@ use crate::rows::store::sizes::ShardSize;
 use crate::rows::store::stored_row::encode_row;
 use crate::rows::store::tables::rows_named;
 use crate::rows::store::tests::{PLAIN_LEVEL, SHARD, meta};
-use crate::rows::store::{Access, FlushedRows, RewriteProgress, ShardFlush, Store};
+use crate::rows::store::{Access, FlushedRows, RewriteProgress, ShardFlush, Store, disk_waits};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -643,7 +643,7 @@ fn flipped_bit_in_a_block_or_filter_is_never_returned() {
             }
             base.read_filters((Unbounded, Unbounded))
         };
-        assert!(read_all().is_err(), "{name}");
+        assert!(disk_waits::permit(read_all).is_err(), "{name}");
         assert!(errors.lock()[0].contains("does not match its check"), "{name}: {:?}", errors.lock());
         std::fs::write(&path, intact).unwrap();
         fixture.disk().remove("rows.suspect").unwrap();

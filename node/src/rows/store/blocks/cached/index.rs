@@ -1,6 +1,6 @@
 //! The spans of one version of a table that are in memory. Pure.
 
-use super::span::{BlockEntry, BlockSlot, Interval, Probe, Span};
+use super::span::{BlockEntry, BlockSlot, FilterSpan, Interval, Probe};
 use crate::rows::gaps::next_key;
 use crate::rows::memtable::Key;
 use crate::rows::store::cache::{BlockCache, Priority, Slot};
@@ -14,7 +14,7 @@ const SMALL_DIVISOR: usize = 4;
 
 /// By their last keys, the blocks that were written, and as `None` those that were removed.
 pub(super) type Changes = BTreeMap<Key, Option<WrittenBlock>>;
-type Spans = BTreeMap<Key, Arc<Slot<Span>>>;
+type Spans = BTreeMap<Key, Arc<Slot<FilterSpan>>>;
 
 pub(super) struct WrittenBlock {
     pub(super) filter: Vec<u8>,
@@ -31,7 +31,7 @@ pub(super) struct TableIndex(RwLock<Spans>);
 impl TableIndex {
     /// Returns the span that contains a place.
     #[inline]
-    pub(super) fn span(&self, probe: Probe<'_>, priority: Priority) -> Option<Arc<Span>> {
+    pub(super) fn span(&self, probe: Probe<'_>, priority: Priority) -> Option<Arc<FilterSpan>> {
         let end = match probe {
             Probe::At(key) => Included(key),
             Probe::Before(key) => Excluded(key),
@@ -48,7 +48,7 @@ impl TableIndex {
         mut interval: Interval,
         entries: &[BlockEntry<'_>],
         cache: &BlockCache,
-    ) -> Arc<Span> {
+    ) -> Arc<FilterSpan> {
         let mut spans = self.0.write();
         let first = spans.range::<[u8], _>((Unbounded, Included(&interval.start[..]))).next_back();
         let first = first.map_or(Unbounded, |(start, _)| Included(&start[..]));
@@ -75,7 +75,7 @@ impl TableIndex {
 
         debug_assert!(interval.contains(probe), "{interval:?} lacks {probe:?}");
         let entries = Vec::from_iter(entries.iter().copied().filter(|it| interval.contains(Probe::At(it.last_key))));
-        let span = Arc::new(Span::new(interval, &entries, cache));
+        let span = Arc::new(FilterSpan::new(interval, &entries, cache));
         let slot = Slot::new(Some(span.clone()));
         spans.insert(span.interval.start.clone(), slot.clone());
         drop(spans);
@@ -87,9 +87,9 @@ impl TableIndex {
     pub(super) fn changed(&self, changes: &Changes, span_blocks: usize, cache: &BlockCache) -> Self {
         let slots = Vec::from_iter(self.0.read().values().cloned());
         let old = Vec::from_iter(slots.into_iter().filter_map(|slot| Some((slot.get(Priority::Probation)?, slot))));
-        let is_changed = |span: &Span| changes_in(changes, &span.interval).next().is_some();
-        let is_joined = |span: &Span| span.len() * SMALL_DIVISOR < span_blocks || is_changed(span);
-        let is_adjacent = |one: &Span, next: &Span| one.interval.end.as_ref() == Some(&next.interval.start);
+        let is_changed = |span: &FilterSpan| changes_in(changes, &span.interval).next().is_some();
+        let is_joined = |span: &FilterSpan| span.len() * SMALL_DIVISOR < span_blocks || is_changed(span);
+        let is_adjacent = |one: &FilterSpan, next: &FilterSpan| one.interval.end.as_ref() == Some(&next.interval.start);
         let mut spans = Vec::with_capacity(old.len());
         let mut added = Vec::new();
         for group in old.chunk_by(|(one, _), (next, _)| is_joined(one) && is_joined(next) && is_adjacent(one, next)) {
@@ -146,15 +146,20 @@ fn merged<'a>(
 }
 
 /// Returns spans of equal sizes that cover an interval.
-fn divided(mut rest: Interval, mut entries: &[BlockEntry<'_>], span_blocks: usize, cache: &BlockCache) -> Vec<Span> {
+fn divided(
+    mut rest: Interval,
+    mut entries: &[BlockEntry<'_>],
+    span_blocks: usize,
+    cache: &BlockCache,
+) -> Vec<FilterSpan> {
     let mut spans = Vec::new();
     for remaining in (2..=entries.len().div_ceil(span_blocks)).rev() {
         let (own, later) = entries.split_at(entries.len() / remaining);
         let end = next_key(own[own.len() - 1].last_key);
         let start = std::mem::replace(&mut rest.start, end.clone());
-        spans.push(Span::new(Interval { start, end: Some(end) }, own, cache));
+        spans.push(FilterSpan::new(Interval { start, end: Some(end) }, own, cache));
         entries = later;
     }
-    spans.push(Span::new(rest, entries, cache));
+    spans.push(FilterSpan::new(rest, entries, cache));
     spans
 }

@@ -36,7 +36,7 @@ pub(super) struct BlockEntry<'a> {
 }
 
 /// All blocks of a table whose last keys are in an interval. There may be none.
-pub(super) struct Span {
+pub(super) struct FilterSpan {
     pub(super) interval: Interval,
     last_keys: Strings,
     filters: Strings,
@@ -62,7 +62,7 @@ impl Interval {
     }
 }
 
-impl Span {
+impl FilterSpan {
     pub(super) fn new(interval: Interval, entries: &[BlockEntry<'_>], cache: &BlockCache) -> Self {
         debug_assert!(entries.is_sorted_by(|one, next| one.last_key < next.last_key), "blocks are in order");
         debug_assert!(entries.iter().all(|entry| interval.contains(Probe::At(entry.last_key))), "{interval:?}");

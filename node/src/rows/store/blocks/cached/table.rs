@@ -3,7 +3,7 @@
 use super::Access;
 use super::block::{CachedBlock, LARGE_BYTES};
 use super::index::TableIndex;
-use super::span::{BlockEntry, Interval, Probe, Span};
+use super::span::{BlockEntry, FilterSpan, Interval, Probe};
 use super::versions::RecentReads;
 use crate::rows::gaps::next_key;
 use crate::rows::memtable::{Key, KeyRange};
@@ -82,7 +82,7 @@ impl CachedTable {
 
     /// Returns the first block that ends at or after a key, or else the end of the last span.
     #[inline]
-    fn seek(&self, key: &[u8], access: &Access) -> Result<(Arc<Span>, usize), StoreError> {
+    fn seek(&self, key: &[u8], access: &Access) -> Result<(Arc<FilterSpan>, usize), StoreError> {
         let mut span = self.span(Probe::At(key), access)?;
         loop {
             let at = span.position(key);
@@ -94,7 +94,7 @@ impl CachedTable {
     }
 
     #[inline]
-    fn span(&self, probe: Probe<'_>, access: &Access) -> Result<Arc<Span>, StoreError> {
+    fn span(&self, probe: Probe<'_>, access: &Access) -> Result<Arc<FilterSpan>, StoreError> {
         let span = match self.index.span(probe, Priority::Requested) {
             Some(span) => span,
             None if access.may_wait => self.load_span(probe).map_err(StoreError::of)?,
@@ -104,7 +104,7 @@ impl CachedTable {
         Ok(span)
     }
 
-    fn load_span(&self, probe: Probe<'_>) -> Result<Arc<Span>, StorageError> {
+    fn load_span(&self, probe: Probe<'_>) -> Result<Arc<FilterSpan>, StorageError> {
         self.file.assert_may_wait();
         let [(lower, below), (upper, above)] = match &self.stored {
             Stored::Run(run) => self.read_sides::<BytesKey<false>>(&run.filters, probe)?,
@@ -154,7 +154,7 @@ impl CachedTable {
     #[inline]
     fn block(
         &self,
-        span: &Span,
+        span: &FilterSpan,
         at: usize,
         access: &Access,
         priority: Priority,
@@ -170,7 +170,7 @@ impl CachedTable {
 
     fn load_block(
         &self,
-        span: &Span,
+        span: &FilterSpan,
         at: usize,
         access: &Access,
         priority: Priority,
@@ -202,7 +202,7 @@ impl CachedTable {
 pub struct BlockCursor {
     table: Arc<CachedTable>,
     access: Access,
-    span: Arc<Span>,
+    span: Arc<FilterSpan>,
     /// The number of the span's blocks that are below the cursor.
     at: usize,
 }
