@@ -144,6 +144,8 @@ impl Run {
 
     /// Compares the outcome of each batch with its row in the second range, whose shard has not changed.
     fn check_outcomes(&mut self, clients: &Arc<BatchClients>) {
+        // Thousands of gets in turn miss the small cache of a simulation, and their delays would exceed the timeout.
+        self.stop_delaying_reads();
         let found = Arc::new(Mutex::new(None));
         let (answer, addrs, started) =
             (found.clone(), self.cluster.addrs(&self.sim), clients.started.load(Ordering::Relaxed));

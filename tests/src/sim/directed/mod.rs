@@ -259,7 +259,7 @@ impl Run {
     }
 
     /// Ends the long random delays of reads on the running nodes. With them, a copy of many pages takes seconds longer.
-    fn stop_delaying_reads(&self) {
+    pub(super) fn stop_delaying_reads(&self) {
         let contexts = self.cluster.nodes.iter().filter_map(|node| self.sim.context(node.host));
         contexts.for_each(|context| context.delays_reads.store(false, Ordering::Relaxed));
     }
