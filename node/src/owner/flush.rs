@@ -223,7 +223,7 @@ impl Owner {
         debug_assert!(!self.flushing, "at most one flush is in progress");
         self.flushing = true;
         self.hold_log_for_followers(self.shared.clock.now()); // an outdated hold would keep what this flush frees
-        let rows = tables.iter().map(|flush| flush.table.len()).sum();
+        let rows = tables.iter().map(ShardFlush::work).sum();
         tracing::debug!(owner = self.me, rows, bytes, memory = self.active_bytes, "started a flush");
         let rows_done = self.throttle.begin(rows, bytes, self.active_bytes, budget_bytes * self.memory_factor());
         self.sealed_bytes = bytes;

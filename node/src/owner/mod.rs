@@ -351,8 +351,12 @@ impl Owner {
     /// Returns whether entries from leaders are accepted. A follower drops entries while they arrive faster than it can flush; the leader
     /// sends them again later. Entries that [need no memory](only_frees_events) are always accepted.
     fn accepts_entries(&self) -> bool {
-        let bytes_max = (1 + self.memory_factor()) * self.table_bytes_max();
-        self.memory_bytes() <= bytes_max + self.stalls.events_bytes_max()
+        let bytes_max = (1 + self.memory_factor()) * self.table_bytes_max() + self.stalls.events_bytes_max();
+        // On a full disk the flush may wait for further deletes.
+        self.memory_bytes() <= bytes_max
+            && (!self.flushing
+                || self.active_bytes <= self.throttle.received_bytes_max(bytes_max)
+                || self.shared.space.is_full())
     }
 
     fn receive_messages(&mut self, from: NodeId, messages: Vec<(RaftMessage, Vec<Bytes>)>) {
@@ -501,6 +505,7 @@ impl Owner {
         }
         self.dirty = dirty;
         self.active_bytes = self.active_bytes.saturating_add_signed(round.table_growth);
+        self.throttle.count_own(round.own_growth);
         self.applied_bytes = round.applied_bytes;
         self.shared.budgets.add_changes(round.history.written - changes_before);
         self.unflushed.extend(round.unflushed);
@@ -611,6 +616,7 @@ impl Owner {
         // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
         let extra = if self.shared.space.is_full() { self.table_bytes_max() / 2 } else { 0 };
         self.active_bytes <= bytes_max + extra + self.stalls.events_bytes_max()
+            || (self.flushing && self.throttle.has_own_share())
     }
 
     fn memory_bytes(&self) -> usize {

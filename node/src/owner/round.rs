@@ -72,6 +72,8 @@ pub struct Round {
     pub installs: Vec<(u32, Output)>,
     /// Change of the size of active memtables in bytes.
     pub table_growth: isize,
+    /// The part of it that comes from entries which were proposed here.
+    pub own_growth: usize,
     /// The change above which the current shard must wait for a flush; see [`disk_budget`].
     pub table_growth_max: isize,
     /// Bytes of entries applied since the owner started.

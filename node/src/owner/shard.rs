@@ -572,6 +572,7 @@ impl Shard {
                     round.history = view.history.end();
                     self.history_since = view.history.oldest();
                     round.table_growth += view.active.bytes() as isize - before as isize;
+                    round.own_growth += waiters.as_ref().map_or(0, |_| view.active.bytes().saturating_sub(before));
                     round.applied_bytes += entry.data.len() as u64;
                     view.applied = EntryId { index: entry.index, term: entry.term };
                     self.meta.revision = view.revision;

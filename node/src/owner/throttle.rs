@@ -6,6 +6,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// Writes that are proposed here may always add this fraction of what the flush has written. Otherwise they would stop
+/// for a whole flush after the replay of a log, or after a follower with full memtables has become the leader.
+const OWN_DIVISOR: usize = 4;
+
 /// Progress of the current flush, and the memory that writes may use during it.
 #[derive(Debug, Default)]
 pub struct WriteThrottle {
@@ -16,6 +20,9 @@ pub struct WriteThrottle {
     /// Bytes in memory that are not being flushed, and bytes that were free, at the start of the flush.
     others: usize,
     free_bytes: usize,
+    sealed_bytes: usize,
+    /// Bytes that entries which were proposed here have added since.
+    own_bytes: usize,
 }
 
 impl WriteThrottle {
@@ -27,6 +34,8 @@ impl WriteThrottle {
         self.rows_done = Arc::default();
         self.others = memory.saturating_sub(bytes);
         self.free_bytes = budget_bytes.saturating_sub(memory);
+        self.sealed_bytes = bytes;
+        self.own_bytes = 0;
         self.rows_done.clone()
     }
 
@@ -42,10 +51,31 @@ impl WriteThrottle {
     /// immediately, the rest in proportion to the progress of the flush.
     #[must_use]
     pub fn bytes_max(&self) -> usize {
+        self.others + self.free_bytes / 4 + self.released(self.free_bytes / 4 * 3)
+    }
+
+    /// Like [`WriteThrottle::bytes_max`], for entries from other leaders, and a larger limit for all memtables. If their
+    /// followers flush more slowly, leaders are thus slowed down instead of stopped.
+    #[must_use]
+    pub fn received_bytes_max(&self, limit_bytes: usize) -> usize {
+        let half = limit_bytes.saturating_sub(self.others + self.sealed_bytes) / 2;
+        self.others + half + self.released(half)
+    }
+
+    pub fn count_own(&mut self, bytes: usize) {
+        self.own_bytes = self.own_bytes.saturating_add(bytes);
+    }
+
+    /// Returns whether writes may be proposed even above [`WriteThrottle::bytes_max`].
+    #[must_use]
+    pub fn has_own_share(&self) -> bool {
+        self.own_bytes < self.released(self.sealed_bytes / OWN_DIVISOR)
+    }
+
+    /// Returns the part of `bytes` that corresponds to the progress of the flush.
+    fn released(&self, bytes: usize) -> usize {
         let done = self.rows_done.load(Ordering::Relaxed).min(self.rows);
-        let released_bytes = (self.free_bytes / 4 * 3) as u128 * done as u128 / self.rows.max(1) as u128;
-        debug_assert!(released_bytes as usize <= self.free_bytes, "only free memory is handed out");
-        self.others + self.free_bytes / 4 + released_bytes as usize
+        (bytes as u128 * done as u128 / self.rows.max(1) as u128) as usize
     }
 }
 
@@ -68,6 +98,19 @@ mod tests {
         assert_eq!(pace.bytes_max(), 48 * MIB, "never more than the free memory");
         pace.begin(0, 8 * MIB, 80 * MIB, 64 * MIB);
         assert_eq!(pace.bytes_max(), 72 * MIB, "without free memory nothing is added");
+    }
+
+    #[test]
+    fn writes_follow_the_flush_without_free_memory() {
+        let mut pace = WriteThrottle::default();
+        let done = pace.begin(100, 100 * MIB, 100 * MIB, 64 * MIB);
+        for step in 0..25 {
+            assert!(!pace.has_own_share());
+            assert_eq!(pace.received_bytes_max(150 * MIB), (25 + step) * MIB);
+            done.fetch_add(4, Ordering::Relaxed);
+            assert!(pace.has_own_share());
+            pace.count_own(MIB);
+        }
     }
 
     #[test]

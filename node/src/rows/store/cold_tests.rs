@@ -235,6 +235,13 @@ fn compaction_reads_ahead() {
 }
 
 #[test]
+fn scattered_rows_of_a_kilobyte_do_not_read_a_page_each() {
+    let fixture = Fixture::cold(SMALL_CACHE);
+    fixture.flush((0..ROWS).step_by(16), 2, 1_000);
+    assert!(fixture.file.state.lock().misses < 100);
+}
+
+#[test]
 fn flush_reads_replaced_rows_ahead() {
     let fixture = Fixture::cold(SMALL_CACHE);
     fixture.store.sizes().require_exact([SHARD].into());

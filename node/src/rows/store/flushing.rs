@@ -37,6 +37,8 @@ const BATCH_ROWS_SMALL: usize = 4;
 pub(super) const BATCH_BYTES: usize = 8 << 20;
 /// Maximum number of [steps](Step) before a batch.
 const STEPS_PER_BATCH_MAX: u32 = 16;
+/// Number of entries of an expiry index that count as much as a row in the progress of a flush.
+const ENTRIES_PER_ROW: usize = 4;
 
 /// A flush in progress. It holds no lock between batches, so reads continue while the next batch waits for disk space.
 ///
@@ -52,6 +54,8 @@ pub struct FlushRun<'a> {
     next_entry: (usize, usize),
     /// Number of steps since the last batch.
     steps: u32,
+    /// The part of the next batch that they have added to `rows_done`.
+    step_rows: usize,
     totals: FlushTotals,
     history: FlushedHistory,
     is_complete: bool,
@@ -67,6 +71,7 @@ impl<'a> FlushRun<'a> {
             next: (0, 0),
             next_entry: (0, 0),
             steps: 0,
+            step_rows: 0,
             totals,
             history,
             is_complete: flushes.is_empty(),
@@ -80,6 +85,12 @@ impl<'a> FlushRun<'a> {
 }
 
 impl ShardFlush {
+    /// Returns the number of rows up to which the flush counts its progress.
+    #[must_use]
+    pub fn work(&self) -> usize {
+        self.table.len() + self.table.expiring_len() / ENTRIES_PER_ROW
+    }
+
     /// Returns whether the flush may change the expiry index. Rows restored from a backup can have an expiry while the shard clock is still 0.
     fn has_expiries(&self) -> bool {
         self.shard_state.clock_ms > 0 || self.table.next_expiry(0) != NEVER
@@ -140,6 +151,7 @@ impl<'a> FlushRun<'a> {
                 break;
             }
         }
+        self.rows_done.fetch_add(entries.len() / ENTRIES_PER_ROW, Ordering::Relaxed);
         self.next_entry = (at, from + entries.len());
         let bytes_max = (SMALL_WRITE_BYTES_MAX + (PAGE_BYTES * entries.len() + bytes) as u64)
             .min(self.store.limits.step_disk_bytes);
@@ -189,10 +201,15 @@ impl<'a> FlushRun<'a> {
         let batch = self.next_batch();
         if let Some((tree, step)) = self.due_step(&batch) {
             self.steps += 1;
+            // On a cold disk the steps of one batch take seconds, for which writers would otherwise stop.
+            let rows = batch.parts.iter().map(|(_, rows)| rows.len()).sum::<usize>() / STEPS_PER_BATCH_MAX as usize;
+            self.step_rows += rows;
+            self.rows_done.fetch_add(rows, Ordering::Relaxed);
             let space = StepSpace::ample(self.store.limits.step_disk_bytes);
             return self.store.take_step(tree, &step, space).map(|()| false);
         }
         self.steps = 0;
+        self.rows_done.fetch_sub(std::mem::take(&mut self.step_rows), Ordering::Relaxed);
         let FlushBatch { parts, bytes_max, next } = batch;
         if parts.is_empty() && self.write_entries()? {
             return Ok(false);
@@ -313,9 +330,9 @@ fn put_batch(
             let before = totals.rows_before(store, flush.shard)?;
             let has_expiries = dependents.expiries.is_some() && before.expiries.as_ref().is_some_and(|it| it.len() > 0);
             let reads_all = has_expiries || !retention.revisions.is_empty() || store.sizes.must_be_exact(flush.shard);
-            read_replaced(&before.tables, || sorted.part(range.clone()).map(|row| row.key), reads_all);
+            let is_cold = read_replaced(&before.tables, || sorted.part(range.clone()).map(|row| row.key), reads_all);
             let (rows, counted) = pack_rows(rows, SortedLookup::new(&before.tables), reads_all, &mut dependents)?;
-            store.put_blocks(txn, Tree::Rows(flush.shard), rows.rows(), counted)?;
+            store.put_blocks(txn, Tree::Rows(flush.shard), rows.rows(), CountedRows { is_cold, ..counted })?;
         } else {
             let grown = put_plain(&mut txn.table(&rows_name(flush.shard))?, rows, &mut dependents)?;
             *totals.grown.entry(flush.shard).or_default() += grown;
@@ -368,10 +385,17 @@ impl Dependents<'_> {
 }
 
 /// Reads ahead for [`pack_rows`]: the sample, and if that waits for the disk, the other rows that it reads.
-fn read_replaced<'a, K: Iterator<Item = &'a [u8]>>(tables: &Arc<RowTables>, keys: impl Fn() -> K, reads_all: bool) {
-    if read_ahead::rows(tables, keys().filter(|key| sample_weight(key) > 0).map(Key::from_slice).collect()) {
+/// Returns whether it has waited.
+fn read_replaced<'a, K: Iterator<Item = &'a [u8]>>(
+    tables: &Arc<RowTables>,
+    keys: impl Fn() -> K,
+    reads_all: bool,
+) -> bool {
+    let is_cold = read_ahead::rows(tables, keys().filter(|key| sample_weight(key) > 0).map(Key::from_slice).collect());
+    if is_cold {
         read_ahead::rows(tables, keys().filter(|key| reads_all || is_hidden(key)).map(Key::from_slice).collect());
     }
+    is_cold
 }
 
 /// Returns rows in the form of blocks, and how they change the shard's size. Reading a replaced row costs several times

@@ -139,6 +139,8 @@ pub struct CountedRows {
     pub bytes: i64,
     /// Whether all replaced rows were read.
     pub is_exact: bool,
+    /// Whether reading them has waited for the disk.
+    pub is_cold: bool,
 }
 
 /// What decides between the base and a run in the flush of a shard, and which steps the flush takes.

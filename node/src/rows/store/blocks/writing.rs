@@ -24,6 +24,8 @@ use std::ops::Range;
 /// Rows are dense if writing them into the base rewrites at most this multiple of their bytes. Passing them through the
 /// runs costs about as much.
 const DENSE_FACTOR: usize = 5;
+/// The multiple if each of those blocks must be read from the disk first. Compaction reads one for several rows.
+const COLD_DENSE_FACTOR: usize = 2;
 /// Rows are also dense with this many tombstones per block. In a run those would slow down scans, as of a queue.
 const DENSE_TOMBSTONES: usize = 4;
 /// To save space, rows go into the base only if that rewrites at most this fraction of their bytes.
@@ -153,7 +155,9 @@ impl Store {
             let unused = layout.credit_bytes.min(CREDIT_STEPS_MAX * self.limits.step_bytes as i64);
             layout.credit_bytes = unused + CREDIT_FACTOR * rows.0.len() as i64;
             layout.rounds = 0;
-            if writer.belongs_in_base(rows, goal)? {
+            let is_cold =
+                counted.is_cold && layout.base.disk_bytes > (self.cache_bytes.pages + self.cache_bytes.blocks) as u64;
+            if writer.belongs_in_base(rows, goal, if is_cold { COLD_DENSE_FACTOR } else { DENSE_FACTOR })? {
                 return writer.put_into_base(rows);
             }
             while let Some(first) = rows.peek() {
@@ -221,13 +225,13 @@ impl TreeWriter<'_> {
         RunWriter::open(self.txn, self.tree.run_names(number), size, packer, self.outdated.as_mut(), shard)
     }
 
-    fn belongs_in_base(&mut self, rows: PackedRows<'_>, goal: FlushGoal) -> Result<bool, StoreError> {
+    fn belongs_in_base(&mut self, rows: PackedRows<'_>, goal: FlushGoal, factor: usize) -> Result<bool, StoreError> {
         let blocks_max = match goal {
             FlushGoal::NoRuns => return Ok(true),
             FlushGoal::Speed if self.limits.is_arbitrary => {
                 return Ok(KeyHash::of(rows.0).0.is_multiple_of(4));
             }
-            FlushGoal::Speed => self.dense_blocks_max(rows),
+            FlushGoal::Speed => self.dense_blocks_max(rows, factor),
             // Removing a row from a run or from the plain table rewrites a page, too.
             FlushGoal::FewPages if !self.layout.runs.is_empty() => return Ok(false),
             FlushGoal::FewPages if self.layout.plain.is_some_and(|plain| plain.rows > 0) => return Ok(false),
@@ -240,13 +244,13 @@ impl TreeWriter<'_> {
     }
 
     /// Returns the number of blocks of the base up to which rewriting them is cheaper than a run with these rows.
-    fn dense_blocks_max(&self, rows: PackedRows<'_>) -> usize {
+    fn dense_blocks_max(&self, rows: PackedRows<'_>, factor: usize) -> usize {
         let block_bytes = self.layout.base.page_rows_bytes().max(PAGE_BYTES).min(self.limits.block_rows_bytes);
         let pages = rows.peek().map_or(1, |first| pages_for(first.key.len()));
         let tombstones = rows.filter(|row| row.stored.is_empty()).count();
         // A tombstone counts like the row whose space it frees.
         let bytes = rows.0.len() + tombstones * (self.layout.base.bytes / self.layout.base.rows.max(1)) as usize;
-        (self.limits.dense_blocks + (DENSE_FACTOR * bytes / block_bytes).max(tombstones / DENSE_TOMBSTONES)) / pages
+        (self.limits.dense_blocks + (factor * bytes / block_bytes).max(tombstones / DENSE_TOMBSTONES)) / pages
     }
 
     fn put_into_base(&mut self, rows: PackedRows<'_>) -> Result<(), StoreError> {
