@@ -72,7 +72,8 @@ impl DirectReads for OwnReads {
                 GetAttempt::OfSnapshot(_) | GetAttempt::Delayed(..) => None,
             },
             Kind::GetMany if self.pace.admits(key_count(request)?, received_ns) => {
-                response(request, &get_many::read(shared, request, &mut count, &mut values).ok()?, values)
+                let done = get_many::read(shared, request, &mut count, &mut values).ok()?;
+                (!get_many::is_worth_loading(shared, request, &done)).then(|| response(request, &done, values))?
             }
             Kind::EtcdRead => {
                 etcd::read_one_key(shared, request).and_then(|(done, tail)| response(request, &done, tail))

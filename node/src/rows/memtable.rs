@@ -372,7 +372,8 @@ impl Memtable {
 }
 
 /// Returns the length of the common prefix of two keys.
-fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
+#[must_use]
+pub fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(a, b)| a == b).count()
 }
 

@@ -73,7 +73,7 @@ pub(super) fn read(file: &dyn DiskFile, bytes: &mut [u8], offset: u64) -> io::Re
 }
 
 /// Runs `work`, and also returns whether this thread has waited for the disk in it.
-pub(super) fn observe<T>(work: impl FnOnce() -> T) -> (T, bool) {
+pub fn observe<T>(work: impl FnOnce() -> T) -> (T, bool) {
     let before = WAITS.get();
     let done = work();
     (done, WAITS.get() != before)

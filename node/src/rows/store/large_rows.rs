@@ -29,6 +29,11 @@ pub fn predict_row_bytes() -> usize {
     RECENT_BYTES.load(Ordering::Relaxed).max(ROW_BYTES)
 }
 
+/// Returns whether a read of one row must reserve more than the usual memory.
+pub fn has_large_rows() -> bool {
+    predict_row_bytes() > ROW_BYTES
+}
+
 /// Lowers the prediction before a read runs. Reads that only wait must not lower it: their rows may all be large.
 pub fn lower_prediction() {
     let recent = RECENT_BYTES.load(Ordering::Relaxed);

@@ -66,7 +66,7 @@ pub use flush_space::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
 pub use flushing::FlushRun;
 pub use history_space::HistorySpace;
 pub use history_table::is_history_row;
-pub use large_rows::{lower_prediction, predict_read_bytes, predict_row_bytes};
+pub use large_rows::{has_large_rows, lower_prediction, predict_read_bytes, predict_row_bytes};
 use page_checksums::PAGE_BYTES;
 pub use page_checksums::PageChecksums;
 use parking_lot::Mutex;

@@ -56,6 +56,12 @@ pub fn submit(read: impl FnOnce() + Send + 'static) {
     OWN.with(|queue| update(queue, |queue| queue.reads.push_back(Box::new(|| disk_waits::permit(read)))));
 }
 
+/// Returns whether a read that this thread has queued waits for the disk now.
+#[must_use]
+pub fn is_waiting() -> bool {
+    OWN.with(|queue| queue.lock().waiting > 0)
+}
+
 /// Runs a long read on a thread of its own.
 ///
 /// # Errors

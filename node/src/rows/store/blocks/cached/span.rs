@@ -1,13 +1,13 @@
 //! The filters of some adjacent blocks in memory. Pure.
 
 use super::block::CachedBlock;
-use crate::rows::memtable::Key;
+use crate::rows::memtable::{Key, common_prefix_len};
 use crate::rows::store::cache::{BlockCache, Charge, Slot};
 use std::sync::{Arc, OnceLock};
 
 /// Memory of a span, and of each of its blocks, besides keys and filters.
 const SPAN_BYTES: usize = 448;
-const ENTRY_BYTES: usize = 72;
+const ENTRY_BYTES: usize = 80;
 
 pub(super) type BlockSlot = Arc<Slot<CachedBlock>>;
 
@@ -38,6 +38,10 @@ pub(super) struct BlockEntry<'a> {
 /// All blocks of a table whose last keys are in an interval. There may be none.
 pub(super) struct FilterSpan {
     pub(super) interval: Interval,
+    /// Length of the prefix that all keys of the interval share.
+    prefix_bytes: usize,
+    /// The bytes of each last key after it. Unlike a binary search of keys, comparing all waits for memory only once.
+    heads: Box<[u64]>,
     last_keys: Strings,
     filters: Strings,
     slots: Box<[OnceLock<BlockSlot>]>,
@@ -71,22 +75,40 @@ impl FilterSpan {
         let slots =
             entries.iter().map(|entry| entry.slot.cloned().map_or_else(OnceLock::new, OnceLock::from)).collect();
         let bytes = SPAN_BYTES + entries.len() * ENTRY_BYTES + last_keys.bytes.len() + filters.bytes.len();
-        Self { interval, last_keys, filters, slots, charge: cache.spans.charge(bytes) }
+        let prefix_bytes = interval.end.as_ref().map_or(0, |end| common_prefix_len(&interval.start, end));
+        let heads = entries.iter().map(|entry| head_of(&entry.last_key[prefix_bytes..])).collect();
+        Self { interval, prefix_bytes, heads, last_keys, filters, slots, charge: cache.spans.charge(bytes) }
     }
 
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Returns the number of blocks that end below a key.
+    /// Returns the number of blocks that end below a key of the interval, or below its end.
     #[inline]
     pub(super) fn position(&self, key: &[u8]) -> usize {
-        self.last_keys.bounds.partition_point(|bounds| self.last_keys.within(*bounds) < key)
+        debug_assert!(key.starts_with(&self.interval.start[..self.prefix_bytes]), "{key:?} is in another span");
+        let head = head_of(&key[self.prefix_bytes..]);
+        let lower = self.heads.iter().filter(|other| **other < head).count();
+        let equal = self.heads[lower..].iter().take_while(|other| **other == head).count();
+        lower
+            + self.last_keys.bounds[lower..lower + equal].partition_point(|bounds| self.last_keys.within(*bounds) < key)
+    }
+
+    #[inline]
+    pub(super) fn filter(&self, at: usize) -> &[u8] {
+        self.filters.get(at)
+    }
+
+    /// Returns the slot of a block, unless that was never cached.
+    #[inline]
+    pub(super) fn existing_slot(&self, at: usize) -> Option<&BlockSlot> {
+        self.slots[at].get()
     }
 
     #[inline]
     pub(super) fn entry(&self, at: usize) -> BlockEntry<'_> {
-        BlockEntry { last_key: self.last_keys.get(at), filter: self.filters.get(at), slot: self.slots[at].get() }
+        BlockEntry { last_key: self.last_keys.get(at), filter: self.filter(at), slot: self.existing_slot(at) }
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = BlockEntry<'_>> {
@@ -97,6 +119,12 @@ impl FilterSpan {
     pub(super) fn slot(&self, at: usize) -> &BlockSlot {
         self.slots[at].get_or_init(|| Slot::new(None))
     }
+}
+
+/// Returns the first eight bytes as a number with the same order.
+#[inline]
+fn head_of(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0)))
 }
 
 impl Strings {

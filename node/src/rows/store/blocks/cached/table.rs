@@ -11,6 +11,7 @@ use crate::rows::store::blocks::block::Chunks;
 use crate::rows::store::blocks::filter::{self, KeyHash};
 use crate::rows::store::blocks::reading::{FoundRow, RunTables, report_invalid};
 use crate::rows::store::cache::{BlockCache, Priority};
+use crate::rows::store::disk_waits;
 use crate::rows::store::error::StoreError;
 use crate::rows::store::rows_file::RowsFile;
 use crate::rows::store::tables::Rows;
@@ -22,6 +23,8 @@ use std::sync::Arc;
 
 /// A new span ends after this many bytes on each side of the requested key, because they are read one after another.
 const SIDE_BYTES_MAX: usize = 4 << 10;
+/// No further neighbours are loaded after a larger block.
+const NEIGHBOUR_BYTES_MAX: usize = 16 << 10;
 
 /// The keys and filters on one side of a key, from near to far, and the key that follows them.
 type Side = (Vec<(Key, Vec<u8>)>, Option<Key>);
@@ -63,11 +66,11 @@ impl CachedTable {
         copy: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<T>, StoreError> {
         let (span, at) = self.seek(key, access)?;
-        let may_have_key = |entry: BlockEntry<'_>| match self.stored {
-            Stored::Run(_) => filter::may_contain(entry.filter, hash),
-            Stored::Plain(_) => entry.last_key == key,
+        let may_have_key = || match self.stored {
+            Stored::Run(_) => filter::may_contain(span.filter(at), hash),
+            Stored::Plain(_) => span.entry(at).last_key == key,
         };
-        if at == span.len() || !may_have_key(span.entry(at)) {
+        if at == span.len() || !may_have_key() {
             return Ok(None);
         }
         self.reads.record();
@@ -84,13 +87,14 @@ impl CachedTable {
     #[inline]
     fn seek(&self, key: &[u8], access: &Access) -> Result<(Arc<FilterSpan>, usize), StoreError> {
         let mut span = self.span(Probe::At(key), access)?;
-        loop {
-            let at = span.position(key);
-            match &span.interval.end {
-                Some(end) if at == span.len() => span = self.span(Probe::At(end), access)?,
-                Some(_) | None => return Ok((span, at)),
-            }
+        let mut at = span.position(key);
+        while at == span.len()
+            && let Some(end) = span.interval.end.clone()
+        {
+            span = self.span(Probe::At(&end), access)?;
+            at = span.position(&end);
         }
+        Ok((span, at))
     }
 
     #[inline]
@@ -159,13 +163,33 @@ impl CachedTable {
         access: &Access,
         priority: Priority,
     ) -> Result<Arc<CachedBlock>, StoreError> {
-        let block = match span.entry(at).slot.and_then(|slot| slot.get(priority)) {
+        let block = match span.existing_slot(at).and_then(|slot| slot.get(priority)) {
             Some(block) if !block.is_large || access.may_wait || access.pins.is_some() => block,
-            None if access.may_wait => self.load_block(span, at, access, priority)?,
+            None if access.may_wait => {
+                let (block, has_waited) = disk_waits::observe(|| self.load_block(span, at, access, priority));
+                let block = block?;
+                if priority == Priority::Requested && !has_waited && !block.is_large {
+                    self.load_neighbours(span);
+                }
+                block
+            }
             Some(_) | None => return Err(StoreError::uncached()),
         };
         access.pins.iter().for_each(|pins| pins.add(&block, &block.charge));
         Ok(block)
+    }
+
+    /// Caches the other blocks of a span while the system has them in memory, and half of the cache is free. Handing
+    /// over a get for each would cost ten times as much. A get of a block that fails here returns the error.
+    fn load_neighbours(&self, span: &FilterSpan) {
+        let missing = (0..span.len()).filter(|at| span.existing_slot(*at).is_none_or(|slot| slot.priority().is_none()));
+        for at in missing.take_while(|_| self.cache.is_half_empty()) {
+            let (block, has_waited) =
+                disk_waits::observe(|| self.load_block(span, at, &Access::DISK, Priority::Probation));
+            if has_waited || !block.is_ok_and(|block| block.chunks.bytes().len() <= NEIGHBOUR_BYTES_MAX) {
+                break;
+            }
+        }
     }
 
     fn load_block(
