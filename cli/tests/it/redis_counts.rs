@@ -1,7 +1,5 @@
 //! DBSIZE and INFO of databases that are too large to be read for each of them.
 
-#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
-
 use crate::backup::{run, start};
 use crate::redis::{Redis, execute};
 use crate::redis_info::info;

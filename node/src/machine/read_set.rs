@@ -49,7 +49,7 @@ impl<'a> ReadSet<'a> {
             misses: vec![],
             is_complete: true,
         };
-        if !view.base.is_empty() {
+        if view.base.has_tables() {
             set.add_entry(entry);
         }
         set
@@ -148,7 +148,7 @@ impl<'a> ReadSet<'a> {
                     self.add_row(op.key(), RowPart::Whole);
                 }
                 BatchOp::Delete { key, condition: Condition::Always } if counts_deleted => {
-                    self.add_row(key, RowPart::Head)
+                    self.add_row(key, RowPart::Head);
                 }
                 BatchOp::Put { .. } | BatchOp::PutUntil { .. } | BatchOp::Delete { .. } | BatchOp::Check { .. } => {
                     self.add_condition(op.key(), op.condition());

@@ -470,7 +470,7 @@ impl Connection {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
                 let (shared, shard) = (shared.clone(), frame.header.shard);
                 tokio::spawn(boxed(async move {
-                    reply.result(target::take_over(&shared, shard, request, &frame.tail).await)
+                    reply.result(target::take_over(&shared, shard, request, &frame.tail).await);
                 }));
             }
             Kind::FetchRows => {

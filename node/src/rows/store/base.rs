@@ -99,10 +99,10 @@ impl FlushedRows {
         self.flushed.as_ref().map(|flushed| &flushed.stored).inspect(|stored| stored.tables.file.assert_may_wait())
     }
 
-    /// Returns whether there are neither rows nor tombstones, so that no read of current rows waits.
+    /// Returns whether there are rows or tombstones. Otherwise no read of current rows waits.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.flushed.as_ref().is_none_or(|flushed| flushed.cached.is_empty())
+    pub fn has_tables(&self) -> bool {
+        self.flushed.as_ref().is_some_and(|flushed| !flushed.cached.is_empty())
     }
 
     /// Returns whether the shard has an expiry index, without a wait.

@@ -432,7 +432,7 @@ fn open_with_checksums(folder: &Path) -> Result<(Store, Errors), StoreError> {
 fn wrong(store: &Store) -> Result<Vec<u32>, StoreError> {
     let base = store.base(SHARD)?;
     let is_right = |key: u32| {
-        let found = super::disk_waits::permit(|| base.get(&key.to_be_bytes(), 0))?;
+        let found = disk_waits::permit(|| base.get(&key.to_be_bytes(), 0))?;
         Ok(found.is_some_and(|(_, value)| value == *VALUE))
     };
     (0..ROWS).filter_map(|key| is_right(key).map(|right| (!right).then_some(key)).transpose()).collect()
