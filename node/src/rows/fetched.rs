@@ -3,14 +3,12 @@
 use super::memtable::Key;
 use super::owned_row::{OwnedRow, RowHead};
 use super::page::{PageLimits, PageReader};
-use super::store::{Access, FlushedRows, Pins, StoreError, readers};
+use super::store::{Access, FlushedRows, HeldBytes, Pins, StoreError, readers};
 use parking_lot::Mutex;
 use shkv_proto::message::Scan;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Maximum bytes of the rows of one entry, and of its pinned blocks. It reads further ones while it is applied.
-const ENTRY_BYTES_MAX: usize = 256 << 20;
 /// Bytes up to which the rows of later entries are fetched, too.
 const AHEAD_BYTES_MAX: usize = 8 << 20;
 /// Memory of a row besides its key and its value.
@@ -38,7 +36,7 @@ pub enum FetchedRow {
 #[derive(Default)]
 pub struct FetchedRows {
     rows: BTreeMap<Key, FetchedRow>,
-    rows_bytes: usize,
+    rows_bytes: HeldBytes,
     pins: Option<Pins>,
 }
 
@@ -73,8 +71,8 @@ impl FetchedRows {
     /// Adds a row, unless all of it is known.
     pub fn add(&mut self, key: Key, row: FetchedRow) {
         if !self.get(&key).is_some_and(|known| known.has(RowPart::Whole)) {
-            self.rows_bytes +=
-                ROW_BYTES + key.len() + if let FetchedRow::Whole(row) = &row { row.value.len() } else { 0 };
+            let value_bytes = if let FetchedRow::Whole(row) = &row { row.value.len() } else { 0 };
+            self.rows_bytes.add(ROW_BYTES + key.len() + value_bytes);
             self.rows.insert(key, row);
         }
     }
@@ -86,13 +84,13 @@ impl FetchedRows {
 
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.rows_bytes + self.pins.as_ref().map_or(0, Pins::bytes)
+        self.rows_bytes.get() + self.pins.as_ref().map_or(0, Pins::bytes)
     }
 
-    /// Returns whether the next entry may add rows.
+    /// Returns whether the next entry may add rows. It reads further ones while it is applied.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.bytes() < ENTRY_BYTES_MAX
+        !self.rows_bytes.is_full()
     }
 
     /// Returns whether later entries may add rows.
@@ -101,10 +99,10 @@ impl FetchedRows {
         self.bytes() < AHEAD_BYTES_MAX
     }
 
-    /// Returns whether most of the memory belongs to entries that are applied.
+    /// Returns whether the rows of applied entries should be freed, although later entries then fetch theirs again.
     #[must_use]
     pub fn is_bloated(&self) -> bool {
-        self.bytes() > 4 * AHEAD_BYTES_MAX
+        self.bytes() > 4 * AHEAD_BYTES_MAX || !self.has_room()
     }
 
     /// Adds what is missing, with parallel reads of the disk. The first `needed` misses are those of the next entry.

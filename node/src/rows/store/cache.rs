@@ -4,6 +4,7 @@
 //! invalidation: it is freed with the last read snapshot that has it, or evicted earlier. Eviction follows the clock
 //! algorithm. Values that no get has requested wait in a second queue, so that scans do not evict the others.
 
+use super::HeldBytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -17,8 +18,6 @@ const PROBATION_DIVISOR: usize = 10;
 const PASSED_MAX: usize = 128;
 /// If filters crowd out the blocks, one in this many gets loads further ones. Hot keys still get theirs.
 const CROWDED_DIVISOR: u64 = 16;
-/// Maximum bytes of one set of [`Pins`].
-const PINNED_BYTES_MAX: usize = 64 << 20;
 
 /// The blocks and filters of all shards of a node.
 ///
@@ -85,7 +84,7 @@ pub struct Pins(Arc<Mutex<Pinned>>);
 #[derive(Default)]
 struct Pinned {
     by_address: BTreeMap<usize, Arc<dyn Send + Sync>>,
-    bytes: usize,
+    bytes: HeldBytes,
 }
 
 impl BlockCache {
@@ -262,20 +261,20 @@ impl Pins {
     pub(super) fn add<T: Send + Sync + 'static>(&self, value: &Arc<T>, charge: &Charge) {
         let mut pinned = self.0.lock();
         let address = Arc::as_ptr(value).addr();
-        if pinned.bytes < PINNED_BYTES_MAX && pinned.by_address.insert(address, value.clone()).is_none() {
-            pinned.bytes += charge.bytes;
+        if !pinned.bytes.is_full() && pinned.by_address.insert(address, value.clone()).is_none() {
+            pinned.bytes.add(charge.bytes);
         }
     }
 
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.bytes() >= PINNED_BYTES_MAX
+        self.0.lock().bytes.is_full()
     }
 
     /// Returns the memory of the values.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.0.lock().bytes
+        self.0.lock().bytes.get()
     }
 }
 
