@@ -390,7 +390,7 @@ impl ReplicaView {
         view.active.is_sorted() && view.sealed.as_ref().is_none_or(|table| table.is_sorted())
     }
 
-    /// Reads the flushed rows of some keys in parallel, before the caller gets them one after another.
+    /// Reads the flushed rows of some keys in parallel, before the caller gets them sequentially.
     pub fn read_ahead<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let view = self.view.read();
         let flushed = Vec::from_iter(keys.take(AHEAD_KEYS_MAX).filter(|key| !view.has_in_memory(key)));

@@ -4,6 +4,7 @@ mod changes;
 mod etcd;
 mod fence;
 mod model;
+mod read_set;
 mod restore;
 
 use super::*;

@@ -131,7 +131,7 @@ impl FlushedRows {
         self.stored().map_or(Ok(()), |stored| stored.tables.read_filters(range))
     }
 
-    /// Reads the uncached rows of some keys in parallel, before the caller gets them one after another.
+    /// Reads the uncached rows of some keys in parallel, before the caller gets them sequentially.
     pub fn read_ahead<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let uncached = keys.filter(|key| self.get_with(key, &Access::MEMORY, |_| Some(())).is_err());
         let uncached = Vec::from_iter(uncached.map(Key::from_slice));

@@ -23,7 +23,7 @@ const CROWDED_DIVISOR: u64 = 16;
 ///
 /// # Invariants
 /// * Each filled slot is in one of the queues.
-/// * The values exceed the limit only by those that are in use.
+/// * The values exceed the limit only while readers hold them.
 #[derive(Default)]
 pub struct BlockCache {
     /// The configured size. Lent memory can double it.
@@ -71,7 +71,7 @@ pub(super) struct Slot<T> {
 }
 
 trait Evictable: Send + Sync {
-    /// Forgets one use. Returns whether there was any.
+    /// Subtracts one use. Returns whether there was any.
     fn take_use(&self) -> bool;
     /// Drops the value. Returns `false` if a reader holds it.
     fn evict(&self) -> bool;
@@ -101,7 +101,7 @@ impl BlockCache {
         self.evict(&mut queues);
     }
 
-    /// Returns the number of gets that the cache has served, and of those that have read redb.
+    /// Returns the number of gets that the cache has served, and of the gets that have read redb.
     #[must_use]
     pub fn hits_and_misses(&self) -> (u64, u64) {
         (self.hits.load(Relaxed), self.misses.load(Relaxed))

@@ -5,17 +5,12 @@ use super::tests::{SHARD, meta};
 use super::{Access, FlushedRows, Limits, Moved, ShardFlush, Step, StepSpace, Store, Tree, if_cached, readers};
 use crate::disk::DiskFile;
 use crate::log::EntryId;
-use crate::machine::{self, EntryBuilder, EntryOrigin, ReadSet, WriteKind};
-use crate::rows::fetched::{FetchedRows, Miss};
 use crate::rows::memtable::Memtable;
 use crate::rows::shard_state::ShardState;
 use crate::rows::view::View;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use shkv_proto::message::{Batch, BatchOp, Condition, KeySpan};
-use shkv_proto::{KeyspaceId, codec};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
@@ -23,9 +18,9 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-const ROWS: u32 = 16_000;
+pub const ROWS: u32 = 16_000;
 const VALUE_BYTES: usize = 400;
-const LARGE_CACHE: usize = 256 << 20;
+pub const LARGE_CACHE: usize = 256 << 20;
 const SMALL_CACHE: usize = 1 << 20;
 
 /// A file with a model of the system's cache.
@@ -72,13 +67,13 @@ impl DiskFile for ColdFile {
     }
 }
 
-struct Fixture {
+pub struct Fixture {
     file: Arc<ColdFile>,
     store: Store,
 }
 
 /// Returns the key of a row. Keys with a suffix are absent.
-fn key(number: u32) -> [u8; 4] {
+pub fn key(number: u32) -> [u8; 4] {
     number.to_be_bytes()
 }
 
@@ -88,7 +83,7 @@ fn version(base: &FlushedRows, key: &[u8], access: &Access) -> Option<Option<u64
 
 impl Fixture {
     /// Returns [`ROWS`] rows of version 1, none of which is cached.
-    fn cold(cache_bytes: usize) -> Self {
+    pub fn cold(cache_bytes: usize) -> Self {
         let file = Arc::new(ColdFile { file: tempfile::tempfile().unwrap(), state: Mutex::default() });
         let fixture = Self::open(file, cache_bytes);
         fixture.store.create_replica(SHARD, &meta()).unwrap();
@@ -133,13 +128,13 @@ impl Fixture {
     }
 
     /// Returns the rows as a node has them, which asserts that only readers wait for the disk.
-    fn served_view(&self) -> View {
+    pub fn served_view(&self) -> View {
         self.store.current.file.on_unreadable(Arc::new(|error| panic!("{error}")));
         View::new(self.base(), ShardState::default(), EntryId::default(), 1)
     }
 
     #[track_caller]
-    fn assert_parallel(&self) {
+    pub fn assert_parallel(&self) {
         let PageCache { misses, serial_misses, .. } = *self.file.state.lock();
         assert!(misses > 500 && serial_misses < misses / 10, "{serial_misses} of {misses} pages were read singly");
     }
@@ -257,57 +252,4 @@ fn removal_of_a_replica_reads_ahead() {
         fixture.store.remove_dropped().unwrap();
     }
     fixture.assert_parallel();
-}
-
-fn entry_of(ops: Vec<BatchOp<'_>>) -> Bytes {
-    let mut entry = EntryBuilder::default();
-    entry.begin(0);
-    entry.add(WriteKind::Batch, &codec::encode(&Batch { keyspace: KeyspaceId(1), ops, id: None }).unwrap(), &[]);
-    entry.finish()
-}
-
-fn apply(entry: &Bytes, view: &mut View) {
-    let mut answers = vec![];
-    machine::apply(entry, EntryOrigin { shard: SHARD, term: 1 }, view, Some(&mut answers)).unwrap();
-    assert!(answers[0].is_ok(), "{answers:?}");
-}
-
-#[test]
-fn entry_is_applied_from_memory_even_without_a_cache() {
-    let fixture = Fixture::cold(0);
-    let mut view = fixture.served_view();
-    let keys = Vec::from_iter((0..ROWS).step_by(16).map(key));
-    let range = KeySpan { start: &[], end: None, skips_pages: false };
-    let scan = BatchOp::ReadRange { range, reverse: true, keys_only: false, rows_max: 3_000, bytes_max: 2 << 20 };
-    let deletes = keys.iter().map(|key| BatchOp::Delete { key, condition: Condition::Always });
-    let entry = entry_of(deletes.chain([scan]).collect());
-    let mut fetched = FetchedRows::default();
-    for expected in [1_001, 1, 0] {
-        let misses = ReadSet::of(&entry, &view, &mut fetched, true).misses;
-        assert_eq!(misses.len(), expected, "the range has two pages");
-        fetched = super::disk_waits::permit(|| fetched.fetch(view.base.clone(), misses, expected, || false)).unwrap();
-    }
-    view.fetched = fetched;
-    apply(&entry, &mut view);
-    fixture.assert_parallel();
-}
-
-#[test]
-#[should_panic = "the disk is read by a thread that drives Raft"]
-fn row_that_was_not_fetched_is_a_defect() {
-    let fixture = Fixture::cold(LARGE_CACHE);
-    apply(&entry_of(vec![BatchOp::Read { key: &key(1) }]), &mut fixture.served_view());
-}
-
-#[test]
-fn only_rows_that_are_read_are_fetched() {
-    let fixture = Fixture::cold(LARGE_CACHE);
-    let put = |key, condition| BatchOp::Put { key, value_bytes: 0, condition };
-    let delete = BatchOp::Delete { key: b"c", condition: Condition::Always };
-    let entry = entry_of(vec![put(b"a", Condition::Always), put(b"b", Condition::Absent), delete]);
-    for (wants_answers, expected) in [(true, &b"bc"[..]), (false, b"b")] {
-        let misses = ReadSet::of(&entry, &fixture.served_view(), &mut FetchedRows::default(), wants_answers).misses;
-        let keys = misses.iter().filter_map(|miss| if let Miss::Row(key, _) = miss { Some(key[0]) } else { None });
-        assert_eq!(Vec::from_iter(keys), expected);
-    }
 }

@@ -12,7 +12,7 @@ mod branch_cache;
 mod cache;
 mod checksum_cache;
 #[cfg(test)]
-mod cold_tests;
+pub mod cold_tests;
 pub mod disk_waits;
 mod dropped_tables;
 mod error;

@@ -18,7 +18,7 @@ const LARGE_READ_BYTES: usize = 256 << 10;
 /// Maximum number of threads that help in all calls of [`in_parallel`] of this process.
 const HELPERS_MAX: usize = 4 * READERS_MAX;
 
-/// The pool of these threads, which start on demand and end when idle. Without it, reads run one after another.
+/// The pool of these threads, which start on demand and end when idle. Without it, reads run sequentially.
 static HELPERS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     Builder::new_current_thread().max_blocking_threads(HELPERS_MAX).thread_name("reader").build().ok()
 });
@@ -62,7 +62,7 @@ pub fn is_waiting() -> bool {
     OWN.with(|queue| queue.lock().waiting > 0)
 }
 
-/// Runs a long read on a thread of its own.
+/// Runs a long read on a separate thread.
 ///
 /// # Errors
 /// If it panics, or the runtime shuts down before it starts.

@@ -1,4 +1,4 @@
-//! Reads pages in parallel that one thread is about to read one after another. That only fills the caches of the system
+//! Reads pages in parallel that one thread is about to read sequentially. That only fills the caches of the system
 //! and of redb. So errors are ignored: the later read gets them, too.
 //!
 //! The blocks of a run are scattered over the file, where the system cannot predict them. Its filters list their keys.

@@ -21,7 +21,7 @@ use redb::{AccessGuard, ReadOnlyTable, StorageError};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-/// A new span ends after this many bytes on each side of the requested key, because they are read one after another.
+/// A new span ends after this many bytes on each side of the requested key, because they are read sequentially.
 const SIDE_BYTES_MAX: usize = 4 << 10;
 /// No further neighbours are loaded after a larger block.
 const NEIGHBOUR_BYTES_MAX: usize = 16 << 10;

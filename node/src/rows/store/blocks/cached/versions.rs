@@ -101,7 +101,7 @@ impl TableVersions {
         ChangeRecorder { versions: self, name, is_read: self.reads_of(shard).0.load(Relaxed) > 0 }
     }
 
-    /// Returns the indexes for the tables of a new read snapshot. No write transaction may have begun since it was taken.
+    /// Returns the indexes for the tables of a new read snapshot. No write transaction may have started since it was taken.
     pub fn open(&self, shard: ShardId, tables: &RowTables) -> Result<CachedTables, StoreError> {
         let tree = Tree::Rows(shard);
         let of_run = |run: &Arc<RunTables>| self.table(shard, &run.name, Stored::Run(run.clone()), &tables.file);
