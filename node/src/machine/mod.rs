@@ -13,7 +13,7 @@ pub mod keys;
 mod marks;
 mod ops;
 mod ranges;
-mod read_set;
+pub mod read_set;
 mod reshard;
 mod restore;
 #[cfg(test)]
@@ -25,7 +25,6 @@ pub use change::{Expire, depends_on_clock, expiries};
 pub use check::{WriteScope, check, check_key, scope_with_ranges, takes_shared_locks};
 pub use etcd::{URGENT_TICK, only_for_etcd, only_frees_events};
 pub use ops::check_read_bytes;
-pub use read_set::ReadSet;
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
 pub use restore::being_restored;
 pub use write_kind::WriteKind;

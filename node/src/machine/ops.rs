@@ -1,6 +1,7 @@
 //! Operations on the rows of a shard. Deterministic: they have the same result on every replica.
 
-use super::{BadEntry, ranges};
+use super::ranges;
+use crate::rows::items::BadEntry;
 use crate::rows::range_rows::RangeRows;
 use crate::rows::view::View;
 use bytes::{BufMut, Bytes, BytesMut};

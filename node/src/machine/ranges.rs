@@ -1,6 +1,6 @@
 //! Operations of a batch that check or read a range. Deterministic: they have the same result on every replica.
 
-use super::BadEntry;
+use crate::rows::items::BadEntry;
 use crate::rows::page::{self, Page, PageLimits};
 use crate::rows::range_rows::{self, RangeRows};
 use crate::rows::store::StoreError;

@@ -1,12 +1,7 @@
 //! Reads of the disk that shards hand over to other threads. The owner continues with heartbeats and other shards, and
 //! advances the shard again when its read has ended.
 
-#![expect(clippy::disallowed_methods, reason = "starts tasks: the reads block")]
-
-use super::{Message, Owner, Round};
-use crate::rows::store::readers;
 use parking_lot::Mutex;
-use shkv_net::task::boxed;
 use shkv_proto::ShardId;
 use std::sync::{Arc, Weak};
 
@@ -21,8 +16,12 @@ pub struct DiskRead<T>(Arc<Mutex<Option<T>>>);
 pub struct Requester<T>(Weak<Mutex<Option<T>>>);
 
 impl<T: Send + 'static> DiskRead<T> {
-    /// Starts a read at the end of a round.
-    pub fn start(round: &mut Round, shard: ShardId, read: impl FnOnce(Requester<T>) -> T + Send + 'static) -> Self {
+    /// Adds a read to the jobs that start at the end of a round.
+    pub fn start(
+        jobs: &mut Vec<DiskJob>,
+        shard: ShardId,
+        read: impl FnOnce(Requester<T>) -> T + Send + 'static,
+    ) -> Self {
         let result = Arc::new(Mutex::new(None));
         let requester = Arc::downgrade(&result);
         let job = move || {
@@ -31,7 +30,7 @@ impl<T: Send + 'static> DiskRead<T> {
                 *result.lock() = Some(done);
             }
         };
-        round.disk_jobs.push((shard, Box::new(job)));
+        jobs.push((shard, Box::new(job)));
         Self(result)
     }
 
@@ -46,20 +45,5 @@ impl<T: Send + 'static> DiskRead<T> {
 impl<T> Requester<T> {
     pub fn has_left(&self) -> bool {
         self.0.strong_count() == 0
-    }
-}
-
-impl Owner {
-    pub(super) fn start_disk_job(&self, (shard, job): DiskJob) {
-        let shared = self.shared.clone();
-        let me = self.me;
-        tokio::spawn(boxed(async move {
-            #[cfg(debug_assertions)]
-            crate::testing::faults::delay_disk_job().await;
-            match readers::blocking(job).await {
-                Err(error) if error.is_panic() => shared.fail(&format!("shard {shard}: a read of the disk panicked")),
-                Ok(()) | Err(_) => shared.send(me, Message::DiskRead(shard)).await,
-            }
-        }));
     }
 }

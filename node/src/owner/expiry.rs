@@ -243,7 +243,7 @@ impl Shard {
         self.expiry.is_due |= flushed.take_read()? && was_late && flushed.next() <= Some(now_ms);
         if flushed.wants_read(now_ms, ENTRY_ROWS_MAX) {
             let base = self.replica_view.view.read().base.clone();
-            flushed.start_read(self.replica_view.shard, base, now_ms, ENTRY_ROWS_MAX, round);
+            flushed.start_read(self.replica_view.shard, base, now_ms, ENTRY_ROWS_MAX, &mut round.disk_jobs);
         }
         Ok(())
     }

@@ -1,7 +1,6 @@
 //! A leader's position in the expiry index of its flushed rows. Another thread reads the entries that are due next.
 
-use super::Round;
-use super::disk_reads::DiskRead;
+use super::disk_reads::{DiskJob, DiskRead};
 use crate::rows::store::{ExpiringRow, FlushedRows, StoreError};
 use shkv_proto::ShardId;
 use shkv_proto::message::NEVER;
@@ -90,14 +89,14 @@ impl FlushedExpiries {
         base: FlushedRows,
         now_ms: u64,
         count: usize,
-        round: &mut Round,
+        jobs: &mut Vec<DiskJob>,
     ) {
         if !base.has_expiries() {
             self.unread_from = Some(NEVER);
             return;
         }
         let after = self.entries.back().map_or(&self.position[..], ExpiringRow::position).to_vec();
-        self.read = Some(DiskRead::start(round, shard, move |_| {
+        self.read = Some(DiskRead::start(jobs, shard, move |_| {
             let entries = base.expired(&after, now_ms + 2 * AHEAD_MS, count)?;
             let next = base.expired(entries.last().map_or(&after[..], ExpiringRow::position), NEVER, 1)?;
             Ok(ReadEntries { entries, next: next.first().map_or(NEVER, ExpiringRow::expires) })
@@ -113,7 +112,7 @@ mod tests {
     fn compacted_entry_does_not_stay_due() {
         let mut expiries = FlushedExpiries { unread_from: Some(5), ..FlushedExpiries::default() };
         assert!(expiries.is_late(5) && expiries.wants_read(5, 1));
-        expiries.start_read(ShardId(1), FlushedRows::empty(), 5, 1, &mut Round::default());
+        expiries.start_read(ShardId(1), FlushedRows::empty(), 5, 1, &mut Vec::new());
         assert_eq!(expiries.next(), Some(NEVER));
     }
 }

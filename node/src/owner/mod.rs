@@ -3,7 +3,7 @@
 //! Each round takes all queued messages, advances every shard that has work, and then passes one write to the log and one frame to each
 //! peer for all shards together. The log writer and the flusher run on separate threads and respond with messages.
 
-#![expect(clippy::disallowed_methods, reason = "starts tasks: snapshots are streamed concurrently")]
+#![expect(clippy::disallowed_methods, reason = "starts tasks: for streams of snapshots, and reads of the disk")]
 
 mod batching;
 pub mod budgets;
@@ -47,7 +47,7 @@ use crate::machine::{self, only_frees_events};
 use crate::replica::{ELECTION_STEP, Outgoing, Output, Replica, TICK};
 use crate::rows::flusher::FlusherEvent;
 use crate::rows::memtable::Memtable;
-use crate::rows::store::ReplicaMeta;
+use crate::rows::store::{ReplicaMeta, readers};
 use crate::rows::view_lock::ViewGuard;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
@@ -55,11 +55,13 @@ use crate::testing::faults::{self, Bug, planted};
 use crate::yielding::WaitingWriters;
 use batching::ProposalBatch;
 use bytes::Bytes;
+use disk_reads::DiskJob;
 use disk_state::{SentEntries, Stalls};
 use flush::MemoryState;
 use pending_sync::PendingSyncs;
 use replica_guard::ReplicaGuard;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use shkv_proto::append_entries::{APPENDS_MAX, Append};
 use shkv_proto::message::{Failure, RaftMessage};
 use shkv_proto::{NodeId, ReplicaId, ShardId};
@@ -542,6 +544,19 @@ impl Owner {
         }
         self.flush_if_due();
         self.update_memory_low();
+    }
+
+    fn start_disk_job(&self, (shard, job): DiskJob) {
+        let shared = self.shared.clone();
+        let me = self.me;
+        tokio::spawn(boxed(async move {
+            #[cfg(debug_assertions)]
+            faults::delay_disk_job().await;
+            match readers::blocking(job).await {
+                Err(error) if error.is_panic() => shared.fail(&format!("shard {shard}: a read of the disk panicked")),
+                Ok(()) | Err(_) => shared.send(me, Message::DiskRead(shard)).await,
+            }
+        }));
     }
 
     /// Passes the records of a round to the log.

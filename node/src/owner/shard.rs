@@ -320,7 +320,7 @@ impl Shard {
             return Ok(());
         }
         self.take_persisted(round);
-        self.take_disk_reads()?;
+        self.fetching.take_reads(&mut self.replica)?;
         self.end_term_after_failed_transfer(round.now);
         if !self.replica.leads() {
             self.reject_queue();
@@ -372,10 +372,10 @@ impl Shard {
                 break;
             }
         }
-        self.load_entries(round);
+        self.fetching.load_entries(self.replica_view.shard, &mut self.replica, &mut round.disk_jobs);
         let is_unfinished = round.applied_bytes > applied_end && self.replica.has_unapplied_commits();
-        self.unfinished_since =
-            (is_unfinished || self.is_outrun_on_disk()).then(|| self.unfinished_since.unwrap_or(round.now));
+        self.unfinished_since = (is_unfinished || self.fetching.is_outrun(&self.replica, self.meta.state.index))
+            .then(|| self.unfinished_since.unwrap_or(round.now));
         round.unfinished_shards.extend(is_unfinished.then_some(self.replica_view.shard.0));
         self.wait_for_log(round);
         self.publish(round);
@@ -542,7 +542,14 @@ impl Shard {
         let mut answers = std::mem::take(&mut round.results);
         let mut last = None;
         for (at, entry) in entries.iter().enumerate() {
-            let readiness = self.prepare_rows(entry, &entries[at + 1..], round);
+            let later = &entries[at + 1..];
+            let readiness = self.fetching.prepare_rows(
+                entry,
+                later,
+                &self.replica_view,
+                self.has_in_flight(),
+                &mut round.disk_jobs,
+            );
             if readiness == Readiness::Fetching {
                 self.replica.put_back(&entries[at..]);
                 break;

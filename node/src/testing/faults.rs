@@ -370,7 +370,7 @@ pub enum Bug {
     TombstoneDroppedEarly = 305,
     /// The filter of a block lacks its first key.
     FilterLacksKey = 306,
-    /// A reader of an older read snapshot adds its blocks to the cache of the newest.
+    /// A rewritten block keeps its place in the cache, which readers of older read snapshots fill.
     OldReaderFillsCache = 570,
     /// Rows that were fetched for an entry are still used after a flush has replaced them.
     FetchedRowsKept = 571,

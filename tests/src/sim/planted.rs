@@ -129,7 +129,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::StepSkipsRun | Bug::TombstoneDroppedEarly | Bug::FilterLacksKey => {
             random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, super::snapshot_workload::CHANGED, INDEX_DIFFERS]).long()
         }
-        Bug::OldReaderFillsCache => random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, "a filter is invalid"]).long(),
+        Bug::OldReaderFillsCache => random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER, "not in scan order"]).long(),
         Bug::FetchedRowsKept => random_faults(&[NOT_LINEARIZABLE, REPLICAS_DIFFER]).long(),
         Bug::FreePagesKept => aimed(directed::FULL_DISKS, &["full disk: "]).long(),
         Bug::OneEntryInFlight => aimed(directed::ROUND_TRIPS, &["a SET beside other writers takes"]).long(),

@@ -11,7 +11,7 @@ use shkv_proto::keys::prefix_end;
 use std::ops::ControlFlow;
 
 /// A tick ends no further lease once it has ended this many leases and keys together.
-pub(super) const EXPIRED_PER_TICK: usize = 2_048;
+pub const EXPIRED_PER_TICK: usize = 2_048;
 
 impl Applier<'_> {
     pub(super) fn grant(&mut self, lease: i64, ttl_s: i64) -> Result<(), Stop> {

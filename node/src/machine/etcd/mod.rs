@@ -2,10 +2,9 @@
 
 mod events;
 mod leases;
-mod read_set;
 mod txn;
 
-pub(super) use read_set::EtcdReads;
+pub(super) use leases::EXPIRED_PER_TICK;
 
 use super::{Answer, AppliedWrite, BadEntry, Done, ENTRY_FIXED_BYTES, RetriedKind, WriteKind, ops};
 use crate::rows::etcd_state::EtcdState;
@@ -25,9 +24,9 @@ use shkv_proto::reserved;
 use std::ops::{ControlFlow, Range};
 
 /// Maximum number of events that one [`WriteKind::EtcdTick`] trims.
-const TRIMMED_PER_TICK: usize = 1_024;
+pub(super) const TRIMMED_PER_TICK: usize = 1_024;
 /// The ranges that are empty in a keyspace that was never used.
-const USED_RANGES: [(&[u8], Option<&[u8]>); 2] =
+pub(super) const USED_RANGES: [(&[u8], Option<&[u8]>); 2] =
     [(&[], None), (reserved::ETCD_ROWS.start, Some(reserved::ETCD_ROWS.end))];
 /// The head of a [`WriteKind::EtcdTick`] whose events the disk has no space for. Since level 5; other ticks have an empty head.
 pub const URGENT_TICK: &[u8] = &[1];
@@ -219,7 +218,7 @@ fn put(view: &mut View, key: &[u8], value: &[u8]) -> Result<(), BadEntry> {
     ops::put(view, key, value, || Bytes::copy_from_slice(value))
 }
 
-fn all_rows<'a>(start: &'a [u8], end: Option<&'a [u8]>) -> RangeRows<'a> {
+pub(super) fn all_rows<'a>(start: &'a [u8], end: Option<&'a [u8]>) -> RangeRows<'a> {
     let range = KeySpan { start, end, skips_pages: false };
     RangeRows { range, reverse: false, keys_only: false, rows_max: usize::MAX >> 16 }
 }

@@ -1,7 +1,8 @@
 //! Tests of the rows that are fetched before an entry is applied.
 
 use super::ORIGIN;
-use crate::machine::{self, EntryBuilder, ReadSet, WriteKind};
+use crate::machine::read_set::ReadSet;
+use crate::machine::{self, EntryBuilder, WriteKind};
 use crate::rows::fetched::{FetchedRows, Miss};
 use crate::rows::store::cold_tests::{Fixture, LARGE_CACHE, ROWS, key};
 use crate::rows::store::disk_waits;

@@ -1,15 +1,15 @@
 //! Holds back an entry until the rows that it reads are in memory, and loads log entries that are not.
 
-use super::{ApplyError, Shard};
 use crate::log::LogEntry;
-use crate::machine::ReadSet;
-use crate::owner::Round;
-use crate::owner::disk_reads::DiskRead;
-use crate::replica::LoadedEntries;
+use crate::machine::read_set::ReadSet;
+use crate::owner::disk_reads::{DiskJob, DiskRead};
+use crate::replica::{LoadedEntries, Replica};
+use crate::replica_view::ReplicaView;
 use crate::rows::fetched::FetchedRows;
 use crate::rows::store::StoreError;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
+use shkv_proto::ShardId;
 
 /// Number of committed entries from which a replica that waits for the disk counts as falling behind.
 const BACKLOG_ENTRIES_MIN: u64 = 64;
@@ -65,45 +65,48 @@ impl Fetching {
     pub(super) fn waits_for_rows(&self) -> bool {
         self.rows_read.is_some()
     }
-}
 
-impl Shard {
     /// Takes the results of the reads that have ended.
-    pub(super) fn take_disk_reads(&mut self) -> Result<(), ApplyError> {
-        if let Some(rows) = DiskRead::take(&mut self.fetching.rows_read) {
-            self.fetching.rows = rows?;
+    pub(super) fn take_reads(&mut self, replica: &mut Replica) -> Result<(), StoreError> {
+        if let Some(rows) = DiskRead::take(&mut self.rows_read) {
+            self.rows = rows?;
         }
-        if let Some(loaded) = DiskRead::take(&mut self.fetching.log_read) {
-            self.replica.entries_loaded(loaded);
+        if let Some(loaded) = DiskRead::take(&mut self.log_read) {
+            replica.entries_loaded(loaded);
         }
         Ok(())
     }
 
     /// Starts to load the log entries that the replica has not found in memory.
-    pub(super) fn load_entries(&mut self, round: &mut Round) {
-        if self.fetching.log_read.is_none()
-            && let Some(load) = self.replica.take_wanted_load()
+    pub(super) fn load_entries(&mut self, shard: ShardId, replica: &mut Replica, jobs: &mut Vec<DiskJob>) {
+        if self.log_read.is_none()
+            && let Some(load) = replica.take_wanted_load()
         {
-            self.fetching.log_read = Some(DiskRead::start(round, self.replica_view.shard, |_| load()));
+            self.log_read = Some(DiskRead::start(jobs, shard, |_| load()));
         }
     }
 
     /// Returns whether entries are committed faster than the disk can provide their rows.
-    pub(super) fn is_outrun_on_disk(&self) -> bool {
-        let waits = self.fetching.waits_for_rows() || self.fetching.log_read.is_some();
-        waits && self.replica.committed() >= self.meta.state.index + BACKLOG_ENTRIES_MIN
+    pub(super) fn is_outrun(&self, replica: &Replica, applied: u64) -> bool {
+        let waits = self.waits_for_rows() || self.log_read.is_some();
+        waits && replica.committed() >= applied + BACKLOG_ENTRIES_MIN
     }
 
     /// Collects the rows of the next entry. If some are not cached, starts to fetch them, with those of `later` entries.
-    pub(super) fn prepare_rows(&mut self, entry: &LogEntry, later: &[LogEntry], round: &mut Round) -> Readiness {
+    pub(super) fn prepare_rows(
+        &mut self,
+        entry: &LogEntry,
+        later: &[LogEntry],
+        replica_view: &ReplicaView,
+        wants_answers: bool,
+        jobs: &mut Vec<DiskJob>,
+    ) -> Readiness {
         if entry.kind != 0 {
             return Readiness::InMemory;
         }
-        let wants_answers = self.has_in_flight();
-        let view = self.replica_view.view.read();
-        let fetching = &mut self.fetching;
-        let has_fetched_in_vain = fetching.bytes_before == Some(fetching.rows.bytes());
-        let mut set = ReadSet::of(&entry.data, &view, &mut fetching.rows, wants_answers);
+        let view = replica_view.view.read();
+        let has_fetched_in_vain = self.bytes_before == Some(self.rows.bytes());
+        let mut set = ReadSet::of(&entry.data, &view, &mut self.rows, wants_answers);
         match set.misses.len() {
             0 if set.is_complete => Readiness::InMemory,
             0 => Readiness::MayWait,
@@ -112,11 +115,11 @@ impl Shard {
             needed => {
                 later.iter().filter(|entry| entry.kind == 0).for_each(|entry| set.add_later(&entry.data));
                 let misses = set.misses;
-                let rows = std::mem::take(&mut fetching.rows);
+                let rows = std::mem::take(&mut self.rows);
                 let base = view.base.clone();
-                fetching.last_index = later.last().unwrap_or(entry).index;
-                fetching.bytes_before = Some(rows.bytes());
-                fetching.rows_read = Some(DiskRead::start(round, self.replica_view.shard, move |requester| {
+                self.last_index = later.last().unwrap_or(entry).index;
+                self.bytes_before = Some(rows.bytes());
+                self.rows_read = Some(DiskRead::start(jobs, replica_view.shard, move |requester| {
                     rows.fetch(base, misses, needed, move || requester.has_left())
                 }));
                 Readiness::Fetching

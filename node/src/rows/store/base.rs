@@ -1,7 +1,6 @@
 //! Reads of a shard's flushed rows, from the block cache or from redb.
 
-use super::Store;
-use super::blocks::{Access, BaseRow, CachedTables, Layout, MergedRows, RowTables, Tree, read_ahead};
+use super::blocks::{Access, BaseRow, CachedTables, Layout, MergedRows, RowTables, TableVersions, Tree, read_ahead};
 use super::error::{StoreError, if_cached};
 use super::rows_file::RowsFile;
 use super::stored_row::{StoredRow, decode_row};
@@ -54,9 +53,14 @@ pub struct CachedSnapshot {
 
 impl CachedSnapshot {
     /// Opens the tables of a shard in the latest read transaction, between write transactions.
-    pub(super) fn of(store: &Store, read: &ReadTransaction, shard: ShardId) -> Result<SharedSnapshot, StoreError> {
-        let stored = ReadSnapshot::of(&store.current, read, shard)?;
-        Ok(Arc::new(Self { cached: store.versions.open(shard, &stored.tables)?, stored }))
+    pub(super) fn of(
+        file: &Arc<RowsFile>,
+        versions: &TableVersions,
+        read: &ReadTransaction,
+        shard: ShardId,
+    ) -> Result<SharedSnapshot, StoreError> {
+        let stored = ReadSnapshot::of(file, read, shard)?;
+        Ok(Arc::new(Self { cached: versions.open(shard, &stored.tables)?, stored }))
     }
 }
 

@@ -4,7 +4,7 @@
 //! invalidation: it is freed with the last read snapshot that has it, or evicted earlier. Eviction follows the clock
 //! algorithm. Values that no get has requested wait in a second queue, so that scans do not evict the others.
 
-use super::HeldBytes;
+use super::held_bytes::HeldBytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed};

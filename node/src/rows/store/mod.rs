@@ -432,7 +432,7 @@ impl Store {
     fn begin_write(&self) -> Result<Transaction, StoreError> {
         let backlog = self.rewrite.as_ref().map(|rewrite| rewrite.backlog.clone());
         let redb = self.current.db.begin_write().map_err(StoreError::of)?;
-        Ok(Transaction { redb, backlog, versions: self.versions.clone(), file: self.current.clone() })
+        Ok(Transaction { redb, backlog, cache: self.versions.clone(), file: self.current.clone() })
     }
 
     /// Runs a durable transaction.
@@ -578,7 +578,7 @@ impl Store {
     /// [`StoreError`].
     pub fn base(&self, shard: ShardId) -> Result<FlushedRows, StoreError> {
         let read = self.current.begin_read()?;
-        let rows = CachedSnapshot::of(self, &read, shard)?;
+        let rows = CachedSnapshot::of(&self.current, &self.versions, &read, shard)?;
         let shard_state = match read.open_table(SHARD_STATES) {
             Ok(states) => {
                 states.get(shard.0).map_err(StoreError::of)?.map(|bytes| Bytes::copy_from_slice(bytes.value()))
@@ -598,7 +598,7 @@ impl Store {
         shards: impl Iterator<Item = ShardId>,
     ) -> Result<Vec<(ShardId, SharedSnapshot)>, StoreError> {
         let read = self.current.begin_read()?;
-        shards.map(|shard| Ok((shard, CachedSnapshot::of(self, &read, shard)?))).collect()
+        shards.map(|shard| Ok((shard, CachedSnapshot::of(&self.current, &self.versions, &read, shard)?))).collect()
     }
 }
 

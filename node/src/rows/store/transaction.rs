@@ -2,7 +2,6 @@
 //! [rewrite](super::rewrite) of the file and the block cache learn of each one.
 
 use super::backlog::Backlog;
-use super::blocks::TableVersions;
 use super::error::StoreError;
 use super::rows_file::RowsFile;
 use crate::yielding::yield_thread;
@@ -14,6 +13,12 @@ use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 pub(super) type ByteSlice = &'static [u8];
+
+/// A cache of the contents of tables.
+pub(super) trait TableCache: Send + Sync {
+    /// Removes a table that is renamed, deleted, or changed without the cache's knowledge.
+    fn forget(&self, name: &str);
+}
 
 /// Number of rows after which a write to redb yields the processor, which is about every ten microseconds.
 const YIELD_EVERY_ROWS: usize = 16;
@@ -73,7 +78,7 @@ pub(super) struct Transaction {
     pub(super) redb: WriteTransaction,
     /// `None` unless the file is being rewritten.
     pub(super) backlog: Option<Arc<Mutex<Backlog>>>,
-    pub(super) versions: Arc<TableVersions>,
+    pub(super) cache: Arc<dyn TableCache>,
     pub(super) file: Arc<RowsFile>,
 }
 
@@ -90,7 +95,7 @@ impl Transaction {
     /// Opens or creates a table of bytes.
     pub(super) fn table<const SHORTENS: bool>(&self, name: &str) -> Result<Table<'_, SHORTENS>, StoreError> {
         if SHORTENS {
-            self.versions.forget(name); // only the writers of runs record their changes
+            self.cache.forget(name); // only the writers of runs record their changes
         }
         let table = self.redb.open_table(bytes_table(name)).map_err(StoreError::of)?;
         let changes = self.backlog.as_deref().map(|backlog| Changes { backlog, name: name.to_owned(), keys: vec![] });
@@ -99,8 +104,8 @@ impl Transaction {
 
     /// Renames a table of bytes. Returns whether it exists.
     pub(super) fn rename(&self, from: &str, to: &str) -> Result<bool, StoreError> {
-        self.versions.forget(from);
-        self.versions.forget(to);
+        self.cache.forget(from);
+        self.cache.forget(to);
         match self.redb.rename_table(bytes_table::<true>(from), bytes_table::<true>(to)) {
             Ok(()) => self.backlog.iter().for_each(|backlog| backlog.lock().record_move(from, Some(to))),
             Err(TableError::TableDoesNotExist(_)) => return Ok(false),
@@ -112,7 +117,7 @@ impl Transaction {
     /// Deletes a table of bytes, if it exists. That reads all its pages.
     pub(super) fn delete(&self, name: &str) -> Result<(), StoreError> {
         self.backlog.iter().for_each(|backlog| backlog.lock().record_move(name, None));
-        self.versions.forget(name);
+        self.cache.forget(name);
         self.redb.delete_table(bytes_table::<true>(name)).map(drop).map_err(StoreError::of)
     }
 }

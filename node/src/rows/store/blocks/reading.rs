@@ -61,7 +61,7 @@ pub struct RowTables {
     pub(super) base: Option<Arc<RunTables>>,
     rows: u64,
     /// Last, so that it is dropped after the tables.
-    pub(in crate::rows::store) file: Arc<RowsFile>,
+    pub file: Arc<RowsFile>,
 }
 
 impl RowTables {

@@ -1,7 +1,7 @@
 //! Writes sorted rows into one run, or removes them from it. Only the blocks that change are read and replaced.
 
 use super::block::{self, PackedRow, PackedRows};
-use super::cached::ChangeRecorder;
+use super::cached::{ChangeRecorder, TableVersions};
 use super::filter::{self, Fill, KeyHash};
 use super::layout::RunSize;
 use super::packer::{NewBlock, Packer, leaf_bytes};
@@ -94,19 +94,19 @@ struct Group {
 }
 
 impl<'a> RunWriter<'a> {
-    /// Opens or creates the tables of a run. `shard` is set if they have its current rows.
+    /// Opens or creates the tables of a run. `cached` is set if they have the current rows of a shard.
     pub(super) fn open(
         txn: &'a Transaction,
         names: [String; 2],
         size: &'a mut RunSize,
         packer: Packer,
         outdated: Option<&'a mut Vec<ExpiringRow>>,
-        shard: Option<ShardId>,
+        cached: Option<(&'a TableVersions, ShardId)>,
     ) -> Result<Self, StoreError> {
         let blocks = txn.table(&names[0])?;
         let filters = txn.table(&names[1])?;
         let is_empty = filters.is_empty().map_err(StoreError::of)?;
-        let recorder = shard.map(|shard| txn.versions.recorder(shard, names[0].clone(), is_empty));
+        let recorder = cached.map(|(versions, shard)| versions.recorder(shard, names[0].clone(), is_empty));
         let ahead = RewriteAhead { txn, names, last_key: Key::new() };
         Ok(Self { blocks, filters, size, packer, outdated, recorder, ahead })
     }

@@ -1,6 +1,7 @@
 //! Changes the tables of a shard in one transaction, and writes the rows of a flush into its base or into a run.
 
 use super::block::{PackedRow, PackedRows};
+use super::cached::TableVersions;
 use super::filter::KeyHash;
 use super::layout::{BASE, CountedRows, FlushGoal, Layout, Run, RunSize};
 use super::limits::Limits;
@@ -40,6 +41,7 @@ const CREDIT_STEPS_MAX: i64 = 4;
 /// The tables of a tree in a write transaction.
 pub(super) struct TreeWriter<'a> {
     txn: &'a Transaction,
+    versions: &'a TableVersions,
     tree: Tree,
     pub(super) layout: Layout,
     limits: Limits,
@@ -107,7 +109,14 @@ impl Store {
         let outdated = (index.is_some() && self.has(Feature::ExpiryBlocks)).then(Vec::new);
         #[cfg(debug_assertions)]
         let outdated = outdated.filter(|_| !planted(Bug::ExpiryStale));
-        let mut writer = TreeWriter { txn, tree, layout: self.layout(tree)?, limits: self.block_limits(), outdated };
+        let mut writer = TreeWriter {
+            txn,
+            versions: &self.versions,
+            tree,
+            layout: self.layout(tree)?,
+            limits: self.block_limits(),
+            outdated,
+        };
         work(&mut writer)?;
         writer.remove_empty_tables()?;
         let mut layout = writer.layout;
@@ -221,8 +230,8 @@ impl TreeWriter<'_> {
             None => (BASE, &mut self.layout.base),
         };
         let packer = Packer::new(if size.is_empty() { &like } else { size }, self.limits);
-        let shard = if let Tree::Rows(shard) = self.tree { Some(shard) } else { None };
-        RunWriter::open(self.txn, self.tree.run_names(number), size, packer, self.outdated.as_mut(), shard)
+        let cached = if let Tree::Rows(shard) = self.tree { Some((self.versions, shard)) } else { None };
+        RunWriter::open(self.txn, self.tree.run_names(number), size, packer, self.outdated.as_mut(), cached)
     }
 
     fn belongs_in_base(&mut self, rows: PackedRows<'_>, goal: FlushGoal, factor: usize) -> Result<bool, StoreError> {

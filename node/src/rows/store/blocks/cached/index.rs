@@ -4,6 +4,8 @@ use super::span::{BlockEntry, BlockSlot, FilterSpan, Interval, Probe};
 use crate::rows::gaps::next_key;
 use crate::rows::memtable::Key;
 use crate::rows::store::cache::{BlockCache, Priority, Slot};
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -113,12 +115,6 @@ impl TableIndex {
         added.iter().for_each(|slot| cache.admit(slot, Priority::Requested));
         Self(RwLock::new(Spans::from_iter(spans)))
     }
-
-    /// Gives the readers of this version the spans of a later one, which only a planted bug does.
-    #[cfg(debug_assertions)]
-    pub(super) fn overwrite(&self, later: Self) {
-        *self.0.write() = later.0.into_inner();
-    }
 }
 
 fn changes_in<'a>(
@@ -138,6 +134,14 @@ fn merged<'a>(
     let mut entries = Vec::new();
     for (last_key, written) in changes_in(changes, interval) {
         entries.extend(std::iter::from_fn(|| old.next_if(|entry| *entry.last_key < **last_key)));
+        #[cfg(debug_assertions)]
+        if let Some(WrittenBlock { filter, .. }) = written
+            && planted(Bug::OldReaderFillsCache)
+            && let Some(replaced) = old.next_if(|entry| *entry.last_key == **last_key)
+        {
+            entries.push(BlockEntry { filter, ..replaced });
+            continue;
+        }
         old.next_if(|entry| *entry.last_key == **last_key);
         entries.extend(written.iter().map(|it| BlockEntry { last_key, filter: &it.filter, slot: it.slot.as_ref() }));
     }

@@ -10,14 +10,14 @@ use crate::rows::gaps::next_key;
 use crate::rows::memtable::Key;
 use crate::rows::store::blocks::block::Chunks;
 use crate::rows::store::blocks::layout::BASE;
+use crate::rows::store::blocks::limits::Limits;
 use crate::rows::store::blocks::packer::NewBlock;
 use crate::rows::store::blocks::reading::{RowTables, RunTables};
-use crate::rows::store::blocks::{Limits, Tree};
+use crate::rows::store::blocks::tree::Tree;
 use crate::rows::store::cache::{BlockCache, Priority, Slot};
 use crate::rows::store::error::StoreError;
 use crate::rows::store::rows_file::RowsFile;
-#[cfg(debug_assertions)]
-use crate::testing::faults::{Bug, planted};
+use crate::rows::store::transaction::TableCache;
 use parking_lot::Mutex;
 use redb::ReadableTableMetadata;
 use shkv_proto::ShardId;
@@ -71,11 +71,6 @@ impl RecentReads {
 impl TableVersions {
     pub fn new(cache: Arc<BlockCache>, limits: Limits) -> Self {
         Self { cache, span_blocks: limits.span_blocks, tables: Mutex::default(), reads: Mutex::default() }
-    }
-
-    /// Removes the index of a table that is renamed, deleted, or changed without a [`ChangeRecorder`].
-    pub fn forget(&self, name: &str) {
-        self.tables.lock().remove(name);
     }
 
     pub fn forget_shard(&self, shard: ShardId) {
@@ -134,14 +129,15 @@ impl TableVersions {
         let latest = tables.entry(name.to_owned()).or_default();
         if !latest.changes.is_empty() {
             let changed = latest.index.changed(&std::mem::take(&mut latest.changes), self.span_blocks, &self.cache);
-            #[cfg(debug_assertions)]
-            if planted(Bug::OldReaderFillsCache) {
-                latest.index.overwrite(changed);
-                return latest.index.clone();
-            }
             latest.index = Arc::new(changed);
         }
         latest.index.clone()
+    }
+}
+
+impl TableCache for TableVersions {
+    fn forget(&self, name: &str) {
+        self.tables.lock().remove(name);
     }
 }
 

@@ -1,8 +1,7 @@
 //! The part of a [`ReadSet`] that belongs to an etcd keyspace. It covers all branches of a transaction.
 
-use super::leases::EXPIRED_PER_TICK;
-use super::{TRIMMED_PER_TICK, USED_RANGES, all_rows};
-use crate::machine::ReadSet;
+use super::ReadSet;
+use crate::machine::etcd::{EXPIRED_PER_TICK, TRIMMED_PER_TICK, USED_RANGES, all_rows};
 use crate::rows::etcd_state::EtcdState;
 use crate::rows::fetched::RowPart;
 use shkv_proto::codec::{self, CodecError};

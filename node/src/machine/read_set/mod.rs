@@ -2,7 +2,8 @@
 //! others. It never waits, and changes no result: a row that it overlooks is read while the entry is applied, which
 //! development builds treat as a defect. An invalid write ends the search silently, because `apply` reports it.
 
-use super::etcd::EtcdReads;
+mod etcd;
+
 use super::{BadEntry, Decide, ENTRY_FIXED_BYTES, Expire, ForgetDecision, RecordFailure, WriteKind, time_of};
 use crate::rows::fetched::{FetchedRow, FetchedRows, Miss, RowPart};
 use crate::rows::items::read_items;
@@ -12,6 +13,7 @@ use crate::rows::range_rows::RangeRows;
 use crate::rows::store::Access;
 use crate::rows::view::View;
 use bytes::Bytes;
+use etcd::EtcdReads;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::message::{Batch, BatchOp, Change, Condition, OutcomeId, Prepare, RetryId, Scan, Write};
 use shkv_proto::reserved::HiddenRow;
