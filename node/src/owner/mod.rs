@@ -468,6 +468,7 @@ impl Owner {
         let now = self.shared.clock.now();
         let shards = &self.shards;
         let is_over = self.last_batch.is_over(now, |number| shards.get(number).is_some_and(Shard::has_in_flight));
+        self.throttle.advance(now);
         let has_memory = self.has_memory();
         let may_propose = is_over && has_memory;
         let disk_budget_bytes = self.disk_budget_bytes();

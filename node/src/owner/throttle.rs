@@ -2,21 +2,35 @@
 //!
 //! Writers that are faster than redb are slowed down to redb's speed as soon as a flush starts. Otherwise they would fill the free memory
 //! and then all stop until the flush completes, which can take seconds.
+//!
+//! On a cold disk a flush advances in jumps, between which it compacts or syncs for seconds. So memory is released by
+//! the *pace*, which runs ahead of the progress and grows continuously. A pause of the flush only slows it down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// Writes that are proposed here may always add this fraction of what the flush has written. Otherwise they would stop
 /// for a whole flush after the replay of a log, or after a follower with full memtables has become the leader.
 const OWN_DIVISOR: usize = 4;
+/// The part of a flush by which the pace may be ahead of its progress.
+const LEAD: f64 = 0.25;
+/// The pace grows by its distance from that limit in this time. It is about as long as the pauses that it bridges.
+const SMOOTHING: Duration = Duration::from_secs(3);
 
 /// Progress of the current flush, and the memory that writes may use during it.
+///
+/// # Invariants
+/// * During a flush `pace` never falls, and is at most 1 + [`LEAD`].
 #[derive(Debug, Default)]
 pub struct WriteThrottle {
     flushes: u64,
     /// Rows that the flush writes, and the number that it has written.
     rows: usize,
     rows_done: Arc<AtomicUsize>,
+    /// The part of the flush for which memory is released, and when it was computed, in nanoseconds.
+    pace: f64,
+    paced_at: u64,
     /// Bytes in memory that are not being flushed, and bytes that were free, at the start of the flush.
     others: usize,
     free_bytes: usize,
@@ -32,11 +46,22 @@ impl WriteThrottle {
         self.flushes += 1;
         self.rows = rows;
         self.rows_done = Arc::default();
+        self.pace = 0.0;
         self.others = memory.saturating_sub(bytes);
         self.free_bytes = budget_bytes.saturating_sub(memory);
         self.sealed_bytes = bytes;
         self.own_bytes = 0;
         self.rows_done.clone()
+    }
+
+    /// Advances the pace to the time `now`, in nanoseconds. Must also be called between flushes.
+    pub fn advance(&mut self, now: u64) {
+        let elapsed = Duration::from_nanos(now.saturating_sub(self.paced_at));
+        self.paced_at = now;
+        let progress = self.rows_done.load(Ordering::Relaxed).min(self.rows) as f64 / self.rows.max(1) as f64;
+        let distance = (progress + LEAD - self.pace).max(0.0);
+        self.pace = progress.max(self.pace + distance * elapsed.div_duration_f64(SMOOTHING).min(1.0));
+        debug_assert!(self.pace <= 1.001 + LEAD, "the pace is {}", self.pace);
     }
 
     /// Returns how far the log may grow before the next flush, in sixteenths of the maximum: 9 to 16. The value differs by node,
@@ -48,7 +73,7 @@ impl WriteThrottle {
     }
 
     /// Returns the maximum bytes of rows in memory, not counting the rows being flushed. A quarter of the free memory is available
-    /// immediately, the rest in proportion to the progress of the flush.
+    /// immediately, the rest in proportion to the pace.
     #[must_use]
     pub fn bytes_max(&self) -> usize {
         self.others + self.free_bytes / 4 + self.released(self.free_bytes / 4 * 3)
@@ -58,8 +83,9 @@ impl WriteThrottle {
     /// followers flush more slowly, leaders are thus slowed down instead of stopped.
     #[must_use]
     pub fn received_bytes_max(&self, limit_bytes: usize) -> usize {
-        let half = limit_bytes.saturating_sub(self.others + self.sealed_bytes) / 2;
-        self.others + half + self.released(half)
+        // With more than half of the limit, these rows would leave little memory during their own, long flush.
+        let free_bytes = limit_bytes.saturating_sub(self.others + self.sealed_bytes).min(limit_bytes / 2);
+        self.others + free_bytes / 4 + self.released((free_bytes as f64 * 0.75 / (1.0 + LEAD)) as usize)
     }
 
     pub fn count_own(&mut self, bytes: usize) {
@@ -72,10 +98,9 @@ impl WriteThrottle {
         self.own_bytes < self.released(self.sealed_bytes / OWN_DIVISOR)
     }
 
-    /// Returns the part of `bytes` that corresponds to the progress of the flush.
+    /// Returns the part of `bytes` that corresponds to the pace.
     fn released(&self, bytes: usize) -> usize {
-        let done = self.rows_done.load(Ordering::Relaxed).min(self.rows);
-        (bytes as u128 * done as u128 / self.rows.max(1) as u128) as usize
+        (bytes as f64 * self.pace) as usize
     }
 }
 
@@ -87,30 +112,68 @@ mod tests {
 
     #[test]
     fn memory_is_released_in_proportion_to_flushed_rows() {
-        let mut pace = WriteThrottle::default();
-        let done = pace.begin(1_000, 16 * MIB, 48 * MIB, 64 * MIB);
-        assert_eq!(pace.bytes_max(), 36 * MIB, "memory in use, and a quarter of the free memory");
-        done.fetch_add(500, Ordering::Relaxed);
-        assert_eq!(pace.bytes_max(), 42 * MIB, "half of the rest after half of the rows");
-        done.fetch_add(500, Ordering::Relaxed);
-        assert_eq!(pace.bytes_max(), 48 * MIB);
-        done.fetch_add(500, Ordering::Relaxed);
-        assert_eq!(pace.bytes_max(), 48 * MIB, "never more than the free memory");
-        pace.begin(0, 8 * MIB, 80 * MIB, 64 * MIB);
-        assert_eq!(pace.bytes_max(), 72 * MIB, "without free memory nothing is added");
+        let mut throttle = WriteThrottle::default();
+        let done = throttle.begin(1_000, 16 * MIB, 48 * MIB, 64 * MIB);
+        let mut bytes_max_after = |rows, now| {
+            done.fetch_add(rows, Ordering::Relaxed);
+            throttle.advance(now);
+            throttle.bytes_max()
+        };
+        assert_eq!(bytes_max_after(0, 0), 36 * MIB, "memory in use, and a quarter of the free memory");
+        assert_eq!(bytes_max_after(500, 0), 42 * MIB, "half of the rest after half of the rows");
+        assert_eq!(bytes_max_after(0, u64::MAX / 2), 45 * MIB, "a flush that hangs releases only the lead");
+        assert_eq!(bytes_max_after(500, u64::MAX / 2), 48 * MIB);
+        assert_eq!(bytes_max_after(500, u64::MAX), 51 * MIB, "never more than the free memory and the lead");
+        throttle.begin(0, 8 * MIB, 80 * MIB, 64 * MIB);
+        assert_eq!(throttle.bytes_max(), 72 * MIB, "without free memory nothing is added");
     }
 
     #[test]
     fn writes_follow_the_flush_without_free_memory() {
-        let mut pace = WriteThrottle::default();
-        let done = pace.begin(100, 100 * MIB, 100 * MIB, 64 * MIB);
-        for step in 0..25 {
-            assert!(!pace.has_own_share());
-            assert_eq!(pace.received_bytes_max(150 * MIB), (25 + step) * MIB);
+        let mut throttle = WriteThrottle::default();
+        let done = throttle.begin(128, 128 * MIB, 128 * MIB, 64 * MIB);
+        for _ in 0..32 {
+            assert!(!throttle.has_own_share());
             done.fetch_add(4, Ordering::Relaxed);
-            assert!(pace.has_own_share());
-            pace.count_own(MIB);
+            throttle.advance(0);
+            assert!(throttle.has_own_share());
+            throttle.count_own(MIB);
         }
+    }
+
+    /// Offers batches of 0.5 MiB during 20 flushes, which write 8 MiB at once after each pause of 3 s. Returns the
+    /// longest wait of a batch in milliseconds, and the most bytes in memory.
+    fn write_beside_jumps(bytes_max: fn(&WriteThrottle) -> usize) -> (u64, usize) {
+        let mut throttle = WriteThrottle::default();
+        let mut active = 32 * MIB;
+        let mut now_ms = 0;
+        let mut written_ms = 0;
+        let mut longest_ms = 0;
+        let mut memory_max = 0;
+        for _ in 0..20 {
+            let sealed = std::mem::take(&mut active);
+            let done = throttle.begin(sealed, sealed, sealed, 64 * MIB);
+            while done.load(Ordering::Relaxed) < sealed {
+                now_ms += 10;
+                done.fetch_add(if now_ms % 3_000 == 0 { 8 * MIB } else { 0 }, Ordering::Relaxed);
+                throttle.advance(now_ms * 1_000_000);
+                if active <= bytes_max(&throttle) {
+                    active += MIB / 2;
+                    written_ms = now_ms;
+                }
+                longest_ms = longest_ms.max(now_ms - written_ms);
+                memory_max = memory_max.max(active + sealed);
+            }
+        }
+        (longest_ms, memory_max)
+    }
+
+    #[test]
+    fn pauses_of_a_flush_stop_no_writes() {
+        let (longest_ms, memory) = write_beside_jumps(WriteThrottle::bytes_max);
+        assert!(longest_ms < 1_000 && memory <= 72 * MIB, "a leader: {longest_ms} ms, {memory} bytes");
+        let (longest_ms, memory) = write_beside_jumps(|throttle| throttle.received_bytes_max(128 * MIB));
+        assert!(longest_ms < 1_000 && memory <= 128 * MIB, "a follower: {longest_ms} ms, {memory} bytes");
     }
 
     #[test]
