@@ -243,7 +243,7 @@ class Benchmark:
                     figures.write("failover", system=system, fault=fault, kills=kills)
 
     def growth(self) -> None:
-        with Shkv(self.binaries[SHKV]) as cluster:
+        with Shkv(self.binaries[SHKV], options=["--cache-bytes", "64MiB"]) as cluster:
             for loaded, rows in zip((0, *ROW_COUNTS), ROW_COUNTS, strict=False):
                 line = '"$1" rows --keys "$2" | tail -n "+$3" | "$4" load - --addr "$5"'
                 arguments = [self.bench, rows, loaded + 1, cluster.binary, cluster.native[0]]

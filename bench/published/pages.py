@@ -218,7 +218,7 @@ def highlights() -> str:
         plain += f" and **{figures.ratio(sets, SHKV, EVERYSEC_VALKEY):.2f} ×** at `everysec`"
 
     largest = figures.read("growth")[-1]
-    memory = f"**{largest['memory_bytes'] >> 20} MiB** for a member's process"
+    memory = f"**{largest['memory_bytes'] >> 20} MiB** for a member's process, with `--cache-bytes 64MiB`"
     cache = f"plus the page cache for its file of **{largest['disk_bytes'] / 2**30:.1f} GiB**, or reads from disk"
     rows = [
         ["pause of writes at a failover", pause(KILLED, "the leader's process dies"), lost],

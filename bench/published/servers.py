@@ -114,9 +114,10 @@ class Cluster:
 class Shkv(Cluster):
     """Three `shkv serve`. `front` is `redis` or `etcd`, if they have that listener at `addrs`."""
 
-    def __init__(self, binary: Path, front: str | None = None) -> None:
+    def __init__(self, binary: Path, front: str | None = None, options: Sequence[str] = ()) -> None:
         super().__init__()
         self.binary = binary
+        self.options = options
         self.front = front
         self.native = free_addrs()
         self.nodes = free_addrs()
@@ -126,7 +127,7 @@ class Shkv(Cluster):
         identity = ["--name", member, "--data", self.folder / str(member), "--join", ",".join(self.native)]
         listeners = ["--listen", self.native[member], "--node-listen", self.nodes[member], "--http", "127.0.0.1:0"]
         front = [f"--{self.front}", self.addrs[member]] if self.front else []
-        return [self.binary, "serve", "--bootstrap", *identity, *listeners, *front]
+        return [self.binary, "serve", "--bootstrap", *identity, *listeners, *front, *self.options]
 
     def is_ready(self) -> bool:
         command = [str(self.binary), "status", "--check", "--addr", ",".join(self.native)]
