@@ -126,8 +126,13 @@ impl Segment {
     /// Returns the class of its most expensive command, and the cost of all.
     pub(super) fn work(&self) -> (WorkClass, u64) {
         let shared = SEGMENT_COST + (self.bytes / COST_BYTES) as u64;
-        let classes = self.commands().map(class_of);
-        classes.fold((WorkClass::Read, shared), |(highest, cost), class| (highest.max(class), cost + class.cost()))
+        self.commands().fold((WorkClass::Read, shared), |(highest, cost), command| {
+            let class = class_of(command);
+            // Each further key can be a read of the disk.
+            let mut keys = 0_u64;
+            command.each_key(|_| keys += 1);
+            (highest.max(class), cost + class.cost() + keys.saturating_sub(1))
+        })
     }
 
     /// Returns whether it may start behind this number of pending commands of its connection.
@@ -140,6 +145,16 @@ impl Segment {
 mod tests {
     use super::*;
     use crate::commands::command::tests::parsed;
+
+    #[test]
+    fn keys_of_one_command_cost_as_much_as_gets() {
+        let cost = |lines: &[&str]| {
+            let entries = lines.iter().map(|line| Entry::Command(parsed(line).unwrap().unwrap())).collect();
+            Segment { entries, ..Segment::default() }.work().1
+        };
+        assert_eq!(cost(&["MGET a b c"]), cost(&["GET a", "GET b", "GET c"]));
+        assert_eq!(cost(&["EXISTS a b c"]), cost(&["EXISTS a"]) + 2);
+    }
 
     #[test]
     fn turns_get_shorter_with_waiting_connections_and_cost() {
