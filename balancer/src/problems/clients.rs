@@ -1,6 +1,6 @@
 //! Warnings about what the members offer to clients. Pure.
 
-use super::Evidence;
+use super::{Evidence, founders};
 use shkv_proto::NodeId;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::{ClientSetting, ListenerKind};
@@ -28,7 +28,7 @@ struct Group<'a> {
 pub(super) fn different_settings(evidence: &Evidence<'_>) -> Vec<String> {
     let mut by_option = BTreeMap::<&str, Vec<Group<'_>>>::new();
     for (node, settings) in &evidence.clients.settings {
-        for ClientSetting { option, fingerprints } in settings {
+        for ClientSetting { option, fingerprints } in settings.iter().filter(|it| !founders::is_about_them(it)) {
             let groups = by_option.entry(option).or_default();
             let is_equal = |other: &[u64]| other == fingerprints || other.iter().any(|it| fingerprints.contains(it));
             match groups.iter_mut().find(|group| is_equal(group.fingerprints)) {

@@ -7,12 +7,14 @@ mod clients;
 mod copies;
 #[doc(hidden)]
 pub mod fixture;
+mod founders;
 mod nodes;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use clients::ClientEvidence;
 pub use copies::{outage, too_few_nodes};
+pub use founders::{FOUNDS_ALONE, FOUNDS_WITH};
 
 use crate::health::Health;
 use crate::health::copies::LaggingCopy;
@@ -53,7 +55,7 @@ const CHECKS: [(&str, Check); 19] = [
 ];
 
 /// The kinds of warnings. They concern more than the stop of one member, so the cluster can be well with them.
-const WARNINGS: [(&str, Check); 7] = [
+const WARNINGS: [(&str, Check); 8] = [
     ("domain_loss", copies::stopped_by_domain),
     ("shard_clock", nodes::shard_clocks_ahead),
     ("split", postponed_splits),
@@ -61,6 +63,7 @@ const WARNINGS: [(&str, Check); 7] = [
     ("overload", |evidence| Vec::from_iter(evidence.overload.clone())),
     ("settings", clients::different_settings),
     ("layout", clients::slow_redis_layout),
+    ("bootstrap", founders::second_cluster_risks),
 ];
 
 /// The facts from which problems are derived.

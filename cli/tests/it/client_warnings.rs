@@ -50,6 +50,8 @@ fn status_compares_listeners_and_passwords() {
     let listener = "--etcd is set on a, but is missing on b, c";
     let passwords = "--redis-password-file has one value on a, b, and another on c";
     wait_for_blocking("both are reported", differences, |found| *found == [listener, passwords]);
+    let [founder] = warnings(&["--addr", &first, "--secret-file", &secret], "bootstrap").try_into().unwrap();
+    assert!(founder.ends_with("use --bootstrap-all on a"), "{founder}");
     std::fs::write(path("c.password"), "old\nnew\n").unwrap();
     wait_for_blocking("the passwords are equal", differences, |found| *found == [listener]);
 }
