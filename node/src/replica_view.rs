@@ -12,6 +12,7 @@ use crate::rows::view_lock::ViewLock;
 use crate::testing::faults;
 use parking_lot::Mutex;
 use shkv_proto::Feature;
+use shkv_proto::field_expiry::first_field_expiry;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Failure, Fence, GetManyDone, GetManyRow, KeySpan, NEVER, RefusalCode};
@@ -24,6 +25,8 @@ use tokio::sync::futures::Notified;
 pub const PREFETCHED_MIN: usize = 8;
 /// Maximum number of keys of a [`ReplicaView::read_ahead`]. Writes wait while they are looked up in the memtables.
 pub const AHEAD_KEYS_MAX: usize = 256;
+/// Maximum age of the shard clock at a linearizable read of a hash with expired fields. Each advance costs an entry.
+const FIELD_CLOCK_AGE_MS_MAX: u64 = 1_000;
 
 /// The result of looking up a key.
 pub struct Lookup<T = Option<OwnedRow>> {
@@ -429,13 +432,16 @@ impl ReplicaView {
         if keys.len() >= PREFETCHED_MIN {
             view.active.prefetch(keys.iter().copied());
         }
+        let clock_ms = view.state.clock_ms;
         let mut read_row = |key: &&[u8]| {
             let before = values.len();
             if before >= PAGE_BYTES_MAX || view.state.locks.holder(key).is_some() {
                 return Ok(GetManyRow::Skipped);
             }
             Ok(match view.get_if_fast(key, values)? {
-                Some(Some((_, expires, None))) if self.is_overdue(expires, view.state.clock_ms) => {
+                Some(Some((_, expires, None)))
+                    if self.is_overdue(next_expiry(expires, &values[before..], clock_ms), clock_ms) =>
+                {
                     values.truncate(before);
                     GetManyRow::Skipped
                 }
@@ -448,7 +454,24 @@ impl ReplicaView {
             })
         };
         let rows = keys.iter().map(&mut read_row).collect::<Result<_, StoreError>>()?;
-        Ok(GetManyDone { rows, revision: view.revision, now: self.time.now_ms(view.state.clock_ms) })
+        Ok(GetManyDone { rows, revision: view.revision, now: self.time.now_ms(clock_ms) })
+    }
+}
+
+/// Returns the time from which a row that was read at the shard clock `clock_ms` is [overdue](ReplicaView::is_overdue).
+///
+/// Readers hide the expired fields of a Redis hash, and these must not reappear either. Only the first expiry is known
+/// here. Once the clock has passed it, the clock is kept recent for the others.
+#[must_use]
+pub fn next_expiry(expires: u64, value: &[u8], clock_ms: u64) -> u64 {
+    #[cfg(debug_assertions)]
+    if faults::planted(faults::Bug::FieldExpiryNotLogged) {
+        return expires;
+    }
+    match first_field_expiry(value) {
+        None => expires,
+        Some(first) if first > clock_ms => expires.min(first),
+        Some(_) => expires.min(clock_ms.saturating_add(FIELD_CLOCK_AGE_MS_MAX)),
     }
 }
 

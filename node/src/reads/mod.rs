@@ -30,7 +30,7 @@ pub use steps::{read_blocking, read_index, read_row_blocking};
 
 use crate::machine::WriteKind;
 use crate::optimisation::Optimisation;
-use crate::replica_view::{Lookup, ReplicaView, read_failed};
+use crate::replica_view::{Lookup, ReplicaView, next_expiry, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::{LongestWait, WaitReason};
 use crate::rows::view::{FastGetResult, OwnedRow};
@@ -133,15 +133,17 @@ fn get_at_once(shared: &Shared, frame: &Frame, small_value: &mut Vec<u8>) -> Res
     }
     small_value.clear();
     let term = replica_view.term();
-    let must_wait = |lookup: &Lookup<FastGetResult>| {
-        let expires = lookup.found.as_ref().map_or(NEVER, |(_, expires, _)| *expires);
+    let must_wait = |lookup: &Lookup<FastGetResult>, small_value: &[u8]| {
+        let expires = lookup.found.as_ref().map_or(NEVER, |(_, expires, large_value)| {
+            next_expiry(*expires, large_value.as_deref().unwrap_or(small_value), lookup.clock_ms)
+        });
         lookup.is_locked || replica_view.is_overdue(expires, lookup.clock_ms)
     };
     match replica_view.try_get(head.key, small_value).map_err(|error| read_failed(&error))? {
         Some(lookup)
             if Optimisation::InlineReads.is_on()
                 && is_consistent(shared, &replica_view, consistency, term, lookup.revision)
-                && (consistency != Consistency::Linearizable || !must_wait(&lookup)) =>
+                && (consistency != Consistency::Linearizable || !must_wait(&lookup, small_value)) =>
         {
             replica_view.check_fence(options.routed_by)?;
             #[cfg(debug_assertions)]
@@ -177,7 +179,7 @@ async fn get_slow(
     let state = |lookup: &Lookup| ReadState {
         revision: lookup.revision,
         is_locked: lookup.is_locked,
-        first_expiry: lookup.found.as_ref().map(|row| row.expires),
+        first_expiry: lookup.found.as_ref().map(|row| next_expiry(row.expires, &row.value, lookup.clock_ms)),
     };
     let read = read_consistent(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
     match read.await.and_then(|lookup| replica_view.check_fence(options.routed_by).map(|()| lookup)) {

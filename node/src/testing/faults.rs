@@ -400,6 +400,8 @@ pub enum Bug {
     FollowersNotHeld = 374,
     /// A reshard copies a shard whose clock is about to be set back.
     HeldSourceCopied = 375,
+    /// A read hides the expired fields of a hash without advancing the shard clock.
+    FieldExpiryNotLogged = 378,
     /// A node returns to its wrong clock when its peers are silent.
     CorrectionForgotten = 376,
     /// A reshard that has switched waits for a restore that has closed its source.
@@ -427,7 +429,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 118] = [
+    pub const ALL: [Self; 119] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -480,6 +482,7 @@ impl Bug {
         Self::LateKeysIgnored,
         Self::FollowersNotHeld,
         Self::HeldSourceCopied,
+        Self::FieldExpiryNotLogged,
         Self::CorrectionForgotten,
         Self::ClosedSourceAwaited,
         Self::JobsOverlap,

@@ -208,6 +208,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::LateKeysIgnored => aimed(directed::RESET_FIELDS, &["an expired field of renamed/"]).long(),
         Bug::FollowersNotHeld => aimed(directed::ABANDONED_HOLDS, &["has expired early after a hold"]).long(),
         Bug::HeldSourceCopied => aimed(directed::ABANDONED_HOLDS, &["a merge has relied on clocks"]).long(),
+        Bug::FieldExpiryNotLogged => aimed(directed::FIELDS_IN_A_JUMP, &["an expired field is back"]),
         Bug::CorrectionForgotten => {
             aimed(directed::ISOLATED_WRONG_CLOCK, &["a wrong clock has changed the expiry"]).long()
         }
@@ -278,7 +279,10 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Redis.
         Bug::ExecUnchecked => aimed(directed::REDIS_CONFLICTS, &["redis: "]),
         Bug::UndeclaredKeysNotHeld => aimed(directed::BUSY_KEY, &["a command is starved"]),
-        Bug::DirectWritesNotHeld => aimed(directed::ABANDONED_WRITES, &["has overtaken a later write"]),
+        Bug::DirectWritesNotHeld => {
+            let scenarios = [directed::ABANDONED_WRITES, directed::ABANDONED_FLUSHES];
+            return scenarios.map(|scenario| aimed(scenario, &["has overtaken a later write"])).into();
+        }
         Bug::WindowsUnbounded => aimed(directed::BURST, &["redis: SET absent/"]),
         Bug::ClaimsIgnored => {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];

@@ -12,11 +12,13 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
+use super::database_writes::DatabaseWrite;
 use super::direct::Writing;
 use super::pending::repeats::StartedReads;
 use super::pending::{Path, Pending};
 use super::route::Route;
 use super::segment::{Entry, PENDING_MAX, Segment};
+use super::server::Server;
 use super::submit::Slot;
 use super::waiting_writes::WritePlace;
 use super::{Connection, closing, gets};
@@ -40,16 +42,49 @@ pub(super) struct Admitted {
     pub(super) permit: Permit,
     /// Kept until the commands are in the executor's queues.
     _place: Option<WritePlace>,
+    /// Must be kept until the command has ended.
+    pub(super) database_write: Option<DatabaseWrite>,
+}
+
+/// What commands change.
+#[derive(Clone, Copy)]
+pub(super) enum Writes<'a> {
+    Nothing,
+    /// Keys of this database. The function returns their ids.
+    Keys(usize, &'a (dyn Fn() -> Vec<u64> + Sync)),
+    /// All keys of this database, or of all databases.
+    Flush(Option<usize>),
+    /// Keys of two databases.
+    TwoDatabases,
 }
 
 /// What commands need before they can start.
 pub(super) struct Needs<'a> {
     pub(super) lane: Lane,
     pub(super) cost: u64,
-    /// Returns the ids of the keys that they write; `None` if they only read.
-    pub(super) written_keys: Option<&'a (dyn Fn() -> Vec<u64> + Sync)>,
+    pub(super) writes: Writes<'a>,
     /// Returns whether they can overtake none of their connection's pending commands.
     pub(super) may_follow: &'a (dyn Fn(&Pending) -> bool + Sync),
+}
+
+impl Needs<'_> {
+    fn is_write(&self) -> bool {
+        !matches!(self.writes, Writes::Nothing)
+    }
+
+    fn written_keys(&self) -> Vec<u64> {
+        if let Writes::Keys(_, keys) = self.writes { keys() } else { Vec::new() }
+    }
+
+    /// Returns the database whose [abandoned writes](super::database_writes) must end first; `Some(None)` for all.
+    fn follows_writes_of(&self) -> Option<Option<usize>> {
+        match self.writes {
+            // The order of flushes does not matter, and a client's retries would each wait for a minute.
+            Writes::Nothing | Writes::Flush(_) => None,
+            Writes::Keys(database, _) => Some(Some(database)),
+            Writes::TwoDatabases => Some(None),
+        }
+    }
 }
 
 impl Connection {
@@ -58,21 +93,31 @@ impl Connection {
     /// # Errors
     /// The connection must start nothing more.
     pub(super) async fn admit(&self, needs: Needs<'_>) -> io::Result<Admitted> {
+        let Server { database_writes, waiting_writes, .. } = &*self.server;
         loop {
-            let is_next = needs
-                .written_keys
-                .is_none_or(|keys| !self.server.waiting_writes.has_any(keys) && self.peer_state() == PeerState::Open)
-                && self.try_follow(&needs);
+            let enter = |database| database_writes.enter(self.id, self.stream.clone(), database);
+            let database_write = match needs.writes {
+                Writes::Nothing | Writes::Keys(..) => None,
+                Writes::Flush(database) => Some(enter(database)),
+                Writes::TwoDatabases => Some(enter(None)),
+            };
+            let is_first_write = || {
+                !waiting_writes.has_any(|| needs.written_keys())
+                    && needs.follows_writes_of().is_none_or(|it| !database_writes.has_abandoned(self.id, it))
+                    && self.peer_state() == PeerState::Open
+            };
+            let is_next = (!needs.is_write() || is_first_write()) && self.try_follow(&needs);
             if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
-                return Ok(Admitted { permit, _place: None });
+                return Ok(Admitted { permit, _place: None, database_write });
             }
             // Deferred reads wait for the client, so the commands behind them hold nothing that others need.
             if self.pending.lock().waits_for_memory() {
+                drop(database_write);
                 let repeated =
                     self.close.halt.run_until_cancelled(self.wait_until(|pending| !pending.waits_for_memory()));
                 Box::pin(repeated).await.ok_or_else(closing::halted)?;
             } else if let Some(admitted) = Box::pin(self.pause(self.wait_for_admission(&needs))).await?? {
-                return Ok(admitted);
+                return Ok(Admitted { database_write, ..admitted });
             }
         }
     }
@@ -81,7 +126,7 @@ impl Connection {
     fn try_follow(&self, needs: &Needs<'_>) -> bool {
         let mut pending = self.pending.lock();
         let may_follow = !pending.waits_for_memory() && (needs.may_follow)(&pending);
-        if may_follow && needs.written_keys.is_some() {
+        if may_follow && needs.is_write() {
             pending.forbid_repeats();
         }
         may_follow
@@ -89,25 +134,27 @@ impl Connection {
 
     /// Returns `None` if earlier reads were deferred during the wait.
     async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Admitted>> {
-        let keys = needs.written_keys.map_or_else(Vec::new, |keys| keys());
         let enter_lane = || self.process().flow_control.admit(needs.lane, needs.cost);
-        let (mut place, admission) = self.server.waiting_writes.enter(keys, enter_lane);
+        let (mut place, admission) = self.server.waiting_writes.enter(needs.written_keys(), enter_lane);
         let queued = self.server.queued.token();
         let permit = admission.granted().await;
         drop(queued);
         place.reached().await;
+        if let Some(database) = needs.follows_writes_of() {
+            self.server.database_writes.wait_for_abandoned(self.id, database).await;
+        }
         self.wait_until(|pending| pending.waits_for_memory() || (needs.may_follow)(pending)).await;
         if !self.try_follow(needs) {
             return Ok(None);
         }
         // Only a reply shows whether a client that has stopped sending still listens: otherwise it resets the connection.
-        if needs.written_keys.is_some() && self.peer_state() == PeerState::HalfClosed {
+        if needs.is_write() && self.peer_state() == PeerState::HalfClosed {
             self.wait_until_answered().await;
         }
         if self.peer_state() == PeerState::Reset {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        Ok(Some(Admitted { permit, _place: Some(place) }))
+        Ok(Some(Admitted { permit, _place: Some(place), database_write: None }))
     }
 }
 
@@ -142,7 +189,7 @@ impl Segment {
         let needs = Needs {
             lane: Lane { resource: self.resource(connection, class, earlier_lane), class, size },
             cost,
-            written_keys: writes.then_some(&written_keys),
+            writes: if writes { Writes::Keys(self.database, &written_keys) } else { Writes::Nothing },
             may_follow: &|pending| {
                 self.fits_behind(pending.len())
                     && (pending.allows(Path::Queued) || (!writes && pending.allows(Path::Read)))

@@ -4,6 +4,7 @@
 mod caching;
 pub(crate) mod clients;
 mod closing;
+mod database_writes;
 mod direct;
 mod dispatch;
 mod functions;

@@ -4,6 +4,7 @@
 
 use super::clients::Clients;
 use super::closing::Closer;
+use super::database_writes::DatabaseWrites;
 use super::functions::Functions;
 use super::guesses::Guesses;
 use super::input::ReadAheadBudget;
@@ -47,6 +48,7 @@ pub struct Server {
     pub(super) read_ahead: ReadAheadBudget,
     pub(super) large_replies: LargeReplies,
     pub(super) waiting_writes: Arc<WaitingWrites>,
+    pub(super) database_writes: Arc<DatabaseWrites>,
     /// Has a token for each connection that waits for the pacer, or for room in a lane.
     pub(super) queued: TaskTracker,
     pub(crate) closer: Closer,
@@ -91,6 +93,7 @@ impl Server {
         Arc::new(Self {
             tracking: Tracking::new(executor.clone(), channels.subscription_bytes.clone()),
             waiting_writes: WaitingWrites::new(store.process().tasks.clone()),
+            database_writes: Arc::default(),
             queued: TaskTracker::new(),
             closer: Closer::new(store.process()),
             store,

@@ -35,6 +35,7 @@ fn burst_of_redis_scripts_is_only_slow() {
 #[test]
 fn abandoned_redis_write_overtakes_no_later_one() {
     assert_directed_valid(directed::ABANDONED_WRITES, 2);
+    assert_directed_valid(directed::ABANDONED_FLUSHES, 1);
 }
 
 #[test]

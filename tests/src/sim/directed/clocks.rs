@@ -37,6 +37,12 @@ pub const SHARD_CLOCK_AHEAD: Scenario = Scenario {
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| {}, set_all_clocks),
 };
 
+/// Fields of a hash expire while all clocks are ahead, in a shard that is only read. None reappears afterwards.
+pub const FIELDS_IN_A_JUMP: Scenario = Scenario {
+    name: "fields-in-a-jump",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |_| {}, read_fields_in_a_jump),
+};
+
 /// Leaders whose clocks run fast hand over, so that their successors log an earlier time.
 pub const FAST_LEADER_CLOCKS: Scenario = Scenario {
     name: "fast-leader-clocks",
@@ -207,13 +213,40 @@ fn transfer_from_fast_clocks(run: &mut Run) {
     run.run_for(2 * COMPARISON_MS);
 }
 
+fn set_node_clocks(run: &mut Run, jump_ms: i64) {
+    run.cluster.nodes.iter().filter(|node| run.sim.context(node.host).is_some()).for_each(|node| {
+        set_clock(run, node.host, jump_ms);
+    });
+    run.run_for(COMPARISON_MS);
+}
+
+fn read_fields_in_a_jump(run: &mut Run) {
+    create_keyspace(run);
+    with_clients(run, async |Clients { mut redis, .. }| {
+        for line in
+            ["HSET h first 1 second 1 permanent 1", "HEXPIRE h 600 FIELDS 1 first", "HEXPIRE h 2700 FIELDS 1 second"]
+        {
+            execute(&mut redis, line).await?;
+        }
+        Ok(())
+    });
+    for (jump_ms, fields) in [(HOUR_MS / 2, "2"), (0, "2"), (HOUR_MS, "1"), (0, "1")] {
+        set_node_clocks(run, jump_ms);
+        with_clients(run, async move |Clients { mut redis, .. }| {
+            match send_pipeline(&mut redis, &["HLEN h".to_owned()]).await {
+                Reply::Values(values) if values == [fields] => Ok(()),
+                Reply::Values(values) if jump_ms == 0 => Err(format!("an expired field is back: {values:?}").into()),
+                Reply::Values(_) | Reply::Failed(_) | Reply::Unknown => Err(format!("HLEN is not {fields}").into()),
+            }
+        });
+    }
+    drop_keyspace(run);
+}
+
 fn set_all_clocks(run: &mut Run) {
     create_keyspace(run);
     for jump_ms in [HOUR_MS, 0] {
-        run.cluster.nodes.iter().filter(|node| run.sim.context(node.host).is_some()).for_each(|node| {
-            set_clock(run, node.host, jump_ms);
-        });
-        run.run_for(COMPARISON_MS);
+        set_node_clocks(run, jump_ms);
         with_clients(run, async |clients| Ok(clients.keyspace.put("0", "v").ttl(TTL).await.map(drop)?));
     }
     with_clients(run, write_rows);

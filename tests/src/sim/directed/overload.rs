@@ -20,6 +20,10 @@ pub const BURST: Scenario = Scenario { name: "burst", run: |seed, bug| run_on_on
 pub const ABANDONED_WRITES: Scenario =
     Scenario { name: "abandoned-writes", run: |seed, bug| run_on_one_shard(seed, bug, abandon_writes) };
 
+/// Clients abandon a flush, and then write a key, which must outlast the flush.
+pub const ABANDONED_FLUSHES: Scenario =
+    Scenario { name: "abandoned-flushes", run: |seed, bug| run_on_one_shard(seed, bug, abandon_flushes) };
+
 /// A balancer stops while its clients pop jobs and send pipelines. Each effect has a reply, and no pipeline is cut.
 pub const ORDERLY_STOP: Scenario =
     Scenario { name: "orderly-stop", run: |seed, bug| run_on_one_shard(seed, bug, stop_balancer) };
@@ -130,6 +134,32 @@ fn abandon_writes(run: &mut Run) {
         join_all((0..36).map(write_twice)).await.into_iter().collect()
     });
     run.sim.pause(leader, false);
+}
+
+fn abandon_flushes(run: &mut Run) {
+    run.stop_usual_clients();
+    let addr = prepare(run).remove(0);
+    run.delay_nodes(&(15..30));
+    run.run_clients("clients that give up a flush", async move {
+        // The larger database gets new shards.
+        for (command, keys) in [("FLUSHDB", 3), ("FLUSHALL", 3), ("FLUSHDB", 40)] {
+            let mut first = connect(&addr).await;
+            execute(&mut first, "SELECT 7".into()).await?;
+            execute(&mut first, (0..keys).fold("MSET".into(), |line, key| format!("{line} {key} 1"))).await?;
+            first.write_all(format!("{command}\r\n").as_bytes()).await?;
+            sleep(Duration::from_millis(10)).await;
+            drop(first);
+            let mut second = connect(&addr).await;
+            execute(&mut second, "SELECT 7".into()).await?;
+            execute(&mut second, "SET 0 7".into()).await?;
+            sleep(Duration::from_secs(3)).await;
+            let value = execute(&mut second, "GET 0".into()).await?;
+            if value != "7" {
+                return Err(format!("redis: {command} of {keys} keys has overtaken a later write").into());
+            }
+        }
+        Ok(())
+    });
 }
 
 /// Pops jobs until the connection ends. Returns their number.

@@ -8,7 +8,7 @@ use crate::commands::config::{Config, EVENT_FLAGS};
 use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
 use crate::commands::info::{self, ServerInfo};
 use crate::connection::clients::check_writer;
-use crate::connection::dispatch::Needs;
+use crate::connection::dispatch::{Needs, Writes};
 use crate::connection::functions::FunctionContext;
 use crate::connection::large_replies::within_budget;
 use crate::connection::pending::Path;
@@ -171,7 +171,13 @@ impl Reader {
         let needs = Needs {
             lane: Lane { resource: Resource::Keyspace(keyspace), class: WorkClass::Listing, size },
             cost: WorkClass::Listing.cost(),
-            written_keys: command.writes().then_some(&Vec::new),
+            writes: match command {
+                DatabaseCommand::List(_) => Writes::Nothing,
+                DatabaseCommand::Flush { all } => Writes::Flush((!all).then_some(database)),
+                DatabaseCommand::Copy { .. } | DatabaseCommand::Move { .. } | DatabaseCommand::Swap(_) => {
+                    Writes::TwoDatabases
+                }
+            },
             may_follow: &|pending| pending.len() < PENDING_MAX && pending.allows(path) && !pending.has_repeatable(),
         };
         let admitted = connection.admit(needs).await?;
@@ -182,11 +188,13 @@ impl Reader {
         let first = pending.begin([std::mem::take(&mut self.call)], Some(path), self.session.reply_protocol(), now);
         pending.keep_until_answered(first, admitted.permit, now);
         drop(pending);
+        let database_write = admitted.database_write;
         let options = connection.request_options(&self.caller(), command.timeout());
         let scope = self.cluster.as_mut().and_then(|cluster| cluster.scope(&command));
         server.store.process().tasks.clone().spawn(boxed(async move {
             let replaces_keys = matches!(command, DatabaseCommand::Flush { .. } | DatabaseCommand::Swap(_));
             let result = Box::pin(command.run(&server.executor, database, scope.as_ref(), &options)).await;
+            drop(database_write);
             if replaces_keys && result.is_ok() {
                 server.tracking.flush(); // the feeds report it later
                 connection.set_keys(first, ReplyKeys { replaces_all: true, ..ReplyKeys::default() });
