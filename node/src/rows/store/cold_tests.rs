@@ -2,7 +2,7 @@
 
 use super::page_checksums::PAGE_BYTES;
 use super::tests::{SHARD, meta};
-use super::{Access, FlushedRows, Limits, Moved, ShardFlush, Step, StepSpace, Store, Tree, if_cached, readers};
+use super::{Access, FlushedRows, Limits, Moved, Pins, ShardFlush, Step, StepSpace, Store, Tree, if_cached, readers};
 use crate::disk::DiskFile;
 use crate::log::EntryId;
 use crate::rows::memtable::Memtable;
@@ -81,6 +81,17 @@ fn version(base: &FlushedRows, key: &[u8], access: &Access) -> Option<Option<u64
     if_cached(base.head(key, access)).unwrap().map(|head| head.map(|head| head.version))
 }
 
+fn sealed(numbers: impl Iterator<Item = u32>, version: u64, value_bytes: usize) -> ShardFlush {
+    let mut rng = SmallRng::seed_from_u64(version);
+    let mut table = Memtable::default();
+    let mut value = vec![0; value_bytes];
+    for number in numbers {
+        rng.fill(&mut value[..]);
+        table.put(&key(number), version, &value, || value.clone().into());
+    }
+    ShardFlush { shard: SHARD, meta: meta(), table: table.into(), shard_state: ShardState::default() }
+}
+
 impl Fixture {
     /// Returns [`ROWS`] rows of version 1, none of which is cached.
     pub fn cold(cache_bytes: usize) -> Self {
@@ -104,15 +115,7 @@ impl Fixture {
     }
 
     fn flush(&self, numbers: impl Iterator<Item = u32>, version: u64, value_bytes: usize) {
-        let mut rng = SmallRng::seed_from_u64(version);
-        let mut table = Memtable::default();
-        let mut value = vec![0; value_bytes];
-        for number in numbers {
-            rng.fill(&mut value[..]);
-            table.put(&key(number), version, &value, || value.clone().into());
-        }
-        let flush = ShardFlush { shard: SHARD, meta: meta(), table: table.into(), shard_state: ShardState::default() };
-        self.store.flush(&[flush], &AtomicUsize::new(0)).unwrap();
+        self.store.flush(&[sealed(numbers, version, value_bytes)], &AtomicUsize::new(0)).unwrap();
     }
 
     fn compact(&self) {
@@ -171,6 +174,23 @@ fn cached_rows_survive_flushes_and_compaction() {
     (0..4).for_each(|_| fixture.flush(ROWS..=ROWS, 3, VALUE_BYTES));
     fixture.compact();
     assert_eq!(found(&Access::MEMORY), 1_600);
+}
+
+#[test]
+fn hot_row_survives_a_flush_that_outlasts_the_cache() {
+    let fixture = Fixture::cold(LARGE_CACHE);
+    let hot = Access { may_wait: true, pins: Some(Pins::default()) };
+    let before = fixture.base();
+    assert_eq!(version(&before, &key(1), &hot), Some(Some(1)));
+    let flushes = [sealed((0..ROWS).step_by(5), 2, 10)];
+    let rows_done = AtomicUsize::new(0);
+    let mut flush = fixture.store.begin_flush(&flushes, &rows_done);
+    assert!(!flush.write_batch().unwrap());
+    fixture.store.cache.grow_by(-(LARGE_CACHE as isize));
+    fixture.store.cache.grow_by(LARGE_CACHE as isize);
+    while !flush.write_batch().unwrap() {}
+    assert!(!fixture.store.trees().is_empty(), "there is a run");
+    assert_eq!(version(&fixture.base(), &key(1), &Access::MEMORY), Some(Some(1)));
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use super::CachedTables;
 use super::block::{CachedBlock, LARGE_BYTES};
 use super::index::{Changes, TableIndex, WrittenBlock};
-use super::span::{Interval, Probe};
+use super::span::{FilterSpan, Interval, Probe};
 use super::table::{CachedTable, Stored};
 use crate::rows::gaps::next_key;
 use crate::rows::memtable::Key;
@@ -45,6 +45,9 @@ struct LatestVersion {
     /// The index of the last read snapshot.
     index: Arc<TableIndex>,
     changes: Changes,
+    /// The only span of a new run, which no get uses yet. If it were evicted during a long flush, the run would have no
+    /// index, and the next get of every key would read the disk.
+    first_span: Option<Arc<FilterSpan>>,
 }
 
 /// The remaining number of flushes for which a shard counts as being read. One that is only written takes no memory
@@ -89,8 +92,8 @@ impl TableVersions {
     /// Starts to change a run. All filters of an empty one are known, so it gets a complete index.
     pub fn recorder(&self, shard: ShardId, name: String, is_empty: bool) -> ChangeRecorder<'_> {
         if is_empty {
-            let latest = LatestVersion::default();
-            latest.index.add(Probe::End, Interval::default(), &[], &self.cache);
+            let mut latest = LatestVersion::default();
+            latest.first_span = Some(latest.index.add(Probe::End, Interval::default(), &[], &self.cache));
             self.tables.lock().insert(name.clone(), latest);
         }
         ChangeRecorder { versions: self, name, is_read: self.reads_of(shard).0.load(Relaxed) > 0 }
@@ -130,6 +133,7 @@ impl TableVersions {
         if !latest.changes.is_empty() {
             let changed = latest.index.changed(&std::mem::take(&mut latest.changes), self.span_blocks, &self.cache);
             latest.index = Arc::new(changed);
+            latest.first_span = None;
         }
         latest.index.clone()
     }
@@ -147,7 +151,7 @@ impl ChangeRecorder<'_> {
     pub(in crate::rows::store::blocks) fn replaced(&self, removed: &[Key], written: Vec<NewBlock>) {
         let cache = &self.versions.cache;
         let mut tables = self.versions.tables.lock();
-        let Some(LatestVersion { index, changes }) = tables.get_mut(&self.name) else { return };
+        let Some(LatestVersion { index, changes, .. }) = tables.get_mut(&self.name) else { return };
         changes.extend(removed.iter().map(|last_key| (last_key.clone(), None)));
         let priority_at = |key: &[u8]| {
             let span = index.span(Probe::At(key), Priority::Probation)?;
