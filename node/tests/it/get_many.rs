@@ -1,9 +1,9 @@
 //! Reads of several rows of a shard in one request.
 
 use crate::common::shards::{FIRST, SECOND, Shards};
-use crate::common::{KEYSPACE, TIMEOUT, refusal, small};
+use crate::common::{KEYSPACE, TIMEOUT, refusal};
 use shkv_net::link::CallError;
-use shkv_node::Steps;
+use shkv_node::{Steps, Tuning};
 use shkv_proto::message::{
     Change, ChangeDone, ChangeOp, Condition, Expiry, Failure, Get, GetMany, GetManyDone, GetManyRow, GetWithExpiryDone,
     Heartbeat, HeartbeatLevel, NodeStatus, RefusalCode,
@@ -13,7 +13,8 @@ use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn get_many_returns_rows_in_memory() {
-    let mut shards = Shards::new(1, small(), Steps::default()).await;
+    // Small memtables would be flushed, and rows that are not cached are skipped.
+    let mut shards = Shards::new(1, Tuning::default(), Steps::default()).await;
     let heartbeat = Heartbeat { addrs: vec![], map: None, retired: None };
     let feature_level = codec::encode(&HeartbeatLevel { cluster: 2 }).unwrap();
     shards.group.ask::<NodeStatus>(0, Kind::Heartbeat, &heartbeat, feature_level.into()).await.unwrap();
