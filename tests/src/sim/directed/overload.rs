@@ -142,7 +142,7 @@ fn abandon_flushes(run: &mut Run) {
     run.delay_nodes(&(15..30));
     run.run_clients("clients that give up a flush", async move {
         // The larger database gets new shards.
-        for (command, keys) in [("FLUSHDB", 3), ("FLUSHALL", 3), ("FLUSHDB", 40)] {
+        for (command, keys) in [("FLUSHDB", 3), ("FLUSHDB ASYNC", 40)] {
             let mut first = connect(&addr).await;
             execute(&mut first, "SELECT 7".into()).await?;
             execute(&mut first, (0..keys).fold("MSET".into(), |line, key| format!("{line} {key} 1"))).await?;
