@@ -28,6 +28,9 @@ use tokio::time::Instant;
 /// How long one attempt waits for a newer map before it continues with the current one.
 const MAP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(200), 3);
 
+/// Maximum time for which a write waits for a shard that is slow but advances.
+const PATIENCE_MAX: Duration = Duration::from_secs(60);
+
 /// How the shard of a request is selected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ShardSelector {
@@ -58,6 +61,8 @@ pub(crate) struct Request {
     pub(crate) is_tentative: bool,
     /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
     pub(crate) yields_to_locks: bool,
+    /// Whether it is a write whose deadline moves while its shard is slow but advances. No client has set that deadline.
+    pub(crate) is_patient: bool,
 }
 
 /// The destination of one attempt.
@@ -83,6 +88,7 @@ impl Request {
             resolved_at: None,
             is_tentative: false,
             yields_to_locks: false,
+            is_patient: false,
         }
     }
 
@@ -121,6 +127,15 @@ impl Request {
             ShardSelector::Shard(shard, _) => routes.map().shard(shard),
         };
         shard.map(|shard| shard.id)
+    }
+
+    /// Returns the start of the request, and its deadline as of now.
+    fn span(&self, cluster: &Cluster) -> Span {
+        let is_patient = self.is_patient && !cluster.stop.is_cancelled();
+        let shard = is_patient.then(|| self.shard(&cluster.routes())).flatten();
+        let until = shard.and_then(|shard| cluster.flow_control.advancing_until(Some(shard)));
+        let deadline = until.map_or(self.deadline, |until| until.min(self.received + PATIENCE_MAX).max(self.deadline));
+        Span { started: self.received, deadline }
     }
 
     /// Decodes the key at the start of the head, and the consistency of a read.
@@ -206,7 +221,7 @@ pub(crate) fn start(
         return retry(request, failure.into(), completion);
     }
     let (frame, received, deadline) = (request.frame_for(&target), request.received, request.deadline);
-    let callback = move |result| match record_outcome(completion.cluster(), &target, result) {
+    let callback = move |result| match record_outcome(completion.cluster(), &request, &target, result) {
         Ok(answer) => completion.complete(Ok(answer)),
         Err(error) => retry(request, error, completion),
     };
@@ -264,9 +279,10 @@ fn retry(request: Request, error: CallError, completion: impl Completion) {
 async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: CallError) -> Result<Frame, Failure> {
     let epoch_before = request.frame.header.epoch;
     let original_id = retry_id_of(&request.frame);
-    let span = Span { started: request.received, deadline: request.deadline };
+    let span = || request.span(cluster);
     call::call_again(request.retry_kind(), span, error, |next| async move {
         tracing::trace!(attempt = next.number, error = ?next.previous, "retries a request");
+        let request = &Request { deadline: request.span(cluster).deadline, ..request.clone() };
         match next.previous {
             Some(CallError::Failure(Failure::WrongShard { epoch })) => {
                 wait_for_map(cluster, epoch, request.deadline).await;
@@ -329,7 +345,7 @@ pub(crate) async fn attempt(cluster: &Arc<Cluster>, request: &Request, tries: u3
     let callback = move |result| drop(sender.send(result));
     link.submit(request.frame_for(&target), request.deadline, callback).await;
     let result = receiver.await.unwrap_or_else(|_| Err(LinkError::Lost("the link was closed".into())));
-    record_outcome(cluster, &target, result)
+    record_outcome(cluster, request, &target, result)
 }
 
 /// Returns a refusal if the node does not support this kind of request. A node of the first release would close the connection if it
@@ -344,9 +360,10 @@ fn no_address(node: NodeId) -> LinkError {
     LinkError::NotSent(format!("the address of node {node} is missing"))
 }
 
-/// Updates the cached leader of the shard by the result of an attempt.
+/// Updates the cached leader of the shard, and its progress, by the result of an attempt.
 fn record_outcome(
     cluster: &Cluster,
+    request: &Request,
     target: &Destination,
     result: Result<Frame, LinkError>,
 ) -> Result<Frame, CallError> {
@@ -366,6 +383,9 @@ fn record_outcome(
         Ok(answer) => {
             if target.updates_leader {
                 cluster.routes().note_leader(target.shard, target.node);
+            }
+            if request.is_patient {
+                cluster.flow_control.record_write(target.shard, request.received);
             }
             Ok(answer)
         }

@@ -85,6 +85,7 @@ impl LocalBalancer for Local {
             resolved_at,
             is_tentative,
             yields_to_locks,
+            is_patient: self.stage == Stage::Admitted && frame.header.kind.is_write(),
             ..Request::new(frame, received, deadline, link_index)
         };
         dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, self.stage, completion);

@@ -281,6 +281,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         resolved_at: None,
         is_tentative: false,
         yields_to_locks: false,
+        is_patient: false,
     })
 }
 

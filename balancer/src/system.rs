@@ -342,6 +342,7 @@ async fn send(cluster: &Arc<Cluster>, frame: Frame, consistency: Consistency) ->
         resolved_at: None,
         is_tentative: false,
         yields_to_locks: false,
+        is_patient: false,
     };
     forward::forward(cluster, &cluster.routes(), request).await
 }

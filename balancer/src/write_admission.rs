@@ -35,7 +35,8 @@ pub(crate) fn start(
         return forward::start(cluster, routes, links_by_node, request, completion);
     };
     let cost = REQUEST_COST + (request.frame.wire_bytes() / COST_BYTES) as u64;
-    let lane = Lane { resource: Resource::Shard(shard), class: WorkClass::Write, size: WorkSize::of(cost) };
+    let class = WorkClass::Write;
+    let lane = Lane { resource: Resource::Shard(shard), class, size: WorkSize::of(class, cost) };
     let queued = match cluster.flow_control.admit(lane, cost) {
         Admission::Granted(mut permit) => {
             permit.start(request.received);

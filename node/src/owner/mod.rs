@@ -69,6 +69,7 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use shkv_proto::limits::GROUP_BYTES_MAX;
 use throttle::WriteThrottle;
 use tick_state::TickState;
 use tokio::sync::{mpsc, oneshot};
@@ -87,6 +88,8 @@ const PREFETCHED: usize = 64;
 /// Maximum number of times that the owner yields before a round, so that other tasks of this thread can add messages to the round. Calling
 /// `sched_yield` as well, to let other processes run, was not faster.
 const GATHER_YIELDS_MAX: usize = 4;
+/// Bytes that a throttled shard proposes at once, however little memory is released.
+const THROTTLED_BYTES_MIN: usize = 64 << 10;
 /// Interval at which throttled writes are checked again.
 const THROTTLE_CHECK_EVERY: Duration = Duration::from_millis(2);
 
@@ -487,7 +490,9 @@ impl Owner {
         let changes_before = round.history.written;
         round.may_propose = may_propose;
         round.applied_bytes_max = APPLIED_BYTES_MAX.min(self.table_bytes_max() / APPLIED_TABLE_DIVISOR) as u64;
-        round.in_flight_bytes_max = IN_FLIGHT_BYTES_MAX.min(self.table_bytes_max() / IN_FLIGHT_TABLE_DIVISOR);
+        round.in_flight_bytes_max = self.in_flight_bytes_max();
+        round.entry_bytes_max =
+            if self.flushing { round.in_flight_bytes_max.min(GROUP_BYTES_MAX) } else { GROUP_BYTES_MAX };
         round.proposed.reserve(self.dirty.len());
         round.log_waits.reserve(self.dirty.len());
         let mut dirty = std::mem::take(&mut self.dirty);
@@ -632,7 +637,18 @@ impl Owner {
         // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
         let extra = if self.shared.space.is_full() { self.table_bytes_max() / 2 } else { 0 };
         self.active_bytes <= bytes_max + extra + self.stalls.events_bytes_max()
-            || (self.flushing && self.throttle.has_own_share())
+            || (self.flushing && self.throttle.own_share_bytes() > 0)
+    }
+
+    /// Returns the bytes that a shard may have in flight. If it proposed its whole queue whenever the throttle has
+    /// released a little, it would then finish no write for seconds, like a shard that has failed.
+    fn in_flight_bytes_max(&self) -> usize {
+        let bytes_max = IN_FLIGHT_BYTES_MAX.min(self.table_bytes_max() / IN_FLIGHT_TABLE_DIVISOR);
+        if !self.flushing {
+            return bytes_max;
+        }
+        let released = self.throttle.bytes_max().saturating_sub(self.active_bytes).max(self.throttle.own_share_bytes());
+        bytes_max.min(released.max(THROTTLED_BYTES_MIN))
     }
 
     fn memory_bytes(&self) -> usize {

@@ -40,6 +40,8 @@ pub struct Round {
     pub may_propose: bool,
     /// Bytes of a shard's entries in flight from which no other follows.
     pub in_flight_bytes_max: usize,
+    /// Maximum bytes of an entry with several writes.
+    pub entry_bytes_max: usize,
     /// Shards that have proposed entries.
     pub proposed: Vec<u32>,
     /// Shards with writes that may not be proposed yet.

@@ -92,10 +92,10 @@ impl WriteThrottle {
         self.own_bytes = self.own_bytes.saturating_add(bytes);
     }
 
-    /// Returns whether writes may be proposed even above [`WriteThrottle::bytes_max`].
+    /// Returns the bytes of writes that may be proposed even above [`WriteThrottle::bytes_max`].
     #[must_use]
-    pub fn has_own_share(&self) -> bool {
-        self.own_bytes < self.released(self.sealed_bytes / OWN_DIVISOR)
+    pub fn own_share_bytes(&self) -> usize {
+        self.released(self.sealed_bytes / OWN_DIVISOR).saturating_sub(self.own_bytes)
     }
 
     /// Returns the part of `bytes` that corresponds to the pace.
@@ -133,10 +133,10 @@ mod tests {
         let mut throttle = WriteThrottle::default();
         let done = throttle.begin(128, 128 * MIB, 128 * MIB, 64 * MIB);
         for _ in 0..32 {
-            assert!(!throttle.has_own_share());
+            assert_eq!(throttle.own_share_bytes(), 0);
             done.fetch_add(4, Ordering::Relaxed);
             throttle.advance(0);
-            assert!(throttle.has_own_share());
+            assert_eq!(throttle.own_share_bytes(), MIB);
             throttle.count_own(MIB);
         }
     }

@@ -352,6 +352,8 @@ pub enum Bug {
     DirectWritesNotHeld = platform::FAULT_DIRECT_WRITES_NOT_HELD,
     /// A balancer starts all work at once.
     WindowsUnbounded = platform::FAULT_WINDOWS_UNBOUNDED,
+    /// Redis writes time out although their shard finishes earlier ones.
+    SlowIsDead = platform::FAULT_SLOW_IS_DEAD,
     /// Replies to a Redis client do not wait for the invalidations of earlier writes.
     RepliesOvertake = platform::FAULT_REPLIES_OVERTAKE,
     /// Those replies do not wait for a transaction that a shard has yet to finish.
@@ -429,7 +431,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 119] = [
+    pub const ALL: [Self; 120] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -526,6 +528,7 @@ impl Bug {
         Self::ClaimsIgnored,
         Self::DirectWritesNotHeld,
         Self::WindowsUnbounded,
+        Self::SlowIsDead,
         Self::RepliesOvertake,
         Self::RevisionIgnoresLocks,
         Self::DropNotClosed,

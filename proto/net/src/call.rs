@@ -101,16 +101,17 @@ pub async fn call<T, A>(kind: RetryKind, span: Span, attempt: impl FnMut(Attempt
 where
     A: Future<Output = Result<T, AttemptError>>,
 {
-    run(kind, span, None, attempt).await
+    run(kind, move || span, None, attempt).await
 }
 
-/// Like [`call`], for a request whose first attempt has already failed with `error`.
+/// Like [`call`], for a request whose first attempt has already failed with `error`. Its deadline may move between
+/// attempts.
 ///
 /// # Errors
 /// The same as for [`call`].
 pub async fn call_again<T, A>(
     kind: RetryKind,
-    span: Span,
+    span: impl Fn() -> Span,
     error: CallError,
     attempt: impl FnMut(Attempt) -> A,
 ) -> Result<T, Failure>
@@ -122,7 +123,7 @@ where
 
 async fn run<T, A>(
     kind: RetryKind,
-    span: Span,
+    span: impl Fn() -> Span,
     mut error: Option<AttemptError>,
     mut attempt: impl FnMut(Attempt) -> A,
 ) -> Result<T, Failure>
@@ -133,7 +134,7 @@ where
     loop {
         let next = match error.take() {
             None => Attempt { number: 1, age: None, previous: None, needs_new_map: false },
-            Some(error) => Box::pin(attempts.next_after(error, span)).await?, // boxed, because most calls need one attempt
+            Some(error) => Box::pin(attempts.next_after(error, span())).await?, // boxed, because most calls need one attempt
         };
         match attempt(next).await {
             Ok(response) => return Ok(response),

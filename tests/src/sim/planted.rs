@@ -284,6 +284,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
             return scenarios.map(|scenario| aimed(scenario, &["has overtaken a later write"])).into();
         }
         Bug::WindowsUnbounded => aimed(directed::BURST, &["redis: SET absent/"]),
+        Bug::SlowIsDead => aimed(directed::THROTTLED_WRITES, &["redis: SET throttled/", "redis: INCR throttled/"]),
         Bug::ClaimsIgnored => {
             let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
             return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();

@@ -183,7 +183,7 @@ impl Segment {
             pending.lane()
         };
         let (class, cost) = self.work();
-        let size = earlier_lane.map_or(WorkSize::of(cost), |_| WorkSize::Continued);
+        let size = earlier_lane.map_or(WorkSize::of(class, cost), |_| WorkSize::Continued);
         let writes = self.writes();
         let written_keys = || self.written_keys();
         let needs = Needs {

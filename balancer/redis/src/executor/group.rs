@@ -192,7 +192,10 @@ impl Group {
 
     fn finish_late_requests(&mut self, conflicts: u32) {
         let now = Instant::now();
-        while self.requests.front().is_some_and(|request| request.deadline.at() <= now) {
+        while let Some(first) = self.requests.front_mut()
+            && first.deadline.at() <= now
+            && first.is_late(now, self.executor.advancing_until())
+        {
             let text = "its rows were changed, locked or expired in each attempt".into();
             self.finish(
                 0,

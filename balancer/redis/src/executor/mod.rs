@@ -9,7 +9,7 @@
 //! * In one balancer, the commands on a key take effect in the order of their arrival. A script that turns out to use a key that it has
 //!   not declared takes its place of arrival in that key's queue, too.
 //! * Between balancers, a command that has lost conflicts for 150 ms stops the later commands of the others on its keys (`turns`).
-//! * A command waits at most [`crate::COMMAND_TIMEOUT`] for shards, and for earlier commands that do not advance. Its own
+//! * A command waits at most [`crate::COMMAND_TIMEOUT`] for shards and earlier commands that do not advance. Its own
 //!   size, its evaluations, and its waits for a processor and for memory add to that, up to 60 s in all (`deadline`).
 //!
 //! # Where commands are evaluated
@@ -208,7 +208,7 @@ impl Executor {
     async fn end_late_requests(self: &Arc<Self>) {
         loop {
             tokio::time::sleep(LATE_CHECK_INTERVAL).await;
-            let (late, batches) = self.queues.remove_late(Instant::now());
+            let (late, batches) = self.queues.remove_late(Instant::now(), self.advancing_until());
             late.into_iter().for_each(|request| request.refuse(Request::late()));
             batches.into_iter().for_each(|batch| self.start(batch));
             // The flag is cleared first: a request that is queued after the check finds it cleared, and notifies.
@@ -217,6 +217,10 @@ impl Executor {
                 self.first_request.notified().await;
             }
         }
+    }
+
+    fn advancing_until(&self) -> Option<Instant> {
+        self.store.process().flow_control.advancing_until(None)
     }
 
     fn check_deadlines(&self) {

@@ -148,7 +148,7 @@ impl Queues {
 
     /// Removes the requests whose deadline has passed, except those behind a running command of their own connection: replies are sent in
     /// order anyway. Returns them, and the batches that can start.
-    pub(super) fn remove_late(&self, now: Instant) -> (Vec<Request>, Vec<Batch>) {
+    pub(super) fn remove_late(&self, now: Instant, advancing_until: Option<Instant>) -> (Vec<Request>, Vec<Batch>) {
         let table = &mut *self.0.lock();
         let is_late = |_: &u64, request: &mut Request| {
             if request.deadline.at() <= now {
@@ -161,6 +161,7 @@ impl Queues {
                 renew_queues(&mut table.queues, &request.keys, due);
             }
             request.deadline.at() <= now
+                && request.is_late(now, advancing_until)
                 && request.connection.is_none_or(|connection| !table.queues[&connection].is_held)
         };
         let late: Vec<Request> = table.waiting.extract_if(.., is_late).map(|(_, request)| request).collect();
@@ -338,7 +339,7 @@ mod tests {
         patient.deadline.due += Duration::from_secs(1);
         let waiting = vec![request("RENAME a b").in_order_of(2), patient, request("INCR c").in_order_of(1)];
         assert!(queues.push(waiting).is_empty());
-        let (late, started) = queues.remove_late(now);
+        let (late, started) = queues.remove_late(now, None);
         assert_eq!((late.len(), late[0].ticket, started.len(), started[0].requests[0].ticket), (1, 1, 1, 2));
     }
 
@@ -350,7 +351,7 @@ mod tests {
         let now = running[0].requests[0].deadline.at();
         let due = now + Duration::from_secs(1);
         queues.renew(&running[0].keys, due);
-        assert_eq!([now, due].map(|now| queues.remove_late(now).0.len()), [0, 2]);
+        assert_eq!([now, due].map(|now| queues.remove_late(now, None).0.len()), [0, 2]);
     }
 
     #[test]

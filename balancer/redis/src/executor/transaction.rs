@@ -7,7 +7,9 @@ use crate::commands::command::Command;
 use crate::resp::reply::Reply;
 use crate::storage::footprint::Footprint;
 use crate::storage::rows::{Message, RowSet};
+use crate::storage::capacity::EXTRA_TIME_MAX;
 use bytes::Bytes;
+use tokio::time::Instant;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
 use shkv_net::platform;
@@ -181,6 +183,13 @@ impl Request {
     /// Returns the failure of a request whose deadline has passed before its turn.
     pub(super) fn late() -> Failure {
         Failure::Busy { retry_after_ms: 0, text: "earlier commands took too long".into() }
+    }
+
+    /// Returns whether its deadline has passed. While shards are slow but advance, until `advancing_until`, the request
+    /// may be waiting behind their writes, so its deadline moves.
+    pub(super) fn is_late(&mut self, now: Instant, advancing_until: Option<Instant>) -> bool {
+        self.deadline.renew(advancing_until.map(|until| until.min(self.options.deadline + EXTRA_TIME_MAX)));
+        self.deadline.at() <= now
     }
 
     /// Returns the number of its commands or keys, whichever is larger.

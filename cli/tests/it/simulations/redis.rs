@@ -33,6 +33,11 @@ fn burst_of_redis_scripts_is_only_slow() {
 }
 
 #[test]
+fn redis_writes_on_slow_disks_are_only_slow() {
+    assert_directed_valid(directed::THROTTLED_WRITES, 1);
+}
+
+#[test]
 fn abandoned_redis_write_overtakes_no_later_one() {
     assert_directed_valid(directed::ABANDONED_WRITES, 2);
     assert_directed_valid(directed::ABANDONED_FLUSHES, 1);

@@ -10,7 +10,6 @@ use crate::owner::{Round, Waiter};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{self, Bug, planted};
 use shkv_proto::feature::is_behind;
-use shkv_proto::limits::GROUP_BYTES_MAX;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, codec};
 
@@ -73,7 +72,7 @@ impl Shard {
             while let Some(job) = self.queue.front().filter(|_| !self.expiry.defers_writes() && !self.is_reset_next()) {
                 let bytes = job.head.len() + job.tail.len();
                 // The first write is added regardless of its size, because it would not fit into a later entry either.
-                if waiters.len() > internal_writes && entry_builder.bytes() + bytes > GROUP_BYTES_MAX {
+                if waiters.len() > internal_writes && entry_builder.bytes() + bytes > round.entry_bytes_max {
                     break;
                 }
                 if has_fence

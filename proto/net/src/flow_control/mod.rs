@@ -7,12 +7,15 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: measures waits and throughput")]
 
 mod pacer;
+mod slow_writes;
 mod window;
 
 use crate::distance::PeerTime;
 use crate::platform;
 pub use pacer::Pacer;
 use parking_lot::Mutex;
+use shkv_proto::ShardId;
+use slow_writes::SlowWrites;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -23,11 +26,13 @@ pub use window::{Lane, Resource, WorkClass, WorkSize};
 
 /// Bytes of a request that add 1 to its [cost](WorkClass::cost).
 pub const COST_BYTES: usize = 256;
+/// Time without progress after which work that has no deadline of a client fails.
+pub const STALL_TIMEOUT: PeerTime = PeerTime::new(Duration::from_millis(2_500), 16);
 /// Time within which the work in flight should be finished.
 const TARGET: PeerTime = PeerTime::new(TARGET_MIN, 6);
 /// Number of syncs for which the target has time. A slow disk needs as much in flight as a far member.
 const TARGET_SYNCS: u32 = 8;
-/// Maximum target for that reason: half of the shortest timeout.
+/// Maximum target for that reason: half of [`STALL_TIMEOUT`].
 const DISK_TARGET_MAX: Duration = TARGET_MIN.saturating_mul(5);
 /// Wait from which work counts as delayed.
 const DELAY_MIN: Duration = Duration::from_millis(100);
@@ -51,6 +56,7 @@ pub struct FlowControl {
     pacer: Pacer,
     windows: Mutex<Windows<Waiter>>,
     delays: Mutex<Delays>,
+    slow_writes: Mutex<SlowWrites>,
     sync_us: AtomicU32,
 }
 
@@ -178,6 +184,24 @@ impl FlowControl {
         self.delays.lock().count
     }
 
+    /// Records that a shard has applied a write that was started at `started`.
+    pub fn record_write(&self, shard: ShardId, started: Instant) {
+        let now = Instant::now();
+        let latency = now - started;
+        if latency > TARGET_MIN && latency > self.target() {
+            let until = now + STALL_TIMEOUT.get();
+            self.slow_writes.lock().record(shard, now, until);
+            self.windows.lock().reduce_allowance(self.target().div_duration_f64(latency), until);
+        }
+    }
+
+    /// Returns the time until which the writes of a shard should not time out, because it is slow but advances. For
+    /// `None`, returns the latest such time of any shard. The time may have passed.
+    #[must_use]
+    pub fn advancing_until(&self, shard: Option<ShardId>) -> Option<Instant> {
+        self.slow_writes.lock().advancing_until(shard).filter(|_| !platform::has_fault(platform::FAULT_SLOW_IS_DEAD))
+    }
+
     /// Sets the usual time of a sync at the nodes.
     pub fn set_sync_us(&self, sync_us: u32) {
         self.sync_us.store(sync_us, Ordering::Relaxed);
@@ -208,7 +232,6 @@ impl FlowControl {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shkv_proto::ShardId;
 
     #[tokio::test(start_paused = true)]
     async fn departed_waiters_leave_their_room_to_the_next() {
@@ -238,6 +261,27 @@ mod tests {
             in_flight = permits.len();
         }
         assert!(in_flight > 100, "{in_flight}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_writes_reduce_the_allowance_for_a_while() {
+        let flow_control = Arc::new(FlowControl::default());
+        let room = |class| {
+            let lane = Lane { resource: Resource::Shard(ShardId(1)), class, size: WorkSize::Large };
+            Vec::from_iter(std::iter::from_fn(|| flow_control.try_admit(lane, 128))).len()
+        };
+        let started = Instant::now();
+        flow_control.record_write(ShardId(1), started);
+        assert_eq!((room(WorkClass::Write), flow_control.advancing_until(None)), (64, None));
+
+        tokio::time::advance(TARGET_MIN * 8).await;
+        flow_control.record_write(ShardId(1), started);
+        assert_eq!([WorkClass::Write, WorkClass::Read].map(room), [8, 64]);
+        let until = [1, 2].map(|shard| flow_control.advancing_until(Some(ShardId(shard))));
+        assert_eq!(until, [Some(Instant::now() + STALL_TIMEOUT.get()), None]);
+
+        tokio::time::advance(STALL_TIMEOUT.get()).await;
+        assert_eq!([WorkClass::Write; 2].map(room), [8, 64], "the end of any work restores it");
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,7 +3,8 @@
 //! A lane may hold as much as it has finished within the last *target* time, and its share of a fixed allowance. So
 //! its window grows while work takes less than the target, and shrinks while it takes longer, whatever the bottleneck
 //! is. Lanes with one bottleneck divide its throughput, so their sum is bounded in the same way. A lane that finishes
-//! nothing admits nothing, and takes nothing from the windows of the others.
+//! nothing admits nothing, and takes nothing from the windows of the others. While shards finish writes late,
+//! the allowance for writes is smaller, so that they wait where a client can still take them back.
 
 use crate::platform::{FAULT_WINDOWS_UNBOUNDED, has_fault};
 use shkv_proto::{KeyspaceId, ShardId};
@@ -19,6 +20,8 @@ const ALLOWANCE: f64 = 8_192.0;
 pub(super) const PIECES_MIN: usize = 3;
 /// Maximum cost of [`WorkSize::Small`].
 const SMALL_COST_MAX: u64 = 256;
+/// The same for reads. Each unit of their cost can be a read of the disk, for which a cached key should not wait.
+const SMALL_READ_COST_MAX: u64 = 32;
 /// Number of idle lanes above which they are dropped. Each reshard leaves some behind.
 const IDLE_LANES_MAX: usize = 4_096;
 
@@ -86,8 +89,9 @@ pub enum WorkSize {
 impl WorkSize {
     /// Returns the size of work that continues no other.
     #[must_use]
-    pub fn of(cost: u64) -> Self {
-        if cost <= SMALL_COST_MAX { Self::Small } else { Self::Large }
+    pub fn of(class: WorkClass, cost: u64) -> Self {
+        let cost_max = if class == WorkClass::Read { SMALL_READ_COST_MAX } else { SMALL_COST_MAX };
+        if cost <= cost_max { Self::Small } else { Self::Large }
     }
 }
 
@@ -109,6 +113,8 @@ pub(super) struct Finished {
 pub(super) struct Windows<W> {
     lanes: BTreeMap<Lane, Window<W>>,
     busy: usize,
+    /// The part of the allowance that lanes which may write have, and until when; `None` if they have all of it.
+    reduced: Option<(f64, Instant)>,
 }
 
 #[derive(Debug)]
@@ -125,7 +131,7 @@ struct Window<W> {
 
 impl<W> Default for Windows<W> {
     fn default() -> Self {
-        Self { lanes: BTreeMap::new(), busy: 0 }
+        Self { lanes: BTreeMap::new(), busy: 0, reduced: None }
     }
 }
 
@@ -146,12 +152,18 @@ impl<W> Window<W> {
     }
 }
 
-/// Returns the share of the allowance that each of `busy` lanes has.
-fn share(busy: usize, target: Duration) -> f64 {
-    ALLOWANCE * target.div_duration_f64(TARGET_MIN) / busy.max(1) as f64
-}
-
 impl<W> Windows<W> {
+    /// Leaves the lanes that may write only a part of the allowance.
+    pub(super) fn reduce_allowance(&mut self, part: f64, until: Instant) {
+        self.reduced = Some((part, until));
+    }
+
+    /// Returns a lane's share of the allowance.
+    fn share(&self, lane: Lane, target: Duration) -> f64 {
+        let part = self.reduced.filter(|_| lane.class != WorkClass::Read).map_or(1.0, |(part, _)| part);
+        ALLOWANCE * part * target.div_duration_f64(TARGET_MIN) / self.busy.max(1) as f64
+    }
+
     /// Adds work to a lane, unless that is full or has waiters. Returns whether it has. The work may exceed the room
     /// that is left, so none is too large.
     pub(super) fn try_take(&mut self, lane: Lane, cost: u64, target: Duration, now: impl Fn() -> Instant) -> bool {
@@ -160,9 +172,10 @@ impl<W> Windows<W> {
             self.lanes.retain(|_, window| window.held > 0);
         }
         let new = || Window { held: 0, pieces: 0, finished: 0.0, updated: now(), waiters: VecDeque::new() };
+        let share = self.share(lane, target);
         let window = self.lanes.entry(lane).or_insert_with(new);
         let has_room = window.waiters.is_empty()
-            && window.has_room(share(self.busy, target), || window.finished_at(now(), target));
+            && window.has_room(share, || window.finished_at(now(), target));
         if has_room {
             self.busy += usize::from(window.held == 0);
             window.add(cost);
@@ -185,6 +198,8 @@ impl<W> Windows<W> {
         target: Duration,
         is_gone: impl Fn(&W) -> bool,
     ) -> Vec<(W, u64)> {
+        self.reduced.take_if(|(_, until)| *until <= at);
+        let share = self.share(lane, target);
         let window = self.lanes.get_mut(&lane).expect("the lane holds work");
         // Late work counts in part. A window that ends all at once, in a commit or a timeout, would otherwise only grow.
         let weight = latency.map_or(0.0, |latency| target.div_duration_f64(latency.max(target)));
@@ -193,7 +208,7 @@ impl<W> Windows<W> {
         window.held -= cost;
         window.pieces -= 1;
         let mut admitted = Vec::new();
-        while window.has_room(share(self.busy, target), || window.finished)
+        while window.has_room(share, || window.finished)
             && let Some((waiter, cost)) = window.waiters.pop_front()
         {
             if !is_gone(&waiter) {

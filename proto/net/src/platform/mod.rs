@@ -74,6 +74,9 @@ pub const FAULT_DIRECT_WRITES_NOT_HELD: u64 = 1_112;
 /// Fault for [`has_fault`]: the balancer starts all work at once.
 pub const FAULT_WINDOWS_UNBOUNDED: u64 = 1_113;
 
+/// Fault for [`has_fault`]: Redis writes time out although their shard finishes earlier ones.
+pub const FAULT_SLOW_IS_DEAD: u64 = 1_114;
+
 /// Fault for [`has_fault`]: the balancer deletes the pages of one Redis collection at a time.
 pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
 

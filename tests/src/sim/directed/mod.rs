@@ -64,7 +64,7 @@ pub use leaders::{
 pub use members::{LOST_SUBSCRIBERS, MEMBERS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
-pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, ORDERLY_STOP};
+pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, ORDERLY_STOP, THROTTLED_WRITES};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
@@ -83,7 +83,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 78] = [
+pub const ALL: [Scenario; 79] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -130,6 +130,7 @@ pub const ALL: [Scenario; 78] = [
     BUSY_KEY_AT_TWO_BALANCERS,
     BUSY_LOCKS,
     BURST,
+    THROTTLED_WRITES,
     ABANDONED_WRITES,
     ABANDONED_FLUSHES,
     ORDERLY_STOP,

@@ -8,6 +8,7 @@ use crate::sim::swap_workload::SWAPS_FROM;
 use futures_util::future::{join, join_all, join3};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
@@ -15,6 +16,10 @@ use tokio::time::{Instant, sleep};
 /// Clients send more scripts than the threads, and more values than the network, can handle within the timeout of a
 /// command. All succeed, and other clients are served meanwhile.
 pub const BURST: Scenario = Scenario { name: "burst", run: |seed, bug| run_on_one_shard(seed, bug, burst) };
+
+/// The disks become so slow that the writes in flight take longer than the timeout of a command. All succeed.
+pub const THROTTLED_WRITES: Scenario =
+    Scenario { name: "throttled-writes", run: |seed, bug| run_on_one_shard(seed, bug, throttle_writes) };
 
 /// While their leader is frozen, clients abandon a write, and write its key again. The later write must win.
 pub const ABANDONED_WRITES: Scenario =
@@ -107,6 +112,36 @@ fn send_scripts(run: &mut Run, addr: String) {
         }
         Ok(())
     });
+}
+
+fn throttle_writes(run: &mut Run) {
+    const WRITERS: usize = 300;
+    const COUNTERS: usize = 20;
+    run.stop_usual_clients();
+    let addr = prepare(run).remove(0);
+    let set_delay = |run: &Run, ms| {
+        for host in run.cluster.nodes.iter().filter_map(|node| run.sim.context(node.host)) {
+            host.disk_delay_ms.store(ms, Ordering::Relaxed);
+        }
+    };
+    set_delay(run, 40);
+    run.run_clients("writers on slow disks", async move {
+        let set = async |number: usize| {
+            execute(&mut connect(&addr).await, format!("SET throttled/{number} {}", "v".repeat(2_000))).await
+        };
+        // The second half waits for the key that the first one holds.
+        let increment = async |number: usize| {
+            sleep(Duration::from_millis(100 + 100 * (2 * number / COUNTERS) as u64)).await;
+            execute(&mut connect(&addr).await, "INCR throttled/count".into()).await
+        };
+        let (sets, increments) = join(join_all((0..WRITERS).map(set)), join_all((0..COUNTERS).map(increment))).await;
+        sets.into_iter().chain(increments).try_for_each(|result| result.map(drop))?;
+        match execute(&mut connect(&addr).await, "GET throttled/count".into()).await? {
+            count if count == COUNTERS.to_string() => Ok(()),
+            count => Err(format!("redis: {COUNTERS} increments have left {count}").into()),
+        }
+    });
+    set_delay(run, 0);
 }
 
 fn abandon_writes(run: &mut Run) {
