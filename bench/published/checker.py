@@ -1,6 +1,6 @@
-"""Runs real clients through planned operations and a burst, each in a new cluster, and counts wrong effects.
+"""Runs real clients through planned operations, a kill and a burst, each in a new cluster, and counts wrong effects.
 
-Exits with 1, and keeps the logs, if there is one that no timeout of the client explains.
+Exits with 1, and keeps the logs, if there is one that no timeout of the client, and no kill during its call, explains.
 """
 
 import argparse
@@ -24,8 +24,9 @@ from typing import TypeVar
 
 import pages
 from checker_clients import CLIENTS, ERRORS, KEY_PREFIX, Client, Item, Kind, Mode, timeouts
-from checker_clusters import ShkvTarget, Target, ValkeyCluster, ValkeySentinel
+from checker_clusters import EVENT_FLAGS, ShkvTarget, Target, ValkeyCluster, ValkeySentinel
 from checker_counts import Call, Fault, Finding, Write, check
+from checker_observers import LISTED_KEYS, LISTED_PREFIX, Listener
 from quota import cpu_quota
 
 PIPELINE_WRITES = 20
@@ -45,9 +46,13 @@ THREAD_SWITCH_S = 0.5
 EXAMPLES = 3
 VALKEY = "valkey"
 VALKEYS: dict[str, Callable[[], Target]] = {"sentinel": ValkeySentinel, "redis-cluster": ValkeyCluster}
-COLUMNS = ("acknowledged", *Fault, "excused", "errors", "timeouts")
+COLUMNS = ("acknowledged", *Fault, "excused", "errors", "timeouts", "longest pause, ms")
+CLUSTER = "redis-cluster"
 
 T = TypeVar("T")
+
+# When members were killed. No client can know the outcome of a call that was in flight then.
+kills_s: list[float] = []
 
 
 def clock(time_s: float) -> str:
@@ -71,7 +76,7 @@ def timed(function: Callable[[], T]) -> tuple[Call, T | Exception]:
         result = function()
     except ERRORS as error:
         result = error
-    return Call(began_s, time.time(), timeouts.count), result
+    return Call(began_s, time.time(), timeouts.count + sum(it >= began_s for it in kills_s)), result
 
 
 def spawn(function: Callable[[], None]) -> Future[None]:
@@ -133,13 +138,46 @@ class Writer(Worker):
         batch = CONSUMERS if self.kind == Kind.QUEUE else PIPELINE_WRITES
         self.write(1 if self.mode == Mode.SINGLE else batch)
 
+    def next_keys(self) -> Sequence[str]:
+        return list(self.writes)
+
     def write(self, count: int) -> None:
-        items = [Item(key, next(self.numbers)) for key in itertools.islice(itertools.cycle(self.writes), count)]
+        keys = itertools.islice(itertools.cycle(self.next_keys()), count)
+        items = [Item(key, next(self.numbers)) for key in keys]
         call, replies = timed(partial(self.client.write, self.kind, self.mode, items))
         errors = [describe(replies)] * count if isinstance(replies, Exception) else [describe(it) for it in replies]
         for item, error in zip(items, errors, strict=True):
             self.writes[item.key].append(Write(item.number, call, error))
         self.calls.append((call, next(filter(None, errors), None)))
+
+
+class NewKeyWriter(Writer):
+    """Sends each pipeline to a new key, and so to a slot of which no redirect has told its client."""
+
+    def next_keys(self) -> Sequence[str]:
+        key = f"{KEY_PREFIX}new:{len(self.writes)}"
+        self.writes[key] = []
+        return [key]
+
+
+class Observer(Worker):
+    """Calls a function that returns a description of what it has missed, or nothing."""
+
+    def __init__(self, client: Client, observe: Callable[[], str]) -> None:
+        super().__init__(client)
+        self.observe = observe
+        self.missed: list[tuple[Call, str]] = []
+
+    def step(self) -> None:
+        call, missed = timed(self.observe)
+        if isinstance(missed, str) and missed:
+            self.missed.append((call, missed))
+        self.calls.append((call, describe(missed)))
+
+
+def missed_keys(client: Client) -> str:
+    counts = [len(LISTED_KEYS - {key.decode() for key in keys}) for keys in client.listings(f"{LISTED_PREFIX}*")]
+    return f"the listings lack {counts} keys" if any(counts) else ""
 
 
 class Consumer(Worker):
@@ -166,12 +204,27 @@ class Trial:
         self.writers = [Writer(client, kind, mode, keys_of(kind, mode)) for kind in Kind for mode in library.modes]
         queues = [key for writer in self.writers if writer.kind == Kind.QUEUE for key in writer.writes]
         self.consumers = [Consumer(client, key) for key in queues for _ in range(CONSUMERS)]
+        self.observers: list[Observer] = []
+        if library.listener == CLUSTER:
+            self.writers.append(NewKeyWriter(client, Kind.LIST, Mode.PIPELINE, []))
+            self.add_observers()
         self.threads: dict[Worker, Future[None]] = {}
         # The start of the event. Earlier errors come from a cluster that is still starting.
         self.began_s = 0.0
 
     def connect(self) -> Client:
         return self.resources.enter_context(closing(self.library(self.cluster.seeds[self.library.listener])))
+
+    def add_observers(self) -> None:
+        listener = self.resources.enter_context(closing(Listener(self.cluster.seeds[CLUSTER])))
+        listener.writer.config_set("notify-keyspace-events", EVENT_FLAGS)
+        listener.writer.mset_nonatomic(dict.fromkeys(LISTED_KEYS, 1))
+        numbers = itertools.count()
+        lister = self.connect()
+        self.observers = [
+            Observer(lister, partial(missed_keys, lister)),
+            Observer(lister, lambda: "" if listener.hears(next(numbers)) else "an event has not arrived"),
+        ]
 
     def await_progress(self) -> None:
         """Waits until each thread succeeds again. Otherwise a cluster that refuses everything would pass."""
@@ -190,6 +243,18 @@ class Trial:
             report(f"  SIGTERM to member {member}")
             self.cluster.restart(member)
             self.await_progress()
+        self.cluster.wait_for_masters()
+
+    def kill(self) -> None:
+        member = self.cluster.used_member()
+        report(f"  SIGKILL to member {member}")
+        # Before and after it: a call can fail before the process is gone, or start while it ends.
+        kills_s.append(time.time())
+        self.cluster.kill(member)
+        kills_s.append(time.time())
+        self.await_progress()
+        self.cluster.start(member)
+        self.cluster.wait_for_masters()
 
     def burst(self) -> None:
         clients = [self.connect() for _ in range(BURST_CLIENTS)] * BURST_THREADS
@@ -208,7 +273,8 @@ class Trial:
 
     def run(self, event: str) -> None:
         stop = threading.Event()
-        self.threads = {worker: spawn(partial(worker.run, stop)) for worker in (*self.writers, *self.consumers)}
+        workers = (*self.writers, *self.consumers, *self.observers)
+        self.threads = {worker: spawn(partial(worker.run, stop)) for worker in workers}
         try:
             self.await_progress()
             self.began_s = time.time()
@@ -240,6 +306,14 @@ class Trial:
                 examples.append((write.call, fault.upper(), f"write {write.number} of {key}; {write.error or 'OK'}"))
         for writer in self.writers:
             counts["acknowledged"] += sum(not it.error for writes in writer.writes.values() for it in writes)
+            ends_s = [
+                call.ended_s for call, error in writer.calls if not error and call.ended_s > self.began_s - STEADY_S
+            ]
+            pause_ms = max((round(1000 * (b - a)) for a, b in itertools.pairwise(ends_s)), default=0)
+            counts[COLUMNS[-1]] = max(counts[COLUMNS[-1]], pause_ms)
+        for call, text in (it for observer in self.observers for it in observer.missed):
+            counts[Fault.MISSED] += 1
+            examples.append((call, Fault.MISSED.upper(), text))
         for worker in (*self.writers, *self.consumers):
             for call, error in worker.calls:
                 counts["timeouts"] += call.timeouts
@@ -259,6 +333,8 @@ class Trial:
 
 EVENTS: dict[str, Callable[[Trial], None]] = {
     "restart": Trial.restart,
+    "kill": Trial.kill,
+    "grow": lambda trial: trial.cluster.grow(),
     "drain": lambda trial: trial.cluster.drain(),
     "reshard": lambda trial: trial.cluster.reshard(),
     "burst": Trial.burst,
@@ -266,6 +342,8 @@ EVENTS: dict[str, Callable[[Trial], None]] = {
 
 
 def is_possible(server: str, listener: str, event: str) -> bool:
+    if event in ("kill", "grow"):
+        return listener == CLUSTER
     if server == VALKEY:
         return listener in VALKEYS and (listener, event) != ("sentinel", "reshard")
     return (listener, event) != ("etcd", "reshard")  # its keyspace keeps one shard
@@ -277,6 +355,7 @@ def run_trial(server: str, library: type[Client], event: str, logs: Path) -> Cou
     cluster = VALKEYS[library.listener]() if server == VALKEY else ShkvTarget(Path(server).resolve(), library.listener)
     with cluster, ExitStack() as resources:
         resources.callback(cluster.copy_logs, logs)
+        cluster.wait_for_masters()
         trial = Trial(cluster, library, resources)
         trial.run(event)
         return trial.count()

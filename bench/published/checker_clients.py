@@ -8,13 +8,18 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 import aetcd
+import glide
 import redis
 from checker_clusters import MASTER
 from zones_clusters import endpoint
 
 KEY_PREFIX = "checked:"
 POP_WAIT_S = 1
-ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException, aetcd.ClientError)
+# Valkey walks all keys for a pattern, and the counters add many.
+SCAN_COUNT = 1_000
+ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException, aetcd.ClientError, glide.GlideError)
+# GLIDE's default of 250 ms would often pass on a busy machine, and so excuse its faults.
+GLIDE_TIMEOUT_MS = 5_000
 
 
 class Kind(StrEnum):
@@ -95,6 +100,10 @@ class Client:
         """Returns the number of each effect on a key, oldest first. `numbers` are those that were sent."""
         raise NotImplementedError
 
+    def listings(self, pattern: str) -> list[list[bytes]]:
+        """Returns the matching keys of a Redis Cluster, once for each way to list them."""
+        raise NotImplementedError
+
     def close(self) -> None:
         raise NotImplementedError
 
@@ -140,6 +149,9 @@ class RedisPyCluster(RedisPy):
     def __init__(self, addrs: list[str]) -> None:
         self.db = redis.RedisCluster(startup_nodes=[redis.cluster.ClusterNode(*endpoint(it)) for it in addrs])
 
+    def listings(self, pattern: str) -> list[list[bytes]]:
+        return [self.db.keys(pattern, target_nodes=self.db.PRIMARIES), list(self.db.scan_iter(pattern, count=SCAN_COUNT))]
+
 
 @functools.cache
 def event_loop() -> asyncio.AbstractEventLoop:
@@ -150,6 +162,66 @@ def event_loop() -> asyncio.AbstractEventLoop:
 
 def wait_for(call: Coroutine[Any, Any, Any]) -> Any:
     return asyncio.run_coroutine_threadsafe(call, event_loop()).result()
+
+
+class Glide(Client):
+    """It multiplexes one connection to each member, so a thread that blocks gets a client of its own."""
+
+    listener = "redis-cluster"
+
+    def __init__(self, addrs: list[str]) -> None:
+        glide.Logger.set_logger_config(glide.LogLevel.OFF)
+        nodes = [glide.NodeAddress(*endpoint(it)) for it in addrs]
+        self.config = glide.GlideClusterClientConfiguration(nodes, request_timeout=GLIDE_TIMEOUT_MS)
+        self.db = self.call(glide.GlideClusterClient.create(self.config))
+        self.blocking: dict[int, Any] = {}
+
+    @staticmethod
+    def call(call: Coroutine[Any, Any, Any]) -> Any:
+        try:
+            return wait_for(call)
+        except glide.TimeoutError:
+            timeouts.count += 1
+            raise
+
+    def write(self, kind: Kind, mode: Mode, items: Sequence[Item]) -> Sequence[object]:
+        db = self.db if mode == Mode.SINGLE else glide.ClusterBatch(is_atomic=mode == Mode.MULTI)
+        calls: list[Any]
+        if kind == Kind.COUNTERS:
+            calls = [db.hincrby(f"{key}:{number}", "count", 1) for key, number in items]
+        else:
+            calls = [db.lpush(key, [str(number)]) for key, number in items]
+        if mode == Mode.SINGLE:
+            return [self.call(it) for it in calls]
+        return list(self.call(self.db.exec(db, raise_on_error=False)))
+
+    def pop(self, key: str) -> int | None:
+        thread = threading.get_ident()
+        if thread not in self.blocking:
+            self.blocking[thread] = self.call(glide.GlideClusterClient.create(self.config))
+        job = self.call(self.blocking[thread].brpop([key], POP_WAIT_S))
+        return int(job[1]) if job else None
+
+    def read(self, kind: Kind, key: str, numbers: Sequence[int]) -> list[int]:
+        if kind != Kind.COUNTERS:
+            return [int(it) for it in reversed(self.call(self.db.lrange(key, 0, -1)))]
+        batch = glide.ClusterBatch(is_atomic=False)
+        for number in numbers:
+            batch.hget(f"{key}:{number}", "count")
+        counts = zip(numbers, self.call(self.db.exec(batch, raise_on_error=True)), strict=True)
+        return [number for number, count in counts for _ in range(int(count or 0))]
+
+    def listings(self, pattern: str) -> list[list[bytes]]:
+        cursor = glide.ClusterScanCursor()
+        keys = []
+        while not cursor.is_finished():
+            cursor, page = self.call(self.db.scan(cursor, match=pattern, count=SCAN_COUNT))
+            keys += page
+        return [keys]
+
+    def close(self) -> None:
+        for db in (self.db, *self.blocking.values()):
+            wait_for(db.close())
 
 
 class Aetcd(Client):
@@ -187,4 +259,9 @@ class Aetcd(Client):
         wait_for(self.db.close())
 
 
-CLIENTS: dict[str, type[Client]] = {"sentinel": RedisPySentinel, "cluster": RedisPyCluster, "etcd": Aetcd}
+CLIENTS: dict[str, type[Client]] = {
+    "sentinel": RedisPySentinel,
+    "cluster": RedisPyCluster,
+    "glide": Glide,
+    "etcd": Aetcd,
+}

@@ -11,6 +11,7 @@ from servers import MEMBERS, READY_WITHIN_S, Cluster, Shkv, Valkey, free_addrs, 
 from soak_clients import Redis
 
 MASTER = "mymaster"
+EVENT_FLAGS = "K$"
 
 
 class Target(Cluster):
@@ -39,6 +40,17 @@ class Target(Cluster):
     def reshard(self) -> None:
         raise NotImplementedError
 
+    def used_member(self) -> int:
+        """Returns a member that has clients."""
+        return 0
+
+    def grow(self) -> None:
+        """Adds a master to a Redis Cluster."""
+        raise NotImplementedError
+
+    def wait_for_masters(self) -> None:
+        """Waits until the slots of a Redis Cluster have stopped moving after a restart."""
+
 
 class ShkvTarget(Shkv, Target):
     """Three members, and addresses for a fourth. `listener` is the one that the clients use."""
@@ -64,7 +76,10 @@ class ShkvTarget(Shkv, Target):
         if self.listener == "etcd":
             return 0  # gRPC stays at the first address
         if self.listener == "redis-cluster":
-            return self.leader()
+            # All clients use the oldest member.
+            with closing(Redis(self.seeds["redis-cluster"][0])) as redis:
+                oldest = next(redis.call([b"CLUSTER NODES"])).split()[1].partition(b"@")[0]
+            return self.seeds["redis-cluster"].index(oldest.decode())
         with closing(Redis(self.seeds["sentinel"][0])) as sentinel:
             named = next(sentinel.call([f"SENTINEL GET-MASTER-ADDR-BY-NAME {MASTER}".encode()]))
         return self.addrs.index(b":".join(named).decode())
@@ -80,6 +95,18 @@ class ShkvTarget(Shkv, Target):
     def reshard(self) -> None:
         for shards in (5, 2):
             self.call("keyspace", "reshard", "default", "--shards", shards)
+
+    def grow(self) -> None:
+        self.start(len(MEMBERS))
+        self.wait_for_masters()
+
+    def wait_for_masters(self) -> None:
+        def has_all() -> bool:
+            with closing(Redis(self.seeds["redis-cluster"][0])) as redis:
+                return f"cluster_size:{len(self.processes)}".encode() in next(redis.call([b"CLUSTER INFO"]))
+
+        if self.listener == "redis-cluster":
+            self.wait_until(has_all)
 
 
 def reply_text(addr: str, command: str) -> str:
@@ -126,20 +153,21 @@ class ValkeySentinel(Valkey, Target):
 
 
 class ValkeyCluster(Valkey, Target):
-    """Three masters with one replica each."""
+    """Three masters with one replica each, and addresses for a fourth master."""
 
     def __init__(self) -> None:
         super().__init__()
         self.members = range(2 * len(MEMBERS))
-        self.addrs = free_addrs(len(self.members))
-        self.buses = free_addrs(len(self.members))
-        self.seeds = {"redis-cluster": self.addrs}
+        self.addrs = free_addrs(len(self.members) + 1)
+        self.buses = free_addrs(len(self.addrs))
+        self.seeds = {"redis-cluster": self.addrs[:-1]}
         self.is_created = False
 
     def command(self, member: int) -> Sequence[object]:
         # Later options replace those of the first master.
         place = ["--port", port_of(self.addrs[member]), "--dir", self.folder / str(member)]
-        return [*super().command(0), *place, "--cluster-enabled", "yes", "--cluster-port", port_of(self.buses[member])]
+        bus = ["--cluster-port", port_of(self.buses[member])]
+        return [*super().command(0), *place, "--cluster-enabled", "yes", *bus, "--notify-keyspace-events", EVENT_FLAGS]
 
     def is_ready(self) -> bool:
         addrs = [self.addrs[member] for member in self.processes]
@@ -158,7 +186,18 @@ class ValkeyCluster(Valkey, Target):
         self.stop(0)
 
     def reshard(self) -> None:
-        target = call_redis(self.addrs[0], "CLUSTER", "MYID")
+        self.move_slots_to(self.addrs[0])
+
+    def grow(self) -> None:
+        self.start(len(self.members))
+        self.wait_until(lambda: bool(reply_text(self.addrs[-1], "PING")))
+        call_redis(self.addrs[0], "CLUSTER", "MEET", "127.0.0.1", port_of(self.addrs[-1]), port_of(self.buses[-1]))
+        known = f"cluster_known_nodes:{len(self.addrs)}"
+        self.wait_until(lambda: self.is_ready() and all(known in reply_text(it, "CLUSTER INFO") for it in self.addrs))
+        self.move_slots_to(self.addrs[-1])
+
+    def move_slots_to(self, addr: str) -> None:
+        target = call_redis(addr, "CLUSTER", "MYID")
         # Most of the second master's slots.
         call_redis(self.addrs[1], "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", 5500, 10_900, "NODE", target)
         self.wait_until(lambda: "'success'" in reply_text(self.addrs[1], "CLUSTER GETSLOTMIGRATIONS"))

@@ -18,6 +18,8 @@ class Fault(StrEnum):
     REORDERED = "reordered"
     # Failed, but found. An application that repeats it doubles it.
     UNANSWERED = "unanswered"
+    # A listing without a key that existed throughout, or an event that no open subscription has received.
+    MISSED = "missed"
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,7 @@ class Call:
 
     began_s: float
     ended_s: float
-    # How often the client's own timeout passed.
+    # How often the client's own timeout passed, or a member was killed.
     timeouts: int = 0
 
 
