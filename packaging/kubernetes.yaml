@@ -4,6 +4,10 @@
 #   shkv secret | kubectl create secret generic shkv --from-file=secret=/dev/stdin
 #   kubectl apply -f packaging/kubernetes.yaml
 #
+# For clients of Redis Cluster, apply this variant instead, from the first start:
+#
+#   sed 's/# redis-cluster: //' packaging/kubernetes.yaml | kubectl apply -f -
+#
 # Without that Secret, every program that can reach the members can use the cluster.
 #
 # Replicas are spread over zones from Kubernetes 1.35 on, and otherwise over machines.
@@ -89,6 +93,7 @@ spec:
             - --redis=0.0.0.0:6379
             - --sentinel=0.0.0.0:26379
             - --etcd=0.0.0.0:2379
+            # redis-cluster: - --redis-cluster=0.0.0.0:7000
             - --http-host=shkv-client,shkv-client.$(NAMESPACE)
             - --http-host=shkv-client.$(NAMESPACE).svc,shkv-client.$(NAMESPACE).svc.cluster.local
             - --http-host=$(POD_NAME).shkv,$(POD_NAME).shkv.$(NAMESPACE),$(POD_NAME).shkv.$(NAMESPACE).svc.cluster.local
@@ -100,6 +105,7 @@ spec:
             - {name: redis, containerPort: 6379}
             - {name: sentinel, containerPort: 26379}
             - {name: etcd, containerPort: 2379}
+            # redis-cluster: - {name: redis-cluster, containerPort: 7000}
           startupProbe: # a member reads its log before it responds
             httpGet: {path: /livez, port: http}
             periodSeconds: 2
@@ -151,6 +157,7 @@ spec:
     - {name: redis, port: 6379}
     - {name: sentinel, port: 26379}
     - {name: etcd, port: 2379}
+    # redis-cluster: - {name: redis-cluster, port: 7000}
 ---
 # For clients: distributes connections over the members that are ready.
 apiVersion: v1
@@ -166,6 +173,7 @@ spec:
     - {name: redis, port: 6379}
     - {name: sentinel, port: 26379}
     - {name: etcd, port: 2379}
+    # redis-cluster: - {name: redis-cluster, port: 7000}
 ---
 # Only one machine with a member is drained at a time.
 apiVersion: policy/v1

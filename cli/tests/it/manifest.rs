@@ -6,9 +6,11 @@ use shkv_tests::{signal, wait_for_blocking};
 
 const MANIFEST: &str = include_str!("../../../packaging/kubernetes.yaml");
 
-/// Returns the arguments of the container that runs `command`, including commented ones.
+/// Returns the arguments of the container that runs `command`, including commented ones, in the variant for Redis
+/// Cluster.
 fn arguments(command: &str) -> String {
-    let items = MANIFEST.lines().map(|line| line.trim().trim_start_matches("# ").strip_prefix("- "));
+    let variant = MANIFEST.replace("# redis-cluster: ", "");
+    let items = variant.lines().map(|line| line.trim().trim_start_matches("# ").strip_prefix("- "));
     Vec::from_iter(items.skip_while(|item| *item != Some(command)).map_while(|item| item)).join(" ")
 }
 
@@ -45,6 +47,8 @@ fn manifest_serves_other_namespaces_and_backs_up() {
 
     wait_for_output("redis-cli -h shkv-client -p 26379 sentinel get-master-addr-by-name mymaster", ".shkv.db.svc");
     wait_for_output("redis-cli -h shkv-client -a sesame set city Zagreb", "OK");
+    wait_for_output("redis-cli -h shkv-client -p 7000 -a sesame cluster nodes", "shkv-2.shkv.db.svc:7000");
+    wait_for_output("redis-cli -h shkv-client -p 7000 -a sesame -c get city", "Zagreb");
     let token = run("shkv access create web --read default");
     let auth = format!("redis-cli -h shkv-client AUTH {token}");
     assert!(run(&auth).contains("access tokens from other machines need TLS"));
