@@ -7,6 +7,7 @@ use crate::control::{self, admin, auto_sharding, emptying, removal, retiring, sw
 use crate::dispatch::Stage;
 use crate::forward::{Completion, Request};
 use crate::load_history::SAMPLE_EVERY;
+use crate::system::SystemError;
 use crate::system_rows::SystemState;
 use crate::{dispatch, problems, status, system};
 use shkv_net::directory::SharedDirectory;
@@ -163,6 +164,16 @@ impl LocalBalancer for Local {
             self.cluster.heartbeat_requested.notify_one();
         }
         leaders
+    }
+
+    fn read_slots(&self, known: Option<u64>) -> LocalCall<'_, Option<(u64, Vec<u8>)>> {
+        Box::pin(async move { system::read_slots(&self.cluster, known).await.map_err(SystemError::into_failure) })
+    }
+
+    fn write_slots(&self, version: Option<u64>, value: Vec<u8>) -> LocalCall<'_, Option<u64>> {
+        Box::pin(
+            async move { system::write_slots(&self.cluster, version, value).await.map_err(SystemError::into_failure) },
+        )
     }
 
     fn is_connected(&self, node: NodeId) -> bool {

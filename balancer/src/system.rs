@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::control::{self, lease};
 use crate::forward::{self, Request, ShardSelector};
 use crate::layout::{first_map, with_slots};
-use crate::system_rows::{self, BACKUP, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, SystemRow, SystemState};
+use crate::system_rows::{self, BACKUP, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, SLOTS, SystemRow, SystemState};
 use bytes::Bytes;
 use rand::RngExt;
 use shkv_net::call::{self, Attempt, AttemptError, RetryKind, Span};
@@ -105,6 +105,32 @@ pub(crate) async fn record_backup(cluster: &Arc<Cluster>, record: RecordBackup) 
     conditional(cluster, vec![put], value).await.map_err(SystemError::into_failure)?;
     cluster.metrics.last_backup.set(Some(record));
     Ok(())
+}
+
+/// Returns the version and the value of the row [`SLOTS`], unless it has the version `known`, or does not exist.
+pub(crate) async fn read_slots(
+    cluster: &Arc<Cluster>,
+    known: Option<u64>,
+) -> Result<Option<(u64, Vec<u8>)>, SystemError> {
+    // All members poll it, and its size grows with their number.
+    let end = shkv_proto::keys::bound_after(SLOTS, false);
+    let scan = Scan { keys_only: true, ..Scan::range(KeyspaceId::SYSTEM, SLOTS.to_vec(), Some(end)) };
+    let answer = request(cluster, Kind::Scan, codec::encode(&scan)?, vec![]).await?;
+    if Page::decode(&answer.head, answer.tail)?.rows.first().is_none_or(|row| Some(row.version) == known) {
+        return Ok(None);
+    }
+    Ok(get(cluster, SLOTS).await?.map(|row| (row.version, row.value)))
+}
+
+/// Writes the row [`SLOTS`] if it has `version`. Returns its new version; `None` if it has another one.
+pub(crate) async fn write_slots(
+    cluster: &Arc<Cluster>,
+    version: Option<u64>,
+    value: Vec<u8>,
+) -> Result<Option<u64>, SystemError> {
+    Feature::SlotTable.check(cluster.level())?;
+    let condition = version.map_or(Condition::Absent, Condition::Version);
+    conditional(cluster, vec![BatchOp::Put { key: SLOTS, value_bytes: value.len() as u32, condition }], value).await
 }
 
 /// Reads all rows of the system shard at one revision.

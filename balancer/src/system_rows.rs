@@ -23,6 +23,7 @@
 //! | `quota/<name>`  | `KeyspaceQuota` as JSON; from level 4                                       | no  |
 //! | `reads`         | the read mode as JSON, if it was ever set; from level 4                     | no  |
 //! | `reshard/<id>`  | `Reshard` as JSON: a keyspace whose shards are being replaced               | no  |
+//! | `slots`         | the masters of Redis Cluster as JSON, kept by that front end; from level 7  | no  |
 //! | `wanted/<name>` | [`PendingNode`]: a node that the provisioner is to start                    | no  |
 //!
 //! The map's epoch is the version of `meta`, which every change of the map rewrites. A change that was computed from an older map is
@@ -61,6 +62,8 @@ pub(crate) const CONTROLLER: &[u8] = b"controller";
 const LEVEL: &[u8] = b"level";
 /// Key of the last moment of a backup.
 pub(crate) const BACKUP: &[u8] = b"backup";
+/// Key of the row with the masters of Redis Cluster.
+pub(crate) const SLOTS: &[u8] = b"slots";
 /// Key of the row with the decisions about leaders.
 const LEADERS: &[u8] = b"leaders";
 /// Key of the row that the holder of the lease rewrites to renew it.

@@ -35,6 +35,7 @@ pub struct NewKeyspace {
     partitioning: Option<Partitioning>,
     separator: Option<String>,
     history: Duration,
+    has_slots: bool,
 }
 
 /// How the keys are divided into shards.
@@ -123,6 +124,20 @@ impl NewKeyspace {
         self
     }
 
+    /// Hashes the keys to the slots of Redis Cluster, so that the keyspace can become database 0 of its clients. It
+    /// cannot be combined with ranges or partitions, and needs feature level 7.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// let next = client.create_keyspace("redis-1").slots().auto_shards().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn slots(mut self) -> Self {
+        self.has_slots = true;
+        self
+    }
+
     /// Keeps a history of this length; see [`Client::set_history`]. The default is none.
     ///
     /// ```no_run
@@ -167,9 +182,13 @@ impl NewKeyspace {
         let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
         let command = Admin::CreateKeyspace { name: self.name.clone(), replicas: self.replicas, shards };
         match self.separator.map(Separator::try_from).transpose().map_err(malformed)? {
+            Some(_) if self.has_slots => {
+                return Err(malformed("a keyspace can have slots or partitions, but not both".into()));
+            }
             Some(separator) => {
                 self.client.create_partitioned(&command, PartitionRule { separator, auto: true }).await?
             }
+            None if self.has_slots => self.client.create_with_slots(&command).await?,
             None => self.client.admin(&command).await?,
         };
         let inner = self.client.inner();
@@ -217,6 +236,7 @@ impl Client {
             partitioning: None,
             separator: None,
             history: Duration::ZERO,
+            has_slots: false,
         }
     }
 

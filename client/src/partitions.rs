@@ -8,7 +8,7 @@ use shkv_proto::Feature;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, AdminDone, AdminOptions, PartitionRule, RefusalCode, StatusDone};
 use shkv_proto::partition::Separator;
-use shkv_proto::tail::StatusTail;
+use shkv_proto::tail::{AdminTail, StatusTail};
 use shkv_proto::{KeyspaceId, Kind};
 use std::collections::BTreeMap;
 
@@ -19,6 +19,14 @@ impl Client {
         // A balancer of an earlier release would ignore the rule, and create a plain keyspace.
         Feature::Partitions.check(self.feature_level(None).await.map_err(not_executed)?.level)?;
         let tail = (AdminOptions::default(), Some(rule));
+        self.call_balancer_with(Kind::Admin, command, &tail).await.map(|(done, _)| done)
+    }
+
+    /// Sends an [`Admin::CreateKeyspace`] for a keyspace with slots.
+    pub(crate) async fn create_with_slots(&self, command: &Admin) -> Result<AdminDone, Error> {
+        // A balancer of an earlier release would create a keyspace without them.
+        Feature::RequestedSlots.check(self.feature_level(None).await.map_err(not_executed)?.level)?;
+        let tail = AdminTail { has_slots: true, ..AdminTail::default() };
         self.call_balancer_with(Kind::Admin, command, &tail).await.map(|(done, _)| done)
     }
 

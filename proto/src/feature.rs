@@ -127,6 +127,8 @@ features! {
     ClockResets = 7, Users, "resetting shard clocks" needs;
     /// By a reshard that copies no rows of clients.
     Emptying = 7, Users, "emptying a large Redis database at once" needs;
+    SlotTable = 7, Users, "an agreed table of Redis Cluster masters" needs;
+    RequestedSlots = 7, Users, "slots for a new keyspace" need;
 }
 
 /// Feature level of this build. The first release has level 1; each release that sends or stores a new form adds one.

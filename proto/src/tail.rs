@@ -143,6 +143,8 @@ pub struct AdminTail {
     pub rule: Option<PartitionRule>,
     /// Whether shards that have no quorum are discarded without being closed; since level 5.
     pub without_quorum: bool,
+    /// Whether a new keyspace is partitioned by [slots](crate::slots); since level 7.
+    pub has_slots: bool,
 }
 
 impl AdminTail {
@@ -154,7 +156,9 @@ impl AdminTail {
         let mut parts = Parts(bytes);
         let options = parts.next().unwrap_or_default();
         let (rule, used) = if parts.0.is_empty() { (None, 0) } else { codec::decode_prefix(parts.0)? };
-        Ok(Self { options, rule, without_quorum: Parts(&parts.0[used..]).next().unwrap_or_default() })
+        let mut flags = Parts(&parts.0[used..]);
+        let without_quorum = flags.next().unwrap_or_default();
+        Ok(Self { options, rule, without_quorum, has_slots: flags.next().unwrap_or_default() })
     }
 }
 

@@ -31,7 +31,6 @@ use shkv_net::distance::PeerTime;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::reserved::PREFIX as HIDDEN_PREFIX;
 pub use shkv_proto::reserved::REDIS_DATABASES as DATABASES;
-use std::time::Duration;
 pub use storage::{encoding, import};
 
 /// Maximum number of arguments of a command.

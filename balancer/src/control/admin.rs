@@ -154,6 +154,35 @@ pub(crate) fn create_keyspace(
     replicas: u32,
     shards: &[NewShard],
 ) -> Result<Vec<String>, Failure> {
+    create_with_id(state, observed, new_keyspace_id(&state.map, name), name, replicas, shards)
+}
+
+/// Creates a keyspace that is partitioned by slots.
+///
+/// # Errors
+/// A refusal, without any change.
+pub(crate) fn create_with_slots(
+    state: &mut SystemState,
+    observed: &Observations,
+    name: &str,
+    replicas: u32,
+    shards: &[NewShard],
+) -> Result<Vec<String>, Failure> {
+    Feature::RequestedSlots.check(state.level.level)?;
+    if shards.iter().any(|new| matches!(new.part, Part::Range { .. })) {
+        return refuse(RefusalCode::Malformed, format!("keyspace {name:?} can have slots or key ranges, but not both"));
+    }
+    create_with_id(state, observed, HashFunction::Slots.next_id(&state.map), name, replicas, shards)
+}
+
+fn create_with_id(
+    state: &mut SystemState,
+    observed: &Observations,
+    id: KeyspaceId,
+    name: &str,
+    replicas: u32,
+    shards: &[NewShard],
+) -> Result<Vec<String>, Failure> {
     check_name("keyspace", name)?;
     let is_auto = shards.is_empty();
     let initial_shards = first_shards();
@@ -172,7 +201,6 @@ pub(crate) fn create_keyspace(
         let text = format!("a cluster has at most {MAP_KEYSPACES_MAX} keyspaces and {MAP_SHARDS_MAX} shards");
         return refuse(RefusalCode::Conflict, text);
     }
-    let id = new_keyspace_id(map, name);
     let mut after = add_shards(state, observed, map.clone(), id, replicas, shards, &[])?;
     let database_0 = map
         .keyspace(REDIS_DATABASES[0])

@@ -347,10 +347,13 @@ fn create_replicas(cluster: &Arc<Cluster>, state: &SystemState, shard: &ShardInf
 pub(crate) async fn execute_admin_command(
     cluster: &Arc<Cluster>,
     command: Admin,
-    AdminTail { options, rule, without_quorum }: AdminTail,
+    AdminTail { options, rule, without_quorum, has_slots }: AdminTail,
 ) -> Result<AdminDone, Failure> {
     if rule.is_some() && !matches!(command, Admin::CreateKeyspace { .. }) {
         return admin::refuse(RefusalCode::Malformed, "a separator can be set only when a keyspace is created");
+    }
+    if has_slots && (rule.is_some() || !matches!(command, Admin::CreateKeyspace { .. })) {
+        return admin::refuse(RefusalCode::Malformed, "only a new keyspace without a separator can get slots");
     }
     let instances = match &command {
         Admin::AddNodes { .. } => {
@@ -375,6 +378,7 @@ pub(crate) async fn execute_admin_command(
         Admin::CreateKeyspace { name, replicas, shards } => {
             let create = |state: &mut SystemState| match &rule {
                 Some(rule) => admin::create_partitioned(state, &observed(state), name, *replicas, shards, rule),
+                None if has_slots => admin::create_with_slots(state, &observed(state), name, *replicas, shards),
                 None => admin::create_keyspace(state, &observed(state), name, *replicas, shards),
             };
             update_keyspaces(cluster, create).await?

@@ -71,8 +71,9 @@ pub(super) fn slow_redis_layout(Evidence { status, clients, .. }: &Evidence<'_>)
     }
     if clients.listeners.contains(&ListenerKind::RedisCluster) {
         warnings.push(
-            "one member has all slots, because database 0 was created without --redis-cluster: to divide them, run \
-             `shkv backup DIR`, and `shkv restore DIR` into a new cluster that has this option from its first start"
+            "one member has all slots, because database 0 was created without --redis-cluster: to divide them, stop its \
+             writers, run `shkv backup DIR` and `shkv restore DIR --only default --into db15 --slots`, and send \
+             the Redis commands `CLUSTER STANDALONE` and `SWAPDB 0 15`"
                 .into(),
         );
     }

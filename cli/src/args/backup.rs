@@ -49,6 +49,9 @@ pub struct Restore {
     /// Restore a single keyspace under this name
     #[arg(long, value_name = "NAME")]
     pub into: Option<String>,
+    /// Create that keyspace with the slots of Redis Cluster, and with automatic sharding
+    #[arg(long, requires = "into")]
+    pub slots: bool,
     /// Delete the rows that an interrupted restore has written, and start over
     #[arg(long)]
     pub start_over: bool,

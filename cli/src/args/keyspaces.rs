@@ -41,6 +41,9 @@ pub struct CreateKeyspace {
     /// automatically between these partitions
     #[arg(long, conflicts_with = "shards", value_parser = separator, value_name = "SEPARATOR")]
     pub partition_by: Option<Separator>,
+    /// Hash the keys to the slots of Redis Cluster
+    #[arg(long, conflicts_with_all = ["split", "partition_by"])]
+    pub slots: bool,
     /// Replicas of each shard
     #[arg(long, default_value_t = REPLICAS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX)))]
     pub replicas: u32,

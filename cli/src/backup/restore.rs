@@ -23,6 +23,7 @@ use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, NewShard, PartitionRule, RestoreStep};
 use shkv_proto::reserved::TRANSIENT_KEYSPACES;
+use shkv_proto::slots::HashFunction;
 use shkv_proto::{ShardId, etcd};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stderr};
@@ -65,8 +66,17 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         );
         outcome::warn(global.output, &text);
     }
-    let clocks = check_shard_clocks(&client, &reader, &targets).await?;
-    Box::pin(check_targets(&client, &targets, &restore_point.time, args.start_over, clocks)).await?;
+    let mut reasons = check_shard_clocks(&client, &reader, &targets).await?;
+    for (backup, name) in targets.iter().filter(|_| args.slots) {
+        reasons.extend(check_fits_slots(&client, backup, name).await.err());
+    }
+    Box::pin(check_targets(&client, &targets, &restore_point.time, args.start_over, reasons)).await?;
+    for (backup, name) in targets.iter().filter(|_| args.slots) {
+        match client.create_keyspace(name).slots().auto_shards().replicas(backup.replicas).await {
+            Ok(_) | Err(Error::Refused { code: RefusalCode::Exists, .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
     // Before a revoked token can read any row.
     super::access_records::restore(&client, &catalog, &newest, global.output).await?;
     let closed = close_all(&client, &targets, &restore_point.time, args.start_over).await?;
@@ -305,6 +315,19 @@ pub async fn check_fits_etcd(client: &Client, name: &str) -> Result<(), CliError
         return Err(CliError::Usage(text));
     }
     Ok(())
+}
+
+/// Checks that a keyspace of the backup can be restored under `name` with slots.
+async fn check_fits_slots(client: &Client, backup: &Keyspace, name: &str) -> Result<(), CliError> {
+    if backup.etcd {
+        return Err(CliError::Usage(format!("{} is an etcd keyspace, which cannot have slots", backup.name)));
+    }
+    match client.newest_map().await?.keyspace(name) {
+        Some(found) if HashFunction::of(found.id) != HashFunction::Slots => Err(CliError::Usage(format!(
+            "keyspace {name} exists without slots; name another, or drop it first: `shkv keyspace drop {name}`"
+        ))),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Creates a keyspace with the shards, replicas and separator of the backup, unless it exists.

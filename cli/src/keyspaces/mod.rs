@@ -30,9 +30,13 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
                 ([], ShardCount::Auto, None) => (new.auto_shards(), SHARDS_DEFAULT as usize),
                 (keys, _, None) => (new.split_at(keys), keys.len() + 1),
             };
-            new.await?;
+            if args.slots { new.slots() } else { new }.await?;
             let mut json = json!({ "keyspace": args.name, "shards": shards, "replicas": args.replicas });
             let mut text = format!("keyspace {} has {shards} shards", args.name);
+            if args.slots {
+                json["slots"] = true.into();
+                text += " with the slots of Redis Cluster";
+            }
             if let Some(separator) = &args.partition_by {
                 json["partition_by"] = separator.as_str().into();
                 let noun = if shards == 1 { "shard" } else { "shards" };

@@ -95,6 +95,13 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Returns the shards of a keyspace that have a live leader, with that node. Looks for the missing leaders.
     fn shard_leaders(&self, keyspace: KeyspaceId) -> BTreeMap<ShardId, NodeId>;
 
+    /// Returns the version and the value of the row with the masters of Redis Cluster; `None` if it has the version
+    /// `known`, or does not exist.
+    fn read_slots(&self, known: Option<u64>) -> LocalCall<'_, Option<(u64, Vec<u8>)>>;
+
+    /// Writes that row if it has `version`, or for `None` if it does not exist. Returns its new version if it has.
+    fn write_slots(&self, version: Option<u64>, value: Vec<u8>) -> LocalCall<'_, Option<u64>>;
+
     /// Returns whether this balancer has a connection to a node.
     fn is_connected(&self, node: NodeId) -> bool;
 

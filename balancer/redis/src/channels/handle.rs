@@ -9,6 +9,7 @@ use super::rows::{Message, TopicKind};
 use super::subscriber::{check_channel, is_allowed};
 use super::unsent_events::UnsentEvents;
 use crate::COMMAND_BYTES_MAX;
+use crate::cluster::SlotSet;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::time_for_size;
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use shkv_net::memory::Pool;
 use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
+use shkv_proto::slots::slot_of;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
@@ -109,12 +111,13 @@ impl Channels {
         Ok(results)
     }
 
-    /// Returns the reply to `PUBSUB`. It omits channels that the caller may not read. With `only_own` it omits the
-    /// subscribers of other balancers, because clients of Redis Cluster add up the replies of all.
+    /// Returns the reply to `PUBSUB`. It omits channels that the caller may not read. Clients of Redis Cluster add up the
+    /// replies of all members. So with `own_slots`, it counts a shard channel only if it is in them, and omits the other
+    /// subscribers of other balancers.
     pub(crate) async fn query(
         &self,
         query: &ChannelQuery,
-        only_own: bool,
+        own_slots: Option<SlotSet>,
         options: &RequestOptions,
     ) -> Result<Reply, Failure> {
         if let ChannelQuery::Subscribers(_, names) = query {
@@ -122,8 +125,10 @@ impl Channels {
         }
         self.refresh(options).await?;
         let directory = self.directory.lock();
-        let count = |kind, name: &[u8]| {
-            if only_own { directory.own_subscribers(kind, name) } else { directory.subscribers(kind, name) }
+        let count = |kind, name: &[u8]| match &own_slots {
+            Some(_) if kind != TopicKind::Shard => directory.own_subscribers(kind, name),
+            Some(slots) if !slots.has(slot_of(name)) => 0,
+            Some(_) | None => directory.subscribers(kind, name),
         };
         let subscribed = |kind| directory.names(kind).filter(move |name| count(kind, name) > 0);
         Ok(match query {
@@ -138,6 +143,11 @@ impl Channels {
             }
             ChannelQuery::Patterns => Reply::Int(subscribed(TopicKind::Pattern).count() as i64),
         })
+    }
+
+    /// Returns whether the last known setting `notify-keyspace-events` selects any event.
+    pub(crate) fn sends_events(&self) -> bool {
+        self.directory.lock().flags.is_enabled()
     }
 
     /// Returns the setting `notify-keyspace-events`.

@@ -61,6 +61,8 @@ pub(crate) struct Subscriptions {
     /// The topics of those commands.
     refused: Vec<Topic>,
     is_listening: bool,
+    /// Number of the names that keyspace events of database 0 may match.
+    event_topics: usize,
 }
 
 impl Subscriptions {
@@ -77,6 +79,7 @@ impl Subscriptions {
             last_failed_command: None,
             refused: Vec::new(),
             is_listening: false,
+            event_topics: 0,
         }
     }
 
@@ -88,6 +91,11 @@ impl Subscriptions {
     /// Returns whether the client knows that it is subscribed, and so takes no message for a reply.
     pub(crate) fn is_listening(&self) -> bool {
         self.is_listening
+    }
+
+    /// Returns whether keyspace events of database 0 may match a subscription.
+    pub(crate) fn has_event_topics(&self) -> bool {
+        self.event_topics > 0
     }
 
     /// Returns whether [`Subscriptions::confirmed`] must be awaited before the next reply.
@@ -220,7 +228,7 @@ impl Subscriptions {
     fn change(&mut self, kind: TopicKind, names: &[Bytes], is_added: bool) -> SubscriptionChange {
         let (mut topics, mut confirmations) = (vec![], BytesMut::new());
         for name in names {
-            if if is_added { self.names[kind as usize].insert(name.clone()) } else { self.remove(kind, name) } {
+            if if is_added { self.insert(kind, name) } else { self.remove(kind, name) } {
                 topics.push(Topic { kind, name: name.clone() });
             }
             self.confirm(kind, Some(name), is_added, &mut confirmations);
@@ -233,10 +241,17 @@ impl Subscriptions {
         }
     }
 
+    fn insert(&mut self, kind: TopicKind, name: &Bytes) -> bool {
+        let is_new = self.names[kind as usize].insert(name.clone());
+        self.event_topics += usize::from(is_new && is_event_topic(kind, name));
+        is_new
+    }
+
     fn remove(&mut self, kind: TopicKind, name: &[u8]) -> bool {
         let existed = self.names[kind as usize].remove(name);
         if existed {
             self.channels.subscription_bytes.add_permits(cost(name));
+            self.event_topics -= usize::from(is_event_topic(kind, name));
         }
         existed
     }
@@ -256,6 +271,10 @@ impl Subscriptions {
         self.unconfirmed_bytes += bytes;
         self.unconfirmed.push_back(Unconfirmed { result, command: self.commands, effect, bytes });
     }
+}
+
+fn is_event_topic(kind: TopicKind, name: &[u8]) -> bool {
+    super::flags::databases_of(kind, name) & 1 != 0
 }
 
 impl Drop for Subscriptions {

@@ -1,29 +1,20 @@
-//! The state of a cluster client's connection, and the commands that differ for it.
+//! Redirects the commands of a cluster client's connection, and adapts the commands that differ for it.
 
-use super::Slots;
-use super::layout::{AGREED_AFTER, Layout, Member};
-use super::library::Library;
-use super::redirects::{Decision, Redirects};
+use super::client::ClusterClient;
+use super::layout::Layout;
+use super::library::{Library, Redirected};
+use super::slot_set::SlotSet;
 use crate::commands::command::Command;
 use crate::commands::config::Config;
 use crate::commands::databases::DatabaseCommand;
-use crate::commands::keys::KeyScope;
 use crate::commands::role::Role;
 use crate::connection::session::{Action, Session};
 use crate::resp::reply::Reply;
 use crate::storage::listing::KeyListing;
 use bytes::Bytes;
-use shkv_net::addr;
 use shkv_proto::slots::slot_of;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::slice::from_ref;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// Time for which a client may have been scanning other members when it connects to this one.
-const SCAN_LEAD_MAX: Duration = Duration::from_secs(600);
 
 /// Whether a command has arrived as part of a pipeline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,149 +23,220 @@ pub(crate) enum Position {
     InPipeline,
 }
 
-/// A connection to the listener for Redis Cluster.
+/// What happens in place of the action of the ordinary listener.
+#[derive(Debug)]
+pub(crate) enum Adapted {
+    Execute(Action),
+    /// The table must be [confirmed](super::Slots::confirm), and the action be adapted again.
+    Unconfirmed(Action),
+    /// Sends the reply, and closes the connection after its pipeline.
+    ReplyAndClose(Reply),
+    /// Closes the connection without a reply. The command is no part of a pipeline.
+    Close,
+}
+
+/// The reader's part of a connection to the listener for Redis Cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterSession {
-    pub(crate) slots: Arc<Slots>,
-    /// The address at which the client has reached this member.
-    pub(crate) reached: SocketAddr,
-    /// Whether the client is on another machine.
-    is_remote: bool,
-    redirects: Redirects,
-    library: Library,
-    opened: Instant,
-    /// When the previous and the current scan have started; at first, when the connection was opened.
-    scans_started: [Instant; 2],
+    pub(crate) client: Arc<ClusterClient>,
+    /// The client's layout, and the generation of the table for which it was looked up.
+    layout: Option<(Arc<Layout>, u64)>,
+    /// The slots that were redirected in the current pipeline, each with the layout of that time. The client has sent
+    /// the later commands without having seen the redirect, so they must follow it.
+    redirects: BTreeMap<u16, Arc<Layout>>,
+}
+
+/// The slots that a command or a transaction names.
+#[derive(Default)]
+struct NamedSlots {
+    first: Option<u16>,
+    are_several: bool,
+    /// One that was redirected in the current pipeline.
+    redirected: Option<u16>,
 }
 
 impl ClusterSession {
-    pub(crate) fn new(slots: Arc<Slots>, reached: SocketAddr, is_remote: bool) -> Self {
-        slots.had_client.store(true, std::sync::atomic::Ordering::Relaxed);
-        let opened = Instant::now();
-        Self {
-            slots,
-            reached,
-            is_remote,
-            redirects: Redirects::default(),
-            library: Library::default(),
-            opened,
-            scans_started: [opened; 2],
-        }
+    pub(crate) fn new(client: Arc<ClusterClient>) -> Self {
+        Self { client, layout: None, redirects: BTreeMap::new() }
     }
 
-    /// Returns what is done in place of the action of the ordinary listener; `None` closes the connection.
-    pub(crate) fn adapt(&mut self, action: Action, session: &mut Session, position: Position) -> Option<Action> {
-        let may_start = position == Position::Alone && self.library.follows_redirects() && session.watched.is_empty();
-        let decision = match &action {
-            _ if session.reply_protocol().is_none() => None, // the client would not see the redirect
-            Action::Rows(command) => self.decide(from_ref(command), may_start),
-            Action::Block(blocking) => self.decide(from_ref(&blocking.command), may_start),
-            Action::Exec(commands, _) => self.decide(commands, false),
-            _ => None,
-        };
-        match decision {
-            Some((slot, Decision::Redirect(addr))) => {
-                if matches!(action, Action::Exec(..)) {
-                    session.watched.clear();
+    /// Records that all commands that the client had sent were answered before it sent more.
+    pub(crate) fn end_pipeline(&mut self) {
+        self.redirects.clear();
+    }
+
+    /// Returns what is done with an action. With `is_confirmed`, that is never [`Adapted::Unconfirmed`].
+    pub(crate) fn adapt(
+        &mut self,
+        action: Action,
+        session: &mut Session,
+        position: Position,
+        is_confirmed: bool,
+    ) -> Adapted {
+        let named = self.named_slots(&action);
+        let Some(first) = named.first else { return self.adapt_keyless(action, position, is_confirmed) };
+        if named.redirected.is_none() && (named.are_several || self.layout().own.slots.has(first)) {
+            return Adapted::Execute(action);
+        }
+        let layout = self.layout().clone();
+        let is_served = || {
+            (session.is_readonly && layout.listed.has(first) && !commands(&action).iter().any(Command::writes))
+                // The transaction that has begun with WATCH may name further slots.
+                || !session.watched.is_empty()
+                || match self.client.redirected() {
+                    Redirected::All => false,
+                    Redirected::Single => position == Position::InPipeline || matches!(action, Action::Exec(..)),
+                    Redirected::Never => true,
                 }
-                Some(Action::Reply(Reply::Error(format!("MOVED {slot} {addr}"))))
+        };
+        // Without replies, the client would not see a redirect.
+        if (named.redirected.is_none() && is_served()) || session.reply_protocol().is_none() {
+            return Adapted::Execute(action);
+        }
+        // If the table were outdated, the master that it names could send the client back.
+        if !is_confirmed && self.redirects.is_empty() {
+            return Adapted::Unconfirmed(action);
+        }
+        if matches!(action, Action::Exec(..)) {
+            session.watched.clear();
+        }
+        self.redirect(named.redirected.unwrap_or(first), &layout)
+    }
+
+    /// Returns the reply to `CLUSTER`.
+    pub(crate) fn reply(&self, words: &[Bytes], has_tls: bool) -> Reply {
+        let layout = self.client.layout();
+        // A client that gets no redirects may read the layout, and still keep its old one.
+        if is_one_of(words, &["SLOTS", "SHARDS", "NODES"]) && self.client.redirected() == Redirected::All {
+            self.client.record_layout_sent(&layout);
+        }
+        layout.reply(words, has_tls)
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        let layout = self.client.layout();
+        let master = layout.master_for(&layout.own);
+        if master.id == layout.own.id { Role::Master } else { Role::replica_of(&master.addr) }
+    }
+
+    /// Returns the slots whose keys a command lists or counts.
+    pub(crate) fn listed_slots(&mut self, command: &DatabaseCommand) -> SlotSet {
+        let layout = self.layout().clone();
+        match command {
+            DatabaseCommand::List(KeyListing::Scan { .. } | KeyListing::Keys { .. }) if self.lists_lost(&layout) => {
+                self.client.expected_slots(&layout)
             }
-            Some((_, Decision::Disconnect)) => None,
-            Some((_, Decision::Serve)) => Some(action),
-            None => Some(self.adapt_keyless(action)),
+            _ => layout.listed.clone(),
         }
     }
 
-    fn adapt_keyless(&mut self, mut action: Action) -> Action {
+    /// Returns whether listings also have the slots that this member has lost since the client last read the layout.
+    ///
+    /// A closed connection makes no client read it that gets no redirects. And when a member leaves, a client may have
+    /// listed its successor already; redis-py keeps that reply if it repeats the command.
+    fn lists_lost(&self, layout: &Layout) -> bool {
+        let is_leaving = !layout.is_in_table() && self.client.is_outdated(layout);
+        is_leaving || self.client.redirected() != Redirected::All
+    }
+
+    fn layout(&mut self) -> &Arc<Layout> {
+        let generation = self.client.slots.generation();
+        self.layout.take_if(|(_, cached)| *cached != generation);
+        &self.layout.get_or_insert_with(|| (self.client.layout(), generation)).0
+    }
+
+    fn named_slots(&self, action: &Action) -> NamedSlots {
+        let mut named = NamedSlots::default();
+        let mut add = |key: &Bytes| {
+            let slot = slot_of(key);
+            named.are_several |= *named.first.get_or_insert(slot) != slot;
+            named.redirected = named.redirected.or(self.redirects.contains_key(&slot).then_some(slot));
+        };
+        if let Action::Watch(keys) = action {
+            keys.iter().for_each(&mut add);
+        }
+        for command in commands(action) {
+            match command {
+                Command::Publish(message) if message.is_sharded => add(&message.channel),
+                command => command.each_key(&mut add),
+            }
+        }
+        named
+    }
+
+    fn redirect(&mut self, slot: u16, layout: &Arc<Layout>) -> Adapted {
+        let first_layout = self.redirects.entry(slot).or_insert_with(|| layout.clone());
+        let master = first_layout.master_of_slot(slot);
+        let (host, port) = master.endpoint();
+        let moved = Reply::Error(format!("MOVED {slot} {host}:{port}"));
+        if master.id != layout.master_of_slot(slot).id {
+            // The slot has moved again. A client that never pauses would otherwise get the old address forever.
+            return Adapted::ReplyAndClose(moved);
+        }
+        self.client.record_redirect(layout, master);
+        Adapted::Execute(Action::Reply(moved))
+    }
+
+    fn adapt_keyless(&mut self, mut action: Action, position: Position, is_confirmed: bool) -> Adapted {
         match &mut action {
+            Action::Cluster(words) if !is_confirmed && is_one_of(words, &["SLOTS", "SHARDS", "NODES", "INFO"]) => {
+                return Adapted::Unconfirmed(action);
+            }
+            Action::Database(DatabaseCommand::List(
+                KeyListing::Scan { cursor: 0, .. } | KeyListing::Keys { .. } | KeyListing::Size,
+            )) => {
+                return if is_confirmed { self.start_listing(action, position) } else { Adapted::Unconfirmed(action) };
+            }
             Action::Database(DatabaseCommand::Flush { all }) => *all = false,
             Action::Database(
                 DatabaseCommand::Move { .. } | DatabaseCommand::Swap(_) | DatabaseCommand::Copy { database: 1.., .. },
-            ) => {
-                return Action::Reply(Reply::error("other databases are not allowed in cluster mode"));
-            }
+            ) => action = Action::Reply(Reply::error("other databases are not allowed in cluster mode")),
             Action::Config(Config::Get { fixed, for_cluster, .. }) => fixed.append(for_cluster),
             Action::Client(words)
                 if let [_, field, name] = &words[..]
                     && field.eq_ignore_ascii_case(b"LIB-NAME") =>
             {
-                self.library = Library::named(name);
+                self.client.set_library(Library::named(name));
+                self.layout = None;
             }
             _ => {}
         }
-        action
+        Adapted::Execute(action)
     }
 
-    /// Decides by the slot of the first key, as clients do.
-    fn decide(&mut self, commands: &[Command], mut may_start: bool) -> Option<(u16, Decision)> {
-        if !may_start && self.redirects.is_empty() {
-            return None;
-        }
-        let mut first = None;
-        for command in commands {
-            command.each_key(|key| {
-                let slot = slot_of(key);
-                may_start &= *first.get_or_insert(slot) == slot;
-            });
-        }
-        let slot = first?;
-        let now = Instant::now();
-        let target = || {
-            self.slots.layout().redirect_target(slot, now)?;
-            // The target may have failed since the last layout.
-            let layout = Some(self.slots.refresh()).filter(|layout| is_reachable(layout, self.is_remote))?;
-            layout.redirect_target(slot, now).map(Member::endpoint).map(|(host, port)| format!("{host}:{port}"))
-        };
-        Some((slot, self.redirects.decide(slot, may_start, now, target)))
-    }
-
-    /// Returns the current layout. A client that could not reach its addresses sees only this member.
-    fn layout(&self) -> Arc<Layout> {
-        let layout = self.slots.refresh();
-        if is_reachable(&layout, self.is_remote) {
-            return if self.library.follows_roles() { layout } else { Arc::new(layout.without_replicas()) };
-        }
-        let own = Member { addr: self.reached.to_string(), ..layout.own().clone() };
-        Arc::new(Layout::new(vec![own], &[], &BTreeMap::new(), &layout, Instant::now()))
-    }
-
-    /// Returns the reply to `CLUSTER`.
-    pub(crate) fn reply(&self, words: &[Bytes], has_tls: bool) -> Reply {
-        self.layout().reply(words, has_tls)
-    }
-
-    pub(crate) fn role(&self) -> Role {
-        let layout = self.layout();
-        let master = layout.member(layout.masters[&layout.own().id]);
-        if master.is_own { Role::Master } else { Role::replica_of(&master.addr) }
-    }
-
-    /// Returns whether the client is shown other members.
-    pub(crate) fn sees_others(&self) -> bool {
-        is_reachable(&self.slots.layout(), self.is_remote)
-    }
-
-    /// Returns the keys that a command lists; `None` for all.
+    /// Refuses a listing whose client would miss keys, or count them twice.
     ///
-    /// A client scans the masters in turn, so a slot can move to one that it has finished, or that it does not know. The
-    /// former master therefore still lists that slot. A client that gets no redirects may never learn of the new master.
-    pub(crate) fn scope(&mut self, command: &DatabaseCommand) -> Option<KeyScope> {
-        let is_stale = !self.library.follows_redirects();
-        let age = match command {
-            DatabaseCommand::List(KeyListing::Scan { .. }) if is_stale => Duration::MAX,
-            DatabaseCommand::List(KeyListing::Keys { .. }) if is_stale => self.opened.elapsed() + AGREED_AFTER.get(),
-            DatabaseCommand::List(KeyListing::Scan { cursor, .. }) => {
-                if *cursor == 0 {
-                    self.scans_started = [self.scans_started[1], Instant::now()];
-                }
-                self.scans_started[0].elapsed() + SCAN_LEAD_MAX
-            }
-            _ => AGREED_AFTER.get(),
-        };
-        self.slots.scope(&self.layout(), age)
+    /// The connection is closed only now, and not when the slots move: a pool replaces a closed idle connection
+    /// silently, but a failed command makes its client read the layout.
+    fn start_listing(&mut self, action: Action, position: Position) -> Adapted {
+        let layout = self.layout().clone();
+        let refusal =
+            |text: &str| Reply::Error(format!("CLUSTERDOWN {text}; read CLUSTER SLOTS, and list the keys again"));
+        let is_count = action == Action::Database(DatabaseCommand::List(KeyListing::Size));
+        if self.client.redirected() != Redirected::All || (self.lists_lost(&layout) && !is_count) {
+            Adapted::Execute(action)
+        } else if !layout.is_in_table() {
+            Adapted::Execute(Action::Reply(refusal("this member is starting or leaving, and has no slots")))
+        } else if !self.client.is_outdated(&layout) {
+            Adapted::Execute(action)
+        } else if position == Position::Alone {
+            Adapted::Close
+        } else {
+            Adapted::ReplyAndClose(refusal("slots have moved to another member"))
+        }
     }
 }
 
-fn is_reachable(layout: &Layout, is_remote: bool) -> bool {
-    layout.members.iter().all(|it| addr::check(&it.addr).is_ok() && !(is_remote && addr::is_loopback(&it.addr)))
+fn commands(action: &Action) -> &[Command] {
+    match action {
+        Action::Rows(command) => std::slice::from_ref(command),
+        Action::Block(blocking) => std::slice::from_ref(&blocking.command),
+        Action::Exec(commands, _) => commands,
+        _ => &[],
+    }
+}
+
+/// Returns whether the arguments of `CLUSTER` are one of these subcommands.
+fn is_one_of(words: &[Bytes], names: &[&str]) -> bool {
+    matches!(words, [word] if names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
 }

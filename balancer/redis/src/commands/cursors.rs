@@ -7,15 +7,18 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: cursors that were stored ahead expire")]
 
+use crate::cluster::SlotSet;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::RngExt;
+use serde::{Deserialize, Serialize};
 use shkv_client::Check;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
 use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::access::Caller;
+use shkv_proto::codec;
 use shkv_proto::limits::REPLICAS_DEFAULT;
 use shkv_proto::message::{Expiry, Failure, RefusalCode};
 use shkv_proto::reserved::RedisRow;
@@ -52,8 +55,36 @@ struct CursorTable {
 pub(crate) struct Position {
     /// The first key that the page may contain.
     pub(crate) key: Vec<u8>,
+    pub(crate) pass: Arc<Pass>,
     cursor: u64,
     ahead: Option<Arc<StoredAhead>>,
+}
+
+/// One reading of the key range. A scan keeps the slots that its member had at its start. If that has gained others by
+/// the end, another pass reads them: the client may have finished the scan of their former master after it lost them.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Pass {
+    pub(crate) slots: SlotSet,
+    /// The slots of earlier passes.
+    finished: SlotSet,
+}
+
+impl Default for Pass {
+    fn default() -> Self {
+        Self::first(&SlotSet::all())
+    }
+}
+
+impl Pass {
+    pub(crate) fn first(slots: &SlotSet) -> Self {
+        Self { slots: slots.clone(), finished: SlotSet::default() }
+    }
+
+    /// Returns the pass that must follow this one, if the member has `slots` now.
+    pub(crate) fn next(&self, slots: &SlotSet) -> Option<Self> {
+        let finished = self.finished.union(&self.slots);
+        Some(Self { slots: slots.without(&finished), finished }).filter(|pass| !pass.slots.is_empty())
+    }
 }
 
 /// Cursors that were stored together.
@@ -65,6 +96,10 @@ struct StoredAhead {
 }
 
 impl Position {
+    pub(crate) fn first(pass: Pass) -> Self {
+        Self { key: vec![], pass: Arc::new(pass), cursor: 0, ahead: None }
+    }
+
     /// Iterates over the stored cursors after this position.
     fn later(&self) -> impl DoubleEndedIterator<Item = &(u64, Vec<u8>)> {
         let recent = self.ahead.iter().filter(|ahead| ahead.stored_at.elapsed() < AHEAD_TIME_MAX);
@@ -84,7 +119,7 @@ impl Position {
     /// Returns the last stored position after this one, up to `end`.
     pub(crate) fn stored_up_to(&self, end: &[u8]) -> Option<Self> {
         let (cursor, key) = self.later().rfind(|(_, key)| key[..] <= *end)?.clone();
-        Some(Self { key, cursor, ahead: self.ahead.clone() })
+        Some(Self { key, pass: self.pass.clone(), cursor, ahead: self.ahead.clone() })
     }
 }
 
@@ -109,6 +144,11 @@ fn row_key(scope: &str, cursor: u64) -> Bytes {
     [&RedisRow::Cursor.prefix()[..], format!("{scope}/{cursor}").as_bytes()].concat().into()
 }
 
+/// Like [`row_key`], for a scan of some slots. The value of that row has the [`Pass`] before the key.
+fn pass_row_key(scope: &str, cursor: u64) -> Bytes {
+    [&row_key(scope, cursor)[..], b"/slots"].concat().into()
+}
+
 impl Default for Cursors {
     fn default() -> Self {
         // Lua writes numbers with 14 digits.
@@ -130,10 +170,15 @@ impl Cursors {
         if let Some(position) = self.find(cursor, &scope) {
             return Ok(position);
         }
-        if let Some(keyspace) = store.find_keyspace(KEYSPACE, &trusted).await?
-            && let Some(row) = store.get(keyspace, &row_key(&scope, cursor), &trusted).await?.row
-        {
-            return Ok(Position { key: row.value.to_vec(), cursor, ahead: None });
+        if let Some(keyspace) = store.find_keyspace(KEYSPACE, &trusted).await? {
+            if let Some(row) = store.get(keyspace, &row_key(&scope, cursor), &trusted).await?.row {
+                return Ok(Position { key: row.value.to_vec(), cursor, ..Position::default() });
+            }
+            if let Some(row) = store.get(keyspace, &pass_row_key(&scope, cursor), &trusted).await?.row
+                && let Ok((pass, used)) = codec::decode_prefix(&row.value)
+            {
+                return Ok(Position { key: row.value[used..].to_vec(), cursor, ..Position::first(pass) });
+            }
         }
         let text = "unknown cursor: it has expired or belongs to another scan; restart the scan with cursor 0";
         Err(Failure::refusal(RefusalCode::NotFound, text))
@@ -159,9 +204,10 @@ impl Cursors {
 
         let scope = scope(database, &options.caller);
         let expiry = Expiry::After { ms: (LIFETIME + AHEAD_TIME_MAX).as_millis() as u64 };
+        let pass = (!from.pass.slots.is_all()).then(|| codec::encode(&*from.pass).expect("it has at most 64 KiB"));
         let put = |(cursor, key): &(u64, Vec<u8>)| Op::PutUntil {
-            key: row_key(&scope, *cursor),
-            value: key.clone().into(),
+            key: if pass.is_some() { pass_row_key(&scope, *cursor) } else { row_key(&scope, *cursor) },
+            value: [pass.as_deref().unwrap_or_default(), key].concat().into(),
             condition: Check::Always,
             expiry,
         };
@@ -180,7 +226,7 @@ impl Cursors {
         }
         let ahead =
             if from.has_later() { from.ahead.clone() } else { Some(Arc::new(StoredAhead { cursors, stored_at })) };
-        Position { key, cursor, ahead }
+        Position { key, pass: from.pass.clone(), cursor, ahead }
     }
 
     /// Returns the cursor of a stored position, which follows the page that starts at `from`.
@@ -215,7 +261,7 @@ mod tests {
     fn long_scan_does_not_evict_other_cursors() {
         let cursors = Cursors::default();
         let issue = |database, key: &str, previous| {
-            let position = Position { key: key.into(), cursor: cursors.next_number(), ahead: None };
+            let position = Position { key: key.into(), cursor: cursors.next_number(), ..Position::default() };
             cursors.issue(position, &Position { cursor: previous, ..Position::default() }, database, &Caller::Trusted)
         };
         let find = |cursor, scope| cursors.find(cursor, scope).map(|position| position.key);
@@ -238,7 +284,7 @@ mod tests {
     fn page_ends_at_the_last_stored_cursor_within_it() {
         let cursors = vec![(1, b"b".to_vec()), (2, b"d".to_vec()), (3, b"f".to_vec())];
         let ahead = Some(Arc::new(StoredAhead { cursors, stored_at: Instant::now() }));
-        let from = Position { key: b"b".to_vec(), cursor: 1, ahead };
+        let from = Position { key: b"b".to_vec(), cursor: 1, ahead, ..Position::default() };
         let ends = [b"c", b"d", b"e", b"z"].map(|end| from.stored_up_to(end).map(|it| (it.cursor, it.has_later())));
         assert_eq!(ends, [None, Some((2, true)), Some((2, true)), Some((3, false))]);
     }

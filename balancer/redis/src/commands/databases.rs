@@ -2,7 +2,8 @@
 
 use super::command::Command;
 use super::flush;
-use super::keys::{self, KeyScope};
+use super::keys;
+use crate::cluster::SlotSet;
 use crate::connection::watch;
 use crate::executor::{Executor, Transaction};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
@@ -82,7 +83,7 @@ impl DatabaseCommand {
         }
     }
 
-    /// Executes the command. `scope` limits the keys that it lists or counts.
+    /// Executes the command. It lists or counts only the keys in `slots`.
     ///
     /// # Errors
     /// [`Failure`].
@@ -90,12 +91,12 @@ impl DatabaseCommand {
         self,
         executor: &Arc<Executor>,
         database: usize,
-        scope: Option<&KeyScope>,
+        slots: &SlotSet,
         options: &RequestOptions,
     ) -> Result<Reply, Failure> {
         match self {
             Self::List(listing) => {
-                keys::list(listing, &executor.store, &executor.cursors, database, scope, options).await
+                keys::list(listing, &executor.store, &executor.cursors, database, slots, options).await
             }
             Self::Flush { all } => {
                 flush::run(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)

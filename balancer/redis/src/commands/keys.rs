@@ -1,14 +1,15 @@
 //! Commands on all keys of a database: SCAN, KEYS, RANDOMKEY and DBSIZE. They leave out hidden rows.
 
-use super::cursors::{Cursors, Position};
+use super::cursors::{Cursors, Pass, Position};
+use super::scope::Scope;
 use crate::HIDDEN_PREFIX;
+use crate::cluster::SlotSet;
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
 use crate::storage::listing::KeyListing;
 use crate::storage::names;
 use bytes::Bytes;
-use futures_util::future::join_all;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
@@ -16,9 +17,7 @@ use shkv_net::platform;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
-use shkv_proto::slots::{SLOTS, slot_of};
 use shkv_proto::{KeyspaceId, ShardId, keys};
-use std::ops::Range;
 
 /// Byte comparisons after which the task yields.
 const YIELD_AFTER_COMPARISONS: usize = 4 << 20;
@@ -30,47 +29,13 @@ const AHEAD_ROWS_MAX: u32 = 2_000;
 /// Number of keys among which RANDOMKEY selects one.
 const RANDOM_KEY_ROWS: u32 = 1_000;
 
-/// The keys that one master of a Redis Cluster reports.
-#[derive(Debug)]
-pub(crate) struct KeyScope {
-    /// The slots whose keys it lists.
-    pub(crate) slots: Vec<Range<u16>>,
-    /// The shards whose keys it counts.
-    pub(crate) shards: Vec<ShardId>,
-}
-
-impl KeyScope {
-    pub(crate) fn has(&self, key: &[u8]) -> bool {
-        let slot = slot_of(key);
-        self.slots.iter().any(|slots| slots.contains(&slot))
-    }
-
-    /// Returns how many keys a page must read to list about `count`.
-    fn rows_for(&self, count: u32) -> u32 {
-        let slots = self.slots.iter().map(Range::len).sum::<usize>().clamp(1, SLOTS.into());
-        (count as usize * usize::from(SLOTS) / slots).min(PAGE_ROWS_MAX) as u32
-    }
-}
-
-/// Returns whether a database has no keys.
-pub(crate) async fn is_empty(store: &Store, database: usize, options: &RequestOptions) -> Result<bool, Failure> {
-    let keyspace = names::confirm(store, (database, b""), options).await?;
-    for range in keyspace.into_iter().flat_map(visible) {
-        let page = store.scan(&Scan { keys_only: true, rows_max: 1, ..range }, None, options).await?;
-        if !page.rows.is_empty() || page.next.is_some() {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Executes a command that lists or counts keys.
+/// Executes a command that lists or counts the keys in `slots`.
 pub(crate) async fn list(
     listing: KeyListing,
     store: &Store,
     cursors: &Cursors,
     database: usize,
-    scope: Option<&KeyScope>,
+    slots: &SlotSet,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
     let prefix = match &listing {
@@ -78,40 +43,46 @@ pub(crate) async fn list(
         KeyListing::Random | KeyListing::Size => vec![],
     };
     let keyspace = names::confirm(store, (database, &prefix), options).await?;
-    let scan = keyspace.map(|keyspace| KeyspaceScan { store, keyspace, scope, options });
-    Ok(match (listing, scan) {
-        (KeyListing::Scan { cursor, pattern, count, kind }, scan) => {
-            let count = scope.map_or(count, |scope| scope.rows_for(count));
+    let scope = keyspace.map(|keyspace| Scope { store, keyspace, slots, options });
+    Ok(match (listing, scope) {
+        (KeyListing::Scan { cursor, pattern, count, kind }, scope) => {
             let from = match cursor {
-                0 => Position::default(),
+                0 => Position::first(Pass::first(slots)),
                 cursor => cursors.position(cursor, store, database, options).await?,
             };
-            let (mut keys, end) = match scan {
-                Some(scan) => scan.page(&pattern, from.key.clone(), count, kind.as_deref()).await?,
-                None => (vec![], None),
+            let Some(scope) = scope else { return Ok(scan_reply(0, vec![])) };
+            let scope = Scope { slots: &from.pass.slots, ..scope };
+            let (mut keys, end) = scope.matching_page(&pattern, from.key.clone(), count, kind.as_deref()).await?;
+            let position = match end {
+                Some(end) => {
+                    let position = match from.stored_up_to(&end) {
+                        Some(position) => position,
+                        None => {
+                            let starts = scope.page_starts(&pattern, &from, end, count).await;
+                            cursors.store(starts, &from, store, database, options).await
+                        }
+                    };
+                    keys.retain(|key| key[..] < position.key[..]);
+                    position
+                }
+                None => {
+                    let Some(pass) = from.pass.next(slots) else { return Ok(scan_reply(0, keys)) };
+                    cursors.store(vec![vec![]], &Position::first(pass), store, database, options).await
+                }
             };
-            let mut next = 0;
-            if let Some((scan, end)) = scan.zip(end) {
-                let position = match from.stored_up_to(&end) {
-                    Some(position) => position,
-                    None => {
-                        cursors
-                            .store(scan.page_starts(&pattern, &from, end, count).await, &from, store, database, options)
-                            .await
-                    }
-                };
-                keys.retain(|key| key[..] < position.key[..]);
-                next = cursors.issue(position, &from, database, &options.caller);
-            }
-            Reply::Array(vec![Reply::Bulk(next.to_string().into()), bulks(keys)])
+            scan_reply(cursors.issue(position, &from, database, &options.caller), keys)
         }
         (KeyListing::Keys { .. }, None) => Reply::Array(vec![]),
-        (KeyListing::Keys { pattern }, Some(scan)) => bulks(scan.keys(&pattern).await?),
+        (KeyListing::Keys { pattern }, Some(scope)) => bulks(scope.keys(&pattern).await?),
         (KeyListing::Random, None) => Reply::Null,
-        (KeyListing::Random, Some(scan)) => scan.random().await?.map_or(Reply::Null, Reply::Bulk),
+        (KeyListing::Random, Some(scope)) => scope.random().await?.map_or(Reply::Null, Reply::Bulk),
         (KeyListing::Size, None) => Reply::Int(0),
-        (KeyListing::Size, Some(scan)) => Reply::Int(scan.size().await? as i64),
+        (KeyListing::Size, Some(scope)) => Reply::Int(scope.count().await? as i64),
     })
+}
+
+fn scan_reply(cursor: u64, keys: Vec<Bytes>) -> Reply {
+    Reply::Array(vec![Reply::Bulk(cursor.to_string().into()), bulks(keys)])
 }
 
 fn bulks(keys: Vec<Bytes>) -> Reply {
@@ -124,18 +95,9 @@ pub(super) fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
 }
 
-/// A keyspace to scan, and the options of requests to it.
-#[derive(Clone, Copy)]
-struct KeyspaceScan<'a> {
-    store: &'a Store,
-    keyspace: KeyspaceId,
-    scope: Option<&'a KeyScope>,
-    options: &'a RequestOptions,
-}
-
-impl KeyspaceScan<'_> {
+impl Scope<'_> {
     /// Returns the matching keys of a page, and the start of the next page. Values are read only to filter by type.
-    async fn page(
+    async fn matching_page(
         self,
         pattern: &Glob,
         from: Vec<u8>,
@@ -145,24 +107,23 @@ impl KeyspaceScan<'_> {
         let prefix = pattern.prefix();
         let end = if prefix.is_empty() { None } else { keys::prefix_end(&prefix) };
         let scan = Scan::range(self.keyspace, from.max(prefix), end.clone());
-        let page =
-            self.store.scan(&Scan { keys_only: kind.is_none(), rows_max: count, ..scan }, None, self.options).await?;
+        let (rows, next) = self.page(&Scan { keys_only: kind.is_none(), rows_max: count, ..scan }).await?;
         let (mut found, mut comparisons) = (Vec::new(), 0);
         let is_kind = |value: &Bytes| {
             kind.is_none_or(|kind| kind == CollectionType::of(value).map_or("string", CollectionType::name).as_bytes())
         };
-        for Row { key, value, .. } in page.rows {
+        for Row { key, value, .. } in rows {
             comparisons += key.len() * pattern.bytes();
             if comparisons > YIELD_AFTER_COMPARISONS {
                 comparisons = 0;
                 tokio::task::yield_now().await; // lets other tasks run
             }
-            let is_listed = !key.starts_with(HIDDEN_PREFIX) && self.scope.is_none_or(|scope| scope.has(&key));
+            let is_listed = !key.starts_with(HIDDEN_PREFIX) && self.has(&key);
             if is_listed && pattern.matches(&key) && is_kind(&value) {
                 found.push(Bytes::copy_from_slice(&key)); // a slice would keep the whole page in memory
             }
         }
-        let next = page.next.map(|next| {
+        let next = next.map(|next| {
             if next.starts_with(HIDDEN_PREFIX) { keys::prefix_end(HIDDEN_PREFIX).unwrap_or(next) } else { next }
         });
         Ok((found, next.filter(|next| end.as_ref().is_none_or(|end| next < end))))
@@ -175,7 +136,7 @@ impl KeyspaceScan<'_> {
         if from.is_local() && !from.has_later() && pages > 0 {
             let range = Scan::range(self.keyspace, next, keys::prefix_end(&pattern.prefix()));
             let scan = Scan { keys_only: true, rows_max: pages * count, ..range };
-            let rows = self.store.scan(&scan, None, self.options).await.map(|page| page.rows).unwrap_or_default();
+            let rows = self.page(&scan).await.map(|(rows, _)| rows).unwrap_or_default();
             let last_keys = rows.chunks_exact(count.max(1) as usize).filter_map(<[Row]>::last).map(|row| &row.key);
             starts.extend(
                 last_keys.filter(|key| !key.starts_with(HIDDEN_PREFIX)).map(|key| keys::bound_after(key, false)),
@@ -187,7 +148,7 @@ impl KeyspaceScan<'_> {
     async fn keys(self, pattern: &Glob) -> Result<Vec<Bytes>, Failure> {
         let (mut all, mut bytes, mut from) = (Vec::new(), 0, vec![]);
         loop {
-            let (keys, next) = self.page(pattern, from, PAGE_ROWS_MAX as u32, None).await?;
+            let (keys, next) = self.matching_page(pattern, from, PAGE_ROWS_MAX as u32, None).await?;
             bytes += keys.iter().map(|key| key.len() + size_of::<Reply>()).sum::<usize>();
             if bytes > KEYS_BYTES_MAX {
                 let text = format!("the keys take more than {KEYS_BYTES_MAX} bytes; use SCAN");
@@ -201,30 +162,47 @@ impl KeyspaceScan<'_> {
         }
     }
 
-    async fn size(self) -> Result<u64, Failure> {
-        let mut counts = Vec::new();
-        for shard in self.scope.map_or(vec![None], |scope| scope.shards.iter().copied().map(Some).collect()) {
-            for range in visible(self.keyspace) {
-                counts.push(async move { self.store.count(&range, shard, self.options).await });
+    /// Returns a random key of a random shard that has one.
+    async fn random(self) -> Result<Option<Bytes>, Failure> {
+        let mut shards = self.shards();
+        let mut reroutes = 0;
+        'shards: loop {
+            let first = platform::rng().random_range(0..shards.len().max(1));
+            for at in (first..shards.len()).chain(0..first) {
+                match self.random_of(shards[at].id).await {
+                    Ok(None) => {}
+                    Ok(found) => return Ok(found),
+                    Err(failure) => {
+                        shards = self.reroute(&shards, failure, &mut reroutes).await?;
+                        continue 'shards;
+                    }
+                }
             }
+            return Ok(None);
         }
-        join_all(counts).await.into_iter().sum()
     }
 
     /// Returns a random key. In a large database, keys that follow a gap in the key range are more likely to be selected. A uniform
     /// selection would have to count the keys.
-    async fn random(self) -> Result<Option<Bytes>, Failure> {
-        let first = self.key_page(vec![], false, RANDOM_KEY_ROWS).await?;
+    async fn random_of(self, shard: Option<ShardId>) -> Result<Option<Bytes>, Failure> {
+        let select = |keys: &[Bytes]| random_key(&Vec::from_iter(keys.iter().filter(|key| self.has(key)).cloned()));
+        let first = self.key_page(shard, vec![], false, RANDOM_KEY_ROWS).await?;
         let (Some(lowest), true) = (first.first(), first.len() == RANDOM_KEY_ROWS as usize) else {
-            return Ok(random_key(&first));
+            return Ok(select(&first));
         };
-        let last = self.key_page(vec![], true, 1).await?;
+        let last = self.key_page(shard, vec![], true, 1).await?;
         let from = random_between(lowest, last.first().unwrap_or(lowest));
-        let page = self.key_page(from, false, RANDOM_KEY_ROWS / 10).await?;
-        Ok(random_key(&page).or_else(|| random_key(&first)))
+        let page = self.key_page(shard, from, false, RANDOM_KEY_ROWS / 10).await?;
+        Ok(select(&page).or_else(|| select(&first)))
     }
 
-    async fn key_page(self, from: Vec<u8>, reverse: bool, rows: u32) -> Result<Vec<Bytes>, Failure> {
+    async fn key_page(
+        self,
+        shard: Option<ShardId>,
+        from: Vec<u8>,
+        reverse: bool,
+        rows: u32,
+    ) -> Result<Vec<Bytes>, Failure> {
         let (mut ranges, mut found) = (visible(self.keyspace), Vec::new());
         if reverse {
             ranges.reverse();
@@ -232,7 +210,7 @@ impl KeyspaceScan<'_> {
         for range in ranges.into_iter().filter(|range| range.end.as_ref().is_none_or(|end| from < *end)) {
             let start = range.start.clone().max(from.clone());
             let scan = Scan { start, keys_only: true, rows_max: rows - found.len() as u32, reverse, ..range };
-            found.extend(self.store.scan(&scan, None, self.options).await?.rows.into_iter().map(|row| row.key));
+            found.extend(self.store.scan(&scan, shard, self.options).await?.rows.into_iter().map(|row| row.key));
             if found.len() >= rows as usize {
                 break;
             }

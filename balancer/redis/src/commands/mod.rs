@@ -16,6 +16,7 @@ mod key_listing;
 pub(crate) mod keys;
 pub(crate) mod nested;
 pub(crate) mod role;
+mod scope;
 pub(crate) mod size;
 pub(crate) mod stream;
 pub(crate) mod table;

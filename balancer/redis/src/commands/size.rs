@@ -4,13 +4,18 @@
 
 use super::info::DatabaseSize;
 use super::keys::visible;
+use super::scope::{Scope, ScopeShard};
 use crate::DATABASES;
+use crate::cluster::SlotSet;
 use crate::storage::names::{self, Resolved};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::local::LocalRequest;
+use shkv_proto::ShardId;
 use shkv_proto::message::{CountDone, Failure, MAY_ESTIMATE, Scan, WITH_EXPIRING_ROWS};
+use shkv_proto::slots::SLOTS;
 use shkv_proto::{Feature, Frame, Header, KeyspaceId, Kind, codec};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -36,28 +41,60 @@ pub(crate) async fn of_database(store: &Store, database: usize, options: &Reques
     if confirmed == cached { size } else { of_keyspace(store, confirmed, options.deadline).await }
 }
 
-async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Instant) -> Option<DatabaseSize> {
-    let Some(keyspace) = keyspace else { return Some(DatabaseSize::default()) };
-    if !store.has(Feature::EstimatedCounts) {
-        let keys = store.balancer().reported_rows(keyspace);
-        if keys > COUNTED_ROWS_MAX {
-            return Some(DatabaseSize { keys, expiring: 0 });
+/// Returns the size of some slots of database 0. Estimates it from the heartbeats if a shard is unavailable.
+pub(crate) async fn of_slots(store: &Store, slots: &SlotSet, options: &RequestOptions) -> DatabaseSize {
+    let counted = async {
+        let keyspace = Resolved::cached(store, 0)?.keyspace?;
+        if is_too_large_to_count(store, keyspace) {
+            return None;
         }
-    }
-    let [before, after] = visible(keyspace).map(|range| of_range(store, range, deadline));
-    let (before, after) = tokio::join!(before, after);
-    Some(DatabaseSize { keys: before?.keys + after?.keys, expiring: before?.expiring + after?.expiring })
+        let mut counts = Vec::new();
+        for ScopeShard { id, share } in (Scope { store, keyspace, slots, options }).shards() {
+            let count = async move |range| Some(of_range(store, range, id, options.deadline).await?.part(share));
+            counts.extend(visible(keyspace).map(|range| async move { count(range).await }));
+        }
+        join_all(counts).await.into_iter().try_fold(DatabaseSize::default(), |sum, size| Some(sum.plus(size?)))
+    };
+    counted.await.unwrap_or_else(|| reported(store, 0).part(slots.len() as f64 / f64::from(SLOTS)))
 }
 
-/// Counts a range in steps. The deadline bounds their number.
-async fn of_range(store: &Store, mut range: Scan, deadline: Instant) -> Option<DatabaseSize> {
+impl DatabaseSize {
+    fn plus(self, other: Self) -> Self {
+        Self { keys: self.keys + other.keys, expiring: self.expiring + other.expiring }
+    }
+
+    fn part(self, share: f64) -> Self {
+        Self { keys: (self.keys as f64 * share) as u64, expiring: (self.expiring as f64 * share) as u64 }
+    }
+}
+
+fn is_too_large_to_count(store: &Store, keyspace: KeyspaceId) -> bool {
+    !store.has(Feature::EstimatedCounts) && store.balancer().reported_rows(keyspace) > COUNTED_ROWS_MAX
+}
+
+async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Instant) -> Option<DatabaseSize> {
+    let Some(keyspace) = keyspace else { return Some(DatabaseSize::default()) };
+    if is_too_large_to_count(store, keyspace) {
+        return Some(DatabaseSize { keys: store.balancer().reported_rows(keyspace), expiring: 0 });
+    }
+    let [before, after] = visible(keyspace).map(|range| of_range(store, range, None, deadline));
+    let (before, after) = tokio::join!(before, after);
+    Some(before?.plus(after?))
+}
+
+/// Counts a range in one shard or in all, in steps. The deadline bounds their number.
+async fn of_range(store: &Store, mut range: Scan, shard: Option<ShardId>, deadline: Instant) -> Option<DatabaseSize> {
     let tail = if store.has(Feature::ExpiryCounts) { WITH_EXPIRING_ROWS } else { &[] };
     let tail = if store.has(Feature::EstimatedCounts) { MAY_ESTIMATE } else { tail };
     let mut size = DatabaseSize::default();
     let mut reroutes = 0;
+    let header = match shard {
+        Some(shard) => Header { shard, epoch: store.routes().map().epoch, ..Header::new(Kind::Count) },
+        None => Header::new(Kind::Count),
+    };
     loop {
         let request = LocalRequest {
-            frame: Frame::new(Header::new(Kind::Count), codec::encode(&range).ok()?, Bytes::from_static(tail)),
+            frame: Frame::new(header, codec::encode(&range).ok()?, Bytes::from_static(tail)),
             received: Instant::now(),
             deadline,
             link_index: 0,

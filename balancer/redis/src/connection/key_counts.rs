@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the age of the counts")]
 
 use crate::DATABASES;
+use crate::cluster::SlotSet;
 use crate::commands::databases::LONG_COMMAND_TIMEOUT;
 use crate::commands::info::DatabaseSize;
 use crate::commands::size;
@@ -126,6 +127,12 @@ fn may_read(caller: &Caller, database: usize) -> bool {
         Caller::Trusted => true,
         Caller::Token(grant) => grant.rights.cover(DATABASES[database], b"", None, false),
     }
+}
+
+/// Like [`KeyCounts::recent`], for some slots of database 0.
+pub(crate) async fn of_slots(executor: &Executor, slots: &SlotSet, caller: &Caller) -> Vec<(usize, DatabaseSize)> {
+    let size = Box::pin(size::of_slots(&executor.store, slots, &RequestOptions::within(WAIT_TIME_MAX))).await;
+    listed(executor, caller, [Some(size)].into_iter())
 }
 
 /// Like [`KeyCounts::recent`], but waits for the shards until the deadline.

@@ -5,7 +5,7 @@ use super::login::Login;
 use super::reader::AUTHENTICATION_TIMEOUT;
 use super::server::Server;
 use super::{Connection, closing};
-use crate::cluster::{ClusterSession, Slots};
+use crate::cluster::{ClusterClient, Slots};
 use futures_util::future::OptionFuture;
 use rand::RngExt;
 use shkv_net::admission::{self, ConnectionPermit};
@@ -52,7 +52,7 @@ pub async fn serve(server: Arc<Server>, ports: Ports, kill: CancellationToken) {
             passwords.follow(|| server.clients.disconnect_callers(|caller| passwords.is_removed(caller))).await;
         })));
     }
-    let slots = ports.cluster.as_ref().map(|_| Slots::new(server.store.clone()));
+    let slots = ports.cluster.as_ref().map(|_| server.slots.get_or_init(|| Slots::new(server.store.clone())).clone());
     if let Some(slots) = slots.clone() {
         process.tasks.spawn(boxed(process.stop.clone().run_until_cancelled_owned(slots.follow())));
     }
@@ -75,6 +75,9 @@ async fn hand_over(server: Arc<Server>) {
         if (has(ListenerKind::Sentinel) && (server.has_roles || has_withdrawn))
             || (has(ListenerKind::RedisCluster) && has_withdrawn)
         {
+            if has_withdrawn {
+                server.hand_over_slots().await;
+            }
             server.closer.close_current();
         }
     }
@@ -106,7 +109,7 @@ async fn accept(
         id += 1;
         let cluster = slots
             .clone()
-            .map(|slots| ClusterSession::new(slots, local_addr(&stream).unwrap_or(server.addr), is_remote(&stream)));
+            .map(|slots| ClusterClient::new(slots, local_addr(&stream).unwrap_or(server.addr), is_remote(&stream)));
         let (server, kill) = (server.clone(), kill.child_token());
         process.tasks.spawn(boxed(async move {
             server.store.balancer().add_connections(1);
@@ -167,7 +170,7 @@ async fn serve_connection(
     stream: TcpStream,
     handshake: ConnectionPermit,
     id: u64,
-    cluster: Option<ClusterSession>,
+    cluster: Option<Arc<ClusterClient>>,
     kill: CancellationToken,
 ) -> io::Result<()> {
     let peer_addr = stream.peer_addr().ok();
@@ -178,12 +181,14 @@ async fn serve_connection(
     if !is_present(&server, cluster.is_some()).await {
         return Ok(());
     }
+    if let Some(client) = cluster.as_ref().filter(|client| !client.slots.has_table()) {
+        client.slots.confirm().await;
+    }
     let process = server.store.process().clone();
     let (read, write) = stream.into_split();
     let _registration = server.clients.register(id, peer_addr, kill.clone());
-    let slots = cluster.as_ref().filter(|cluster| cluster.sees_others()).map(|cluster| cluster.slots.clone());
     let (close, _open) = server.closer.register();
-    let connection = Connection::new(server.clone(), write, id, peer_addr, slots, close);
+    let connection = Connection::new(server.clone(), write, id, peer_addr, cluster, close);
     let writing = connection.clone();
     let mut writing = process.tasks.spawn(boxed(async move {
         match kill.run_until_cancelled(writing.write()).await {
@@ -206,9 +211,16 @@ async fn serve_connection(
         ..Login::default()
     };
     let mut input = Input::new(read);
-    let ended = tokio::select! { // commands that the first arm has started still run to completion; only their replies are dropped
+    let close_subscriber = || {
+        if server.channels.sends_events() {
+            connection.close.finish.cancel();
+        }
+    };
+    let following = connection.cluster.as_ref().map(|client| Box::pin(client.follow(close_subscriber)));
+    let ended = tokio::select! { // commands that the reader has started still run to completion; only their replies are dropped
         biased;
-        ended = connection.read(&mut input, login, cluster) => ended,
+        Some(never) = OptionFuture::from(following) => match never {},
+        ended = connection.read(&mut input, login) => ended,
         Some(()) = OptionFuture::from(dismissed.as_ref().map(CancellationToken::cancelled)) => {
             server.clients.disconnect(id);
             return Ok(());

@@ -29,7 +29,7 @@ mod waiting_writes;
 pub(crate) mod watch;
 
 use super::channels::Output;
-use crate::cluster::{ClusterSession, Slots};
+use crate::cluster::ClusterClient;
 use crate::connection::closing::CloseSignals;
 use crate::connection::input::Input;
 use crate::connection::large_replies::Completion;
@@ -77,8 +77,8 @@ pub(super) struct Connection {
     pub(super) id: u64,
     /// Address of the client.
     pub(super) peer_addr: Option<SocketAddr>,
-    /// Set for a client of Redis Cluster that divides its commands among the members.
-    slots: Option<Arc<Slots>>,
+    /// Set for a client of Redis Cluster.
+    cluster: Option<Arc<ClusterClient>>,
     close: CloseSignals,
 }
 
@@ -89,7 +89,7 @@ impl Connection {
         half: WriteHalf,
         id: u64,
         peer_addr: Option<SocketAddr>,
-        slots: Option<Arc<Slots>>,
+        cluster: Option<Arc<ClusterClient>>,
         close: CloseSignals,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -102,7 +102,7 @@ impl Connection {
             suspended_from: AtomicU64::new(suspending::NONE_SUSPENDED),
             id,
             peer_addr,
-            slots,
+            cluster,
             close,
         })
     }
@@ -110,6 +110,11 @@ impl Connection {
     /// Returns the tasks and secrets of the process.
     pub(super) fn process(&self) -> &Process {
         self.server.store.process()
+    }
+
+    /// Returns whether the client divides its commands among the members by their slots.
+    fn divides_commands(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|client| client.sees_others())
     }
 
     fn peer_state(&self) -> PeerState {
@@ -127,13 +132,8 @@ impl Connection {
     }
 
     /// Reads and starts commands until the client disconnects or violates the protocol, or the connection is closed. Then waits for the replies.
-    async fn read(
-        self: &Arc<Self>,
-        input: &mut Input,
-        login: Login,
-        cluster: Option<ClusterSession>,
-    ) -> io::Result<()> {
-        let ended = Box::pin(Reader::new(self.clone(), login, cluster).read(input)).await;
+    async fn read(self: &Arc<Self>, input: &mut Input, login: Login) -> io::Result<()> {
+        let ended = Box::pin(Reader::new(self.clone(), login).read(input)).await;
         self.end_reading();
         self.wait_until_answered().await;
         self.outbox.close();
@@ -291,7 +291,7 @@ impl Connection {
     fn dismiss_if_cut_off(&self) -> bool {
         let balancer = self.server.store.balancer();
         let finds_others =
-            self.slots.is_some() || balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some();
+            self.divides_commands() || balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some();
         let dismisses = finds_others && !balancer.readiness().ready && !self.process().withdraw.is_cancelled();
         if dismisses {
             self.disconnect();
@@ -355,6 +355,6 @@ impl Output for Connection {
     }
 
     fn is_notified_of(&self, database: usize, key: &[u8]) -> bool {
-        self.slots.as_ref().is_none_or(|slots| database == 0 && slots.notifies_of(key))
+        self.cluster.as_ref().is_none_or(|client| client.is_notified_of(database, key))
     }
 }

@@ -15,7 +15,7 @@ use super::segment::{Entry, Segment};
 use super::session::{Action, Session};
 use super::{Connection, waiting};
 use crate::channels::{Identity, Subscriptions};
-use crate::cluster::{ClusterSession, Position};
+use crate::cluster::{Adapted, ClusterSession, Position};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
 use crate::commands::role::Role;
@@ -80,7 +80,8 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Creates a reader for a connection from which nothing has been read yet.
-    pub(crate) fn new(connection: Arc<Connection>, login: Login, cluster: Option<ClusterSession>) -> Self {
+    pub(crate) fn new(connection: Arc<Connection>, login: Login) -> Self {
+        let cluster = connection.cluster.clone().map(ClusterSession::new);
         let mut session = Session::new(connection.process().keyring.clone());
         session.scripts.cache = connection.server.scripts.clone();
         session.login = login;
@@ -111,6 +112,7 @@ impl Reader {
         let authentication_deadline = Instant::now() + AUTHENTICATION_TIMEOUT;
         loop {
             let is_unauthenticated = self.session.is_unauthenticated();
+            let is_between_commands = buffer.is_empty() && parser.held_bytes() == 0;
             let receiving = self.receive(input, &mut buffer, parser.held_bytes());
             let reading = connection.close.finish.run_until_cancelled(receiving);
             let read = if is_unauthenticated {
@@ -127,6 +129,11 @@ impl Reader {
                 }
                 None => Box::pin(self.receive_rest(input, &mut buffer, parser.held_bytes())).await?,
             };
+            if let Some(cluster) =
+                self.cluster.as_mut().filter(|_| is_between_commands && connection.allows(Path::Alone))
+            {
+                cluster.end_pipeline();
+            }
             if received == Received::End || !self.start_received(input, &mut parser, &mut buffer).await? {
                 return Box::pin(self.finish_subscriptions()).await;
             }
@@ -354,7 +361,13 @@ impl Reader {
             };
             let position = if std::mem::take(&mut is_first) { Position::Alone } else { Position::InPipeline };
             let is_only = position == Position::Alone && buffer.is_empty();
-            let Some(action) = self.adapt(action, is_only) else { return Ok(ReadOutcome::Close) };
+            let action = match self.adapt(action, is_only, false) {
+                Adapted::Execute(action) => action,
+                adapted => match Box::pin(self.finish_adapting(adapted, is_only)).await? {
+                    Some(action) => action,
+                    None => return Ok(ReadOutcome::Close),
+                },
+            };
             has_libraries &= !matches!(action, Action::Function(_));
             if matches!(action, Action::Hello | Action::Reset) {
                 self.caching.inbox.pause();
@@ -386,11 +399,31 @@ impl Reader {
 
     /// See [`ClusterSession::adapt`]. `is_only` is whether the command was the only one in the buffer.
     #[inline]
-    fn adapt(&mut self, action: Action, is_only: bool) -> Option<Action> {
-        let Some(cluster) = &mut self.cluster else { return Some(action) };
+    fn adapt(&mut self, action: Action, is_only: bool, is_confirmed: bool) -> Adapted {
+        let Some(cluster) = &mut self.cluster else { return Adapted::Execute(action) };
         let position =
             if is_only && self.connection.allows(Path::Alone) { Position::Alone } else { Position::InPipeline };
-        cluster.adapt(action, &mut self.session, position)
+        cluster.adapt(action, &mut self.session, position, is_confirmed)
+    }
+
+    /// Returns the action to execute; `None` closes the connection.
+    async fn finish_adapting(&mut self, mut adapted: Adapted, is_only: bool) -> io::Result<Option<Action>> {
+        loop {
+            match adapted {
+                Adapted::Execute(action) => return Ok(Some(action)),
+                Adapted::Unconfirmed(action) => {
+                    self.segment.start(&self.connection).await?;
+                    let client = self.connection.cluster.as_ref().expect("only their actions are adapted");
+                    self.connection.pause(client.slots.confirm()).await?;
+                    adapted = self.adapt(action, is_only, true);
+                }
+                Adapted::ReplyAndClose(reply) => {
+                    self.connection.close.finish.cancel();
+                    return Ok(Some(Action::Reply(reply)));
+                }
+                Adapted::Close => return Ok(None),
+            }
+        }
     }
 
     /// Shares a change of the session, after the delay of a password. Returns false if the connection must be closed.
@@ -494,6 +527,9 @@ impl Reader {
         let caller = self.session.caller().cloned();
         if let Some(subscribed) = self.subscriptions.as_ref().filter(|_| caller.is_some() && *subscriptions != [0; 3]) {
             subscribed.set_identity(self.identity());
+        }
+        if let Some(client) = &self.connection.cluster {
+            client.set_event_topics(self.subscriptions.as_ref().is_some_and(Subscriptions::has_event_topics));
         }
         let (name, database, protocol, subscriptions) = (name.clone(), *database, *protocol, *subscriptions);
         let is_listening =

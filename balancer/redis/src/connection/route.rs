@@ -107,7 +107,9 @@ fn direct_write(
             return Some(DirectWrite::Puts(vec![puts]));
         }
         // Only clients of Redis Cluster do not rely on the order of different slots.
-        connection.slots.as_ref().filter(|_| HashFunction::of(keyspace) == HashFunction::Slots)?;
+        if HashFunction::of(keyspace) != HashFunction::Slots || !connection.divides_commands() {
+            return None;
+        }
         let mut by_shard = BTreeMap::<_, Vec<Op>>::new();
         puts.into_iter().for_each(|put| by_shard.entry(shard_of(&put)).or_default().push(put));
         return Some(DirectWrite::Puts(by_shard.into_values().collect()));

@@ -13,6 +13,7 @@ use super::large_replies::LargeReplies;
 use super::stats::Stats;
 use super::waiting_writes::WaitingWrites;
 use crate::channels::Channels;
+use crate::cluster::Slots;
 use crate::commands::role::Role;
 use crate::executor::Executor;
 use crate::monitoring::{Recorder, SlowLog};
@@ -52,6 +53,8 @@ pub struct Server {
     /// Has a token for each connection that waits for the pacer, or for room in a lane.
     pub(super) queued: TaskTracker,
     pub(crate) closer: Closer,
+    /// Set if there is a listener for Redis Cluster.
+    pub(super) slots: OnceLock<Arc<Slots>>,
     /// The scripts that clients have sent.
     pub(crate) scripts: Arc<ScriptCache>,
     /// The libraries of functions.
@@ -96,6 +99,7 @@ impl Server {
             database_writes: Arc::default(),
             queued: TaskTracker::new(),
             closer: Closer::new(store.process()),
+            slots: OnceLock::new(),
             store,
             executor,
             channels,
@@ -120,7 +124,16 @@ impl Server {
 
     /// Stops accepting clients, and closes their connections between two pipelines. The balancer must still run.
     pub async fn close(&self) {
+        self.hand_over_slots().await;
         self.closer.close_all().await;
+    }
+
+    /// Removes a member that has withdrawn from the table of masters. The last commands of its clients then learn of
+    /// the new masters.
+    pub(super) async fn hand_over_slots(&self) {
+        if let Some(slots) = self.slots.get() {
+            slots.confirm().await;
+        }
     }
 
     /// Returns the metrics of its commands.

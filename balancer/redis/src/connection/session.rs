@@ -59,6 +59,8 @@ pub(crate) struct Session {
     pub(crate) role: Role,
     /// Whether the client is one of Redis Cluster.
     pub(crate) is_cluster: bool,
+    /// Whether it has sent READONLY, and so may read at a replica.
+    pub(crate) is_readonly: bool,
     pub(crate) login: Login,
     reply_mode: ReplyMode,
     keyring: Option<Arc<Keyring>>,
@@ -159,6 +161,7 @@ impl Session {
             is_killed: false,
             role: Role::Master,
             is_cluster: false,
+            is_readonly: false,
             login: Login::default(),
             reply_mode: ReplyMode::On,
             keyring,
@@ -455,7 +458,10 @@ impl Session {
             ("FUNCTION", _) => Action::Function(words),
             ("INFO", _) => Action::Info(words),
             ("ROLE", []) => Action::Role,
-            ("READONLY" | "READWRITE", []) => Action::Reply(Reply::OK),
+            ("READONLY" | "READWRITE", []) => {
+                self.is_readonly = name == "READONLY";
+                Action::Reply(Reply::OK)
+            }
             ("WAIT" | "WAITAOF", [counts @ .., timeout]) if counts.len() == 1 + usize::from(name == "WAITAOF") => {
                 match integer(timeout).filter(|_| counts.iter().all(|count| integer(count) >= Some(0))) {
                     Some(0..) => Action::Wait { is_for_disk: name == "WAITAOF" },

@@ -5,11 +5,10 @@ use super::parts::Parts;
 use super::reply_gate::ReplyGate;
 use crate::commands::command::Command;
 use crate::resp::reply::Reply;
+use crate::storage::capacity::EXTRA_TIME_MAX;
 use crate::storage::footprint::Footprint;
 use crate::storage::rows::{Message, RowSet};
-use crate::storage::capacity::EXTRA_TIME_MAX;
 use bytes::Bytes;
-use tokio::time::Instant;
 use rand::RngExt;
 use shkv_client::connection::RequestOptions;
 use shkv_net::platform;
@@ -18,6 +17,7 @@ use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, KeyspaceId, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]

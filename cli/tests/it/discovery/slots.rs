@@ -4,8 +4,10 @@ use super::{Members, ask, shkv};
 use crate::external_tools::installed;
 use crate::redis::{Redis, execute};
 use shkv_proto::slots::slot_of;
-use shkv_tests::{signal, wait_for_blocking};
+use shkv_tests::{TIMEOUT, signal, wait_for_blocking};
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 pub(crate) const FLAGS: &[&str] = &["--redis-cluster", "127.0.0.1:0", "--shards", "3"];
@@ -14,8 +16,7 @@ impl Members {
     /// Starts members, and waits until each has slots.
     pub(crate) fn with_slots(flags: &'static [&'static str]) -> Self {
         let members = Self::start_with(flags);
-        let infos = || [0, 1, 2].map(|at| ask(&members.cluster_port(at), "CLUSTER INFO"));
-        wait_for_blocking("all are masters", infos, |infos| infos.iter().all(|info| info.contains("cluster_size:3")));
+        wait_for_blocking("all are masters", || [0, 1, 2].map(|at| members.info(at, "size")), |sizes| *sizes == [3; 3]);
         members
     }
 
@@ -43,45 +44,100 @@ impl Members {
         redis
     }
 
-    fn scan(&self, at: usize) -> Vec<String> {
-        let reply = execute(&mut Redis::connect_to(&self.cluster_port(at)), "SCAN 0 COUNT 1000");
-        reply
-            .strip_prefix("[\"0\"")
-            .expect("one page is enough")
-            .split('"')
-            .skip(1)
-            .step_by(2)
-            .map(String::from)
-            .collect()
+    fn connect(&self, at: usize) -> Redis {
+        Redis::connect_to(&self.cluster_port(at))
+    }
+
+    /// Returns a field of `CLUSTER INFO`.
+    fn info(&self, at: usize, field: &str) -> u64 {
+        let info = ask(&self.cluster_port(at), "CLUSTER INFO");
+        let value = info.split(' ').find_map(|line| line.strip_prefix(&format!("cluster_{field}:")));
+        value.map_or(0, |value| value.parse().unwrap())
+    }
+
+    /// Moves all leaders to the first member, and waits until the slots have followed.
+    fn gather_slots(&self) {
+        self.run("cluster leaders prefer zone0");
+        wait_for_blocking("one master remains", || [0, 1, 2].map(|at| self.info(at, "size")), |sizes| *sizes == [1; 3]);
+    }
+
+    fn keys(&self, at: usize) -> Vec<String> {
+        words(&execute(&mut self.connect(at), "KEYS k*"))
+    }
+}
+
+/// Returns the strings in a reply.
+fn words(reply: &str) -> Vec<String> {
+    reply.split('"').skip(1).step_by(2).map(String::from).collect()
+}
+
+/// Reads a page of a scan, and returns the next cursor.
+fn scan_page(redis: &mut Redis, cursor: &str, found: &mut Vec<String>) -> String {
+    let mut page = words(&execute(redis, &format!("SCAN {cursor} COUNT 7")));
+    found.extend(page.drain(1..));
+    page.remove(0)
+}
+
+fn finish_scan(redis: &mut Redis, mut cursor: String, found: &mut Vec<String>) {
+    while cursor != "0" {
+        cursor = scan_page(redis, &cursor, found);
+    }
+}
+
+/// A connection whose end can be observed.
+struct Raw(BufReader<TcpStream>);
+
+impl Raw {
+    /// Connects, and sends a command. Skips its reply up to the line `last`.
+    fn start(addr: &str, line: &str, last: &str) -> Self {
+        let stream = TcpStream::connect(addr).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut raw = Self(BufReader::new(stream));
+        raw.send(line);
+        assert!(raw.0.by_ref().lines().any(|line| line.unwrap() == last));
+        raw
+    }
+
+    fn send(&mut self, line: &str) {
+        self.0.get_mut().write_all(format!("{line}\r\n").as_bytes()).unwrap();
+    }
+
+    /// Returns what arrives until the member closes the connection.
+    fn rest(self) -> String {
+        std::io::read_to_string(self.0).unwrap()
     }
 }
 
 #[test]
 fn members_divide_the_slots_by_default() {
     let members = Members::with_slots(&FLAGS[..2]);
-    members.fill();
-    let count = |at, line| ask(&members.cluster_port(at), line);
-    let sizes = || [0, 1, 2].map(|at| (count(at, "DBSIZE"), count(at, "KEYS *").split(' ').count()));
-    wait_for_blocking("each key is at one master", sizes, |sizes| {
-        sizes.iter().all(|(size, keys)| *size == format!(":{keys}")) && sizes.iter().map(|it| it.1).sum::<usize>() == 90
-    });
-
-    let connect = |at| Redis::connect_to(&members.cluster_port(at));
-    let replies = || [0, 1, 2].map(|at| connect(at).command_line("GET k1"));
-    wait_for_blocking("two members redirect to the third", replies, |replies| {
-        let moved = |at| format!("MOVED {} {}", slot_of(b"k1"), members.cluster_port(at));
-        (0..3).any(|master| (0..3).all(|at| replies[at] == if at == master { "\"v\"".into() } else { moved(master) }))
-    });
+    let keys = members.fill();
+    let own = [0, 1, 2].map(|at| members.keys(at));
+    assert_eq!((own.concat().len(), BTreeSet::from_iter(own.concat())), (keys.len(), keys));
+    let connect = |at| members.connect(at);
     for at in 0..3 {
-        let lines = ["SET a 1", "SET b 1", "SET c 1", "SET a 2"];
-        let replies = wait_for_blocking(
-            "no shard is busy",
-            || connect(at).pipeline(&lines),
-            |replies| !replies.iter().any(|reply| reply.starts_with("TRYAGAIN") || reply.starts_with("UNKNOWN")),
-        );
-        assert_eq!(replies, ["OK"; 4], "a pipeline is not redirected");
+        let mut redis = connect(at);
+        assert_eq!(execute(&mut redis, "DBSIZE"), own[at].len().to_string());
+        assert!(execute(&mut redis, "INFO keyspace").contains(&format!("db0:keys={},", own[at].len())));
+        assert!(own[at].contains(&words(&execute(&mut redis, "RANDOMKEY"))[0]));
+
+        let next = (at + 1) % 3;
+        let (key, foreign) = (&own[at][0], &own[next][0]);
+        let moved = format!("MOVED {} {}", slot_of(foreign.as_bytes()), members.cluster_port(next));
+        for line in ["GET K", "WATCH K", "BLPOP K 1", "SPUBLISH K m"] {
+            assert_eq!(redis.command_line(&line.replace('K', foreign)), moved);
+        }
+        // A command on several slots must not overtake a redirected one.
+        let lines = [format!("SET {foreign} 1"), format!("GET {key}"), format!("MSET {key} 2 {foreign} 2")];
+        assert_eq!(redis.pipeline(&lines.each_ref().map(String::as_str)), [&moved, "\"v\"", &moved]);
+        assert_eq!(redis.pipeline(&["MULTI", &lines[0], "EXEC"]), ["OK", "QUEUED", &moved]);
+        assert_eq!(execute(&mut redis, &format!("MGET {key} {foreign}")), r#"["v" "v"]"#);
+        assert_eq!(members.connect_as("jedis", at).pipeline(&[&format!("GET {foreign}"), "PING"])[0], "\"v\"");
+
+        redis.command_line(&format!("SSUBSCRIBE {foreign}"));
+        let counts = [at, next].map(|at| execute(&mut connect(at), &format!("PUBSUB SHARDNUMSUB {foreign}")));
+        assert_eq!(counts, [0, 1].map(|count| format!("[{foreign:?} {count}]")));
     }
-    assert_eq!(execute(&mut connect(0), "MGET a b c"), r#"["2" "1" "1"]"#);
     let library = "#!lua name=lib\nredis.register_function('f', function() end)";
     for (command, reply) in [(["FUNCTION", "LOAD", library], "\"lib\""), (["FUNCTION", "DELETE", "lib"], "OK")] {
         for at in 0..3 {
@@ -98,58 +154,123 @@ fn members_divide_the_slots_by_default() {
 }
 
 #[test]
-fn scan_is_complete_although_slots_move() {
+fn clients_that_only_list_or_listen_notice_lost_slots() {
     let members = Members::with_slots(FLAGS);
     let keys = members.fill();
-    let mut found = BTreeSet::from_iter(members.scan(0));
-    members.run("cluster leaders prefer zone0");
-    let infos = || [1, 2].map(|at| ask(&members.cluster_port(at), "CLUSTER INFO"));
-    wait_for_blocking("one master remains", infos, |infos| infos.iter().all(|info| info.contains("cluster_size:1")));
-    found.extend([1, 2].into_iter().flat_map(|at| members.scan(at)));
-    assert_eq!(found, keys);
+    let key = members.keys(1).remove(0);
+    let port = members.cluster_port(1);
+    assert_eq!(execute(&mut members.connect(1), "CONFIG SET notify-keyspace-events KA"), "OK");
+    let [mut lister, mut pipelined, mut redirected] = [(); 3].map(|()| Raw::start(&port, "PING", "+PONG"));
+    let listener = Raw::start(&port, "PSUBSCRIBE __keyspace@0__:*", ":1");
+    let mut subscriber = Raw::start(&port, "SUBSCRIBE news", ":1");
+    let mut lettuce = members.connect_as("Lettuce", 1);
+    let mut scanned = [vec![], vec![]];
+    let cursors = [0, 1].map(|at| scan_page(&mut members.connect(at), "0", &mut scanned[at]));
+    let own = members.keys(1);
+    let epoch = members.info(0, "my_epoch");
 
-    signal(members.running[0].pid(), "KILL");
-    let nodes = || ask(&members.cluster_port(1), "CLUSTER NODES");
-    wait_for_blocking("the others have all slots", nodes, |nodes| {
-        nodes.matches("master -").count() == 2 && !nodes.contains(&members.cluster_port(0))
-    });
-    // The first of them has finished when a reshard gives it other slots.
-    let mut found = BTreeSet::from_iter(members.scan(1));
-    assert!(shkv(&members.addrs[1], "keyspace reshard default --shards 8").status.success());
-    found.extend(members.scan(2));
-    assert_eq!(found, keys);
+    members.gather_slots();
+    assert!(members.info(0, "my_epoch") > epoch);
+    lister.send("KEYS *");
+    assert_eq!([lister.rest(), listener.rest()], ["", ""]);
+    pipelined.send("PING\r\nDBSIZE\r\nPING");
+    assert!(
+        matches!(Vec::from_iter(pipelined.rest().lines())[..], ["+PONG", error, "+PONG"] if error.starts_with("-CLUSTERDOWN"))
+    );
+    redirected.send(&format!("GET {key}\r\nDBSIZE\r\nQUIT"));
+    assert!(redirected.rest().ends_with(":90\r\n+OK\r\n"));
+    subscriber.send("QUIT");
+    assert_eq!(subscriber.rest(), "+OK\r\n");
+    assert_eq!(execute(&mut lettuce, &format!("GET {key}")), "\"v\"");
+
+    // A scan keeps the slots that its member has lost, and adds those that it has gained.
+    for (at, cursor) in cursors.into_iter().enumerate() {
+        finish_scan(&mut members.connect(at), cursor, &mut scanned[at]);
+    }
+    assert_eq!((scanned[0].len(), BTreeSet::from_iter(scanned[0].clone())), (keys.len(), keys));
+    assert!(own.iter().all(|key| scanned[1].contains(key)));
 }
 
 #[test]
-fn stack_exchange_sees_no_replicas() {
+fn replica_serves_reads_after_readonly() {
     let members = Members::with_slots(FLAGS);
     members.fill();
-    members.run("cluster leaders prefer zone0");
-    let role = || ask(&members.cluster_port(1), "INFO replication");
-    wait_for_blocking("others see a replica", role, |role| role.contains("role:slave"));
+    members.gather_slots();
+    let moved = format!("MOVED {} {}", slot_of(b"k1"), members.cluster_port(0));
+    let mut redis = members.connect(1);
+    assert!(redis.command_line("INFO replication").contains("role:slave"));
+    let replies = ["GET k1", "READONLY", "GET k1", "SET k1 w", "READWRITE", "GET k1"].map(|it| redis.command_line(it));
+    assert_eq!(replies, [&moved, "OK", "\"v\"", &moved, "OK", &moved]);
+
     let mut redis = members.connect_as("SE.Redis-DC", 1);
     let nodes = redis.command_line("CLUSTER NODES");
     assert!(nodes.contains("myself,master") && !nodes.contains("slave"), "{nodes}");
     assert!(redis.command_line("INFO replication").contains("role:master"));
-    wait_for_blocking("a master without slots has no keys", || redis.command_line("DBSIZE"), |size| size == "0");
+    assert_eq!(redis.command_line("DBSIZE"), "0");
 }
 
 #[test]
-fn new_member_gets_slots_that_old_clients_still_scan() {
+fn killed_master_is_replaced_in_all_tables() {
+    let members = Members::with_slots(FLAGS);
+    let keys = members.fill();
+    let nodes = members.connect_as("GlidePy", 1).command_line("CLUSTER NODES");
+    assert_eq!([" 0-16383", "slave"].map(|text| nodes.matches(text).count()), [1, 2], "{nodes}");
+
+    let epoch = members.info(1, "current_epoch");
+    signal(members.running[0].pid(), "KILL");
+    let tables = || [1, 2].map(|at| ask(&members.cluster_port(at), "CLUSTER SHARDS"));
+    wait_for_blocking("the others have all slots", tables, |[first, second]| {
+        first == second && first.matches("online").count() == 2
+    });
+    assert!(members.info(1, "current_epoch") > epoch);
+    // The new shards have slots of both masters.
+    assert!(shkv(&members.addrs[1], "keyspace reshard default --shards 8").status.success());
+    let listed = || [1, 2].map(|at| (members.keys(at), execute(&mut members.connect(at), "DBSIZE")));
+    wait_for_blocking("each key is at one master", listed, |[first, second]| {
+        let all = [first.0.clone(), second.0.clone()].concat();
+        [first, second].iter().all(|(own, size)| *size == own.len().to_string())
+            && all.len() == keys.len()
+            && BTreeSet::from_iter(all) == keys
+    });
+}
+
+#[test]
+fn new_member_gets_slots_that_lettuce_still_lists() {
     let mut members = Members::with_slots(&FLAGS[..2]);
     let mut lettuce = [0, 1, 2].map(|at| members.connect_as("Lettuce", at));
     members.addrs.push(shkv_tests::free_addr());
     members.running.push(members.start_one(3));
-    let info = || ask(&members.cluster_port(0), "CLUSTER INFO");
-    wait_for_blocking("it is a master", info, |info| info.contains("cluster_size:4"));
+    wait_for_blocking("it is a master", || members.info(0, "size"), |size| *size == 4);
     let keys = members.fill();
-    assert_eq!(BTreeSet::from_iter((0..3).flat_map(|at| members.scan(at))), keys);
+    assert!((0..3).map(|at| members.keys(at).len()).sum::<usize>() < keys.len());
+    assert_eq!(BTreeSet::from_iter(lettuce.iter_mut().flat_map(|redis| words(&execute(redis, "KEYS *")))), keys);
+}
 
-    let listed =
-        |replies: [String; 3]| keys.iter().filter(|key| replies.concat().contains(&format!("{key:?}"))).count();
-    let of_others = || listed([0, 1, 2].map(|at| execute(&mut members.connect_as("redis-py", at), "KEYS *")));
-    wait_for_blocking("only the new member lists its keys", of_others, |count| *count < keys.len());
-    assert_eq!(listed(lettuce.each_mut().map(|redis| execute(redis, "KEYS *"))), keys.len());
+#[test]
+fn existing_database_gets_slots_by_a_restore_and_a_swap() {
+    let mut members = Members::start();
+    let pairs: String = (0..90).map(|number| format!(" k{number} v")).collect();
+    assert_eq!(execute(&mut Redis::connect_to(&members.listener(0, "/redis")), &format!("MSET{pairs}")), "OK");
+    members.flags = &FLAGS[..2];
+    for at in 0..3 {
+        members.running.remove(at).kill();
+        members.running.insert(at, members.start_one(at));
+        members.run("status --wait 1m");
+    }
+    assert_eq!(members.info(0, "size"), 1);
+
+    let backup = members.folder.path().join("backup").display().to_string();
+    members.run(&format!("backup {backup}"));
+    members.run("keyspace create db14");
+    let refused = shkv(&members.addrs[0], &format!("restore {backup} --only default --into db14 --slots"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("db14 exists without slots"));
+    members.run(&format!("restore {backup} --only default --into db15 --slots"));
+    assert_eq!(members.connect(0).pipeline(&["CLUSTER STANDALONE", "SWAPDB 0 15"]), ["OK", "OK"]);
+    let counts = || [0, 1, 2].map(|at| (members.info(at, "size"), members.keys(at).len()));
+    wait_for_blocking("all are masters", counts, |counts| {
+        counts.iter().all(|(size, _)| *size == 3) && counts.iter().map(|(_, keys)| keys).sum::<usize>() == 90
+    });
+    assert!(members.run("keyspace create other --slots --shards 3").contains("with the slots of Redis Cluster"));
 }
 
 #[test]

@@ -71,6 +71,11 @@ fn keyspace_with_slots_keeps_all_guarantees() {
 }
 
 #[test]
+fn masters_of_redis_cluster_agree_through_faults() {
+    assert_directed_valid(directed::SLOT_TABLE, 2);
+}
+
+#[test]
 fn subscriptions_end_with_their_member() {
     assert_directed_valid(directed::LOST_SUBSCRIBERS, 2);
 }

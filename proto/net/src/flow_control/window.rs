@@ -174,8 +174,7 @@ impl<W> Windows<W> {
         let new = || Window { held: 0, pieces: 0, finished: 0.0, updated: now(), waiters: VecDeque::new() };
         let share = self.share(lane, target);
         let window = self.lanes.entry(lane).or_insert_with(new);
-        let has_room = window.waiters.is_empty()
-            && window.has_room(share, || window.finished_at(now(), target));
+        let has_room = window.waiters.is_empty() && window.has_room(share, || window.finished_at(now(), target));
         if has_room {
             self.busy += usize::from(window.held == 0);
             window.add(cost);

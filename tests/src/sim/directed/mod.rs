@@ -25,6 +25,7 @@ mod overload;
 mod quotas;
 mod reshards;
 mod sentinel;
+mod slot_table;
 mod storage;
 mod zones;
 
@@ -68,6 +69,7 @@ pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, ORDERLY_STOP, THR
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
+pub use slot_table::SLOT_TABLE;
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
 };
@@ -83,7 +85,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 79] = [
+pub const ALL: [Scenario; 80] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -162,6 +164,7 @@ pub const ALL: [Scenario; 79] = [
     FAR_MEMBER,
     FAR_REGIONS,
     SLOTS,
+    SLOT_TABLE,
     SIZE,
 ];
 

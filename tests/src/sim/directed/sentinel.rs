@@ -36,7 +36,7 @@ const FAULT_MS: u64 = 6_000;
 const RECOVERY_MS: u64 = 4_000;
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub(super) enum Fault {
     Killed,
     Frozen,
     CutOff,
@@ -126,7 +126,7 @@ fn fail_primaries(run: &mut Run) {
 }
 
 /// Calls `meanwhile` while a balancer and the leader of the rows have a fault, as if they were one member.
-fn inject(run: &mut Run, fault: Fault, balancer: usize, meanwhile: impl FnOnce(&mut Run)) {
+pub(super) fn inject(run: &mut Run, fault: Fault, balancer: usize, meanwhile: impl FnOnce(&mut Run)) {
     let node = run.busiest_leader();
     let hosts = [run.cluster.balancers[balancer], run.cluster.nodes[node].host];
     match fault {

@@ -2,7 +2,7 @@
 
 use super::Reader;
 use crate::channels::{ChannelCommand, Subscriptions};
-use crate::cluster::ClusterSession;
+use crate::cluster::{ClusterSession, SlotSet};
 use crate::commands::command::Command;
 use crate::commands::config::{Config, EVENT_FLAGS};
 use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
@@ -78,7 +78,7 @@ impl Reader {
                 // `shkv migrate` needs all keys at one member, also while slots move.
                 if matches!(&words[..], [word] if word.eq_ignore_ascii_case(b"STANDALONE")) {
                     self.session.is_cluster = false;
-                    self.cluster = None;
+                    self.cluster.take().into_iter().for_each(|cluster| cluster.client.set_standalone());
                 }
                 self.reply(self.cluster.as_ref().map_or(Reply::OK, |it| it.reply(&words, server.tls.is_some())))
                     .await?;
@@ -190,10 +190,10 @@ impl Reader {
         drop(pending);
         let database_write = admitted.database_write;
         let options = connection.request_options(&self.caller(), command.timeout());
-        let scope = self.cluster.as_mut().and_then(|cluster| cluster.scope(&command));
+        let slots = self.cluster.as_mut().map_or_else(SlotSet::all, |cluster| cluster.listed_slots(&command));
         server.store.process().tasks.clone().spawn(boxed(async move {
             let replaces_keys = matches!(command, DatabaseCommand::Flush { .. } | DatabaseCommand::Swap(_));
-            let result = Box::pin(command.run(&server.executor, database, scope.as_ref(), &options)).await;
+            let result = Box::pin(command.run(&server.executor, database, &slots, &options)).await;
             drop(database_write);
             if replaces_keys && result.is_ok() {
                 server.tracking.flush(); // the feeds report it later
@@ -261,7 +261,7 @@ impl Reader {
             }
             ChannelCommand::Query(query) => Some(
                 channels
-                    .query(&query, connection.slots.is_some(), &options)
+                    .query(&query, connection.cluster.as_ref().and_then(|client| client.own_slots()), &options)
                     .await
                     .unwrap_or_else(|failure| Reply::from_failure(&failure)),
             ),
@@ -293,12 +293,14 @@ impl Reader {
     async fn info(&mut self, sections: &[Bytes]) -> Reply {
         let server = self.connection.server.clone();
         let options = self.connection.request_options(&self.caller(), LONG_COMMAND_TIMEOUT);
-        let keys = if info::names(sections, "keyspace") {
-            key_counts::current(&server.executor, &options).await
-        } else if info::includes(sections, "keyspace") {
-            server.key_counts.recent(&server.executor, &options.caller).await
-        } else {
+        let keys = if !info::includes(sections, "keyspace") {
             vec![]
+        } else if let Some(slots) = self.cluster.as_ref().and_then(|cluster| cluster.client.counted_slots()) {
+            key_counts::of_slots(&server.executor, &slots, &options.caller).await
+        } else if info::names(sections, "keyspace") {
+            key_counts::current(&server.executor, &options).await
+        } else {
+            server.key_counts.recent(&server.executor, &options.caller).await
         };
         self.server_info().info(sections, server.run_id(), &keys, &server.stats.usage(server.started.elapsed()))
     }
@@ -362,7 +364,7 @@ impl Reader {
             build: server.build.clone(),
             cluster: server.store.routes().map().cluster,
             process_id: platform::process().0,
-            port: self.cluster.as_ref().map_or(server.addr, |cluster| cluster.reached).port(),
+            port: self.cluster.as_ref().map_or(server.addr, |cluster| cluster.client.reached).port(),
             uptime: server.started.elapsed(),
             clients: server.store.balancer().add_connections(0),
             blocked: server.executor.waiters.count(),
