@@ -115,7 +115,7 @@ fn send_scripts(run: &mut Run, addr: String) {
 }
 
 fn throttle_writes(run: &mut Run) {
-    const WRITERS: usize = 300;
+    const WRITERS: usize = 130;
     const COUNTERS: usize = 20;
     run.stop_usual_clients();
     let addr = prepare(run).remove(0);
@@ -124,10 +124,11 @@ fn throttle_writes(run: &mut Run) {
             host.disk_delay_ms.store(ms, Ordering::Relaxed);
         }
     };
-    set_delay(run, 40);
+    set_delay(run, 170);
+    let reader_addr = addr.clone();
     run.run_clients("writers on slow disks", async move {
         let set = async |number: usize| {
-            execute(&mut connect(&addr).await, format!("SET throttled/{number} {}", "v".repeat(2_000))).await
+            execute(&mut connect(&addr).await, format!("SET throttled/{number} {}", "v".repeat(40_000))).await
         };
         // The second half waits for the key that the first one holds.
         let increment = async |number: usize| {
@@ -135,13 +136,16 @@ fn throttle_writes(run: &mut Run) {
             execute(&mut connect(&addr).await, "INCR throttled/count".into()).await
         };
         let (sets, increments) = join(join_all((0..WRITERS).map(set)), join_all((0..COUNTERS).map(increment))).await;
-        sets.into_iter().chain(increments).try_for_each(|result| result.map(drop))?;
-        match execute(&mut connect(&addr).await, "GET throttled/count".into()).await? {
+        Ok(sets.into_iter().chain(increments).try_for_each(|result| result.map(drop))?)
+    });
+    set_delay(run, 0);
+    run.wait_for_leases();
+    run.run_clients("a reader", async move {
+        match execute(&mut connect(&reader_addr).await, "GET throttled/count".into()).await? {
             count if count == COUNTERS.to_string() => Ok(()),
             count => Err(format!("redis: {COUNTERS} increments have left {count}").into()),
         }
     });
-    set_delay(run, 0);
 }
 
 fn abandon_writes(run: &mut Run) {
