@@ -100,6 +100,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/operate/machines.md", "", By("same_command_starts_every_member")),
     ("docs/operate/containers.md", "docker", By("compose_cluster_is_reachable_from_host")),
     ("docs/operate/kubernetes.md", "", Manually),
+    ("docs/operate/redis-cluster.md", "shkv backup", By("existing_database_gets_slots_by_a_restore_and_a_swap")),
     ("docs/operate/discovery.md", "", By("clients_continue_while_their_member_is_frozen")),
     ("docs/operate/haproxy.md", "", By("clients_behind_haproxy_survive_the_loss_of_a_member")),
     ("docs/operate/nginx.md", "", By("client/python/tests/test_nginx.py")),

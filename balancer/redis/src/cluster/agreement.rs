@@ -4,7 +4,8 @@
 //! a failover. They do not undo each other's changes: all judge members by the announcements that a majority relays,
 //! and only the member that gains slots moves them from a live master.
 //!
-//! Below [`Feature::SlotTable`] each member keeps its own table, which follows the leaders at once.
+//! Below [`Feature::SlotTable`] each member keeps its own table, which follows the leaders at once. Like the members of
+//! earlier releases beside it, it then also lists the slots that it has lately lost.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
@@ -12,7 +13,8 @@ use super::layout::Layout;
 use super::library::Roles;
 use super::slot_set::SlotSet;
 use super::table::{Announced, Member, Table, Unit};
-use crate::DATABASES;
+use crate::{COMMAND_TIMEOUT, DATABASES};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use shkv_client::store::Store;
 use shkv_net::addr;
@@ -27,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Interval between two rounds, unless a client needs one.
 const ROUND_EVERY: Duration = Duration::from_millis(250);
@@ -35,6 +37,10 @@ const ROUND_EVERY: Duration = Duration::from_millis(250);
 const CONFIRM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 12);
 /// Time for which a member must be the best master of a shard before it takes the slots from a live one.
 const BEST_TIME_MIN: Duration = Duration::from_secs(10);
+/// Time for which scans list lost slots without an agreed table.
+pub(super) const LOST_SCANNED_FOR: Duration = Duration::from_secs(600);
+/// The same for `KEYS`: the time within which all members learn of a new leader.
+pub(super) const LOST_LISTED_FOR: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
 /// Maximum number of writes in a round. One fails if another member was faster.
 const WRITES_MAX: usize = 3;
 
@@ -44,6 +50,9 @@ pub(crate) struct Slots {
     store: Store,
     /// `None` until there is a table.
     layouts: Mutex<Option<Layouts>>,
+    /// The slots that this member has stopped listing without an agreed table, and when. An earlier process of it may
+    /// have listed all.
+    lost: Mutex<Vec<(SlotSet, Instant)>>,
     /// Number of changes of `layouts`.
     generation: AtomicU64,
     changes: Notifier,
@@ -66,6 +75,7 @@ impl Slots {
         Arc::new(Self {
             store,
             layouts: Mutex::default(),
+            lost: Mutex::new(vec![(SlotSet::all(), Instant::now())]),
             generation: AtomicU64::new(0),
             changes: Notifier::default(),
             rounds_started: AtomicU64::new(0),
@@ -101,6 +111,42 @@ impl Slots {
             }
         };
         let _ = timeout(CONFIRM_TIME_MAX.get(), finished).await; // the last table is used
+    }
+
+    /// Waits until each other master has responded, or has left the table.
+    ///
+    /// A client that lists all masters would wait for a frozen one, and then find its slots at masters that it has
+    /// listed already. redis-py keeps their replies, and so would miss those slots.
+    pub(super) async fn wait_for_silent_masters(&self) {
+        let balancer = self.store.balancer();
+        let deadline = Instant::now() + COMMAND_TIMEOUT.get();
+        let is_master = |id| {
+            let layout = self.layout(Roles::Agreed);
+            layout.is_some_and(|layout| layout.table.member(id).is_some_and(|member| !member.slots.is_empty()))
+        };
+        let wait_for = |(id, node)| async move {
+            let mut changes = self.subscribe();
+            let has_left = async {
+                while is_master(id) {
+                    changes.changed().await;
+                }
+            };
+            tokio::select! { // cancel-safe: both only wait
+                biased;
+                _ = timeout_at(deadline, has_left) => {}
+                Ok(()) = balancer.ping(node, deadline) => {}
+            }
+        };
+        let directory = balancer.directory().get();
+        let others = Vec::from_iter(directory.others.iter().filter_map(|other| Some((other.member, other.node?))));
+        join_all(others.into_iter().map(wait_for)).await;
+    }
+
+    /// Returns the slots that this member has lost at most `age` ago, unless the table is agreed.
+    pub(super) fn lately_lost(&self, age: Duration) -> SlotSet {
+        let lost = self.lost.lock();
+        let recent = lost.iter().filter(|(_, at)| !self.is_agreed() && at.elapsed() <= age);
+        recent.flat_map(|(slots, _)| slots.ranges()).collect()
     }
 
     pub(crate) fn has_table(&self) -> bool {
@@ -249,8 +295,14 @@ impl Rounds<'_> {
         let layouts = Layouts {
             agreed: layout(table.clone(), true),
             without_replicas: layout(table.clone(), false),
-            one_master: layout(table.with_one_master(), true),
+            // Members that do not agree would show different masters.
+            one_master: layout(if self.version.is_some() { table.with_one_master() } else { table.clone() }, true),
         };
+        if let Some(before) = self.slots.layout(Roles::Agreed).filter(|_| self.version.is_none()) {
+            let mut lost = self.slots.lost.lock();
+            lost.retain(|(_, at)| at.elapsed() <= LOST_SCANNED_FOR);
+            lost.push((before.listed.without(&layouts.agreed.listed), Instant::now()));
+        }
         let slots = layouts.agreed.own.slots.len();
         tracing::info!(
             epoch = table.epoch,

@@ -40,6 +40,11 @@ struct State {
 }
 
 impl State {
+    fn is_outdated(&self, layout: &Layout) -> bool {
+        let has_become_replica = self.is_expected_as_master && layout.own.slots.is_empty();
+        has_become_replica || !self.expected.without(&layout.listed).is_empty()
+    }
+
     fn expect(&mut self, layout: &Layout) {
         self.expected = self.expected.union(&layout.listed);
         self.is_expected_as_master |= !layout.own.slots.is_empty();
@@ -51,7 +56,7 @@ impl ClusterClient {
         Arc::new(Self { slots, reached, is_remote, state: Mutex::default() })
     }
 
-    /// Calls `close` whenever this member stops sending the events of some slots while the client subscribes to events.
+    /// Calls `close` whenever this member loses slots while the client subscribes to events.
     /// Must run while the connection is open, and never ends.
     pub(crate) async fn follow(&self, close: impl Fn()) -> std::convert::Infallible {
         let mut changes = self.slots.subscribe();
@@ -60,7 +65,7 @@ impl ClusterClient {
             changes.changed().await;
             let layout = self.layout();
             let mut state = self.state.lock();
-            if state.has_event_topics && !state.expected.without(&layout.listed).is_empty() {
+            if state.has_event_topics && state.is_outdated(&layout) {
                 close();
             }
             state.expect(&layout);
@@ -126,9 +131,7 @@ impl ClusterClient {
 
     /// Returns whether the client may expect other keys here than this member lists in `layout`.
     pub(super) fn is_outdated(&self, layout: &Layout) -> bool {
-        let state = self.state.lock();
-        !state.expected.without(&layout.listed).is_empty()
-            || (state.is_expected_as_master && layout.own.slots.is_empty())
+        self.state.lock().is_outdated(layout)
     }
 
     /// Returns the slots that this member lists in `layout`, and those that the client may still expect here.

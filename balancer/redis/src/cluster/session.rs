@@ -1,5 +1,6 @@
 //! Redirects the commands of a cluster client's connection, and adapts the commands that differ for it.
 
+use super::agreement::{LOST_LISTED_FOR, LOST_SCANNED_FOR};
 use super::client::ClusterClient;
 use super::layout::Layout;
 use super::library::{Library, Redirected};
@@ -27,7 +28,7 @@ pub(crate) enum Position {
 #[derive(Debug)]
 pub(crate) enum Adapted {
     Execute(Action),
-    /// The table must be [confirmed](super::Slots::confirm), and the action be adapted again.
+    /// The table must be [confirmed](ClusterSession::confirm), and the action be adapted again.
     Unconfirmed(Action),
     /// Sends the reply, and closes the connection after its pipeline.
     ReplyAndClose(Reply),
@@ -103,6 +104,14 @@ impl ClusterSession {
         self.redirect(named.redirected.unwrap_or(first), &layout)
     }
 
+    /// Waits until the table is current enough for an action.
+    pub(crate) async fn confirm(&self, action: &Action) {
+        if matches!(action, Action::Database(_)) {
+            self.client.slots.wait_for_silent_masters().await;
+        }
+        self.client.slots.confirm().await;
+    }
+
     /// Returns the reply to `CLUSTER`.
     pub(crate) fn reply(&self, words: &[Bytes], has_tls: bool) -> Reply {
         let layout = self.client.layout();
@@ -122,12 +131,15 @@ impl ClusterSession {
     /// Returns the slots whose keys a command lists or counts.
     pub(crate) fn listed_slots(&mut self, command: &DatabaseCommand) -> SlotSet {
         let layout = self.layout().clone();
-        match command {
-            DatabaseCommand::List(KeyListing::Scan { .. } | KeyListing::Keys { .. }) if self.lists_lost(&layout) => {
-                self.client.expected_slots(&layout)
-            }
-            _ => layout.listed.clone(),
+        let age = match command {
+            DatabaseCommand::List(KeyListing::Scan { .. }) => LOST_SCANNED_FOR,
+            DatabaseCommand::List(KeyListing::Keys { .. }) => LOST_LISTED_FOR.get(),
+            _ => return layout.listed.clone(),
+        };
+        if !self.lists_lost(&layout) {
+            return layout.listed.clone();
         }
+        self.client.expected_slots(&layout).union(&self.client.slots.lately_lost(age))
     }
 
     /// Returns whether listings also have the slots that this member has lost since the client last read the layout.

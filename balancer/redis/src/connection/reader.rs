@@ -413,8 +413,8 @@ impl Reader {
                 Adapted::Execute(action) => return Ok(Some(action)),
                 Adapted::Unconfirmed(action) => {
                     self.segment.start(&self.connection).await?;
-                    let client = self.connection.cluster.as_ref().expect("only their actions are adapted");
-                    self.connection.pause(client.slots.confirm()).await?;
+                    let cluster = self.cluster.as_ref().expect("only its actions are adapted");
+                    self.connection.pause(cluster.confirm(&action)).await?;
                     adapted = self.adapt(action, is_only, true);
                 }
                 Adapted::ReplyAndClose(reply) => {

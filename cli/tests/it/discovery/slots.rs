@@ -4,7 +4,7 @@ use super::{Members, ask, shkv};
 use crate::external_tools::installed;
 use crate::redis::{Redis, execute};
 use shkv_proto::slots::slot_of;
-use shkv_tests::{TIMEOUT, signal, wait_for_blocking};
+use shkv_tests::{Frozen, TIMEOUT, signal, wait_for_blocking};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -232,6 +232,18 @@ fn killed_master_is_replaced_in_all_tables() {
             && all.len() == keys.len()
             && BTreeSet::from_iter(all) == keys
     });
+}
+
+#[test]
+fn listing_has_the_slots_of_a_frozen_master() {
+    let members = Members::with_slots(FLAGS);
+    let keys = members.fill();
+    let _frozen = Frozen::new(&[members.running[2].pid()]);
+    // A member closes a connection that it has accepted before it lost slots, or while it has no leaders.
+    let list =
+        |at| wait_for_blocking("it lists", || ask(&members.cluster_port(at), "KEYS *"), |it| it.starts_with('k'));
+    let listed = [0, 1].map(list).join(" ");
+    assert_eq!(BTreeSet::from_iter(listed.split(' ').map(String::from)), keys);
 }
 
 #[test]
