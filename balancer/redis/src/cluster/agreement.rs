@@ -2,7 +2,7 @@
 //!
 //! Any ready member writes a change, on the condition that the row is unchanged; waiting for a controller would prolong
 //! a failover. They do not undo each other's changes: all judge members by the announcements that a majority relays,
-//! and only the member that gains slots moves them from a live master.
+//! and only a member that gains slots moves any from a live master.
 //!
 //! Below [`Feature::SlotTable`] each member keeps its own table, which follows the leaders at once. Like the members of
 //! earlier releases beside it, it then also lists the slots that it has lately lost.
@@ -186,8 +186,8 @@ struct Rounds<'a> {
     table: Table,
     /// The version of the row with `table`; `None` if it is not stored.
     version: Option<u64>,
-    /// For the bounds of each unit whose best master is this member, since when it is.
-    best_since: BTreeMap<(u16, u16), Instant>,
+    /// For the bounds of each unit and its best master, since when that is the best.
+    best_since: BTreeMap<(u16, u16, u64), Instant>,
 }
 
 impl Rounds<'_> {
@@ -238,19 +238,32 @@ impl Rounds<'_> {
         }
 
         let now = Instant::now();
-        let best = led.filter(|unit| unit.best_master(&announced) == Some(directory.own.member));
-        let with_start = |bounds| (bounds, self.best_since.get(&bounds).copied().unwrap_or(now));
-        self.best_since = best.map(|unit| with_start((unit.slots.start, unit.slots.end))).collect();
+        let best = led.filter_map(|unit| Some((unit.slots.start, unit.slots.end, unit.best_master(&announced)?)));
+        self.best_since = best.map(|best| (best, self.best_since.get(&best).copied().unwrap_or(now))).collect();
         // A member that is not ready may be cut off, and have outdated announcements.
         if !directory.own.is_ready && !directory.is_withdrawn {
             return None;
         }
         // A new cluster divides its slots before its clients arrive.
         let is_empty = keyspace.is_none_or(|keyspace| store.balancer().reported_rows(keyspace) == 0);
-        let due = self.best_since.iter().filter(|(_, since)| is_empty || now - **since >= BEST_TIME_MIN);
-        let next = self.table.next(&announced, &units, &SlotSet::from_iter(due.map(|((start, end), _)| *start..*end)));
+        let next = self.table.next(&announced, &units, &self.moving_slots(directory.own.member, is_empty, now));
         let is_unstored = self.version.is_none() && !self.table.members.is_empty();
         next.or_else(|| is_unstored.then(|| self.table.clone()))
+    }
+
+    /// Returns the slots that go to their best masters, although their masters are live.
+    fn moving_slots(&self, own: u64, is_empty: bool, now: Instant) -> SlotSet {
+        let slots_where = |is_due: &dyn Fn(u64, Duration) -> bool| {
+            let due = self.best_since.iter().filter(|((.., best), since)| is_due(*best, now - **since));
+            SlotSet::from_iter(due.map(|((start, end, _), _)| *start..*end))
+        };
+        let claimed = slots_where(&|best, time| best == own && (is_empty || time >= BEST_TIME_MIN));
+        let held = self.table.member(own).map(|member| member.slots.clone()).unwrap_or_default();
+        if claimed.without(&held).is_empty() {
+            return SlotSet::default();
+        }
+        // A reshard moves slots of all masters. A client that reconnects between two changes would miss the second.
+        claimed.union(&slots_where(&|_, time| time >= BEST_TIME_MIN / 2))
     }
 
     /// Returns a unit for each shard of database 0. Without slots it is one unit, with the leader of most shards.

@@ -61,8 +61,16 @@ impl Members {
         wait_for_blocking("one master remains", || [0, 1, 2].map(|at| self.info(at, "size")), |sizes| *sizes == [1; 3]);
     }
 
+    /// Returns the words of the reply to a listing. A member refuses it if it has just lost slots.
+    fn list(&self, at: usize, line: &str) -> Vec<String> {
+        let list = || ask(&self.cluster_port(at), &format!("{line}\r\nPING"));
+        let reply =
+            wait_for_blocking(line, list, |reply| reply.ends_with("+PONG") && !reply.starts_with("-CLUSTERDOWN"));
+        reply.trim_end_matches("+PONG").split_whitespace().map(String::from).collect()
+    }
+
     fn keys(&self, at: usize) -> Vec<String> {
-        words(&execute(&mut self.connect(at), "KEYS k*"))
+        self.list(at, "KEYS k*")
     }
 }
 
@@ -225,10 +233,10 @@ fn killed_master_is_replaced_in_all_tables() {
     assert!(members.info(1, "current_epoch") > epoch);
     // The new shards have slots of both masters.
     assert!(shkv(&members.addrs[1], "keyspace reshard default --shards 8").status.success());
-    let listed = || [1, 2].map(|at| (members.keys(at), execute(&mut members.connect(at), "DBSIZE")));
+    let listed = || [1, 2].map(|at| (members.keys(at), members.list(at, "DBSIZE")));
     wait_for_blocking("each key is at one master", listed, |[first, second]| {
         let all = [first.0.clone(), second.0.clone()].concat();
-        [first, second].iter().all(|(own, size)| *size == own.len().to_string())
+        [first, second].iter().all(|(own, size)| *size == [format!(":{}", own.len())])
             && all.len() == keys.len()
             && BTreeSet::from_iter(all) == keys
     });
@@ -239,11 +247,7 @@ fn listing_has_the_slots_of_a_frozen_master() {
     let members = Members::with_slots(FLAGS);
     let keys = members.fill();
     let _frozen = Frozen::new(&[members.running[2].pid()]);
-    // A member closes a connection that it has accepted before it lost slots, or while it has no leaders.
-    let list =
-        |at| wait_for_blocking("it lists", || ask(&members.cluster_port(at), "KEYS *"), |it| it.starts_with('k'));
-    let listed = [0, 1].map(list).join(" ");
-    assert_eq!(BTreeSet::from_iter(listed.split(' ').map(String::from)), keys);
+    assert_eq!(BTreeSet::from_iter([0, 1].map(|at| members.keys(at)).concat()), keys);
 }
 
 #[test]
