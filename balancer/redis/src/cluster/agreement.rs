@@ -39,7 +39,7 @@ const CONFIRM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 1
 const BEST_TIME_MIN: Duration = Duration::from_secs(10);
 /// Time for which scans list lost slots without an agreed table.
 pub(super) const LOST_SCANNED_FOR: Duration = Duration::from_secs(600);
-/// The same for `KEYS`: the time within which all members learn of a new leader.
+/// Time after a change in which a listing of all masters may have begun before it, or members may still disagree.
 pub(super) const LOST_LISTED_FOR: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
 /// Maximum number of writes in a round. One fails if another member was faster.
 const WRITES_MAX: usize = 3;
@@ -65,6 +65,7 @@ pub(crate) struct Slots {
 /// The layout for each of the [`Roles`].
 #[derive(Debug)]
 struct Layouts {
+    installed: Instant,
     agreed: Arc<Layout>,
     without_replicas: Arc<Layout>,
     one_master: Arc<Layout>,
@@ -140,6 +141,10 @@ impl Slots {
         let directory = balancer.directory().get();
         let others = Vec::from_iter(directory.others.iter().filter_map(|other| Some((other.member, other.node?))));
         join_all(others.into_iter().map(wait_for)).await;
+    }
+
+    pub(super) fn has_just_changed(&self) -> bool {
+        self.layouts.lock().as_ref().is_some_and(|layouts| layouts.installed.elapsed() < LOST_LISTED_FOR.get())
     }
 
     /// Returns the slots that this member has lost at most `age` ago, unless the table is agreed.
@@ -306,6 +311,7 @@ impl Rounds<'_> {
         let own = Member { id: directory.own.member, addr, ..Member::default() };
         let layout = |table, has_replicas| Arc::new(Layout::new(table, &own, has_replicas));
         let layouts = Layouts {
+            installed: Instant::now(),
             agreed: layout(table.clone(), true),
             without_replicas: layout(table.clone(), false),
             // Members that do not agree would show different masters.

@@ -132,23 +132,21 @@ impl ClusterSession {
     pub(crate) fn listed_slots(&mut self, command: &DatabaseCommand) -> SlotSet {
         let layout = self.layout().clone();
         let age = match command {
-            DatabaseCommand::List(KeyListing::Scan { .. }) => LOST_SCANNED_FOR,
+            DatabaseCommand::List(KeyListing::Scan { cursor: 0, .. }) => LOST_SCANNED_FOR,
             DatabaseCommand::List(KeyListing::Keys { .. }) => LOST_LISTED_FOR.get(),
             _ => return layout.listed.clone(),
         };
-        if !self.lists_lost(&layout) {
-            return layout.listed.clone();
-        }
+        // An outdated client has come this far only if it is to get the lost slots, too.
         self.client.expected_slots(&layout).union(&self.client.slots.lately_lost(age))
     }
 
-    /// Returns whether listings also have the slots that this member has lost since the client last read the layout.
+    /// Returns whether an outdated client gets the keys of the lost slots, instead of a refusal.
     ///
-    /// A closed connection makes no client read it that gets no redirects. And when a member leaves, a client may have
-    /// listed its successor already; redis-py keeps that reply if it repeats the command.
+    /// During a change, a client may have listed the new master before that had the slots. A failure would not help:
+    /// redis-py keeps that reply if it repeats the command.
     fn lists_lost(&self, layout: &Layout) -> bool {
-        let is_leaving = !layout.is_in_table() && self.client.is_outdated(layout);
-        is_leaving || self.client.redirected() != Redirected::All
+        let is_changing = !layout.is_in_table() || self.client.slots.has_just_changed();
+        is_changing && self.client.is_outdated(layout)
     }
 
     fn layout(&mut self) -> &Arc<Layout> {
@@ -225,6 +223,7 @@ impl ClusterSession {
         let refusal =
             |text: &str| Reply::Error(format!("CLUSTERDOWN {text}; read CLUSTER SLOTS, and list the keys again"));
         let is_count = action == Action::Database(DatabaseCommand::List(KeyListing::Size));
+        // A closed connection does not make a client read the layout that gets no redirects.
         if self.client.redirected() != Redirected::All || (self.lists_lost(&layout) && !is_count) {
             Adapted::Execute(action)
         } else if !layout.is_in_table() {

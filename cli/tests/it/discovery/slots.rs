@@ -179,7 +179,7 @@ fn clients_that_only_list_or_listen_notice_lost_slots() {
 
     members.gather_slots();
     assert!(members.info(0, "my_epoch") > epoch);
-    lister.send("KEYS *");
+    lister.send("DBSIZE");
     assert_eq!([lister.rest(), listener.rest()], ["", ""]);
     pipelined.send("PING\r\nDBSIZE\r\nPING");
     assert!(
@@ -258,7 +258,8 @@ fn new_member_gets_slots_that_lettuce_still_lists() {
     members.running.push(members.start_one(3));
     wait_for_blocking("it is a master", || members.info(0, "size"), |size| *size == 4);
     let keys = members.fill();
-    assert!((0..3).map(|at| members.keys(at).len()).sum::<usize>() < keys.len());
+    let of_others = || (0..3).map(|at| members.keys(at).len()).sum::<usize>();
+    wait_for_blocking("only the new member lists its keys", of_others, |count| *count < keys.len());
     assert_eq!(BTreeSet::from_iter(lettuce.iter_mut().flat_map(|redis| words(&execute(redis, "KEYS *")))), keys);
 }
 
