@@ -39,7 +39,7 @@ const CONFIRM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 1
 const BEST_TIME_MIN: Duration = Duration::from_secs(10);
 /// Time for which scans list lost slots without an agreed table.
 pub(super) const LOST_SCANNED_FOR: Duration = Duration::from_secs(600);
-/// Time after a change in which a listing of all masters may have begun before it, or members may still disagree.
+/// Time after a change in which a listing of all masters may have started earlier, or members may still disagree.
 pub(super) const LOST_LISTED_FOR: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
 /// Maximum number of writes in a round. One fails if another member was faster.
 const WRITES_MAX: usize = 3;

@@ -82,7 +82,7 @@ impl ClusterSession {
         let layout = self.layout().clone();
         let is_served = || {
             (session.is_readonly && layout.listed.has(first) && !commands(&action).iter().any(Command::writes))
-                // The transaction that has begun with WATCH may name further slots.
+                // The transaction that has started with WATCH may name further slots.
                 || !session.watched.is_empty()
                 || match self.client.redirected() {
                     Redirected::All => false,
@@ -136,7 +136,7 @@ impl ClusterSession {
             DatabaseCommand::List(KeyListing::Keys { .. }) => LOST_LISTED_FOR.get(),
             _ => return layout.listed.clone(),
         };
-        // An outdated client has come this far only if it is to get the lost slots, too.
+        // `start_listing` has refused the outdated clients that must not get the lost slots.
         self.client.expected_slots(&layout).union(&self.client.slots.lately_lost(age))
     }
 

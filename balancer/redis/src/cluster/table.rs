@@ -1,7 +1,7 @@
 //! The table of masters on which all members agree, and the rules by which it changes. Pure.
 //!
 //! Each change costs every client a redirect, and some an error. A master can serve a shard that it does not lead, so
-//! slots move at once only if their master is gone.
+//! slots move at once only if their master leaves.
 
 use super::slot_set::SlotSet;
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ impl Table {
         Some(next)
     }
 
-    /// Returns the table in which the oldest member has all slots. So they move only if that member is gone, and then
+    /// Returns the table in which the oldest member has all slots. So they move only if that member leaves, and then
     /// to one that clients have known for long.
     pub(super) fn with_one_master(&self) -> Self {
         let mut table = self.clone();
