@@ -5,7 +5,7 @@ use crate::cluster::access;
 use crate::status::health;
 use crate::terminal::outcome::CliError;
 use crate::terminal::waiting;
-use shkv_client::{AccessToken, Client, ClientConfig, Error, Keyspace};
+use shkv_client::{AccessToken, Client, ClientConfig, Error, Keyspace, RefusalCode};
 use shkv_proto::map::ShardInfo;
 use std::time::Duration;
 
@@ -70,4 +70,15 @@ pub async fn with_cause<T>(
         Error::Unknown { text } => Error::Unknown { text: with_outage(text) },
         error => error,
     }))
+}
+
+/// Opens one of shkv's own keyspaces, which has one shard. Creates it if it is missing.
+pub async fn open_or_create_internal(client: &Client, name: &str) -> Result<Keyspace, Error> {
+    if client.newest_map().await?.keyspace(name).is_none() {
+        match client.create_keyspace(name).shards(1).await {
+            Err(Error::Refused { code: RefusalCode::Exists, .. }) => {}
+            created => return created,
+        }
+    }
+    client.keyspace(name).await
 }

@@ -134,8 +134,10 @@ pub const REDIS_FUNCTIONS: &str = "redis-functions";
 pub const FUNCTIONS_STAMP: &[u8] = b"stamp";
 /// The keyspace in which the balancers take turns at busy Redis keys.
 pub const REDIS_TURNS: &str = "redis-turns";
-/// The keyspaces whose rows describe only the connections of running balancers.
-pub const TRANSIENT_KEYSPACES: [&str; 3] = [REDIS_CHANNELS, REDIS_CURSORS, REDIS_TURNS];
+/// The keyspace in which `shkv migrate` records its copies.
+pub const REDIS_MIGRATIONS: &str = "redis-migrations";
+/// The keyspaces whose rows describe only the connections or the shards of their own cluster.
+pub const TRANSIENT_KEYSPACES: [&str; 4] = [REDIS_CHANNELS, REDIS_CURSORS, REDIS_MIGRATIONS, REDIS_TURNS];
 /// Keyspaces that hold the Redis databases 0 to 15. All but `default` are created at their first write.
 pub const REDIS_DATABASES: [&str; 16] = [
     "default", "db1", "db2", "db3", "db4", "db5", "db6", "db7", "db8", "db9", "db10", "db11", "db12", "db13", "db14",

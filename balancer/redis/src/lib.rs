@@ -26,6 +26,7 @@ pub use clock_reset::reset_shard_clocks;
 pub use connection::listen::{Ports, serve};
 pub use connection::server::Server;
 pub use passwords::{Passwords, PasswordsError};
+pub use resp::glob::Glob;
 pub use sentinel::{SentinelEndpoint, serve_sentinel};
 use shkv_net::distance::PeerTime;
 use shkv_proto::limits::VALUE_BYTES_MAX;

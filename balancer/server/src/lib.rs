@@ -26,8 +26,8 @@ use shkv_net::tls::WebTls;
 use shkv_proto::message::Problem;
 use shkv_proto::{ClusterId, NodeId};
 pub use shkv_redis::{
-    DATABASES as REDIS_DATABASES, Passwords as RedisPasswords, SentinelEndpoint, encoding as redis_collections,
-    import as redis_import, library_rows as redis_libraries, reset_shard_clocks,
+    DATABASES as REDIS_DATABASES, Glob as RedisGlob, Passwords as RedisPasswords, SentinelEndpoint,
+    encoding as redis_collections, import as redis_import, library_rows as redis_libraries, reset_shard_clocks,
 };
 use std::io;
 use std::net::SocketAddr;

@@ -1,25 +1,22 @@
 //! Arguments of `migrate`.
 
 use clap::{Args, Subcommand};
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
 pub enum Migrate {
-    /// Copy all databases and functions of a Redis or of an RDB file to this cluster
+    /// Copy all databases and functions of a Redis or of its files to this cluster
     From {
         #[command(flatten)]
         other: OtherServer,
         #[command(flatten)]
         options: CopyOptions,
-        /// Follow until the lag is small, then pause the writes of the source, copy the rest, and exit
-        #[arg(long)]
-        cut_over: bool,
-        /// How long the source stays paused after the cut-over
-        #[arg(long, default_value = "5m", value_name = "TIME", value_parser = super::timeout, requires = "cut_over")]
-        pause: Duration,
+        #[command(flatten)]
+        cut_over: CutOver,
     },
-    /// Compare a Redis or an RDB file with this cluster; exit with 1 if they differ
+    /// Compare a Redis or its files with this cluster; exit with 1 if they differ
     Verify(OtherServer),
     /// Copy all Redis databases and functions to a Redis, or an etcd keyspace to an etcd
     To {
@@ -33,8 +30,12 @@ pub enum Migrate {
 /// The server that is not this cluster, and how both are reached.
 #[derive(Clone, Debug, Args)]
 pub struct OtherServer {
-    /// redis://USER:PASSWORD@HOST:PORT or rediss://… of a server, a Sentinel or a member of a Redis Cluster; an RDB file; for `to` also etcd://HOST:PORT
-    pub address: String,
+    /// redis://USER:PASSWORD@HOST:PORT or rediss://… of a server, a Sentinel or a member of a Redis Cluster; RDB files, AOFs or their directories; for `to` also etcd://HOST:PORT. The password can also be in REDISCLI_AUTH
+    #[arg(required = true)]
+    pub address: Vec<String>,
+    /// Do not copy, compare or delete the keys that match this pattern of KEYS; can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub exclude: Vec<OsString>,
     /// Certificate of a trusted authority; can be repeated [default: the system's certificates]
     #[arg(long, value_name = "FILE", alias = "etcd-cacert")]
     pub cacert: Vec<PathBuf>,
@@ -54,10 +55,30 @@ pub struct CopyOptions {
     /// Keep the copy current; Ctrl-C copies the last changes and exits
     #[arg(long)]
     pub follow: bool,
-    /// Accept a target with data, and delete what the source does not have
+    /// Accept a target with any data, and delete what the source does not have
     #[arg(long)]
     pub replace: bool,
-    /// Only report what will not work
+    /// Do not ask before replacing an earlier copy that may be in use, or for --replace
+    #[arg(long)]
+    pub yes: bool,
+    /// Only report what will not work, and what would be deleted
     #[arg(long)]
     pub dry_run: bool,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+#[group(skip)]
+pub struct CutOver {
+    /// Follow until the lag is small, then pause the writes of the source, copy the rest, and exit
+    #[arg(long = "cut-over")]
+    pub is_wanted: bool,
+    /// How long the source stays paused after the cut-over
+    #[arg(long, default_value = "5m", value_name = "TIME", value_parser = super::timeout, requires = "is_wanted")]
+    pub pause: Duration,
+    /// Compare all keys while following, and in the pause only those that have changed
+    #[arg(long, requires = "is_wanted")]
+    pub verify: bool,
+    /// Renew the pause until the source is shut down; Ctrl-C ends it
+    #[arg(long, requires = "is_wanted")]
+    pub hold: bool,
 }

@@ -18,7 +18,7 @@ pub use cluster::{ClusterCommand, Leaders, LeadersMode, Level, Reads, ReadsMode,
 pub use dialects::Dialects;
 pub use keyspaces::{HistoryLength, KeyspaceCommand, KeyspaceQuota, ReshardKeyspace, ShardCount};
 pub use line::{command, parse_line};
-pub use migrate::{CopyOptions, Migrate, OtherServer};
+pub use migrate::{CopyOptions, CutOver, Migrate, OtherServer};
 pub use rows::*;
 pub use servers::*;
 pub use snapshots::{Moment, Snapshot};

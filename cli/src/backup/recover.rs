@@ -10,6 +10,7 @@ use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{Global, Output, Recover};
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
+use crate::terminal::waiting;
 use serde_json::json;
 use shkv_client::copying::Page;
 use shkv_net::platform;
@@ -25,7 +26,6 @@ use shkv_proto::slots::FIRST_WITH_SLOTS;
 use shkv_proto::{KeyspaceId, ShardId};
 use shkv_server::offline_system::{OfflineState, decode};
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Write, stderr, stdin};
 use std::path::{Path, PathBuf};
 
 /// Replication factor of recovered keyspaces if the original one was lost with the system shard.
@@ -260,19 +260,15 @@ fn confirm(output: Output, args: &Recover, summary: &str, is_complete: bool) -> 
         }
         return Ok(());
     }
-    if !stdin().is_terminal() || !stderr().is_terminal() {
+    if !waiting::can_ask() {
         return Err(CliError::Usage(format!(
             "{summary}; {loss_text}; add --yes to write the backup to {}",
             args.to.display()
         )));
     }
-    let mut answer = String::new();
-    let prompted = write!(stderr(), "{summary}; {loss_text}.\nWrite the backup to {}? [y/N] ", args.to.display());
-    prompted.and_then(|()| stdin().read_line(&mut answer)).map_err(|error| CliError::Failed(error.to_string()))?;
-    match answer.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliError::Failed("nothing was written".into())),
-    }
+    let question = format!("{summary}; {loss_text}.\nWrite the backup to {}?", args.to.display());
+    let is_accepted = waiting::ask(&question).map_err(|error| CliError::Failed(error.to_string()))?;
+    if is_accepted { Ok(()) } else { Err(CliError::Failed("nothing was written".into())) }
 }
 
 /// Writes the rows of a part, or an empty copy if all its replicas are lost. Calls `inspect` with each page.

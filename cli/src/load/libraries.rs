@@ -1,10 +1,11 @@
 //! Copies the libraries of functions in an import from Redis. They belong to all databases.
 
 use crate::args::{Load, Output};
+use crate::connection::open_or_create_internal;
 use crate::load::sources::redis;
 use crate::terminal::outcome::{self, CliError};
 use bytes::Bytes;
-use shkv_client::{Check, Client, Error, KeyRange, Keyspace, RefusalCode};
+use shkv_client::{Check, Client, Error, KeyRange, RefusalCode};
 use shkv_proto::reserved::REDIS_FUNCTIONS;
 use shkv_server::redis_libraries::{LIBRARY_PREFIX, LibrarySet, STAMP, library_key, new_stamp};
 use std::collections::BTreeMap;
@@ -32,23 +33,13 @@ pub async fn copy(client: &Client, address: &str, args: &Load, output: Output) -
     }
 }
 
-async fn open_or_create(client: &Client) -> Result<Keyspace, Error> {
-    if client.newest_map().await?.keyspace(REDIS_FUNCTIONS).is_none() {
-        match client.create_keyspace(REDIS_FUNCTIONS).shards(1).await {
-            Err(Error::Refused { code: RefusalCode::Exists, .. }) => {}
-            created => return created,
-        }
-    }
-    client.keyspace(REDIS_FUNCTIONS).await
-}
-
 async fn store(
     client: &Client,
     libraries: Vec<(Bytes, Bytes)>,
     if_absent: bool,
     warn: &impl Fn(&str),
 ) -> Result<u64, Error> {
-    let keyspace = open_or_create(client).await?;
+    let keyspace = open_or_create_internal(client, REDIS_FUNCTIONS).await?;
     let mut unchanged = keyspace.get(STAMP).await?.map_or(Check::Absent, |row| Check::Value(row.value));
     let mut stored = BTreeMap::new();
     let mut set = LibrarySet::default();

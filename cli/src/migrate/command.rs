@@ -21,6 +21,13 @@ pub enum Failure {
     Fatal(String),
 }
 
+impl Failure {
+    pub fn text(&self) -> &str {
+        let (Self::Busy(text) | Self::Lost(text) | Self::Fatal(text)) = self;
+        text
+    }
+}
+
 pub type Result<T> = std::result::Result<T, Failure>;
 
 impl From<Failure> for CliError {
@@ -59,6 +66,15 @@ impl Command {
 
     pub fn on(name: &'static str, key: &Bytes) -> Self {
         Self { key: Some(key.clone()), ..Self::new(name) }.args([key])
+    }
+
+    /// Creates a command without a key that goes to the same master as this one.
+    pub fn beside(&self, name: &'static str) -> Self {
+        Self { key: self.key.clone(), ..Self::new(name) }
+    }
+
+    pub fn key(&self) -> Option<&Bytes> {
+        self.key.as_ref()
     }
 
     /// Appends words that are separated by spaces.

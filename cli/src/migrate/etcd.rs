@@ -1,6 +1,8 @@
 //! `migrate to etcd://HOST:PORT`.
 
 use super::listeners::Listeners;
+use super::permission;
+use super::stages::Verdict;
 use crate::args::{CopyOptions, Global};
 use crate::backup::etcd_source::Source;
 use crate::terminal::outcome::{self, CliError, Outcome};
@@ -35,6 +37,9 @@ pub async fn run(
     if old.keys > 0 && !options.replace {
         return Err(CliError::Usage("the target is not empty; --replace deletes its keys and leases".into()));
     }
+    let verdict = if old.keys > 0 { Verdict::Replace } else { Verdict::Start };
+    let losses = format!("in {origin}, the copy deletes {} keys and all leases", old.keys);
+    tokio::task::block_in_place(|| permission::obtain(&verdict, &losses, options, global.output))?;
     if options.dry_run {
         return print_result(
             global.output,

@@ -1,7 +1,8 @@
 //! Finds this cluster's listeners for Redis and etcd, through which a migration reads and writes.
 
 use super::command::{Failure, Result};
-use super::server::{Location, Server};
+use super::link::Location;
+use super::server::Server;
 use crate::args::{Global, OtherServer};
 use crate::cluster::access;
 use crate::load::sources::resp::RedisEndpoint;

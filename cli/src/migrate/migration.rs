@@ -4,19 +4,22 @@
 
 use super::changes::Changes;
 use super::command::{Command, Failure, Result};
-use super::pass::Pass;
-use super::preflight::{self, NAMED_KEYS_MAX, left_out_text};
-use super::server::Server;
-use crate::args::{CopyOptions, Output};
+use super::pass::{Pass, Purpose, Round};
+use super::pause::{Pause, PauseEnd};
+use super::record::Recorder;
+use super::server::{Server, Sides};
+use super::stages::{Stage, Verdict};
+use super::transfer::Transfer;
+use super::{permission, preflight};
+use crate::args::{CopyOptions, CutOver, Output};
 use crate::terminal::log;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of passes of a copy that does not follow.
+/// Maximum number of passes. For `--follow`, only those count that fail before they have copied all keys.
 const PASSES_MAX: u32 = 5;
 /// Pause before connecting again.
 const RECONNECT_PAUSE: Duration = Duration::from_secs(1);
@@ -25,73 +28,110 @@ const OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// Pause between the rounds of `--follow`.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
-/// Duration of a round after which the cut-over starts. It grows with each round that is not faster than the one before.
+/// Duration of a round after which the cut-over starts.
 const CUT_OVER_LAG: Duration = Duration::from_millis(250);
-/// Limit of that growth.
+/// The same once the rounds have stopped getting faster.
 const CUT_OVER_LAG_MAX: Duration = Duration::from_secs(10);
+/// Number of rounds that were not faster than the one before, after which that applies.
+const SLOWER_ROUNDS_MAX: u32 = 3;
 /// Length of the pause until the copy is complete. It limits the outage if this process is killed.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
-
-/// The two servers of a migration.
-pub struct Sides {
-    pub source: Server,
-    pub target: Server,
-}
+/// Time for which a replica may have heard nothing from its master, which pings it every 10 s.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 pub struct Migration {
     pub options: CopyOptions,
-    /// How long the source stays paused, with `--cut-over`.
-    pub pause: Option<Duration>,
+    pub cut_over: Option<CutOver>,
     pub output: Output,
     /// Cancelled by the first signal.
     pub stop: CancellationToken,
 }
 
+/// What lasts from one pass to the next.
+#[derive(Default)]
+struct Run {
+    pause: Pause,
+    /// The ids of the source's processes.
+    run_ids: Option<Vec<String>>,
+    /// Whether the source was a replica at the start.
+    is_replica: bool,
+    /// Number of passes that count for [`PASSES_MAX`].
+    passes: u32,
+}
+
 /// The result of a complete pass.
 struct Copied {
+    keys: u64,
     /// Whether clients were still writing to the source.
     is_changing: bool,
     /// The time from the start of the pause until the copy was complete.
     paused_for: Option<Duration>,
+    /// The later changes of the source.
+    changes: Changes,
 }
 
 impl Migration {
-    pub fn run(&self, connect: &impl Fn() -> Result<Sides>) -> std::result::Result<Outcome, CliError> {
+    pub fn run(
+        &self,
+        connect: &impl Fn() -> Result<Sides>,
+        recorder: &mut Recorder,
+    ) -> std::result::Result<Outcome, CliError> {
         let began = Instant::now();
         let mut sides = connect()?;
-        let keys = self.check(&mut sides)?;
+        let mut run = Run::default();
+        self.check(&mut sides, recorder, &mut run)?;
         if self.options.dry_run {
-            return print_result(
-                self.output,
-                &format!("{keys} keys can be copied; nothing was written"),
-                &json!({"keys": keys}),
-            );
+            let keys = sides.source.key_count()?;
+            let text = format!("{keys} keys can be copied; nothing was written");
+            return print_result(self.output, &text, &json!({"keys": keys}));
         }
-        let (copied, keys) = self.copy(sides, connect).map_err(|failure| {
+        match recorder.start(&mut sides.target) {
+            Err(Failure::Fatal(text)) => self.warn(&format!("{text}; so another copy will need --replace")),
+            started => started?,
+        }
+        let mut copied = self.copy(sides, connect, recorder, &mut run).map_err(|failure| {
             self.warn(match failure {
-                Failure::Busy(_) | Failure::Lost(_) => "the copy is incomplete; repeat the command with --replace",
+                Failure::Busy(_) | Failure::Lost(_) => "the copy is incomplete; repeat the command",
                 Failure::Fatal(_) => "the copy is incomplete",
             });
             CliError::from(failure).after_effect()
         })?;
-        if copied.is_changing {
+        let printed = self.print(&copied, began.elapsed(), &mut run.pause);
+        if let Some(cut_over) = self.cut_over.filter(|it| it.hold) {
+            self.hold(&mut run.pause, cut_over.pause, &mut copied.changes)?;
+        }
+        printed
+    }
+
+    fn print(&self, copied: &Copied, time: Duration, pause: &mut Pause) -> std::result::Result<Outcome, CliError> {
+        let Copied { keys, is_changing, paused_for, .. } = copied;
+        if *is_changing {
             self.warn("keys of the source still change or expire, so the copy may differ; run `shkv migrate verify`");
         }
-        let seconds = began.elapsed().as_secs_f64();
-        let mut text = format!("copied {keys} keys in {seconds:.1} s");
-        if let Some((pause, paused_for)) = self.pause.zip(copied.paused_for) {
+        let is_verified = self.cut_over.is_some_and(|it| it.verify);
+        let seconds = time.as_secs_f64();
+        let mut text =
+            format!("copied {}{keys} keys in {seconds:.1} s", if is_verified { "and compared " } else { "" });
+        if let Some((cut_over, paused_for)) = self.cut_over.zip(*paused_for) {
             text += &format!(
                 ", the last ones {:.2} s after writes were paused\n\
-                 Switch the clients to shkv now, and then shut the source down. Its writes stay paused for {}.\n\
-                 To stay with the source, end the pause with CLIENT UNPAUSE at each master.",
-                paused_for.as_secs_f64(),
-                humantime::format_duration(pause)
+                 Switch the clients to shkv now, and then shut the source down. ",
+                paused_for.as_secs_f64()
             );
+            text += &if cut_over.hold {
+                "Its writes stay paused until then.\nTo stay with the source, end the pause with Ctrl-C.".into()
+            } else {
+                format!(
+                    "Its writes stay paused for {}.\nTo stay with the source, end the pause with CLIENT UNPAUSE at {}.",
+                    humantime::format_duration(cut_over.pause),
+                    pause.servers_text()
+                )
+            };
         }
         let json = json!({
-            "keys": keys, "seconds": seconds, "source_is_changing": copied.is_changing,
-            "cut_over_ms": copied.paused_for.map(|it| it.as_millis() as u64),
-            "pause_ms": self.pause.map(|it| it.as_millis() as u64),
+            "keys": keys, "seconds": seconds, "source_is_changing": is_changing, "is_verified": is_verified,
+            "cut_over_ms": paused_for.map(|it| it.as_millis() as u64),
+            "pause_ms": self.cut_over.map(|it| it.pause.as_millis() as u64),
         });
         after_write(&text, print_result(self.output, &text, &json))
     }
@@ -101,62 +141,72 @@ impl Migration {
     }
 
     fn follows(&self) -> bool {
-        self.options.follow || self.pause.is_some()
+        self.options.follow || self.cut_over.is_some()
     }
 
-    /// Reports what will not work, and returns the number of keys.
-    fn check(&self, Sides { source, target }: &mut Sides) -> Result<u64> {
+    /// Reports what will not work and what will be deleted. Fails unless the copy can and may start.
+    fn check(&self, sides: &mut Sides, recorder: &Recorder, run: &mut Run) -> Result<()> {
         let warn = |text: &str| self.warn(text);
-        preflight::check_settings(source, target, &warn)?;
-        let is_empty = target.databases(BTreeSet::new())?.is_empty() && target.libraries()?.is_empty();
-        if !is_empty && !self.options.replace {
-            let text =
-                "the target is not empty; --replace deletes the keys and functions that the source does not have";
-            if !self.options.dry_run {
-                return Err(Failure::Fatal(text.into()));
-            }
-            warn(text);
+        preflight::check_target(sides, &warn)?;
+        let verdict = permission::situation(sides, recorder, self.options)?.verdict();
+        if let Verdict::Refuse(reason) = verdict {
+            return Err(Failure::Fatal(reason));
         }
-        let counts = source.key_counts()?;
-        for database in counts.keys() {
-            target.select(*database).inspect_err(|_| warn(&format!("database {database} cannot be copied")))?;
+        preflight::check_settings(sides, &warn)?;
+        sides.source.check_topology()?;
+        sides.target.check_topology()?;
+        if self.options.dry_run {
+            preflight::check_rights(sides)?;
         }
         if self.follows() {
-            Changes::track(source).inspect_err(|_| warn("following needs CLIENT TRACKING, from Redis 6 on"))?;
+            Changes::track(&sides.source).inspect_err(|_| warn("following needs CLIENT TRACKING, from Redis 6 on"))?;
         }
-        if self.pause.is_some() && source.has_sentinel() {
-            warn("Sentinel may replace a paused master; set its down-after-milliseconds above the length of the pause");
+        if self.cut_over.is_some() {
+            run.pause.prepare(&mut sides.source, &warn)?;
         }
-        if self.pause.is_some() {
-            pause_writes(source, Duration::ZERO)?;
+        run.is_replica = is_replica(&mut sides.source)?;
+        if run.is_replica {
+            warn("the source is a replica, so the copy lacks the writes that have not reached it");
         }
-        let keys = counts.values().sum();
-        if target.shkv_cluster.is_some() {
-            let left_out = preflight::check_keys(source, target, &warn, self.counter("checked", keys))?;
-            if left_out > 0 && (self.options.dry_run || self.pause.is_some()) {
-                return Err(Failure::Fatal(format!("{left_out} keys cannot be copied; nothing was written")));
+        if sides.target.shkv_cluster.is_some() || self.options.dry_run {
+            let step = self.counter("checked", sides.source.key_count()?);
+            let left_out = preflight::check_keys(sides, &warn, step)?;
+            if left_out > 0 && (self.options.dry_run || self.cut_over.is_some()) {
+                let text = format!("{left_out} keys cannot be copied; nothing was written. --exclude omits keys");
+                return Err(Failure::Fatal(text));
             }
         }
-        Ok(keys)
+        if verdict == Verdict::Start {
+            return Ok(());
+        }
+        let losses = permission::losses(sides, || self.check_stop())?;
+        permission::obtain(&verdict, &losses, self.options, self.output)
     }
 
-    /// Runs passes until one succeeds. Also returns the number of keys.
-    fn copy(&self, mut sides: Sides, connect: &impl Fn() -> Result<Sides>) -> Result<(Copied, u64)> {
-        let mut passes = 1;
-        let mut run_ids = None;
+    /// Runs passes until one succeeds.
+    fn copy(
+        &self,
+        mut sides: Sides,
+        connect: &impl Fn() -> Result<Sides>,
+        recorder: &mut Recorder,
+        run: &mut Run,
+    ) -> Result<Copied> {
+        check_restart(&mut sides, &mut run.run_ids)?;
         loop {
-            match check_restart(&mut sides, &mut run_ids).and_then(|()| self.run_pass(sides)) {
-                Err(Failure::Busy(text) | Failure::Lost(text)) if passes < PASSES_MAX && !self.stop.is_cancelled() => {
+            run.passes += 1;
+            match self.run_pass(sides, recorder, run) {
+                Err(Failure::Busy(text) | Failure::Lost(text))
+                    if run.passes < PASSES_MAX && !self.stop.is_cancelled() =>
+                {
                     self.warn(&format!("{text}; starting another pass"));
                 }
                 result => return result,
             }
-            passes += u32::from(!self.follows());
             let lost = Instant::now();
             sides = loop {
                 std::thread::sleep(RECONNECT_PAUSE);
                 self.check_stop()?;
-                match connect() {
+                match connect().and_then(|sides| self.check_next_pass(sides, recorder, run)) {
                     Err(Failure::Busy(_) | Failure::Lost(_)) if lost.elapsed() < OUTAGE_MAX => {}
                     sides => break sides?,
                 }
@@ -164,85 +214,114 @@ impl Migration {
         }
     }
 
-    fn run_pass(&self, Sides { mut source, target }: Sides) -> Result<(Copied, u64)> {
-        let changes = match Changes::track(&source) {
+    fn check_next_pass(&self, mut sides: Sides, recorder: &Recorder, run: &mut Run) -> Result<Sides> {
+        sides.source.check_topology()?;
+        sides.target.check_topology()?;
+        check_replication(&mut sides.source, run.is_replica)?;
+        check_restart(&mut sides, &mut run.run_ids)?;
+        match permission::situation(&mut sides, recorder, self.options)?.obstacle_to_next_pass() {
+            Some(reason) => Err(Failure::Fatal(format!("{reason}; the copy is kept"))),
+            None => Ok(sides),
+        }
+    }
+
+    fn run_pass(&self, sides: Sides, recorder: &mut Recorder, run: &mut Run) -> Result<Copied> {
+        let changes = match Changes::track(&sides.source) {
             Err(Failure::Fatal(text)) if !self.follows() => {
                 self.warn(&format!("{text}; writes during the copy are not noticed, so run `shkv migrate verify`"));
                 Changes::default()
             }
             changes => changes?,
         };
-        let keys = source.key_counts()?.values().sum();
-        let mut pass = Pass::new(source, target, changes)?;
-        pass.copy_all(self.counter("copied", keys))?;
-        if self.follows() {
-            self.follow(&mut pass)?;
-        }
-        let copied = if let Some(pause) = self.pause {
-            self.check_stop()?;
-            self.check_left_out(&pass)?;
-            let paused_for = self.cut_over(&mut pass, pause).inspect_err(|_| self.end_pause(&pass.transfer.source))?;
-            Copied { is_changing: false, paused_for: Some(paused_for) }
-        } else {
-            pass.round()?;
-            let is_changing = pass.round()? > 0 || (!self.follows() && pass.changed > 0);
-            self.check_left_out(&pass)?;
-            Copied { is_changing, paused_for: None }
+        let purpose = match self.cut_over {
+            Some(_) => Purpose::CutOver,
+            None if self.options.follow => Purpose::Following,
+            None => Purpose::Rehearsal,
         };
-        Ok((copied, pass.transfer.source.key_counts().map_or(keys, |counts| counts.values().sum())))
+        let mut pass = Pass::new(Transfer::new(sides, changes, recorder, self.output)?, purpose)?;
+        let copied = self.copy_and_follow(&mut pass, run);
+        // After `Busy`, a write may still take effect. Without a new mark, a later run takes this one for killed.
+        if !matches!(copied, Err(Failure::Busy(_)) | Ok(Copied { paused_for: Some(_), .. })) {
+            let _ = pass.mark();
+        }
+        copied
+    }
+
+    fn copy_and_follow(&self, pass: &mut Pass<'_>, run: &mut Run) -> Result<Copied> {
+        let keys = pass.transfer.sides.source.key_count()?;
+        pass.copy_all(self.counter("copied", keys))?;
+        pass.transfer.recorder.set_stage(if self.follows() { Stage::Following } else { Stage::Rehearsed })?;
+        if self.cut_over.is_some_and(|it| it.verify) {
+            pass.compare_all(self.counter("compared", keys))?;
+        }
+        let mut paused_for = None;
+        let mut is_changing = false;
+        if let Some(cut_over) = self.cut_over {
+            let warn = |text: &str| self.warn(text);
+            run.pause.prepare(&mut pass.transfer.sides.source, &warn)?;
+            self.follow(pass, run)?;
+            self.check_stop()?;
+            check_left_out(pass)?;
+            paused_for =
+                Some(cut_over_now(pass, &mut run.pause, cut_over.pause).inspect_err(|_| run.pause.end(&warn))?);
+        } else {
+            if self.options.follow {
+                self.follow(pass, run)?;
+            }
+            pass.round(Round::Last)?;
+            is_changing = pass.round(Round::Ordinary)? > 0 || (!self.options.follow && pass.changed > 0);
+            check_left_out(pass)?;
+        }
+        let keys = pass.transfer.sides.source.key_count().unwrap_or(keys).saturating_sub(pass.excluded);
+        Ok(Copied { keys, is_changing, paused_for, changes: std::mem::take(&mut pass.transfer.changes) })
     }
 
     /// Runs rounds until a signal arrives, or the lag is small enough for the cut-over.
-    fn follow(&self, pass: &mut Pass) -> Result<()> {
+    fn follow(&self, pass: &mut Pass<'_>, run: &mut Run) -> Result<()> {
         let mut next_report = Instant::now();
-        let mut lag_max = CUT_OVER_LAG;
+        let mut slower_rounds = 0;
         let mut previous = Duration::MAX;
         while !self.stop.is_cancelled() {
             let began = Instant::now();
-            pass.round()?;
+            pass.round(Round::Ordinary)?;
             let lag = began.elapsed();
-            let text = format!("following: {} changes copied, lag {:.2} s", pass.changed, lag.as_secs_f64());
-            self.report(&mut next_report, &text, &json!({"changes": pass.changed, "lag_ms": lag.as_millis() as u64}));
-            match self.pause {
-                None => std::thread::sleep(ROUND_PAUSE),
+            if run.is_replica {
+                check_replication(&mut pass.transfer.sides.source, true)?;
+            }
+            slower_rounds += u32::from(lag >= previous);
+            let lag_max = if slower_rounds < SLOWER_ROUNDS_MAX { CUT_OVER_LAG } else { CUT_OVER_LAG_MAX };
+            match self.cut_over {
+                None => {
+                    // It fails during a reshard, for example. The next round tries again.
+                    let _ = pass.mark();
+                    run.passes = 0;
+                }
                 Some(_) if lag <= lag_max => break,
-                Some(_) if lag >= previous => lag_max = CUT_OVER_LAG_MAX.min(lag_max * 3 / 2),
                 Some(_) => {}
             }
+            let text = format!("following: {} changes copied, lag {:.2} s", pass.changed, lag.as_secs_f64());
+            self.report(&mut next_report, &text, &json!({"changes": pass.changed, "lag_ms": lag.as_millis() as u64}));
+            std::thread::sleep(if self.cut_over.is_none() { ROUND_PAUSE } else { Duration::ZERO });
             previous = lag;
         }
         Ok(())
     }
 
-    /// Pauses the source, copies the rest, and returns how long that took.
-    fn cut_over(&self, pass: &mut Pass, pause: Duration) -> Result<Duration> {
-        let first_pause = FIRST_PAUSE.min(pause);
-        let began = Instant::now();
-        pause_writes(&mut pass.transfer.source, first_pause)?;
-        pass.round()?;
-        self.check_left_out(pass)?;
-        pause_writes(&mut pass.transfer.source, pause)?;
-        if began.elapsed() >= first_pause || !pass.transfer.changes.take()?.is_empty() {
-            return Err(Failure::Fatal("the pause has ended before the copy was complete".into()));
-        }
-        Ok(began.elapsed())
-    }
-
-    /// Ends the pause over new connections, because the old ones may have failed.
-    fn end_pause(&self, source: &Server) {
-        for master in &source.masters {
-            if master.location.connect().and_then(|mut link| link.call(&Command::new("CLIENT UNPAUSE"))).is_err() {
-                self.warn("the source may still be paused; CLIENT UNPAUSE ends that");
+    fn hold(&self, pause: &mut Pause, time: Duration, changes: &mut Changes) -> Result<()> {
+        let end = pause.hold(time, changes, &self.stop);
+        match end.inspect_err(|_| self.warn("shkv may lack writes; `shkv migrate verify` names them"))? {
+            PauseEnd::ShutDown => {
+                let time = humantime::format_duration(time);
+                self.warn(&format!(
+                    "no server of the source answers now; one that still runs is paused for up to {time}"
+                ));
+            }
+            PauseEnd::Cancelled => {
+                pause.end(&|text| self.warn(text));
+                self.warn("the pause has ended; shkv does not get further writes of the source");
             }
         }
-    }
-
-    fn check_left_out(&self, pass: &Pass) -> Result<()> {
-        let left_out = &pass.transfer.left_out;
-        for ((database, key), reason) in left_out.iter().take(NAMED_KEYS_MAX) {
-            self.warn(&left_out_text(*database, key, reason));
-        }
-        if left_out.is_empty() { Ok(()) } else { Err(Failure::Fatal(format!("{} keys were left out", left_out.len()))) }
+        Ok(())
     }
 
     fn check_stop(&self) -> Result<()> {
@@ -282,8 +361,8 @@ fn check_restart(Sides { source, target }: &mut Sides, run_ids: &mut Option<Vec<
     let current = source.info("server", "run_id")?;
     if run_ids.as_ref().is_some_and(|before| *before != current) {
         source.call_all(&Command::new("DBSIZE"))?; // fails while a server loads its keys
-        let left: u64 = source.key_counts()?.values().sum();
-        let copied: u64 = target.key_counts()?.values().sum();
+        let left = source.key_count()?;
+        let copied = target.key_count()?;
         if copied.saturating_sub(left) * 2 * current.len() as u64 > copied {
             return Err(Failure::Fatal(format!(
                 "the source was restarted or replaced, and has {left} keys; the {copied} keys of the copy are kept. \
@@ -295,9 +374,46 @@ fn check_restart(Sides { source, target }: &mut Sides, run_ids: &mut Option<Vec<
     Ok(())
 }
 
-fn pause_writes(source: &mut Server, time: Duration) -> Result<()> {
-    if source.info("replication", "role")?.iter().any(|role| role != "master") {
-        return Err(Failure::Fatal("the source is a replica; --cut-over needs its master".into()));
+fn is_replica(source: &mut Server) -> Result<bool> {
+    Ok(source.info("replication", "role")?.iter().any(|role| role == "slave"))
+}
+
+/// Fails if a source that was a replica no longer gets the writes of its master. It notices that only after a minute.
+fn check_replication(source: &mut Server, was_replica: bool) -> Result<()> {
+    if !was_replica {
+        return Ok(());
     }
-    source.call_all(&Command::new("CLIENT PAUSE").number(time.as_millis()).with("WRITE")).map(drop)
+    if !is_replica(source)? {
+        return Err(Failure::Fatal("the source is no longer a replica; repeat the command with the master".into()));
+    }
+    let silences = source.info("replication", "master_last_io_seconds_ago")?;
+    match silences.iter().filter_map(|seconds| seconds.parse::<u64>().ok()).max() {
+        Some(seconds) if seconds > SILENCE_MAX.as_secs() => {
+            Err(Failure::Lost(format!("the source is a replica that has not heard from its master for {seconds} s")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_left_out(pass: &Pass<'_>) -> Result<()> {
+    match pass.transfer.left_out.len() {
+        0 => Ok(()),
+        count => Err(Failure::Fatal(format!("{count} keys were left out; --exclude omits keys"))),
+    }
+}
+
+/// Pauses the source, copies the rest, and returns how long that took.
+fn cut_over_now(pass: &mut Pass<'_>, pause: &mut Pause, time: Duration) -> Result<Duration> {
+    let first_pause = FIRST_PAUSE.min(time);
+    let began = Instant::now();
+    pause.extend(first_pause)?;
+    pass.round(Round::Last)?;
+    check_left_out(pass)?;
+    pause.extend(time)?;
+    if began.elapsed() >= first_pause || !pass.transfer.changes.take()?.is_empty() {
+        return Err(Failure::Fatal("the pause has ended before the copy was complete".into()));
+    }
+    pass.check_suspects()?;
+    pass.transfer.recorder.set_stage(Stage::CutOver)?;
+    Ok(began.elapsed())
 }

@@ -2,45 +2,64 @@
 //!
 //! Both sides are used through the Redis protocol, so one implementation serves both directions. It copies states, not
 //! commands: a key that has changed is read again. So nothing is applied twice, and no progress needs to be stored.
+//! The `record` of a migration only decides, by the rules in `stages`, what a later one may replace.
 
 #![expect(clippy::disallowed_methods, reason = "runs the copy on a thread")]
 
+mod address;
 mod changes;
 mod command;
+mod compare;
 mod etcd;
+mod files;
+mod link;
+mod list;
 mod listeners;
 mod migration;
 mod pass;
+mod pause;
+mod permission;
 mod preflight;
-mod rdb;
 mod read;
+mod record;
 mod server;
+mod stages;
 mod stream;
 mod transfer;
 mod verify;
+mod writers;
 
-use crate::args::{Global, Migrate};
+use crate::args::{Global, Migrate, Output};
 use crate::backup::{etcd_import, etcd_source};
 use crate::cluster::access;
 use crate::connection::connect_to_cluster;
-use crate::load::sources::resp::{self, Address};
+use crate::load::sources::resp;
 use crate::server::process::Signals;
-use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::tls_files::TlsFiles;
+use address::OtherRedis;
 use command::Failure;
+use files::FileServer;
 use listeners::Listeners;
-use migration::{Migration, Sides};
-use rdb::RdbServer;
-use server::{Location, Server};
+use migration::Migration;
+use record::Recorder;
+use server::{Exclusions, Server, Sides};
 use shkv_proto::access::Rights;
 use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_server::RedisGlob;
+use stages::Direction;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use tokio_util::sync::CancellationToken;
+
+/// The variable from which `redis-cli` takes its password.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 /// Runs the command `migrate`.
 pub async fn run(global: &Global, args: Migrate) -> Result<Outcome, CliError> {
     let is_outward = matches!(args, Migrate::To { .. });
-    let (other, options, pause) = match args {
-        Migrate::From { other, options, cut_over, pause } => (other, Some(options), cut_over.then_some(pause)),
+    let (other, options, cut_over) = match args {
+        Migrate::From { other, options, cut_over } => (other, Some(options), cut_over.is_wanted.then_some(cut_over)),
         Migrate::To { other, options } => (other, Some(options), None),
         Migrate::Verify(other) => (other, None, None),
     };
@@ -49,8 +68,11 @@ pub async fn run(global: &Global, args: Migrate) -> Result<Outcome, CliError> {
     }
     let tls = TlsFiles::read(&other.cacert, other.cert.iter().chain(&other.key))?;
     let listeners = Listeners::new(connect_to_cluster(global).await?, global, &other, &tls);
-    if let Some(options) = options.filter(|_| is_outward && etcd_import::is_address(&other.address)) {
-        let target = etcd_source::Source::connect(&other.address, &tls).await?;
+    if let Some(options) = options.filter(|_| is_outward && etcd_import::is_address(&other.address[0])) {
+        if other.address.len() > 1 || !other.exclude.is_empty() {
+            return Err(CliError::Usage("a copy to etcd has one address, and no --exclude".into()));
+        }
+        let target = etcd_source::Source::connect(&other.address[0], &tls).await?;
         return Box::pin(etcd::run(global, &listeners, target, options)).await;
     }
     if global.keyspace != DEFAULT_KEYSPACE {
@@ -59,59 +81,62 @@ pub async fn run(global: &Global, args: Migrate) -> Result<Outcome, CliError> {
     if access::token(global)?.and_then(|token| token.claims()).is_some_and(|grant| grant.rights != Rights::Admin) {
         return Err(CliError::Usage("this token may not see all keys; use the secret, or a token with --admin".into()));
     }
-    let may_be_file = !is_outward && pause.is_none() && !options.is_some_and(|options| options.follow);
-    let (location, _rdb) = tokio::task::block_in_place(|| locate(&other.address, tls, may_be_file))?;
+    let may_be_files = !is_outward && cut_over.is_none() && !options.is_some_and(|options| options.follow);
+    let (OtherRedis { location, id, database }, _files) =
+        tokio::task::block_in_place(|| locate(&other.address, tls, may_be_files, global.output))?;
+    let direction = if is_outward { Direction::To } else { Direction::From };
+    let mut recorder = Recorder::new(listeners.client.clone(), direction, id);
+    let exclusions = Exclusions(other.exclude.iter().map(|pattern| RedisGlob::new(pattern.as_bytes())).collect());
     let connect = move || {
-        let ours = listeners.redis()?;
-        let theirs = Server::connect(&location)?;
+        let mut ours = listeners.redis()?;
+        let mut theirs = Server::connect(&location)?;
         if theirs.shkv_cluster == ours.shkv_cluster {
             return Err(Failure::Fatal(format!("{} is this cluster itself", theirs.name)));
         }
-        Ok(if is_outward { Sides { source: ours, target: theirs } } else { Sides { source: theirs, target: ours } })
+        ours.exclusions = exclusions.clone();
+        theirs.exclusions = exclusions.clone();
+        let mut sides =
+            if is_outward { Sides { source: ours, target: theirs } } else { Sides { source: theirs, target: ours } };
+        database.map_or(Ok(()), |named| preflight::check_database(&mut sides, named))?;
+        Ok(sides)
     };
     let Some(options) = options else { return tokio::task::block_in_place(|| verify::run(connect()?, global.output)) };
 
     let mut signals = Signals::new()?;
     let stop = CancellationToken::new();
-    let migration = Migration { options, pause, output: global.output, stop: stop.clone() };
-    let mut running = tokio::task::spawn_blocking(move || migration.run(&connect));
+    let migration = Migration { options, cut_over, output: global.output, stop: stop.clone() };
+    let mut running = tokio::task::spawn_blocking(move || migration.run(&connect, &mut recorder));
     loop {
         tokio::select! {
             result = &mut running => return result.unwrap_or_else(|error| Err(CliError::Failed(error.to_string()))),
-            () = signals.next() => if stop.is_cancelled() { return Ok(Outcome::Interrupted) } else { stop.cancel() },
+            () = signals.next() => {
+                if stop.is_cancelled() || permission::is_asking() {
+                    return Ok(Outcome::Interrupted);
+                }
+                stop.cancel();
+            }
         }
     }
 }
 
-/// Parses the address of a server, or starts one for a file.
-fn locate(text: &str, tls: TlsFiles, may_be_file: bool) -> Result<(Location, Option<RdbServer>), CliError> {
-    if !resp::is_address(text) {
-        // A mistyped address is not quoted, because it may have a password.
-        if !may_be_file || !std::path::Path::new(text).exists() {
-            let expected = "expected redis://HOST:PORT or rediss://HOST:PORT";
-            return Err(CliError::Usage(format!(
-                "{expected}{}",
-                if may_be_file { ", or an existing RDB file" } else { "" }
-            )));
-        }
-        let server = RdbServer::start(text.as_ref())
-            .map_err(|error| CliError::Failed(format!("cannot read {text}: {error}")))?;
-        return Ok((server.location.clone(), Some(server)));
+/// Parses the address of a server, or starts one for files.
+fn locate(
+    texts: &[String],
+    tls: TlsFiles,
+    may_be_files: bool,
+    output: Output,
+) -> Result<(OtherRedis, Option<FileServer>), CliError> {
+    if let [text] = texts
+        && resp::is_address(text)
+    {
+        let password = std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty());
+        return Ok((address::parse(text, tls, password).map_err(CliError::Usage)?, None));
     }
-    let address = Address::parse(text).map_err(CliError::Usage)?;
-    if address.database != 0 {
-        return Err(CliError::Usage("a migration covers all databases; remove the number from the address".into()));
+    // A mistyped address is not quoted, because it may have a password.
+    if !may_be_files || !texts.iter().all(|text| Path::new(text).exists()) {
+        let files = if may_be_files { ", or existing RDB files, AOFs or directories" } else { "" };
+        return Err(CliError::Usage(format!("expected redis://HOST:PORT or rediss://HOST:PORT{files}")));
     }
-    let master =
-        url::Url::parse(text).ok().and_then(|url| Some(url.query_pairs().find(|it| it.0 == "master")?.1.into_owned()));
-    Ok((
-        Location {
-            name: resp::without_password(text),
-            address,
-            tls: resp::uses_tls(text).then_some(tls),
-            master,
-            is_cluster_port: false,
-        },
-        None,
-    ))
+    let server = FileServer::start(texts, &|text| outcome::warn(output, text))?;
+    Ok((OtherRedis { location: server.location.clone(), id: server.id.clone(), database: None }, Some(server)))
 }

@@ -3,6 +3,7 @@
 //! A key that is deleted or replaced between two reads counts as missing. The source reports such a key as changed.
 
 use super::command::{Command, Result, well_formed};
+use super::list::find_anchor;
 use super::server::Server;
 use crate::load::sources::redis::now_ms;
 use crate::load::sources::redis_stream::{pending_of, stream_of};
@@ -24,6 +25,10 @@ const ITEM_OVERHEAD_BYTES: usize = 128;
 const ITEM_BYTES_DEFAULT: usize = 1 << 10;
 /// Number of pending entries of a group that `XINFO STREAM FULL` returns by default.
 const LISTED_PENDING_MAX: usize = 10;
+/// Maximum number of items by which the place in a list is recognised.
+const ANCHOR_ITEMS_MAX: usize = 8;
+/// Maximum number of parts of a list in which that place is searched.
+const SEARCHED_PARTS_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -165,9 +170,9 @@ pub fn contents(server: &mut Server, keys: &[Key]) -> Result<Vec<Option<Contents
             Kind::List => query("LRANGE", &key.name).with("0 -1"),
             Kind::Stream => query("XRANGE", &key.name).with("- +"),
         }));
-        commands.push(query(if server.has_version_7 { "PEXPIRETIME" } else { "PTTL" }, &key.name));
+        commands.push(expiry_query(server, &key.name));
     }
-    let epoch_ms = if server.has_version_7 { 0 } else { now_ms() };
+    let epoch_ms = expiry_epoch_ms(server);
     let mut replies = server.read(commands)?.into_iter();
     let mut next_reply = || replies.next().expect("each command has a reply");
     let parse = |key: &Key| {
@@ -185,6 +190,22 @@ pub fn contents(server: &mut Server, keys: &[Key]) -> Result<Vec<Option<Contents
     let mut all = keys.iter().map(parse).collect::<Result<Vec<_>>>()?;
     add_field_expiries(server, keys.iter().zip(&mut all).filter_map(|(key, it)| Some((key, &mut it.as_mut()?.items))))?;
     Ok(all)
+}
+
+fn expiry_query(server: &Server, key: &Bytes) -> Command {
+    query(if server.has_version_7 { "PEXPIRETIME" } else { "PTTL" }, key)
+}
+
+/// Returns the time from which the reply to [`expiry_query`] counts.
+fn expiry_epoch_ms(server: &Server) -> u64 {
+    if server.has_version_7 { 0 } else { now_ms() }
+}
+
+/// Returns the expiry of each key; `None` if it is missing.
+pub fn expiries(server: &mut Server, names: &[Bytes]) -> Result<Vec<Option<u64>>> {
+    let epoch_ms = expiry_epoch_ms(server);
+    let commands = Vec::from_iter(names.iter().map(|name| expiry_query(server, name)));
+    Ok(server.read(commands)?.iter().map(|reply| expiry_of(reply, epoch_ms)).collect())
 }
 
 /// Parses a time after `epoch_ms`. Returns `None` if the key or the field is missing.
@@ -245,10 +266,11 @@ fn complete_pending(server: &mut Server, key: &Bytes, group: &mut GroupDump) -> 
         let reply = server.read([command])?.remove(0);
         let page = reply.array().unwrap_or_default();
         has_more = page.len() == PART_ITEMS_MAX;
+        let now_ms = now_ms().saturating_add_signed(server.clock_offset_ms.unwrap_or(0));
         for entry in page {
             // This reply has the idle time in place of the time of delivery.
             let entry = well_formed(pending_of(entry))?;
-            group.pending.push(PendingEntry { delivered_ms: now_ms().saturating_sub(entry.delivered_ms), ..entry });
+            group.pending.push(PendingEntry { delivered_ms: now_ms.saturating_sub(entry.delivered_ms), ..entry });
         }
     }
     Ok(())
@@ -260,11 +282,20 @@ pub struct Parts<'a> {
     /// The cursor or the id at which the next part starts; `None` at the end.
     cursor: Option<Bytes>,
     read_items: usize,
+    /// For a list: the digests of the last items that were read, and the index after them at that time.
+    anchor: Vec<u64>,
+    anchor_end: usize,
+    is_torn: bool,
 }
 
 impl<'a> Parts<'a> {
     pub fn of(key: &'a Key) -> Self {
-        Self { key, cursor: Some("0".into()), read_items: 0 }
+        Self { key, cursor: Some("0".into()), read_items: 0, anchor: vec![], anchor_end: 0, is_torn: false }
+    }
+
+    /// Returns whether the parts of a list may lack or repeat items, because it has changed in the meantime.
+    pub fn is_torn(&self) -> bool {
+        self.is_torn
     }
 
     pub fn for_each(mut self, server: &mut Server, mut visit: impl FnMut(&Item)) -> Result<()> {
@@ -284,7 +315,7 @@ impl<'a> Parts<'a> {
             Kind::Hash => scan("HSCAN"),
             Kind::Set => scan("SSCAN"),
             Kind::SortedSet => scan("ZSCAN"),
-            Kind::List => query("LRANGE", name).number(self.read_items).number(self.read_items + count - 1),
+            Kind::List => return self.next_of_list(server, count).map(Some),
             Kind::Stream => query("XRANGE", name).args([&cursor]).with("+ COUNT").number(count),
         };
         let reply = server.read([command])?.remove(0);
@@ -297,11 +328,42 @@ impl<'a> Parts<'a> {
         // Items that were added since the start are a later change. Without this bound, a fast producer prevents the end.
         let last = items.last().filter(|_| self.read_items < *length);
         self.cursor = match kind {
-            Kind::String | Kind::Hash | Kind::Set | Kind::SortedSet => next.filter(|next| next != "0"),
-            Kind::List => last.map(|_| cursor),
+            Kind::String | Kind::Hash | Kind::Set | Kind::SortedSet | Kind::List => next.filter(|next| next != "0"),
             Kind::Stream => last.and_then(|last| Some(EntryId::from_text(&last.words[0])?.next()?.to_string().into())),
         };
         add_field_expiries(server, [(self.key, &mut items)].into_iter())?;
         Ok(Some(items))
+    }
+
+    /// Returns the items after those of the last part. Pushes and pops at the head shift them, so they are searched.
+    fn next_of_list(&mut self, server: &mut Server, count: usize) -> Result<Vec<Item>> {
+        let overlap = self.anchor.len() + count / 16;
+        let window_items = count + overlap;
+        let expected_start = self.anchor_end.saturating_sub(overlap);
+        // The last attempt is at the first place again, and accepts that the anchor is gone.
+        for attempt in 0..=SEARCHED_PARTS_MAX {
+            let shift = (attempt % SEARCHED_PARTS_MAX).div_ceil(2) * count;
+            let start = if attempt % 2 == 1 { expected_start.saturating_sub(shift) } else { expected_start + shift };
+            let command = query("LRANGE", &self.key.name).number(start).number(start + window_items - 1);
+            let mut window = well_formed(items_of(Kind::List, &server.read([command])?[0]))?;
+            let digests = Vec::from_iter(window.iter().map(Item::digest));
+            let expected_end = self.anchor_end.saturating_sub(start);
+            let end = match find_anchor(&digests, &self.anchor, expected_end) {
+                Some(end) => end,
+                None if attempt < SEARCHED_PARTS_MAX => continue,
+                None => {
+                    self.is_torn = true;
+                    expected_end.min(window.len())
+                }
+            };
+            self.anchor = digests[digests.len().saturating_sub(ANCHOR_ITEMS_MAX.min(count))..].to_vec();
+            self.anchor_end = start + window.len();
+            self.read_items += window.len() - end;
+            // Without the bound, a fast producer prevents the end.
+            let has_more = window.len() == window_items && self.read_items < 2 * self.key.length;
+            self.cursor = has_more.then(Bytes::new);
+            return Ok(window.split_off(end));
+        }
+        unreachable!("the last attempt returns")
     }
 }

@@ -1,104 +1,49 @@
 //! One side of a migration: a Redis, the master of a Sentinel, all masters of a Redis Cluster, or shkv's listener.
 
 use super::command::{Command, Failure, Result, SLOTS, well_formed};
-use crate::load::sources::redis::libraries_of;
-use crate::load::sources::resp::{Address, RedisEndpoint, RespConnection};
-use crate::load::sources::resp_value::{Info, Value};
-use crate::tls_files::TlsFiles;
+use super::link::{Link, Location, mode_of};
+use crate::load::sources::redis::now_ms;
+use crate::load::sources::resp::RedisEndpoint;
+use crate::load::sources::resp_value::Value;
 use bytes::Bytes;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use shkv_proto::reserved;
-use shkv_server::REDIS_DATABASES;
+use shkv_server::{REDIS_DATABASES, RedisGlob};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// Number of keys that are processed together.
 pub const BATCH_KEYS: usize = 1_000;
 
-/// Where a server is, and how to log in.
-#[derive(Clone)]
-pub struct Location {
-    /// Its name in messages.
-    pub name: String,
-    pub address: Address,
-    pub tls: Option<TlsFiles>,
-    /// Selects one of a Sentinel's masters.
-    pub master: Option<String>,
-    /// Whether it is a listener of shkv for Redis Cluster, which is to act as a single server.
-    pub is_cluster_port: bool,
-}
+/// The patterns of the keys that a migration ignores.
+#[derive(Clone, Default)]
+pub struct Exclusions(pub Vec<RedisGlob>);
 
-impl Location {
-    pub fn without_login(name: String, server: RedisEndpoint) -> Self {
-        Self {
-            name,
-            address: Address { server, user: None, password: None, database: 0 },
-            tls: None,
-            master: None,
-            is_cluster_port: false,
-        }
-    }
-
-    fn lost(&self, error: &str) -> Failure {
-        Failure::Lost(format!("{}: {}", self.name, error.trim_start_matches("Redis: ")))
-    }
-
-    fn connect_to(&self, server: RedisEndpoint) -> Result<Link> {
-        Self { address: Address { server, ..self.address.clone() }, ..self.clone() }.connect()
-    }
-
-    pub fn connect(&self) -> Result<Link> {
-        let mut redis =
-            RespConnection::connect(&self.address.server, self.tls.as_ref()).map_err(|it| self.lost(&it))?;
-        let refusal = redis.log_in(&self.address).map_err(|it| self.lost(&it))?;
-        let mut link = Link { location: self.clone(), redis };
-        // A Sentinel often has no password although its master has one.
-        if let Some(refusal) = refusal
-            && !link.info("server").is_ok_and(|info| mode_of(&info) == "sentinel")
-        {
-            Command::new("AUTH").check(Value::Error(refusal), &self.name)?;
-        }
-        if self.is_cluster_port {
-            link.call(&Command::new("CLUSTER STANDALONE"))?;
-        }
-        Ok(link)
+impl Exclusions {
+    pub fn has(&self, key: &[u8]) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(key))
     }
 }
 
-fn mode_of(info: &Info) -> &str {
-    info.get("redis_mode").max(info.get("server_mode"))
+/// The two servers of a migration.
+pub struct Sides {
+    pub source: Server,
+    pub target: Server,
 }
 
-/// A connection to one process.
-pub struct Link {
-    pub location: Location,
-    redis: RespConnection,
+impl Sides {
+    /// Continues a scan of the target. Returns a database, which it selects, and keys of it that the source lacks.
+    pub fn next_surplus(&mut self, scan: &mut Scan) -> Result<Option<(u32, Vec<Bytes>)>> {
+        let Some((database, keys)) = scan.next(&mut self.target)? else { return Ok(None) };
+        Ok(Some((database, self.source.missing(database, keys)?)))
+    }
+
+    pub fn have_stream_counters(&self) -> bool {
+        self.source.has_version_7 && self.target.has_version_7
+    }
 }
 
 impl Link {
-    fn send(&mut self, command: &Command) {
-        self.redis.add(&Vec::from_iter(command.words.iter().map(|word| &word[..])));
-    }
-
-    pub fn receive(&mut self) -> Result<Value> {
-        Value::read(&mut self.redis).map_err(|error| self.location.lost(&error))
-    }
-
-    pub fn call(&mut self, command: &Command) -> Result<Value> {
-        self.send(command);
-        command.check(self.receive()?, &self.location.name)
-    }
-
-    pub fn info(&mut self, section: &'static str) -> Result<Info> {
-        Ok(Info::of(&self.call(&Command::new("INFO").with(section))?))
-    }
-
-    /// Returns the code of the libraries of functions by their names.
-    pub fn libraries(&mut self) -> Result<BTreeMap<Bytes, Bytes>> {
-        let list = self.call(&Command::new("FUNCTION LIST WITHCODE").expecting(&["ERR unknown command"]))?;
-        libraries_of(&list).map(BTreeMap::from_iter).map_err(Failure::Fatal)
-    }
-
     /// Asks a server in this mode for the masters, and returns them with their slots, in order.
     fn topology(&mut self, mode: &str) -> Result<Vec<(RangeInclusive<usize>, RedisEndpoint)>> {
         let own = self.location.address.server.clone();
@@ -138,6 +83,9 @@ impl Link {
 pub struct Server {
     pub masters: Vec<Link>,
     pub name: String,
+    pub exclusions: Exclusions,
+    /// The lead of its clock, if it reports its time.
+    pub clock_offset_ms: Option<i64>,
     /// The id of the cluster, if this is shkv.
     pub shkv_cluster: Option<String>,
     /// Whether it has the commands of Redis 7.
@@ -158,6 +106,9 @@ impl Server {
         if mode == "cluster" && info.get("server_name") == "shkv" && !location.is_cluster_port {
             return Self::connect(&Location { is_cluster_port: true, ..location.clone() });
         }
+        if location.master.is_some() && mode != "sentinel" {
+            return Err(Failure::Fatal(format!("{} is no Sentinel; remove ?master= from its address", location.name)));
+        }
         let topology = entry.topology(&mode)?;
         let mut masters = Vec::<Link>::new();
         let mut owners = Vec::new();
@@ -165,7 +116,7 @@ impl Server {
             let known = masters.iter().position(|master| master.location.address.server == *endpoint);
             owners.resize(slots.end() + 1, known.unwrap_or(masters.len()));
             if known.is_none() {
-                masters.push(location.connect_to(endpoint.clone())?);
+                masters.push(location.at(endpoint.clone()).connect()?);
             }
         }
         let info = masters[0].info("server")?;
@@ -173,6 +124,8 @@ impl Server {
         let probe = masters[0].call(&Command::new("HPEXPIRETIME").optional())?;
         Ok(Self {
             name: location.name.clone(),
+            exclusions: Exclusions::default(),
+            clock_offset_ms: clock_offset_ms(&mut masters[0])?,
             shkv_cluster: (info.get("server_name") == "shkv").then(|| info.get("shkv_cluster").to_owned()),
             has_version_7: major >= Some(7),
             has_field_expiry: !probe.is_error("ERR unknown command"),
@@ -226,11 +179,27 @@ impl Server {
     }
 
     pub fn select(&mut self, database: u32) -> Result<()> {
-        for master in self.masters.iter_mut().filter(|master| master.redis.database != database) {
-            master.call(&Command::new("SELECT").number(database))?;
-            master.redis.database = database;
+        self.masters.iter_mut().try_for_each(|master| master.select(database))
+    }
+
+    /// Selects a database, and returns `false` if the server has fewer.
+    pub fn try_select(&mut self, database: u32) -> Result<bool> {
+        match self.select(database) {
+            Err(Failure::Fatal(_)) => Ok(false),
+            selected => selected.map(|()| true),
         }
-        Ok(())
+    }
+
+    /// Returns whether the user may send `MULTI`.
+    pub fn allows_transactions(&mut self) -> Result<bool> {
+        let is_allowed = !self.masters[0].call(&Command::new("MULTI").optional())?.is_error("");
+        self.masters[0].call(&Command::new("EXEC").optional())?;
+        Ok(is_allowed)
+    }
+
+    /// Returns the number of all keys. May select any database.
+    pub fn key_count(&mut self) -> Result<u64> {
+        Ok(self.key_counts()?.values().sum())
     }
 
     /// Returns the number of keys of each database that has any. May select any database.
@@ -261,9 +230,9 @@ impl Server {
         }
         // For `key_counts`, shkv may read all keys.
         for database in &BTreeSet::from_iter(0..REDIS_DATABASES.len() as u32) - &known {
-            let mut scan = Scan::new(database);
+            let mut scan = Scan::new([database].into());
             while !known.contains(&database)
-                && let Some(keys) = scan.next(self)?
+                && let Some((_, keys)) = scan.next(self)?
             {
                 known.extend(keys.first().map(|_| database));
             }
@@ -277,24 +246,26 @@ impl Server {
     }
 
     /// Like [`Server::read`], for writes. After an error, any of the other commands may have taken effect.
-    pub fn write(&mut self, commands: &[Command]) -> Result<()> {
-        self.run(commands, false).map(drop)
+    pub fn write(&mut self, commands: &[Command]) -> Result<Vec<Value>> {
+        self.run(commands, false)
     }
 
     fn run(&mut self, commands: &[Command], retries: bool) -> Result<Vec<Value>> {
         let owners =
             Vec::from_iter(commands.iter().map(|it| if self.masters.len() > 1 { self.owners[it.slot()] } else { 0 }));
-        self.masters.iter_mut().for_each(|master| master.redis.retries = retries);
+        self.masters.iter_mut().for_each(|master| master.set_retries(retries));
         commands.iter().zip(&owners).for_each(|(command, owner)| self.masters[*owner].send(command));
         // All replies are read before any is checked, so that the connections stay usable.
         let replies = owners.iter().map(|owner| self.masters[*owner].receive()).collect::<Result<Vec<_>>>()?;
-        self.masters.iter_mut().for_each(|master| master.redis.retries = true);
+        self.masters.iter_mut().for_each(|master| master.set_retries(true));
         commands.iter().zip(replies).map(|(command, reply)| command.check(reply, &self.name)).collect()
     }
 
     /// Returns the keys that a database does not have.
     pub fn missing(&mut self, database: u32, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
-        self.select(database)?;
+        if !self.try_select(database)? {
+            return Ok(keys);
+        }
         let (keys, mut missing): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| self.accepts_name(key));
         let replies = self.read(keys.iter().map(|key| Command::on("EXISTS", key)))?;
         missing.extend(keys.into_iter().zip(replies).filter(|(_, count)| count.number() != Some(1)).map(|it| it.0));
@@ -302,26 +273,46 @@ impl Server {
     }
 }
 
-/// A scan of one database at all masters. It may return a key twice.
+fn clock_offset_ms(link: &mut Link) -> Result<Option<i64>> {
+    let time = link.call(&Command::new("TIME").optional())?.each(|it| it.string()?.parse::<u32>().ok());
+    let Some(&[seconds, micros]) = time.as_deref() else { return Ok(None) };
+    Ok(Some(i64::from(seconds) * 1_000 + i64::from(micros / 1_000) - now_ms() as i64))
+}
+
+/// A scan of some databases at all masters. It may return a key twice.
 pub struct Scan {
-    database: u32,
+    databases: BTreeSet<u32>,
     master: usize,
     cursor: Bytes,
+    /// Number of keys that it has skipped, because they are excluded.
+    pub excluded: u64,
 }
 
 impl Scan {
-    pub fn new(database: u32) -> Self {
-        Self { database, master: 0, cursor: "0".into() }
+    pub fn new(databases: BTreeSet<u32>) -> Self {
+        Self { databases, master: 0, cursor: "0".into(), excluded: 0 }
     }
 
-    /// Selects the database, and returns the next keys.
-    pub fn next(&mut self, server: &mut Server) -> Result<Option<Vec<Bytes>>> {
-        server.select(self.database)?;
-        let Some(master) = server.masters.get_mut(self.master) else { return Ok(None) };
-        let page = master.call(&Command::new("SCAN").args([&self.cursor]).with("COUNT").number(BATCH_KEYS))?;
+    /// Creates a scan of the databases that have keys now.
+    pub fn of_all(server: &mut Server) -> Result<Self> {
+        server.databases(BTreeSet::new()).map(Self::new)
+    }
+
+    /// Returns a database, which it selects, and its next keys.
+    pub fn next(&mut self, server: &mut Server) -> Result<Option<(u32, Vec<Bytes>)>> {
+        let Some(&database) = self.databases.first() else { return Ok(None) };
+        server.select(database)?;
+        let command = Command::new("SCAN").args([&self.cursor]).with("COUNT").number(BATCH_KEYS);
+        let page = server.masters[self.master].call(&command)?;
         let Some([cursor, keys]) = page.array() else { return well_formed(None) };
         self.cursor = well_formed(cursor.text())?;
         self.master += usize::from(self.cursor == "0");
-        well_formed(keys.each(Value::text)).map(Some)
+        if self.master == server.masters.len() {
+            self.master = 0;
+            self.databases.remove(&database);
+        }
+        let mut keys = well_formed(keys.each(Value::text))?;
+        self.excluded += keys.extract_if(.., |key| server.exclusions.has(key)).count() as u64;
+        Ok(Some((database, keys)))
     }
 }

@@ -1,13 +1,45 @@
 //! The commands that bring a stream with its groups from one state to another. Pure.
 
 use super::command::Command;
+use super::preflight::CLOCK_TOLERANCE_MS;
 use super::read::{Item, PART_ITEMS_MAX, chain};
 use bytes::Bytes;
-use shkv_server::redis_import::{EntryId, GroupDump, StreamDump};
+use shkv_server::redis_import::{EntryId, GroupDump, PendingEntry, StreamDump};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns a digest of the last id, the groups, their consumers and their pending entries, without times and counters.
+/// Returns a digest of all state besides the entries and the times.
 pub fn state_digest(state: &StreamDump) -> u64 {
+    let read = Vec::from_iter(state.groups.iter().map(|group| group.entries_read));
+    chain(groups_digest(state), format!("{} {} {read:?}", state.added, state.deleted_id_max).as_bytes())
+}
+
+/// Returns whether the states of a stream in two servers agree. The times of consumers cannot be copied.
+pub fn are_equal([a, b]: [&StreamDump; 2], has_counters: bool) -> bool {
+    let groups = BTreeMap::from_iter(b.groups.iter().map(|group| (&group.name, group)));
+    let agrees = |own: &GroupDump| {
+        let Some(other) = groups.get(&own.name) else { return false };
+        // A server may compute a counter that is unknown, and limits it to that of the stream.
+        let read = own.entries_read.zip(other.entries_read).filter(|_| has_counters);
+        read.is_none_or(|(own, other)| own.min(a.added) == other.min(b.added))
+            && own.pending.iter().zip(&other.pending).all(|(own, other)| is_same_delivery([own, other]))
+    };
+    groups_digest(a) == groups_digest(b)
+        && (!has_counters || (a.added == b.added && a.deleted_id_max == b.deleted_id_max))
+        && a.groups.iter().all(agrees)
+}
+
+fn is_same_delivery([a, b]: [&PendingEntry; 2]) -> bool {
+    a.consumer == b.consumer
+        && a.deliveries == b.deliveries
+        && a.delivered_ms.abs_diff(b.delivered_ms) <= CLOCK_TOLERANCE_MS
+}
+
+pub fn pending_count(state: &StreamDump) -> usize {
+    state.groups.iter().map(|group| group.pending.len()).sum()
+}
+
+/// Returns a digest of the last id, the groups, their consumers and their pending entries, without times and counters.
+fn groups_digest(state: &StreamDump) -> u64 {
     let of_group = |group: &GroupDump| {
         let start = chain(chain(0, &group.name), group.last_id.to_string().as_bytes());
         let consumers = group.consumers.iter().map(|(name, ..)| chain(start, name));
@@ -121,10 +153,7 @@ fn write_group(key: &Bytes, group: &GroupDump, old: Option<&GroupDump>, has_coun
     });
     let mut old_pending = BTreeMap::from_iter(old.iter().flat_map(|old| &old.pending).map(|it| (it.id, it)));
     for entry in &group.pending {
-        if old_pending
-            .remove(&entry.id)
-            .is_none_or(|old| old.consumer != entry.consumer || old.deliveries != entry.deliveries)
-        {
+        if old_pending.remove(&entry.id).is_none_or(|old| !is_same_delivery([old, entry])) {
             let claim = command("XCLAIM").args([&entry.consumer]).with("0").number(entry.id).with("FORCE JUSTID");
             out.push(claim.with("TIME").number(entry.delivered_ms).with("RETRYCOUNT").number(entry.deliveries));
         }

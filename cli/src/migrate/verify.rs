@@ -1,38 +1,33 @@
-//! `migrate verify`: compares the keys and functions of two servers.
+//! `migrate verify`: compares the keys and functions of two servers, and notices writes in that time.
 
+use super::changes::Changes;
 use super::command::{Failure, Result, quoted};
-use super::migration::Sides;
-use super::preflight::{CLOCK_TOLERANCE_MS, NAMED_KEYS_MAX};
-use super::read::{self, Contents, Item, Key, Kind, Parts, chain};
-use super::server::{Scan, Server};
-use super::stream::state_digest;
+use super::compare::{self, ComparedKeys};
+use super::preflight::NAMED_KEYS_MAX;
+use super::server::{BATCH_KEYS, Server, Sides};
+use super::writers::{WriteCounter, calls_text};
 use crate::args::Output;
-use crate::load::sources::redis::now_ms;
-use crate::terminal::outcome::{CliError, Outcome};
+use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::print_result;
 use bytes::Bytes;
 use serde_json::json;
-use shkv_proto::message::NEVER;
-use std::collections::{BTreeMap, BTreeSet};
+use shkv_proto::hashing::key_hash;
+use std::collections::BTreeSet;
 
 const EXIT_DIFFERENT: u8 = 1;
-/// Fields of a hash that expire within this time are no difference, because they can vanish between the two reads.
-const EXPIRING_MS: u64 = 30_000;
-
-/// What is compared of a key.
-#[derive(Default)]
-struct Digest {
-    type_name: String,
-    items: u64,
-    groups: Option<u64>,
-    expires: u64,
-}
+/// Redis counts these also if they time out, even during a pause. If they change a key, it is invalidated.
+const BLOCKING_COMMANDS: [&str; 9] =
+    ["blmove", "blmpop", "blpop", "brpop", "brpoplpush", "bzmpop", "bzpopmax", "bzpopmin", "xreadgroup"];
 
 #[derive(Default)]
 struct Report {
     keys: usize,
     differences: usize,
     named: Vec<String>,
+    /// The database and the hash of each key that differs. A key can be compared several times.
+    different_keys: BTreeSet<(u32, u64)>,
+    /// The writes during the comparison.
+    writes: Vec<String>,
 }
 
 impl Report {
@@ -43,19 +38,62 @@ impl Report {
 
     /// Compares keys, and adds their differences.
     fn add_keys(&mut self, sides: &mut Sides, database: u32, keys: &[Bytes]) -> Result<()> {
-        for (key, difference) in differences(sides, database, keys, now_ms() + EXPIRING_MS)? {
-            self.add(format!("database {database}, key {}: {difference}", quoted(&key)));
+        for (key, difference) in compare::differences(sides, database, keys)? {
+            if self.different_keys.insert((database, key_hash(&key))) {
+                self.add(difference.text(database, &key));
+            }
         }
         Ok(())
     }
 }
 
+/// Observes one side.
+struct Observer {
+    writes: WriteCounter,
+    changes: Changes,
+}
+
+impl Observer {
+    fn start(server: &mut Server) -> Result<Self> {
+        let changes = match Changes::track(server) {
+            Err(Failure::Fatal(_)) => Changes::default(), // before Redis 6, only the counts show writes
+            changes => changes?,
+        };
+        Ok(Self { writes: WriteCounter::start(server)?, changes })
+    }
+
+    /// Returns the keys that have changed, and adds the evidence of writes to the report.
+    fn finish(mut self, server: &mut Server, report: &mut Report) -> Result<Vec<Bytes>> {
+        let changed = self.changes.take_known();
+        let mut calls = self.writes.foreign(server)?;
+        calls.retain(|name, _| !BLOCKING_COMMANDS.contains(&name.as_str()));
+        let mut evidence = Some(calls_text(&calls)).filter(|text| !text.is_empty());
+        // Keys that are gone may have expired.
+        for database in server.databases(BTreeSet::new())? {
+            for keys in changed.chunks(BATCH_KEYS) {
+                if evidence.is_none() && server.missing(database, keys.to_vec())?.len() < keys.len() {
+                    evidence = Some(format!("{} changed keys", changed.len()));
+                }
+            }
+        }
+        report.writes.extend(evidence.map(|evidence| format!("{} was written ({evidence})", server.name)));
+        Ok(changed)
+    }
+}
+
 /// Compares a Redis, the source, with this cluster.
 pub fn run(mut sides: Sides, output: Output) -> std::result::Result<Outcome, CliError> {
-    let Report { keys, differences, named } = compare(&mut sides)?;
+    let Report { keys, differences, named, writes, .. } = compare(&mut sides)?;
+    for text in &writes {
+        outcome::warn(
+            output,
+            &format!("{text} during the comparison, so it is not paused, and the result is outdated"),
+        );
+    }
     let lines: String = named.iter().map(|line| format!("{line}\n")).collect();
     let text = format!("{lines}compared {keys} keys: {differences} differences");
-    let printed = print_result(output, &text, &json!({"keys": keys, "differences": differences, "named": named}));
+    let json = json!({"keys": keys, "differences": differences, "named": named, "is_changing": !writes.is_empty()});
+    let printed = print_result(output, &text, &json);
     // A closed pipe must not hide the differences from the exit code.
     if differences > 0 { Ok(Outcome::Exit(EXIT_DIFFERENT)) } else { printed }
 }
@@ -63,23 +101,22 @@ pub fn run(mut sides: Sides, output: Output) -> std::result::Result<Outcome, Cli
 fn compare(sides: &mut Sides) -> Result<Report> {
     let mut report = Report::default();
     sides.source.check_topology()?;
-    let databases = sides.source.databases(BTreeSet::new())?;
-    for &database in &databases {
-        let mut scan = Scan::new(database);
-        while let Some(keys) = scan.next(&mut sides.source)? {
-            report.keys += keys.len();
-            // A key may expire between the two reads, so it counts only if it differs twice.
-            let suspects = Vec::from_iter(differences(sides, database, &keys, 0)?.into_keys());
-            report.add_keys(sides, database, &suspects)?;
-        }
+    let mut of_source = Observer::start(&mut sides.source)?;
+    let mut of_target = Observer::start(&mut sides.target)?;
+    let mut all = ComparedKeys::new(sides)?;
+    while let Some((database, keys)) = all.next(sides)? {
+        report.add_keys(sides, database, &keys)?;
+        of_source.changes.poll_known();
+        of_target.changes.poll_known();
     }
-    for database in sides.target.databases(BTreeSet::new())? {
-        let mut scan = Scan::new(database);
-        while let Some(keys) = scan.next(&mut sides.target)? {
-            let suspects = if databases.contains(&database) { sides.source.missing(database, keys)? } else { keys };
-            report.add_keys(sides, database, &suspects)?;
-        }
+    report.keys = all.count;
+
+    let mut changed = of_source.finish(&mut sides.source, &mut report)?;
+    changed.extend(of_target.finish(&mut sides.target, &mut report)?);
+    for database in compare::databases(sides)? {
+        changed.chunks(BATCH_KEYS).try_for_each(|keys| report.add_keys(sides, database, keys))?;
     }
+
     let theirs = sides.source.libraries()?;
     let ours = sides.target.libraries()?;
     for name in
@@ -89,65 +126,4 @@ fn compare(sides: &mut Sides) -> Result<Report> {
     }
     sides.source.check_topology()?;
     Ok(report)
-}
-
-/// Compares keys, without the fields that expire before `from_ms`.
-fn differences(sides: &mut Sides, database: u32, keys: &[Bytes], from_ms: u64) -> Result<BTreeMap<Bytes, String>> {
-    let theirs = digests(&mut sides.source, database, keys, from_ms)?;
-    let ours = digests(&mut sides.target, database, keys, from_ms)?;
-    let difference = |key: &Bytes| {
-        Some(match (theirs.get(key), ours.get(key)) {
-            (Some(_), None) => "missing in shkv".into(),
-            (None, Some(_)) => "only in shkv".into(),
-            (Some(a), Some(b)) if a.type_name != b.type_name => {
-                format!("its type is {}, but {} in shkv", a.type_name, b.type_name)
-            }
-            (Some(a), Some(b)) if a.items != b.items => "the contents differ".into(),
-            (Some(a), Some(b)) if a.groups != b.groups => "the groups or the last id differ".into(),
-            (Some(a), Some(b)) if a.expires.abs_diff(b.expires) > CLOCK_TOLERANCE_MS => "the expiries differ".into(),
-            (Some(_), Some(_)) | (None, None) => return None,
-        })
-    };
-    Ok(keys.iter().filter_map(|key| Some((key.clone(), difference(key)?))).collect())
-}
-
-/// Returns the digests of the keys that exist.
-fn digests(server: &mut Server, database: u32, names: &[Bytes], from_ms: u64) -> Result<BTreeMap<Bytes, Digest>> {
-    let mut digests = BTreeMap::new();
-    match server.select(database) {
-        Err(Failure::Fatal(_)) => return Ok(digests), // the server has fewer databases
-        selected => selected?,
-    }
-    let names = Vec::from_iter(names.iter().filter(|name| server.accepts_name(name)).cloned());
-    for batch in read::batches(&read::describe(server, &names)?) {
-        for (key, contents) in batch.iter().zip(read::contents(server, batch)?) {
-            let digest = match contents {
-                Some(contents) => digest_of(server, key, &contents, from_ms)?,
-                None if key.exists() && key.kind.is_none() => {
-                    Digest { type_name: key.type_name.clone(), ..Digest::default() }
-                }
-                None => continue,
-            };
-            digests.insert(key.name.clone(), digest);
-        }
-    }
-    Ok(digests)
-}
-
-fn digest_of(server: &mut Server, key: &Key, contents: &Contents, from_ms: u64) -> Result<Digest> {
-    let lasting = |item: &Item| (item.expires == NEVER || item.expires >= from_ms).then(|| item.digest());
-    let mut items = Vec::from_iter(contents.items.iter().filter_map(lasting));
-    if key.is_large() {
-        Parts::of(key).for_each(server, |item| items.extend(lasting(item)))?;
-    }
-    if contents.kind != Kind::List {
-        items.sort_unstable();
-        items.dedup();
-    }
-    Ok(Digest {
-        type_name: key.type_name.clone(),
-        items: items.iter().fold(0, |digest, item| chain(digest, &item.to_le_bytes())),
-        groups: contents.stream.as_ref().map(state_digest),
-        expires: contents.expires,
-    })
 }

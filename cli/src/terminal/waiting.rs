@@ -33,6 +33,19 @@ pub async fn for_cluster<T>(global: &Global, work: impl Future<Output = T>) -> T
     work.await
 }
 
+/// Returns whether a person can be asked.
+pub fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a question at the terminal, and returns whether the answer is yes. Blocks the thread.
+pub fn ask(question: &str) -> io::Result<bool> {
+    io::Write::write_all(&mut io::stderr(), format!("{question} [y/N] ").as_bytes())?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
 /// Returns standard input. From a terminal it first states what is expected, and reads all of it in a way that can be cancelled: a blocked
 /// read would take the next command away from the prompt.
 pub async fn standard_input(expected: &str) -> Result<Box<dyn Read + Send>, CliError> {

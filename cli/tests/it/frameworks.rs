@@ -284,7 +284,7 @@ async fn accepted_jobs_survive_a_migration() {
         run_phase(&mut before, phase, step).await;
     };
     submit_until_exit(&mut worker.0, "while the worker stops").await;
-    let mut cut_over = cluster.command(&["migrate", "from", &old.url, "--replace", "--cut-over"]);
+    let mut cut_over = cluster.command(&["migrate", "from", &old.url, "--cut-over"]);
     let mut cut_over = Program(cut_over.process_group(0).spawn().unwrap());
     submit_until_exit(&mut cut_over.0, "during the cut-over").await;
     assert!(cut_over.0.try_wait().unwrap().is_some_and(|status| status.success()));

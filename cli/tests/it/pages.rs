@@ -87,7 +87,6 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/use/older-systems.md", "", By("documented_http_examples_work")),
     ("docs/use/watches.md", "curl", By("event_source_resumes_after_last_event")),
     ("docs/use/migrate.md", "shkv migrate from", By("documented_way_in_and_out_keeps_the_digest")),
-    ("docs/use/migrate.md", "redis-cli", By("documented_way_in_and_out_keeps_the_digest")),
     ("docs/use/migrate.md", "shkv migrate to redis", By("documented_way_in_and_out_keeps_the_digest")),
     ("docs/use/migrate.md", "shkv migrate verify", By("documented_way_in_and_out_keeps_the_digest")),
     ("docs/use/migrate.md", "shkv migrate to etcd", By("export_copies_keys_and_leases")),

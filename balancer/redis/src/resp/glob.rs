@@ -7,11 +7,12 @@ const PATTERN_BYTES_MAX: usize = 1 << 10;
 
 /// A glob pattern.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Glob(Vec<u8>);
+pub struct Glob(Vec<u8>);
 
 impl Glob {
     /// Creates a pattern. Every byte string is valid.
-    pub(crate) fn new(pattern: &[u8]) -> Self {
+    #[must_use]
+    pub fn new(pattern: &[u8]) -> Self {
         Self(pattern.to_vec())
     }
 
@@ -46,7 +47,8 @@ impl Glob {
     }
 
     /// Returns whether a key matches. Takes at most O(pattern × key) steps, because only the last `*` backtracks.
-    pub(crate) fn matches(&self, key: &[u8]) -> bool {
+    #[must_use]
+    pub fn matches(&self, key: &[u8]) -> bool {
         let pattern = &self.0[..];
         let (mut pattern_at, mut key_at) = (0, 0);
         let mut star = None; // position after the last `*`, and position in the key from which the rest was last tried

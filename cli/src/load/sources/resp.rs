@@ -113,8 +113,8 @@ impl Address {
     }
 }
 
-trait Stream: Read + Write {}
-impl<T: Read + Write> Stream for T {}
+trait Stream: Read + Write + Send {}
+impl<T: Read + Write + Send> Stream for T {}
 
 /// A connection with pipelined commands.
 pub struct RespConnection {
@@ -205,6 +205,11 @@ impl RespConnection {
         }
         self.unanswered.push_back(self.output.len());
         write_command(args, &mut self.output);
+    }
+
+    /// Sends an empty line, which has no reply, but counts as activity. The next read reports a failure.
+    pub fn send_empty_line(&mut self) {
+        let _ = self.stream.write_all(b"\r\n");
     }
 
     /// Reads the next element of a reply. Errors of the server are returned as an element.

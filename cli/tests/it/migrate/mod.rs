@@ -2,6 +2,10 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+mod cut_over;
+mod files;
+mod following;
+mod record;
 mod servers;
 pub(crate) mod valkey;
 
@@ -64,7 +68,7 @@ const CHANGES: &str = "DEL text; PERSIST session; RENAME tags list; HDEL hash 5;
     ZINCRBY board 0.5 m1; ZREM board m2; SREM set m3; LPOP queue; XADD log 2000 f x; XTRIM log MINID 5; XDEL log 20 900;
     XACK log g 6; XCLAIM log g ivo 0 25; XACK jobs g 2; MOVE user 5";
 
-/// A `migrate --follow`, which is killed when this is dropped.
+/// A `migrate` that keeps running, and is killed when this is dropped.
 pub(crate) struct Follower {
     child: Child,
     log: NamedTempFile,
@@ -73,12 +77,26 @@ pub(crate) struct Follower {
 impl Follower {
     /// Starts the command, and waits until it has copied all keys.
     pub(crate) fn start(cluster: &Cluster, line: &str) -> Self {
+        let follower = Self::spawn(cluster, line);
+        follower.wait_for_pass("");
+        follower
+    }
+
+    fn spawn(cluster: &Cluster, line: &str) -> Self {
         let log = NamedTempFile::new().unwrap();
         let file = || log.as_file().try_clone().unwrap();
         let child = cluster.command(&Vec::from_iter(line.split(' '))).stdout(file()).stderr(file()).spawn().unwrap();
-        let follower = Self { child, log };
-        follower.wait_for_pass("");
-        follower
+        Self { child, log }
+    }
+
+    fn wait_for_text(&self, text: &str) {
+        wait_for_blocking(text, || self.output(), |log| log.contains(text));
+    }
+
+    /// Waits until the command prints a text, and returns its exit code.
+    fn wait_for_end(mut self, text: &str) -> i32 {
+        self.wait_for_text(text);
+        self.child.wait().unwrap().code().unwrap()
     }
 
     fn output(&self) -> String {
@@ -129,8 +147,12 @@ fn verify_names_differences_and_replace_removes_them() {
         ": 14 differences",
     ];
     assert_mentions(&shkv(&target, &format!("migrate verify {url}"), 1), &expected);
-    assert_mentions(&shkv(&target, &format!("migrate from {url}"), 2), &["not empty"]);
-    shkv(&source, &format!("migrate to {} --replace", url_of(&target)), 0);
+    let to = format!("migrate to {}", url_of(&target));
+    assert_mentions(&shkv(&source, &to, 2), &["not empty"]);
+    let losses = ["deletes 3 keys (databases: 0) and 1 libraries", "overwrites 12 keys"];
+    for flags in ["--replace --dry-run", "--replace"] {
+        assert_mentions(&shkv(&source, &format!("{to} {flags}"), 0), &losses);
+    }
     shkv(&target, &format!("migrate verify {url}"), 0);
     for line in ["XINFO GROUPS log", "XINFO STREAM log", "XINFO STREAM jobs", "XPENDING jobs g", "XPENDING log g"] {
         assert_eq!(execute(&mut new, line), execute(&mut old, line), "{line}");
@@ -148,7 +170,7 @@ fn wrong_addresses_and_files_are_refused() {
     for (line, code, reason) in [
         (&format!("migrate from {} --replace", url_of(&cluster))[..], 2, "this cluster itself"),
         ("migrate from redis://:geheim@127.0.0.1:1", 3, "127.0.0.1:1"),
-        ("migrate from redis://:geheim@127.0.0.1:1/2", 2, "all databases"),
+        ("migrate from redis://127.0.0.1:1?password=geheim", 2, "not supported"),
         ("migrate from redis:/:geheim@127.0.0.1:1", 2, "expected redis://"),
         ("migrate to redis://127.0.0.1:1 --keyspace db1", 2, "only for etcd"),
         ("migrate to etcd://127.0.0.1:1 --follow", 2, "only for Redis"),

@@ -6,6 +6,37 @@ use crate::binaries::binary;
 use crate::etcd::import_sources::write_self_signed;
 use shkv_tests::free_port;
 
+/// Returns the rights that the manual names for a user.
+fn documented_rights(user: &str) -> String {
+    let page = include_str!("../../../../docs/use/migrate.md");
+    let row = page.lines().find(|line| line.starts_with(&format!("| {user} | `+"))).unwrap();
+    Vec::from_iter(row.split('`').skip(1).step_by(2)).join(" ").replace("\\|", "|")
+}
+
+#[test]
+#[ignore = "step programs: needs tools (Valkey)"]
+fn dry_run_fails_if_the_copy_could_not_start() {
+    let (_data, cluster) = start();
+    fill(&mut Redis::connect(&cluster));
+    let rights = documented_rights("target");
+    let mut new = Valkey::start(&format!("user mover on >geheim ~* {rights}"));
+    let to = format!("migrate to {}", new.url.replace("//", "//mover:geheim@"));
+    for (change, reason, undo) in [
+        ("ACL SETUSER mover -xadd", "'xadd'", "ACL SETUSER mover +xadd"),
+        ("ACL SETUSER mover -function|load", "'function|load'", "ACL SETUSER mover +function|load"),
+        (&format!("REPLICAOF 127.0.0.1 {}", free_port()), "is a replica", "REPLICAOF NO ONE"),
+        ("SET theirs 1", "not empty", "DEL theirs"),
+    ] {
+        write(&mut new.redis, change);
+        assert_mentions(&shkv(&cluster, &format!("{to} --dry-run"), 2), &[reason]);
+        write(&mut new.redis, undo);
+    }
+    shkv(&cluster, &format!("{to} --dry-run"), 0);
+    assert_eq!(execute(&mut new.redis, "DBSIZE"), "0");
+    shkv(&cluster, &to, 0);
+    shkv(&cluster, &format!("migrate verify {}", new.url), 0);
+}
+
 #[test]
 #[ignore = "step programs: needs tools (Valkey)"]
 fn closed_cluster_reads_through_tls_and_sentinel() {
@@ -28,7 +59,10 @@ fn closed_cluster_reads_through_tls_and_sentinel() {
     assert_mentions(&migrate(&from, 3), &["certificate"]);
     let from = format!("{from} --cacert {cert} --listener {}", cluster.ready()["redis"].as_str().unwrap());
     assert_mentions(&migrate(&from.replace("geheim", "wrong"), 2), &["WRONGPASS"]);
-    assert!(!migrate(&format!("{from} --cut-over"), 0).contains("geheim"));
+    migrate(&format!("{from} --dry-run"), 0);
+    let line = format!("migrate {} --cut-over --secret-file {}", from.replace(":geheim", ""), path("secret"));
+    let output = cluster.command(&Vec::from_iter(line.split(' '))).env("REDISCLI_AUTH", "geheim").output().unwrap();
+    assert!(output.status.success() && !format!("{output:?}").contains("geheim"), "{output:?}");
 
     let token =
         cluster.command(&["access", "create", "web", "--read", "default/a", "--secret-file", &path("secret")]).output();
@@ -46,7 +80,8 @@ fn closed_cluster_reads_through_tls_and_sentinel() {
 #[ignore = "step programs: needs tools (Valkey)"]
 fn all_masters_of_a_redis_cluster_take_part() {
     let buses = [free_port(), free_port()];
-    let mut masters = buses.map(|bus| Valkey::start(&format!("cluster-enabled yes\ncluster-port {bus}")));
+    let user = format!("user mover on >geheim ~* {}", documented_rights("source"));
+    let mut masters = buses.map(|bus| Valkey::start(&format!("cluster-enabled yes\ncluster-port {bus}\n{user}")));
     let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", masters[0].port, buses[0]);
     write(&mut masters[0].redis, "CLUSTER ADDSLOTSRANGE 0 8000");
     write(&mut masters[1].redis, &format!("CLUSTER ADDSLOTSRANGE 8001 16383; {meet}"));
@@ -60,11 +95,12 @@ fn all_masters_of_a_redis_cluster_take_part() {
     }
     let mut own = Redis::connect(&cluster);
     let url = masters[0].url.clone();
-    write(&mut own, "MSET a 1 b 2 x{a} 3");
+    let items: String = (0..1_200).map(|number| format!(" {number}")).collect();
+    write(&mut own, &format!("MSET a 1 b 2 x{{a}} 3; HSET small a 1; RPUSH c{items}; RPUSH d{items}"));
     shkv(&cluster, &format!("migrate to {url}"), 0);
     write(&mut masters[0].redis, "INCR b");
     write(&mut masters[1].redis, "INCR a; DEL x{a}");
-    shkv(&cluster, &format!("migrate from {url} --replace --cut-over"), 0);
+    shkv(&cluster, &format!("migrate from {} --replace --cut-over", url.replace("//", "//mover:geheim@")), 0);
     assert_eq!(execute(&mut own, "MGET a b x{a}"), r#"["2" "3" nil]"#);
     assert!(masters.iter_mut().all(Valkey::is_paused));
     shkv(&cluster, &format!("migrate verify {url}"), 0);

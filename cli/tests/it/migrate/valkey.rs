@@ -47,15 +47,14 @@ fn copy_outlives_a_source_that_restarts_empty() {
     let (_data, cluster) = start();
     let mut old = Valkey::start("");
     write(&mut old.redis, "MSET a 1 b 2; HSET h lasting 1");
-    let mut follower = Follower::start(&cluster, &format!("migrate from {} --follow", old.url));
+    let follower = Follower::start(&cluster, &format!("migrate from {} --follow", old.url));
     let mut own = Redis::connect(&cluster);
     write(&mut own, "HSETEX h EX 20 FIELDS 1 expiring 1");
     shkv(&cluster, &format!("migrate verify {}", old.url), 0);
     let port = old.port;
     drop(old);
     let _empty = Valkey::start_at(port, "");
-    wait_for_blocking("the command stops", || follower.output(), |log| log.contains("3 keys of the copy are kept"));
-    assert_eq!(follower.child.wait().unwrap().code(), Some(2));
+    assert_eq!(follower.wait_for_end("3 keys of the copy are kept"), 2);
     assert_eq!(execute(&mut own, "DBSIZE"), "3");
 }
 
@@ -74,9 +73,10 @@ fn documented_way_in_and_out_keeps_the_digest() {
     run("shkv migrate from redis://old:6379 --dry-run");
     assert!(!old.is_paused());
     write(&mut old.redis, "SET later 1; DEL visitors");
-    assert_mentions(&run("shkv migrate from redis://old:6379 --replace"), &["paused for 5m", "CLIENT UNPAUSE"]);
+    let holder = Follower::spawn(&cluster, block("shkv migrate from redis://old:6379 --cut-over").trim());
+    holder.wait_for_text("copied and compared");
     assert!(old.is_paused());
-    Command::new("sh").args(["-c", &block("redis-cli")]).output().unwrap();
+    holder.finish();
     assert!(!old.is_paused());
 
     let follower = Follower::start(&cluster, block("shkv migrate to redis").trim());
@@ -91,6 +91,7 @@ fn documented_way_in_and_out_keeps_the_digest() {
     write(&mut old.redis, "SET saved 1; DEL later; SAVE");
     let scratch = tempfile::tempdir().unwrap();
     let path = format!("{}:{}", installed("valkey/bin").display(), std::env::var("PATH").unwrap());
+    write(&mut Redis::connect(&cluster), "FLUSHALL; FUNCTION FLUSH");
     let mut load = cluster.command(&Vec::from_iter(block("shkv migrate from dump").split_whitespace()));
     load.current_dir(&old.folder).env("PATH", path).env("TMPDIR", scratch.path());
     assert!(load.status().unwrap().success());
@@ -109,7 +110,7 @@ fn follower_survives_swaps_flushes_and_kills() {
     let balancer = Server::start(binary(), &args);
     let mut old = Valkey::start("");
     fill(&mut old.redis);
-    let line = format!("migrate from {} --follow --replace --addr {},{}", old.url, balancer.addr(), cluster.addr());
+    let line = format!("migrate from {} --follow --addr {},{}", old.url, balancer.addr(), cluster.addr());
     let verify = format!("migrate verify {}", old.url);
     drop(Follower::start(&cluster, &line));
     let follower = Follower::start(&cluster, &line);
@@ -122,9 +123,10 @@ fn follower_survives_swaps_flushes_and_kills() {
         follower.wait_for_pass(reason);
         shkv(&cluster, &verify, 0);
     }
+    let listener = balancer.ready()["redis"].as_str().unwrap().to_owned();
     balancer.kill();
     write(&mut old.redis, CHANGES);
-    follower.wait_for_pass("shkv at");
+    follower.wait_for_pass(&format!("shkv: shkv at {listener}"));
     // None of these sends an invalidation.
     write(&mut old.redis, "XREADGROUP GROUP g eva COUNT 3 STREAMS log >; XACK jobs g 3; FUNCTION DELETE lib");
     follower.finish();
@@ -145,6 +147,9 @@ fn obstacles_are_reported_and_prevent_a_cut_over() {
         assert_eq!(execute(&mut new, "DBSIZE"), keys);
         assert!(!old.is_paused());
     }
+    let without = format!("{from} --exclude huge --exclude kk*");
+    assert_mentions(&shkv(&cluster, &without, 0), &["copied 1 keys"]);
+    shkv(&cluster, &without.replace(" --replace", "").replace("from", "verify"), 0);
     write(&mut old.redis, "SELECT 20; SET far 1");
     assert_mentions(&shkv(&cluster, &from, 2), &["database 20"]);
     assert_mentions(&shkv(&cluster, &format!("migrate verify {}", old.url), 1), &[": 3 differences"]);
