@@ -82,12 +82,21 @@ impl Table {
             next.members.push(Member { id: new.id, addr: new.addr.clone(), ..Member::default() });
         }
 
-        let free = next.assigned().complement().union(moving);
+        let lost = next.assigned().complement();
+        let free = lost.union(moving);
+        let remaining = Vec::from_iter(next.members.iter().filter(|it| !it.slots.is_empty()).map(|it| it.id));
         for unit in units {
             let slots = free.intersection(&unit.slots.clone().into());
             if !slots.is_empty() {
                 next.assign(&slots, unit.best_master(announced)?);
             }
+        }
+        // Some clients keep only the addresses of masters. They would have none left if a sole master stopped next.
+        if let [last] = remaining[..]
+            && next.member(last).is_some_and(|member| member.slots.is_all())
+            && let Some(replica) = announced.iter().find(|it| it.is_ready && it.id != last)
+        {
+            next.assign(&lost, replica.id);
         }
         if next == *self {
             return None;
@@ -177,6 +186,12 @@ pub(super) mod tests {
         let with = without.next(&announced(&[1, 2, 3]), &units([1, 2, 3, 3]), &SlotSet::default()).unwrap();
         assert_eq!(summary(&with), [(2, vec![0, 1], 2), (3, vec![2, 3], 1), (1, vec![], 3)]);
         assert_eq!(summary(&with.with_one_master())[0].1, [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn replica_takes_over_rather_than_the_last_master() {
+        let next = first([2, 2, 3, 3]).next(&announced(&[1, 3]), &units([3, 3, 3, 3]), &SlotSet::default()).unwrap();
+        assert_eq!(summary(&next), [(1, vec![0, 1], 2), (3, vec![2, 3], 1)]);
     }
 
     #[test]
