@@ -88,8 +88,8 @@ impl Input {
         }
         others.iter().for_each(|path| warn(&format!("{} is not read", path.display())));
         let has_manifest = with_data.iter().any(|path| name_of(path).ends_with(MANIFEST_END));
-        let warn_unless_whole = |text: &str| (!has_manifest).then(|| warn(text)).unwrap_or_default();
-        let found = with_data.into_iter().map(|path| Self::find(path, &warn_unless_whole));
+        let warn_unless_whole = if has_manifest { &|_: &str| () } else { warn };
+        let found = with_data.into_iter().map(|path| Self::find(path, warn_unless_whole));
         Ok(found.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect())
     }
 

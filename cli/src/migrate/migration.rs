@@ -145,7 +145,7 @@ impl Migration {
     }
 
     /// Reports what will not work and what will be deleted. Fails unless the copy can and may start.
-    fn check(&self, sides: &mut Sides, recorder: &Recorder, run: &mut Run) -> Result<()> {
+    fn check(&self, sides: &mut Sides, recorder: &mut Recorder, run: &mut Run) -> Result<()> {
         let warn = |text: &str| self.warn(text);
         preflight::check_target(sides, &warn)?;
         let verdict = permission::situation(sides, recorder, self.options)?.verdict();
@@ -214,7 +214,7 @@ impl Migration {
         }
     }
 
-    fn check_next_pass(&self, mut sides: Sides, recorder: &Recorder, run: &mut Run) -> Result<Sides> {
+    fn check_next_pass(&self, mut sides: Sides, recorder: &mut Recorder, run: &mut Run) -> Result<Sides> {
         sides.source.check_topology()?;
         sides.target.check_topology()?;
         check_replication(&mut sides.source, run.is_replica)?;

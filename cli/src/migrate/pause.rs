@@ -62,8 +62,8 @@ impl Pause {
                     // The pause also blocks a Sentinel's own messages, so it takes the master for dead.
                     if is_behind_sentinel || has_sentinel(&mut master)? {
                         return Err(Failure::Fatal(format!(
-                            "{text}, and Sentinel would make it the master. Give it the master's login, \
-                             stop it, or send SENTINEL REMOVE to each Sentinel"
+                            "{text}, and Sentinel would make it the master. Wait until it is in sync, \
+                             give it the master's login, stop it, or send SENTINEL REMOVE to each Sentinel"
                         )));
                     }
                     warn(&format!("{text}; it accepts writes if it becomes a master"));

@@ -17,9 +17,10 @@ pub fn is_asking() -> bool {
 }
 
 /// Collects the facts about both sides.
-pub fn situation(sides: &mut Sides, recorder: &Recorder, options: CopyOptions) -> Result<Situation> {
+pub fn situation(sides: &mut Sides, recorder: &mut Recorder, options: CopyOptions) -> Result<Situation> {
     let Sides { source, target } = sides;
     let direction = recorder.direction;
+    recorder.identify(if direction == Direction::From { &mut *source } else { &mut *target })?;
     let earlier = recorder.find(direction)?;
     let opposite = recorder.find(if direction == Direction::From { Direction::To } else { Direction::From })?;
     let target_size = target.key_count()? + target.libraries()?.len() as u64;

@@ -15,8 +15,9 @@ use std::collections::BTreeSet;
 pub const NAMED_KEYS_MAX: usize = 100;
 /// Difference of two clocks or expiries that is ignored.
 pub const CLOCK_TOLERANCE_MS: u64 = 1_000;
-/// Commands that replicas and Sentinels send, not applications.
-const INTERNAL_COMMANDS: [&str; 5] = ["psync", "sync", "replconf", "slaveof", "replicaof"];
+/// Commands that replicas, Sentinels and migrations send. Functions and expiring fields have checks of their own.
+const INTERNAL_COMMANDS: [&str; 9] =
+    ["psync", "sync", "replconf", "slaveof", "replicaof", "function", "pexpiretime", "hpexpiretime", "hpexpireat"];
 
 /// The commands that read a key, each with valid arguments.
 const READS: [(&str, &str); 18] = [
@@ -136,6 +137,9 @@ pub fn check_database(Sides { source, target }: &mut Sides, named: u32) -> Resul
 pub fn check_target(Sides { source, target }: &mut Sides, warn: &impl Fn(&str)) -> Result<()> {
     if target.info("replication", "role")?.iter().any(|role| role != "master") {
         return Err(Failure::Fatal(format!("{} is a replica; give the address of its master", target.name)));
+    }
+    if target.info("clients", "paused_actions")?.iter().any(|actions| actions == "write") {
+        return Err(Failure::Fatal(format!("{} is paused; CLIENT UNPAUSE executes its waiting writes", target.name)));
     }
     if !target.allows_transactions()? {
         warn("the target refuses MULTI, so a key is incomplete while it is written; allow +@transaction");

@@ -189,6 +189,9 @@ pub fn contents(server: &mut Server, keys: &[Key]) -> Result<Vec<Option<Contents
     };
     let mut all = keys.iter().map(parse).collect::<Result<Vec<_>>>()?;
     add_field_expiries(server, keys.iter().zip(&mut all).filter_map(|(key, it)| Some((key, &mut it.as_mut()?.items))))?;
+    for (key, contents) in keys.iter().zip(&mut all) {
+        contents.take_if(|it| it.kind == Kind::Hash && it.items.is_empty() && !key.is_large()); // its last field has expired
+    }
     Ok(all)
 }
 

@@ -9,6 +9,7 @@ use super::server::Server;
 use super::stages::{Direction, Stage, Usage};
 use super::writers::WriteCounter;
 use crate::connection::open_or_create_internal;
+use bytes::Bytes;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use shkv_client::connection::RequestOptions;
@@ -17,11 +18,13 @@ use shkv_proto::KeyspaceId;
 use shkv_proto::map::Part;
 use shkv_proto::message::Scan;
 use shkv_proto::reserved::{self, REDIS_DATABASES, REDIS_MIGRATIONS};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
+const INWARD_KEY: &str = "from";
+const OUTWARD_PREFIX: &str = "to/";
 /// Time for which a shard may take to report its revision.
 const REVISION_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -29,6 +32,8 @@ const REVISION_TIME_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Record {
     server: String,
+    /// The ids of its processes and of its data, by which it is recognised at another address.
+    ids: BTreeSet<String>,
     pub stage: Stage,
     /// Identifies the process that may write to the target.
     run: u64,
@@ -61,6 +66,9 @@ pub struct Recorder {
     client: Client,
     pub direction: Direction,
     server: String,
+    ids: BTreeSet<String>,
+    /// The key of the row of this run.
+    key: Bytes,
     /// `None` before the start, or if the cluster refuses to store the record.
     own: Option<(Keyspace, Record)>,
 }
@@ -77,27 +85,42 @@ fn block_on<T>(call: impl Future<Output = std::result::Result<T, Error>>) -> Res
 
 impl Recorder {
     pub fn new(client: Client, direction: Direction, server: String) -> Self {
-        Self { client, direction, server, own: None }
+        let key = if direction == Direction::From { INWARD_KEY.into() } else { format!("{OUTWARD_PREFIX}{server}").into() };
+        Self { client, direction, server, ids: BTreeSet::new(), key, own: None }
     }
 
-    fn key(&self, direction: Direction) -> String {
-        match direction {
-            Direction::From => "from".into(),
-            Direction::To => format!("to/{}", self.server),
-        }
+    /// Reads the ids of the other server. A replica has the id of its master's data.
+    pub fn identify(&mut self, other: &mut Server) -> Result<()> {
+        self.ids.extend(other.info("server", "run_id")?);
+        self.ids.extend(other.info("replication", "master_replid")?);
+        self.ids.extend(other.shkv_cluster.clone());
+        self.ids.retain(|id| id.contains(|digit| digit != '0')); // some servers have no real ones
+        Ok(())
     }
 
     /// Returns the record of the last migration with the other server in a direction.
-    pub fn find(&self, direction: Direction) -> Result<Option<Record>> {
-        let row = block_on(async {
+    pub fn find(&mut self, direction: Direction) -> Result<Option<Record>> {
+        let found = block_on(async {
             if self.client.newest_map().await?.keyspace(REDIS_MIGRATIONS).is_none() {
                 return Ok(None);
             }
-            self.client.keyspace(REDIS_MIGRATIONS).await?.get(self.key(direction)).await
+            let prefix = if direction == Direction::From { INWARD_KEY } else { OUTWARD_PREFIX };
+            let mut rows = self.client.keyspace(REDIS_MIGRATIONS).await?.scan(..).prefix(prefix).rows();
+            while let Some(row) = rows.next().await? {
+                // Without a record, a copy deletes nothing.
+                if let Ok(record) = serde_json::from_slice::<Record>(&row.value)
+                    && (record.server == self.server || !record.ids.is_disjoint(&self.ids))
+                {
+                    return Ok(Some((row.key, record)));
+                }
+            }
+            Ok(None)
         })?;
-        // Without a record, a copy deletes nothing.
-        let record = row.and_then(|row| serde_json::from_slice::<Record>(&row.value).ok());
-        Ok(record.filter(|record| record.server == self.server))
+        let Some((key, record)) = found else { return Ok(None) };
+        if direction == self.direction && self.own.is_none() {
+            self.key = key;
+        }
+        Ok(Some(record))
     }
 
     /// Replaces the record. An earlier run that is still active stops before its next write.
@@ -106,10 +129,10 @@ impl Recorder {
             Direction::From => Mark::Writing,
             Direction::To => calls_mark(target, &mut WriteCounter::default())?,
         };
-        let record = Record { server: self.server.clone(), stage: Stage::Copying, run: rand::rng().random(), mark };
+        let record = Record { server: self.server.clone(), ids: self.ids.clone(), stage: Stage::Copying, run: rand::rng().random(), mark };
         let keyspace = block_on(async {
             let keyspace = open_or_create_internal(&self.client, REDIS_MIGRATIONS).await?;
-            keyspace.put(self.key(self.direction), encode(&record)).await?;
+            keyspace.put(&self.key, encode(&record)).await?;
             Ok(keyspace)
         })?;
         self.own = Some((keyspace, record));
@@ -153,7 +176,8 @@ impl Recorder {
             Mark::Writing => Usage::Unchanged,
             Mark::Written(evidence) => Usage::Written(evidence.clone()),
             Mark::Revisions { databases, keys } => match block_on(self.newer_key(databases))? {
-                Some(key) => Usage::Written(format!("{key} was written since it was made")),
+                Some(key) if keys.is_some() => Usage::Written(format!("{key} was written since it was made")),
+                Some(key) => Usage::Written(format!("{key} was written, or lost an expired field, since it was made")),
                 None if Some(target.key_count()?) < *keys => {
                     Usage::Written("keys were deleted since it was made".into())
                 }
@@ -174,9 +198,9 @@ impl Recorder {
 
     /// Changes the record of this run. Fails if another run has replaced it.
     fn update(&mut self, change: impl FnOnce(&mut Record)) -> Result<()> {
-        let key = self.key(self.direction);
+        let key = &self.key;
         let Some((keyspace, own)) = &mut self.own else { return Ok(()) };
-        let row = block_on(keyspace.get(&key).into_future())?;
+        let row = block_on(keyspace.get(key).into_future())?;
         let stored = row.and_then(|row| Some((serde_json::from_slice::<Record>(&row.value).ok()?, row.version)));
         let Some((stored, version)) = stored.filter(|(stored, _)| stored.run == own.run) else {
             return Err(Failure::Fatal("another migration to the same target has started".into()));
@@ -186,7 +210,7 @@ impl Recorder {
             return Ok(());
         }
         let written = block_on(async {
-            match keyspace.put(&key, encode(own)).if_version(version).await {
+            match keyspace.put(key, encode(own)).if_version(version).await {
                 // A full cluster can still be copied. The old mark makes a later run ask.
                 Err(Error::Refused { .. }) if self.direction == Direction::To => Ok(()),
                 written => written.map(drop),
@@ -248,7 +272,7 @@ mod tests {
             r#"{"calls":{"run_ids":["a"],"calls":{"start":4,"end":5}}}"#,
             r#"{"written":"1 SET"}"#,
         ] {
-            let row = format!(r#"{{"server":"old:6379","stage":"cut_over","run":1,"mark":{mark}}}"#);
+            let row = format!(r#"{{"server":"old:6379","ids":["b"],"stage":"cut_over","run":1,"mark":{mark}}}"#);
             assert_eq!(encode(&serde_json::from_str(&row).unwrap()), row.as_bytes());
         }
     }

@@ -74,7 +74,7 @@ impl Situation {
                 refuse("the source is empty, and the target is not empty; check the address, and `from` or `to`")
             }
             (None, Some(Stage::CutOver)) if self.direction == Direction::To => {
-                doubt("the target was the source of the cut-over, and loses any writes since then")
+                doubt("the target was the source of the cut-over; it loses any later writes, and must be unpaused")
             }
             (None, Some(_)) => refuse("the target is not empty, and was the source so far; check `from` or `to`"),
             (None, None) => refuse(

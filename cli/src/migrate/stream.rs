@@ -13,7 +13,7 @@ pub fn state_digest(state: &StreamDump) -> u64 {
     chain(groups_digest(state), format!("{} {} {read:?}", state.added, state.deleted_id_max).as_bytes())
 }
 
-/// Returns whether the states of a stream in two servers agree. The times of consumers cannot be copied.
+/// Returns whether the state of a stream agrees with that of its copy. The times of consumers cannot be copied.
 pub fn are_equal([a, b]: [&StreamDump; 2], has_counters: bool) -> bool {
     let groups = BTreeMap::from_iter(b.groups.iter().map(|group| (&group.name, group)));
     let agrees = |own: &GroupDump| {
@@ -23,8 +23,10 @@ pub fn are_equal([a, b]: [&StreamDump; 2], has_counters: bool) -> bool {
         read.is_none_or(|(own, other)| own.min(a.added) == other.min(b.added))
             && own.pending.iter().zip(&other.pending).all(|(own, other)| is_same_delivery([own, other]))
     };
+    // A stream from Redis 6 has no deleted id, but no command resets the one that its copy gets.
+    let has_same_deleted_id = a.deleted_id_max == b.deleted_id_max || a.deleted_id_max == EntryId::default();
     groups_digest(a) == groups_digest(b)
-        && (!has_counters || (a.added == b.added && a.deleted_id_max == b.deleted_id_max))
+        && (!has_counters || (a.added == b.added && has_same_deleted_id))
         && a.groups.iter().all(agrees)
 }
 

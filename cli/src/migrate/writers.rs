@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 
 /// shkv counts a script, and not the commands in it.
 const SCRIPTS: [&str; 3] = ["eval", "evalsha", "fcall"];
+/// Each round copies the functions anyway, and the others only move keys within a Redis Cluster.
+const UNCOUNTED: [&str; 3] = ["function", "migrate", "restore-asking"];
 /// Maximum number of connections that a message names.
 const NAMED_CLIENTS_MAX: usize = 10;
 
@@ -60,9 +62,8 @@ impl WriteCounter {
         for (name, calls) in link.info("commandstats")?.counts("cmdstat_") {
             let command = name.split('|').next().unwrap_or(name);
             if !self.is_write.contains_key(name) {
-                // Each round copies the functions anyway.
                 let is_write =
-                    (is_shkv && SCRIPTS.contains(&name)) || (command != "function" && writes_keys(link, name)?);
+                    (is_shkv && SCRIPTS.contains(&name)) || (!UNCOUNTED.contains(&command) && writes_keys(link, name)?);
                 self.is_write.insert(name.to_owned(), is_write);
             }
             if self.is_write[name] {

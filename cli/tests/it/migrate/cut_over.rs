@@ -1,5 +1,7 @@
 //! The pause of a cut-over, and the writers that could spoil it.
 
+#![expect(clippy::disallowed_methods, reason = "limits the rate of a writer")]
+
 use super::valkey::Valkey;
 use super::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,7 +73,7 @@ fn checked_cut_over_succeeds_under_writes() {
         count += 1;
         write(&mut client, &format!("SET key:{} {count}; SET brief:{count} 1 PX 200; INCR orders", count % 5_000));
         write(&mut client, "LMOVE queue queue RIGHT LEFT; XADD log * f 1; XREADGROUP GROUP g ana STREAMS log >");
-        std::thread::sleep(std::time::Duration::from_millis(5)); // limits the rate
+        std::thread::sleep(std::time::Duration::from_millis(5));
     };
     let mut admin = Redis::connect_to(&format!("127.0.0.1:{}", old.port));
     let verify = format!("migrate verify {}", old.url);

@@ -1,5 +1,7 @@
 //! A copy that follows its source is usable at every moment, and costs what has changed.
 
+#![expect(clippy::disallowed_methods, reason = "limits the rate of a writer")]
+
 use super::cut_over::{beside, replica_of};
 use super::valkey::Valkey;
 use super::*;
@@ -49,12 +51,22 @@ fn list_that_shifts_is_copied_without_gaps() {
     let produce = || {
         job += 1;
         write(&mut old.redis, &format!("LPUSH jobs {job}"));
-        std::thread::sleep(std::time::Duration::from_millis(1)); // limits the rate
+        std::thread::sleep(std::time::Duration::from_millis(1));
     };
     beside(produce, || shkv(&cluster, &format!("migrate from {}", old.url), 0));
     let copied = execute(&mut Redis::connect(&cluster), "LRANGE jobs 0 -1");
     let jobs = Vec::from_iter(copied.split('"').filter_map(|word| word.parse::<usize>().ok()));
     assert!(jobs.len() > 20_000 && jobs.iter().rev().copied().eq(1..=jobs.len()), "{} jobs", jobs.len());
+}
+
+#[test]
+#[ignore = "step programs: needs tools (Valkey)"]
+fn hashes_may_expire_while_they_are_read() {
+    let (_data, cluster) = start();
+    let mut old = Valkey::start("");
+    let script = "for n = 1, 4000 do redis.call('HSETEX', 'h' .. n, 'PX', n, 'FIELDS', 1, 'f', 1) end";
+    old.redis.command(&["EVAL", script, "0"]);
+    shkv(&cluster, &format!("migrate from {} --cut-over --verify", old.url), 0);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! What a migration may replace, by the record of the earlier ones.
 
+use super::cut_over::replica_of;
 use super::valkey::Valkey;
 use super::*;
 
@@ -75,12 +76,14 @@ fn cut_over_is_neither_repeated_nor_turned_around() {
     let [from, to] = ["from", "to"].map(|direction| format!("migrate {direction} {}", old.url));
     write(&mut old.redis, "SET orders 1");
     assert_mentions(&shkv(&cluster, &to, 2), &["source is empty"]);
-    shkv(&cluster, &from, 0);
+    let replica = replica_of(&mut old);
+    shkv(&cluster, &format!("migrate from {}", replica.url), 0);
     assert_mentions(&shkv(&cluster, &format!("{to} --yes"), 2), &["was the source"]);
     assert_mentions(&shkv(&cluster, &format!("{from} --cut-over"), 0), &["paused for 5m", "CLIENT UNPAUSE"]);
     write(&mut Redis::connect(&cluster), "INCR orders");
     assert_mentions(&shkv(&cluster, &format!("{from} --cut-over --yes"), 2), &["cut-over from this source is done"]);
 
+    assert_mentions(&shkv(&cluster, &format!("{to} --yes"), 2), &["is paused"]);
     write(&mut old.redis, "CLIENT UNPAUSE");
     assert_mentions(&shkv(&cluster, &to, 2), &["--yes"]);
     shkv(&cluster, &format!("{to} --yes"), 0);
