@@ -86,3 +86,16 @@ groups:
         annotations:
           summary: 'the last moment of a backup is {{ $value | humanizeDuration }} old'
           description: 'Look at the output of `shkv backup`, and start it again if it has ended.'
+      - alert: ShkvRedisErrors
+        expr: sum by (code) (rate(shkv_balancer_redis_errors_total{code=~"OOM|TRYAGAIN|UNKNOWN"}[1m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Redis clients keep getting {{ $labels.code }}'
+          description: '`shkv status` names the cause. OOM is a full disk or a quota.'
+      - alert: ShkvOverloaded
+        expr: avg_over_time(shkv_balancer_overloaded[10m]) > 0.5
+        labels: {severity: warning}
+        annotations:
+          summary: 'clients of {{ $labels.instance }} wait, because it is overloaded'
+          description: 'Give it more processor time, or spread the clients.'

@@ -21,7 +21,7 @@ fn names(text: &str) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_count_node_requests_and_cover_dashboards() {
-    let (_data, cluster) = start(&["--shards", "3"]);
+    let (_data, cluster) = start(&["--shards", "3", "--redis", "127.0.0.1:0", "--sentinel", "127.0.0.1:0"]);
     let client = cluster.client().await;
     for n in 0..20 {
         client.put(format!("key/{n}"), "x").await.unwrap();
@@ -49,9 +49,13 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
     assert!(!text.contains("backup_age"), "there was no backup");
     let backup = tempfile::tempdir().unwrap();
     crate::backup::run_json(&cluster, &["backup", backup.path().to_str().unwrap()]);
-    let text =
-        wait_for("the backup has an age", async || http.get("/metrics").await.text(), |it| it.contains("backup_age"))
-            .await;
+    let mut redis = crate::redis::Redis::connect(&cluster);
+    assert!(redis.command_line("LPOP key/0").starts_with("WRONGTYPE"));
+    let master = format!("redis_master{{addr={}}} 1", cluster.ready()["redis"]);
+    let is_complete = |text: &String| text.contains("backup_age") && text.contains(&master);
+    let text = wait_for("the backup has an age", async || http.get("/metrics").await.text(), is_complete).await;
+    assert_eq!(sum(&text, "shkv_balancer_redis_errors_total", &["WRONGTYPE"]), 1.0);
+    assert_eq!(sum(&text, "shkv_balancer_redis_clients", &[]), 1.0);
 
     let exported = names(&text);
     for page in [

@@ -21,6 +21,7 @@ use shkv_proto::message::AdminOptions;
 use shkv_proto::message::{Admin, KeyspaceHistory, NewShard, PartitionRule, check_history};
 use shkv_proto::partition::Separator;
 use shkv_proto::repartition::Repartition;
+use shkv_proto::reserved::{REDIS_FUNCTIONS, TRANSIENT_KEYSPACES};
 use shkv_proto::tail::AdminTail;
 
 /// Progress of a reshard.
@@ -29,7 +30,7 @@ const RESHARDING: &str = r#"{"name":"users","shards":8,"resharding":null}"#;
 pub(super) const ROUTES: &[Route] = &[
     route!(Native, GET, "/v1/keyspaces", Token, list)
         .doc("Lists the keyspaces", &[200, 400, 503])
-        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/","history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1,"quota_bytes??":8589934592,"quota_used_bytes??":1048576,"etcd??":true}]}"#),
+        .response(r#"{"keyspaces":[{"name":"default","replicas":3,"shards":8,"partition_by??":"/","history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1,"quota_bytes??":8589934592,"quota_used_bytes??":1048576,"etcd??":true,"internal??":true}]}"#),
     route!(Native, POST, "/v1/keyspaces", Admin, create)
         .doc(
             "Creates a keyspace. It is partitioned by hash, or into key ranges if `split` lists their boundaries. With \
@@ -79,6 +80,9 @@ pub(crate) fn keyspaces_json(map: &Map, status: &ClusterStatus) -> Vec<Value> {
         ];
         if status.keyspaces.etcd.contains(&keyspace.id) {
             json["etcd"] = true.into();
+        }
+        if keyspace.name == REDIS_FUNCTIONS || TRANSIENT_KEYSPACES.contains(&keyspace.name.as_str()) {
+            json["internal"] = true.into();
         }
         fields.into_iter().filter(|(_, number)| *number > 0).for_each(|(name, number)| json[name] = number.into());
         json

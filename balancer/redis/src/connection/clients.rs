@@ -241,6 +241,10 @@ impl Clients {
         Reply::Bulk(self.0.lock().get(&id).map(|client| client.line(id)).unwrap_or_default().into())
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().len()
+    }
+
     /// Returns the reply to `CLIENT LIST`.
     pub(crate) fn list(&self, viewer: &Caller, words: &[Bytes]) -> Result<Reply, Reply> {
         let (filter, all) = (Filter::parse(words)?, self.0.lock());

@@ -15,6 +15,7 @@ mod key_counts;
 mod large_replies;
 pub(crate) mod listen;
 mod login;
+mod metrics;
 pub(crate) mod pending;
 pub(crate) mod reader;
 mod route;

@@ -10,6 +10,7 @@ use super::guesses::Guesses;
 use super::input::ReadAheadBudget;
 use super::key_counts::KeyCounts;
 use super::large_replies::LargeReplies;
+use super::metrics::ListenerMetrics;
 use super::stats::Stats;
 use super::waiting_writes::WaitingWrites;
 use crate::channels::Channels;
@@ -136,10 +137,10 @@ impl Server {
         }
     }
 
-    /// Returns the metrics of its commands.
+    /// Returns the metrics of its clients and their commands.
     #[must_use]
-    pub fn metrics(&self) -> Box<dyn Collector> {
-        Box::new(self.stats.by_command.clone())
+    pub fn metrics(self: &Arc<Self>) -> Box<dyn Collector> {
+        Box::new(ListenerMetrics(Arc::downgrade(self)))
     }
 
     /// Returns a recorder of commands that end now.

@@ -17,6 +17,8 @@ use std::sync::atomic::Ordering::Relaxed;
 const CODES_MAX: usize = 128;
 /// Maximum length of such a code.
 const CODE_BYTES_MAX: usize = 32;
+/// The codes that show a fault of the cluster. Their metrics start at 0, so that an alert notices the first error.
+const FAILURE_CODES: [&str; 3] = ["OOM", "TRYAGAIN", "UNKNOWN"];
 /// The name under which all other errors are counted.
 const OTHER_CODE: &str = "OTHER";
 
@@ -138,6 +140,15 @@ impl Collector for CommandCounters {
         };
         counter("redis_commands", "Redis commands answered", |totals| totals.calls + totals.rejected)?;
         counter("redis_command_errors", "Redis commands with an error", |totals| totals.failed + totals.rejected)?;
+
+        let mut metric = encoder.encode_descriptor("redis_errors", "Redis errors", None, MetricType::Counter)?;
+        let mut errors = self.errors.lock().clone();
+        for code in FAILURE_CODES {
+            errors.entry(code.to_owned()).or_default();
+        }
+        for (code, count) in errors {
+            ConstCounter::new(count).encode(metric.encode_family(&[("code", code)])?)?;
+        }
 
         let help = "Latency of executed Redis commands";
         let mut metric = encoder.encode_descriptor("redis_command_seconds", help, None, MetricType::Histogram)?;

@@ -23,6 +23,9 @@ const mayAdminister = ({ may }) => may.administer && !isStale() && hasLeader("sy
 // Only etcd's clients can write to such a keyspace, and only they see its leases and revisions.
 const isEtcd = keyspace => cluster.status.keyspaces.some(it => it.name === keyspace && it.etcd);
 
+const isInternal = keyspace =>
+  keyspace === "system" || cluster.status.keyspaces.some(it => it.name === keyspace && it.internal);
+
 const mayWrite = ({ keyspace, at }, key) => {
   const { may } = cluster.status;
   const allows = right => right.writes && right.keyspace === keyspace && key.startsWith(atob(right.prefix_b64));

@@ -24,7 +24,7 @@ const historyCell = ({ history_ms: keptMs, history_start_ms: startMs }) =>
 
 const showKeyspaces = cluster => {
   const disk = diskByKeyspace(cluster);
-  updateTable(byId("keyspace-rows"), cluster.status.keyspaces.map(keyspace => {
+  const rows = cluster.status.keyspaces.map(keyspace => {
     const { name } = keyspace;
     const shards = cluster.shards.filter(shard => shard.keyspace === name);
     // A sum without the figure of one shard would be wrong.
@@ -37,9 +37,15 @@ const showKeyspaces = cluster => {
       formatCount(total("rows")), formatBytes(total("bytes")), ...reported.map(cell => isReported ? cell : MISSING),
     ];
     return { id: name, cells };
-  }));
+  });
+  updateTable(byId("keyspace-rows"), rows.filter(row => !isInternal(row.id)));
+  updateTable(byId("internal-rows"), rows.filter(row => isInternal(row.id)));
+  byId("internal").hidden = !byId("internal-rows").rows.length;
+  byId("internal-rows").hidden = !byId("show-internal").checked;
   byId("create").hidden = !mayAdminister(cluster.status);
 };
+
+byId("show-internal").onchange = () => showCluster();
 
 byId("create").onsubmit = async event => {
   event.preventDefault();

@@ -77,9 +77,10 @@ const factsOf = (node, replicas, metrics) => {
 const showReplicas = (parent, node, replicas) => {
   const groups = new Map();
   for (const { shard, replica } of replicas.slice(0, REPLICAS_SHOWN_MAX)) {
-    if (!groups.has(shard.keyspace)) groups.set(shard.keyspace, [{ id: "name", text: shard.keyspace }]);
+    const name = isInternal(shard.keyspace) ? "system" : shard.keyspace;
+    if (!groups.has(name)) groups.set(name, [{ id: "name", text: name }]);
     const [kind, description] = stateOfReplica(node, shard, replica);
-    groups.get(shard.keyspace).push({ id: shard.id, text: shard.id, kind, description });
+    groups.get(name).push({ id: shard.id, text: shard.id, kind, description });
   }
   const showChip = (chip, { text, kind, description }) => {
     chip.className = kind ? `shard ${kind}` : "dim";

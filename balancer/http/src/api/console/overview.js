@@ -42,10 +42,35 @@ const showEvents = events => {
   });
 };
 
+// Shows the Redis listener of this member, and the age of the backup.
+const showService = (cluster, before) => {
+  const series = name => cluster.metrics.get("shkv_balancer_" + name) ?? [];
+  const seconds = (cluster.readAt - before?.readAt) / 1000;
+  const rate = name => {
+    const growth = growthOf("shkv_balancer_" + name, cluster.metrics, before?.metrics ?? new Map());
+    return formatCount(sumOf(growth.map(it => it.value)) / seconds);
+  };
+  const [[master], [clients], [backup]] = ["redis_master", "redis_clients", "backup_age_seconds"].map(series);
+  const load = clients && `${plural(clients.value, "client")}, ${rate("redis_commands_total")} commands/s, `
+    + `${rate("redis_errors_total")} errors/s`;
+  const facts = [
+    master && ["Redis master", master.labels.addr],
+    clients && ["Redis at this member", load],
+    series("overloaded")[0]?.value && ["Load", "this member is overloaded", "bad"],
+    ["Last backup", backup ? `${formatDuration(1000 * Math.ceil(backup.value))} ago` : "none"],
+  ].filter(Boolean).map(([id, text, kind = ""]) => ({ id, text, kind }));
+  const create = ({ id }) => element("span", {}, element("b", {}, id), " ", element("span"));
+  updateChildren(byId("service"), facts, create, ({ lastChild }, { text, kind }) => {
+    lastChild.className = kind;
+    setText(lastChild, text);
+  });
+};
+
 const showOverview = (cluster, before) => {
   showRates(cluster, before);
   drawGraph(byId("throughput"), cluster.history, "per_s", formatCount);
   drawGraph(byId("latency"), cluster.history, "p99_ms", formatDuration);
+  showService(cluster, before);
   showNodes(cluster);
   if (byId("all-shards").open) showShards(cluster, before);
   showEvents([...cluster.history.events, ...seenElections].sort((a, b) => a.unix_s - b.unix_s));

@@ -1,0 +1,32 @@
+//! The metrics of a listener.
+
+use super::server::Server;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
+use shkv_proto::message::ListenerKind;
+use std::sync::Weak;
+
+/// The reference is weak, because the server holds the balancer, which holds this.
+#[derive(Debug)]
+pub(super) struct ListenerMetrics(pub(super) Weak<Server>);
+
+impl Collector for ListenerMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> std::fmt::Result {
+        let Some(server) = self.0.upgrade() else { return Ok(()) };
+        let clients = encoder.encode_descriptor("redis_clients", "Redis connections", None, MetricType::Gauge)?;
+        ConstGauge::new(server.clients.count() as i64).encode(clients)?;
+
+        let help = "1 for the master that Sentinel names";
+        let mut master = encoder.encode_descriptor("redis_master", help, None, MetricType::Gauge)?;
+        let directory = server.store.balancer().directory().get();
+        let addr = directory.primary.as_ref().and_then(|primary| primary.addr(ListenerKind::Redis));
+        // The encoder does not escape labels.
+        if let Some(addr) = addr.filter(|_| directory.is_primary_ready).map(|addr| addr.replace(['"', '\\', '\n'], ""))
+        {
+            ConstGauge::new(1).encode(master.encode_family(&[("addr", addr)])?)?;
+        }
+        server.stats.by_command.encode(encoder)
+    }
+}
