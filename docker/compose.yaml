@@ -14,14 +14,19 @@ version: "3.9"
 x-closed: &closed
   SHKV_SECRET: ${SHKV_SECRET:-}
 
+x-ports: &ports
+  - "127.0.0.1:${SHKV_PORT:-7400}:7400"
+  - "127.0.0.1:${SHKV_HTTP_PORT:-8080}:8080"
+  - "127.0.0.1:${SHKV_REDIS_PORT:-6379}:6379"
+
 services:
   balancer:
     image: ${SHKV_IMAGE:-shkv}
     environment: *closed
     command: >-
       balancer --bootstrap-all --nodes server0:7401,server1:7401,server2:7401
-      --listen 0.0.0.0:7400 --advertise balancer:7400 --http 0.0.0.0:8080
-    ports: ["127.0.0.1:${SHKV_PORT:-7400}:7400", "127.0.0.1:${SHKV_HTTP_PORT:-8080}:8080"]
+      --listen 0.0.0.0:7400 --advertise balancer:7400 --http 0.0.0.0:8080 --redis 0.0.0.0:6379
+    ports: *ports
     networks: [shkv]
     restart: unless-stopped
 
@@ -60,11 +65,11 @@ services:
     environment: *closed
     command: >-
       balancer --spawn docker --bootstrap-all --expect 3
-      --listen 0.0.0.0:7400 --advertise spawner:7400 --http 0.0.0.0:8080
+      --listen 0.0.0.0:7400 --advertise spawner:7400 --http 0.0.0.0:8080 --redis 0.0.0.0:6379
       --docker-image ${SHKV_IMAGE:-shkv} --docker-network ${SHKV_NETWORK:-shkv} --docker-group ${SHKV_NETWORK:-shkv}
       --docker-publish 127.0.0.1:${SHKV_NODE0_PORT:-17401}
     user: "0:0" # the socket belongs to root
-    ports: ["127.0.0.1:${SHKV_PORT:-7400}:7400", "127.0.0.1:${SHKV_HTTP_PORT:-8080}:8080"]
+    ports: *ports
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
     networks: [shkv]
     restart: unless-stopped

@@ -39,6 +39,7 @@ struct Deployment {
     name: String,
     image: String,
     ports: [u16; 5],
+    redis_port: u16,
 }
 
 /// Number of ports that are reserved after a test's own ports, for nodes that are started later.
@@ -59,7 +60,7 @@ fn reserve_ports<const N: usize>() -> [u16; N] {
 impl Deployment {
     fn new(image: String, name: &str) -> Self {
         let name = format!("shkvtest{name}{}", std::process::id());
-        Self { name, image, ports: reserve_ports() }
+        Self { name, image, ports: reserve_ports(), redis_port: reserve_ports::<1>()[0] }
     }
 
     fn compose(&self, args: &[&str]) {
@@ -74,6 +75,7 @@ impl Deployment {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker/compose.yaml");
         command.arg("-p").arg(&self.name).arg("-f").arg(file).args(args);
         command.env("SHKV_IMAGE", &self.image).env("SHKV_NETWORK", &self.name);
+        command.env("SHKV_REDIS_PORT", self.redis_port.to_string());
         let names = ["SHKV_PORT", "SHKV_HTTP_PORT", "SHKV_NODE0_PORT", "SHKV_NODE1_PORT", "SHKV_NODE2_PORT"];
         command.envs(names.iter().zip(self.ports).map(|(name, port)| (name, port.to_string())));
         let output = command.stdin(Stdio::null()).output().expect("Compose is installed");
@@ -139,6 +141,8 @@ async fn compose_cluster_is_reachable_from_host() {
     let client = deployment.client().await;
     let load = Load::start(&client, "row", 4);
     load.progress(200).await;
+    let mut redis = crate::redis::Redis::connect_to(&format!("127.0.0.1:{}", deployment.redis_port));
+    assert_eq!(redis.command_line("SET city Zagreb"), "OK");
     let checked =
         docker(&["inspect", "--format", "{{.State.Health.Status}}", &format!("{}_server0_1", deployment.name)]);
     assert!(["starting", "healthy"].contains(&checked.unwrap().as_str()), "the health check of the container fails");

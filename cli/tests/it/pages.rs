@@ -27,6 +27,7 @@ use Tested::{By, Manually, On};
 
 /// Folders in whose pages every block of commands must be in [`BLOCKS`], as in the README.
 const FOLDERS: [&str; 3] = ["docs/use", "docs/operate", "docs/reference"];
+const PRODUCTION: &str = "docs/operate/production.md";
 /// Languages of the blocks that contain no commands.
 const NOT_COMMANDS: [&str; 3] = ["text", "json", "html"];
 
@@ -95,7 +96,7 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("docs/use/redis-channels.md", "$ redis-cli CONFIG", By("notifications_and_messages_follow_access_rights")),
     ("docs/use/redis-databases.md", "$ redis-cli", By("swap_reaches_waiting_clients_and_survives_a_restart")),
     ("docs/operate/install.md", "cargo install", Manually),
-    ("docs/operate/install.md", "sudo systemctl", Manually),
+    (PRODUCTION, "", By("production_page_leads_through_its_drill")),
     ("docs/operate/machines.md", "", By("same_command_starts_every_member")),
     ("docs/operate/containers.md", "docker", By("compose_cluster_is_reachable_from_host")),
     ("docs/operate/kubernetes.md", "", Manually),
@@ -209,6 +210,53 @@ fn readme_shows_what_its_commands_print() {
     let package = root().join("client/python/src");
     let program = block("import shkv");
     check(&format!("PYTHONPATH={} {} -B <<'END'\n{program}END", package.display(), python.display()), Some("HR"));
+}
+
+/// Returns a shell command that does what systemd does for a unit of the Debian package.
+fn start_of(unit: &str) -> String {
+    let unit = std::fs::read_to_string(root().join("packaging/debian").join(unit)).unwrap();
+    let setting = |name| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    format!("(set -a; . {}; exec {} \"$@\")", setting("EnvironmentFile="), setting("ExecStart=/usr/bin/"))
+}
+
+#[test]
+#[ignore = "step manual: needs root, for network namespaces, and tools"]
+fn production_page_leads_through_its_drill() {
+    let folder = tempfile::tempdir().unwrap();
+    tool("redis-cli");
+    let machines = Machines::start(folder.path());
+    // Each machine has its own /var/lib. There is no user `shkv`.
+    let adapt = |text: &str| {
+        let text = text
+            .replace("/etc/default/shkv", "/var/lib/options")
+            .replace("/etc/", "./")
+            .replace("/backup/", "./backup/");
+        let text = text.replace(" && chown -R shkv", " && test -d").replace(" -o shkv", "");
+        format!("set -e; cd {}\n{text}", folder.path().display())
+    };
+    let [secrets, options, check, backup, monitoring, kill, drill] = &blocks(PRODUCTION, "")[..] else { panic!() };
+    let run = |machine, text: &str| machines.run(machine, &adapt(text)).unwrap_or_else(|it| panic!("{text}\n{it}"));
+    let serve = adapt(start_of("shkv.service").trim_matches(['(', ')']));
+    let start = |machine| {
+        run(machine, options.strip_suffix("systemctl enable --now shkv\n").unwrap());
+        machines.serve(machine, &serve)
+    };
+    run(0, secrets);
+    let mut members = Vec::from_iter(std::thread::scope(|scope| {
+        [0, 1, 2].map(|machine| scope.spawn(move || start(machine))).map(|member| member.join().unwrap())
+    }));
+    assert!(run(0, check).ends_with("6379\nOK\n"));
+
+    let shell = check.lines().next().unwrap();
+    let backup = backup.strip_suffix("systemctl enable --now shkv-backup.timer\n").unwrap();
+    run(0, &backup.replace("systemctl start shkv-backup", &start_of("shkv-backup.service")));
+    let scrape = r#"curl -sSf --cacert cluster.pem -u "me:$(cat prometheus.token)" https://c:8080/metrics"#;
+    assert!(run(0, &format!("{shell}\n{monitoring}{scrape}")).contains("shkv_balancer_redis_clients"));
+
+    assert_eq!(kill, "systemctl kill --signal KILL shkv\n");
+    members.remove(1).kill();
+    members.push(machines.serve(1, &serve));
+    assert_eq!(run(0, &format!("{shell}\n{drill}")).matches("passed").count(), 2);
 }
 
 #[test]
