@@ -65,12 +65,8 @@ def ratios(rounds: Rounds, system: str, peer: str) -> list[float]:
 
 
 def ratio(rounds: Rounds, system: str, peer: str) -> float:
-    return statistics.median(ratios(rounds, system, peer))
-
-
-def deviation(values: list[float]) -> float:
-    """Returns how far the values are from their median at most, as a fraction of it."""
-    return max(abs(value / statistics.median(values) - 1) for value in values)
+    """Returns the ratio of the two medians that a table shows."""
+    return statistics.median(rounds[system]) / statistics.median(rounds[peer])
 
 
 def pause_s(kill: Record) -> float:

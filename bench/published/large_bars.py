@@ -28,9 +28,8 @@ def median(record: Record, work: str, field: str) -> float:
 
 
 def ratio(own: Record, peer: Record, work: str, field: str) -> float:
-    """Returns the median of the ratios of the rounds."""
-    pairs = zip(own["works"][work], peer["works"][work], strict=True)
-    return float(statistics.median(one[field] / (other[field] or 1) for one, other in pairs))
+    """Returns the ratio of the two medians that the table shows."""
+    return median(own, work, field) / (median(peer, work, field) or 1)
 
 
 def at_least(name: str, value: float, limit: float) -> Bar:

@@ -69,8 +69,10 @@ def with_origin(section: str, part: Callable[[], str]) -> str:
     return f"{part()}\n\n{origin(section)}"
 
 
-def ratio_cell(ratios: list[float]) -> str:
-    return f"**{statistics.median(ratios):.2f}** ± {100 * figures.deviation(ratios):.0f} %"
+def ratio_cell(rounds: figures.Rounds, system: str, peer: str) -> str:
+    ratio = figures.ratio(rounds, system, peer)
+    spread = max(abs(it / ratio - 1) for it in figures.ratios(rounds, system, peer))
+    return f"**{ratio:.2f}** ± {100 * spread:.0f} %"
 
 
 def comparison(section: str) -> str:
@@ -85,7 +87,7 @@ def comparison(section: str) -> str:
         cells = [record["work"], rate(statistics.median(rounds[SHKV]))]
         for system in peers:
             cells.append(rate(statistics.median(rounds[system])))
-            cells.append(ratio_cell(figures.ratios(rounds, SHKV, system)))
+            cells.append(ratio_cell(rounds, SHKV, system))
         return [*cells, *(f"{figures.ratio(rounds, system, peer):.2f}" for system in others)]
 
     head = ["per second", SHKV, *(title for it in peers for title in (TITLES.get(it, it), "ratio"))]
@@ -102,7 +104,7 @@ def shards() -> str:
     def row(record: Record) -> list[str]:
         rounds = record["rounds"]
         of_valkey = [f"{figures.ratio(rounds, it, VALKEY):.2f}" for it in (SHKV, SPLIT_SHKV)]
-        return [record["work"], *of_valkey, ratio_cell(figures.ratios(rounds, SPLIT_SHKV, SHKV))]
+        return [record["work"], *of_valkey, ratio_cell(rounds, SPLIT_SHKV, SHKV)]
 
     head = ["throughput", f"one shard ÷ {TITLES[VALKEY]}", f"eight ÷ {TITLES[VALKEY]}", "eight ÷ one"]
     return table(head, map(row, figures.read("shards")))
@@ -210,20 +212,31 @@ def highlights() -> str:
     if (SHKV, FROZEN) in pauses:
         lost = pause(FROZEN, "its machine is lost")
 
-    durable = next(it for it in figures.read("durable") if it["work"] == "SET, 64 × 1")
-    waiting = f"**{figures.ratio(durable['rounds'], SHKV, durable['peer']):.1f} ×** at the same durability (`WAITAOF`)"
-    sets = next(it for it in figures.read("redis") if it["work"] == "SET")["rounds"]
-    plain = f"without `WAITAOF`, **{figures.ratio(sets, SHKV, VALKEY):.2f} ×** at `appendfsync always`"
-    if EVERYSEC_VALKEY in sets:
-        plain += f" and **{figures.ratio(sets, SHKV, EVERYSEC_VALKEY):.2f} ×** at `everysec`"
+    cached = {it["system"]: it for it in figures.read("large_cached")}
 
-    largest = figures.read("growth")[-1]
+    def of_valkey(work: str) -> str:
+        return f"**{large_bars.ratio(cached[SHKV], cached[VALKEY], work, 'per_s'):.2f} ×**"
+
+    keys = count(cached[SHKV]["keys"])
+    smallest, *_, largest = figures.read("growth")
     memory = f"**{largest['memory_bytes'] >> 20} MiB** for a member's process, with `--cache-bytes 64MiB`"
-    cache = f"plus the page cache for its file of **{largest['disk_bytes'] / 2**30:.1f} GiB**, or reads from disk"
+    reads = (
+        f"gets then read its file of {largest['disk_bytes'] / 2**30:.1f} GiB: **{rate(largest['gets_per_s'])}** a second, "
+        f"against {rate(smallest['gets_per_s'])} with {count(smallest['rows'])} rows"
+    )
     rows = [
         ["pause of writes at a failover", pause(KILLED, "the leader's process dies"), lost],
-        ["`SET`s, relative to Valkey", waiting, plain],
-        [f"memory with {count(largest['rows'])} rows", memory, cache],
+        [
+            f"pipelined `SET` with {keys} keys",
+            "acknowledged when two replicas have synced it",
+            f"{of_valkey(large_bars.SET)} the rate of Valkey, which syncs only its master",
+        ],
+        [
+            f"pipelined `GET` with {keys} keys",
+            f"{of_valkey(large_bars.GET)} the rate of Valkey",
+            f"{of_valkey(large_bars.OVERWRITTEN_GET)} right after a third of them was overwritten",
+        ],
+        [f"memory with {count(largest['rows'])} rows", memory, reads],
     ]
     return table(["", "shkv", "but"], rows)
 
