@@ -85,7 +85,8 @@ fn block_on<T>(call: impl Future<Output = std::result::Result<T, Error>>) -> Res
 
 impl Recorder {
     pub fn new(client: Client, direction: Direction, server: String) -> Self {
-        let key = if direction == Direction::From { INWARD_KEY.into() } else { format!("{OUTWARD_PREFIX}{server}").into() };
+        let key =
+            if direction == Direction::From { INWARD_KEY.into() } else { format!("{OUTWARD_PREFIX}{server}").into() };
         Self { client, direction, server, ids: BTreeSet::new(), key, own: None }
     }
 
@@ -129,7 +130,13 @@ impl Recorder {
             Direction::From => Mark::Writing,
             Direction::To => calls_mark(target, &mut WriteCounter::default())?,
         };
-        let record = Record { server: self.server.clone(), ids: self.ids.clone(), stage: Stage::Copying, run: rand::rng().random(), mark };
+        let record = Record {
+            server: self.server.clone(),
+            ids: self.ids.clone(),
+            stage: Stage::Copying,
+            run: rand::rng().random(),
+            mark,
+        };
         let keyspace = block_on(async {
             let keyspace = open_or_create_internal(&self.client, REDIS_MIGRATIONS).await?;
             keyspace.put(&self.key, encode(&record)).await?;
