@@ -52,7 +52,7 @@ struct Digest {
     expires: u64,
 }
 
-/// A scan of the keys of the source, and then of those that only the target has.
+/// A scan of the keys of the source, and then of the target's other keys.
 pub struct ComparedKeys {
     source: Scan,
     target: Scan,

@@ -27,7 +27,7 @@ wait "$server"; kill "$!"; rm -rf "$0""#;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The last byte of an RDB file before its checksum.
 const RDB_END: u8 = 0xff;
-/// The directory of an AOF in that of its server.
+/// The name of an AOF's directory, inside the server's directory.
 const AOF_FOLDER: &str = "appendonlydir";
 const MANIFEST_END: &str = ".manifest";
 
@@ -46,7 +46,7 @@ impl Input {
         path
     }
 
-    /// Returns the inputs that a file or a directory stands for.
+    /// Returns the inputs in a file or a directory.
     fn find(path: &Path, warn: &dyn Fn(&str)) -> io::Result<Vec<Self>> {
         let path = &path.canonicalize()?;
         if path.is_dir() {

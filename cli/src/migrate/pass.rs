@@ -62,7 +62,7 @@ pub struct Pass<'a> {
     stream_calls: Calls,
     due_streams: VecDeque<(u32, Bytes)>,
     purpose: Purpose,
-    /// The changes of a target that is shkv. They show the writers at other members, and those of other protocols.
+    /// The changes of a target that is shkv. They show writers that use other members or other protocols.
     target_changes: Option<Changes>,
     has_other_writers: bool,
     /// Whether each key that is copied from now on is also compared.
@@ -144,7 +144,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Copies all changes that were acknowledged before this call, and returns the number of their keys. Only the last
-    /// round is certain to include those of the groups of streams.
+    /// round is certain to include the changes of consumer groups.
     pub fn round(&mut self, round: Round) -> Result<usize> {
         let changed = self.transfer.changes.take()?;
         self.suspects.retain(|(_, key), _| changed.binary_search(key).is_err());
@@ -179,7 +179,7 @@ impl<'a> Pass<'a> {
         self.report_writers(&Vec::from_iter(named.map(|((database, key), it)| it.text(database, &key))).join("; "))
     }
 
-    /// Records the present state of the target, from which a later run tells whether the copy was used.
+    /// Records the present state of the target, so that a later run can detect writes to the copy.
     pub fn mark(&mut self) -> Result<()> {
         self.check_writers()?;
         let Transfer { sides, recorder, target_writes, has_expiries, is_complete, .. } = &mut self.transfer;
@@ -195,7 +195,7 @@ impl<'a> Pass<'a> {
                 self.deferred.extend(copied.into_iter().filter(Key::is_large).map(|key| key.name));
                 self.unchecked.extend(keys.iter().cloned());
             } else if self.purpose == Purpose::CutOver {
-                // A blocked worker takes a job at once, so that its change cannot be told from that of the copy.
+                // A blocked worker takes a job at once, so that its change looks like the copy's own.
                 let is_queue = |key: &Key| matches!(key.kind, Some(Kind::List | Kind::SortedSet)) && !key.is_large();
                 self.add_unchecked(copied.into_iter().filter(is_queue).map(|key| key.name));
             }

@@ -18,7 +18,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Number of times that a held pause is renewed within its length.
 const RENEWALS: u32 = 4;
 
-/// The connections for a pause. They are not those of the copy, so they also work after its failure.
+/// The connections for a pause. They are separate from the copy's, so they also work after its failure.
 #[derive(Default)]
 pub struct Pause {
     masters: Vec<Link>,

@@ -42,7 +42,7 @@ pub fn situation(sides: &mut Sides, recorder: &mut Recorder, options: CopyOption
     })
 }
 
-/// Returns the text that says what a copy deletes. `step` is called after each page of keys.
+/// Describes the keys that a copy deletes. `step` is called after each page of keys.
 pub fn losses(sides: &mut Sides, mut step: impl FnMut() -> Result<()>) -> Result<String> {
     let mut deleted = 0;
     let mut databases = BTreeSet::new();

@@ -40,7 +40,7 @@ const READS: [(&str, &str); 18] = [
     ("XRANGE", "0 0"),
     ("XINFO STREAM", ""),
 ];
-/// The same for those that write it.
+/// The same for the commands that write it.
 const WRITES: [(&str, &str); 19] = [
     ("DEL", ""),
     ("PERSIST", ""),

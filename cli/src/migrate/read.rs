@@ -296,7 +296,7 @@ impl<'a> Parts<'a> {
         Self { key, cursor: Some("0".into()), read_items: 0, anchor: vec![], anchor_end: 0, is_torn: false }
     }
 
-    /// Returns whether the parts of a list may lack or repeat items, because it has changed in the meantime.
+    /// Returns whether the parts of a list may lack or repeat items, because it has changed while it was read.
     pub fn is_torn(&self) -> bool {
         self.is_torn
     }
@@ -338,12 +338,12 @@ impl<'a> Parts<'a> {
         Ok(Some(items))
     }
 
-    /// Returns the items after those of the last part. Pushes and pops at the head shift them, so they are searched.
+    /// Returns the items that follow the last part. Pushes and pops at the head shift them, so they are searched.
     fn next_of_list(&mut self, server: &mut Server, count: usize) -> Result<Vec<Item>> {
         let overlap = self.anchor.len() + count / 16;
         let window_items = count + overlap;
         let expected_start = self.anchor_end.saturating_sub(overlap);
-        // The last attempt is at the first place again, and accepts that the anchor is gone.
+        // The last attempt is at the first place again, and accepts that the anchor was removed.
         for attempt in 0..=SEARCHED_PARTS_MAX {
             let shift = (attempt % SEARCHED_PARTS_MAX).div_ceil(2) * count;
             let start = if attempt % 2 == 1 { expected_start.saturating_sub(shift) } else { expected_start + shift };

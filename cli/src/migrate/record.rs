@@ -46,9 +46,9 @@ pub struct Record {
 enum Mark {
     /// The migration is writing to this cluster, or was killed while it did.
     Writing,
-    /// For this cluster. `keys` is known only if none expires.
+    /// For this cluster. `keys` is set only if none expires.
     Revisions { databases: BTreeMap<String, Revisions>, keys: Option<u64> },
-    /// For a Redis: its processes, and the number of their writing commands, with those that may be in flight.
+    /// For a Redis: its processes, and the number of their writing commands, including any in flight.
     Calls { run_ids: Vec<String>, calls: RangeInclusive<u64> },
     /// Another client has written during the migration; with the evidence.
     Written(String),
@@ -154,7 +154,7 @@ impl Recorder {
         self.update(|record| record.mark = Mark::Written(evidence.to_owned()))
     }
 
-    /// Records that commands are about to be sent, so that they do not look like those of clients after a kill.
+    /// Records that commands are about to be sent, so that they do not look like clients' writes after a kill.
     pub fn announce(&mut self, commands: u64) -> Result<()> {
         self.update(|record| match &mut record.mark {
             Mark::Revisions { .. } => record.mark = Mark::Writing,

@@ -9,7 +9,7 @@ pub enum Direction {
     To,
 }
 
-/// How far a migration has come.
+/// The stage of a migration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
@@ -30,7 +30,7 @@ pub enum Usage {
     Unknown,
 }
 
-/// What is known before a copy writes anything.
+/// The state of both sides before a copy writes anything.
 #[derive(Clone, Debug)]
 pub struct Situation {
     pub direction: Direction,

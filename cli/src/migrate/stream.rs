@@ -13,12 +13,12 @@ pub fn state_digest(state: &StreamDump) -> u64 {
     chain(groups_digest(state), format!("{} {} {read:?}", state.added, state.deleted_id_max).as_bytes())
 }
 
-/// Returns whether the state of a stream agrees with that of its copy. The times of consumers cannot be copied.
+/// Returns whether a stream and its copy have the same state. The times of consumers cannot be copied.
 pub fn are_equal([a, b]: [&StreamDump; 2], has_counters: bool) -> bool {
     let groups = BTreeMap::from_iter(b.groups.iter().map(|group| (&group.name, group)));
     let agrees = |own: &GroupDump| {
         let Some(other) = groups.get(&own.name) else { return false };
-        // A server may compute a counter that is unknown, and limits it to that of the stream.
+        // A server may compute a counter that is unknown, and limits it to the stream's counter.
         let read = own.entries_read.zip(other.entries_read).filter(|_| has_counters);
         read.is_none_or(|(own, other)| own.min(a.added) == other.min(b.added))
             && own.pending.iter().zip(&other.pending).all(|(own, other)| is_same_delivery([own, other]))

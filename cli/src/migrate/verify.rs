@@ -68,7 +68,7 @@ impl Observer {
         let mut calls = self.writes.foreign(server)?;
         calls.retain(|name, _| !BLOCKING_COMMANDS.contains(&name.as_str()));
         let mut evidence = Some(calls_text(&calls)).filter(|text| !text.is_empty());
-        // Keys that are gone may have expired.
+        // Missing keys may have expired.
         for database in server.databases(BTreeSet::new())? {
             for keys in changed.chunks(BATCH_KEYS) {
                 if evidence.is_none() && server.missing(database, keys.to_vec())?.len() < keys.len() {
