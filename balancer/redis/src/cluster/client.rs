@@ -92,6 +92,11 @@ impl ClusterClient {
         self.shared_layout().map(|layout| layout.listed.clone()).filter(|listed| !listed.is_all())
     }
 
+    /// Returns whether this member has lost slots that the client may still send to it.
+    pub(crate) fn expects_lost_slots(&self) -> bool {
+        self.is_outdated(&self.layout())
+    }
+
     pub(crate) fn set_event_topics(&self, has_event_topics: bool) {
         self.state.lock().has_event_topics = has_event_topics;
     }

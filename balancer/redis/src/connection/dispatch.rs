@@ -151,7 +151,7 @@ impl Connection {
         if needs.is_write() && self.peer_state() == PeerState::HalfClosed {
             self.wait_until_answered().await;
         }
-        if self.peer_state() == PeerState::Reset {
+        if self.peer_state() == PeerState::Reset || (needs.is_write() && self.has_departed().await) {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         Ok(Some(Admitted { permit, _place: Some(place), database_write: None }))

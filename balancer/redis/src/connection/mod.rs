@@ -5,6 +5,7 @@ mod caching;
 pub(crate) mod clients;
 mod closing;
 mod database_writes;
+mod departed;
 mod direct;
 mod dispatch;
 mod functions;
@@ -80,6 +81,8 @@ pub(super) struct Connection {
     pub(super) peer_addr: Option<SocketAddr>,
     /// Set for a client of Redis Cluster.
     cluster: Option<Arc<ClusterClient>>,
+    /// Whether Sentinel named this member when the client connected to the port that Sentinel names.
+    was_primary: bool,
     close: CloseSignals,
 }
 
@@ -94,6 +97,7 @@ impl Connection {
         close: CloseSignals,
     ) -> Arc<Self> {
         Arc::new(Self {
+            was_primary: cluster.is_none() && server.is_primary(),
             server,
             outbox: Outbox::for_responses(),
             stream: SharedStream::new(half),

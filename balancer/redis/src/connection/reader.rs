@@ -271,7 +271,7 @@ impl Reader {
         self.intake.end_turn();
         self.call.forget_words();
         connection.reading_ahead(input, pin!(connection.wait_until_answered().map(Ok))).await?;
-        if connection.peer_state() == PeerState::Reset {
+        if connection.peer_state() == PeerState::Reset || connection.has_departed().await {
             return Ok(false);
         }
         let caller = (self.caller(), self.session.token_check());

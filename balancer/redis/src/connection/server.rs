@@ -5,6 +5,7 @@
 use super::clients::Clients;
 use super::closing::Closer;
 use super::database_writes::DatabaseWrites;
+use super::departed::RolesRead;
 use super::functions::Functions;
 use super::guesses::Guesses;
 use super::input::ReadAheadBudget;
@@ -51,6 +52,7 @@ pub struct Server {
     pub(super) large_replies: LargeReplies,
     pub(super) waiting_writes: Arc<WaitingWrites>,
     pub(super) database_writes: Arc<DatabaseWrites>,
+    pub(super) roles_read: RolesRead,
     /// Has a token for each connection that waits for the pacer, or for room in a lane.
     pub(super) queued: TaskTracker,
     pub(crate) closer: Closer,
@@ -98,6 +100,7 @@ impl Server {
             tracking: Tracking::new(executor.clone(), channels.subscription_bytes.clone()),
             waiting_writes: WaitingWrites::new(store.process().tasks.clone()),
             database_writes: Arc::default(),
+            roles_read: RolesRead::default(),
             queued: TaskTracker::new(),
             closer: Closer::new(store.process()),
             slots: OnceLock::new(),

@@ -9,6 +9,8 @@
 use super::Connection;
 use crate::COMMAND_TIMEOUT;
 use crate::executor::{ReplyGate, ReplySize, Request};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use shkv_net::platform::net::PeerState;
 use shkv_net::task::boxed;
 use std::sync::Arc;
@@ -41,6 +43,10 @@ impl ReplyGate for Connection {
         let mut pending = self.pending.lock();
         pending.suspend(number, request);
         self.notify_deferral(&pending);
+    }
+
+    fn departure(&self) -> Option<BoxFuture<'_, bool>> {
+        (self.peer_state() != PeerState::Open).then(|| self.has_departed().boxed())
     }
 }
 

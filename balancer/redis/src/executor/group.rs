@@ -304,6 +304,10 @@ impl Group {
             self.finish(index, Ok(None));
             return Ok(());
         }
+        if let Some(index) = reply_gate::find_departed(requests).await {
+            self.finish(index, Err(Request::late()));
+            return Ok(());
+        }
         // Blocks that only read are validated like MGET, so writers cannot make them start again.
         let reads_blocks = requests.iter().all(|request| !request.transaction.writes())
             && requests.iter().any(|request| request.transaction.needs_snapshot())
@@ -374,6 +378,10 @@ impl Group {
         let is_written = rows.states.values().any(|state| state.is_written);
         if is_reused && !is_written {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
+        }
+        // This process may have been frozen since the round has started. The next round omits the request.
+        if reply_gate::find_departed(requests).await.is_some() {
+            return Err(RoundError::Repeat(0));
         }
         check_gates(requests, &outcomes)?;
         // Rows that a command has not named, as with the patterns of SORT, were read later than the others.

@@ -1,8 +1,10 @@
-//! Lets a connection take its requests out of the executor, before they have an effect, if it has no memory for a reply.
+//! Lets a connection take its requests out of the executor, before they have an effect: if it has no memory for a
+//! reply, or if its client has moved to another member.
 
 use super::deadline::Deadline;
 use super::transaction::{Committed, NO_TICKET, Request};
 use crate::resp::reply::Reply;
+use futures_util::future::BoxFuture;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,6 +28,9 @@ pub(crate) trait ReplyGate: Send + Sync {
 
     /// Takes such a request. The connection must resume or refuse it.
     fn suspend(&self, number: u64, request: Request);
+
+    /// Returns a check whether the client may have continued at another member; `None` while it is connected.
+    fn departure(&self) -> Option<BoxFuture<'_, bool>>;
 }
 
 impl Request {
@@ -69,6 +74,19 @@ pub(super) fn accept_all(requests: &[Request], outcomes: &[Option<Committed>]) -
         }
     }
     are_accepted
+}
+
+/// Returns the index of the first write whose client may have continued at another member.
+pub(super) async fn find_departed(requests: &[Request]) -> Option<usize> {
+    for (index, request) in requests.iter().enumerate() {
+        if let Some(has_departed) = request.gate.as_ref().and_then(|(gate, _)| gate.departure())
+            && request.writes()
+            && has_departed.await
+        {
+            return Some(index);
+        }
+    }
+    None
 }
 
 /// Moves the requests whose gates are closed to their connections.

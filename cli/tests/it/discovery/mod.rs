@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+mod departed;
 mod lost_member;
 pub(crate) mod slots;
 
