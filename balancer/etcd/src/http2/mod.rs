@@ -1,5 +1,6 @@
-//! Rewrites the frames that a client sends, before the library h2 reads them. h2 refuses two things that etcd accepts, and
-//! hyper has no setting for either: [an authority that is not host and port](headers), and [many small frames](backlog).
+//! Rewrites the frames that a client sends, before the library h2 reads them. h2 refuses three things that etcd
+//! accepts, and hyper has no setting for them: [an authority that is not host and port](headers), [many small
+//! frames](backlog), and [calls that cross a shutdown](shutdown).
 //!
 //! Everything else of HTTP/2 stays with h2, including the validation of frames. Responses are only [gathered], and
 //! HTTP/1 passes unchanged.
@@ -10,6 +11,7 @@ mod frame;
 pub(crate) mod fuzzing;
 mod gathered;
 mod headers;
+mod shutdown;
 
 pub(crate) use backlog::{Backlogs, BodyProgress};
 
@@ -18,6 +20,7 @@ use frame::{CONTINUATION, FrameHead, HEAD_BYTES, HEADERS, PAYLOAD_BYTES_MAX};
 use gathered::Gathered;
 use headers::HeaderRewriter;
 use shkv_net::tls::Stream;
+use shutdown::LastCall;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -50,6 +53,7 @@ struct Rewriter {
     output: BytesMut,
     headers: HeaderRewriter,
     backlogs: Backlogs,
+    last_call: LastCall,
 }
 
 impl Rewriter {
@@ -60,6 +64,7 @@ impl Rewriter {
             output: BytesMut::new(),
             headers: HeaderRewriter::default(),
             backlogs,
+            last_call: LastCall::default(),
         }
     }
 
@@ -80,7 +85,7 @@ impl Rewriter {
                 return Err(Malformed("a frame is too long"));
             }
             let Some(payload) = self.input.get(HEAD_BYTES..HEAD_BYTES + length) else { break };
-            if self.backlogs.admit(head, payload, &mut self.output) {
+            if self.last_call.admit(head, payload) && self.backlogs.admit(head, payload, &mut self.output) {
                 if matches!(head.kind, HEADERS | CONTINUATION) || self.headers.is_within_block() {
                     self.headers.rewrite(head, payload, &mut self.output)?;
                 } else {

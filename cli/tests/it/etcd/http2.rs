@@ -10,7 +10,7 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
-/// Also the flag that acknowledges settings.
+/// Also the flag that acknowledges settings and pings.
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED_WITH_PRIORITY: u8 = 0x28;
@@ -55,13 +55,14 @@ impl Connection {
         self.socket.write_all(&[&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()).unwrap();
     }
 
-    /// Returns the kind and the payload of the next frame, which must not be an error.
+    /// Returns the kind and the payload of the next frame, which must not be an error. A graceful shutdown is none.
     fn receive(&mut self) -> (u8, Vec<u8>) {
         let mut head = [0; 9];
         self.socket.read_exact(&mut head).unwrap();
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         self.socket.read_exact(&mut payload).unwrap();
-        assert!(![RST_STREAM, GOAWAY].contains(&head[3]), "{head:?} {}", payload.escape_ascii());
+        let is_error = head[3] == RST_STREAM || (head[3] == GOAWAY && payload[4..8] != [0; 4]);
+        assert!(!is_error, "{head:?} {}", payload.escape_ascii());
         (head[3], payload)
     }
 
@@ -145,4 +146,25 @@ fn burst_of_small_requests_is_answered() {
             count += 1;
         }
     }
+}
+
+#[test]
+fn call_that_crosses_a_stop_ends_no_earlier_one() {
+    let (_data, cluster, etcd) = start(&[]);
+    etcd.put("key", "");
+    let mut connection = Connection::open(&etcd.addr);
+    let earlier = connection.start(b"", "Cluster/MemberList");
+    connection.send(PING, 0, 0, &[0; 8]);
+    while connection.receive().0 != PING {}
+
+    shkv_tests::signal(cluster.pid(), "TERM");
+    while connection.receive().0 != GOAWAY {}
+    let (_, ping) = std::iter::repeat_with(|| connection.receive()).find(|(kind, _)| *kind == PING).unwrap();
+    // gRPC's C library writes the acknowledgement before the calls that it has queued.
+    connection.send(PING, END_STREAM, 0, &ping);
+    let late = connection.start(b"", "Cluster/MemberList");
+    connection.send(WINDOW_UPDATE, 0, late, b"\0\0\0\x05");
+    connection.send(DATA, END_STREAM, late, &framed(b""));
+    connection.send(DATA, END_STREAM, earlier, &framed(b""));
+    while connection.receive().0 != HEADERS {}
 }
