@@ -14,6 +14,7 @@ mod server;
 mod status;
 mod terminal;
 mod tls_files;
+mod wakes;
 
 use args::{Cli, ClusterCommand, Command};
 use cluster::{access, admin, feature_level, hashing, leaders, read_mode, reset_clocks};
@@ -61,7 +62,7 @@ pub fn main() -> ExitCode {
     if cli.command.serves() {
         runtime.spawn(boxed(process::disable_huge_pages_above_limit()));
     }
-    let result = runtime.block_on(Box::pin(run(cli)));
+    let result = runtime.block_on(wakes::keep(Box::pin(run(cli))));
     runtime.shutdown_timeout(RUNTIME_END_MAX);
     let is_interrupted = matches!(result, Ok(Outcome::Interrupted));
     let code = outcome::report(result, format);
