@@ -558,9 +558,9 @@ async fn check_flood(requests: usize) {
         assert_eq!(answer.expect(200), expected);
     }
     let grown = resident_bytes(cluster.pid()).saturating_sub(before);
-    // Up to 4,096 concurrent requests use about 50 KiB each, and the allocator of a release build may still hold the
-    // memory of the first flood. Waiting connections and reads must not add much to that.
-    assert!(grown < requests.min(4_096) as u64 * 2 * (60 << 10), "{} MiB more", grown >> 20);
+    // Up to 4,096 concurrent requests use about 50 KiB each in a debug build. Waiting connections and reads must not add much to that, as
+    // they would with a thread each.
+    assert!(grown < requests.min(4_096) as u64 * (80 << 10), "{} MiB more", grown >> 20);
     Http::new(cluster.http()).get("/home").await.expect(200);
 }
 
