@@ -39,8 +39,8 @@ const CONFIRM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 1
 const BEST_TIME_MIN: Duration = Duration::from_secs(10);
 /// Time for which scans list lost slots without an agreed table.
 pub(super) const LOST_SCANNED_FOR: Duration = Duration::from_secs(600);
-/// Time after a change in which a listing of all masters may have started earlier, or members may still disagree.
-pub(super) const LOST_LISTED_FOR: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
+/// Time within which a client sends `KEYS` to all masters. Nothing else shows whether it has started before a change.
+pub(super) const KEYS_ROUND_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
 /// Maximum number of writes in a round. One fails if another member was faster.
 const WRITES_MAX: usize = 3;
 
@@ -144,7 +144,7 @@ impl Slots {
     }
 
     pub(super) fn has_just_changed(&self) -> bool {
-        self.layouts.lock().as_ref().is_some_and(|layouts| layouts.installed.elapsed() < LOST_LISTED_FOR.get())
+        self.layouts.lock().as_ref().is_some_and(|layouts| layouts.installed.elapsed() < KEYS_ROUND_MAX.get())
     }
 
     /// Returns the slots that this member has lost at most `age` ago, unless the table is agreed.

@@ -11,6 +11,7 @@ use super::table::Member;
 use parking_lot::Mutex;
 use shkv_net::addr;
 use shkv_proto::slots::slot_of;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -37,12 +38,20 @@ struct State {
     expected: SlotSet,
     /// Whether this member has been a master in that time, and has redirected nothing since.
     is_expected_as_master: bool,
+    /// The addresses of the masters in the last layout that it has read here, and in later redirects.
+    known_masters: Option<BTreeSet<String>>,
 }
 
 impl State {
     fn is_outdated(&self, layout: &Layout) -> bool {
         let has_become_replica = self.is_expected_as_master && layout.own.slots.is_empty();
         has_become_replica || !self.expected.without(&layout.listed).is_empty()
+    }
+
+    fn expect_only(&mut self, layout: &Layout) {
+        self.expected = SlotSet::default();
+        self.is_expected_as_master = false;
+        self.expect(layout);
     }
 
     fn expect(&mut self, layout: &Layout) {
@@ -60,7 +69,7 @@ impl ClusterClient {
     /// Must run while the connection is open, and never ends.
     pub(crate) async fn follow(&self, close: impl Fn()) -> std::convert::Infallible {
         let mut changes = self.slots.subscribe();
-        self.record_layout_sent(&self.layout());
+        self.assume_current_layout();
         loop {
             changes.changed().await;
             let layout = self.layout();
@@ -107,7 +116,7 @@ impl ClusterClient {
 
     pub(super) fn set_library(&self, library: Library) {
         self.state.lock().library = library;
-        self.record_layout_sent(&self.layout());
+        self.assume_current_layout();
     }
 
     pub(super) fn redirected(&self) -> Redirected {
@@ -122,9 +131,8 @@ impl ClusterClient {
 
     pub(super) fn record_layout_sent(&self, layout: &Layout) {
         let mut state = self.state.lock();
-        state.expected = SlotSet::default();
-        state.is_expected_as_master = false;
-        state.expect(layout);
+        state.expect_only(layout);
+        state.known_masters = Some(layout.masters().map(|master| master.addr.clone()).collect());
     }
 
     pub(super) fn record_redirect(&self, layout: &Layout, master: &Member) {
@@ -132,6 +140,9 @@ impl ClusterClient {
         state.expected = state.expected.without(&master.slots);
         state.is_expected_as_master = false;
         state.expect(layout);
+        if let Some(known) = &mut state.known_masters {
+            known.insert(master.addr.clone());
+        }
     }
 
     /// Returns whether the client may expect other keys here than this member lists in `layout`.
@@ -139,9 +150,21 @@ impl ClusterClient {
         self.state.lock().is_outdated(layout)
     }
 
+    /// Returns whether the layout that the client has read here lacks a master with slots. It may have no connection to
+    /// the member that has lost them, so that only this one can tell it.
+    pub(super) fn lacks_master(&self, layout: &Layout) -> bool {
+        let mut masters = layout.masters().filter(|master| !master.slots.is_empty());
+        self.state.lock().known_masters.as_ref().is_some_and(|known| masters.any(|it| !known.contains(&it.addr)))
+    }
+
     /// Returns the slots that this member lists in `layout`, and those that the client may still expect here.
     pub(super) fn expected_slots(&self, layout: &Layout) -> SlotSet {
         self.state.lock().expected.union(&layout.listed)
+    }
+
+    fn assume_current_layout(&self) {
+        let layout = self.layout();
+        self.state.lock().expect_only(&layout);
     }
 
     fn shared_layout(&self) -> Option<Arc<Layout>> {

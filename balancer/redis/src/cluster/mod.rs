@@ -9,6 +9,7 @@ mod agreement;
 mod client;
 mod layout;
 mod library;
+mod listed;
 mod replies;
 mod session;
 mod slot_set;
@@ -16,5 +17,6 @@ mod table;
 
 pub(crate) use agreement::Slots;
 pub(crate) use client::ClusterClient;
+pub(crate) use listed::ListedSlots;
 pub(crate) use session::{Adapted, ClusterSession, Position};
 pub(crate) use slot_set::SlotSet;

@@ -1,10 +1,10 @@
 //! Redirects the commands of a cluster client's connection, and adapts the commands that differ for it.
 
-use super::agreement::{LOST_LISTED_FOR, LOST_SCANNED_FOR};
+use super::agreement::{KEYS_ROUND_MAX, LOST_SCANNED_FOR};
 use super::client::ClusterClient;
 use super::layout::Layout;
 use super::library::{Library, Redirected};
-use super::slot_set::SlotSet;
+use super::listed::ListedSlots;
 use crate::commands::command::Command;
 use crate::commands::config::Config;
 use crate::commands::databases::DatabaseCommand;
@@ -129,24 +129,28 @@ impl ClusterSession {
     }
 
     /// Returns the slots whose keys a command lists or counts.
-    pub(crate) fn listed_slots(&mut self, command: &DatabaseCommand) -> SlotSet {
+    pub(crate) fn listed_slots(&mut self, command: &DatabaseCommand) -> ListedSlots {
         let layout = self.layout().clone();
-        let age = match command {
-            DatabaseCommand::List(KeyListing::Scan { cursor: 0, .. }) => LOST_SCANNED_FOR,
-            DatabaseCommand::List(KeyListing::Keys { .. }) => LOST_LISTED_FOR.get(),
-            _ => return layout.listed.clone(),
-        };
         // `start_listing` has refused the outdated clients that must not get the lost slots.
-        self.client.expected_slots(&layout).union(&self.client.slots.lately_lost(age))
+        let with_lost = |age| self.client.expected_slots(&layout).union(&self.client.slots.lately_lost(age));
+        let slots = match command {
+            DatabaseCommand::List(KeyListing::Scan { cursor: 0, .. }) => with_lost(LOST_SCANNED_FOR),
+            DatabaseCommand::List(KeyListing::Keys { .. }) => with_lost(KEYS_ROUND_MAX.get()),
+            _ => layout.listed.clone(),
+        };
+        ListedSlots::of(self.client.clone(), slots)
     }
 
-    /// Returns whether an outdated client gets the keys of the lost slots, instead of a refusal.
-    ///
-    /// During a change, a client may have listed the new master before that had the slots. A failure would not help:
-    /// redis-py keeps that reply if it repeats the command.
-    fn lists_lost(&self, layout: &Layout) -> bool {
-        let is_changing = !layout.is_in_table() || self.client.slots.has_just_changed();
-        is_changing && self.client.is_outdated(layout)
+    /// Returns whether a client that expects lost slots gets their keys, instead of a refusal.
+    fn lists_lost(&self, listing: &KeyListing, layout: &Layout) -> bool {
+        let is_listed = match listing {
+            KeyListing::Scan { .. } => !layout.is_in_table(),
+            // The client may have listed the new master before that had the slots. Unlike a scan, it does not return
+            // there, even after a failure: redis-py keeps that reply if it repeats the command.
+            KeyListing::Keys { .. } => !layout.is_in_table() || self.client.slots.has_just_changed(),
+            KeyListing::Random | KeyListing::Size => false,
+        };
+        is_listed && self.client.is_outdated(layout)
     }
 
     fn layout(&mut self) -> &Arc<Layout> {
@@ -155,6 +159,8 @@ impl ClusterSession {
         &self.layout.get_or_insert_with(|| (self.client.layout(), generation)).0
     }
 
+    /// Omits `SSUBSCRIBE`, which works at any member. After a restart, redis-py repeats it at the same address, where
+    /// Redis would have a replica of that slot. Up to version 6 at least, it fails at a redirect.
     fn named_slots(&self, action: &Action) -> NamedSlots {
         let mut named = NamedSlots::default();
         let mut add = |key: &Bytes| {
@@ -222,13 +228,13 @@ impl ClusterSession {
         let layout = self.layout().clone();
         let refusal =
             |text: &str| Reply::Error(format!("CLUSTERDOWN {text}; read CLUSTER SLOTS, and list the keys again"));
-        let is_count = action == Action::Database(DatabaseCommand::List(KeyListing::Size));
+        let lists_lost = matches!(&action, Action::Database(DatabaseCommand::List(it)) if self.lists_lost(it, &layout));
         // A closed connection does not make a client read the layout that gets no redirects.
-        if self.client.redirected() != Redirected::All || (self.lists_lost(&layout) && !is_count) {
+        if self.client.redirected() != Redirected::All || lists_lost {
             Adapted::Execute(action)
         } else if !layout.is_in_table() {
             Adapted::Execute(Action::Reply(refusal("this member is starting or leaving, and has no slots")))
-        } else if !self.client.is_outdated(&layout) {
+        } else if !self.client.is_outdated(&layout) && !self.client.lacks_master(&layout) {
             Adapted::Execute(action)
         } else if position == Position::Alone {
             Adapted::Close

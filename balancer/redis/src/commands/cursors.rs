@@ -80,10 +80,15 @@ impl Pass {
         Self { slots: slots.clone(), finished: SlotSet::default() }
     }
 
-    /// Returns the pass that must follow this one, if the member has `slots` now.
-    pub(crate) fn next(&self, slots: &SlotSet) -> Option<Self> {
-        let finished = self.finished.union(&self.slots);
-        Some(Self { slots: slots.without(&finished), finished }).filter(|pass| !pass.slots.is_empty())
+    /// Returns the slots of this pass and of the earlier ones.
+    pub(crate) fn covered(&self) -> SlotSet {
+        self.finished.union(&self.slots)
+    }
+
+    /// Returns the pass that follows this one, if the member has `slots` now. It can have no slots.
+    pub(crate) fn next(&self, slots: &SlotSet) -> Self {
+        let finished = self.covered();
+        Self { slots: slots.without(&finished), finished }
     }
 }
 

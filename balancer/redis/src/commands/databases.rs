@@ -3,7 +3,7 @@
 use super::command::Command;
 use super::flush;
 use super::keys;
-use crate::cluster::SlotSet;
+use crate::cluster::ListedSlots;
 use crate::connection::watch;
 use crate::executor::{Executor, Transaction};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
@@ -91,7 +91,7 @@ impl DatabaseCommand {
         self,
         executor: &Arc<Executor>,
         database: usize,
-        slots: &SlotSet,
+        slots: &ListedSlots,
         options: &RequestOptions,
     ) -> Result<Reply, Failure> {
         match self {

@@ -3,7 +3,7 @@
 use super::cursors::{Cursors, Pass, Position};
 use super::scope::Scope;
 use crate::HIDDEN_PREFIX;
-use crate::cluster::SlotSet;
+use crate::cluster::{ListedSlots, SlotSet};
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
@@ -35,7 +35,7 @@ pub(crate) async fn list(
     store: &Store,
     cursors: &Cursors,
     database: usize,
-    slots: &SlotSet,
+    slots: &ListedSlots,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
     let prefix = match &listing {
@@ -43,11 +43,11 @@ pub(crate) async fn list(
         KeyListing::Random | KeyListing::Size => vec![],
     };
     let keyspace = names::confirm(store, (database, &prefix), options).await?;
-    let scope = keyspace.map(|keyspace| Scope { store, keyspace, slots, options });
+    let scope = keyspace.map(|keyspace| Scope { store, keyspace, slots: &slots.at_start, options });
     Ok(match (listing, scope) {
         (KeyListing::Scan { cursor, pattern, count, kind }, scope) => {
             let from = match cursor {
-                0 => Position::first(Pass::first(slots)),
+                0 => Position::first(Pass::first(&slots.at_start)),
                 cursor => cursors.position(cursor, store, database, options).await?,
             };
             let Some(scope) = scope else { return Ok(scan_reply(0, vec![])) };
@@ -66,7 +66,7 @@ pub(crate) async fn list(
                     position
                 }
                 None => {
-                    let Some(pass) = from.pass.next(slots) else { return Ok(scan_reply(0, keys)) };
+                    let Some(pass) = next_pass(&from.pass, cursor, slots).await else { return Ok(scan_reply(0, keys)) };
                     cursors.store(vec![vec![]], &Position::first(pass), store, database, options).await
                 }
             };
@@ -79,6 +79,19 @@ pub(crate) async fn list(
         (KeyListing::Size, None) => Reply::Int(0),
         (KeyListing::Size, Some(scope)) => Reply::Int(scope.count().await? as i64),
     })
+}
+
+/// Returns the pass that follows one that has ended in the page of `cursor`.
+async fn next_pass(ended: &Pass, cursor: u64, slots: &ListedSlots) -> Option<Pass> {
+    if ended.covered().is_all() {
+        None
+    } else if cursor == 0 {
+        // redis-py reads the first page of all masters, and replaces only the replies of those that fail. If this one
+        // took over their slots after its last page, nobody would list them.
+        Some(ended.next(&SlotSet::default()))
+    } else {
+        Some(ended.next(&slots.confirmed().await)).filter(|pass| !pass.slots.is_empty())
+    }
 }
 
 fn scan_reply(cursor: u64, keys: Vec<Bytes>) -> Reply {

@@ -11,7 +11,7 @@ use super::shard_clocks::ShardClocks;
 use super::shared_commits::can_share;
 use super::transaction::{Committed, Request};
 use crate::channels::ChannelCommand;
-use crate::cluster::SlotSet;
+use crate::cluster::ListedSlots;
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row, to_expiry};
@@ -380,7 +380,7 @@ impl<'a> Access<'a> {
         let Executor { store, cursors, channels, .. } = self.executor;
         match listing {
             Listing::Keys(listing) => {
-                keys::list(listing.clone(), store, cursors, self.database, &SlotSet::all(), &self.options).await
+                keys::list(listing.clone(), store, cursors, self.database, &ListedSlots::all(), &self.options).await
             }
             Listing::Channels(words) => match ChannelCommand::parse("PUBSUB", words) {
                 Ok(Some(ChannelCommand::Query(query))) => channels.query(&query, None, &self.options).await,

@@ -168,7 +168,7 @@ fn clients_that_only_list_or_listen_notice_lost_slots() {
     let key = members.keys(1).remove(0);
     let port = members.cluster_port(1);
     assert_eq!(execute(&mut members.connect(1), "CONFIG SET notify-keyspace-events KA"), "OK");
-    let [mut lister, mut pipelined, mut redirected] = [(); 3].map(|()| Raw::start(&port, "PING", "+PONG"));
+    let [mut lister, mut scanner, mut pipelined, mut redirected] = [(); 4].map(|()| Raw::start(&port, "PING", "+PONG"));
     let listener = Raw::start(&port, "PSUBSCRIBE __keyspace@0__:*", ":1");
     let mut subscriber = Raw::start(&port, "SUBSCRIBE news", ":1");
     let mut lettuce = members.connect_as("Lettuce", 1);
@@ -180,7 +180,8 @@ fn clients_that_only_list_or_listen_notice_lost_slots() {
     members.gather_slots();
     assert!(members.info(0, "my_epoch") > epoch);
     lister.send("DBSIZE");
-    assert_eq!([lister.rest(), listener.rest()], ["", ""]);
+    scanner.send("SCAN 0");
+    assert_eq!([lister.rest(), scanner.rest(), listener.rest()], ["", "", ""]);
     pipelined.send("PING\r\nDBSIZE\r\nPING");
     assert!(
         matches!(Vec::from_iter(pipelined.rest().lines())[..], ["+PONG", error, "+PONG"] if error.starts_with("-CLUSTERDOWN"))
@@ -240,6 +241,37 @@ fn killed_master_is_replaced_in_all_tables() {
             && all.len() == keys.len()
             && BTreeSet::from_iter(all) == keys
     });
+}
+
+#[test]
+fn short_scans_have_the_slots_of_a_master_killed_meanwhile() {
+    let members = Members::with_slots(FLAGS);
+    let keys = members.fill();
+    let first_pages = [1, 2].map(|at| words(&execute(&mut members.connect(at), "SCAN 0 COUNT 1000")));
+    signal(members.running[0].pid(), "KILL");
+    // The other member need not know of the change yet.
+    wait_for_blocking("two masters remain", || members.info(2, "size"), |size| *size == 2);
+    let mut found = vec![];
+    for (at, mut page) in (1..).zip(first_pages) {
+        found.extend(page.drain(1..));
+        finish_scan(&mut members.connect(at), page.remove(0), &mut found);
+    }
+    assert_eq!((found.len(), BTreeSet::from_iter(found)), (keys.len(), keys));
+}
+
+#[test]
+fn each_member_reports_a_master_that_its_layout_lacked() {
+    let mut members = Members::with_slots(FLAGS);
+    members.running.remove(2).kill();
+    wait_for_blocking("two masters remain", || [0, 1].map(|at| members.info(at, "size")), |sizes| *sizes == [2; 2]);
+    let readers = [0, 1].map(|at| Raw::start(&members.cluster_port(at), "CLUSTER SLOTS\r\nPING", "+PONG"));
+    members.running.push(members.start_one(2));
+    wait_for_blocking("it is a master again", || members.info(1, "size"), |size| *size == 3);
+    // Only one of them has lost a shard.
+    for mut reader in readers {
+        reader.send("SCAN 0");
+        assert_eq!(reader.rest(), "");
+    }
 }
 
 #[test]

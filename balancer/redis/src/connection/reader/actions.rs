@@ -2,7 +2,7 @@
 
 use super::Reader;
 use crate::channels::{ChannelCommand, Subscriptions};
-use crate::cluster::{ClusterSession, SlotSet};
+use crate::cluster::{ClusterSession, ListedSlots};
 use crate::commands::command::Command;
 use crate::commands::config::{Config, EVENT_FLAGS};
 use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
@@ -190,7 +190,7 @@ impl Reader {
         drop(pending);
         let database_write = admitted.database_write;
         let options = connection.request_options(&self.caller(), command.timeout());
-        let slots = self.cluster.as_mut().map_or_else(SlotSet::all, |cluster| cluster.listed_slots(&command));
+        let slots = self.cluster.as_mut().map_or_else(ListedSlots::all, |cluster| cluster.listed_slots(&command));
         server.store.process().tasks.clone().spawn(boxed(async move {
             let replaces_keys = matches!(command, DatabaseCommand::Flush { .. } | DatabaseCommand::Swap(_));
             let result = Box::pin(command.run(&server.executor, database, &slots, &options)).await;
