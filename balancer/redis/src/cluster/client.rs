@@ -1,7 +1,7 @@
 //! The layout that one connection is shown, and the changes of which its client may not know yet.
 //!
 //! Clients combine the listings and the events of all masters that they know. If a member loses slots to a master that
-//! a client does not know, that client would silently miss their keys. Only `MOVED` or a closed connection tells it.
+//! a client does not know, that client would silently miss their keys. Only an error or a closed connection tells it.
 
 use super::agreement::Slots;
 use super::layout::Layout;

@@ -32,8 +32,6 @@ pub(crate) enum Adapted {
     Unconfirmed(Action),
     /// Sends the reply, and closes the connection after its pipeline.
     ReplyAndClose(Reply),
-    /// Closes the connection without a reply. The command is no part of a pipeline.
-    Close,
 }
 
 /// The reader's part of a connection to the listener for Redis Cluster.
@@ -75,7 +73,7 @@ impl ClusterSession {
         is_confirmed: bool,
     ) -> Adapted {
         let named = self.named_slots(&action);
-        let Some(first) = named.first else { return self.adapt_keyless(action, position, is_confirmed) };
+        let Some(first) = named.first else { return self.adapt_keyless(action, is_confirmed) };
         if named.redirected.is_none() && (named.are_several || self.layout().own.slots.has(first)) {
             return Adapted::Execute(action);
         }
@@ -193,7 +191,7 @@ impl ClusterSession {
         Adapted::Execute(Action::Reply(moved))
     }
 
-    fn adapt_keyless(&mut self, mut action: Action, position: Position, is_confirmed: bool) -> Adapted {
+    fn adapt_keyless(&mut self, mut action: Action, is_confirmed: bool) -> Adapted {
         match &mut action {
             Action::Cluster(words) if !is_confirmed && is_one_of(words, &["SLOTS", "SHARDS", "NODES", "INFO"]) => {
                 return Adapted::Unconfirmed(action);
@@ -201,7 +199,7 @@ impl ClusterSession {
             Action::Database(DatabaseCommand::List(
                 KeyListing::Scan { cursor: 0, .. } | KeyListing::Keys { .. } | KeyListing::Size,
             )) => {
-                return if is_confirmed { self.start_listing(action, position) } else { Adapted::Unconfirmed(action) };
+                return if is_confirmed { self.start_listing(action) } else { Adapted::Unconfirmed(action) };
             }
             Action::Database(DatabaseCommand::Flush { all }) => *all = false,
             Action::Database(
@@ -223,21 +221,20 @@ impl ClusterSession {
     /// Refuses a listing whose client would miss keys, or count them twice.
     ///
     /// The connection is closed only now, and not when the slots move: a pool replaces a closed idle connection
-    /// silently, but a failed command makes its client read the layout.
-    fn start_listing(&mut self, action: Action, position: Position) -> Adapted {
+    /// silently, but a failed command makes its client read the layout. The error must come first: up to version 7.1,
+    /// redis-py's asyncio client forgets each address at which a command gets no reply, and would have none left.
+    fn start_listing(&mut self, action: Action) -> Adapted {
         let layout = self.layout().clone();
         let refusal =
             |text: &str| Reply::Error(format!("CLUSTERDOWN {text}; read CLUSTER SLOTS, and list the keys again"));
         let lists_lost = matches!(&action, Action::Database(DatabaseCommand::List(it)) if self.lists_lost(it, &layout));
-        // A closed connection does not make a client read the layout that gets no redirects.
+        // A client that gets no redirects would not read the layout after a refusal, either.
         if self.client.redirected() != Redirected::All || lists_lost {
             Adapted::Execute(action)
         } else if !layout.is_in_table() {
             Adapted::Execute(Action::Reply(refusal("this member is starting or leaving, and has no slots")))
         } else if !self.client.is_outdated(&layout) && !self.client.lacks_master(&layout) {
             Adapted::Execute(action)
-        } else if position == Position::Alone {
-            Adapted::Close
         } else {
             Adapted::ReplyAndClose(refusal("slots have moved to another member"))
         }

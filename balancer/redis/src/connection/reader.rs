@@ -363,10 +363,7 @@ impl Reader {
             let is_only = position == Position::Alone && buffer.is_empty();
             let action = match self.adapt(action, is_only, false) {
                 Adapted::Execute(action) => action,
-                adapted => match Box::pin(self.finish_adapting(adapted, is_only)).await? {
-                    Some(action) => action,
-                    None => return Ok(ReadOutcome::Close),
-                },
+                adapted => Box::pin(self.finish_adapting(adapted, is_only)).await?,
             };
             has_libraries &= !matches!(action, Action::Function(_));
             if matches!(action, Action::Hello | Action::Reset) {
@@ -406,11 +403,11 @@ impl Reader {
         cluster.adapt(action, &mut self.session, position, is_confirmed)
     }
 
-    /// Returns the action to execute; `None` closes the connection.
-    async fn finish_adapting(&mut self, mut adapted: Adapted, is_only: bool) -> io::Result<Option<Action>> {
+    /// Returns the action to execute.
+    async fn finish_adapting(&mut self, mut adapted: Adapted, is_only: bool) -> io::Result<Action> {
         loop {
             match adapted {
-                Adapted::Execute(action) => return Ok(Some(action)),
+                Adapted::Execute(action) => return Ok(action),
                 Adapted::Unconfirmed(action) => {
                     self.segment.start(&self.connection).await?;
                     let cluster = self.cluster.as_ref().expect("only its actions are adapted");
@@ -419,9 +416,8 @@ impl Reader {
                 }
                 Adapted::ReplyAndClose(reply) => {
                     self.connection.close.finish.cancel();
-                    return Ok(Some(Action::Reply(reply)));
+                    return Ok(Action::Reply(reply));
                 }
-                Adapted::Close => return Ok(None),
             }
         }
     }

@@ -11,6 +11,8 @@ use std::net::TcpStream;
 use std::process::Command;
 
 pub(crate) const FLAGS: &[&str] = &["--redis-cluster", "127.0.0.1:0", "--shards", "3"];
+const SLOTS_MOVED: &str =
+    "-CLUSTERDOWN slots have moved to another member; read CLUSTER SLOTS, and list the keys again\r\n";
 
 impl Members {
     /// Starts members, and waits until each has slots.
@@ -181,7 +183,7 @@ fn clients_that_only_list_or_listen_notice_lost_slots() {
     assert!(members.info(0, "my_epoch") > epoch);
     lister.send("DBSIZE");
     scanner.send("SCAN 0");
-    assert_eq!([lister.rest(), scanner.rest(), listener.rest()], ["", "", ""]);
+    assert_eq!([lister.rest(), scanner.rest(), listener.rest()], [SLOTS_MOVED, SLOTS_MOVED, ""]);
     pipelined.send("PING\r\nDBSIZE\r\nPING");
     assert!(
         matches!(Vec::from_iter(pipelined.rest().lines())[..], ["+PONG", error, "+PONG"] if error.starts_with("-CLUSTERDOWN"))
@@ -270,7 +272,7 @@ fn each_member_reports_a_master_that_its_layout_lacked() {
     // Only one of them has lost a shard.
     for mut reader in readers {
         reader.send("SCAN 0");
-        assert_eq!(reader.rest(), "");
+        assert_eq!(reader.rest(), SLOTS_MOVED);
     }
 }
 
