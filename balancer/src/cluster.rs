@@ -258,20 +258,20 @@ impl Cluster {
         }
         let (nodes, shards): (Vec<NodeInfo>, Vec<ShardId>) =
             (map.nodes.clone(), map.shards.iter().map(|shard| shard.id).collect());
+        let old_routes;
         let new_routes = {
             let mut routes = self.routes.write();
             if map.epoch <= routes.map().epoch {
                 return;
             }
+            old_routes = routes.clone();
             *routes = Arc::new(
                 Routes::new(map, Some(&routes)).with_swaps(swaps).with_near(Vec::from_iter(self.setup.own_node)),
             );
             routes.clone()
         };
         for node in &nodes {
-            if self.pool.get(node.id).is_none() {
-                self.connect(node.id, node.addr.clone());
-            }
+            self.follow_addr(node, old_routes.map());
         }
         let now = Instant::now();
         let leaders: Vec<_> = {
@@ -284,6 +284,17 @@ impl Cluster {
         tracing::debug!(epoch = %new_routes.map().epoch, shards = shards.len(), nodes = nodes.len(), "installed a map");
         self.heartbeat_requested.notify_one();
         self.changes.notify();
+    }
+
+    /// Connects to a node that is new, or is unreachable and had another address in the map `before`. Such a node may
+    /// soon lead a shard, and this balancer would then be cut off.
+    fn follow_addr(&self, node: &NodeInfo, before: &Map) {
+        let Some(links) = self.pool.get(node.id) else { return self.connect(node.id, node.addr.clone()) };
+        let has_moved = before.node(node.id).is_some_and(|before| before.addr != node.addr);
+        if has_moved && links.links_up() == 0 && self.setup.own_node != Some(node.id) {
+            self.advertised_addrs.lock().remove(&node.id);
+            self.connect(node.id, node.addr.clone());
+        }
     }
 
     /// Requests a read of the map and waits until it is newer than `epoch`, or until `until`.
