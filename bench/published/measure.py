@@ -25,10 +25,10 @@ from servers import SETTLE_S, Etcd, Shkv, Valkey, call_etcd, port_of, run
 # The rate of each system in one turn.
 Turn = dict[str, float]
 
-# Short turns let all systems meet the same phases of a machine whose speed varies.
-TURN_S = int(os.environ.get("SHKV_BENCH_SECS", "1"))
+# A turn spans several flushes. Taking turns lets all systems meet the same phases of a machine whose speed varies.
+TURN_S = int(os.environ.get("SHKV_BENCH_SECS", "5"))
 ROUNDS = 3
-ROUND_TURNS = 4
+ROUND_TURNS = 2
 KILLS = 5
 ROW_COUNTS = (100_000, 1_000_000, 10_000_000, 30_000_000)
 # Long enough for puts to fill the memtables.
@@ -36,10 +36,9 @@ GROWTH_WARMUP_S = 10
 LOADS = (0.1, 0.3, 0.5, 0.7, 0.85, 0.95)
 
 # The workload, the clients, and the requests that each has in flight.
-NATIVE_WORK = (("put", 64, 1), ("get", 64, 1), ("put", 16, 16), ("get", 16, 16), ("put", 1, 256), ("get", 1, 256))
+NATIVE_WORK = (("put", 64, 1), ("get", 64, 1), ("put", 16, 16), ("get", 16, 16))
 REDIS_ROWS = ("-r", 100_000, "-d", 100)
 REDIS_WORK = {
-    "GET, one client": "-t get -c 1",
     "SET, one client": "-t set -c 1",
     "SET": "-t set",
     "GET": "-t get",
@@ -47,14 +46,10 @@ REDIS_WORK = {
     "SET, pipelines of 16": "-t set -P 16",
     "GET, pipelines of 16": "-t get -P 16",
     "MSET of 10 keys": "-t mset",
-    "LPUSH": "-t lpush",
     "RPOP": "-t rpop",
-    "XADD": "-t xadd",
-    # `-t hset` repeats one value, and shkv writes nothing for a field that has it already.
-    "HSET of one large key": f"hset myhash element:__rand_int__ {'__rand_int__':x<100}",
     "ZADD of one large key": "-t zadd",
 }
-SPLIT_WORK = ("SET", "GET", "SET, pipelines of 16", "GET, pipelines of 16", "MSET of 10 keys")
+SPLIT_WORK = ("SET, pipelines of 16", "GET, pipelines of 16", "MSET of 10 keys")
 ETCD_WORK = {"puts_per_s": "conditional puts", "gets_per_s": "linearizable gets", "listed_per_s": "listed keys"}
 
 
@@ -86,7 +81,7 @@ def fill_redis(addr: str) -> None:
 
 
 def job_rate(addr: str) -> float:
-    return float(run(sys.executable, ROOT / "bench/jobs.py", f"redis://{addr}", 2 * TURN_S))
+    return float(run(sys.executable, ROOT / "bench/jobs.py", f"redis://{addr}", TURN_S))
 
 
 class Benchmark:
@@ -162,7 +157,7 @@ class Benchmark:
         for load in LOADS:
             rate = round(load * rate_max)
             peers = ["--peer", url, "--peer", f"{url}?waitaof=1"]
-            measured = self.load(cluster, NATIVE_WORK[0], "--rate", rate, "--secs", 2 * TURN_S, *peers)
+            measured = self.load(cluster, NATIVE_WORK[0], "--rate", rate, *peers)
             for system, it in zip((SHKV, VALKEY, DURABLE_VALKEY), measured, strict=True):
                 fields = {name: it[name] for name in ("ops_per_sec", "p50_us", "p99_us")}
                 figures.write("latency", system=system, rate=rate, **fields)
@@ -217,7 +212,7 @@ class Benchmark:
             addrs = {name: it.addrs for name, it in clusters.items()} | {ETCD: etcd.addrs}
             peers = [word for it in addrs.values() for word in ("--peer", "etcd://" + ",".join(it))]
             keys = ["--keys", 200_000, "--values", "json", "--value-bytes", 1_000]
-            command = [self.bench, "kubernetes", *keys, "--secs", 2 * TURN_S, "--rounds", self.turns, *peers]
+            command = [self.bench, "kubernetes", *keys, "--secs", TURN_S, "--rounds", self.turns, *peers]
 
             def turns(output: Iterable[str]) -> Iterator[dict[str, Turn]]:
                 lines = (line | {"listed_per_s": 100_000 / line["list_s"]} for line in map(json.loads, output))
@@ -249,11 +244,11 @@ class Benchmark:
                 arguments = [self.bench, rows, loaded + 1, cluster.binary, cluster.native[0]]
                 run("bash", "-o", "pipefail", "-c", line, "load", *arguments)
                 disk_bytes = cluster.disk_bytes()
-                options = ["--keys", rows, "--secs", 6 * TURN_S]
-                self.load(cluster, ("get", 1, 256), "--keys", rows, "--secs", 2 * TURN_S)
+                options = ["--keys", rows, "--secs", 2 * TURN_S]
+                self.load(cluster, ("get", 1, 256), "--keys", rows)
                 read_before = cluster.read_bytes()
                 gets = self.load(cluster, ("get", 1, 256), *options, warmup_s=0)[0]
-                get_bytes = round((cluster.read_bytes() - read_before) / (gets["ops_per_sec"] * 6 * TURN_S))
+                get_bytes = round((cluster.read_bytes() - read_before) / (gets["ops_per_sec"] * 2 * TURN_S))
                 puts = self.load(cluster, ("put", 1, 256), *options, warmup_s=GROWTH_WARMUP_S)[0]
                 options += ["--ttl-secs", 86_400]
                 sessions = self.load(cluster, ("put", 1, 256), *options, warmup_s=GROWTH_WARMUP_S)[0]
