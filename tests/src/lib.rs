@@ -64,6 +64,7 @@ enum Variant {
     Usual,
     ClosedStderr,
     ShortIdleTimes,
+    SmallPages,
 }
 
 impl Cluster {
@@ -85,6 +86,13 @@ impl Cluster {
         Self::start_with(binary, data, flags, Variant::ShortIdleTimes)
     }
 
+    /// Like [`Self::start`], but without transparent huge pages. With them, resident memory includes up to 2 MiB
+    /// around each byte that is used, and varies by tens of MiB between runs.
+    #[must_use]
+    pub fn start_with_small_pages(binary: &Path, data: &Path, flags: &[&str]) -> Self {
+        Self::start_with(binary, data, flags, Variant::SmallPages)
+    }
+
     fn start_with(binary: &Path, data: &Path, flags: &[&str], variant: Variant) -> Self {
         raise_open_files_max().expect("a process may raise its soft limit"); // all tests share this process
         let flags = flags.iter().map(ToString::to_string).collect();
@@ -101,6 +109,7 @@ impl Cluster {
         command.args(["up", "--output", "json", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data"]);
         command.arg(&self.data).args(&self.flags).stdout(Stdio::piped()).stdin(Stdio::null());
         command.envs((self.variant == Variant::ShortIdleTimes).then_some(("SHKV_TEST_SHORT_IDLE", "1")));
+        command.envs((self.variant == Variant::SmallPages).then_some(("MIMALLOC_ALLOW_THP", "0")));
         if self.variant != Variant::ClosedStderr {
             command.stderr(captured());
         } else {

@@ -535,7 +535,8 @@ async fn ten_thousand_connections_use_bounded_memory() {
 }
 
 async fn check_flood(requests: usize) {
-    let (_data, cluster) = cluster(&["--nodes", "3", "--shards", "1"]);
+    let data = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_with_small_pages(binary(), data.path(), &["--nodes", "3", "--shards", "1"]);
     let mut http = Http::new(cluster.http());
     let schema = json!({"columns": ["Stud_id", "Stud_name", "Stud_marks"], "dtypes": ["Number", "String", "String"]});
     let shards = json!([{"Stud_id_low": 0, "Shard_id": "sh1", "Shard_size": 10},
@@ -558,9 +559,10 @@ async fn check_flood(requests: usize) {
         assert_eq!(answer.expect(200), expected);
     }
     let grown = resident_bytes(cluster.pid()).saturating_sub(before);
-    // Up to 4,096 concurrent requests use about 50 KiB each in a debug build. Waiting connections and reads must not add much to that, as
-    // they would with a thread each.
-    assert!(grown < requests.min(4_096) as u64 * (80 << 10), "{} MiB more", grown >> 20);
+    println!("{} MiB more", grown >> 20);
+    // Up to 4,096 concurrent requests use less than 50 KiB each. Waiting connections and reads must not add much to
+    // that, as they would with a thread each.
+    assert!(grown < requests.min(4_096) as u64 * (64 << 10));
     Http::new(cluster.http()).get("/home").await.expect(200);
 }
 
