@@ -222,7 +222,7 @@ impl ClusterSession {
     ///
     /// The connection is closed only now, and not when the slots move: a pool replaces a closed idle connection
     /// silently, but a failed command makes its client read the layout. The error must come first: up to version 7.1,
-    /// redis-py's asyncio client forgets each address at which a command gets no reply, and would have none left.
+    /// redis-py's asyncio client drops each address at which a command gets no reply, and would have none left.
     fn start_listing(&mut self, action: Action) -> Adapted {
         let layout = self.layout().clone();
         let refusal =
