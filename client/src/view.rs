@@ -21,6 +21,8 @@ use tokio::time::Instant;
 const UNREACHABLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of doublings.
 const UNREACHABLE_DOUBLINGS_MAX: u32 = 5;
+/// Time within which the voters replace a leader whose process has ended.
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A map with the connections to its nodes.
 #[derive(Debug)]
@@ -97,6 +99,21 @@ impl View {
             .filter_map(|step| self.routes.target(shard, consistency, key, tries.saturating_add(step)))
             .filter_map(|node| self.peers.get(&node))
             .find(|peer| !peer.is_unreachable(&now))
+    }
+
+    /// Returns another voter, in turn, if the cached leader has just closed its connections.
+    ///
+    /// Such a leader has usually ended. For a moment, its followers and a fetched map still name it, but the voters
+    /// know its successor first. A balancer helps only if it stays the leader, and may be cut off from the next one.
+    pub(crate) fn voter_in_election(&self, shard: &ShardInfo, tries: u32, now: Instant) -> Option<&Arc<Peer>> {
+        let leader = self.peers.get(&self.routes.leader(shard.id)?)?.link();
+        if now >= leader.lost_at()? + ELECTION_TIME_MAX {
+            return None;
+        }
+        leader.retry_now(); // it may have restarted, and lead again
+        let voters = shard.voters().filter_map(|replica| self.peers.get(&replica.node));
+        let reachable: Vec<_> = voters.filter(|peer| !peer.is_unreachable(|| now)).collect();
+        reachable.get(tries as usize % reachable.len().max(1)).copied()
     }
 
     /// Returns the node for attempt number `tries`, even if it is marked as unreachable. Used when all nodes are marked and no balancer is

@@ -108,6 +108,28 @@ async fn unreachable_node_is_used_through_the_balancer() {
     assert!(fake.writes_at_balancer.load(Ordering::SeqCst) >= 11);
 }
 
+/// Returns the number of writes at the balancer, after a leader was lost that its follower names this many times.
+async fn detours_without_leader(referrals: u32) -> u32 {
+    let (fake, addr) = Fake::start(1, true).await;
+    fake.add_follower().await;
+    let client = Client::connect([addr]).await.unwrap();
+    client.put("k", "before").await.unwrap();
+    fake.refer_to_leader.store(referrals, Ordering::SeqCst);
+    fake.close_leader.send(()).unwrap();
+    client.put("k", "after").await.unwrap();
+    fake.writes_at_balancer.load(Ordering::SeqCst)
+}
+
+#[tokio::test]
+async fn failover_does_not_depend_on_a_balancer() {
+    assert_eq!(detours_without_leader(4).await, 0);
+}
+
+#[tokio::test]
+async fn lost_node_that_stays_leader_is_used_through_the_balancer() {
+    assert_eq!(detours_without_leader(u32::MAX).await, 1);
+}
+
 #[tokio::test]
 async fn through_balancer_sends_nothing_to_nodes() {
     let (fake, addr) = Fake::start(4, true).await;

@@ -1,5 +1,6 @@
 //! Standard output, standard error and exit codes of the commands. They run against the fake cluster of the client's tests.
 
+#[expect(dead_code, reason = "only the client's tests add a follower")]
 #[path = "../../../client/tests/fake/mod.rs"]
 mod fake;
 

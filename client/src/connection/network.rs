@@ -152,7 +152,8 @@ fn select<'a>(
         RequestTarget::Key(key) => key,
         RequestTarget::Ops(_) | RequestTarget::Range(_) | RequestTarget::Shard(_) | RequestTarget::Keyspaces(_) => &[],
     };
-    if let Some(peer) = view.peer_for(info, consistency, key, tries, Instant::now) {
+    let usual = view.peer_for(info, consistency, key, tries, Instant::now);
+    if let Some(peer) = usual.or_else(|| view.voter_in_election(info, tries, Instant::now())) {
         return AttemptTarget::Node(peer);
     }
     let seed = inner.seed();

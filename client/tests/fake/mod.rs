@@ -1,4 +1,4 @@
-//! A mock cluster: one node and one balancer on sockets, with the rows in a `BTreeMap`.
+//! A mock cluster: one or two nodes and one balancer on sockets, with the rows in a `BTreeMap`.
 
 #![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a mock server starts tasks and may panic")]
 
@@ -18,12 +18,15 @@ use shkv_proto::message::{
     GetManyRow, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Welcome, Write, WriteDone, WriteId,
 };
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
+const LEADER: NodeId = NodeId(1);
+const FOLLOWER: NodeId = NodeId(2);
 
 type Response = Result<(Vec<u8>, Bytes), Failure>;
 
@@ -53,6 +56,10 @@ pub struct Fake {
     outcomes: Mutex<BTreeMap<(u64, u64), Response>>,
     /// Closes all listeners and connections when a value is sent.
     pub close: watch::Sender<()>,
+    /// Like `close`, but only for the first node.
+    pub close_leader: watch::Sender<()>,
+    /// Number of upcoming writes that the second node refers to the first one.
+    pub refer_to_leader: AtomicU32,
     /// The revision in the last causal read.
     pub causal_revision: Mutex<Option<u64>>,
 }
@@ -75,12 +82,12 @@ impl Fake {
         let balancer = listen().await;
         let map = Map {
             epoch: Epoch(1),
-            nodes: vec![NodeInfo::new(NodeId(1), "Server0", node.local_addr().unwrap().to_string())],
+            nodes: vec![NodeInfo::new(LEADER, "Server0", node.local_addr().unwrap().to_string())],
             keyspaces: vec![KeyspaceInfo { id: KEYSPACE, name: "default".into(), replicas: 1 }],
             shards: Part::hash_split(shards)
                 .into_iter()
                 .zip(1..)
-                .map(|(part, n)| ShardInfo::new(ShardId(n), KEYSPACE, part, &[NodeId(1)]))
+                .map(|(part, n)| ShardInfo::new(ShardId(n), KEYSPACE, part, &[LEADER]))
                 .collect(),
             next_shard: ShardId(shards + 1),
             next_keyspace: KeyspaceId(KEYSPACE.0 + 1),
@@ -102,25 +109,50 @@ impl Fake {
             ids: Mutex::default(),
             outcomes: Mutex::default(),
             close: watch::Sender::new(()),
+            close_leader: watch::Sender::new(()),
+            refer_to_leader: AtomicU32::new(0),
             causal_revision: Mutex::new(None),
         });
         let addr = balancer.local_addr().unwrap().to_string();
         tokio::spawn(fake.clone().listen(balancer, Role::Balancer));
         if node_is_up {
-            tokio::spawn(fake.clone().listen(node, Role::Node(NodeId(1))));
+            tokio::spawn(fake.clone().listen(node, Role::Node(LEADER)));
         }
         (fake, addr)
     }
 
+    /// Adds a second voter to all shards. Clients must connect afterwards.
+    pub async fn add_follower(self: &Arc<Self>) {
+        let listener = listen().await;
+        let mut map = self.map.lock();
+        map.nodes.push(NodeInfo::new(FOLLOWER, "Server1", listener.local_addr().unwrap().to_string()));
+        for shard in &mut map.shards {
+            *shard = ShardInfo::new(shard.id, KEYSPACE, shard.part.clone(), &[LEADER, FOLLOWER]);
+        }
+        tokio::spawn(self.clone().listen(listener, Role::Node(FOLLOWER)));
+    }
+
+    /// Returns a future that ends when the server with this role must close.
+    fn closed(&self, role: Role) -> impl Future<Output = ()> + use<> {
+        let mut all = self.close.subscribe();
+        let mut leader = self.close_leader.subscribe();
+        async move {
+            tokio::select! {
+                _ = all.changed() => {}
+                _ = leader.changed(), if role == Role::Node(LEADER) => {}
+            }
+        }
+    }
+
     async fn listen(self: Arc<Self>, listener: TcpListener, role: Role) {
-        let mut closed = self.close.subscribe();
+        let mut closed = pin!(self.closed(role));
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => drop(tokio::spawn(self.clone().serve(stream, role))),
                     Err(_) => return,
                 },
-                _ = closed.changed() => return,
+                () = &mut closed => return,
             }
         }
     }
@@ -142,11 +174,11 @@ impl Fake {
         let writing = outbox.clone();
         tokio::spawn(async move { writing.write_to(&mut writer).await });
         let mut frames = Vec::new();
-        let mut closed = self.close.subscribe();
+        let mut closed = pin!(self.closed(role));
         loop {
             tokio::select! {
                 read = reader.next_batch(&mut frames) => if !matches!(read, Ok(true)) { break },
-                _ = closed.changed() => break,
+                () = &mut closed => break,
             }
             for frame in frames.drain(..) {
                 self.requests.fetch_add(1, Ordering::SeqCst);
@@ -155,9 +187,12 @@ impl Fake {
                     let counter = if role == Role::Balancer { &self.writes_at_balancer } else { &self.writes_at_nodes };
                     counter.fetch_add(1, Ordering::SeqCst);
                 }
-                let response = self.respond(&frame);
-                let lose = |left: u32| left.checked_sub(1);
-                if write && self.lose_responses.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose).is_ok() {
+                let response = if write && role == Role::Node(FOLLOWER) && take_one(&self.refer_to_leader) {
+                    Err(Failure::NotLeader { hint: Some(LEADER) })
+                } else {
+                    self.respond(&frame)
+                };
+                if write && take_one(&self.lose_responses) {
                     outbox.close();
                     return;
                 }
@@ -229,7 +264,7 @@ impl Fake {
     fn once(&self, id: Option<RetryId>, work: impl FnOnce() -> Response) -> Response {
         let id = WriteId::from(id.expect("every write has an id"));
         self.ids.lock().push(id);
-        if self.abort_next.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if take_one(&self.abort_next) {
             return Err(Failure::aborted("a key is locked"));
         }
         if self.refuses_writes.load(Ordering::SeqCst) {
@@ -365,6 +400,11 @@ impl Fake {
             tail.freeze(),
         ))
     }
+}
+
+/// Decrements a counter, unless it is 0. Returns whether it did.
+fn take_one(counter: &AtomicU32) -> bool {
+    counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
 }
 
 fn encoded<T: Serialize>(head: &T) -> Vec<u8> {

@@ -67,6 +67,8 @@ struct LinkShared {
 
 struct LinkState {
     phase: Phase,
+    /// When the last connection ended.
+    lost_at: Option<Instant>,
     pending: PendingRequests,
     /// Whether the last read returned several responses. If so, their callers will probably send their next requests together.
     is_burst: bool,
@@ -152,6 +154,7 @@ impl Link {
             was_up: AtomicBool::new(false),
             state: Mutex::new(LinkState {
                 phase: Phase::Connecting,
+                lost_at: None,
                 pending: PendingRequests::default(),
                 is_burst: false,
                 is_swept: false,
@@ -218,6 +221,12 @@ impl Link {
     #[must_use]
     pub fn is_lost(&self) -> bool {
         !self.is_up() && self.shared.was_up.load(Ordering::Relaxed)
+    }
+
+    /// Returns when the connection was lost, while [it is](Self::is_lost).
+    #[must_use]
+    pub fn lost_at(&self) -> Option<Instant> {
+        self.shared.state.lock().lost_at.filter(|_| !self.is_up())
     }
 
     /// Waits until the connection is up.
@@ -513,6 +522,7 @@ impl LinkShared {
             let mut state = self.state.lock();
             if let Phase::Up { outbox, .. } = &state.phase {
                 outbox.close();
+                state.lost_at = Some(Instant::now());
             }
             self.up.store(false, Ordering::Release);
             state.phase = Phase::Down { error: error.to_owned(), is_transient };
