@@ -120,7 +120,8 @@ impl Args {
         } else if self.health {
             reports_of_health_hold(seed, self.plant)
         } else if let Some(scenario) = self.directed(seed) {
-            (scenario.run)(seed, self.plant)
+            // Some scenarios derive another seed, which would select another scenario in the command that repeats it.
+            SeedReport { seed, ..(scenario.run)(seed, self.plant) }
         } else {
             run(Setup { seed, bug: self.plant, lines })
         }
