@@ -53,6 +53,7 @@ const LOCKING_CALLS: usize = 12;
 pub(super) type Connection = BufReader<net::TcpStream>;
 
 fn share_key(run: &mut Run, balancer_of_long_script: usize) {
+    run.stop_delaying_reads(); // two of these delays alone exceed the bounds
     run.stop_usual_clients();
     let addrs = run.cluster.redis_addrs(&run.sim);
     let result = run.start_task(run_clients(addrs[0].clone(), addrs[balancer_of_long_script].clone()));
