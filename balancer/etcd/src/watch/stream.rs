@@ -244,6 +244,9 @@ impl Stream<'_> {
         if !self.watchers.remove(watch_id) {
             return Ok(());
         }
+        if self.watchers.len() == 0 {
+            self.progress_min = None; // progress would claim that the client has events that were never sent
+        }
         let canceled = WatchResponse { watch_id, canceled: true, compact_revision, ..WatchResponse::default() };
         self.send(self.watchers.cursor(), canceled).await
     }

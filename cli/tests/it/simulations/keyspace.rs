@@ -1,11 +1,19 @@
 //! Simulated clusters with etcd keyspaces, snapshots and histories.
 
-use crate::simulation_checks::assert_directed_valid;
+use crate::simulation_checks::{assert_directed_valid, assert_valid};
 use shkv_tests::sim::directed;
 
 #[test]
 fn etcd_keeps_its_invariants_under_faults() {
     assert_directed_valid(directed::ETCD, 2);
+}
+
+#[test]
+fn etcd_watcher_gets_no_progress_after_a_compaction() {
+    // A client compacts in the first seed, and a full disk in the second.
+    for seed in [12, 757_621_665_889] {
+        assert_valid(&(directed::ETCD.run)(seed, None));
+    }
 }
 
 #[test]

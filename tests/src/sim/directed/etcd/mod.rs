@@ -58,9 +58,9 @@ fn use_etcd(run: &mut Run) {
     clients.stop();
     run.finish_task("the etcd clients", &working);
     let checking = run.start_task(clients.clone().check_history());
-    if let Some(history) = run.finish_task("reading the history", &checking)
-        && run.sim.seed.is_multiple_of(4)
-    {
+    let history = run.finish_task("reading the history", &checking);
+    let is_compacted = clients.has_met_compaction();
+    if let Some(history) = history.filter(|_| !is_compacted && run.sim.seed.is_multiple_of(4)) {
         let history = Arc::new(history);
         let compacting = run.start_task(clients.clone().compact(history.clone()));
         run.finish_task("the compaction", &compacting);
@@ -69,8 +69,8 @@ fn use_etcd(run: &mut Run) {
         let checking = run.start_task(clients.clone().check_compacted(history));
         run.finish_task("reading the compacted history", &checking);
     }
-    if clients.has_lacked_space() && !run.nemesis.counts.contains_key("disk full") {
-        run.violations.push("etcd: a write was refused for lack of space, but no disk was full".into());
+    if (clients.has_lacked_space() || is_compacted) && !run.nemesis.counts.contains_key("disk full") {
+        run.violations.push("etcd: a write was refused, or the history compacted, but no disk was full".into());
     }
     run.violations.extend(clients.violations());
 }

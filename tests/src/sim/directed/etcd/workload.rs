@@ -24,6 +24,8 @@ const LEASE_TIME_MIN: Duration = Duration::from_millis(1_900);
 /// Number of times that a lease is renewed, and the pause before each.
 const RENEWALS: usize = 4;
 const RENEWAL_PAUSE: Duration = Duration::from_millis(400);
+/// Number of watchers that start below a compaction. Only in a few is the history read later than the revision.
+const CANCELLED_WATCHERS: u32 = 40;
 /// The value of each put of a transaction that must be refused.
 const REFUSED: &str = "refused";
 /// The gRPC code of a write that is refused because a disk is full.
@@ -34,6 +36,8 @@ const NO_SPACE: i64 = 8;
 pub(super) struct EtcdClients {
     addrs: [String; 2],
     is_stopped: AtomicBool,
+    /// Whether a compaction has cancelled a watcher.
+    has_met_compaction: AtomicBool,
     /// The highest revision in any response.
     revision_seen: AtomicI64,
     /// The values of each acknowledged write, by its revision. A delete has an empty one.
@@ -65,6 +69,10 @@ impl EtcdClients {
 
     pub(super) fn has_lacked_space(&self) -> bool {
         !self.without_space.lock().is_empty()
+    }
+
+    pub(super) fn has_met_compaction(&self) -> bool {
+        self.has_met_compaction.load(Ordering::Relaxed)
     }
 
     pub(super) fn stop(&self) {
@@ -202,6 +210,7 @@ impl EtcdClients {
         {
             let events = items(&response["events"]);
             history.add(events)?;
+            self.has_met_compaction.fetch_or(response.get("compact_revision").is_some(), Ordering::Relaxed);
             if response["watch_id"] == "-1" && revision_of(&response) != history.last_revision() {
                 let last = history.last_revision();
                 return Err(format!("an event follows the progress, or precedes it: {response} after revision {last}"));
@@ -213,16 +222,22 @@ impl EtcdClients {
         Ok(())
     }
 
-    /// Reads the whole history, and compares it with all that the clients have observed.
+    /// Reads the whole history, and compares it with all that the clients have observed. If a full disk has compacted
+    /// it, uses the longest one that a watcher has received.
     pub(super) async fn check_history(self: Arc<Self>) -> History {
         let current = self.call_until_answered("kv/range", &all_keys(json!({}))).await;
-        let last = revision_of(&current);
+        let mut last = revision_of(&current);
+        self.reads.lock().push((last, items(&current["kvs"]).to_vec()));
         let mut history = History::default();
-        while history.last_revision() < last {
+        while history.last_revision() < last && !self.has_met_compaction() {
             if let Err(text) = self.follow(&mut history, |history| history.last_revision() < last).await {
                 self.report(text);
                 return history;
             }
+        }
+        if self.has_met_compaction() {
+            history = self.watched.lock().iter().max_by_key(|it| it.last_revision()).cloned().unwrap_or_default();
+            last = history.last_revision();
         }
         // The fault of a refused transaction comes first, because it causes others.
         let is_refused = |value: &String| value == REFUSED || self.without_space.lock().contains(value);
@@ -247,11 +262,12 @@ impl EtcdClients {
         if items(&current["kvs"]).iter().any(|kv| decode(&kv["key"]).starts_with("lease/")) {
             self.report(format!("a key has outlived its lease: {current}"));
         }
-        self.reads.lock().push((last, items(&current["kvs"]).to_vec()));
         for (revision, kvs) in self.reads.lock().iter().filter(|(revision, _)| *revision <= last) {
             self.compare(&history, *revision, kvs);
         }
-        self.check_past(&history, EMPTY_REVISION).await;
+        if !self.has_met_compaction() {
+            self.check_past(&history, EMPTY_REVISION).await;
+        }
         history
     }
 
@@ -271,6 +287,14 @@ impl EtcdClients {
         }
     }
 
+    /// Checks that a watcher of compacted revisions gets no progress, even if it has requested that before its end.
+    async fn check_cancelled_watcher(&self, delay: Duration) {
+        sleep(delay).await;
+        if let Err(text) = self.follow(&mut History::default(), |_| true).await {
+            self.report(text);
+        }
+    }
+
     /// Compacts the first half of the history.
     pub(super) async fn compact(self: Arc<Self>, history: Arc<History>) {
         self.call_until_answered("kv/compaction", &json!({ "revision": history.last_revision() / 2 })).await;
@@ -284,6 +308,7 @@ impl EtcdClients {
         if refused["code"] != 11 {
             self.report(format!("a compacted revision was read: {refused}"));
         }
+        join_all((0..CANCELLED_WATCHERS).map(|number| self.check_cancelled_watcher(PAUSE * number))).await;
         let mut again =
             History(history.0.range(..compacted).map(|(revision, events)| (*revision, events.clone())).collect());
         let is_incomplete = |again: &History| again.last_revision() < history.last_revision();
