@@ -211,7 +211,7 @@ impl Cluster {
     /// Replaces the links of a node. Requests in flight fail as lost.
     pub(crate) fn reconnect(&self, node: NodeId, addr: String) {
         let _context = self.runtime.enter();
-        self.pool.insert(node, self.connector.open(node, addr));
+        self.pool.insert(node, self.connector.open(node, addr).reporting_to(&self.flow_control));
     }
 
     /// Returns whether a map has been read.

@@ -13,6 +13,7 @@
 use crate::cork::is_corked;
 use crate::direct::{self, DirectReads};
 use crate::distance;
+use crate::flow_control::FlowControl;
 use crate::in_flight::{
     CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter,
 };
@@ -31,7 +32,7 @@ use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::limits::{CREDIT_REQUESTS, DEADLINE_MS_MAX};
 use shkv_proto::message::{BuildInfo, Failure, Role, Welcome};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
@@ -60,6 +61,8 @@ struct LinkShared {
     credit: Semaphore,
     /// Sweeps for which no link to the peer has had a response, although one waited for it.
     peer_silence: PeerSilence,
+    /// Learns of requests that succeed after they have failed here, because the node was silent.
+    flow_control: OnceLock<Arc<FlowControl>>,
     phases: Notifier,
     retry_now: Notify,
     sweep: Notify,
@@ -165,6 +168,7 @@ impl Link {
             }),
             credit: Semaphore::new(CREDIT_REQUESTS as usize),
             peer_silence,
+            flow_control: OnceLock::new(),
             phases: Notifier::default(),
             retry_now: Notify::new(),
             sweep: Notify::new(),
@@ -179,6 +183,11 @@ impl Link {
         };
         tokio::spawn(boxed(task));
         Self { shared, _close: Arc::new(stop.drop_guard()) }
+    }
+
+    /// Reports each request that succeeds after the link has given up on it as progress of its shard.
+    pub fn report_progress_to(&self, flow_control: &Arc<FlowControl>) {
+        self.shared.flow_control.get_or_init(|| flow_control.clone());
     }
 
     /// Returns the address of the peer.
@@ -608,6 +617,9 @@ impl LinkShared {
         for (waiter, frame) in answered {
             if let Some(waiter) = waiter {
                 waiter.complete(Ok(frame));
+            } else if let Some(flow_control) = self.flow_control.get().filter(|_| frame.header.kind == Kind::Done) {
+                // The retries of such requests wait behind them, and so show no progress until all have ended.
+                flow_control.record_progress(frame.header.shard);
             }
         }
     }

@@ -9,6 +9,7 @@
 #![expect(clippy::disallowed_methods, reason = "notes when links were opened")]
 
 use crate::access::Credentials;
+use crate::flow_control::FlowControl;
 use crate::link::{Link, PeerSilence};
 use crate::platform::has_fault;
 use crate::session::ConnectOptions;
@@ -106,6 +107,13 @@ impl NodeLinks {
     #[must_use]
     pub fn heartbeat_link(&self) -> &Link {
         self.heartbeats.as_ref().filter(|link| link.is_up()).unwrap_or_else(|| self.link(0))
+    }
+
+    /// Calls [`Link::report_progress_to`] for each link that carries requests.
+    #[must_use]
+    pub fn reporting_to(self, flow_control: &Arc<FlowControl>) -> Self {
+        self.links.iter().for_each(|link| link.report_progress_to(flow_control));
+        self
     }
 
     /// Returns the number of links that are up, without the one for heartbeats.

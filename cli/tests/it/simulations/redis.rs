@@ -1,6 +1,6 @@
 //! Simulated clusters with Redis clients.
 
-use crate::simulation_checks::{THREADS, assert_directed_valid, failures};
+use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, failures};
 use shkv_tests::sim::directed;
 use shkv_tests::sim::redis_workload::REDIS_FROM;
 use shkv_tests::sim::run::{REDIS_DELIVERIES, REDIS_SWAPS, REDIS_TXNS};
@@ -35,6 +35,10 @@ fn burst_of_redis_scripts_is_only_slow() {
 #[test]
 fn redis_writes_on_slow_disks_are_only_slow() {
     assert_directed_valid(directed::THROTTLED_WRITES, 1);
+    // In these, the leader responds to nothing for a second, and all writes in flight are retried.
+    for seed in [1_044, 758_562_906_156] {
+        assert_valid(&(directed::THROTTLED_WRITES.run)(seed, None));
+    }
 }
 
 #[test]

@@ -186,13 +186,19 @@ impl FlowControl {
 
     /// Records that a shard has applied a write that was started at `started`.
     pub fn record_write(&self, shard: ShardId, started: Instant) {
-        let now = Instant::now();
-        let latency = now - started;
+        let latency = started.elapsed();
         if latency > TARGET_MIN && latency > self.target() {
-            let until = now + STALL_TIMEOUT.get();
-            self.slow_writes.lock().record(shard, now, until);
+            let until = self.record_progress(shard);
             self.windows.lock().reduce_allowance(self.target().div_duration_f64(latency), until);
         }
+    }
+
+    /// Records that a shard has finished a request late. Returns the time until which it counts as advancing.
+    pub(crate) fn record_progress(&self, shard: ShardId) -> Instant {
+        let now = Instant::now();
+        let until = now + STALL_TIMEOUT.get();
+        self.slow_writes.lock().record(shard, now, until);
+        until
     }
 
     /// Returns the time until which the writes of a shard should not time out, because it is slow but advances. For
