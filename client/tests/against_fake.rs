@@ -112,11 +112,11 @@ async fn unreachable_node_is_used_through_the_balancer() {
 async fn detours_without_leader(referrals: u32) -> u32 {
     let (fake, addr) = Fake::start(1, true).await;
     fake.add_follower().await;
-    let client = Client::connect([addr]).await.unwrap();
-    client.put("k", "before").await.unwrap();
+    let client = Client::connect([addr]).await.expect("the fake serves");
+    client.put("k", "before").await.expect("the fake serves");
     fake.refer_to_leader.store(referrals, Ordering::SeqCst);
-    fake.close_leader.send(()).unwrap();
-    client.put("k", "after").await.unwrap();
+    fake.close_leader.send(()).expect("the fake serves");
+    client.put("k", "after").await.expect("the fake serves");
     fake.writes_at_balancer.load(Ordering::SeqCst)
 }
 
