@@ -16,6 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use shkv_net::admission;
+use shkv_net::platform::is_simulated;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
 use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebTls};
@@ -136,6 +137,7 @@ async fn serve_connection(stream: TcpStream, endpoint: Arc<Endpoint>, close: Can
     // disconnected is indistinguishable until the server writes to it, so its request also runs, at most until the deadline.
     builder.half_close(true).max_buf_size(HEAD_BYTES_MAX);
     builder.writev(true); // over TLS hyper would copy a body into its buffer, which releases the body's share of the budget
+    builder.auto_date_header(!is_simulated()); // the real time would make two runs of a seed differ
     let service = service_fn(move |request: Request<Incoming>| {
         let (endpoint, phase) = (endpoint.clone(), phase.clone());
         async move {

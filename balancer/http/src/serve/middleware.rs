@@ -23,6 +23,7 @@ use bytes::Bytes;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use shkv_net::access::Keyring;
+use shkv_net::platform::is_simulated;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use std::any::Any;
 use std::fmt;
@@ -134,7 +135,7 @@ impl HttpService {
             dispatch,
             decompressing: TowerToHyperService::new(compressing.clone().layer(RequestDecompressionLayer::new())),
             compressing: TowerToHyperService::new(compressing),
-            ids: RequestIds { first: rand::random(), next: AtomicU64::new(0) },
+            ids: RequestIds { first: if is_simulated() { 0 } else { rand::random() }, next: AtomicU64::new(0) },
             connection_limit,
             guard,
             keyring,
