@@ -4,12 +4,16 @@
 use crate::replica::Replica;
 use shkv_proto::message::Failure;
 use std::collections::VecDeque;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Time in nanoseconds after which another confirmation round is started if the last one is not confirmed. Raft may drop a round silently.
 const ROUND_TIME_MAX: u64 = 50_000_000;
 /// Maximum number of rounds in progress. Rounds that have timed out are kept, because slow followers may still confirm them.
 const ROUNDS_MAX: usize = 32;
+/// The part of a round trip for which one more round may be in progress. A read then need not wait for a distant
+/// follower to confirm the round of an earlier one.
+const TIME_PER_ROUND: Duration = Duration::from_millis(10);
 /// Maximum number of a shard's reads that wait for the next round. Reads whose round has started do not count.
 const WAITING_MAX: usize = 16 << 10;
 
@@ -48,17 +52,10 @@ impl PendingReads {
         self.waiting.push(barrier);
     }
 
-    /// Starts a round if reads are waiting and no round is in progress, or if the last round has timed out. Does nothing unless the
+    /// Starts a round if reads are waiting and few rounds are in progress, or if the last round has timed out. Does nothing unless the
     /// replica leads. `tokens` is the owner's counter, which is incremented to give the round its token.
-    pub fn request_round(&mut self, replica: &mut Replica, tokens: &mut u64, now: u64) {
-        if !replica.leads() {
-            return;
-        }
-        let starts_round = match self.rounds.back() {
-            Some((_, started, _)) => now.saturating_sub(*started) > ROUND_TIME_MAX,
-            None => !self.waiting.is_empty(),
-        };
-        if starts_round {
+    pub fn request_round(&mut self, replica: &mut Replica, tokens: &mut u64, now: u64, round_trip: Duration) {
+        if replica.leads() && self.is_round_due(now, round_trip) {
             *tokens += 1;
             if self.rounds.len() == ROUNDS_MAX
                 && let Some((_, _, oldest)) = self.rounds.pop_front()
@@ -69,6 +66,13 @@ impl PendingReads {
             self.rounds.push_back((*tokens, now, std::mem::take(&mut self.waiting)));
             replica.read_index(*tokens);
         }
+    }
+
+    fn is_round_due(&self, now: u64, round_trip: Duration) -> bool {
+        // The other half is for rounds that repeat one.
+        let window = || (1 + round_trip.div_duration_f32(TIME_PER_ROUND) as usize).min(ROUNDS_MAX / 2);
+        let has_timed_out = self.rounds.back().is_some_and(|(_, started, _)| now > started + ROUND_TIME_MAX);
+        has_timed_out || (!self.waiting.is_empty() && self.rounds.len() < window())
     }
 
     /// Processes confirmed rounds, given as token and index. Their reads, and the reads of earlier rounds, wait until the index is applied.
@@ -107,6 +111,19 @@ impl PendingReads {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_distant_followers_get_concurrent_rounds() {
+        let near = Duration::from_millis(2);
+        let far = Duration::from_millis(400);
+        let mut reads = PendingReads::default();
+        reads.rounds.push_back((1, 0, vec![]));
+        assert!(!reads.is_round_due(1, far), "no read waits");
+        reads.add(oneshot::channel().0);
+        assert!(reads.is_round_due(1, far) && !reads.is_round_due(1, near));
+        reads.rounds.resize_with(ROUNDS_MAX / 2, || (2, 0, vec![]));
+        assert!(!reads.is_round_due(1, far) && reads.is_round_due(ROUND_TIME_MAX + 1, near));
+    }
 
     #[test]
     fn later_round_confirms_earlier_reads() {

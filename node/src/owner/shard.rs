@@ -30,6 +30,7 @@ use crate::testing::faults;
 use crate::testing::txn_points::{Step, crash_at};
 use bytes::Bytes;
 use fetching::{Fetching, Readiness};
+use shkv_net::distance;
 use shkv_proto::limits::REPLICAS_MAX;
 use shkv_proto::message::{Failure, TxnId};
 use shkv_proto::{NodeId, ReplicaId};
@@ -330,7 +331,7 @@ impl Shard {
                 self.reads.fail(&self.not_leader());
             }
         }
-        self.reads.request_round(&mut self.replica, tokens, round.now);
+        self.reads.request_round(&mut self.replica, tokens, round.now, distance::round_trip());
         self.advance_pending_change(round.now);
         if !round.may_propose {
             self.block_writes(round);

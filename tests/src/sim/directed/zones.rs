@@ -186,13 +186,19 @@ async fn count_wake(leader: IpAddr, follower: IpAddr) -> ClientResult {
 }
 
 async fn count_info(leader: IpAddr) -> ClientResult {
-    let mut client = RedisClient::connect(leader).await?;
-    for database in 2..6 {
-        client.call(&format!("SELECT {database}")).await?;
-        client.call("SET first 1").await?;
+    // Another member may have just created a missing database, so INFO reads the map. Its leader can be at another
+    // member, and without a lease.
+    for (databases, round_trips) in [(2..6, 2), (6..16, 1)] {
+        let name = format!("INFO with {} databases", databases.end);
+        let mut client = RedisClient::connect(leader).await?; // it reads only the first line of INFO
+        for database in databases {
+            client.call(&format!("SELECT {database}")).await?;
+            client.call("SET first 1").await?;
+        }
+        sleep(Duration::from_secs(1)).await;
+        within(round_trips, &name, client.call("INFO keyspace")).await?;
     }
-    sleep(Duration::from_secs(1)).await;
-    within(1, "INFO with six databases", client.call("INFO keyspace")).await.map(drop)
+    Ok(())
 }
 
 async fn count_local_reads(member: IpAddr) -> ClientResult {
