@@ -23,6 +23,8 @@ const UNREACHABLE_TIME: Duration = Duration::from_secs(1);
 const UNREACHABLE_DOUBLINGS_MAX: u32 = 5;
 /// Time within which the voters replace a leader whose process has ended.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time for which followers may still name such a leader: two of their ticks.
+const NAMED_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// A map with the connections to its nodes.
 #[derive(Debug)]
@@ -46,6 +48,8 @@ pub(crate) struct Peer {
     /// Counts requests, to use the connections in turn.
     requests: AtomicUsize,
     unreachable_until: Mutex<Option<Instant>>,
+    /// When the first attempt to reach it failed, unless it is known to have run after that.
+    missed_at: Mutex<Option<Instant>>,
 }
 
 impl View {
@@ -71,6 +75,7 @@ impl View {
                     connector: connector.clone(),
                     requests: AtomicUsize::new(0),
                     unreachable_until: Mutex::new(None),
+                    missed_at: Mutex::new(None),
                 })
             });
             peers.insert(info.id, peer);
@@ -101,18 +106,24 @@ impl View {
             .find(|peer| !peer.is_unreachable(&now))
     }
 
-    /// Returns another voter, in turn, if the cached leader has just closed its connections.
+    /// Returns another voter, in turn, if the cached leader has just closed its connections, or was just missed.
     ///
     /// Such a leader has usually ended. For a moment, its followers and a fetched map still name it, but the voters
     /// know its successor first. A balancer helps only if it stays the leader, and may be cut off from the next one.
     pub(crate) fn voter_in_election(&self, shard: &ShardInfo, tries: u32, now: Instant) -> Option<&Arc<Peer>> {
-        let leader = self.peers.get(&self.routes.leader(shard.id)?)?.link();
-        if now >= leader.lost_at()? + ELECTION_TIME_MAX {
+        let leader = self.peers.get(&self.routes.leader(shard.id)?)?;
+        let link = leader.link();
+        let lost_at = link.lost_at();
+        if now >= lost_at.or(*leader.missed_at.lock())? + ELECTION_TIME_MAX {
             return None;
         }
-        leader.retry_now(); // it may have restarted, and lead again
+        if lost_at.is_some() {
+            link.retry_now(); // it may have restarted, and lead again
+        }
+        // A client that has never reached the leader may be outside of the nodes' network.
+        let is_reachable = |peer: &&Arc<Peer>| !peer.is_unreachable(|| now) && (lost_at.is_some() || peer.is_up());
         let voters = shard.voters().filter_map(|replica| self.peers.get(&replica.node));
-        let reachable: Vec<_> = voters.filter(|peer| !peer.is_unreachable(|| now)).collect();
+        let reachable: Vec<_> = voters.filter(is_reachable).collect();
         reachable.get(tries as usize % reachable.len().max(1)).copied()
     }
 
@@ -170,7 +181,11 @@ impl Peer {
         let mut until = self.unreachable_until.lock();
         let is_new = until.is_none_or(|until| until <= now);
         if is_new {
-            let doublings = self.failures.fetch_add(1, Ordering::Relaxed) / self.addrs.len() as u32;
+            let failures = self.failures.fetch_add(1, Ordering::Relaxed);
+            if failures < self.addrs.len() as u32 {
+                *self.missed_at.lock() = Some(now);
+            }
+            let doublings = failures / self.addrs.len() as u32;
             let doublings = if was_reached { 0 } else { doublings.min(UNREACHABLE_DOUBLINGS_MAX) };
             *until = Some(now + UNREACHABLE_TIME * (1 << doublings));
             if !was_reached {
@@ -181,6 +196,11 @@ impl Peer {
             }
         }
         is_new
+    }
+
+    /// Records that another node has named it as a leader. So it runs, unless it may have just ended.
+    pub(crate) fn note_named_as_leader(&self, now: Instant) {
+        self.missed_at.lock().take_if(|missed_at| now >= *missed_at + NAMED_TIME_MAX);
     }
 
     /// Returns whether the node is marked as unreachable. Calls `now` only if a mark was ever set.

@@ -130,6 +130,34 @@ async fn lost_node_that_stays_leader_is_used_through_the_balancer() {
     assert_eq!(detours_without_leader(u32::MAX).await, 1);
 }
 
+/// Returns the numbers of writes at the nodes and at the balancer, for a put whose first node was never reached.
+async fn writes_beside_unreached_node(know_no_leader: u32, refer_to_leader: u32) -> (u32, u32) {
+    let (fake, addr) = Fake::start(1, false).await;
+    fake.add_follower().await;
+    fake.know_no_leader.store(know_no_leader, Ordering::SeqCst);
+    fake.refer_to_leader.store(refer_to_leader, Ordering::SeqCst);
+    let client = Client::connect([addr]).await.expect("the fake serves");
+    client.put("k", "v").await.expect("the fake serves");
+    (fake.writes_at_nodes.load(Ordering::SeqCst), fake.writes_at_balancer.load(Ordering::SeqCst))
+}
+
+#[tokio::test]
+async fn failover_of_an_unreached_leader_does_not_depend_on_a_balancer() {
+    assert_eq!(writes_beside_unreached_node(3, 0).await, (4, 0));
+}
+
+#[tokio::test]
+async fn unreached_leader_that_a_follower_names_is_soon_used_through_the_balancer() {
+    let (at_follower, at_balancer) = writes_beside_unreached_node(0, u32::MAX).await;
+    assert!(at_follower <= 10, "{at_follower} attempts are as many as in an election");
+    assert_eq!(at_balancer, 1);
+}
+
+#[tokio::test]
+async fn follower_that_never_knows_a_leader_is_left_for_the_balancer() {
+    assert_eq!(writes_beside_unreached_node(u32::MAX, 0).await.1, 1);
+}
+
 #[tokio::test]
 async fn through_balancer_sends_nothing_to_nodes() {
     let (fake, addr) = Fake::start(4, true).await;

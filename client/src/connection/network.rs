@@ -192,6 +192,9 @@ fn note_failure(
             false
         }
         (AttemptTarget::Node(peer), CallError::Failure(Failure::NotLeader { hint })) => {
+            if let Some(leader) = hint.and_then(|node| view.peer(node)) {
+                leader.note_named_as_leader(Instant::now());
+            }
             inner.not_leader(view, shard, peer.node, *hint);
             false
         }

@@ -60,6 +60,8 @@ pub struct Fake {
     pub close_leader: watch::Sender<()>,
     /// Number of upcoming writes that the second node refers to the first one.
     pub refer_to_leader: AtomicU32,
+    /// Number of upcoming writes for which the second node knows no leader.
+    pub know_no_leader: AtomicU32,
     /// The revision in the last causal read.
     pub causal_revision: Mutex<Option<u64>>,
 }
@@ -111,6 +113,7 @@ impl Fake {
             close: watch::Sender::new(()),
             close_leader: watch::Sender::new(()),
             refer_to_leader: AtomicU32::new(0),
+            know_no_leader: AtomicU32::new(0),
             causal_revision: Mutex::new(None),
         });
         let addr = balancer.local_addr().unwrap().to_string();
@@ -187,8 +190,11 @@ impl Fake {
                     let counter = if role == Role::Balancer { &self.writes_at_balancer } else { &self.writes_at_nodes };
                     counter.fetch_add(1, Ordering::SeqCst);
                 }
-                let response = if write && role == Role::Node(FOLLOWER) && take_one(&self.refer_to_leader) {
+                let is_at_follower = write && role == Role::Node(FOLLOWER);
+                let response = if is_at_follower && take_one(&self.refer_to_leader) {
                     Err(Failure::NotLeader { hint: Some(LEADER) })
+                } else if is_at_follower && take_one(&self.know_no_leader) {
+                    Err(Failure::NotLeader { hint: None })
                 } else {
                     self.respond(&frame)
                 };

@@ -110,8 +110,9 @@ fn many_failed_leaders_delay_writes_only_briefly() {
 
 #[test]
 fn any_member_may_stop_when_all_is_well() {
-    // In these, a leader dies while the client's balancer is cut off from another node.
-    let saved_seeds = [81_301_099, 1_292_718_938];
+    // In these, a leader dies while the client's balancer is cut off from another node. In the last one, the client
+    // has never reached that leader.
+    let saved_seeds = [81_301_099, 1_292_718_938, 1_754_615_547];
     let summary = run_each(
         (0..wellness::FAULT_KINDS).chain(saved_seeds),
         |seed| reports_of_health_hold(seed, None),
