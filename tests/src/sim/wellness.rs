@@ -9,6 +9,7 @@ use super::workload::connect;
 use futures_util::future::join_all;
 use rand::RngExt;
 use shkv_client::{Client, ClientConfig};
+use shkv_net::distance::{ROUND_TRIP_MAX, round_trip};
 use shkv_net::platform::sim::{ConnectionLoss, Link};
 use shkv_node::inspect::Bug;
 use shkv_server::Balancer;
@@ -283,17 +284,25 @@ impl Run {
         }
         let victim = nodes[self.sim.rng.random_range(0..nodes.len())];
         let stopped_ms = self.sim.now_ms;
+        // For a second after links were slow, voters still leave each other that round trip to campaign.
+        let wait_ms_max = FAILOVER_MS_MAX + self.slow_round_trip_ms();
         self.cluster.end_node(&mut self.sim, victim, ConnectionLoss::Reset);
         self.nemesis.count(STOPPED_WHEN_WELL);
         probes.iter().for_each(|probe| probe.request());
-        if !self.run_until(FAILOVER_MS_MAX, |_| probes.iter().all(|probe| probe.has_succeeded())) {
+        if !self.run_until(wait_ms_max, |_| probes.iter().all(|probe| probe.has_succeeded())) {
             let name = &self.cluster.nodes[victim].name;
             let what = format!(
-                "all was well at {stopped_ms} ms, but writes wait for more than {FAILOVER_MS_MAX} ms without {name}"
+                "all was well at {stopped_ms} ms, but writes wait for more than {wait_ms_max} ms without {name}"
             );
             self.violations.push(format!("{context}: {what}: {}", self.describe()));
         }
         self.start_unless_retired(victim);
+    }
+
+    /// Returns the round trip that a node has measured on a slow link, or 0.
+    fn slow_round_trip_ms(&self) -> u64 {
+        let measured = self.cluster.nodes.iter().filter_map(|node| self.sim.with_process(node.host, |_| round_trip()));
+        measured.max().filter(|time| *time == ROUND_TRIP_MAX).map_or(0, |time| time.as_millis() as u64)
     }
 
     /// Requires that writes succeed at each balancer that is ready and stays so.
