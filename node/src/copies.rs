@@ -13,6 +13,14 @@ const PAUSE_MAX: u64 = 400_000_000;
 /// The node counts as idle if at most this many requests arrive between two pages.
 const IDLE_REQUESTS_MAX: u64 = 8;
 
+/// Maximum of a [`pause_after_storing`]. Other copies may wait for it, while their changes accumulate.
+const STORING_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Returns the pause after rows were stored on other nodes within `time`. The `round_trip` has taken no node's time.
+pub fn pause_after_storing(time: Duration, round_trip: Duration, factor: f32) -> Duration {
+    time.saturating_sub(round_trip).mul_f32(factor).min(STORING_PAUSE_MAX)
+}
+
 /// The state of all copies from a node. Pauses count only the node's own work, and pass while a page is in flight.
 #[derive(Debug)]
 pub struct Copies {
@@ -61,6 +69,13 @@ impl Copies {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pause_after_storing_is_short_and_omits_the_distance() {
+        let ms = Duration::from_millis;
+        let pause_ms = |time| (pause_after_storing(ms(time), ms(40), 2.0).as_secs_f64() * 1e3).round();
+        assert_eq!([30, 50, 5_000].map(pause_ms), [0.0, 20.0, 100.0]);
+    }
 
     #[test]
     fn pause_counts_the_work_of_a_busy_node() {

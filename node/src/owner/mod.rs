@@ -25,6 +25,7 @@ mod round;
 pub mod shard;
 #[cfg(debug_assertions)]
 mod sim_status;
+mod snapshot_pace;
 pub mod snapshot_stream;
 mod snapshot_transfer;
 mod snapshots;

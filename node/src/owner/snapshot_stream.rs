@@ -3,8 +3,12 @@
 //!
 //! Received rows are stored separately from the shard's own until the snapshot is complete; then one transaction replaces the shard's rows.
 
+#![expect(clippy::disallowed_methods, reason = "reads the clock and waits: between chunks")]
+
 use super::Message;
 use super::replica_guard::{ReplicaGuard, ReplicaTask};
+use super::snapshot_pace::{WriteWatch, has_all_copies};
+use crate::copies::pause_after_storing;
 use crate::replica::COUNTER_MAX;
 use crate::rows::flusher::{Job, StageOutcome};
 use crate::rows::shard_state::{SHARD_STATE_BYTES_MAX, ShardState};
@@ -26,6 +30,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
+use tokio::time::Instant;
 
 /// Timeout of one step of a transfer. A receiver that has lost power never responds, and no other snapshot is sent to that follower until
 /// this transfer is aborted.
@@ -34,6 +39,8 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(15);
 const WINDOW_CHUNKS_MIN: usize = 2;
 /// The part of a round trip for which one more chunk is in flight. That suffices for 250 MiB/s.
 const TIME_PER_CHUNK: Duration = Duration::from_millis(4);
+/// The pause of a move beside writers, as a multiple of the time that its last chunks took.
+const PAUSE_FACTOR: f32 = 0.5;
 /// Pause after a snapshot that does not fit.
 pub const NO_SPACE_PAUSE: Duration = Duration::from_secs(5);
 
@@ -70,7 +77,15 @@ pub async fn send(
     if session.peer.role != Role::Node(node) {
         return Err(format!("expected node {node} at {addr}, but {:?} answered", session.peer.role).into());
     }
-    let mut stream = OutgoingSnapshot { session, shard, unanswered: 0 };
+    let mut stream = OutgoingSnapshot {
+        shared,
+        session,
+        shard,
+        receiver: node,
+        unanswered: 0,
+        writes: WriteWatch::default(),
+        sending_since: Instant::now(),
+    };
     let begin = SnapshotBegin {
         message,
         revision: meta.revision,
@@ -103,14 +118,19 @@ pub async fn send(
 }
 
 /// An outgoing snapshot.
-struct OutgoingSnapshot {
+struct OutgoingSnapshot<'a> {
+    shared: &'a Shared,
     session: Session<Welcome>,
     shard: ShardId,
+    receiver: NodeId,
     /// Number of frames without a response.
     unanswered: usize,
+    writes: WriteWatch,
+    /// Start of the work that the next pause counts.
+    sending_since: Instant,
 }
 
-impl OutgoingSnapshot {
+impl OutgoingSnapshot<'_> {
     /// Sends the rows of a table in frames of this kind, and returns their number.
     async fn table(&mut self, kind: Kind, mut range: FlushedRange) -> Result<u64, SendError> {
         let mut rows = 0;
@@ -135,8 +155,30 @@ impl OutgoingSnapshot {
     /// Sends rows, and waits until the window has room for more.
     async fn chunk(&mut self, kind: Kind, rows: Vec<(u32, u32)>, bytes: Bytes) -> Result<(), SendError> {
         self.put(kind, &SnapshotChunk { rows }, bytes).await?;
-        let window = WINDOW_CHUNKS_MIN + distance::round_trip().div_duration_f32(TIME_PER_CHUNK) as usize;
-        self.answered_to(window - 1).await
+        let round_trip = distance::round_trip();
+        let window = WINDOW_CHUNKS_MIN + round_trip.div_duration_f32(TIME_PER_CHUNK) as usize;
+        if self.unanswered < window {
+            return Ok(());
+        }
+        if self.yields_to_writers() {
+            self.answered_to(0).await?; // or the receiver would work during the pause
+            tokio::time::sleep(pause_after_storing(self.sending_since.elapsed(), round_trip, PAUSE_FACTOR)).await;
+        }
+        self.answered_to(window - 1).await?;
+        self.sending_since = Instant::now();
+        Ok(())
+    }
+
+    /// Returns whether the shard is being written, and has all its copies without the receiver.
+    fn yields_to_writers(&mut self) -> bool {
+        let peers = &self.shared.peers;
+        let Some((routes, replica_view)) = self.shared.routes().zip(self.shared.replica_view(self.shard)) else {
+            return false;
+        };
+        let revision = replica_view.view.read().revision;
+        let is_up = |node| node == peers.me() || peers.link(node).is_some_and(|link| link.is_up());
+        self.writes.is_busy(revision, Instant::now())
+            && has_all_copies(routes.map(), self.shard, |node| node != self.receiver && is_up(node))
     }
 
     async fn put<T: serde::Serialize>(&mut self, kind: Kind, head: &T, tail: Bytes) -> Result<(), SendError> {

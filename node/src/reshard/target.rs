@@ -5,6 +5,7 @@
     reason = "starts tasks: one for each source; reads the clock: for deadlines and pauses"
 )]
 
+use crate::copies::pause_after_storing;
 use crate::machine::{ReshardPage, ReshardStart, WriteKind, check_key};
 use crate::reads::copy::SourcePage;
 use crate::reads::read_blocking;
@@ -19,7 +20,7 @@ use crate::testing::faults;
 use crate::txn::call;
 use bytes::Bytes;
 use shkv_net::agreed_time;
-use shkv_net::distance::PeerTime;
+use shkv_net::distance::{self, PeerTime};
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::limits::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
@@ -47,6 +48,9 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Pause after a failure when the source is closed, and clients wait for the target to open.
 const RETRY_PAUSE_CLOSING: Duration = Duration::from_millis(5);
+/// The pause of a copy beside writers, as a multiple of the time in which its last page was committed. It also covers
+/// the later flush of these rows, which takes about twice that time.
+const PAUSE_FACTOR: f32 = 3.0;
 
 /// Handles a [`CopyShards`]: turns a new shard into a reshard target, starts copying, and returns the progress. This node must lead the
 /// shard. Idempotent.
@@ -248,6 +252,8 @@ impl Copier {
         let has_progress = done.progress != previous;
         let waits_for_memory =
             is_copying && done.progress.copied_before == previous.copied_before && done.progress.upto >= done.revision;
+        let yields_to_writers = is_copying && done.revision > previous.upto && done.progress.upto >= done.revision;
+        let fetched_at = Instant::now();
         if has_progress {
             let Ok(head) = codec::encode(&ReshardPage { from: source, previous, done }) else { return retry_pause };
             // After a timeout the page may or may not have been applied, so the next call reads the state again. The timeout also releases
@@ -261,6 +267,10 @@ impl Copier {
             }
         }
         progress.record_page(source, &summary, started, Instant::now());
+        if yields_to_writers {
+            // With the permit, so that the node's other copiers pause, too.
+            tokio::time::sleep(pause_after_storing(fetched_at.elapsed(), distance::round_trip(), PAUSE_FACTOR)).await;
+        }
         match (close, is_current) {
             (true, _) if has_progress => Duration::ZERO,
             (true, _) => retry_pause,
