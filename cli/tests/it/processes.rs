@@ -202,15 +202,22 @@ async fn node_behind_log_catches_up_by_snapshot() {
     // A stopped process still receives what its sockets hold: up to 64 messages for each shard, which may be sent after the signal.
     const ENTRIES_IN_SOCKETS_MAX: u64 = 128;
     writers.write_more(100).await;
-    let nodes = client.status().await.unwrap().nodes.into_iter().filter_map(|(_, node)| node.ok());
-    let received_max =
-        nodes.flat_map(|node| node.replicas).map(|replica| replica.log_last).max().unwrap() + ENTRIES_IN_SOCKETS_MAX;
-    let others_gave_up = |nodes: &[shkv_client::NodeStatus]| {
-        let others = nodes.iter().filter(|node| node.id != victim.id);
-        others.flat_map(|node| &node.replicas).filter(|replica| replica.log_first > received_max + 1).count() > 4
+    let mut others = Vec::new();
+    for node in client.status().await.unwrap().map.unwrap().nodes.into_iter().filter(|node| node.id != victim.id) {
+        others.push(Client::connect([node.addr]).await.unwrap()); // a balancer's status may be older than the signal
+    }
+    let replicas_of_others = async || {
+        let mut replicas = Vec::new();
+        for other in &others {
+            replicas.extend(node_statuses(other).await.remove(0).replicas);
+        }
+        replicas
     };
-    wait_for_status(&client, |status| {
-        others_gave_up(&status.nodes.iter().filter_map(|(_, node)| node.clone().ok()).collect::<Vec<_>>())
+    let received_max = replicas_of_others().await.iter().map(|it| it.log_last).max().unwrap() + ENTRIES_IN_SOCKETS_MAX;
+    // Either node may lead, and a leader keeps its log for longer.
+    wait_for("the others give up the log of a shard", replicas_of_others, |replicas| {
+        let mut shards = BTreeSet::new();
+        replicas.iter().filter(|it| it.log_first > received_max + 1).any(|it| !shards.insert(it.shard))
     })
     .await;
     signal(victim.process, "CONT");
