@@ -16,6 +16,7 @@ use crate::rows::page::PageLimits;
 use crate::rows::reshard_target::{HISTORY_ITEM, VERSION_MIN_ITEM};
 use crate::rows::write_outcomes::WriteOutcomes;
 use crate::shared::Shared;
+use crate::targets::ReshardTargets;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, has_lost_history, planted};
 use crate::txn::call;
@@ -77,8 +78,7 @@ pub async fn fetch(
             close(shared, &replica_view, purpose, deadline).await?;
         }
     }
-    request.include_rows = request.close
-        || (request.include_rows && shared.reshard_targets.outgoing.may_copy(&shared.reshard_targets, Instant::now()));
+    request.include_rows = gets_rows(&request, &shared.reshard_targets, Instant::now());
     #[cfg(debug_assertions)]
     if has_lost_history() && !request.progress.is_recopy {
         return Err(copy::changes_lost(&replica_view));
@@ -101,6 +101,13 @@ pub async fn fetch(
         move || read_page(&shared, &replica_view, reader, &request, purpose)
     };
     if is_urgent { read_blocking(move || Ok(read())).await? } else { copy::read_timed(shared, is_written, read).await }
+}
+
+/// Returns whether a page may have further rows. A target that only follows the changes asks often, and must not use
+/// up the few pages of rows that low memory allows.
+fn gets_rows(request: &FetchRows, targets: &ReshardTargets, now: Instant) -> bool {
+    let lacks_rows = request.progress.copied_before.is_some();
+    request.close || (request.include_rows && lacks_rows && targets.outgoing.may_copy(targets, now))
 }
 
 fn no_turn() -> Failure {
@@ -283,4 +290,22 @@ fn copy_outcomes(outcomes: &WriteOutcomes, from: u64, bytes_max: usize, out: &mu
         }
     });
     (count, is_all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shkv_proto::map::Part;
+    use shkv_proto::message::CopyProgress;
+
+    #[test]
+    fn finished_target_leaves_the_pages_of_low_memory_to_others() {
+        let targets = ReshardTargets::default();
+        targets.set_memory_low(true);
+        let now = Instant::now();
+        let request = |progress| FetchRows { part: Part::all(), progress, close: false, include_rows: true };
+        let finished = request(CopyProgress { copied_before: None, ..CopyProgress::default() });
+        let copying = request(CopyProgress::default());
+        assert_eq!([&finished, &copying, &copying].map(|it| gets_rows(it, &targets, now)), [false, true, false]);
+    }
 }
