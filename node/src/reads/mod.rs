@@ -301,7 +301,11 @@ pub async fn read_consistent<T, F: Future<Output = Result<T, Failure>>>(
         #[cfg(debug_assertions)]
         let began = faults::now_ms();
         let term = replica_view.term();
-        let leased = if shared.read_mode.allows_leases() { Some(read().await?) } else { None };
+        // A follower must name its leader at once, instead of waiting for a cold disk first.
+        let may_lead = term.is_some() || replica_view.is_retired();
+        #[cfg(debug_assertions)]
+        let may_lead = may_lead || faults::planted(faults::Bug::LeaseBehindLook);
+        let leased = if may_lead && shared.read_mode.allows_leases() { Some(read().await?) } else { None };
         waited(WaitReason::Rows);
         // No rows are held during a wait: thousands of reads may wait at once, each with a large value.
         let result =
