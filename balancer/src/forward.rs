@@ -280,7 +280,7 @@ async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: Call
     let epoch_before = request.frame.header.epoch;
     let original_id = retry_id_of(&request.frame);
     let span = || request.span(cluster);
-    call::call_again(request.retry_kind(), span, error, |next| async move {
+    let next_attempt = |next: call::Attempt| async move {
         tracing::trace!(attempt = next.number, error = ?next.previous, "retries a request");
         let request = &Request { deadline: request.span(cluster).deadline, ..request.clone() };
         match next.previous {
@@ -309,8 +309,8 @@ async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: Call
             None => attempt(cluster, request, next.number).await,
         };
         Ok(answer?)
-    })
-    .await
+    };
+    call::retry(request.retry_kind(), span, error.into(), next_attempt, Some).await
 }
 
 /// Handles a `WrongShard` answer. If the node's `epoch` is higher, waits for a newer map; otherwise requests a heartbeat, which sends the

@@ -178,7 +178,7 @@ impl Connection {
                     .map_err(|error| Failure::unknown(format!("cannot decode the response: {error}")))?)
             }
         };
-        call::call(kind, span, attempt).await
+        call::call_accepting_late(kind, span, attempt, |response| decode(response).ok()).await
     }
 
     /// Calls `read` with the cached map.

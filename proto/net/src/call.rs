@@ -2,15 +2,21 @@
 //!
 //! Rule: a write that may have been applied is never reported as not applied, and never applied twice. So a write with a
 //! [`shkv_proto::message::WriteId`] can be retried, because the shard recognises it; one without an id cannot. A read can always be retried.
+//!
+//! A link gives up on a silent node early, so that another replica can be tried. That node may only be reading a cold
+//! disk, where each retry would take as long. So the first success of any attempt ends a read.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines; starts timers: between attempts")]
 
 use crate::link::{CallError, LinkError};
 use crate::platform::jitter;
-use shkv_proto::Kind;
 use shkv_proto::kind::{Class, Deduplication};
 use shkv_proto::message::{Failure, RefusalCode};
+use shkv_proto::{Frame, Kind};
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Maximum pause between two attempts.
@@ -101,45 +107,101 @@ pub async fn call<T, A>(kind: RetryKind, span: Span, attempt: impl FnMut(Attempt
 where
     A: Future<Output = Result<T, AttemptError>>,
 {
-    run(kind, move || span, None, attempt).await
+    call_accepting_late(kind, span, attempt, |_| None).await
 }
 
-/// Like [`call`], for a request whose first attempt has already failed with `error`. Its deadline may move between
-/// attempts.
+/// Like [`call`]. A read also ends with the late response to an earlier attempt, if `accept` returns its result.
 ///
 /// # Errors
 /// The same as for [`call`].
-pub async fn call_again<T, A>(
+pub async fn call_accepting_late<T, A>(
     kind: RetryKind,
-    span: impl Fn() -> Span,
-    error: CallError,
-    attempt: impl FnMut(Attempt) -> A,
+    span: Span,
+    mut attempt: impl FnMut(Attempt) -> A,
+    accept: impl Fn(Frame) -> Option<T>,
 ) -> Result<T, Failure>
 where
     A: Future<Output = Result<T, AttemptError>>,
 {
-    run(kind, span, Some(error.into()), attempt).await
+    let error = match attempt(Attempt { number: 1, age: None, previous: None, needs_new_map: false }).await {
+        Ok(response) => return Ok(response),
+        Err(error) => error,
+    };
+    Box::pin(retry(kind, move || span, error, attempt, accept)).await // boxed, because most calls need one attempt
 }
 
-async fn run<T, A>(
+/// Like [`call_accepting_late`], for a request whose first attempt has already failed with `error`. Its deadline may
+/// move between attempts.
+///
+/// # Errors
+/// The same as for [`call`].
+pub async fn retry<T, A>(
     kind: RetryKind,
     span: impl Fn() -> Span,
-    mut error: Option<AttemptError>,
+    mut error: AttemptError,
     mut attempt: impl FnMut(Attempt) -> A,
+    accept: impl Fn(Frame) -> Option<T>,
 ) -> Result<T, Failure>
 where
     A: Future<Output = Result<T, AttemptError>>,
 {
     let mut attempts = Attempts::new(kind);
+    let mut late_responses = LateResponses::default();
     loop {
-        let next = match error.take() {
-            None => Attempt { number: 1, age: None, previous: None, needs_new_map: false },
-            Some(error) => Box::pin(attempts.next_after(error, span())).await?, // boxed, because most calls need one attempt
-        };
-        match attempt(next).await {
-            Ok(response) => return Ok(response),
-            Err(failed) => error = Some(failed),
+        // A write waits for its last attempt, which follows the earlier ones through the shard's log.
+        if kind == RetryKind::Read {
+            late_responses.expect(&error);
         }
+        let next_attempt = async {
+            let next = attempts.next_after(error, span()).await?;
+            Ok(attempt(next).await)
+        };
+        let late_result = async {
+            loop {
+                if let Some(result) = accept(late_responses.next().await) {
+                    return result;
+                }
+            }
+        };
+        let outcome: Result<_, Failure> = tokio::select! { // cancel-safe: the receivers are kept, and a read has no effect
+            biased;
+            result = late_result => return Ok(result),
+            outcome = next_attempt => outcome,
+        };
+        match outcome? {
+            Ok(response) => return Ok(response),
+            Err(failed) => error = failed,
+        }
+    }
+}
+
+/// The attempts of a call that links have given up, but that are still in flight.
+#[derive(Default)]
+struct LateResponses(Vec<oneshot::Receiver<Frame>>);
+
+impl LateResponses {
+    /// Adds the attempt that has failed with `error`, if it may still succeed.
+    fn expect(&mut self, error: &AttemptError) {
+        if let AttemptError::Failed(error) | AttemptError::TryNext(error) = error
+            && let CallError::Link(LinkError::Lost(loss)) = error
+        {
+            self.0.extend(loss.take_late_response());
+        }
+    }
+
+    /// Waits for the next response. Never returns if all attempts fail.
+    async fn next(&mut self) -> Frame {
+        std::future::poll_fn(|context| {
+            for at in (0..self.0.len()).rev() {
+                let Poll::Ready(result) = Pin::new(&mut self.0[at]).poll(context) else { continue };
+                self.0.swap_remove(at);
+                if let Ok(response) = result {
+                    return Poll::Ready(response);
+                }
+            }
+            Poll::Pending
+        })
+        .await
     }
 }
 
@@ -307,7 +369,8 @@ fn backoff(tries: u32) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shkv_proto::NodeId;
+    use crate::link::Loss;
+    use shkv_proto::{Header, NodeId};
 
     #[test]
     fn write_that_may_have_applied_is_not_retried() {
@@ -396,6 +459,25 @@ mod tests {
             Attempts::new(RetryKind::PlainWrite).failed(&lost()),
             RetryDecision::Fail(Failure::Unknown { .. })
         ));
+    }
+
+    /// Retries a request whose first attempt was given up, but has succeeded. Each retry responds after a second.
+    async fn retry_after_late_response(kind: RetryKind) -> Result<&'static str, Failure> {
+        let (sender, receiver) = oneshot::channel();
+        let error = LinkError::Lost(Loss::with_late_response("silent".into(), receiver));
+        sender.send(Frame::new(Header::new(Kind::Done), vec![], vec![])).expect("the error has the receiver");
+        let span = Span::until(Instant::now() + Duration::from_secs(5));
+        let attempt = |_| async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok("the retry")
+        };
+        retry(kind, || span, error.into(), attempt, |_| Some("the first attempt")).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_response_ends_only_a_read() {
+        assert_eq!(retry_after_late_response(RetryKind::Read).await, Ok("the first attempt"));
+        assert_eq!(retry_after_late_response(RetryKind::IdempotentWrite).await, Ok("the retry"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Requests in flight on a connection, and the waiters for their responses. Pure.
 
 use super::link_error::LinkError;
-use shkv_proto::frame::Frame;
+use shkv_proto::frame::{Frame, Kind};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -25,6 +25,9 @@ pub(super) type CallResult = Result<Frame, LinkError>;
 pub(super) enum Waiter {
     Callback(Box<dyn FnOnce(CallResult) + Send>),
     Channel(oneshot::Sender<CallResult>),
+    /// The request has failed because the node was silent, and only a success is passed on. It counts as in flight
+    /// until its response or its deadline: otherwise retries could queue any number of requests at a slow node.
+    GivenUp(oneshot::Sender<Frame>),
 }
 
 impl Waiter {
@@ -32,7 +35,15 @@ impl Waiter {
         match self {
             Self::Callback(callback) => callback(result),
             Self::Channel(sender) => drop(sender.send(result)), // the receiver may have been dropped
+            Self::GivenUp(sender) => match result {
+                Ok(response) if response.header.kind == Kind::Done => drop(sender.send(response)),
+                Ok(_) | Err(_) => {}
+            },
         }
+    }
+
+    pub(super) fn is_given_up(&self) -> bool {
+        matches!(self, Self::GivenUp(_))
     }
 }
 
@@ -59,9 +70,7 @@ pub(super) struct Pending {
     pub(super) is_prompt: bool,
     /// Value of `PendingRequests::sweeps` when the request was sent.
     pub(super) sent_after: u64,
-    /// `None` once the request has failed because the node was silent. The request still counts as in flight until its response or its
-    /// deadline: otherwise retries could queue any number of requests at a node that is only slow.
-    pub(super) waiter: Option<Waiter>,
+    pub(super) waiter: Waiter,
 }
 
 impl PendingRequests {
@@ -114,12 +123,17 @@ impl PendingRequests {
         self.slots.iter().filter_map(|slot| slot.pending.as_ref()).any(|pending| pending.is_prompt)
     }
 
-    /// Takes the waiters of the requests with `is_prompt` that were sent at least `silent_sweeps` sweeps ago. The requests stay in flight.
-    pub(super) fn take_prompt(&mut self, silent_sweeps: u64) -> Vec<Waiter> {
+    /// Gives up on the requests with `is_prompt` that were sent at least `silent_sweeps` sweeps ago. They stay in
+    /// flight. Returns the waiter of each, and the receiver of its late response.
+    pub(super) fn give_up_prompt(&mut self, silent_sweeps: u64) -> Vec<(Waiter, oneshot::Receiver<Frame>)> {
         let sent_before = self.sweeps.saturating_sub(silent_sweeps);
         let pending = self.slots.iter_mut().filter_map(|slot| slot.pending.as_mut());
         let unanswered = pending.filter(|pending| pending.is_prompt && pending.sent_after <= sent_before);
-        unanswered.filter_map(|pending| pending.waiter.take()).collect()
+        let give_up = |pending: &mut Pending| {
+            let (sender, receiver) = oneshot::channel();
+            (std::mem::replace(&mut pending.waiter, Waiter::GivenUp(sender)), receiver)
+        };
+        unanswered.filter(|pending| !pending.waiter.is_given_up()).map(give_up).collect()
     }
 }
 
@@ -138,7 +152,7 @@ mod tests {
             let waiter = Waiter::Callback(Box::new(move |_| {
                 calls.fetch_add(1, Ordering::Relaxed);
             }));
-            Pending { deadline, is_prompt: false, sent_after: 0, waiter: Some(waiter) }
+            Pending { deadline, is_prompt: false, sent_after: 0, waiter }
         };
         let mut waiters = PendingRequests::default();
         let now = Instant::now();

@@ -5,6 +5,7 @@
 //! can decide whether a retry is safe.
 //!
 //! Requests that a node usually answers at once fail before their deadline if the node is silent: see [`Kind::is_prompt`].
+//! If the node was only slow, the [call loop](crate::call) still gets the response.
 //!
 //! A balancer's link to a node in the same process [answers reads directly](crate::direct) where it can.
 
@@ -17,7 +18,7 @@ use crate::flow_control::FlowControl;
 use crate::in_flight::{
     CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter,
 };
-pub use crate::link_error::{CallError, LinkError};
+pub use crate::link_error::{CallError, LinkError, Loss};
 use crate::outbox::{Outbox, SharedStream, WRITE_BYTES_MIN};
 pub use crate::peer_silence::PeerSilence;
 use crate::platform::{self, notify::Notifier};
@@ -446,7 +447,7 @@ impl LinkShared {
             deadline,
             is_prompt: frame.header.kind.is_prompt() && frame.tail.len() <= PROMPT_BYTES_MAX,
             sent_after,
-            waiter: Some(waiter),
+            waiter,
         });
         let starts_sweep = !std::mem::replace(&mut state.is_swept, true);
         // Without other requests in flight, and unless a burst is likely, no other frame could share the write.
@@ -539,8 +540,8 @@ impl LinkShared {
         };
         self.phases.notify();
         self.credit.add_permits(waiters.len());
-        for waiter in waiters.into_iter().filter_map(|pending| pending.waiter) {
-            waiter.complete(Err(LinkError::Lost(error.to_owned())));
+        for pending in waiters {
+            pending.waiter.complete(Err(LinkError::Lost(error.into())));
         }
     }
 
@@ -615,12 +616,14 @@ impl LinkShared {
         }
         self.credit.add_permits(answered.len());
         for (waiter, frame) in answered {
-            if let Some(waiter) = waiter {
-                waiter.complete(Ok(frame));
-            } else if let Some(flow_control) = self.flow_control.get().filter(|_| frame.header.kind == Kind::Done) {
+            if waiter.is_given_up()
+                && frame.header.kind == Kind::Done
+                && let Some(flow_control) = self.flow_control.get()
+            {
                 // The retries of such requests wait behind them, and so show no progress until all have ended.
                 flow_control.record_progress(frame.header.shard);
             }
+            waiter.complete(Ok(frame));
         }
     }
 
@@ -643,7 +646,7 @@ impl LinkShared {
                 false => state.silent_sweeps,
             };
             let unanswered = if state.is_silent() {
-                state.pending.take_prompt(PROBE_SWEEPS.max(sweeps_of_request() / 3))
+                state.pending.give_up_prompt(PROBE_SWEEPS.max(sweeps_of_request() / 3))
             } else {
                 vec![]
             };
@@ -651,11 +654,12 @@ impl LinkShared {
             (expired, unanswered, !state.is_swept)
         };
         self.credit.add_permits(expired.len());
-        for waiter in expired.into_iter().filter_map(|pending| pending.waiter) {
-            waiter.complete(Err(LinkError::Expired));
+        for pending in expired {
+            pending.waiter.complete(Err(LinkError::Expired));
         }
-        for waiter in unanswered {
-            waiter.complete(Err(LinkError::Lost(format!("{} has not responded for {SILENCE_MAX:?}", self.addr))));
+        for (waiter, late_response) in unanswered {
+            let reason = format!("{} has not responded for {SILENCE_MAX:?}", self.addr);
+            waiter.complete(Err(LinkError::Lost(Loss::with_late_response(reason, late_response))));
         }
         idle
     }

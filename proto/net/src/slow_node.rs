@@ -24,7 +24,7 @@ pub(super) struct SlowNode {
 impl SlowNode {
     /// Records the response to a request, which has arrived after `sweeps` sweeps of the link.
     pub(super) fn note_response(&mut self, request: &Pending, sweeps: u64, now: impl FnOnce() -> Instant) {
-        let was_given_up = request.waiter.is_none();
+        let was_given_up = request.waiter.is_given_up();
         if !request.is_prompt || (self.until.is_none() && !was_given_up) {
             return;
         }
@@ -50,9 +50,10 @@ impl SlowNode {
 mod tests {
     use super::*;
     use crate::in_flight::Waiter;
+    use tokio::sync::oneshot;
 
     fn request(is_prompt: bool, is_awaited: bool) -> Pending {
-        let waiter = is_awaited.then(|| Waiter::Callback(Box::new(drop)));
+        let waiter = if is_awaited { Waiter::Callback(Box::new(drop)) } else { Waiter::GivenUp(oneshot::channel().0) };
         Pending { deadline: Instant::now(), is_prompt, sent_after: 0, waiter }
     }
 
