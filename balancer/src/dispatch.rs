@@ -48,10 +48,10 @@ pub(crate) fn start(
             }
         }
         Ok(Destination::Merged(scan, shards)) => {
-            let Request { frame, deadline, link_index, .. } = request;
+            let Request { frame, deadline, link_index, is_patient, .. } = request;
             let is_requested = |tail: &&[u8]| frame.header.kind == Kind::Count && frame.tail == *tail;
             let count_tail = [WITH_EXPIRING_ROWS, MAY_ESTIMATE].into_iter().find(is_requested).unwrap_or_default();
-            let read = MultiShardRead { header: frame.header, scan, count_tail, deadline, link_index };
+            let read = MultiShardRead { header: frame.header, scan, count_tail, deadline, link_index, is_patient };
             cluster.tasks.spawn(boxed(async move {
                 let cluster = completion.cluster().clone();
                 completion.complete(Box::pin(scan::read_shards(&cluster, read, shards)).await);

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 /// How long one attempt waits for a newer map before it continues with the current one.
 const MAP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(200), 3);
 
-/// Maximum time for which a write waits for a shard that is slow but advances.
+/// Maximum time for which a request waits for a shard that is slow but advances.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How the shard of a request is selected.
@@ -61,7 +61,7 @@ pub(crate) struct Request {
     pub(crate) is_tentative: bool,
     /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
     pub(crate) yields_to_locks: bool,
-    /// Whether it is a write whose deadline moves while its shard is slow but advances. No client has set that deadline.
+    /// Whether its deadline moves while its shard is slow but advances. No client has set that deadline.
     pub(crate) is_patient: bool,
 }
 
@@ -131,11 +131,15 @@ impl Request {
 
     /// Returns the start of the request, and its deadline as of now.
     fn span(&self, cluster: &Cluster) -> Span {
-        let is_patient = self.is_patient && !cluster.stop.is_cancelled();
-        let shard = is_patient.then(|| self.shard(&cluster.routes())).flatten();
-        let until = shard.and_then(|shard| cluster.flow_control.advancing_until(Some(shard)));
-        let deadline = until.map_or(self.deadline, |until| until.min(self.received + PATIENCE_MAX).max(self.deadline));
+        let shard = self.is_patient.then(|| self.shard(&cluster.routes())).flatten();
+        let deadline = shard.map_or(self.deadline, |shard| self.deadline_with(cluster, Some(shard)));
         Span { started: self.received, deadline }
+    }
+
+    /// Returns the deadline, moved by the progress of a slow shard; for `None`, by that of any shard.
+    fn deadline_with(&self, cluster: &Cluster, shard: Option<ShardId>) -> Instant {
+        let until = cluster.flow_control.advancing_until(shard).filter(|_| !cluster.stop.is_cancelled());
+        until.map_or(self.deadline, |until| until.min(self.received + PATIENCE_MAX).max(self.deadline))
     }
 
     /// Decodes the key at the start of the head, and the consistency of a read.
@@ -208,6 +212,10 @@ pub(crate) fn start(
     // A retry needs the epoch of the map by which the shard was selected. If the client has set no epoch, that map is `routes`.
     if request.frame.header.epoch == Epoch::NONE {
         request.frame.header.epoch = routes.map().epoch;
+    }
+    // The command may have spent its time on earlier requests to slow shards, which need not include this one.
+    if request.is_patient {
+        request.deadline = request.deadline_with(cluster, None);
     }
     let target = match request.target(routes, 1) {
         Ok(target) => target,
@@ -384,8 +392,10 @@ fn record_outcome(
             if target.updates_leader {
                 cluster.routes().note_leader(target.shard, target.node);
             }
-            if request.is_patient {
+            if request.is_patient && request.frame.header.kind.is_write() {
                 cluster.flow_control.record_write(target.shard, request.received);
+            } else if request.is_patient {
+                cluster.flow_control.record_read(target.shard, request.received);
             }
             Ok(answer)
         }

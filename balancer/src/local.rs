@@ -82,11 +82,13 @@ impl LocalBalancer for Local {
         } = request;
         cluster.metrics.in_flight.inc();
         let completion = LocalCompletion { cluster: cluster.clone(), counted_as, on_response };
+        // Other reads, such as those of a watch, take long by design: they show no progress, and their deadline is meant.
+        let is_usually_quick = frame.header.kind.is_write() || frame.header.kind.is_prompt();
         let request = Request {
             resolved_at,
             is_tentative,
             yields_to_locks,
-            is_patient: self.stage == Stage::Admitted && frame.header.kind.is_write(),
+            is_patient: self.stage == Stage::Admitted && is_usually_quick,
             ..Request::new(frame, received, deadline, link_index)
         };
         dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, self.stage, completion);

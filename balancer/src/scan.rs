@@ -42,6 +42,8 @@ pub(crate) struct MultiShardRead {
     pub(crate) deadline: Instant,
     /// Selects one of the links to each node.
     pub(crate) link_index: usize,
+    /// See [`Request::is_patient`].
+    pub(crate) is_patient: bool,
 }
 
 /// Scans or counts over `shards`.
@@ -281,7 +283,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         resolved_at: None,
         is_tentative: false,
         yields_to_locks: false,
-        is_patient: false,
+        is_patient: read.is_patient,
     })
 }
 

@@ -186,7 +186,7 @@ impl Request {
     }
 
     /// Returns whether its deadline has passed. While shards are slow but advance, until `advancing_until`, the request
-    /// may be waiting behind their writes, so its deadline moves.
+    /// may be waiting behind their requests, so its deadline moves.
     pub(super) fn is_late(&mut self, now: Instant, advancing_until: Option<Instant>) -> bool {
         self.deadline.renew(advancing_until.map(|until| until.min(self.options.deadline + EXTRA_TIME_MAX)));
         self.deadline.at() <= now

@@ -137,7 +137,11 @@ impl Turns {
                 }
                 let keyspace = store.routes().map().keyspace(KEYSPACE).map(|keyspace| keyspace.id);
                 let claimed = match keyspace {
-                    Some(keyspace) => Box::pin(self.read(store, keyspace)).await.unwrap_or_default(),
+                    Some(keyspace) => {
+                        // The read waits for a slow shard, but the last claims must not stop commands for that long.
+                        let read = timeout(RENEWAL_INTERVAL.get(), Box::pin(self.read(store, keyspace))).await;
+                        read.ok().and_then(Result::ok).unwrap_or_default()
+                    }
                     None => BTreeMap::new(),
                 };
                 let interval = if claimed.is_empty() { POLL_INTERVAL } else { BUSY_POLL_INTERVAL };

@@ -7,7 +7,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: measures waits and throughput")]
 
 mod pacer;
-mod slow_writes;
+mod slow_shards;
 mod window;
 
 use crate::distance::PeerTime;
@@ -15,7 +15,7 @@ use crate::platform;
 pub use pacer::Pacer;
 use parking_lot::Mutex;
 use shkv_proto::ShardId;
-use slow_writes::SlowWrites;
+use slow_shards::SlowShards;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub struct FlowControl {
     pacer: Pacer,
     windows: Mutex<Windows<Waiter>>,
     delays: Mutex<Delays>,
-    slow_writes: Mutex<SlowWrites>,
+    slow_shards: Mutex<SlowShards>,
     sync_us: AtomicU32,
 }
 
@@ -187,25 +187,36 @@ impl FlowControl {
     /// Records that a shard has applied a write that was started at `started`.
     pub fn record_write(&self, shard: ShardId, started: Instant) {
         let latency = started.elapsed();
-        if latency > TARGET_MIN && latency > self.target() {
+        if self.is_late(latency) {
             let until = self.record_progress(shard);
             self.windows.lock().reduce_allowance(self.target().div_duration_f64(latency), until);
         }
+    }
+
+    /// Records that a shard has answered a read that was started at `started`.
+    pub fn record_read(&self, shard: ShardId, started: Instant) {
+        if self.is_late(started.elapsed()) {
+            self.record_progress(shard);
+        }
+    }
+
+    fn is_late(&self, latency: Duration) -> bool {
+        latency > TARGET_MIN && latency > self.target()
     }
 
     /// Records that a shard has finished a request late. Returns the time until which it counts as advancing.
     pub(crate) fn record_progress(&self, shard: ShardId) -> Instant {
         let now = Instant::now();
         let until = now + STALL_TIMEOUT.get();
-        self.slow_writes.lock().record(shard, now, until);
+        self.slow_shards.lock().record(shard, now, until);
         until
     }
 
-    /// Returns the time until which the writes of a shard should not time out, because it is slow but advances. For
+    /// Returns the time until which the requests to a shard should not time out, because it is slow but advances. For
     /// `None`, returns the latest such time of any shard. The time may have passed.
     #[must_use]
     pub fn advancing_until(&self, shard: Option<ShardId>) -> Option<Instant> {
-        self.slow_writes.lock().advancing_until(shard).filter(|_| !platform::has_fault(platform::FAULT_SLOW_IS_DEAD))
+        self.slow_shards.lock().advancing_until(shard).filter(|_| !platform::has_fault(platform::FAULT_SLOW_IS_DEAD))
     }
 
     /// Sets the usual time of a sync at the nodes.

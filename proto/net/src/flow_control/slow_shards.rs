@@ -1,18 +1,18 @@
-//! Records which shards finish writes, but late, as when a flush on a cold disk throttles them. Pure: the time is an
-//! argument.
+//! Records which shards finish requests, but late, as when a flush throttles writes, or reads wait for a cold disk.
+//! Pure: the time is an argument.
 //!
-//! The writes that are in flight when a shard slows down can take many timeouts. They wait in a queue that advances, so
-//! they must not fail. A write that waits while those of its shard are quick, or all fail, is stuck, and does.
+//! The requests that are in flight when a shard slows down can take many timeouts. They wait in a queue that advances,
+//! so they must not fail. A request that waits while those of its shard are quick, or all fail, is stuck, and does.
 
 use shkv_proto::ShardId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// For each shard that has lately finished a slow write, the time until which it counts as advancing.
+/// For each shard that has lately finished a request late, the time until which it counts as advancing.
 #[derive(Debug, Default)]
-pub(super) struct SlowWrites(BTreeMap<ShardId, Instant>);
+pub(super) struct SlowShards(BTreeMap<ShardId, Instant>);
 
-impl SlowWrites {
+impl SlowShards {
     pub(super) fn record(&mut self, shard: ShardId, now: Instant, until: Instant) {
         if self.0.insert(shard, until).is_none() {
             self.0.retain(|_, until| *until > now);
