@@ -560,6 +560,9 @@ impl Bug {
 #[expect(clippy::disallowed_methods, reason = "starts timers: simulates a slow thread")]
 pub(crate) async fn delay_read() {
     let Some(host) = sim::here() else { return };
+    if let ms @ 1.. = host.cold_read_ms.load(Ordering::Relaxed) {
+        return tokio::time::sleep(Duration::from_millis(ms)).await;
+    }
     let drawn = host.seeded_draw(&[host.elapsed_ms()]);
     let is_drawn = drawn.is_multiple_of(LONG_PAGE_OF) && host.delays_reads.load(Ordering::Relaxed);
     if is_drawn || host.has_slow_disk() {
@@ -578,7 +581,9 @@ pub(crate) async fn delay_disk_job() {
 /// Returns whether the reads of clients miss the block cache now.
 pub(crate) fn disk_is_slow() -> bool {
     let is_slow = |host: Arc<sim::Host>| {
-        host.has_slow_disk() || host.seeded_draw(&[host.elapsed_ms() / SLOW_DISK_MS]).is_multiple_of(SLOW_DISK_OF)
+        host.has_slow_disk()
+            || host.cold_read_ms.load(Ordering::Relaxed) > 0
+            || host.seeded_draw(&[host.elapsed_ms() / SLOW_DISK_MS]).is_multiple_of(SLOW_DISK_OF)
     };
     sim::here().is_some_and(is_slow)
 }

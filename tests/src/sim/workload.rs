@@ -457,7 +457,7 @@ pub(super) async fn connect(addrs: &[String]) -> Client {
     connect_with(addrs, ClientConfig { deadline: CALL_TIMEOUT, ..ClientConfig::default() }).await
 }
 
-async fn connect_with(addrs: &[String], config: ClientConfig) -> Client {
+pub(super) async fn connect_with(addrs: &[String], config: ClientConfig) -> Client {
     loop {
         match Client::connect_with(addrs.iter().cloned(), config.clone()).await {
             Ok(client) => return client,

@@ -35,10 +35,16 @@ fn burst_of_redis_scripts_is_only_slow() {
 #[test]
 fn redis_writes_on_slow_disks_are_only_slow() {
     assert_directed_valid(directed::THROTTLED_WRITES, 1);
-    // In these, the leader responds to nothing for a second, and all writes in flight are retried.
-    for seed in [1_044, 758_562_906_156] {
+    // In these, a link gets no response for a second, and the writes or the read in flight are retried.
+    for seed in [1_044, 758_562_906_156, 1_763_374_180] {
         assert_valid(&(directed::THROTTLED_WRITES.run)(seed, None));
     }
+}
+
+#[test]
+fn reads_on_cold_disks_are_only_slow() {
+    assert_directed_valid(directed::COLD_READS, 14); // each kind of request is first, with one shard and with two
+    assert_valid(&(directed::COLD_READS.run)(22, None)); // a native client needs the response to its first attempt
 }
 
 #[test]

@@ -39,6 +39,8 @@ pub struct Host {
     pub level: u32,
     /// Additional latency of its disk, in milliseconds.
     pub disk_delay_ms: AtomicU64,
+    /// Time of each read of rows that are not in a memtable, in milliseconds, as on a cold disk; 0 for a usual disk.
+    pub cold_read_ms: AtomicU64,
     /// Whether writes to its log do not end.
     pub log_stalls: AtomicBool,
     /// Whether some of its reads are delayed by a second or so, although the disk is not slow.
@@ -91,6 +93,7 @@ impl Host {
             bug,
             level,
             disk_delay_ms: AtomicU64::new(0),
+            cold_read_ms: AtomicU64::new(0),
             log_stalls: AtomicBool::new(false),
             delays_reads: AtomicBool::new(true),
             history_lost: AtomicBool::new(false),

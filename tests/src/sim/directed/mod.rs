@@ -26,6 +26,7 @@ mod quotas;
 mod reshards;
 mod sentinel;
 mod slot_table;
+mod slow_disks;
 mod storage;
 mod zones;
 
@@ -65,11 +66,12 @@ pub use leaders::{
 pub use members::{LOST_SUBSCRIBERS, MEMBERS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
-pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, ORDERLY_STOP, THROTTLED_WRITES};
+pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, ORDERLY_STOP};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
 pub use slot_table::SLOT_TABLE;
+pub use slow_disks::{COLD_READS, THROTTLED_WRITES};
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
 };
@@ -85,7 +87,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 80] = [
+pub const ALL: [Scenario; 81] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -133,6 +135,7 @@ pub const ALL: [Scenario; 80] = [
     BUSY_LOCKS,
     BURST,
     THROTTLED_WRITES,
+    COLD_READS,
     ABANDONED_WRITES,
     ABANDONED_FLUSHES,
     ORDERLY_STOP,

@@ -8,7 +8,6 @@ use crate::sim::swap_workload::SWAPS_FROM;
 use futures_util::future::{join, join_all, join3};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
@@ -16,10 +15,6 @@ use tokio::time::{Instant, sleep};
 /// Clients send more scripts than the threads, and more values than the network, can handle within the timeout of a
 /// command. All succeed, and other clients are served meanwhile.
 pub const BURST: Scenario = Scenario { name: "burst", run: |seed, bug| run_on_one_shard(seed, bug, burst) };
-
-/// The disks become so slow that the writes in flight take longer than the timeout of a command. All succeed.
-pub const THROTTLED_WRITES: Scenario =
-    Scenario { name: "throttled-writes", run: |seed, bug| run_on_one_shard(seed, bug, throttle_writes) };
 
 /// While their leader is frozen, clients abandon a write, and write its key again. The later write must win.
 pub const ABANDONED_WRITES: Scenario =
@@ -48,7 +43,7 @@ const ABANDONED: [&str; 6] = [
 ];
 const JOBS: usize = 1_000;
 
-fn run_on_one_shard(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
+pub(super) fn run_on_one_shard(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
     let configure = |run: &mut Run| {
         run.cluster.shards = 1;
         run.cluster.replace_after = Duration::from_secs(600);
@@ -58,7 +53,7 @@ fn run_on_one_shard(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> Seed
 }
 
 /// Waits until all balancers serve, and returns their addresses.
-fn prepare(run: &mut Run) -> Vec<String> {
+pub(super) fn prepare(run: &mut Run) -> Vec<String> {
     let addrs = run.cluster.redis_addrs(&run.sim);
     let all = addrs.clone();
     run.run_clients("the first writes", async move {
@@ -72,7 +67,7 @@ fn prepare(run: &mut Run) -> Vec<String> {
     addrs
 }
 
-async fn execute(redis: &mut Connection, line: String) -> Result<String, String> {
+pub(super) async fn execute(redis: &mut Connection, line: String) -> Result<String, String> {
     match send_pipeline_within(redis, std::slice::from_ref(&line), PATIENCE).await {
         Reply::Values(values) => Ok(values.join(" ")),
         Reply::Failed(error) => Err(format!("redis: {line:.60} fails with {error}")),
@@ -111,40 +106,6 @@ fn send_scripts(run: &mut Run, addr: String) {
             return Err(format!("redis: the hot key is {hot}, and another client has waited {waited:?}").into());
         }
         Ok(())
-    });
-}
-
-fn throttle_writes(run: &mut Run) {
-    const WRITERS: usize = 130;
-    const COUNTERS: usize = 20;
-    run.stop_usual_clients();
-    let addr = prepare(run).remove(0);
-    let set_delay = |run: &Run, ms| {
-        for host in run.cluster.nodes.iter().filter_map(|node| run.sim.context(node.host)) {
-            host.disk_delay_ms.store(ms, Ordering::Relaxed);
-        }
-    };
-    set_delay(run, 170);
-    let reader_addr = addr.clone();
-    run.run_clients("writers on slow disks", async move {
-        let set = async |number: usize| {
-            execute(&mut connect(&addr).await, format!("SET throttled/{number} {}", "v".repeat(40_000))).await
-        };
-        // The second half waits for the key that the first one holds.
-        let increment = async |number: usize| {
-            sleep(Duration::from_millis(100 + 100 * (2 * number / COUNTERS) as u64)).await;
-            execute(&mut connect(&addr).await, "INCR throttled/count".into()).await
-        };
-        let (sets, increments) = join(join_all((0..WRITERS).map(set)), join_all((0..COUNTERS).map(increment))).await;
-        Ok(sets.into_iter().chain(increments).try_for_each(|result| result.map(drop))?)
-    });
-    set_delay(run, 0);
-    run.wait_for_leases();
-    run.run_clients("a reader", async move {
-        match execute(&mut connect(&reader_addr).await, "GET throttled/count".into()).await? {
-            count if count == COUNTERS.to_string() => Ok(()),
-            count => Err(format!("redis: {COUNTERS} increments have left {count}").into()),
-        }
     });
 }
 
