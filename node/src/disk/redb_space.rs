@@ -28,8 +28,13 @@ impl RedbSpace {
 
     /// Records the bytes that the file takes on its disk, and the part that a rewrite will return.
     pub fn record_usage(&self, disk_bytes: u64, returnable_bytes: u64) {
-        self.on_disk.store(disk_bytes, Ordering::Relaxed);
+        self.record_disk_bytes(disk_bytes);
         self.returnable.store(returnable_bytes, Ordering::Relaxed);
+    }
+
+    /// Records the bytes that the file takes on its disk.
+    pub fn record_disk_bytes(&self, disk_bytes: u64) {
+        self.on_disk.store(disk_bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes that the file took on its disk when that was last checked.

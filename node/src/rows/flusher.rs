@@ -450,6 +450,8 @@ impl FlusherThread {
     /// Releases the log of memtables that were written, and notifies the owners.
     async fn complete_flush(&mut self, tables: &[ShardFlush], owner: usize) -> Result<(), StoreError> {
         self.space.refresh();
+        // The size of the next flush depends on it, and the regular estimate does not run between continuous flushes.
+        self.space.redb_space().record_disk_bytes(self.store.disk_bytes());
         let mut flushed = Vec::with_capacity(tables.len());
         for flush in tables {
             flushed.push((flush.meta.clone(), flush.shard, self.store.base(flush.shard)?));
