@@ -94,8 +94,9 @@ pub fn admit(frame: &Frame, room: &Room, mut stored: impl FnMut(&[u8]) -> Stored
     Ok(())
 }
 
-/// Returns whether a log entry stores no value, whatever rows its shard has.
-pub fn only_deletes(entry: &[u8]) -> bool {
+/// Returns what a log entry does to a follower's disk, whatever rows its shard has. [`Effect::Maintains`] means that it
+/// stores no new value, but writes a row again.
+pub fn effect_of_entry(entry: &[u8]) -> Effect {
     let mut effect = Effect::Frees;
     let of_ops = |ops: &[BatchOp<'_>]| of_ops(ops, None, |_| Stored::Nothing).rows;
     let read = read_items(entry, ENTRY_FIXED_BYTES, |number, head, tail| {
@@ -104,13 +105,21 @@ pub fn only_deletes(entry: &[u8]) -> bool {
             Some(WriteKind::Batch) => of_ops(&codec::decode_borrowed::<Batch<'_>>(head)?.ops),
             Some(WriteKind::Prepare) => of_ops(&codec::decode_borrowed::<Prepare<'_>>(head)?.ops),
             Some(WriteKind::Decide) => of_ops(&codec::decode_borrowed::<Decide<'_>>(head)?.ops),
-            Some(WriteKind::Change) => of_change(&codec::decode_borrowed(head)?, tail.len(), None).rows,
-            Some(WriteKind::Etcd) => of_etcd(&codec::decode_borrowed::<EtcdWrite<'_>>(head)?.command),
+            Some(WriteKind::Change) => {
+                let change: Change<'_> = codec::decode_borrowed(head)?;
+                let renews =
+                    change.ops.iter().any(|op| matches!(op, ChangeOp::Expire { .. } | ChangeOp::Splice { .. }));
+                of_change(&change, tail.len(), None).rows.max(if renews { Effect::Maintains } else { Effect::Frees })
+            }
+            Some(WriteKind::Etcd) => match of_etcd(&codec::decode_borrowed::<EtcdWrite<'_>>(head)?.command) {
+                Effect::Frees | Effect::Maintains => Effect::Frees, // the small put that precedes a compaction
+                Effect::Grows => Effect::Grows,
+            },
             _ => Effect::Frees,
         });
         Ok(())
     });
-    read.is_ok() && effect != Effect::Grows
+    if read.is_ok() { effect } else { Effect::Grows }
 }
 
 /// Returns the effects of a write; `None` if it is not a valid one.

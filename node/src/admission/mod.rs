@@ -8,6 +8,6 @@ mod retries;
 mod tests;
 
 pub use charges::charges;
-pub use effect::{Limit, Room, Stored, admit, only_deletes};
+pub use effect::{Limit, Room, Stored, admit, effect_of_entry};
 pub use quotas::Quotas;
 pub use retries::defer_refusal;

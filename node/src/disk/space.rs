@@ -20,6 +20,8 @@ const COMMITS_BYTES: u64 = 320 << 10;
 const FILE_BYTES_PER_COMMITS_BYTE: u64 = 4 << 10;
 /// Space that no share of overwrites or records includes. With less, the steps that free deleted rows can stall.
 const DELETES_BYTES: u64 = 2 << 20;
+/// The margin of a small reserve. Deletes need no less there, and renewals and writes in flight take a part of it.
+const MARGIN_BYTES_MIN: u64 = 2 * DELETES_BYTES;
 /// The fractions of the remaining space below the margin that two of the [`Shares`] get.
 const VERSIONS_DIVISOR: u64 = 4;
 const RECORDS_DIVISOR: u64 = 8;
@@ -125,16 +127,21 @@ impl DiskSpace {
         }
     }
 
+    /// Returns the part of the reserve that the node's own work may need.
+    fn own_reserve_bytes(&self) -> u64 {
+        self.reserve_bytes.min(RESERVE_BYTES_DEFAULT)
+    }
+
     /// Returns the free bytes that work must leave.
     fn floor_bytes(&self, purpose: Purpose) -> u64 {
-        let own = self.reserve_bytes.min(RESERVE_BYTES_DEFAULT);
+        let own = self.own_reserve_bytes();
         // Pages that the file system cannot take back still take new rows, but neither the log nor every size of row.
         let with_kept_pages = |floor: u64| floor.saturating_sub(self.redb.kept_bytes()).max(own / 2);
         match purpose {
             Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
             Purpose::Grow => with_kept_pages(self.reserve_bytes),
             Purpose::Copy => own / 2,
-            Purpose::Maintain => own / 4,
+            Purpose::Maintain => MARGIN_BYTES_MIN.clamp(own / 4, own / 2),
             Purpose::Flush => (COMMITS_BYTES + self.redb.disk_bytes() / FILE_BYTES_PER_COMMITS_BYTE).min(own / 4),
             Purpose::Free => 0,
         }
@@ -145,7 +152,7 @@ impl DiskSpace {
         let available = self.last_free_bytes().checked_sub(self.floor_bytes(purpose))?;
         let frees = purpose == Purpose::Free;
         // Bounds are pessimistic, and waiting for more than clients must leave could last forever.
-        let bytes = if frees { bytes.min(self.floor_bytes(Purpose::Maintain)) } else { bytes };
+        let bytes = if frees { bytes.min(self.own_reserve_bytes() / 4) } else { bytes };
         let add =
             |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
         self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
@@ -160,11 +167,16 @@ impl DiskSpace {
     /// Takes the space of a write below the floor of [`Purpose::Maintain`], until the disk is above it again. Returns
     /// whether the write fits. There is room for locks and heartbeats, but not for all sessions.
     pub fn take_allowance(&self, shard: ShardId, charges: &[Charge<'_>]) -> bool {
-        let free = if self.redb.is_waiting() { 0 } else { self.last_free_bytes() };
-        let left = free.saturating_sub(self.floor_bytes(Purpose::Flush) + DELETES_BYTES);
-        let renewals = self.floor_bytes(Purpose::Maintain);
+        let left = self.bytes_beyond_deletes();
+        let renewals = self.own_reserve_bytes() / 4;
         let limits = Shares { renewals, versions: left / VERSIONS_DIVISOR, records: left / RECORDS_DIVISOR };
         self.allowance.lock().take(shard, charges, limits)
+    }
+
+    /// Returns the free bytes that deletes do not need.
+    pub fn bytes_beyond_deletes(&self) -> u64 {
+        let free = if self.redb.is_waiting() { 0 } else { self.last_free_bytes() };
+        free.saturating_sub(self.floor_bytes(Purpose::Flush) + DELETES_BYTES)
     }
 
     /// Returns whether puts are refused.
@@ -285,6 +297,15 @@ mod tests {
         assert!(space.reserve(Purpose::Free, u64::MAX).is_some());
         drop(flush);
         assert!(space.reserve(Purpose::Optional, 44 << 20).is_some());
+    }
+
+    #[test]
+    fn small_reserve_has_a_larger_share_as_margin() {
+        for (reserve_mib, margin_mib) in [(0, 0), (6, 3), (12, 4), (128, 32), (1_000, 32)] {
+            let tuning = Tuning { disk_reserve_bytes: reserve_mib << 20, ..Tuning::default() };
+            let space = DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &tuning, Box::new(drop));
+            assert_eq!(space.floor_bytes(Purpose::Maintain), margin_mib << 20, "{reserve_mib} MiB");
+        }
     }
 
     #[test]

@@ -8,12 +8,13 @@
 
 use super::disk_state::{RefusedEntries, SentEntries, Stalls};
 use super::{Owner, Shard};
-use crate::admission::only_deletes;
+use crate::admission::effect_of_entry;
 use crate::disk::space::{DiskSpace, FlushStall, Purpose, Reservation};
 use crate::rows::store::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_net::distance::PeerTime;
+use shkv_proto::message::Effect;
 use shkv_proto::{Feature, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +112,13 @@ impl Owner {
         if (is_above_budget || is_outrun) && shard.replica.has_unapplied_commits() {
             return false;
         }
-        if self.shared.space.admits(Purpose::Maintain) || sent.shard == ShardId::SYSTEM.0 || data.all(only_deletes) {
+        let fits = |entry| match effect_of_entry(entry) {
+            Effect::Frees => true,
+            // A leader with more space does not limit renewals.
+            Effect::Maintains => self.shared.space.bytes_beyond_deletes() > 0,
+            Effect::Grows => false,
+        };
+        if self.shared.space.admits(Purpose::Maintain) || sent.shard == ShardId::SYSTEM.0 || data.all(fits) {
             return true;
         }
         // The leader has more space. But if a majority is full, its last puts must be committed before any delete can be.
