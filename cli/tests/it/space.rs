@@ -52,9 +52,12 @@ async fn directory_shrinks_after_deletes() {
     let client = cluster.client().await;
     put_rows(&client, 400).await;
     let node = async || run_json(&cluster, &["nodes"])["nodes"][0].clone();
-    let is_stored = |node: &serde_json::Value| node["rows_disk_bytes"].as_u64() > Some(30 << 20);
+    // The report is that of the last heartbeat, which may precede the last puts.
+    let is_stored = |node: &serde_json::Value| {
+        node["rows"].as_u64() >= Some(300) && node["rows_disk_bytes"].as_u64() > Some(30 << 20)
+    };
     let full = wait_for_within(RETURNED_WITHIN, "the rows are on disk", node, is_stored).await;
-    assert!(full["rows"].as_u64() >= Some(300) && full["returnable_bytes"] == 0, "{full}");
+    assert!(full["returnable_bytes"] == 0, "{full}");
 
     run_json(&cluster, &["del", "--start", "004"]);
     let directory = async || disk_bytes(data.path());
