@@ -2,7 +2,7 @@
 
 use crate::binaries::binary;
 use serde_json::{Value, json};
-use shkv_tests::{Cluster, Frozen, node_statuses};
+use shkv_tests::{Cluster, Frozen, node_statuses, wait_for};
 
 #[tokio::test]
 async fn read_mode_is_in_force_when_all_nodes_confirm_it() {
@@ -23,11 +23,11 @@ async fn read_mode_is_in_force_when_all_nodes_confirm_it() {
     client.put("key", "value").await.unwrap();
     assert_eq!(cluster.command(&["get", "key"]).output().unwrap().stdout.trim_ascii_end(), b"value");
 
-    // The system shard must stay available, so the frozen node is not its leader.
-    let nodes = node_statuses(&client).await;
-    let follows = |node: &&shkv_client::NodeStatus| node.replicas.iter().all(|it| it.shard.0 != 0 || !it.leads);
-    let node = nodes.iter().find(follows).unwrap();
+    // Any node may lead the system shard by now, because leaders move after a start. A read shows that another one does.
+    let node = node_statuses(&client).await.remove(0);
     let frozen = Frozen::new(&[node.process]);
+    let pending = async || client.read_mode(None).await.map(|status| status.pending).unwrap_or_default();
+    wait_for("the node is missed", pending, |names| names.contains(&node.name)).await;
     let unconfirmed = reads(&["lease", "--wait", "1ms"]);
     let text = String::from_utf8_lossy(&unconfirmed.stderr);
     assert_eq!(unconfirmed.status.code(), Some(4), "{text}");
