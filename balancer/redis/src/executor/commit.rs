@@ -107,6 +107,11 @@ impl<'a> Access<'a> {
         self.deadline
     }
 
+    /// Returns whether the deadline has passed. Slow reads move it.
+    pub(super) fn is_late(&mut self, now: Instant) -> bool {
+        self.deadline.at() <= now && self.deadline.has_passed(now, self.executor.advancing_until())
+    }
+
     /// Moves the deadline for this many rows, and for this many bytes besides those that were read.
     pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
         self.heavy.set(rows, self.read_bytes + bytes);

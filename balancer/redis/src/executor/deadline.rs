@@ -18,11 +18,13 @@ pub(super) struct Deadline {
     pub(super) worked: Duration,
     /// Extra time for the rows and bytes.
     for_size: Duration,
+    /// The time beyond which slow shards do not move `due`.
+    patient_until: Instant,
 }
 
 impl Deadline {
     pub(super) fn new(due: Instant) -> Self {
-        Self { due, worked: Duration::ZERO, for_size: Duration::ZERO }
+        Self { due, worked: Duration::ZERO, for_size: Duration::ZERO, patient_until: due + EXTRA_TIME_MAX }
     }
 
     pub(super) fn at(self) -> Instant {
@@ -37,6 +39,13 @@ impl Deadline {
     /// Moves the deadline to `due`, unless it is later.
     pub(super) fn renew(&mut self, due: Option<Instant>) {
         self.due = self.due.max(due.unwrap_or(self.due));
+    }
+
+    /// Returns whether it has passed. While shards are slow but advance, until `advancing_until`, a command may be
+    /// waiting for them, or behind their requests, so the deadline moves.
+    pub(super) fn has_passed(&mut self, now: Instant, advancing_until: Option<Instant>) -> bool {
+        self.renew(advancing_until.map(|until| until.min(self.patient_until)));
+        self.at() <= now
     }
 
     pub(super) fn extra_time(self) -> Duration {
@@ -60,6 +69,6 @@ impl Deadline {
 
     /// Returns this deadline with the extra time of another one, if that is longer.
     pub(super) fn with_extra_time_of(self, other: Self) -> Self {
-        Self { due: self.due, worked: self.worked.max(other.worked), for_size: self.for_size.max(other.for_size) }
+        Self { worked: self.worked.max(other.worked), for_size: self.for_size.max(other.for_size), ..self }
     }
 }

@@ -94,7 +94,7 @@ pub(super) async fn evaluate(
         if misses >= SPECULATIVE_PASSES {
             rows.capacity = rows.capacity.max(Capacity::Thread);
         }
-        if Instant::now() >= access.deadline().at() {
+        if access.is_late(Instant::now()) {
             return Err(if access.deadline().is_longest() { too_long() } else { out_of_time() });
         }
         if access.load_missing(rows).await? == Loaded::Outdated {

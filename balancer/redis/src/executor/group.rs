@@ -194,7 +194,7 @@ impl Group {
         let now = Instant::now();
         while let Some(first) = self.requests.front_mut()
             && first.deadline.at() <= now
-            && first.is_late(now, self.executor.advancing_until())
+            && first.deadline.has_passed(now, self.executor.advancing_until())
         {
             let text = "its rows were changed, locked or expired in each attempt".into();
             self.finish(
@@ -379,7 +379,7 @@ impl Group {
         if is_reused && !is_written {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
         }
-        // This process may have been frozen since the round has started. The next round omits the request.
+        // The reads may have been slow, or this process frozen. The next round omits the request.
         if reply_gate::find_departed(requests).await.is_some() {
             return Err(RoundError::Repeat(0));
         }

@@ -161,7 +161,7 @@ impl Queues {
                 renew_queues(&mut table.queues, &request.keys, due);
             }
             request.deadline.at() <= now
-                && request.is_late(now, advancing_until)
+                && request.deadline.has_passed(now, advancing_until)
                 && request.connection.is_none_or(|connection| !table.queues[&connection].is_held)
         };
         let late: Vec<Request> = table.waiting.extract_if(.., is_late).map(|(_, request)| request).collect();

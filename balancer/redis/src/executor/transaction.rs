@@ -5,7 +5,6 @@ use super::parts::Parts;
 use super::reply_gate::ReplyGate;
 use crate::commands::command::Command;
 use crate::resp::reply::Reply;
-use crate::storage::capacity::EXTRA_TIME_MAX;
 use crate::storage::footprint::Footprint;
 use crate::storage::rows::{Message, RowSet};
 use bytes::Bytes;
@@ -17,7 +16,6 @@ use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, KeyspaceId, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -183,13 +181,6 @@ impl Request {
     /// Returns the failure of a request whose deadline has passed before its turn.
     pub(super) fn late() -> Failure {
         Failure::Busy { retry_after_ms: 0, text: "earlier commands took too long".into() }
-    }
-
-    /// Returns whether its deadline has passed. While shards are slow but advance, until `advancing_until`, the request
-    /// may be waiting behind their requests, so its deadline moves.
-    pub(super) fn is_late(&mut self, now: Instant, advancing_until: Option<Instant>) -> bool {
-        self.deadline.renew(advancing_until.map(|until| until.min(self.options.deadline + EXTRA_TIME_MAX)));
-        self.deadline.at() <= now
     }
 
     /// Returns the number of its commands or keys, whichever is larger.
