@@ -78,6 +78,8 @@ pub struct ReplicaView {
     map_epoch: AtomicU64,
     /// The term in which the replica leads and has applied an entry; 0 if it does not.
     term: AtomicU64,
+    /// [`ReplicaView::follower_bytes`]; `u64::MAX` for `None`.
+    follower_bytes: AtomicU64,
     /// Notified when locks or decisions were removed.
     pub unlocked: Notify,
     /// Whether a request waits for a lock.
@@ -130,6 +132,7 @@ impl ReplicaView {
             active_member,
             retired: AtomicBool::new(false),
             term: AtomicU64::new(0),
+            follower_bytes: AtomicU64::new(u64::MAX),
             unlocked: Notify::new(),
             lock_resolution_requested: AtomicBool::new(false),
             changed: Notify::new(),
@@ -155,6 +158,18 @@ impl ReplicaView {
     /// Sets whether the replica is certainly a voter of its group.
     pub fn set_active_member(&self, is: bool) {
         self.active_member.store(is, Ordering::Relaxed);
+    }
+
+    /// Returns the free bytes that deletes do not need at a follower which has used up its margin, if this leader cannot
+    /// commit without it.
+    #[must_use]
+    pub fn follower_bytes(&self) -> Option<u64> {
+        Some(self.follower_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes < u64::MAX)
+    }
+
+    /// Sets [`ReplicaView::follower_bytes`].
+    pub fn set_follower_bytes(&self, bytes: Option<u64>) {
+        self.follower_bytes.store(bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Sets whether the map no longer assigns the shard to its keyspace.

@@ -15,7 +15,8 @@ use std::sync::Arc;
 impl Shared {
     /// Returns the limits that a shard has reached; `None` if all its writes pass.
     pub fn room_of(&self, replica_view: &ReplicaView) -> Option<Room> {
-        if !self.space.is_full() && !self.quotas.is_any_reached() {
+        let (is_full, needs_full_follower) = (self.space.is_full(), replica_view.follower_bytes().is_some());
+        if !is_full && !needs_full_follower && !self.quotas.is_any_reached() {
             return None;
         }
         // The system shard may use the reserve: every remedy for a full disk, such as a drop or a new node, changes the map.
@@ -24,13 +25,19 @@ impl Shared {
             return None;
         }
         let keyspace = replica_view.keyspace();
-        let disk = self.space.is_full().then(|| Limit { refusal: disk_full(), has_margin: true });
-        let needs_allowance = disk.is_some() && !self.space.admits(Purpose::Maintain);
+        let refusal = if is_full { Some(disk_full()) } else { needs_full_follower.then(follower_disk_full) };
+        let disk = refusal.map(|refusal| Limit { refusal, has_margin: true });
+        let needs_allowance = needs_full_follower || (is_full && !self.space.admits(Purpose::Maintain));
         let records = self.quotas.of(keyspace).filter(|it| self.sizes.hidden_bytes(replica_view.shard) >= it.bytes_max);
         let records = records.map(|quota| Limit { refusal: too_many_records(quota.bytes_max), has_margin: true });
         let room = Room { disk, needs_allowance, rows: self.quotas.limit(keyspace), records };
         (room.disk.is_some() || room.rows.is_some() || room.records.is_some()).then_some(room)
     }
+}
+
+fn follower_disk_full() -> Failure {
+    let text = "the shard needs a node whose disk is full: reads and deletes work; free space or add a node";
+    Failure::refusal(RefusalCode::DiskFull, text)
 }
 
 fn too_many_records(bytes_max: u64) -> Failure {
@@ -110,8 +117,8 @@ impl Room {
         let charges = charges(frame, replica_view.now_ms(clock_ms), stored);
         match error {
             Some(error) => Err(error),
-            None if space.take_allowance(replica_view.shard, &charges) => Ok(Ok(())),
-            None => Ok(Err(disk_full())),
+            None if space.take_allowance(replica_view.shard, &charges, replica_view.follower_bytes()) => Ok(Ok(())),
+            None => Ok(Err(self.disk.as_ref().map_or_else(disk_full, |limit| limit.refusal.clone()))),
         }
     }
 }

@@ -119,6 +119,8 @@ features! {
     BackupPacks = 7, Members, "packs and checkpoints in backups" need;
     EstimatedCounts = 7, Members, "estimated counts" need;
     OverloadReports = 7, Members, "reports of overload" need;
+    /// Earlier releases ignore them, so they are sent at every level.
+    SpaceReports = 7, Members, "reports of full disks to leaders" need;
     ClientSettings = 7, Members, "a comparison of the members' settings" needs;
     /// A message that does not fit into one row with its channel continues in a second row.
     LargestMessages = 7, Users, "Redis messages of a full 16 MiB" need;

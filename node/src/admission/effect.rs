@@ -32,7 +32,7 @@ pub struct Limit {
 /// The limits that a shard has reached.
 #[derive(Clone, Debug, Default)]
 pub struct Room {
-    /// The disk of its leader. It limits all that is stored.
+    /// The disk of its leader, or of a follower that the leader needs. It limits all that is stored.
     pub disk: Option<Limit>,
     /// Whether the disk's margin is only its [allowance](crate::disk::allowance), which admitted writes must fit into.
     pub needs_allowance: bool,

@@ -46,7 +46,8 @@ pub enum Purpose {
 /// The state of the data directory's disk.
 ///
 /// # Invariants
-/// * `reserved` is the sum of all [`Reservation`]s, and `stalls` the number of [`FlushStall`]s.
+/// * `reserved` is the sum of all [`Reservation`]s, `stalls` the number of [`FlushStall`]s, and `allowance_holds` that of
+///   [`AllowanceHold`]s.
 pub struct DiskSpace {
     /// The data directory.
     pub data_dir: Arc<dyn DataDir>,
@@ -62,6 +63,7 @@ pub struct DiskSpace {
     reserved: AtomicU64,
     stalls: AtomicU64,
     allowance: Mutex<Allowance>,
+    allowance_holds: AtomicU64,
     was_full: AtomicBool,
     is_freeing: AtomicBool,
     has_stopped_flushes: AtomicBool,
@@ -102,6 +104,23 @@ impl Drop for FlushStall {
     }
 }
 
+/// Keeps the allowance from starting anew, although this disk has its margin: a leader here needs a follower without one.
+pub struct AllowanceHold(Arc<DiskSpace>);
+
+impl AllowanceHold {
+    /// Holds the allowance until the result is dropped.
+    pub fn begin(space: &Arc<DiskSpace>) -> Self {
+        space.allowance_holds.fetch_add(1, Ordering::Relaxed);
+        Self(space.clone())
+    }
+}
+
+impl Drop for AllowanceHold {
+    fn drop(&mut self) {
+        self.0.allowance_holds.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl DiskSpace {
     /// Creates the state of a disk that is not full.
     pub fn new(
@@ -121,6 +140,7 @@ impl DiskSpace {
             reserved: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
             allowance: Mutex::default(),
+            allowance_holds: AtomicU64::new(0),
             is_freeing: AtomicBool::new(false),
             was_full: AtomicBool::new(false),
             has_stopped_flushes: AtomicBool::new(false),
@@ -165,9 +185,10 @@ impl DiskSpace {
     }
 
     /// Takes the space of a write below the floor of [`Purpose::Maintain`], until the disk is above it again. Returns
-    /// whether the write fits. There is room for locks and heartbeats, but not for all sessions.
-    pub fn take_allowance(&self, shard: ShardId, charges: &[Charge<'_>]) -> bool {
-        let left = self.bytes_beyond_deletes();
+    /// whether the write fits. There is room for locks and heartbeats, but not for all sessions. `follower_bytes` are the
+    /// [`DiskSpace::bytes_beyond_deletes`] of a follower that must store the write, too.
+    pub fn take_allowance(&self, shard: ShardId, charges: &[Charge<'_>], follower_bytes: Option<u64>) -> bool {
+        let left = self.bytes_beyond_deletes().min(follower_bytes.unwrap_or(u64::MAX));
         let renewals = self.own_reserve_bytes() / 4;
         let limits = Shares { renewals, versions: left / VERSIONS_DIVISOR, records: left / RECORDS_DIVISOR };
         self.allowance.lock().take(shard, charges, limits)
@@ -212,7 +233,7 @@ impl DiskSpace {
     /// Reads the free space.
     pub fn refresh(&self) {
         self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
-        if self.admits(Purpose::Maintain) {
+        if self.admits(Purpose::Maintain) && self.allowance_holds.load(Ordering::Relaxed) == 0 {
             *self.allowance.lock() = Allowance::default();
         }
     }
@@ -279,6 +300,7 @@ pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::allowance::ChargeKind;
     use crate::disk::data_dir::LocalDataDir;
 
     fn with_free_mib(free_mib: u64) -> Arc<DiskSpace> {
@@ -306,6 +328,20 @@ mod tests {
             let space = DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &tuning, Box::new(drop));
             assert_eq!(space.floor_bytes(Purpose::Maintain), margin_mib << 20, "{reserve_mib} MiB");
         }
+    }
+
+    #[test]
+    fn allowance_for_a_full_follower_is_not_renewed_by_the_own_disk() {
+        let space = with_free_mib(1_000);
+        let overwrite = [Charge { kind: ChargeKind::Value(b"row"), bytes: 1 << 20 }];
+        let take = || {
+            space.refresh();
+            space.take_allowance(ShardId(1), &overwrite, Some(16 << 20))
+        };
+        let hold = AllowanceHold::begin(&space);
+        assert_eq!([take(), take()], [true, false]);
+        drop(hold);
+        assert!(take());
     }
 
     #[test]

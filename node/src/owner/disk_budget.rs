@@ -114,7 +114,7 @@ impl Owner {
         }
         let fits = |entry| match effect_of_entry(entry) {
             Effect::Frees => true,
-            // A leader with more space does not limit renewals.
+            // A leader that has its margin limits renewals only while it needs this follower.
             Effect::Maintains => self.shared.space.bytes_beyond_deletes() > 0,
             Effect::Grows => false,
         };

@@ -408,6 +408,7 @@ impl Owner {
         if let Some((from, stamp)) = shard.replica.step(message, data, now) {
             self.ticks.election_timeout.record(shard.acknowledged(message.term, from, stamp, now));
             shard.record_sync_wait(message);
+            shard.record_space(message, &self.shared.space, now);
         }
         shard.mark_dirty(number, &mut self.dirty);
     }
@@ -457,6 +458,7 @@ impl Owner {
         self.round.synced = self.pending_syncs.synced();
         self.round.write = self.pending_syncs.next();
         self.round.sync_wait_ms = self.pending_syncs.oldest_ms(now);
+        self.round.space_report = shard::full_followers::space_report(&self.shared.space);
         self.round.applied_bytes = self.applied_bytes;
         self.round.history = self.shared.budgets.changes();
         self.round.level = self.shared.levels.cluster();

@@ -34,6 +34,8 @@ pub struct Round {
     pub write: u64,
     /// Age of the owner's oldest log write that is not durable, in milliseconds.
     pub sync_wait_ms: u64,
+    /// What followers [report](super::shard::full_followers::space_report) of the disk.
+    pub space_report: u64,
     /// The cluster's feature level.
     pub level: u32,
     /// Whether entries may be proposed: the previous batch is durable, and there is memory for more rows.

@@ -5,6 +5,7 @@ mod configuration;
 mod copies;
 mod etcd;
 mod fetching;
+pub(super) mod full_followers;
 mod history_release;
 mod lock_watch;
 mod log_output;
@@ -141,6 +142,7 @@ pub struct Shard {
     /// Set while a full disk refuses uncommitted entries.
     pub(super) refused: Option<RefusedEntries>,
     pub(super) follower_log: FollowerLog,
+    full_followers: full_followers::FullFollowers,
     queue: VecDeque<WriteJob>,
     queued_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
@@ -201,6 +203,7 @@ impl Shard {
             written: 0,
             urgent_write: 0,
             stalled_voters: Vec::new(),
+            full_followers: full_followers::FullFollowers::default(),
             waits_for: 0,
             snapshot_index: None,
             offer: None,
@@ -443,6 +446,9 @@ impl Shard {
             return;
         }
         self.published = Some(state);
+        if !leads {
+            self.forget_full_followers();
+        }
         let until = if leads && is_current && !self.has_offered_leadership() {
             self.lease.until(self.replica.term(), self.replica.id(), &self.meta.state, now)
         } else {

@@ -250,6 +250,12 @@ impl Replica {
         matched.min().filter(|_| self.leads()).unwrap_or(u64::MAX)
     }
 
+    /// Returns the last entry that this leader knows a follower to have.
+    #[must_use]
+    pub fn matched_by(&self, follower: ReplicaId) -> u64 {
+        self.raft.raft.prs().get(follower.0).map_or(0, |progress| progress.matched)
+    }
+
     /// Returns the group's configuration; `None` if this replica does not lead, or if the last change is not complete.
     #[must_use]
     pub fn group(&mut self) -> Option<GroupStatus> {

@@ -121,8 +121,13 @@ fn deletes_free_full_disks() {
 #[ignore = "step simulations: takes long"]
 fn deletes_free_full_disks_in_all_circumstances() {
     assert_directed_valid(directed::FULL_DISKS, 5 * directed::FULL_DISK_KINDS);
-    // In these, overwrites and renewals of long keys use up the margin, on all nodes or on one follower.
-    for seed in [1_035, 1_515, 9_085, 9_715] {
+    // In these, overwrites and renewals of long keys use up the margin, on all nodes or on followers.
+    for seed in [1_035, 1_515, 9_085, 9_345, 9_715, 20_045] {
         assert_valid(&(directed::FULL_DISKS.run)(seed, None));
     }
+}
+
+#[test]
+fn leader_with_space_does_not_use_up_the_disk_of_a_follower_that_it_needs() {
+    assert_directed_valid(directed::NEEDED_FULL_FOLLOWER, 4);
 }

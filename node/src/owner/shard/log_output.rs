@@ -1,6 +1,7 @@
 //! A replica's output to the log: writes records, and sends messages that depend on them only when they are durable.
 
 use super::Shard;
+use super::full_followers::add_space_report;
 use crate::owner::Round;
 use crate::replica::Output;
 #[cfg(debug_assertions)]
@@ -68,6 +69,7 @@ impl Shard {
         if output.is_urgent || output.snapshot.is_some() {
             self.urgent_write = round.write;
         }
+        add_space_report(&mut output.after_write, round.space_report);
         self.answer_heartbeats(&mut output.after_write, round);
         if let Some(answer) = output.answer
             && let Some(node) = self.node_of(answer.to)

@@ -19,8 +19,22 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// The seed selects one of [`FULL_DISK_KINDS`] circumstances, and the shape of the rows.
-pub const FULL_DISKS: Scenario =
-    Scenario { name: "full-disks", run: |seed, bug| run_directed(seed, bug, configure, fill_and_free) };
+pub const FULL_DISKS: Scenario = Scenario {
+    name: "full-disks",
+    run: |seed, bug| {
+        let configure = |run: &mut Run| configure(run, circumstance(run));
+        run_directed(seed, bug, configure, |run| fill_and_free(run, circumstance(run)))
+    },
+};
+
+/// While one node is down, a leader with space cannot commit without a follower whose disk is smaller.
+pub const NEEDED_FULL_FOLLOWER: Scenario = Scenario {
+    name: "needed-full-follower",
+    run: |seed, bug| {
+        let configure = |run: &mut Run| configure(run, Circumstance::LostNode);
+        run_directed(seed, bug, configure, |run| fill_and_free(run, Circumstance::LostNode))
+    },
+};
 
 /// Number of consecutive seeds that have all circumstances.
 pub const FULL_DISK_KINDS: u64 = CIRCUMSTANCES.len() as u64;
@@ -51,6 +65,8 @@ enum Circumstance {
     SmallerDisks(usize),
     /// One disk is too small even for half of the rows, so its node keeps refusing snapshots.
     TinyDisk,
+    /// One node has a smaller disk, and another one is down until the disk was freed.
+    LostNode,
     /// The disks are filled at the level before this feature, and then the cluster is upgraded.
     UpgradeTo(Feature),
     /// The cluster stays at the level before this feature.
@@ -93,7 +109,7 @@ fn circumstance(run: &Run) -> Circumstance {
     CIRCUMSTANCES[(run.sim.seed % FULL_DISK_KINDS) as usize]
 }
 
-fn configure(run: &mut Run) {
+fn configure(run: &mut Run, circumstance: Circumstance) {
     run.sim.storage = Storage::Usual;
     run.cluster.shards = 1;
     let tuning = &mut run.cluster.tuning;
@@ -101,20 +117,24 @@ fn configure(run: &mut Run) {
     tuning.table_bytes = 4 * RESERVE_BYTES as usize;
     tuning.log_retain_bytes = 2 * RESERVE_BYTES;
     tuning.log_segment_bytes = RESERVE_BYTES / 8;
-    if let Circumstance::UpgradeTo(feature) | Circumstance::Without(feature) = circumstance(run) {
+    if let Circumstance::UpgradeTo(feature) | Circumstance::Without(feature) = circumstance {
         run.sim.hosts.iter_mut().for_each(|machine| machine.level = feature.level() - 1);
+    }
+    if circumstance == Circumstance::LostNode {
+        run.cluster.replace_after = Duration::from_secs(3_600);
     }
 }
 
-fn fill_and_free(run: &mut Run) {
+fn fill_and_free(run: &mut Run, circumstance: Circumstance) {
     run.stop_delaying_reads();
     run.stop_usual_clients();
     run.invariants_every_ms = 20;
-    let circumstance = circumstance(run);
     for at in NODES {
         run.cluster.nodes[at].disk.set_capacity(match circumstance {
             Circumstance::SmallerDisks(count) if at < count => SMALLER_DISK_BYTES,
             Circumstance::TinyDisk if at == 0 => RESERVE_BYTES * 3 / 2,
+            Circumstance::LostNode if at == 0 => SMALLER_DISK_BYTES,
+            Circumstance::LostNode => 2 * DISK_BYTES,
             _ => DISK_BYTES,
         });
     }
@@ -138,6 +158,10 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
         run.stop_delaying_reads();
     };
     run_part(run, "creating the keyspace", filler.clone().create(), |_| ())?;
+    if filler.circumstance == Circumstance::LostNode {
+        run.wait_for("all replicas exist", Run::is_fully_replicated);
+        run.cluster.end_node(&mut run.sim, 1, ConnectionLoss::Reset);
+    }
     run_part(run, "filling", filler.clone().fill(), |_| ())?;
     match filler.circumstance {
         Circumstance::Restarts => {
@@ -152,6 +176,7 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
         }
         Circumstance::None
         | Circumstance::TinyDisk
+        | Circumstance::LostNode
         | Circumstance::History
         | Circumstance::SmallerDisks(_)
         | Circumstance::Without(_) => {}
@@ -166,6 +191,9 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
     run_part(run, "the next put", filler.clone().put_and_check(), |_| ())?;
     if filler.circumstance == Circumstance::TinyDisk {
         run.cluster.nodes[0].disk.set_capacity(DISK_BYTES);
+    }
+    if filler.circumstance == Circumstance::LostNode {
+        run.cluster.start_node(&mut run.sim, 1);
     }
     if !run.run_until(PART_MS_MAX, |run| run.is_fully_replicated() && run.is_converged()) {
         return Err("a replica stays behind".into());

@@ -1,0 +1,122 @@
+//! Lets a leader admit writes by the disks of its followers.
+//!
+//! A follower that has used up its margin accepts every entry that its leader cannot commit without it, because deletes
+//! may follow. So only the leader can keep that disk from filling up. Responses to heartbeats report the space for that.
+
+use super::Shard;
+use crate::disk::space::{AllowanceHold, DiskSpace, Purpose};
+use crate::replica::{HEARTBEAT_RESPONSE, Outgoing};
+use shkv_net::distance::PeerTime;
+use shkv_proto::message::RaftMessage;
+use shkv_proto::{Feature, ReplicaId};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A follower that lacks a committed entry for this long cannot stand in for a full one.
+const LAG_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 8);
+
+/// What a leader knows of the followers that have used up their margins.
+#[derive(Default)]
+pub(super) struct FullFollowers {
+    /// Those followers, with their [free bytes that deletes do not need](DiskSpace::bytes_beyond_deletes).
+    bytes: Vec<(ReplicaId, u64)>,
+    /// An index that was committed at least [`LAG_MAX`] ago.
+    due_index: u64,
+    /// The next such index, and the time from which it is due.
+    next_due: (u64, u64),
+    /// Exists while one of them is needed.
+    hold: Option<AllowanceHold>,
+}
+
+impl FullFollowers {
+    /// Records what a follower reports.
+    fn record(&mut self, follower: ReplicaId, report: u64, committed: u64, now: u64) {
+        self.bytes.retain(|(id, _)| *id != follower);
+        self.bytes.extend(report.checked_sub(1).map(|bytes| (follower, bytes)));
+        if self.bytes.is_empty() {
+            (self.due_index, self.next_due) = (0, (0, 0));
+        } else if now >= self.next_due.1 {
+            (self.due_index, self.next_due) = (self.next_due.0, (committed, now + LAG_MAX.get_ns()));
+        }
+    }
+
+    /// Returns the bytes of the fullest follower in the majority with the most space; `None` if that has no full one.
+    /// `followers` are the other voters, each with its last entry.
+    fn needed_bytes(&self, followers: &[(ReplicaId, u64)]) -> Option<u64> {
+        let bytes_of = |(follower, index): &(ReplicaId, u64)| match self.bytes.iter().find(|(id, _)| id == follower) {
+            Some((_, bytes)) => Some(*bytes),
+            None => (*index >= self.due_index).then_some(u64::MAX),
+        };
+        let mut bytes = Vec::from_iter(followers.iter().filter_map(bytes_of));
+        bytes.sort_unstable();
+        let needed = followers.len().div_ceil(2);
+        bytes.get(bytes.len().checked_sub(needed)?).copied().filter(|bytes| *bytes < u64::MAX)
+    }
+}
+
+/// Returns what followers report of this disk: 0 if it has its margin, and otherwise 1 more than the bytes that are left.
+pub fn space_report(space: &DiskSpace) -> u64 {
+    let is_full = !space.admits(Purpose::Maintain) && Feature::SpaceReports.is_in_this_build();
+    if is_full { 1 + space.bytes_beyond_deletes() } else { 0 }
+}
+
+/// Adds a [`space_report`] to the responses to heartbeats.
+pub(super) fn add_space_report(messages: &mut [Outgoing], report: u64) {
+    let responses = messages.iter_mut().filter(|message| message.head.kind == HEARTBEAT_RESPONSE);
+    responses.for_each(|response| response.head.index = report);
+}
+
+impl Shard {
+    /// Records the space that a follower reports to this leader, if the message is a response to a heartbeat.
+    pub fn record_space(&mut self, response: &RaftMessage, space: &Arc<DiskSpace>, now: u64) {
+        let full = &mut self.full_followers;
+        let is_news = response.kind == HEARTBEAT_RESPONSE && (response.index > 0 || !full.bytes.is_empty());
+        if !is_news || !Feature::SpaceReports.is_in_this_build() {
+            return;
+        }
+        full.record(response.from, response.index, self.replica.committed(), now);
+        let voters = &self.meta.state.voters;
+        full.bytes.retain(|(id, _)| voters.contains(id));
+        let others = voters.iter().filter(|id| **id != self.replica.id());
+        let bytes = full.needed_bytes(&Vec::from_iter(others.map(|id| (*id, self.replica.matched_by(*id)))));
+        full.hold = bytes.map(|_| full.hold.take().unwrap_or_else(|| AllowanceHold::begin(space)));
+        self.replica_view.set_follower_bytes(bytes);
+    }
+
+    /// Forgets the reports of followers, because this replica no longer leads.
+    pub(super) fn forget_full_followers(&mut self) {
+        self.full_followers = FullFollowers::default();
+        self.replica_view.set_follower_bytes(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn numbered(values: &[u64]) -> Vec<(ReplicaId, u64)> {
+        (1..).map(ReplicaId).zip(values.iter().copied()).collect()
+    }
+
+    #[test]
+    fn majority_with_the_most_space_decides() {
+        let needed_bytes = |reports: &[u64]| {
+            let mut full = FullFollowers::default();
+            numbered(reports).into_iter().for_each(|(id, report)| full.record(id, report, 9, 0));
+            full.needed_bytes(&numbered(&vec![9; reports.len()]))
+        };
+        assert_eq!([&[][..], &[0, 0], &[1, 0], &[5, 5, 0, 0]].map(needed_bytes), [None; 4]);
+        assert_eq!([&[1][..], &[8, 3], &[0, 4, 2], &[2, 7, 0, 5]].map(needed_bytes), [0, 7, 3, 6].map(Some));
+    }
+
+    #[test]
+    fn follower_that_stays_behind_does_not_stand_in_for_a_full_one() {
+        let mut full = FullFollowers::default();
+        full.record(ReplicaId(1), 4, 9, 0);
+        full.record(ReplicaId(1), 4, 10, LAG_MAX.get_ns() - 1);
+        assert_eq!(full.needed_bytes(&numbered(&[10, 8])), None);
+        full.record(ReplicaId(1), 4, 11, LAG_MAX.get_ns());
+        assert_eq!(full.needed_bytes(&numbered(&[11, 8])), Some(3));
+        assert_eq!(full.needed_bytes(&numbered(&[11, 9])), None);
+    }
+}
