@@ -1,6 +1,8 @@
 //! The bytes that a client sends. They are read ahead while it does not read its replies: most clients write a whole
 //! pipeline first, so both sides would wait for each other once the socket buffers are full.
 
+#![expect(clippy::disallowed_methods, reason = "reads the clock: how long a client was silent before its close")]
+
 use bytes::BytesMut;
 use shkv_net::memory::Pool;
 use shkv_net::outbox::Outbox;
@@ -9,11 +11,16 @@ use shkv_proto::limits::OUTBOX_BYTES_SOFT;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 /// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
 pub(super) const READ_BYTES: usize = 64 << 10;
+/// Silence before the end of a stream that shows a timeout of the client. One that only marks the end of its commands
+/// closes at once, or after the 0.2 s of a lost packet. The shortest default timeout, that of redis-rb, is 1 s.
+const GIVE_UP_SILENCE_MIN: Duration = Duration::from_millis(500);
 
 /// The memory that the connections of a listener share, with a permit for each [`READ_BYTES`].
 #[derive(Debug)]
@@ -41,11 +48,20 @@ pub(super) struct Input {
     pub(super) part_bytes: usize,
     is_within_line: bool,
     has_lacked_memory: bool,
+    /// Whether the client has waited after its last bytes, and then closed the connection.
+    pub(super) has_given_up: bool,
 }
 
 impl Input {
     pub(super) fn new(half: ReadHalf) -> Self {
-        Self { half, ahead: VecDeque::new(), part_bytes: 0, is_within_line: false, has_lacked_memory: false }
+        Self {
+            half,
+            ahead: VecDeque::new(),
+            part_bytes: 0,
+            is_within_line: false,
+            has_lacked_memory: false,
+            has_given_up: false,
+        }
     }
 
     /// Appends the next bytes to `buffer`. Returns their number, which is 0 at the end of the stream. Cancel-safe.
@@ -55,7 +71,10 @@ impl Input {
             chunk.len()
         } else {
             buffer.reserve(READ_BYTES);
-            self.half.read_buf(buffer).await?
+            let began = Instant::now();
+            let read = self.half.read_buf(buffer).await;
+            self.has_given_up |= !matches!(read, Ok(1..)) && began.elapsed() >= GIVE_UP_SILENCE_MIN;
+            read?
         };
         self.part_bytes = if self.is_within_line { self.part_bytes + bytes } else { bytes };
         self.is_within_line = !buffer.ends_with(b"\n");

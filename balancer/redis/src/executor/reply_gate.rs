@@ -1,5 +1,7 @@
 //! Lets a connection take its requests out of the executor, before they have an effect: if it has no memory for a
-//! reply, or if its client has moved to another member.
+//! reply, or if its client has given up, or has moved to another member.
+
+#![expect(clippy::disallowed_methods, reason = "reads the clock: whether a write is overdue")]
 
 use super::deadline::Deadline;
 use super::transaction::{Committed, NO_TICKET, Request};
@@ -31,6 +33,9 @@ pub(crate) trait ReplyGate: Send + Sync {
 
     /// Returns a check whether the client may have continued at another member; `None` while it is connected.
     fn departure(&self) -> Option<BoxFuture<'_, bool>>;
+
+    /// Returns whether the client has waited, and then closed the connection, as it does at its timeout.
+    fn has_given_up(&self) -> bool;
 }
 
 impl Request {
@@ -50,6 +55,12 @@ impl Request {
 
     pub(crate) fn writes(&self) -> bool {
         self.transaction.writes()
+    }
+
+    /// Returns whether it has outlasted both its own timeout and that of its client, which may have sent it again. A
+    /// removal in parts is completed.
+    fn is_given_up(&self, gate: &dyn ReplyGate) -> bool {
+        gate.has_given_up() && self.parts.is_none() && self.options.deadline <= Instant::now()
     }
 
     fn closed_gate(&self) -> Option<&(Arc<dyn ReplyGate>, u64)> {
@@ -76,12 +87,13 @@ pub(super) fn accept_all(requests: &[Request], outcomes: &[Option<Committed>]) -
     are_accepted
 }
 
-/// Returns the index of the first write whose client may have continued at another member.
+/// Returns the index of the first write whose client has given up, or may have continued at another member.
 pub(super) async fn find_departed(requests: &[Request]) -> Option<usize> {
     for (index, request) in requests.iter().enumerate() {
-        if let Some(has_departed) = request.gate.as_ref().and_then(|(gate, _)| gate.departure())
+        if let Some((gate, _)) = &request.gate
+            && let Some(has_departed) = gate.departure()
             && request.writes()
-            && has_departed.await
+            && (request.is_given_up(&**gate) || has_departed.await)
         {
             return Some(index);
         }

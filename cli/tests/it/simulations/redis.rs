@@ -48,6 +48,11 @@ fn reads_on_cold_disks_are_only_slow() {
 }
 
 #[test]
+fn slow_write_that_its_client_repeats_counts_once() {
+    assert_directed_valid(directed::REPEATED_WRITES, 6);
+}
+
+#[test]
 fn abandoned_redis_write_overtakes_no_later_one() {
     assert_directed_valid(directed::ABANDONED_WRITES, 2);
     assert_directed_valid(directed::ABANDONED_FLUSHES, 1);

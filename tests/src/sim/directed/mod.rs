@@ -71,7 +71,7 @@ pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
 pub use slot_table::SLOT_TABLE;
-pub use slow_disks::{COLD_READS, THROTTLED_WRITES};
+pub use slow_disks::{COLD_READS, REPEATED_WRITES, THROTTLED_WRITES};
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
 };
@@ -87,7 +87,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 82] = [
+pub const ALL: [Scenario; 83] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -137,6 +137,7 @@ pub const ALL: [Scenario; 82] = [
     BURST,
     THROTTLED_WRITES,
     COLD_READS,
+    REPEATED_WRITES,
     ABANDONED_WRITES,
     ABANDONED_FLUSHES,
     ORDERLY_STOP,

@@ -2,7 +2,8 @@
 
 use super::fairness::connect;
 use super::overload::{execute, prepare, run_on_one_shard};
-use super::{Scenario, run_directed};
+use super::{ClientResult, Scenario, run_directed};
+use crate::sim::redis_workload::read_line;
 use crate::sim::run::Run;
 use crate::sim::swap_workload::SWAPS_FROM;
 use crate::sim::workload::connect_with;
@@ -12,6 +13,7 @@ use shkv_client::ClientConfig;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
 
 /// The disks become so slow that the writes in flight take longer than the timeout of a command. All succeed.
@@ -27,6 +29,11 @@ pub const COLD_READS: Scenario = Scenario {
     },
 };
 
+/// Clients time out while their increments read cold disks, and send them again. Each counts once. A client that only
+/// closes its sending side is served.
+pub const REPEATED_WRITES: Scenario =
+    Scenario { name: "repeated-writes", run: |seed, bug| run_on_one_shard(seed, bug, repeat_writes) };
+
 /// Times of a read on a cold disk: between the silence at which a link gives up, and the 2 s that a native client
 /// gives to an attempt.
 const COLD_READ_MS: Range<u64> = 1_100..1_950;
@@ -36,9 +43,13 @@ const COLD_COMMANDS: [(&str, &str); 5] = [
     ("MGET cold/a cold/b cold/c", "  "),
     ("HSET cold/hash a 1", "1"),
     ("SCAN 0 MATCH *cold COUNT 100000", "0"),
-    // Each key depends on the read before it.
+    // The keys are not declared.
     ("EVAL local\tk='cold/';for\ti=1,4\tdo\tk=k..redis.call('EXISTS',k)\tend;return\tk 0", "cold/0000"),
 ];
+
+/// A script that follows the [`links`] of its key, and then increments it. Each step also reads an absent key.
+const COLD_INCREMENT: &str = "local\tk=KEYS[1];local\tn=0;for\ti=1,4\tdo\tredis.call('EXISTS',k..'?'..n);\
+    n=redis.call('GET',k..'>'..n)end;return(redis.call('INCR',k))";
 
 fn throttle_writes(run: &mut Run) {
     const WRITERS: usize = 130;
@@ -74,12 +85,17 @@ fn throttle_writes(run: &mut Run) {
     });
 }
 
+/// Returns a function that sets the time of each read from the disks of the nodes, in milliseconds.
+fn read_time_setter(run: &Run) -> impl Fn(u64) + use<> {
+    let hosts = Vec::from_iter(run.cluster.nodes.iter().filter_map(|node| run.sim.context(node.host)));
+    move |ms| hosts.iter().for_each(|host| host.cold_read_ms.store(ms, Ordering::Relaxed))
+}
+
 fn read_cold_disks(run: &mut Run) {
     run.stop_usual_clients();
     let redis_addr = prepare(run).remove(0);
     let addrs = run.cluster.addrs(&run.sim);
-    let hosts = Vec::from_iter(run.cluster.nodes.iter().filter_map(|node| run.sim.context(node.host)));
-    let set_read_time = move |ms| hosts.iter().for_each(|host| host.cold_read_ms.store(ms, Ordering::Relaxed));
+    let set_read_time = read_time_setter(run);
     let read_ms = run.sim.rng.random_range(COLD_READ_MS);
     // Only the first request meets links that have not yet found their nodes slow, so each kind is first in some seeds.
     let first = run.sim.seed as usize % (COLD_COMMANDS.len() + 2);
@@ -102,5 +118,53 @@ fn read_cold_disks(run: &mut Run) {
         }
         set_read_time(0);
         Ok(())
+    });
+}
+
+/// Returns the command that stores a chain of rows. They cannot be guessed, so they are read one after another.
+fn links(key: &str) -> String {
+    (0..4).fold("MSET".into(), |line, link| format!("{line} {key}>{link} {}", link + 1))
+}
+
+fn repeat_writes(run: &mut Run) {
+    /// The default timeouts of redis-rb, Jedis, go-redis and redis-py.
+    const TIMEOUTS_S: [u64; 4] = [1, 2, 3, 5];
+    run.stop_usual_clients();
+    let addr = prepare(run).remove(0);
+    let set_read_time = read_time_setter(run);
+    let read_ms = run.sim.rng.random_range(COLD_READ_MS);
+    run.run_clients("clients that repeat their writes", async move {
+        let key_of = |timeout_s| format!("repeated/{timeout_s}");
+        for key in TIMEOUTS_S.map(key_of).into_iter().chain(["half-closed".into()]) {
+            execute(&mut connect(&addr).await, links(&key)).await?;
+        }
+        set_read_time(read_ms);
+        let send = async |key: &str| {
+            let mut redis = connect(&addr).await;
+            redis.write_all(format!("EVAL \"{COLD_INCREMENT}\" 1 {key}\r\n").as_bytes()).await.map(|()| redis)
+        };
+        let repeat = async |timeout_s: u64| -> ClientResult {
+            let key = key_of(timeout_s);
+            let first = send(&key).await?;
+            sleep(Duration::from_secs(timeout_s)).await;
+            drop(first);
+            match read_line(&mut send(&key).await?).await?.as_str() {
+                ":1" => Ok(()),
+                reply => {
+                    Err(format!("redis: an increment that is repeated after {timeout_s} s returns {reply}").into())
+                }
+            }
+        };
+        let half_close = async {
+            let mut redis = send("half-closed").await?;
+            redis.shutdown().await?;
+            match read_line(&mut redis).await?.as_str() {
+                ":1" => Ok(()),
+                reply => Err(format!("redis: the increment of a half-closed connection returns {reply}").into()),
+            }
+        };
+        let (repeated, half_closed) = join(join_all(TIMEOUTS_S.map(repeat)), half_close).await;
+        set_read_time(0);
+        repeated.into_iter().chain([half_closed]).collect()
     });
 }
