@@ -14,7 +14,7 @@ use crate::rows::store::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max}
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_net::distance::PeerTime;
-use shkv_proto::message::Effect;
+use shkv_proto::message::{Effect, RaftMessage};
 use shkv_proto::{Feature, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,6 +130,14 @@ impl Owner {
 }
 
 impl Shard {
+    /// Records the space that a follower reports to this leader, if the message has a report.
+    pub(super) fn record_space(&mut self, message: &RaftMessage, space: &Arc<DiskSpace>, now: u64) {
+        if self.full_followers.needs(message) {
+            let bytes = self.full_followers.apply(message, &self.replica, &self.meta.state.voters, space, now);
+            self.replica_view.set_follower_bytes(bytes);
+        }
+    }
+
     /// Reserves the space of a flush of the active memtable. `unit_bytes` is the least size of a usual flush.
     pub(super) fn reserve_flush(&self, space: &Arc<DiskSpace>, unit_bytes: usize) -> Option<Reservation> {
         let view = self.replica_view.view.read();

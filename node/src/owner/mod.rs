@@ -15,6 +15,7 @@ mod election_timeout;
 mod expiry;
 mod flush;
 mod flushed_expiries;
+mod full_followers;
 mod idle;
 pub mod message;
 mod peer_batches;
@@ -458,7 +459,7 @@ impl Owner {
         self.round.synced = self.pending_syncs.synced();
         self.round.write = self.pending_syncs.next();
         self.round.sync_wait_ms = self.pending_syncs.oldest_ms(now);
-        self.round.space_report = shard::full_followers::space_report(&self.shared.space);
+        self.round.space_report = full_followers::space_report(&self.shared.space);
         self.round.applied_bytes = self.applied_bytes;
         self.round.history = self.shared.budgets.changes();
         self.round.level = self.shared.levels.cluster();

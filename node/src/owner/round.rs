@@ -34,7 +34,7 @@ pub struct Round {
     pub write: u64,
     /// Age of the owner's oldest log write that is not durable, in milliseconds.
     pub sync_wait_ms: u64,
-    /// What followers [report](super::shard::full_followers::space_report) of the disk.
+    /// What followers [report](super::full_followers::space_report) of the disk.
     pub space_report: u64,
     /// The cluster's feature level.
     pub level: u32,

@@ -5,7 +5,6 @@ mod configuration;
 mod copies;
 mod etcd;
 mod fetching;
-pub(super) mod full_followers;
 mod history_release;
 mod lock_watch;
 mod log_output;
@@ -18,6 +17,7 @@ mod waiters;
 use super::change::PendingChange;
 use super::disk_state::{FollowerLog, RefusedEntries};
 use super::expiry::ExpiryState;
+use super::full_followers::FullFollowers;
 use super::{PendingReads, RecoveryTask, Round, Waiter, WriteJob};
 use crate::log::{EntryId, LogEntry};
 use crate::machine::{self, BadEntry, Done, EntryOrigin, NotDone, WriteKind};
@@ -142,7 +142,7 @@ pub struct Shard {
     /// Set while a full disk refuses uncommitted entries.
     pub(super) refused: Option<RefusedEntries>,
     pub(super) follower_log: FollowerLog,
-    full_followers: full_followers::FullFollowers,
+    pub(super) full_followers: FullFollowers,
     queue: VecDeque<WriteJob>,
     queued_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
@@ -203,7 +203,7 @@ impl Shard {
             written: 0,
             urgent_write: 0,
             stalled_voters: Vec::new(),
-            full_followers: full_followers::FullFollowers::default(),
+            full_followers: FullFollowers::default(),
             waits_for: 0,
             snapshot_index: None,
             offer: None,
@@ -447,7 +447,8 @@ impl Shard {
         }
         self.published = Some(state);
         if !leads {
-            self.forget_full_followers();
+            self.full_followers = FullFollowers::default();
+            self.replica_view.set_follower_bytes(None);
         }
         let until = if leads && is_current && !self.has_offered_leadership() {
             self.lease.until(self.replica.term(), self.replica.id(), &self.meta.state, now)

@@ -1,8 +1,8 @@
 //! A replica's output to the log: writes records, and sends messages that depend on them only when they are durable.
 
 use super::Shard;
-use super::full_followers::add_space_report;
 use crate::owner::Round;
+use crate::owner::full_followers::add_space_report;
 use crate::replica::Output;
 #[cfg(debug_assertions)]
 use crate::testing::faults;

@@ -3,9 +3,8 @@
 //! A follower that has used up its margin accepts every entry that its leader cannot commit without it, because deletes
 //! may follow. So only the leader can keep that disk from filling up. Responses to heartbeats report the space for that.
 
-use super::Shard;
 use crate::disk::space::{AllowanceHold, DiskSpace, Purpose};
-use crate::replica::{HEARTBEAT_RESPONSE, Outgoing};
+use crate::replica::{HEARTBEAT_RESPONSE, Outgoing, Replica};
 use shkv_net::distance::PeerTime;
 use shkv_proto::message::RaftMessage;
 use shkv_proto::{Feature, ReplicaId};
@@ -29,6 +28,30 @@ pub(super) struct FullFollowers {
 }
 
 impl FullFollowers {
+    /// Returns whether a follower's message has a report that must be [applied](FullFollowers::apply).
+    pub(super) fn needs(&self, message: &RaftMessage) -> bool {
+        message.kind == HEARTBEAT_RESPONSE
+            && (message.index > 0 || !self.bytes.is_empty())
+            && Feature::SpaceReports.is_in_this_build()
+    }
+
+    /// Applies the report in a response to `leader`. Returns the [bytes](FullFollowers::needed_bytes) that limit writes.
+    pub(super) fn apply(
+        &mut self,
+        response: &RaftMessage,
+        leader: &Replica,
+        voters: &[ReplicaId],
+        space: &Arc<DiskSpace>,
+        now: u64,
+    ) -> Option<u64> {
+        self.record(response.from, response.index, leader.committed(), now);
+        self.bytes.retain(|(id, _)| voters.contains(id));
+        let others = voters.iter().filter(|id| **id != leader.id());
+        let bytes = self.needed_bytes(&Vec::from_iter(others.map(|id| (*id, leader.matched_by(*id)))));
+        self.hold = bytes.map(|_| self.hold.take().unwrap_or_else(|| AllowanceHold::begin(space)));
+        bytes
+    }
+
     /// Records what a follower reports.
     fn record(&mut self, follower: ReplicaId, report: u64, committed: u64, now: u64) {
         self.bytes.retain(|(id, _)| *id != follower);
@@ -55,7 +78,7 @@ impl FullFollowers {
 }
 
 /// Returns what followers report of this disk: 0 if it has its margin, and otherwise 1 more than the bytes that are left.
-pub fn space_report(space: &DiskSpace) -> u64 {
+pub(super) fn space_report(space: &DiskSpace) -> u64 {
     let is_full = !space.admits(Purpose::Maintain) && Feature::SpaceReports.is_in_this_build();
     if is_full { 1 + space.bytes_beyond_deletes() } else { 0 }
 }
@@ -64,30 +87,6 @@ pub fn space_report(space: &DiskSpace) -> u64 {
 pub(super) fn add_space_report(messages: &mut [Outgoing], report: u64) {
     let responses = messages.iter_mut().filter(|message| message.head.kind == HEARTBEAT_RESPONSE);
     responses.for_each(|response| response.head.index = report);
-}
-
-impl Shard {
-    /// Records the space that a follower reports to this leader, if the message is a response to a heartbeat.
-    pub fn record_space(&mut self, response: &RaftMessage, space: &Arc<DiskSpace>, now: u64) {
-        let full = &mut self.full_followers;
-        let is_news = response.kind == HEARTBEAT_RESPONSE && (response.index > 0 || !full.bytes.is_empty());
-        if !is_news || !Feature::SpaceReports.is_in_this_build() {
-            return;
-        }
-        full.record(response.from, response.index, self.replica.committed(), now);
-        let voters = &self.meta.state.voters;
-        full.bytes.retain(|(id, _)| voters.contains(id));
-        let others = voters.iter().filter(|id| **id != self.replica.id());
-        let bytes = full.needed_bytes(&Vec::from_iter(others.map(|id| (*id, self.replica.matched_by(*id)))));
-        full.hold = bytes.map(|_| full.hold.take().unwrap_or_else(|| AllowanceHold::begin(space)));
-        self.replica_view.set_follower_bytes(bytes);
-    }
-
-    /// Forgets the reports of followers, because this replica no longer leads.
-    pub(super) fn forget_full_followers(&mut self) {
-        self.full_followers = FullFollowers::default();
-        self.replica_view.set_follower_bytes(None);
-    }
 }
 
 #[cfg(test)]
