@@ -305,7 +305,7 @@ impl Group {
             return Ok(());
         }
         if let Some(index) = reply_gate::find_departed(requests).await {
-            self.finish(index, Err(Request::late()));
+            self.finish(index, Err(reply_gate::abandoned()));
             return Ok(());
         }
         // Blocks that only read are validated like MGET, so writers cannot make them start again.

@@ -8,6 +8,7 @@ use super::transaction::{Committed, NO_TICKET, Request};
 use crate::resp::reply::Reply;
 use futures_util::future::BoxFuture;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
+use shkv_proto::message::Failure;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -99,6 +100,11 @@ pub(super) async fn find_departed(requests: &[Request]) -> Option<usize> {
         }
     }
     None
+}
+
+/// Returns the failure of such a write.
+pub(super) fn abandoned() -> Failure {
+    Failure::Busy { retry_after_ms: 0, text: "the client closed the connection while the command was waiting".into() }
 }
 
 /// Moves the requests whose gates are closed to their connections.
