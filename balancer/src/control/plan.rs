@@ -527,13 +527,16 @@ impl<'a> Planner<'a> {
         live * 2 > voters.len()
     }
 
-    /// Abandons learners on nodes that can no longer take them, and keeps the replicas that they were to replace. Returns whether there
-    /// are any.
+    /// Abandons learners on nodes that can no longer take them, or that must start again, and keeps the replicas that they were to
+    /// replace. Returns whether there are any.
     fn abandon_learners(&mut self, shard: &ShardInfo, leader: &LeaderReport<'_>) -> bool {
         let abandoned: Vec<ReplicaId> = shard
             .replicas
             .iter()
-            .filter(|replica| replica.role == ReplicaRole::Learner && self.evacuating.contains(&replica.node))
+            .filter(|replica| replica.role == ReplicaRole::Learner)
+            .filter(|replica| {
+                self.evacuating.contains(&replica.node) || self.is_outgrown_learner(shard, leader, replica)
+            })
             .map(|replica| replica.id)
             .collect();
         if abandoned.is_empty() {

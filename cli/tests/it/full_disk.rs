@@ -11,7 +11,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use serde_json::Value;
-use shkv_client::{Client, RefusalCode};
+use shkv_client::{Client, NodeStatus, RefusalCode};
 use shkv_node::disk::{Disk, LocalDisk};
 use shkv_tests::disk::{FileSystem, SmallDisk};
 use shkv_tests::http::Http;
@@ -175,7 +175,20 @@ async fn rows_too_large_for_the_gaps_are_refused_in_time() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "step disks: needs root, for a small file system"]
 async fn snapshot_that_does_not_fit_gives_way_to_a_smaller_one() {
-    let (data, cluster) = start(&["--shards", "1", "--log-segment-bytes", "1MiB", "--log-retain-bytes", "4MiB"]);
+    // The snapshot is larger than all free space, so it is refused, whatever is deleted after its start.
+    delete_during_move_to_small_disk("4MiB", |rows_file_bytes, _| rows_file_bytes > 8 << 20).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step disks: needs root, for a small file system"]
+async fn new_replica_that_has_filled_its_disk_from_the_log_starts_again() {
+    // It refuses the remaining puts, which precede the delete.
+    delete_during_move_to_small_disk("1GiB", |_, node| node.disk_free_bytes < (RESERVE_MIB / 2) << 20).await;
+}
+
+/// Moves a shard to a node on which it does not fit, and deletes its rows once `has_arrived`. The move must end.
+async fn delete_during_move_to_small_disk(retained_log: &str, has_arrived: fn(u64, &NodeStatus) -> bool) {
+    let (data, cluster) = start(&["--shards", "1", "--log-segment-bytes", "1MiB", "--log-retain-bytes", retained_log]);
     let client = cluster.client().await;
     load(&client, Rows { count: 20_000, value_bytes: 3_000, ttl: None }).await;
     let folder = data.path().join("disk");
@@ -193,9 +206,9 @@ async fn snapshot_that_does_not_fit_gives_way_to_a_smaller_one() {
     let mut http = Http::new(cluster.http());
     let drain = async || http.send("POST", "/v1/nodes/Server0/drain", &[], b"").await.status == 202;
     wait_until("the drain has started", drain).await;
-    // The snapshot is larger than all free space, so it is refused, whatever is deleted after its start.
     let rows = folder.join("data/rows.redb");
-    wait_until("the snapshot arrives", async || rows.metadata().unwrap().len() > 8 << 20).await;
+    let arrives = async || small().await.is_some_and(|node| has_arrived(rows.metadata().unwrap().len(), &node));
+    wait_until("the rows arrive", arrives).await;
 
     client.delete_range(key(1)..).await.unwrap();
     let shards = async || http.get("/v1/shards").await.json()["shards"][1]["replicas"].take();

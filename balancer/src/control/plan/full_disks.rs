@@ -2,6 +2,7 @@
 
 use super::{LeaderReport, Planner};
 use shkv_proto::map::{ReplicaInfo, ReplicaRole, ShardInfo};
+use shkv_proto::message::ReplicaStatus;
 use shkv_proto::{NodeId, ReplicaId};
 
 /// Free space that a node with the default reserve keeps while it receives a snapshot.
@@ -41,10 +42,29 @@ impl Planner<'_> {
         Some(behind.id)
     }
 
+    /// Returns whether a learner has filled its disk with rows that were deleted since, so that a new one would fit.
+    pub(super) fn is_outgrown_learner(
+        &self,
+        shard: &ShardInfo,
+        leader: &LeaderReport<'_>,
+        learner: &ReplicaInfo,
+    ) -> bool {
+        // With the whole log, a new one would get the same puts instead of a snapshot.
+        let is_log_cut = self.status_of(shard, leader.node).is_some_and(|status| status.log_first > 1);
+        self.observed.has_full_disk(learner.node)
+            && is_log_cut
+            && !self.is_complete(shard, leader, learner.id)
+            && self.fits_only_in_place(shard, leader, learner) == Some(true)
+    }
+
+    fn status_of(&self, shard: &ShardInfo, node: NodeId) -> Option<&ReplicaStatus> {
+        Some(self.reported_replicas.get(&shard.id)?.iter().find(|(at, _)| *at == node)?.1)
+    }
+
     /// Returns whether a replica lacks the space for the leader's log or snapshot, although its node could store the shard.
     fn fits_only_in_place(&self, shard: &ShardInfo, leader: &LeaderReport<'_>, replica: &ReplicaInfo) -> Option<bool> {
         let loads_at = |node| Some(&self.observed.nodes.get(&node)?.load.as_ref()?.shards);
-        let status_at = |node| Some(self.reported_replicas.get(&shard.id)?.iter().find(|(at, _)| *at == node)?.1);
+        let status_at = |node| self.status_of(shard, node);
         // Both sizes are scaled by how the rows of the replica's node compress.
         let all_bytes: u64 = loads_at(replica.node)?.iter().filter_map(|load| load.bytes).sum();
         let disk_bytes = self.observed.nodes.get(&replica.node)?.rows_disk_bytes?;
