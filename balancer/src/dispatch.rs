@@ -70,7 +70,7 @@ fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Dest
             Feature::Changes.check(cluster.level())?;
             return Ok(Destination::Shard(ShardSelector::Key));
         }
-        Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch
+        Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::ReplacingBatch | Kind::MaintainingBatch
             if header.shard == ShardId::UNROUTED =>
         {
             (lowest_shard(routes, &codec::decode_borrowed(head).map_err(malformed)?)?, Consistency::Linearizable)

@@ -221,7 +221,12 @@ impl Metrics {
             Kind::Get | Kind::EtcdRead => 0,
             Kind::Put => 1,
             Kind::Delete => 2,
-            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch | Kind::EtcdWrite => 3,
+            Kind::Batch
+            | Kind::DecideBatch
+            | Kind::FreeingBatch
+            | Kind::ReplacingBatch
+            | Kind::MaintainingBatch
+            | Kind::EtcdWrite => 3,
             Kind::Scan => 4,
             Kind::Count => 5,
             Kind::Map => 6,

@@ -423,8 +423,10 @@ impl ProxyConnection {
             | Kind::MarkShard
             | Kind::Prepare
             | Kind::FreeingBatch
+            | Kind::ReplacingBatch
             | Kind::MaintainingBatch
             | Kind::FreeingPrepare
+            | Kind::ReplacingPrepare
             | Kind::MaintainingPrepare
             | Kind::Finish
             | Kind::Resolve

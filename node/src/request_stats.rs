@@ -16,7 +16,12 @@ const fn kind_index(kind: Kind) -> Option<usize> {
         Kind::Get | Kind::GetWithExpiry | Kind::GetMany | Kind::GetManyAt | Kind::EtcdRead => Some(0),
         Kind::Put => Some(1),
         Kind::Delete => Some(2),
-        Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch | Kind::EtcdWrite => Some(3),
+        Kind::Batch
+        | Kind::DecideBatch
+        | Kind::FreeingBatch
+        | Kind::ReplacingBatch
+        | Kind::MaintainingBatch
+        | Kind::EtcdWrite => Some(3),
         Kind::Change => Some(4),
         Kind::Scan => Some(5),
         Kind::Count => Some(6),

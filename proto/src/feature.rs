@@ -121,6 +121,7 @@ features! {
     OverloadReports = 7, Members, "reports of overload" need;
     /// Earlier releases ignore them, so they are sent at every level.
     SpaceReports = 7, Members, "reports of full disks to leaders" need;
+    DeclaredReplacements = 7, Members, "a limit on Redis's renewals and overwrites on a full disk" needs;
     ClientSettings = 7, Members, "a comparison of the members' settings" needs;
     /// A message that does not fit into one row with its channel continues in a second row.
     LargestMessages = 7, Users, "Redis messages of a full 16 MiB" need;

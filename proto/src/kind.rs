@@ -249,6 +249,10 @@ kinds! {
     Validate = 80: AtomicReads, Anyone(NeededRight::EarlierReads), Query, Prompt;
     /// Reads the clock of a shard, or sets it back to the time of day. Repeating it has no further effect.
     ShardClock = 81: ClockResets, Anyone(Admin), Query, Slow;
+    /// Like `FreeingBatch`, for a batch that renews or replaces rows. Its new versions need space on the disk.
+    ReplacingBatch = 82: DeclaredReplacements, Members, Write(IdInBatch), Prompt;
+    /// Like `Prepare`, for a part of a `ReplacingBatch`.
+    ReplacingPrepare = 83: DeclaredReplacements, Nodes, Write(Idempotent), Slow;
     /// Takes a snapshot of keyspaces. It expires by itself, so it counts as no change.
     TakeSnapshot = 90: Snapshots, Anyone(Snapshot), Query, Slow;
     /// Renews or releases a snapshot.
@@ -319,16 +323,27 @@ impl Kind {
     #[must_use]
     pub const fn declared_effect(self) -> Effect {
         match self {
-            Self::FreeingBatch | Self::FreeingPrepare => Effect::Frees,
+            Self::FreeingBatch | Self::FreeingPrepare | Self::ReplacingBatch | Self::ReplacingPrepare => Effect::Frees,
             Self::MaintainingBatch | Self::MaintainingPrepare => Effect::Maintains,
             _ => Effect::Grows,
+        }
+    }
+
+    /// Returns the kind of the prepares of a batch.
+    #[must_use]
+    pub const fn prepare_kind(self) -> Self {
+        match self {
+            Self::FreeingBatch => Self::FreeingPrepare,
+            Self::ReplacingBatch => Self::ReplacingPrepare,
+            Self::MaintainingBatch => Self::MaintainingPrepare,
+            _ => Self::Prepare,
         }
     }
 
     /// Returns whether this is a batch that is answered as soon as it is decided.
     #[must_use]
     pub const fn ends_at_decision(self) -> bool {
-        matches!(self, Self::DecideBatch | Self::FreeingBatch | Self::MaintainingBatch)
+        matches!(self, Self::DecideBatch | Self::FreeingBatch | Self::ReplacingBatch | Self::MaintainingBatch)
     }
 
     /// Checks that this process supports the kind, and that a peer in this role may send it.

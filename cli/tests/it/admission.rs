@@ -293,3 +293,28 @@ async fn overwrites_leave_room_for_renewals_and_deletes() {
     }
     check_table(&node.cluster, Some(Operation::Replace)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step disks: needs root, for a small file system"]
+async fn redis_pipelines_and_transactions_have_the_same_allowance() {
+    let node = FullNode::with_free_mib(20).await;
+    let mut redis = Redis::connect(&node.cluster);
+    // Returns the replies to these commands for all sessions, which are sent in pipelines.
+    let mut for_all_sessions = |commands: &str| {
+        let lines = Vec::from_iter((0..SESSIONS).map(|number| commands.replace('@', &format!("session/{number}"))));
+        let send = |lines: &[String]| redis.pipeline(&Vec::from_iter(lines.iter().flat_map(|line| line.split(';'))));
+        Vec::from_iter(lines.chunks(20).flat_map(send))
+    };
+    for commands in [
+        "EXPIRE @ 600",
+        "MULTI;EXPIRE @ 700;EXEC",
+        "MULTI;SETRANGE @ 0 changed;EXPIRE @ 800;EXEC",
+        r#"EVAL "redis.call('SET', KEYS[1], redis.call('GETRANGE', KEYS[1], 1, -1))" 1 @"#,
+    ] {
+        let refused = for_all_sessions(commands).iter().filter(|reply| reply.starts_with("OOM")).count() as u64;
+        assert!((SESSIONS / 2..SESSIONS - 20).contains(&refused), "{commands}: {refused} are refused");
+    }
+    // A delete passes between refused commands.
+    let replies = for_all_sessions("EXPIRE @ 900;DEL @");
+    assert!(replies.iter().skip(1).step_by(2).all(|reply| reply == "1"), "{replies:?}");
+}

@@ -80,7 +80,7 @@ impl<'a> Request<'a> {
     pub(super) fn frame(&self, consistency: message::Consistency, id: Option<RetryId>) -> Result<Frame, Failure> {
         let too_large = |text| Failure::refusal(RefusalCode::BatchLimits, text);
         let head = (self.head)(consistency, id).map_err(|error| match self.kind {
-            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch => {
+            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::ReplacingBatch | Kind::MaintainingBatch => {
                 too_large(format!("the batch is too large: {error}"))
             }
             _ => Failure::malformed(&error),

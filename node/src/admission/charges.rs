@@ -6,7 +6,7 @@ use crate::machine::WriteKind;
 use bytes::Bytes;
 use shkv_proto::etcd::EtcdWrite;
 use shkv_proto::message::{Batch, BatchOp, Change, ChangeOp, Effect, Prepare, RetryId, Write};
-use shkv_proto::{Frame, codec};
+use shkv_proto::{Frame, Kind, codec};
 
 /// Upper bound of the bytes of an outcome or an event, without its values and operations.
 const RECORD_FIXED_BYTES: usize = 64;
@@ -17,7 +17,7 @@ const NUMBER_BYTES_MAX: usize = 20;
 pub fn charges<'a>(frame: &'a Frame, now_ms: u64, mut stored: impl FnMut(&[u8]) -> Stored) -> Vec<Charge<'a>> {
     let Frame { header, head, tail, .. } = frame;
     // Pops and trims rewrite pages of their collection, and must never be refused.
-    if header.kind.declared_effect() == Effect::Frees {
+    if matches!(header.kind, Kind::FreeingBatch | Kind::FreeingPrepare) {
         return Vec::new();
     }
     let charges = match WriteKind::from_request(header.kind) {

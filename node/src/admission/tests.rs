@@ -102,6 +102,7 @@ fn write_passes_if_it_makes_no_row_larger() {
         (batch(Kind::Batch, &[delete, put(b"new", 200_000)], None), Effect::Grows),
         (batch(Kind::MaintainingBatch, &[put(b"new", 1)], None), Effect::Maintains),
         (batch(Kind::FreeingBatch, &[put(b"new", 1)], None), Effect::Frees),
+        (batch(Kind::ReplacingBatch, &[put(b"new", 1)], None), Effect::Frees),
     ]
     .into_iter()
     .enumerate()
@@ -133,6 +134,7 @@ fn write_is_charged_only_for_what_it_stores() {
         (write(Kind::Delete, b"large", 0, Some(RetryId::Key(NEW_KEY))), vec![(Record, 64)]),
         (three_puts, vec![(Renewal(b"small"), 15), (Value(b"large"), 6)]),
         (batch(Kind::MaintainingBatch, &[put(b"new", 0)], None), vec![(Value(b"new"), 3)]),
+        (batch(Kind::ReplacingBatch, &[put(b"new", 0)], None), vec![(Value(b"new"), 3)]),
         (batch(Kind::FreeingBatch, &[put(b"new", 0)], None), vec![]),
     ]
     .into_iter()

@@ -108,8 +108,12 @@ impl WriteKind {
         match kind {
             Kind::Put => Some(Self::Put),
             Kind::Delete => Some(Self::Delete),
-            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::MaintainingBatch => Some(Self::Batch),
-            Kind::Prepare | Kind::FreeingPrepare | Kind::MaintainingPrepare => Some(Self::Prepare),
+            Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::ReplacingBatch | Kind::MaintainingBatch => {
+                Some(Self::Batch)
+            }
+            Kind::Prepare | Kind::FreeingPrepare | Kind::ReplacingPrepare | Kind::MaintainingPrepare => {
+                Some(Self::Prepare)
+            }
             Kind::Finish => Some(Self::Finish),
             Kind::Change => Some(Self::Change),
             Kind::Advance => Some(Self::Advance),

@@ -501,8 +501,10 @@ impl Connection {
             | Kind::Change
             | Kind::Prepare
             | Kind::FreeingBatch
+            | Kind::ReplacingBatch
             | Kind::MaintainingBatch
             | Kind::FreeingPrepare
+            | Kind::ReplacingPrepare
             | Kind::MaintainingPrepare
             | Kind::Finish
             | Kind::Advance

@@ -122,14 +122,13 @@ async fn coordinate(
     let coordinator = Arc::new(Coordinator::new(shared.clone(), replica_view.clone(), term, txn, participants));
     coordinator.register();
     shared.steps.reach(Step::BeforePrepare).await;
-    let decision =
-        match coordinator.prepare(frame.header.kind.declared_effect().prepare_kind(), &batch, &parts, deadline).await {
-            Ok(prepared) => {
-                shared.steps.reach(Step::BeforeDecide).await;
-                coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared).await
-            }
-            Err(failure) => Err(failure),
-        };
+    let decision = match coordinator.prepare(frame.header.kind.prepare_kind(), &batch, &parts, deadline).await {
+        Ok(prepared) => {
+            shared.steps.reach(Step::BeforeDecide).await;
+            coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared).await
+        }
+        Err(failure) => Err(failure),
+    };
     // At this point the decision is in the view, or can no longer be made, unless the outcome is unknown. In that case the transaction
     // stays registered until the next term, so that no participant gets a wrong outcome.
     if !matches!(decision, Err(Failure::Unknown { .. })) {

@@ -1,7 +1,6 @@
 //! Quotas of keyspaces, and what members report about keyspaces. Since feature level 4.
 
 use super::{Failure, RefusalCode};
-use crate::Kind;
 use crate::ids::{KeyspaceId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -15,28 +14,6 @@ pub enum Effect {
     Maintains,
     /// It adds data, and is refused.
     Grows,
-}
-
-impl Effect {
-    /// Returns the kind of a front end's batch with this effect.
-    #[must_use]
-    pub const fn batch_kind(self) -> Kind {
-        match self {
-            Self::Frees => Kind::FreeingBatch,
-            Self::Maintains => Kind::MaintainingBatch,
-            Self::Grows => Kind::DecideBatch,
-        }
-    }
-
-    /// Returns the kind of the prepares of a batch with this effect.
-    #[must_use]
-    pub const fn prepare_kind(self) -> Kind {
-        match self {
-            Self::Frees => Kind::FreeingPrepare,
-            Self::Maintains => Kind::MaintainingPrepare,
-            Self::Grows => Kind::Prepare,
-        }
-    }
 }
 
 /// Head of [`crate::Kind::SetQuota`].

@@ -25,4 +25,11 @@ impl Command {
             _ => Effect::Grows,
         }
     }
+
+    /// Returns whether the command may remove a part of a value that it leaves.
+    pub(crate) fn may_remove_part(&self) -> bool {
+        matches!(self, Self::Collection(_) | Self::Stream(_) | Self::FieldExpiry { .. })
+            && self.writes()
+            && self.effect() != Effect::Grows
+    }
 }

@@ -58,6 +58,7 @@ impl RowSet {
             }
         }
         self.effect = self.effect.max(command.effect());
+        self.may_remove_parts |= command.may_remove_part();
         let mut reply = self.evaluate(command).unwrap_or_else(|refused| refused);
         let reply_bytes = reply.bytes();
         self.processed_bytes += COMMAND_BYTES + reply_bytes;

@@ -35,8 +35,9 @@ use shkv_net::{agreed_time, platform};
 use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX};
-use shkv_proto::message::{ChangeOp, Condition, Effect, ExpireIf, Failure, NEVER, RefusalCode};
+use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -465,7 +466,7 @@ impl<'a> Access<'a> {
             };
             let (ops, value) = diff(state.before.as_ref().filter(|_| state.is_read), state.row.as_ref());
             match store.change(keyspace, key, (&ops, &value), condition, &self.options).await {
-                Err(failure) if self.is_exempt(&failure, rows.effect_of_commit(&hidden)) => {} // only a batch can declare its effect
+                Err(failure) if self.exemption(&failure, rows, &hidden).is_some() => {} // only a batch can declare its effect
                 outcome => return Ok(outcome?.done.version),
             }
         }
@@ -509,10 +510,9 @@ impl<'a> Access<'a> {
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
         let mut done = self.send_batch(keyspace, &ops, time_min).await;
         if let Err(failure) = &done
-            && let effect = rows.effect_of_commit(&hidden)
-            && self.is_exempt(failure, effect)
+            && let Some(batch_kind) = self.exemption(failure, rows, &hidden)
         {
-            let options = RequestOptions { batch_kind: effect.batch_kind(), ..self.trusted() };
+            let options = RequestOptions { batch_kind, ..self.trusted() };
             done = Box::pin(store.batch(keyspace, &ops, &options)).await.map(|_| None);
         }
         if let Err(Failure::Condition { operation, .. }) = done
@@ -536,11 +536,10 @@ impl<'a> Access<'a> {
         Ok(version)
     }
 
-    /// Returns whether a commit that has failed is sent again with its effect, because a full keyspace or disk may then admit it.
-    fn is_exempt(&self, failure: &Failure, effect: Effect) -> bool {
-        matches!(failure, Failure::Refusal { code: RefusalCode::DiskFull, .. })
-            && effect != Effect::Grows
-            && self.executor.store.has(effect.batch_kind().feature())
+    /// Returns the kind in which a failed commit is sent again, because a full keyspace or disk may then admit it.
+    fn exemption(&self, failure: &Failure, rows: &RowSet, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Option<Kind> {
+        let Failure::Refusal { code: RefusalCode::DiskFull, .. } = failure else { return None };
+        rows.kind_of_commit(pages).filter(|kind| self.executor.store.has(kind.feature()))
     }
 
     /// Sends the operations of a commit, and gives them at least `time_min`. Returns the revision of their shard, if

@@ -14,6 +14,7 @@ use crate::storage::listing::Listing;
 use bytes::Bytes;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::message::{Effect, Expiry, NEVER};
+use shkv_proto::{Feature, Kind};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -146,6 +147,8 @@ pub(crate) struct RowSet {
     pub(crate) added_bytes: usize,
     /// The greatest effect of the commands that have run.
     pub(crate) effect: Effect,
+    /// Whether one of them may have removed a part of a value.
+    pub(crate) may_remove_parts: bool,
     /// Raised above `capacity` by a command that needs more time or memory. The evaluation is then repeated.
     pub(crate) needed_capacity: Capacity,
     /// Set by a command to fail its whole transaction without any effect. The text is the reply, without the code `ERR`.
@@ -236,10 +239,12 @@ impl RowSet {
         self.needed_capacity = Capacity::Inline;
         self.script_steps = 0;
         (self.effect, self.item_change, self.transactions) = (Effect::Frees, ItemChange::None, 0);
+        self.may_remove_parts = false;
     }
 
-    /// Returns the effect of a commit with these writes of pages. Whatever its commands, it frees space if it stores no more than it replaces.
-    pub(crate) fn effect_of_commit(&self, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Effect {
+    /// Returns the kind of batch that declares the effect of a commit with these writes of pages; `None` if it adds data.
+    /// Whatever its commands, it adds none if it stores no more than it replaces.
+    pub(crate) fn kind_of_commit(&self, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Option<Kind> {
         let bytes = |key: &Bytes, value: Option<&Bytes>| value.map_or(0, |value| (key.len() + value.len()) as i64);
         let row_growth = |(key, state): (&Bytes, &RowState)| {
             let before = state.before.as_ref().filter(|_| state.is_read); // other rows may have changed since
@@ -252,11 +257,34 @@ impl RowSet {
         // The round of several transactions is split when it is refused, so that one cannot pass because of another.
         let maintains =
             self.transactions == 1 && matches!(self.item_change, ItemChange::Replaced | ItemChange::Removed);
-        match rows.chain(pages.iter().map(page_growth)).sum() {
+        let growth = rows.chain(pages.iter().map(page_growth)).sum();
+        let effect = match growth {
             ..=0 => Effect::Frees,
             1..=MAINTENANCE_BYTES_MAX if maintains => self.effect.min(Effect::Maintains),
             _ => self.effect,
+        };
+        match effect {
+            Effect::Frees if self.is_removal(growth) || !Feature::DeclaredReplacements.is_in(self.level) => {
+                Some(Kind::FreeingBatch)
+            }
+            Effect::Frees => Some(Kind::ReplacingBatch),
+            Effect::Maintains => Some(Kind::MaintainingBatch),
+            Effect::Grows => None,
         }
+    }
+
+    /// Returns whether a commit must pass even on a disk without margin, where each new version of a row takes space:
+    /// all its commands remove something, or it is one transaction that removes more than it adds.
+    fn is_removal(&self, growth: i64) -> bool {
+        let written = || self.states.values().filter(|state| state.is_written);
+        let is_renewed = |state: &RowState| {
+            state.row.as_ref().zip(state.before.as_ref()).is_some_and(|(row, before)| row.value == before.value)
+        };
+        let removes = self.may_remove_parts
+            || self.item_change == ItemChange::Removed
+            || written().any(|state| state.row.is_none());
+        (self.effect == Effect::Frees && !written().any(is_renewed))
+            || (self.transactions == 1 && growth < 0 && removes)
     }
 
     /// Returns whether a command has needed a row, a page or a listing that is not loaded.
