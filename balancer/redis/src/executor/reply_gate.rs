@@ -58,10 +58,10 @@ impl Request {
         self.transaction.writes()
     }
 
-    /// Returns whether it has outlasted both its own timeout and that of its client, which may have sent it again. A
-    /// removal in parts is completed.
-    fn is_given_up(&self, gate: &dyn ReplyGate) -> bool {
-        gate.has_given_up() && self.parts.is_none() && self.options.deadline <= Instant::now()
+    /// Returns whether it has outlasted both its own timeout and that of its client, which may have sent it again. The
+    /// size and the work of its round extend the first one. A removal in parts is completed.
+    fn is_given_up(&self, gate: &dyn ReplyGate, round: Deadline) -> bool {
+        gate.has_given_up() && self.parts.is_none() && self.options.deadline + round.extra_time() <= Instant::now()
     }
 
     fn closed_gate(&self) -> Option<&(Arc<dyn ReplyGate>, u64)> {
@@ -89,12 +89,12 @@ pub(super) fn accept_all(requests: &[Request], outcomes: &[Option<Committed>]) -
 }
 
 /// Returns the index of the first write whose client has given up, or may have continued at another member.
-pub(super) async fn find_departed(requests: &[Request]) -> Option<usize> {
+pub(super) async fn find_departed(requests: &[Request], round: Deadline) -> Option<usize> {
     for (index, request) in requests.iter().enumerate() {
         if let Some((gate, _)) = &request.gate
             && let Some(has_departed) = gate.departure()
             && request.writes()
-            && (request.is_given_up(&**gate) || has_departed.await)
+            && (request.is_given_up(&**gate, round) || has_departed.await)
         {
             return Some(index);
         }

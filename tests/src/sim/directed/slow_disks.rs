@@ -165,6 +165,15 @@ fn repeat_writes(run: &mut Run) {
         };
         let (repeated, half_closed) = join(join_all(TIMEOUTS_S.map(repeat)), half_close).await;
         set_read_time(0);
-        repeated.into_iter().chain([half_closed]).collect()
+        repeated.into_iter().chain([half_closed]).collect::<ClientResult>()?;
+        // The time of a script's own work is no wait.
+        let mut redis = connect(&addr).await;
+        redis.write_all(b"EVAL \"for i=1,3e6 do end return redis.call('INCR',KEYS[1])\" 1 long\r\n").await?;
+        sleep(Duration::from_secs(1)).await;
+        redis.shutdown().await?;
+        match read_line(&mut redis).await?.as_str() {
+            ":1" => Ok(()),
+            reply => Err(format!("redis: a long script whose client closes late returns {reply}").into()),
+        }
     });
 }
