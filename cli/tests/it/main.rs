@@ -76,6 +76,7 @@ mod redis_streams;
 mod redis_swap;
 mod redis_tracking;
 mod replaced_rows;
+mod request_memory;
 mod reshard;
 mod revocations;
 mod rows;

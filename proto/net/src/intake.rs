@@ -1,10 +1,14 @@
 //! Memory limit for the requests that are being received or executed, over all native and Redis connections of the process.
 //!
 //! Bytes count once they have arrived, so a peer gains nothing by announcing a large request. Above half of the pool, connections
-//! with large requests are read one at a time: incomplete requests may hold all that memory, and one of them must be able to finish.
-//! Above the whole pool none is read. Small requests are always served; the limits on connections bound them.
+//! with large requests are read one at a time. Small requests are always served; the limits on connections bound them.
+//!
+//! Three rules keep incomplete requests from blocking each other:
+//! 1. A reader records its bytes before it waits for anything else.
+//! 2. The turn lasts until its request is complete, and reads little beyond that.
+//! 3. Its holder waits only for complete requests, which end without a turn. So it may exceed the pool by one request.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock and waits: for a turn")]
+#![expect(clippy::disallowed_methods, reason = "waits: for a turn")]
 
 use crate::memory::Pool;
 use crate::platform;
@@ -12,10 +16,10 @@ use bytes::Bytes;
 use shkv_proto::Frame;
 use shkv_proto::limits::FRAME_BYTES_MAX;
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::Instant;
 
 /// Bytes that a connection may always hold.
 pub const FREE_BYTES: usize = 64 << 10;
@@ -23,23 +27,43 @@ pub const FREE_BYTES: usize = 64 << 10;
 const COUNTED_FRAME_BYTES_MIN: usize = 2 << 10;
 /// Time for which a connection may send nothing while others wait for its memory.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Time for which it waits for room. Requests that are being executed usually end sooner.
-const FULL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Interval at which a waiting connection checks the memory.
 const CHECK_EVERY: Duration = Duration::from_millis(10);
 
-static HELD: AtomicUsize = AtomicUsize::new(0);
-static TURN: Semaphore = Semaphore::const_new(1);
+static REQUESTS: Requests = Requests {
+    incomplete_bytes: AtomicUsize::new(0),
+    complete_bytes: AtomicUsize::new(0),
+    waiters: AtomicUsize::new(0),
+    turn: Semaphore::const_new(1),
+};
 
-/// Bytes that count towards the pool until this is dropped.
-#[derive(Debug, Default)]
-struct Charge(usize);
+/// The requests of all connections.
+struct Requests {
+    incomplete_bytes: AtomicUsize,
+    complete_bytes: AtomicUsize,
+    /// Number of connections that wait for the turn.
+    waiters: AtomicUsize,
+    turn: Semaphore,
+}
+
+/// An amount that is part of a counter until this is dropped.
+#[derive(Debug)]
+struct Charge {
+    counter: &'static AtomicUsize,
+    amount: usize,
+}
 
 impl Charge {
-    fn set(&mut self, bytes: usize) {
-        if bytes != self.0 {
-            HELD.fetch_add(bytes, Ordering::Relaxed);
-            HELD.fetch_sub(std::mem::replace(&mut self.0, bytes), Ordering::Relaxed);
+    fn new(counter: &'static AtomicUsize, amount: usize) -> Self {
+        let mut charge = Self { counter, amount: 0 };
+        charge.set(amount);
+        charge
+    }
+
+    fn set(&mut self, amount: usize) {
+        if amount != self.amount {
+            self.counter.fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);
+            self.amount = amount;
         }
     }
 }
@@ -62,90 +86,161 @@ impl AsRef<[u8]> for ChargedHead {
     }
 }
 
-/// Returns the bytes that count; 0 in a simulation, whose processes share the counter but must not affect each other.
-fn held() -> usize {
-    if platform::is_simulated() { 0 } else { HELD.load(Ordering::Relaxed) }
+/// The bytes of requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Held {
+    /// Of those that need more bytes from their peers. A `MULTI` block is one request.
+    pub incomplete_bytes: usize,
+    /// Of those that are being executed.
+    pub complete_bytes: usize,
+}
+
+impl Held {
+    /// Returns what all connections hold; nothing in a simulation, whose processes share the counters but must not affect each other.
+    fn by_process() -> Self {
+        if platform::is_simulated() {
+            return Self::default();
+        }
+        Self {
+            incomplete_bytes: REQUESTS.incomplete_bytes.load(Ordering::Relaxed),
+            complete_bytes: REQUESTS.complete_bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns the sum.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        self.incomplete_bytes + self.complete_bytes
+    }
+
+    /// Returns whether the holder of the turn may read: the largest request fits into the pool, or into the half of it that
+    /// incomplete requests cannot take.
+    fn admits_turn(self) -> bool {
+        let pool_bytes = Pool::Requests.bytes();
+        self.incomplete_bytes.min(pool_bytes / 2) + self.complete_bytes + FRAME_BYTES_MAX <= pool_bytes
+    }
 }
 
 /// Returns whether large requests must take turns.
 #[must_use]
 pub fn is_scarce() -> bool {
-    held() > Pool::Requests.bytes() / 2
+    Held::by_process().bytes() > Pool::Requests.bytes() / 2
 }
 
 /// The requests of one connection.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Intake {
-    /// What the connection holds itself.
-    charge: Charge,
+    incomplete: Charge,
+    complete: Charge,
     /// Bytes of the counted frames since the connection last checked for room.
     passed_bytes: usize,
     turn: Option<SemaphorePermit<'static>>,
 }
 
-impl Intake {
-    /// Records that the connection holds `bytes`, and waits until it may read more. Returns whether it has waited. Cancel-safe.
-    ///
-    /// # Errors
-    /// If the pool stays full. The connection must be closed, because the requests that fill the pool may all be incomplete.
-    pub async fn make_room(&mut self, bytes: usize) -> io::Result<bool> {
-        self.hold(bytes);
-        let is_small = bytes <= FREE_BYTES && self.passed_bytes <= FREE_BYTES;
-        let must_wait = !is_small && self.turn.is_none() && is_scarce();
-        if must_wait {
-            self.turn = Box::pin(wait_for_turn()).await?.filter(|_| bytes > FREE_BYTES);
+impl Default for Intake {
+    fn default() -> Self {
+        Self {
+            incomplete: Charge::new(&REQUESTS.incomplete_bytes, 0),
+            complete: Charge::new(&REQUESTS.complete_bytes, 0),
+            passed_bytes: 0,
+            turn: None,
         }
-        if !is_small {
+    }
+}
+
+impl Intake {
+    /// Records what the connection holds. Must be called after each read, before any wait.
+    pub fn hold(&mut self, held: Held) {
+        let counted = |bytes| if bytes > FREE_BYTES { bytes } else { 0 };
+        self.incomplete.set(counted(held.incomplete_bytes));
+        self.complete.set(counted(held.complete_bytes));
+    }
+
+    /// Records that a request is complete, which ends its turn.
+    #[inline]
+    pub fn complete_request(&mut self) {
+        self.complete.set(self.complete.amount + self.incomplete.amount);
+        self.incomplete.set(0);
+        self.turn = None;
+    }
+
+    /// Waits until the connection may read more. Returns whether it has waited. Cancel-safe.
+    ///
+    /// It must hold no complete request that waits for its peer, because all others may then wait for this connection.
+    pub async fn make_room(&mut self) -> bool {
+        let is_incomplete = self.incomplete.amount > 0;
+        let is_large = is_incomplete || self.passed_bytes > FREE_BYTES;
+        let needs_turn = is_large && is_scarce();
+        let must_wait = needs_turn && self.turn.is_none();
+        if must_wait {
+            self.turn = Box::pin(wait_for_turn()).await;
+        }
+        if !needs_turn || !is_incomplete {
+            self.turn = None;
+        }
+        if is_large {
             self.passed_bytes = 0;
         }
-        Ok(must_wait)
+        must_wait
     }
 
-    /// Records that the connection holds `bytes`. If that is less than before, a request is complete, which ends a turn.
-    pub fn hold(&mut self, bytes: usize) {
-        let counted = if bytes > FREE_BYTES { bytes } else { 0 };
-        if counted < self.charge.0 {
-            self.end_turn();
-        }
-        self.charge.set(counted);
-    }
-
-    /// Lets the next connection read.
+    /// Lets the next connection read, although the request is incomplete.
     pub fn end_turn(&mut self) {
         self.turn = None;
     }
 
-    /// Returns the time by which more bytes must arrive, if other connections wait for this one. It must be closed otherwise.
+    /// Returns whether other connections with large requests wait for this one.
     #[must_use]
-    pub fn turn_end(&self) -> Option<Instant> {
-        self.turn.as_ref().map(|_| Instant::now() + SILENCE_MAX)
+    pub fn has_turn(&self) -> bool {
+        self.turn.is_some()
+    }
+
+    /// Returns the most bytes of the next read. After a long one, each connection could leave its turn with a large
+    /// part of its next request.
+    #[must_use]
+    pub fn read_bytes_max(&self) -> usize {
+        if self.has_turn() { FREE_BYTES } else { usize::MAX }
+    }
+
+    /// Awaits a read. Cancel-safe if that is.
+    ///
+    /// # Errors
+    /// Those of the read, or the peer has sent nothing for [`SILENCE_MAX`] while others wait for its turn.
+    pub async fn read(&self, read: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
+        let mut read = pin!(read);
+        while self.has_turn() {
+            if let Ok(result) = tokio::time::timeout(SILENCE_MAX, read.as_mut()).await {
+                return result;
+            }
+            if REQUESTS.waiters.load(Ordering::Relaxed) > 0 {
+                let text = "the client has paused within a large request while others wait for memory";
+                return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+            }
+        }
+        read.await
     }
 
     /// Passes the charge for a complete frame to its head.
     pub(crate) fn pass_to(&mut self, frame: &mut Frame) {
         let bytes = frame.wire_bytes();
         if bytes >= COUNTED_FRAME_BYTES_MIN {
-            let mut charge = Charge::default();
-            charge.set(bytes);
+            let charge = Charge::new(&REQUESTS.complete_bytes, bytes);
             frame.head = Bytes::from_owner(ChargedHead { head: std::mem::take(&mut frame.head), _charge: charge });
             self.passed_bytes += bytes;
-            self.hold(0);
+            self.turn = None;
         }
     }
 }
 
-/// Waits until the memory is no longer scarce, or until it is this caller's turn and the largest request fits.
-async fn wait_for_turn() -> io::Result<Option<SemaphorePermit<'static>>> {
+/// Waits until the memory is no longer scarce, or until it is this caller's turn and it may read.
+async fn wait_for_turn() -> Option<SemaphorePermit<'static>> {
+    let _waiter = Charge::new(&REQUESTS.waiters, 1);
     let turn = async {
-        let turn = TURN.acquire().await.ok();
-        let until = Instant::now() + FULL_TIME_MAX;
-        while held() > Pool::Requests.bytes() - FRAME_BYTES_MAX {
-            if Instant::now() >= until {
-                return Err(io::Error::new(io::ErrorKind::OutOfMemory, "other requests use the memory of the process"));
-            }
+        let turn = REQUESTS.turn.acquire().await.ok();
+        while !Held::by_process().admits_turn() {
             tokio::time::sleep(CHECK_EVERY).await;
         }
-        Ok(turn)
+        turn
     };
     let relief = async {
         while is_scarce() {
@@ -154,7 +249,7 @@ async fn wait_for_turn() -> io::Result<Option<SemaphorePermit<'static>>> {
     };
     tokio::select! { // both arms are cancel-safe: a permit that is dropped is released
         biased;
-        () = relief => Ok(None),
+        () = relief => None,
         turn = turn => turn,
     }
 }

@@ -5,10 +5,10 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: limits how long a frame may stay incomplete")]
 
 use crate::access::{CREDENTIALS_REQUIRED, Credentials, Keyring, Proof, TokenInUse, Validity};
-use crate::intake::Intake;
+use crate::intake::{Held, Intake};
 use crate::platform::net::{self, TcpStream};
 use crate::tls::{self, ReadHalf, Stream, WriteHalf};
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::codec;
@@ -85,8 +85,9 @@ pub struct FrameReader<R> {
     /// Whether [`LARGE_PACKET_BYTES`] have ever been in the buffer.
     has_read_large: bool,
     bytes_since_yield: usize,
-    /// Set if the frames count towards the memory for requests.
-    intake: Option<Intake>,
+    /// Whether the frames count towards the memory for requests.
+    has_requests: bool,
+    intake: Intake,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
@@ -101,7 +102,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             large_reads: None,
             has_read_large: false,
             bytes_since_yield: 0,
-            intake: None,
+            has_requests: false,
+            intake: Intake::default(),
         }
     }
 
@@ -120,7 +122,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Counts large frames towards the process's [memory for requests](crate::intake), for as long as their heads exist.
     pub fn count_as_requests(&mut self) {
-        self.intake = Some(Intake::default());
+        self.has_requests = true;
     }
 
     /// Raises the frame limit to [`FRAME_BYTES_MAX`].
@@ -137,14 +139,17 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         loop {
             let buffered = self.buffer.len();
             while let Some(mut frame) = Frame::decode(&mut self.buffer, self.bytes_max)? {
-                if let Some(intake) = &mut self.intake {
-                    intake.pass_to(&mut frame);
+                if self.has_requests {
+                    self.intake.pass_to(&mut frame);
                 }
                 frames.push(frame);
                 self.partial_since = None;
             }
             if buffered > READ_AHEAD_BYTES_MAX && !frames.is_empty() {
                 self.buffer = BytesMut::from(&self.buffer[..]); // an idle connection must not keep the memory of a large frame
+            }
+            if self.has_requests {
+                self.intake.hold(Held { incomplete_bytes: self.buffer.len(), complete_bytes: 0 });
             }
             if !frames.is_empty() {
                 return Ok(true);
@@ -154,9 +159,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 self.bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
-            if let Some(intake) = &mut self.intake
-                && intake.make_room(self.buffer.len()).await?
-            {
+            if self.intake.make_room().await {
                 self.partial_since = None; // the wait was not the peer's fault
             }
             let announced = peek_length(&self.buffer, self.bytes_max)?.map_or(0, |length| 4 + length);
@@ -169,13 +172,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             } else {
                 let time_max = self.partial_time_max + Duration::from_secs((announced / BYTES_PER_SEC_MIN) as u64);
                 let since = *self.partial_since.get_or_insert_with(Instant::now);
-                let turn_end = self.intake.as_ref().and_then(Intake::turn_end);
-                tokio::time::timeout_at(
-                    turn_end.map_or(since + time_max, |end| end.min(since + time_max)),
-                    self.stream.read_buf(&mut self.buffer),
-                )
-                .await
-                .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
+                let mut room = (&mut self.buffer).limit(self.intake.read_bytes_max());
+                tokio::time::timeout_at(since + time_max, self.intake.read(self.stream.read_buf(&mut room)))
+                    .await
+                    .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
             };
             self.bytes_since_yield += read;
             if let Some(flag) = &self.large_reads {

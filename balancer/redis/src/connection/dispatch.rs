@@ -203,9 +203,6 @@ impl Segment {
         let mut pending = connection.pending.lock();
         let first = pending.begin(self.calls.drain(..), route.path(), self.protocol, now);
         pending.keep_until_answered(first + last_executed as u64, admitted.permit, now);
-        if self.entries.iter().any(|entry| !entry.writes() && !entry.is_reply()) {
-            pending.note_reads();
-        }
         if let Some(reads) = self.last_reads(connection, first, last_executed) {
             pending.keep_repeatable(reads);
         }

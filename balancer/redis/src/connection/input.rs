@@ -3,7 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: how long a client was silent before its close")]
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use shkv_net::memory::Pool;
 use shkv_net::outbox::Outbox;
 use shkv_net::tls::ReadHalf;
@@ -66,13 +66,18 @@ impl Input {
 
     /// Appends the next bytes to `buffer`. Returns their number, which is 0 at the end of the stream. Cancel-safe.
     pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
+        self.read_at_most(usize::MAX, buffer).await
+    }
+
+    /// Like [`Input::read`], with a limit of at least [`READ_BYTES`].
+    pub(super) async fn read_at_most(&mut self, bytes_max: usize, buffer: &mut BytesMut) -> io::Result<usize> {
         let bytes = if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
             buffer.extend_from_slice(&chunk);
             chunk.len()
         } else {
             buffer.reserve(READ_BYTES);
             let began = Instant::now();
-            let read = self.half.read_buf(buffer).await;
+            let read = self.half.read_buf(&mut buffer.limit(bytes_max)).await;
             self.has_given_up |= !matches!(read, Ok(1..)) && began.elapsed() >= GIVE_UP_SILENCE_MIN;
             read?
         };

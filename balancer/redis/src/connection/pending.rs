@@ -60,8 +60,6 @@ pub(crate) struct Pending {
     repeatable: VecDeque<StartedReads>,
     deferral: Option<Box<Deferral>>,
     suspension: Option<Box<Suspension>>,
-    /// Sequence number behind the last segment that has a read.
-    reads_end: u64,
     /// Bytes of the replies in `slots`.
     bytes: usize,
     /// Bytes of the replies since the last admission. The next replies are probably as large.
@@ -121,19 +119,9 @@ impl Pending {
         self.permits.push_back((last, permit));
     }
 
-    /// Records that the commands which have just started include a read.
-    pub(super) fn note_reads(&mut self) {
-        self.reads_end = self.first + self.slots.len() as u64;
-    }
-
     /// Returns whether commands are deferred or suspended. No command may start until that ends.
     pub(super) fn waits_for_memory(&self) -> bool {
         self.deferral.is_some() || self.suspension.is_some()
-    }
-
-    /// Returns whether they are, or a pending read may cause it.
-    pub(super) fn may_wait_for_memory(&self) -> bool {
-        self.first < self.reads_end || self.waits_for_memory()
     }
 
     /// Returns the lane of the last commands, unless all are answered.

@@ -27,7 +27,7 @@ use crate::tracking::{ReplyKeys, Settings};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT};
 use bytes::BytesMut;
 use futures_util::FutureExt;
-use shkv_net::intake::{self, FREE_BYTES, Intake};
+use shkv_net::intake::{self, FREE_BYTES, Held, Intake};
 use shkv_net::platform::net::PeerState;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{OUTBOX_BYTES_SOFT, VALUE_BYTES_MAX};
@@ -113,7 +113,7 @@ impl Reader {
         loop {
             let is_unauthenticated = self.session.is_unauthenticated();
             let is_between_commands = buffer.is_empty() && parser.held_bytes() == 0;
-            let receiving = self.receive(input, &mut buffer, parser.held_bytes());
+            let receiving = self.receive(input, &mut buffer, &parser);
             let reading = connection.close.finish.run_until_cancelled(receiving);
             let read = if is_unauthenticated {
                 let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the client did not authenticate in time");
@@ -127,8 +127,9 @@ impl Reader {
                     connection.outbox.peer_progress().add_received(bytes);
                     Received::More
                 }
-                None => Box::pin(self.receive_rest(input, &mut buffer, parser.held_bytes())).await?,
+                None => Box::pin(self.receive_rest(input, &mut buffer, &parser)).await?,
             };
+            self.hold(&buffer, &parser);
             if let Some(cluster) =
                 self.cluster.as_mut().filter(|_| is_between_commands && connection.allows(Path::Alone))
             {
@@ -157,7 +158,9 @@ impl Reader {
                 let drained = connection.close.halt.run_until_cancelled(self.until_drained(input));
                 Box::pin(drained).await.ok_or_else(closing::halted)??;
             }
-            connection.pace().await?;
+            if !self.intake.has_turn() {
+                connection.pace().await?;
+            }
             let outcome = connection.reading_ahead(input, pin!(self.start_buffered(parser, buffer))).await?;
             match outcome {
                 ReadOutcome::NeedMore => return Ok(true),
@@ -177,16 +180,13 @@ impl Reader {
 
     /// Starts commands until the buffer has no complete one, or the reader must do something else.
     async fn start_buffered(&mut self, parser: &mut Parser, buffer: &mut BytesMut) -> io::Result<ReadOutcome> {
-        // Deferred reads wait for this client, and other clients must not.
-        if self.intake.turn_end().is_some() && self.connection.pending.lock().may_wait_for_memory() {
-            self.intake.end_turn();
-        }
         self.replied_bytes = 0;
         self.session.check_token();
         self.connection.begin_reading();
         let buffered = buffer.len();
+        let queued_bytes = self.session.queued_bytes();
         let outcome = self.process_buffer(parser, buffer).await?;
-        self.started_bytes += buffered - buffer.len();
+        self.started_bytes += (buffered + queued_bytes).saturating_sub(buffer.len() + self.session.queued_bytes());
         if buffered > READ_AHEAD_BYTES_MAX && buffer.len() < READ_BYTES {
             *buffer = BytesMut::from(&buffer[..]); // an idle connection must not keep the memory of a large command
         }
@@ -202,7 +202,7 @@ impl Reader {
             outbox.drained_to(OUTBOX_BYTES_SOFT).await;
             return Ok(());
         }
-        self.intake.end_turn();
+        self.intake.end_turn(); // other clients must not wait for this one to read
         input.read_ahead(&server.read_ahead, outbox).await
     }
 
@@ -211,51 +211,55 @@ impl Reader {
         &mut self,
         input: &mut Input,
         buffer: &mut BytesMut,
-        parser_bytes: usize,
+        parser: &Parser,
     ) -> io::Result<Received> {
+        let connection = self.connection.clone();
         let receiving = async {
-            if intake::is_scarce() {
-                self.connection.wait_until_answered().await;
-                self.started_bytes = 0;
-            }
-            let held_bytes = buffer.len() + parser_bytes + self.session.queued_bytes() + self.started_bytes;
-            self.intake.make_room(held_bytes).await?;
+            self.make_room(input, buffer, parser).await?;
             closing::read_step(input, buffer).await
         };
-        self.connection.close.halt.run_until_cancelled(receiving).await.ok_or_else(closing::halted)?
+        connection.close.halt.run_until_cancelled(receiving).await.ok_or_else(closing::halted)?
+    }
+
+    /// Records and returns the memory of the connection's commands.
+    fn hold(&mut self, buffer: &BytesMut, parser: &Parser) -> Held {
+        let incomplete_bytes = buffer.len() + parser.held_bytes() + self.session.queued_bytes();
+        let held = Held { incomplete_bytes, complete_bytes: self.started_bytes };
+        self.intake.hold(held);
+        held
     }
 
     /// Reads more bytes, as far as the process has [memory for requests](shkv_net::intake).
-    async fn receive(&mut self, input: &mut Input, buffer: &mut BytesMut, parser_bytes: usize) -> io::Result<usize> {
-        let incomplete_bytes = buffer.len() + parser_bytes + self.session.queued_bytes();
+    async fn receive(&mut self, input: &mut Input, buffer: &mut BytesMut, parser: &Parser) -> io::Result<usize> {
+        let held = self.hold(buffer, parser);
         if self.has_unconfirmed_subscriptions() {
             tokio::select! { // cancel-safe: bytes that were read are in the buffer
                 biased;
                 finished = Box::pin(self.finish_subscriptions()) => finished?,
-                read = input.read(buffer), if incomplete_bytes <= FREE_BYTES => return read,
+                read = input.read(buffer), if held.incomplete_bytes <= FREE_BYTES => return read,
             }
         }
-        if self.started_bytes > FREE_BYTES {
-            self.intake.end_turn();
-            self.intake.hold(incomplete_bytes + self.started_bytes);
-            let may_read = !intake::is_scarce();
+        if held.bytes() > FREE_BYTES && !intake::is_scarce() {
             tokio::select! { // cancel-safe: bytes that were read are in the buffer
                 biased;
-                () = self.connection.wait_until_answered() => self.started_bytes = 0,
-                read = input.read(buffer), if may_read => return read,
+                () = self.connection.wait_until_answered() => {}
+                read = input.read(buffer) => return read,
             }
         }
-        self.intake.make_room(incomplete_bytes).await?;
-        if buffer.is_empty() {
-            self.intake.end_turn(); // the client may take its time between the commands of a transaction
+        if held.bytes() > FREE_BYTES || self.intake.has_turn() {
+            Box::pin(self.make_room(input, buffer, parser)).await?;
         }
-        match self.intake.turn_end() {
-            Some(end) => tokio::time::timeout_at(end, input.read(buffer)).await.map_err(|_| {
-                let text = "the client has paused within a large command while others wait for memory";
-                io::Error::new(io::ErrorKind::TimedOut, text)
-            })?,
-            None => input.read(buffer).await,
-        }
+        self.intake.read(input.read_at_most(self.intake.read_bytes_max(), buffer)).await
+    }
+
+    /// Waits until the earlier commands are answered, and then for memory. They may wait for this client to read, so
+    /// they must not be pending while others wait for this connection.
+    async fn make_room(&mut self, input: &mut Input, buffer: &BytesMut, parser: &Parser) -> io::Result<()> {
+        self.connection.reading_ahead(input, pin!(self.connection.wait_until_answered().map(Ok))).await?;
+        self.started_bytes = 0;
+        self.hold(buffer, parser);
+        self.intake.make_room().await;
+        Ok(())
     }
 
     /// Executes a blocking command, and reads ahead while it waits, to notice when the client disconnects. Returns false if the
@@ -268,9 +272,10 @@ impl Reader {
         buffer: &mut BytesMut,
     ) -> io::Result<bool> {
         let connection = self.connection.clone();
-        self.intake.end_turn();
         self.call.forget_words();
         connection.reading_ahead(input, pin!(connection.wait_until_answered().map(Ok))).await?;
+        self.started_bytes = 0;
+        self.intake.hold(Held { incomplete_bytes: buffer.len(), complete_bytes: 0 }); // nobody may wait for its end
         if connection.peer_state() == PeerState::Reset || connection.has_departed().await {
             return Ok(false);
         }
@@ -359,6 +364,9 @@ impl Reader {
                     )))
                 }
             };
+            if self.session.queued_bytes() == 0 {
+                self.intake.complete_request();
+            }
             let position = if std::mem::take(&mut is_first) { Position::Alone } else { Position::InPipeline };
             let is_only = position == Position::Alone && buffer.is_empty();
             let action = match self.adapt(action, is_only, false) {
@@ -425,7 +433,6 @@ impl Reader {
     /// Shares a change of the session, after the delay of a password. Returns false if the connection must be closed.
     async fn apply_change(&mut self) -> bool {
         if let Some(until) = self.session.login.delayed_until.take() {
-            self.intake.end_turn();
             let stop = &self.connection.process().stop;
             if stop.run_until_cancelled(tokio::time::sleep_until(until)).await.is_none() {
                 return false;

@@ -195,7 +195,8 @@ impl Session {
 
     /// Returns the memory of the commands that wait for EXEC.
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.txn.as_ref().map_or(0, |txn| txn.bytes + txn.commands.len() * size_of::<Command>())
+        let txn = self.txn.as_ref().filter(|txn| !txn.is_aborted);
+        txn.map_or(0, |txn| txn.bytes + txn.commands.len() * size_of::<Command>())
     }
 
     /// Returns the protocol version of the reply to the current command; `None` if the reply is not sent.
@@ -272,10 +273,11 @@ impl Session {
         }
     }
 
-    /// Makes EXEC fail, because a command was refused before it was parsed.
+    /// Makes EXEC fail, and frees the queued commands.
     pub(crate) fn abort_transaction(&mut self) {
         if let Some(txn) = &mut self.txn {
-            txn.is_aborted = true;
+            let OpenTransaction { bytes, message_bytes, .. } = *txn;
+            *txn = OpenTransaction { is_aborted: true, bytes, message_bytes, ..OpenTransaction::default() };
         }
     }
 
@@ -334,6 +336,7 @@ impl Session {
             }
         });
         match command {
+            Ok(_) if txn.is_aborted => Reply::Simple("QUEUED"),
             Ok(command) => {
                 if name.starts_with("FCALL") {
                     txn.function_calls.push((txn.commands.len(), name.to_owned(), words.to_vec()));
@@ -344,7 +347,7 @@ impl Session {
                 Reply::Simple("QUEUED")
             }
             Err(reply) => {
-                (txn.is_aborted, txn.commands) = (true, vec![]);
+                self.abort_transaction();
                 reply
             }
         }
