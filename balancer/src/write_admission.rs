@@ -5,7 +5,7 @@
 
 use crate::cluster::Cluster;
 use crate::forward::{self, Completion, Request};
-use shkv_net::flow_control::{Admission, COST_BYTES, Lane, Permit, Resource, WorkClass, WorkSize};
+use shkv_net::flow_control::{Admission, COST_BYTES, Lane, Permit, RETRY_AFTER_MS, Resource, WorkClass, WorkSize};
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
 use shkv_proto::etcd::{EtcdCommand, EtcdWrite};
@@ -17,8 +17,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// Cost of a write that is not part of a batch, besides its bytes.
 const REQUEST_COST: u64 = 4;
-/// Suggested delay before a refused write is repeated.
-const RETRY_AFTER_MS: u32 = 100;
 /// Size above which a head is not the renewal of a lease.
 const RENEWAL_BYTES_MAX: usize = 80;
 
@@ -49,10 +47,14 @@ pub(crate) fn start(
     }
     cluster.tasks.spawn(boxed(async move {
         let until = request.received + (request.deadline - request.received) / 2;
-        let Ok(mut permit) = timeout_at(until, queued.granted()).await else {
+        let admitted = timeout_at(until, queued.granted()).await.unwrap_or_else(|_| {
             completion.cluster().flow_control.record_wait(request.received.elapsed());
             let text = format!("shard {shard} gets more writes than it finishes; this one was not started");
-            return completion.complete(Err(Failure::Busy { retry_after_ms: RETRY_AFTER_MS, text }));
+            Err(Failure::Busy { retry_after_ms: RETRY_AFTER_MS, text })
+        });
+        let mut permit = match admitted {
+            Ok(permit) => permit,
+            Err(failure) => return completion.complete(Err(failure)),
         };
         permit.start(Instant::now());
         let cluster = completion.cluster().clone();
@@ -79,6 +81,9 @@ impl<C: Completion> Completion for Admitted<C> {
     }
 
     fn complete(self, result: Result<Frame, Failure>) {
+        if let Err(Failure::NotLeader { .. } | Failure::Busy { .. } | Failure::Unknown { .. }) = result {
+            self.permit.fail();
+        }
         drop(self.permit);
         self.completion.complete(result);
     }

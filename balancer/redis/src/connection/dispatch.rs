@@ -7,7 +7,8 @@
 //! | started | [`Pending`](super::pending::Pending) | The deadline runs. The [`Route`] produces exactly one reply for each. |
 //! | answered | the outbox | The room is free again. |
 //!
-//! Only waiting commands can be dropped, and then their connection starts no later one. A started command can be
+//! Waiting commands are refused if the work in their lane fails as unavailable. Only they can be dropped, and then their
+//! connection starts no later one. A started command can be
 //! [deferred](super::large_replies) or [suspended](super::suspending), which frees its room and stops its deadline.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
@@ -88,11 +89,11 @@ impl Needs<'_> {
 }
 
 impl Connection {
-    /// Waits until commands may start. Only the reader may call this.
+    /// Waits until commands may start, or returns the reply that refuses them. Only the reader may call this.
     ///
     /// # Errors
     /// The connection must start nothing more.
-    pub(super) async fn admit(&self, needs: Needs<'_>) -> io::Result<Admitted> {
+    pub(super) async fn admit(&self, needs: Needs<'_>) -> io::Result<Result<Admitted, Reply>> {
         let Server { database_writes, waiting_writes, .. } = &*self.server;
         loop {
             let enter = |database| database_writes.enter(self.id, self.stream.clone(), database);
@@ -108,7 +109,7 @@ impl Connection {
             };
             let is_next = (!needs.is_write() || is_first_write()) && self.try_follow(&needs);
             if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
-                return Ok(Admitted { permit, _place: None, database_write });
+                return Ok(Ok(Admitted { permit, _place: None, database_write }));
             }
             // Deferred reads wait for the client, so the commands behind them hold nothing that others need.
             if self.pending.lock().waits_for_memory() {
@@ -117,7 +118,7 @@ impl Connection {
                     self.close.halt.run_until_cancelled(self.wait_until(|pending| !pending.waits_for_memory()));
                 Box::pin(repeated).await.ok_or_else(closing::halted)?;
             } else if let Some(admitted) = Box::pin(self.pause(self.wait_for_admission(&needs))).await?? {
-                return Ok(Admitted { database_write, ..admitted });
+                return Ok(admitted.map(|admitted| Admitted { database_write, ..admitted }));
             }
         }
     }
@@ -133,11 +134,14 @@ impl Connection {
     }
 
     /// Returns `None` if earlier reads were deferred during the wait.
-    async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Admitted>> {
+    async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Result<Admitted, Reply>>> {
         let enter_lane = || self.process().flow_control.admit(needs.lane, needs.cost);
         let (mut place, admission) = self.server.waiting_writes.enter(needs.written_keys(), enter_lane);
         let queued = self.server.queued.token();
-        let permit = admission.granted().await;
+        let permit = match admission.granted().await {
+            Ok(permit) => permit,
+            Err(failure) => return Ok(Some(Err(Reply::from_failure(&failure)))),
+        };
         drop(queued);
         place.reached().await;
         if let Some(database) = needs.follows_writes_of() {
@@ -154,7 +158,7 @@ impl Connection {
         if self.peer_state() == PeerState::Reset || (needs.is_write() && self.has_departed().await) {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        Ok(Some(Admitted { permit, _place: Some(place), database_write: None }))
+        Ok(Some(Ok(Admitted { permit, _place: Some(place), database_write: None })))
     }
 }
 
@@ -167,9 +171,7 @@ impl Segment {
         debug_assert_eq!(self.calls.len(), self.entries.len());
         let Some(last_executed) = self.entries.iter().rposition(|entry| !entry.is_reply()) else {
             if !self.entries.is_empty() {
-                connection.wait_until(|pending| pending.len() < PENDING_MAX && !pending.waits_for_memory()).await;
-                let first = connection.pending.lock().begin(self.calls.drain(..), None, self.protocol, Instant::now());
-                self.answer(connection, first, &Reply::Null);
+                self.answer_in_order(connection, &Reply::Null).await;
             }
             return Ok(());
         };
@@ -195,7 +197,14 @@ impl Segment {
                     && (pending.allows(Path::Queued) || (!writes && pending.allows(Path::Read)))
             },
         };
-        let admitted = connection.admit(needs).await?;
+        let admitted = match connection.admit(needs).await? {
+            Ok(admitted) => admitted,
+            Err(refusal) => {
+                self.bytes = 0;
+                self.answer_in_order(connection, &refusal).await;
+                return Ok(());
+            }
+        };
 
         // Nothing waits from here on, so the commands cannot be dropped half started.
         let now = Instant::now();
@@ -282,6 +291,13 @@ impl Segment {
             },
             Route::Queued => queue(self.requests(connection, first)),
         }
+    }
+
+    /// Like [`Segment::answer`], for commands that have no place among the replies yet.
+    async fn answer_in_order(&mut self, connection: &Arc<Connection>, otherwise: &Reply) {
+        connection.wait_until(|pending| pending.len() < PENDING_MAX && !pending.waits_for_memory()).await;
+        let first = connection.pending.lock().begin(self.calls.drain(..), None, self.protocol, Instant::now());
+        self.answer(connection, first, otherwise);
     }
 
     /// Answers all commands without executing any. Those whose reply is not known get `otherwise`.

@@ -154,8 +154,12 @@ impl Pending {
         self.bytes += bytes;
         self.recent_reply_bytes += bytes;
         self.share.update(self.bytes);
+        let is_unavailable = reply.is_unavailable();
         slot.reply = Some(reply);
         self.unanswered -= 1;
+        if is_unavailable && let Some((_, permit)) = self.permits.iter().find(|(last, _)| number <= *last) {
+            permit.fail();
+        }
         self.release_permit(number);
     }
 

@@ -15,6 +15,7 @@ use crate::platform;
 pub use pacer::Pacer;
 use parking_lot::Mutex;
 use shkv_proto::ShardId;
+use shkv_proto::message::Failure;
 use slow_shards::SlowShards;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,6 +27,8 @@ pub use window::{Lane, Resource, WorkClass, WorkSize};
 
 /// Bytes of a request that add 1 to its [cost](WorkClass::cost).
 pub const COST_BYTES: usize = 256;
+/// Suggested delay before work that was refused is repeated.
+pub const RETRY_AFTER_MS: u32 = 100;
 /// Time without progress after which work that has no deadline of a client fails.
 pub const STALL_TIMEOUT: PeerTime = PeerTime::new(Duration::from_millis(2_500), 16);
 /// Time within which the work in flight should be finished.
@@ -95,12 +98,15 @@ pub enum Admission {
 impl Admission {
     /// Waits until the work may start.
     ///
-    /// # Panics
-    /// Never: a lane with a queue has permits, which keep the queue alive.
-    pub async fn granted(self) -> Permit {
+    /// # Errors
+    /// The work in flight in its lane has failed as [unavailable](Permit::fail).
+    pub async fn granted(self) -> Result<Permit, Failure> {
         match self {
-            Self::Granted(permit) => permit,
-            Self::Queued(receiver) => receiver.await.expect("every waiter gets a permit"),
+            Self::Granted(permit) => Ok(permit),
+            Self::Queued(receiver) => receiver.await.map_err(|_| Failure::Busy {
+                retry_after_ms: RETRY_AFTER_MS,
+                text: "it has waited behind requests whose shard is unavailable".into(),
+            }),
         }
     }
 }
@@ -124,6 +130,14 @@ impl Permit {
     /// Records that the work starts. Work that never does adds nothing to the throughput of its lane.
     pub fn start(&mut self, now: Instant) {
         self.started = Some(now);
+    }
+
+    /// Records that the work has failed as unavailable, and refuses the waiters of its lane. They would otherwise fail a
+    /// few at a time, while their clients time out and repeat them. A quick failure has held up nobody.
+    pub fn fail(&self) {
+        if self.started.is_some_and(|started| self.flow_control.is_late(started.elapsed())) {
+            self.flow_control.windows.lock().remove_waiters(self.lane);
+        }
     }
 }
 
@@ -258,11 +272,28 @@ mod tests {
         let [first, gone, granted_in_vain, last] = [(); 4].map(|()| flow_control.admit(lane, 1 << 20));
         tokio::time::advance(DELAY_MIN).await;
         drop((gone, first, granted_in_vain));
-        let permit = last.granted().await;
+        let permit = last.granted().await.unwrap();
         assert!(flow_control.try_admit(lane, 1).is_none());
         drop(permit);
         assert!(flow_control.try_admit(lane, 1).is_some());
         assert_eq!(flow_control.delays(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_failure_refuses_the_waiters_of_its_lane() {
+        let flow_control = Arc::new(FlowControl::default());
+        let lane = |shard| Lane { resource: Resource::Shard(shard), class: WorkClass::Write, size: WorkSize::Large };
+        let fill = |lane| (Vec::from_iter(std::iter::from_fn(|| flow_control.try_admit(lane, 1 << 20))), lane);
+        let mut lanes = [1, 2, 3].map(|shard| fill(lane(ShardId(shard))));
+        let waiters = lanes.each_ref().map(|(_, lane)| flow_control.admit(*lane, 1));
+        lanes.iter_mut().for_each(|(permits, _)| permits[0].start(Instant::now()));
+        lanes[0].0[0].fail();
+        tokio::time::advance(STALL_TIMEOUT.get()).await;
+        lanes[1].0[0].fail();
+        drop(lanes);
+        for (waiter, is_granted) in waiters.into_iter().zip([true, false, true]) {
+            assert_eq!(waiter.granted().await.is_ok(), is_granted);
+        }
     }
 
     #[tokio::test(start_paused = true)]

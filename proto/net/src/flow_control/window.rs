@@ -189,6 +189,11 @@ impl<W> Windows<W> {
         window.waiters.push_back((waiter, cost));
     }
 
+    /// Drops all waiters of a lane that holds work.
+    pub(super) fn remove_waiters(&mut self, lane: Lane) {
+        self.lanes.get_mut(&lane).expect("the lane holds work").waiters.clear();
+    }
+
     /// Removes work from its lane. Returns the waiters that are admitted in its place, each with its cost.
     pub(super) fn release(
         &mut self,

@@ -180,7 +180,10 @@ impl Reader {
             },
             may_follow: &|pending| pending.len() < PENDING_MAX && pending.allows(path) && !pending.has_repeatable(),
         };
-        let admitted = connection.admit(needs).await?;
+        let admitted = match connection.admit(needs).await? {
+            Ok(admitted) => admitted,
+            Err(refusal) => return self.reply(refusal).await,
+        };
 
         let now = Instant::now();
         self.call.started = Some(now);
