@@ -4,7 +4,7 @@
 //! A [`Frame`] consists of a header, a head and a tail. Small tails are copied into the write buffer; large ones are queued without a copy.
 
 use crate::response_budget::{self, PeerProgress};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use serde::Serialize;
 use shkv_proto::codec::{self, CodecError};
@@ -46,6 +46,10 @@ struct Queue {
     closed: bool,
     /// Whether a write is in progress. The bytes being written have been taken out of `pieces` and `open`.
     writing: bool,
+    /// Whether [`Outbox::hold_last_byte`] was called.
+    is_holding: bool,
+    /// The byte that follows `open`, and is not counted in `bytes`.
+    held_byte: Option<u8>,
     /// Scratch buffer for encoding heads.
     head: Vec<u8>,
     /// This connection's share of the process-wide response budget, if it carries responses.
@@ -56,6 +60,13 @@ impl Queue {
     fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.count();
+    }
+
+    fn release_held_byte(&mut self) {
+        if let Some(byte) = self.held_byte.take() {
+            self.open.put_u8(byte);
+            self.add(1);
+        }
     }
 
     fn count(&mut self) {
@@ -224,7 +235,13 @@ impl Outbox {
             return;
         }
         let before = queue.open.len();
+        let queue = &mut *queue;
+        queue.open.extend(queue.held_byte.take());
         write(&mut queue.open);
+        if queue.is_holding && queue.open.len() > before {
+            queue.held_byte = queue.open.last().copied();
+            queue.open.truncate(queue.open.len() - 1);
+        }
         let added = queue.open.len().saturating_sub(before);
         queue.add(added);
     }
@@ -235,9 +252,20 @@ impl Outbox {
         if queue.closed {
             return;
         }
+        queue.release_held_byte();
         queue.add(piece.len());
         let open = queue.open.split().freeze();
         queue.pieces.extend([open, piece].into_iter().filter(|piece| !piece.is_empty()));
+    }
+
+    /// From now on, holds back the last byte of each [`Outbox::append_raw`], until more bytes follow or the outbox is closed.
+    pub fn hold_last_byte(&self) {
+        self.queue.lock().is_holding = true;
+    }
+
+    /// Returns whether a byte is held back.
+    pub fn has_held_byte(&self) -> bool {
+        self.queue.lock().held_byte.is_some()
     }
 
     /// Writes the queue like [`Outbox::flush`], and wakes the writer task if bytes are left.
@@ -257,7 +285,10 @@ impl Outbox {
 
     /// Closes the outbox: frames queued from now on are dropped, and [`Outbox::write_to`] returns when the queue is empty.
     pub fn close(&self) {
-        self.queue.lock().closed = true;
+        let mut queue = self.queue.lock();
+        queue.release_held_byte();
+        queue.closed = true;
+        drop(queue);
         self.filled.notify_one();
         self.drained.notify_waiters();
     }
@@ -267,6 +298,7 @@ impl Outbox {
         let mut queue = self.queue.lock();
         queue.closed = true;
         queue.pieces.clear();
+        queue.held_byte = None;
         queue.open = BytesMut::new();
         queue.budget = None;
         drop(queue);

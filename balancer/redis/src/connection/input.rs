@@ -1,8 +1,9 @@
 //! The bytes that a client sends. They are read ahead while it does not read its replies: most clients write a whole
 //! pipeline first, so both sides would wait for each other once the socket buffers are full.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: how long a client was silent before its close")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock and waits: for the end of a pipeline")]
 
+use super::closing::{PIPELINE_GAP, READ_TIME_MAX};
 use bytes::{BufMut, BytesMut};
 use shkv_net::memory::Pool;
 use shkv_net::outbox::Outbox;
@@ -14,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 /// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
 pub(super) const READ_BYTES: usize = 64 << 10;
@@ -38,30 +40,36 @@ impl ReadAheadBudget {
     }
 }
 
+/// How much more is read from the socket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Open,
+    /// Until the client is silent, or until this time.
+    Closing(Instant),
+    Ended,
+}
+
 /// The read half of a connection, and the bytes that were read ahead.
 #[derive(Debug)]
 pub(super) struct Input {
     half: ReadHalf,
     ahead: VecDeque<(BytesMut, OwnedSemaphorePermit)>,
-    /// Bytes of the last read, and of those directly before it that have ended within a line. The network may have
-    /// divided what the client has sent at once.
-    pub(super) part_bytes: usize,
-    is_within_line: bool,
+    /// Cancelled when the connection must [close](super::closing).
+    finish: CancellationToken,
+    stage: Stage,
     has_lacked_memory: bool,
     /// Whether the client has waited after its last bytes, and then closed the connection.
     pub(super) has_given_up: bool,
 }
 
 impl Input {
-    pub(super) fn new(half: ReadHalf) -> Self {
-        Self {
-            half,
-            ahead: VecDeque::new(),
-            part_bytes: 0,
-            is_within_line: false,
-            has_lacked_memory: false,
-            has_given_up: false,
-        }
+    pub(super) fn new(half: ReadHalf, finish: CancellationToken) -> Self {
+        Self { half, ahead: VecDeque::new(), finish, stage: Stage::Open, has_lacked_memory: false, has_given_up: false }
+    }
+
+    /// Returns whether the next silence ends the stream.
+    pub(super) fn is_closing(&self) -> bool {
+        self.stage != Stage::Open
     }
 
     /// Appends the next bytes to `buffer`. Returns their number, which is 0 at the end of the stream. Cancel-safe.
@@ -71,19 +79,37 @@ impl Input {
 
     /// Like [`Input::read`], with a limit of at least [`READ_BYTES`].
     pub(super) async fn read_at_most(&mut self, bytes_max: usize, buffer: &mut BytesMut) -> io::Result<usize> {
-        let bytes = if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
+        if matches!(self.stage, Stage::Closing(until) if until <= Instant::now()) {
+            self.stage = Stage::Ended;
+        }
+        if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
             buffer.extend_from_slice(&chunk);
-            chunk.len()
-        } else {
-            buffer.reserve(READ_BYTES);
+            return Ok(chunk.len());
+        }
+        buffer.reserve(READ_BYTES);
+        let mut room = buffer.limit(bytes_max);
+        if self.stage == Stage::Open {
             let began = Instant::now();
-            let read = self.half.read_buf(&mut buffer.limit(bytes_max)).await;
-            self.has_given_up |= !matches!(read, Ok(1..)) && began.elapsed() >= GIVE_UP_SILENCE_MIN;
-            read?
-        };
-        self.part_bytes = if self.is_within_line { self.part_bytes + bytes } else { bytes };
-        self.is_within_line = !buffer.ends_with(b"\n");
-        Ok(bytes)
+            if let Some(read) = self.finish.run_until_cancelled(self.half.read_buf(&mut room)).await {
+                self.has_given_up |= !matches!(read, Ok(1..)) && began.elapsed() >= GIVE_UP_SILENCE_MIN;
+                return read;
+            }
+            self.stage = Stage::Closing(Instant::now() + READ_TIME_MAX);
+        }
+        if self.stage != Stage::Ended
+            && let Ok(read) = Box::pin(timeout(PIPELINE_GAP, self.half.read_buf(&mut room))).await
+        {
+            return read;
+        }
+        self.stage = Stage::Ended;
+        Ok(0)
+    }
+
+    /// Discards what a client still sends. Closing a socket with unread bytes would reset it, and drop the last replies.
+    pub(super) async fn linger(mut self) {
+        let mut buffer = vec![0; READ_BYTES];
+        let discard = async { while let Ok(Ok(1..)) = timeout(PIPELINE_GAP, self.half.read(&mut buffer)).await {} };
+        let _ = timeout(READ_TIME_MAX, discard).await; // the socket is closed in any case
     }
 
     /// Reads ahead until the outbox is below its soft limit. Without memory, or at the end of the stream, it only
@@ -98,7 +124,7 @@ impl Input {
 
     /// Reads ahead until the stream fails. Cancel-safe.
     pub(super) async fn fill(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> io::Error {
-        loop {
+        while self.stage != Stage::Ended {
             let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
                 // A client may time out and reconnect before it is closed for not reading, which would log the cause.
                 if budget.is_used_up() && !std::mem::replace(&mut self.has_lacked_memory, true) {
@@ -113,10 +139,11 @@ impl Input {
                 continue;
             };
             match self.half.read_buf(chunk).await {
-                Ok(0) => return std::future::pending().await,
+                Ok(0) => break,
                 Ok(bytes) => outbox.peer_progress().add_received(bytes),
                 Err(error) => return error,
             }
         }
+        std::future::pending().await
     }
 }

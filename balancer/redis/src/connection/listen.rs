@@ -1,10 +1,10 @@
 //! Accepts Redis clients, up to the limit on connections, with TLS on the same port if the balancer's other listeners use TLS.
 
+use super::Connection;
 use super::input::Input;
 use super::login::Login;
 use super::reader::AUTHENTICATION_TIMEOUT;
 use super::server::Server;
-use super::{Connection, closing};
 use crate::cluster::{ClusterClient, Slots};
 use futures_util::future::OptionFuture;
 use rand::RngExt;
@@ -210,7 +210,7 @@ async fn serve_connection(
         is_exposed,
         ..Login::default()
     };
-    let mut input = Input::new(read);
+    let mut input = Input::new(read, connection.close.finish.clone());
     let close_subscriber = || {
         if server.channels.sends_events() {
             connection.close.finish.cancel();
@@ -228,7 +228,7 @@ async fn serve_connection(
         _ = &mut writing => return Ok(()), // replies can no longer be written; the writer has logged why
     };
     if connection.close.finish.is_cancelled() {
-        Box::pin(closing::linger(&mut input)).await;
+        Box::pin(input.linger()).await;
         let _ = writing.await; // a stop waits for a client that is still reading
     }
     ended

@@ -6,7 +6,7 @@ mod actions;
 
 use super::caching::Caching;
 use super::clients::ClientState;
-use super::closing::{self, Received};
+use super::closing;
 use super::functions::FunctionContext;
 use super::input::{Input, READ_BYTES};
 use super::login::Login;
@@ -114,31 +114,23 @@ impl Reader {
             let is_unauthenticated = self.session.is_unauthenticated();
             let is_between_commands = buffer.is_empty() && parser.held_bytes() == 0;
             let receiving = self.receive(input, &mut buffer, &parser);
-            let reading = connection.close.finish.run_until_cancelled(receiving);
-            let read = if is_unauthenticated {
+            let bytes = if is_unauthenticated {
                 let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the client did not authenticate in time");
-                tokio::time::timeout_at(authentication_deadline, reading).await.map_err(timed_out)?
+                tokio::time::timeout_at(authentication_deadline, receiving).await.map_err(timed_out)??
             } else {
-                reading.await
-            };
-            let received = match read.transpose()? {
-                Some(0) => Received::End,
-                Some(bytes) => {
-                    connection.outbox.peer_progress().add_received(bytes);
-                    Received::More
-                }
-                None => Box::pin(self.receive_rest(input, &mut buffer, &parser)).await?,
+                receiving.await?
             };
             self.hold(&buffer, &parser);
+            connection.outbox.peer_progress().add_received(bytes);
+            if input.is_closing() {
+                connection.outbox.hold_last_byte();
+            }
             if let Some(cluster) =
                 self.cluster.as_mut().filter(|_| is_between_commands && connection.allows(Path::Alone))
             {
                 cluster.end_pipeline();
             }
-            if received == Received::End || !self.start_received(input, &mut parser, &mut buffer).await? {
-                return Box::pin(self.finish_subscriptions()).await;
-            }
-            if received == Received::Last && buffer.is_empty() && parser.held_bytes() == 0 {
+            if bytes == 0 || !self.start_received(input, &mut parser, &mut buffer).await? {
                 return Box::pin(self.finish_subscriptions()).await;
             }
         }
@@ -167,7 +159,8 @@ impl Reader {
                 ReadOutcome::Backpressure => {}
                 ReadOutcome::Close => return Ok(false),
                 ReadOutcome::Block(blocking, position) => {
-                    let follows_others = has_continued || !connection.allows(Path::Alone);
+                    let follows_others =
+                        has_continued || !connection.allows(Path::Alone) || connection.outbox.has_held_byte();
                     let position = if follows_others { Position::InPipeline } else { position };
                     if !self.block(blocking, position, input, buffer).await? {
                         return Ok(false);
@@ -206,21 +199,6 @@ impl Reader {
         input.read_ahead(&server.read_ahead, outbox).await
     }
 
-    /// Reads more of the last pipeline of a connection that is being closed.
-    async fn receive_rest(
-        &mut self,
-        input: &mut Input,
-        buffer: &mut BytesMut,
-        parser: &Parser,
-    ) -> io::Result<Received> {
-        let connection = self.connection.clone();
-        let receiving = async {
-            self.make_room(input, buffer, parser).await?;
-            closing::read_step(input, buffer).await
-        };
-        connection.close.halt.run_until_cancelled(receiving).await.ok_or_else(closing::halted)?
-    }
-
     /// Records and returns the memory of the connection's commands.
     fn hold(&mut self, buffer: &BytesMut, parser: &Parser) -> Held {
         let incomplete_bytes = buffer.len() + parser.held_bytes() + self.session.queued_bytes();
@@ -247,7 +225,10 @@ impl Reader {
             }
         }
         if held.bytes() > FREE_BYTES || self.intake.has_turn() {
-            Box::pin(self.make_room(input, buffer, parser)).await?;
+            let halt = self.connection.close.halt.clone();
+            Box::pin(halt.run_until_cancelled(self.make_room(input, buffer, parser)))
+                .await
+                .ok_or_else(closing::halted)??;
         }
         self.intake.read(input.read_at_most(self.intake.read_bytes_max(), buffer)).await
     }
