@@ -41,8 +41,7 @@ const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (1 << 20);
 /// Maximum size of an inline command.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Timeout of a command, except those that read or remove all keys ([`commands::databases::LONG_COMMAND_TIMEOUT`]). Clients retry after their own timeout
-/// (go-redis after 3 seconds, redis-py after 5), and a retried `INCR` counts twice, so the balancer has to reply earlier. A write that waits longer, for
-/// slow shards, is committed only while its client has not given up.
+/// (go-redis after 3 seconds, redis-py after 5), and a retried `INCR` counts twice, so the balancer has to reply earlier.
 const COMMAND_TIMEOUT: PeerTime = shkv_net::flow_control::STALL_TIMEOUT;
 /// Replaces it for a command that changes the shard map: `SWAPDB`, and the first use of a keyspace.
 const MAP_CHANGE_TIMEOUT: PeerTime = COMMAND_TIMEOUT.with_round_trips(28);

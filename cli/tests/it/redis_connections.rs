@@ -34,20 +34,37 @@ fn half_closed_connection_is_served() {
 }
 
 #[test]
-fn connection_that_was_reset_starts_nothing_more() {
+fn commands_before_a_close_are_executed() {
+    const CLIENTS: usize = 5;
+    let (_data, cluster) = start(&FLAGS);
+    let mut redis = Redis::connect(&cluster);
+    redis.check_replies("SET up 1 => OK\nSELECT 1 => OK\nSET up 1 => OK");
+    // Each makes the push wait for a reply, to which the client's kernel answers with a reset. The last one also fills
+    // its own lane.
+    let many = "SELECT 1\r\n".to_owned() + &"INCR n\r\n".repeat(2_000);
+    for (list, first) in
+        ["HELLO 3\r\nSELECT 1\r\n", "SET a 1\r\nSELECT 1\r\n", "SELECT 1\r\nWATCH a\r\nINFO\r\n", &many]
+            .into_iter()
+            .enumerate()
+    {
+        for pushed in 1..=CLIENTS {
+            connect(&cluster).write_all(format!("{first}LPUSH {list} job\r\n").as_bytes()).unwrap();
+            let length = || execute(&mut redis, &format!("LLEN {list}"));
+            wait_for_blocking(&format!("the push after {first:.40?}"), length, |it| *it == pushed.to_string());
+        }
+    }
+}
+
+#[test]
+fn blocked_command_ends_with_its_connection() {
     let (_data, cluster) = start(&FLAGS);
     let mut redis = Redis::connect(&cluster);
     let mut stream = connect(&cluster);
-    // The member stops reading at the padding, so only the state of the socket shows the reset. Without replies, no
-    // write fails either.
-    stream.write_all(b"PING\r\nCLIENT REPLY OFF\r\nBLPOP gate 0\r\nSET late 1\r\n").unwrap();
+    stream.write_all(b"PING\r\nBLPOP gate 0\r\nSET late 1\r\n").unwrap();
     wait_for_blocking("the client blocks", || redis.command_line("CLIENT LIST"), |list| list.contains("flags=b"));
-    stream.write_all(&b"PING\r\n".repeat((1 << 20) / 6 + 1)).unwrap();
-    execute(&mut redis, "SET other 1");
-    drop(stream); // the unread reply makes it a reset
-    execute(&mut redis, "LPUSH gate open");
+    drop(stream);
     wait_until_alone(&mut redis);
-    assert_eq!(execute(&mut redis, "SETNX late 2"), "1");
+    redis.check_replies("LPUSH gate open => 1\nLLEN gate => 1\nSETNX late 2 => 1");
 }
 
 #[test]

@@ -7,8 +7,9 @@
 //! | started | [`Pending`](super::pending::Pending) | The deadline runs. The [`Route`] produces exactly one reply for each. |
 //! | answered | the outbox | The room is free again. |
 //!
-//! Waiting commands are refused if the work in their lane fails as unavailable. Only they can be dropped, and then their
-//! connection starts no later one. A started command can be
+//! Waiting commands are refused if the work in their lane fails as unavailable. They are dropped only if they have
+//! waited for other clients and their connection was reset meanwhile, or if their client has
+//! [departed](super::departed). Their connection then starts no later one. A started command can be
 //! [deferred](super::large_replies) or [suspended](super::suspending), which frees its room and stops its deadline.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
@@ -27,7 +28,7 @@ use crate::COMMAND_TIMEOUT;
 use crate::executor::{Request, key_id};
 use crate::resp::reply::Reply;
 use crate::storage::names::Resolved;
-use shkv_net::flow_control::{Lane, Permit, Resource, WorkClass, WorkSize};
+use shkv_net::flow_control::{Admission, Lane, Permit, Resource, WorkClass, WorkSize};
 use shkv_net::platform::net::PeerState;
 use std::io;
 use std::sync::Arc;
@@ -111,6 +112,9 @@ impl Connection {
             if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
                 return Ok(Ok(Admitted { permit, _place: None, database_write }));
             }
+            if self.pending.lock().is_muted {
+                return Err(io::ErrorKind::ConnectionReset.into());
+            }
             // Deferred reads wait for the client, so the commands behind them hold nothing that others need.
             if self.pending.lock().waits_for_memory() {
                 drop(database_write);
@@ -126,7 +130,7 @@ impl Connection {
     /// Returns whether commands may follow the pending ones. If they write, no read is deferred from then on.
     fn try_follow(&self, needs: &Needs<'_>) -> bool {
         let mut pending = self.pending.lock();
-        let may_follow = !pending.waits_for_memory() && (needs.may_follow)(&pending);
+        let may_follow = !pending.waits_for_memory() && !pending.is_muted && (needs.may_follow)(&pending);
         if may_follow && needs.is_write() {
             pending.forbid_repeats();
         }
@@ -135,8 +139,13 @@ impl Connection {
 
     /// Returns `None` if earlier reads were deferred during the wait.
     async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Result<Admitted, Reply>>> {
-        let enter_lane = || self.process().flow_control.admit(needs.lane, needs.cost);
+        let flow_control = &self.process().flow_control;
+        let own_pieces = self.pending.lock().permits_in(needs.lane) + 1;
+        let enter_lane = || flow_control.admit(needs.lane, needs.cost);
         let (mut place, admission) = self.server.waiting_writes.enter(needs.written_keys(), enter_lane);
+        // A long pipeline fills its lane also at an idle member.
+        let waits_for_others =
+            matches!(admission, Admission::Queued(_)) && flow_control.pieces_in(needs.lane) > own_pieces;
         let queued = self.server.queued.token();
         let permit = match admission.granted().await {
             Ok(permit) => permit,
@@ -151,11 +160,8 @@ impl Connection {
         if !self.try_follow(needs) {
             return Ok(None);
         }
-        // Only a reply shows whether a client that has stopped sending still listens: otherwise it resets the connection.
-        if needs.is_write() && self.peer_state() == PeerState::HalfClosed {
-            self.wait_until_answered().await;
-        }
-        if self.peer_state() == PeerState::Reset || (needs.is_write() && self.has_departed().await) {
+        let is_abandoned = waits_for_others && self.peer_state() == PeerState::Reset;
+        if is_abandoned || (needs.is_write() && self.has_departed().await) {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         Ok(Some(Ok(Admitted { permit, _place: Some(place), database_write: None })))

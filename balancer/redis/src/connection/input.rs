@@ -10,9 +10,9 @@ use shkv_net::outbox::Outbox;
 use shkv_net::tls::ReadHalf;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -20,9 +20,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
 pub(super) const READ_BYTES: usize = 64 << 10;
-/// Silence before the end of a stream that shows a timeout of the client. One that only marks the end of its commands
-/// closes at once, or after the 0.2 s of a lost packet. The shortest default timeout, that of redis-rb, is 1 s.
-const GIVE_UP_SILENCE_MIN: Duration = Duration::from_millis(500);
 
 /// The memory that the connections of a listener share, with a permit for each [`READ_BYTES`].
 #[derive(Debug)]
@@ -49,6 +46,12 @@ enum Stage {
     Ended,
 }
 
+impl Stage {
+    fn closing() -> Self {
+        Self::Closing(Instant::now() + READ_TIME_MAX)
+    }
+}
+
 /// The read half of a connection, and the bytes that were read ahead.
 #[derive(Debug)]
 pub(super) struct Input {
@@ -58,18 +61,16 @@ pub(super) struct Input {
     finish: CancellationToken,
     stage: Stage,
     has_lacked_memory: bool,
-    /// Whether the client has waited after its last bytes, and then closed the connection.
-    pub(super) has_given_up: bool,
 }
 
 impl Input {
     pub(super) fn new(half: ReadHalf, finish: CancellationToken) -> Self {
-        Self { half, ahead: VecDeque::new(), finish, stage: Stage::Open, has_lacked_memory: false, has_given_up: false }
+        Self { half, ahead: VecDeque::new(), finish, stage: Stage::Open, has_lacked_memory: false }
     }
 
     /// Returns whether the next silence ends the stream.
     pub(super) fn is_closing(&self) -> bool {
-        self.stage != Stage::Open
+        matches!(self.stage, Stage::Closing(_))
     }
 
     /// Appends the next bytes to `buffer`. Returns their number, which is 0 at the end of the stream. Cancel-safe.
@@ -79,9 +80,11 @@ impl Input {
 
     /// Like [`Input::read`], with a limit of at least [`READ_BYTES`].
     pub(super) async fn read_at_most(&mut self, bytes_max: usize, buffer: &mut BytesMut) -> io::Result<usize> {
-        if matches!(self.stage, Stage::Closing(until) if until <= Instant::now()) {
-            self.stage = Stage::Ended;
-        }
+        self.stage = match self.stage {
+            Stage::Open if !self.ahead.is_empty() && self.finish.is_cancelled() => Stage::closing(),
+            Stage::Closing(until) if until <= Instant::now() => Stage::Ended,
+            stage => stage,
+        };
         if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
             buffer.extend_from_slice(&chunk);
             return Ok(chunk.len());
@@ -89,12 +92,10 @@ impl Input {
         buffer.reserve(READ_BYTES);
         let mut room = buffer.limit(bytes_max);
         if self.stage == Stage::Open {
-            let began = Instant::now();
             if let Some(read) = self.finish.run_until_cancelled(self.half.read_buf(&mut room)).await {
-                self.has_given_up |= !matches!(read, Ok(1..)) && began.elapsed() >= GIVE_UP_SILENCE_MIN;
                 return read;
             }
-            self.stage = Stage::Closing(Instant::now() + READ_TIME_MAX);
+            self.stage = Stage::closing();
         }
         if self.stage != Stage::Ended
             && let Ok(read) = Box::pin(timeout(PIPELINE_GAP, self.half.read_buf(&mut room))).await
@@ -114,16 +115,16 @@ impl Input {
 
     /// Reads ahead until the outbox is below its soft limit. Without memory, or at the end of the stream, it only
     /// waits. Cancel-safe.
-    pub(super) async fn read_ahead(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> io::Result<()> {
+    pub(super) async fn read_ahead(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) {
         tokio::select! { // cancel-safe: bytes that were read are in a chunk
             biased;
-            () = outbox.drained_to(OUTBOX_BYTES_SOFT) => Ok(()),
-            error = self.fill(budget, outbox) => Err(error),
+            () = outbox.drained_to(OUTBOX_BYTES_SOFT) => {}
+            never = self.fill(budget, outbox) => match never {},
         }
     }
 
-    /// Reads ahead until the stream fails. Cancel-safe.
-    pub(super) async fn fill(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> io::Error {
+    /// Reads ahead until the stream ends or fails, and then waits. Cancel-safe.
+    pub(super) async fn fill(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> Infallible {
         while self.stage != Stage::Ended {
             let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
                 // A client may time out and reconnect before it is closed for not reading, which would log the cause.
@@ -139,9 +140,8 @@ impl Input {
                 continue;
             };
             match self.half.read_buf(chunk).await {
-                Ok(0) => break,
+                Ok(0) | Err(_) => self.stage = Stage::Ended,
                 Ok(bytes) => outbox.peer_progress().add_received(bytes),
-                Err(error) => return error,
             }
         }
         std::future::pending().await

@@ -23,7 +23,6 @@ use shkv_net::platform::net::PeerState;
 use shkv_net::response_budget::{self, SMALL_BYTES_MAX};
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
 use shkv_proto::message::Failure;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -180,14 +179,21 @@ impl Connection {
     /// The failure of the commands that wait: the client has left, the member stops, or no memory becomes free.
     pub(super) async fn reserve_round(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Failure> {
         self.outbox.drained_to(round_bytes() / 2).await;
-        let has_client = || !self.outbox.is_closed() && self.peer_state() != PeerState::Reset;
-        if !has_client() {
-            return Err(response_budget::exceeded());
-        }
+        self.check_client()?;
         let began = Instant::now();
         let memory = self.process().stop.run_until_cancelled(self.server.large_replies.reserve(bytes)).await;
         self.process().flow_control.record_wait(began.elapsed());
-        memory.ok_or_else(stopping)?.filter(|_| has_client()).ok_or_else(response_budget::exceeded)
+        self.check_client()?;
+        memory.ok_or_else(stopping)?.ok_or_else(response_budget::exceeded)
+    }
+
+    /// Fails if the connection was reset. Its waiting commands are then dropped, so no later one may start.
+    fn check_client(&self) -> Result<(), Failure> {
+        if self.outbox.is_closed() || self.peer_state() == PeerState::Reset {
+            self.pending.lock().is_muted = true;
+            return Err(response_budget::exceeded());
+        }
+        Ok(())
     }
 
     /// Waits until nothing is in flight. Returns the result of [`Pending::plan_round`].
@@ -211,11 +217,7 @@ impl Connection {
 
     /// Runs a step of the reader. If reads are deferred, the step may wait for a client that sends its whole pipeline
     /// before it reads, so this reads ahead.
-    pub(super) async fn reading_ahead<T>(
-        &self,
-        input: &mut Input,
-        step: Pin<&mut impl Future<Output = io::Result<T>>>,
-    ) -> io::Result<T> {
+    pub(super) async fn reading_ahead<T>(&self, input: &mut Input, step: Pin<&mut impl Future<Output = T>>) -> T {
         let read_ahead = async {
             loop {
                 let changed = self.deferral_changed.notified();
@@ -225,10 +227,10 @@ impl Connection {
                 changed.await;
             }
         };
-        tokio::select! { // the step is cancelled only if the connection has failed
+        tokio::select! { // cancel-safe: bytes that were read are in a chunk
             biased;
             done = step => done,
-            error = read_ahead => Err(error),
+            never = read_ahead => match never {},
         }
     }
 }

@@ -86,7 +86,7 @@ async fn hand_over(server: Arc<Server>) {
 /// Logs why a connection has failed. A close for a limit is a warning.
 fn log_end(error: &io::Error, client: Option<SocketAddr>) {
     match error.kind() {
-        io::ErrorKind::TimedOut | io::ErrorKind::OutOfMemory if error.raw_os_error().is_none() => {
+        io::ErrorKind::TimedOut if error.raw_os_error().is_none() => {
             tracing::warn!(?client, "closing a Redis connection: {error}");
         }
         _ => tracing::debug!(?client, %error, "a Redis client's connection ended"),
@@ -189,20 +189,7 @@ async fn serve_connection(
     let _registration = server.clients.register(id, peer_addr, kill.clone());
     let (close, _open) = server.closer.register();
     let connection = Connection::new(server.clone(), write, id, peer_addr, cluster, close);
-    let writing = connection.clone();
-    let mut writing = process.tasks.spawn(boxed(async move {
-        match kill.run_until_cancelled(writing.write()).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) if writing.server.read_ahead.is_used_up() => {
-                let bytes = Pool::RedisPipelines.bytes();
-                let text = format!("{error}, and waiting pipelines fill their {bytes} bytes; send shorter ones");
-                log_end(&io::Error::new(error.kind(), text), peer_addr);
-            }
-            Some(Err(error)) => log_end(&error, peer_addr),
-            None => writing.shut_down(),
-        }
-        writing.outbox.discard();
-    }));
+    let writing = process.tasks.spawn(boxed(write_replies(connection.clone(), kill)));
     let login = Login {
         passwords: server.passwords.clone(),
         guesses: server.guesses.clone(),
@@ -225,13 +212,33 @@ async fn serve_connection(
             server.clients.disconnect(id);
             return Ok(());
         }
-        _ = &mut writing => return Ok(()), // replies can no longer be written; the writer has logged why
     };
     if connection.close.finish.is_cancelled() {
         Box::pin(input.linger()).await;
         let _ = writing.await; // a stop waits for a client that is still reading
     }
     ended
+}
+
+/// Writes the replies of a connection. If that fails, cancels `kill`, unless the client has only left: the commands that
+/// it has sent before are still executed.
+async fn write_replies(connection: Arc<Connection>, kill: CancellationToken) {
+    match kill.run_until_cancelled(connection.write()).await {
+        Some(Ok(())) => {}
+        Some(Err(mut error)) => {
+            if connection.server.read_ahead.is_used_up() {
+                let bytes = Pool::RedisPipelines.bytes();
+                let text = format!("{error}, and waiting pipelines fill their {bytes} bytes; send shorter ones");
+                error = io::Error::new(error.kind(), text);
+            }
+            log_end(&error, connection.peer_addr);
+            if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
+                kill.cancel();
+            }
+        }
+        None => connection.shut_down(),
+    }
+    connection.outbox.discard();
 }
 
 /// Returns `false` if a client of Sentinel or Redis Cluster should use another member. After a start it waits for the

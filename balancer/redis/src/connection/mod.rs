@@ -54,7 +54,7 @@ use shkv_proto::message::ListenerKind;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
@@ -83,8 +83,6 @@ pub(super) struct Connection {
     cluster: Option<Arc<ClusterClient>>,
     /// Whether Sentinel named this member when the client connected to the port that Sentinel names.
     was_primary: bool,
-    /// [`Input::has_given_up`], once the reader has ended.
-    has_given_up: AtomicBool,
     close: CloseSignals,
 }
 
@@ -100,7 +98,6 @@ impl Connection {
     ) -> Arc<Self> {
         Arc::new(Self {
             was_primary: cluster.is_none() && server.is_primary(),
-            has_given_up: AtomicBool::new(false),
             server,
             outbox: Outbox::for_responses(),
             stream: SharedStream::new(half),
@@ -142,7 +139,6 @@ impl Connection {
     /// Reads and starts commands until the client disconnects or violates the protocol, or the connection is closed. Then waits for the replies.
     async fn read(self: &Arc<Self>, input: &mut Input, login: Login) -> io::Result<()> {
         let ended = Box::pin(Reader::new(self.clone(), login).read(input)).await;
-        self.has_given_up.store(input.has_given_up, Ordering::Relaxed);
         self.end_reading();
         self.wait_until_answered().await;
         self.outbox.close();

@@ -77,7 +77,7 @@ pub(crate) struct Pending {
     pub(crate) is_reading: bool,
     /// Whether the reader waits for a command to complete.
     pub(crate) has_waiter: bool,
-    /// Whether no further reply is sent, because the connection is being closed.
+    /// Whether no further reply is sent, and no further command starts, because the connection is being closed.
     pub(crate) is_muted: bool,
     /// The connection, for the slow log.
     pub(crate) origin: Origin,
@@ -127,6 +127,11 @@ impl Pending {
     /// Returns the lane of the last commands, unless all are answered.
     pub(crate) fn lane(&self) -> Option<Lane> {
         self.lane.filter(|_| self.unanswered > 0)
+    }
+
+    /// Returns the number of started segments that have room in a lane.
+    pub(super) fn permits_in(&self, lane: Lane) -> usize {
+        self.permits.iter().filter(|(_, permit)| permit.lane() == lane).count()
     }
 
     /// Sets [`Call::work`] of a command that is about to be answered.

@@ -26,7 +26,6 @@ use crate::script::{self, Preparation};
 use crate::tracking::{ReplyKeys, Settings};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT};
 use bytes::BytesMut;
-use futures_util::FutureExt;
 use shkv_net::intake::{self, FREE_BYTES, Held, Intake};
 use shkv_net::platform::net::PeerState;
 use shkv_proto::access::Caller;
@@ -148,7 +147,7 @@ impl Reader {
         loop {
             if connection.unread_reply_bytes() > OUTBOX_BYTES_SOFT {
                 let drained = connection.close.halt.run_until_cancelled(self.until_drained(input));
-                Box::pin(drained).await.ok_or_else(closing::halted)??;
+                Box::pin(drained).await.ok_or_else(closing::halted)?;
             }
             if !self.intake.has_turn() {
                 connection.pace().await?;
@@ -189,14 +188,13 @@ impl Reader {
     }
 
     /// Waits until the client has read enough of its replies.
-    async fn until_drained(&mut self, input: &mut Input) -> io::Result<()> {
+    async fn until_drained(&mut self, input: &mut Input) {
         let Connection { server, outbox, .. } = &*self.connection;
         if self.session.is_unauthenticated() {
-            outbox.drained_to(OUTBOX_BYTES_SOFT).await;
-            return Ok(());
+            return outbox.drained_to(OUTBOX_BYTES_SOFT).await;
         }
         self.intake.end_turn(); // other clients must not wait for this one to read
-        input.read_ahead(&server.read_ahead, outbox).await
+        input.read_ahead(&server.read_ahead, outbox).await;
     }
 
     /// Records and returns the memory of the connection's commands.
@@ -228,19 +226,18 @@ impl Reader {
             let halt = self.connection.close.halt.clone();
             Box::pin(halt.run_until_cancelled(self.make_room(input, buffer, parser)))
                 .await
-                .ok_or_else(closing::halted)??;
+                .ok_or_else(closing::halted)?;
         }
         self.intake.read(input.read_at_most(self.intake.read_bytes_max(), buffer)).await
     }
 
     /// Waits until the earlier commands are answered, and then for memory. They may wait for this client to read, so
     /// they must not be pending while others wait for this connection.
-    async fn make_room(&mut self, input: &mut Input, buffer: &BytesMut, parser: &Parser) -> io::Result<()> {
-        self.connection.reading_ahead(input, pin!(self.connection.wait_until_answered().map(Ok))).await?;
+    async fn make_room(&mut self, input: &mut Input, buffer: &BytesMut, parser: &Parser) {
+        self.connection.reading_ahead(input, pin!(self.connection.wait_until_answered())).await;
         self.started_bytes = 0;
         self.hold(buffer, parser);
         self.intake.make_room().await;
-        Ok(())
     }
 
     /// Executes a blocking command, and reads ahead while it waits, to notice when the client disconnects. Returns false if the
@@ -254,7 +251,7 @@ impl Reader {
     ) -> io::Result<bool> {
         let connection = self.connection.clone();
         self.call.forget_words();
-        connection.reading_ahead(input, pin!(connection.wait_until_answered().map(Ok))).await?;
+        connection.reading_ahead(input, pin!(connection.wait_until_answered())).await;
         self.started_bytes = 0;
         self.intake.hold(Held { incomplete_bytes: buffer.len(), complete_bytes: 0 }); // nobody may wait for its end
         if connection.peer_state() == PeerState::Reset || connection.has_departed().await {

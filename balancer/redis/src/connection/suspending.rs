@@ -48,10 +48,6 @@ impl ReplyGate for Connection {
     fn departure(&self) -> Option<BoxFuture<'_, bool>> {
         (self.peer_state() != PeerState::Open).then(|| self.has_departed().boxed())
     }
-
-    fn has_given_up(&self) -> bool {
-        self.has_given_up.load(Ordering::Relaxed)
-    }
 }
 
 impl Connection {

@@ -304,7 +304,7 @@ impl Group {
             self.finish(index, Ok(None));
             return Ok(());
         }
-        if let Some(index) = reply_gate::find_departed(requests, access.deadline()).await {
+        if let Some(index) = reply_gate::find_departed(requests).await {
             self.finish(index, Err(reply_gate::abandoned()));
             return Ok(());
         }
@@ -380,7 +380,7 @@ impl Group {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
         }
         // The reads may have been slow, or this process frozen. The next round omits the request.
-        if reply_gate::find_departed(requests, access.deadline()).await.is_some() {
+        if reply_gate::find_departed(requests).await.is_some() {
             return Err(RoundError::Repeat(0));
         }
         check_gates(requests, &outcomes)?;

@@ -1,7 +1,5 @@
 //! Lets a connection take its requests out of the executor, before they have an effect: if it has no memory for a
-//! reply, or if its client has given up, or has moved to another member.
-
-#![expect(clippy::disallowed_methods, reason = "reads the clock: whether a write is overdue")]
+//! reply, or if its client has moved to another member.
 
 use super::deadline::Deadline;
 use super::transaction::{Committed, NO_TICKET, Request};
@@ -34,9 +32,6 @@ pub(crate) trait ReplyGate: Send + Sync {
 
     /// Returns a check whether the client may have continued at another member; `None` while it is connected.
     fn departure(&self) -> Option<BoxFuture<'_, bool>>;
-
-    /// Returns whether the client has waited, and then closed the connection, as it does at its timeout.
-    fn has_given_up(&self) -> bool;
 }
 
 impl Request {
@@ -56,12 +51,6 @@ impl Request {
 
     pub(crate) fn writes(&self) -> bool {
         self.transaction.writes()
-    }
-
-    /// Returns whether it has outlasted both its own timeout and that of its client, which may have sent it again. The
-    /// size and the work of its round extend the first one. A removal in parts is completed.
-    fn is_given_up(&self, gate: &dyn ReplyGate, round: Deadline) -> bool {
-        gate.has_given_up() && self.parts.is_none() && self.options.deadline + round.extra_time() <= Instant::now()
     }
 
     fn closed_gate(&self) -> Option<&(Arc<dyn ReplyGate>, u64)> {
@@ -88,13 +77,12 @@ pub(super) fn accept_all(requests: &[Request], outcomes: &[Option<Committed>]) -
     are_accepted
 }
 
-/// Returns the index of the first write whose client has given up, or may have continued at another member.
-pub(super) async fn find_departed(requests: &[Request], round: Deadline) -> Option<usize> {
+/// Returns the index of the first write whose client may have continued at another member.
+pub(super) async fn find_departed(requests: &[Request]) -> Option<usize> {
     for (index, request) in requests.iter().enumerate() {
-        if let Some((gate, _)) = &request.gate
-            && let Some(has_departed) = gate.departure()
+        if let Some(has_departed) = request.gate.as_ref().and_then(|(gate, _)| gate.departure())
             && request.writes()
-            && (request.is_given_up(&**gate, round) || has_departed.await)
+            && has_departed.await
         {
             return Some(index);
         }

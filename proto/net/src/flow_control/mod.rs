@@ -186,6 +186,12 @@ impl FlowControl {
         Admission::Queued(receiver)
     }
 
+    /// Returns the number of permits and waiters of a lane.
+    #[must_use]
+    pub fn pieces_in(&self, lane: Lane) -> usize {
+        self.windows.lock().pieces_in(lane)
+    }
+
     /// Returns whether work is delayed again and again.
     #[must_use]
     pub fn is_overloaded(&self) -> bool {

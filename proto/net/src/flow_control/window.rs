@@ -189,6 +189,11 @@ impl<W> Windows<W> {
         window.waiters.push_back((waiter, cost));
     }
 
+    /// Returns the number of pieces of work that a lane holds, or that wait for it.
+    pub(super) fn pieces_in(&self, lane: Lane) -> usize {
+        self.lanes.get(&lane).map_or(0, |window| window.pieces + window.waiters.len())
+    }
+
     /// Drops all waiters of a lane that holds work.
     pub(super) fn remove_waiters(&mut self, lane: Lane) {
         self.lanes.get_mut(&lane).expect("the lane holds work").waiters.clear();
