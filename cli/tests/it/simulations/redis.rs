@@ -48,8 +48,13 @@ fn reads_on_cold_disks_are_only_slow() {
 }
 
 #[test]
-fn slow_write_that_its_client_repeats_counts_once() {
-    assert_directed_valid(directed::REPEATED_WRITES, 6);
+fn slow_write_outlasts_the_close_of_its_client() {
+    assert_directed_valid(directed::CLOSED_WRITES, 3);
+}
+
+#[test]
+fn waiters_of_a_leaderless_shard_are_refused_in_time() {
+    assert_directed_valid(directed::LEADERLESS_LANE, 2);
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod leaders;
 mod members;
 mod moments;
 mod names;
+mod orderly_stop;
 mod overload;
 mod quotas;
 mod reshards;
@@ -66,12 +67,13 @@ pub use leaders::{
 pub use members::{LOST_SUBSCRIBERS, MEMBERS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
-pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, ORDERLY_STOP};
+pub use orderly_stop::ORDERLY_STOP;
+pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, LEADERLESS_LANE};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
 pub use slot_table::SLOT_TABLE;
-pub use slow_disks::{COLD_READS, REPEATED_WRITES, THROTTLED_WRITES};
+pub use slow_disks::{CLOSED_WRITES, COLD_READS, THROTTLED_WRITES};
 pub use storage::{
     CORRUPTED_LOG, FAILED_SYNCS, POWER_FAILURES, RESTART_AFTER_SNAPSHOT, RESTARTED_NODE, SNAPSHOTS, STALLED_FOLLOWERS,
 };
@@ -87,7 +89,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 83] = [
+pub const ALL: [Scenario; 84] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -137,7 +139,8 @@ pub const ALL: [Scenario; 83] = [
     BURST,
     THROTTLED_WRITES,
     COLD_READS,
-    REPEATED_WRITES,
+    CLOSED_WRITES,
+    LEADERLESS_LANE,
     ABANDONED_WRITES,
     ABANDONED_FLUSHES,
     ORDERLY_STOP,

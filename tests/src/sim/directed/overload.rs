@@ -1,16 +1,15 @@
-//! Scenarios in which Redis clients send more than a balancer can start, time out, or meet its stop.
+//! Scenarios in which Redis clients send more than a balancer can start, or time out.
 
 use super::fairness::{Connection, connect};
-use super::{ClientResult, Scenario, run_directed};
+use super::{ClientResult, Scenario, other_nodes, run_directed};
 use crate::sim::redis_workload::{Reply, read_line, send_pipeline, send_pipeline_within};
 use crate::sim::run::{Run, SeedReport};
 use crate::sim::swap_workload::SWAPS_FROM;
-use futures_util::future::{join, join_all, join3};
-use shkv_net::platform::sim::ConnectionLoss;
+use futures_util::future::{join, join_all};
 use shkv_node::inspect::Bug;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Clients send more scripts than the threads, and more values than the network, can handle within the timeout of a
 /// command. All succeed, and other clients are served meanwhile.
@@ -24,14 +23,17 @@ pub const ABANDONED_WRITES: Scenario =
 pub const ABANDONED_FLUSHES: Scenario =
     Scenario { name: "abandoned-flushes", run: |seed, bug| run_on_one_shard(seed, bug, abandon_flushes) };
 
-/// A balancer stops while its clients pop jobs and send pipelines. Each effect has a reply, and no pipeline is cut.
-pub const ORDERLY_STOP: Scenario =
-    Scenario { name: "orderly-stop", run: |seed, bug| run_on_one_shard(seed, bug, stop_balancer) };
+/// More pipelines than a lane admits meet a shard without a majority. Each is refused before its client repeats it.
+pub const LEADERLESS_LANE: Scenario = Scenario {
+    name: "leaderless-lane",
+    // Without Sentinel, whose clients would be disconnected instead.
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, |run| run.cluster.shards = 1, stall_lane),
+};
 
 /// A script that increments its key after 0.4 s of simulated work.
 const SLOW_SCRIPT: &str = "EVAL for\ti=1,4e5\tdo\tend;return(redis.call('INCR',KEYS[1])) 1";
 /// Timeout of clients that wait for every reply.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// What clients send before they time out, for the key `K`: each route of a write, and writes that have not started.
 const ABANDONED: [&str; 6] = [
     "SET K 1",
@@ -41,7 +43,6 @@ const ABANDONED: [&str; 6] = [
     "MSET K 1 K/b 1",
     "GET K\r\nCLIENT REPLY OFF\r\nSET K 1",
 ];
-const JOBS: usize = 1_000;
 
 pub(super) fn run_on_one_shard(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
     let configure = |run: &mut Run| {
@@ -162,74 +163,31 @@ fn abandon_flushes(run: &mut Run) {
     });
 }
 
-/// Pops jobs until the connection ends. Returns their number.
-async fn pop_jobs(addr: &str) -> usize {
-    let mut redis = connect(addr).await;
-    let mut count = 0;
-    while execute(&mut redis, "BRPOP stop/jobs 0".into()).await.is_ok() {
-        count += 1;
-    }
-    count
-}
-
-/// Sends pipelines in pieces until the connection ends. Returns the number of increments in the answered ones.
-async fn send_pipelines(addr: &str, piece: String, gap_ms: u64) -> usize {
-    const PIECES: usize = 4;
-    let mut redis = connect(addr).await;
-    let mut send = async || {
-        for _ in 0..PIECES {
-            redis.write_all(piece.as_bytes()).await?;
-            sleep(Duration::from_millis(gap_ms)).await;
-        }
-        for _ in 0..PIECES {
-            read_line(&mut redis).await?;
-        }
-        std::io::Result::Ok(())
-    };
-    let mut count = 0;
-    while send().await.is_ok() {
-        count += PIECES;
-    }
-    count
-}
-
-/// Pops a job, and then blocks in the same pipeline. Without the last reply, a client would drop the first one.
-async fn pop_and_block(addr: &str) -> usize {
-    let lines = ["BRPOP stop/jobs 0".into(), "BRPOP stop/none 0".into()];
-    usize::from(matches!(send_pipeline_within(&mut connect(addr).await, &lines, PATIENCE).await, Reply::Values(_)))
-}
-
-fn stop_balancer(run: &mut Run) {
-    let addrs = prepare(run);
-    let addr = addrs[0].clone();
-    run.run_clients("a producer", async move {
-        execute(&mut connect(&addr).await, format!("LPUSH stop/jobs{}", " j".repeat(JOBS))).await?;
-        Ok(())
-    });
-    let clients = run.start_task(async move {
-        let workers = join_all((0..8).map(|_| pop_jobs(&addrs[0])));
-        let pipelines = [(0, 30), (0, 50), (20_000, 500)]
-            .map(|(padding, gap_ms)| send_pipelines(&addrs[0], format!("INCR {:padding$}stop/count\r\n", ""), gap_ms));
-        let (popped, first, counted) = join3(workers, pop_and_block(&addrs[0]), join_all(pipelines)).await;
-        sleep(Duration::from_secs(1)).await;
-        let mut other = connect(&addrs[1]).await;
-        let expected =
-            [JOBS - first - popped.iter().sum::<usize>(), counted.iter().sum()].map(|count| count.to_string());
-        let left = execute(&mut other, "LLEN stop/jobs".into()).await?;
-        match [left, execute(&mut other, "GET stop/count".into()).await?] {
-            found if found == expected => Ok(()),
-            found => {
-                Err(format!("redis: jobs and increments are {found:?} after a stop; the replies say {expected:?}"))
+fn stall_lane(run: &mut Run) {
+    const CLIENTS: usize = 100;
+    const DEPTH: usize = 50;
+    /// The default of redis-py, which then sends its pipeline again.
+    const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+    run.stop_usual_clients();
+    let addr = prepare(run).remove(0);
+    let followers = other_nodes(run.busiest_leader());
+    let hosts = Vec::from_iter(followers.into_iter().map(|at| run.cluster.nodes[at].host));
+    hosts.iter().for_each(|host| run.sim.pause(*host, true));
+    run.run_clients("pipelines at a shard without a leader", async move {
+        let count = async |client: usize| -> ClientResult {
+            let mut redis = connect(&addr).await;
+            let pipeline = String::from_iter((0..DEPTH).map(|key| format!("INCR stalled/{client}/{key}\r\n")));
+            redis.write_all(pipeline.as_bytes()).await?;
+            for _ in 0..DEPTH {
+                let reply = timeout(CLIENT_TIMEOUT, read_line(&mut redis)).await;
+                let reply = reply.map_err(|_| "redis: a pipeline waits for a leaderless shard without a reply")??;
+                if !reply.starts_with("-TRYAGAIN") && !reply.starts_with("-UNKNOWN") {
+                    return Err(format!("redis: a shard without a majority returns {reply}").into());
+                }
             }
-        }
+            Ok(())
+        };
+        join_all((0..CLIENTS).map(count)).await.into_iter().collect()
     });
-    run.run_for(300 + run.sim.seed % 7 * 30);
-    let host = run.cluster.balancers[0];
-    let Some(balancer) = run.cluster.running_balancers[0].lock().upgrade() else { return };
-    run.sim.spawn_on(host, async move { balancer.shut_down().await });
-    if let Some(Err(violation)) = run.finish_task("the clients of a balancer that stops", &clients) {
-        run.violations.push(violation);
-    }
-    run.sim.end(host, ConnectionLoss::Reset);
-    run.cluster.start_balancer(&mut run.sim, 0);
+    hosts.iter().for_each(|host| run.sim.pause(*host, false));
 }

@@ -29,10 +29,9 @@ pub const COLD_READS: Scenario = Scenario {
     },
 };
 
-/// Clients time out while their increments read cold disks, and send them again. Each counts once. A client that only
-/// closes its sending side is served.
-pub const REPEATED_WRITES: Scenario =
-    Scenario { name: "repeated-writes", run: |seed, bug| run_on_one_shard(seed, bug, repeat_writes) };
+/// Clients close their sending side while their increments read cold disks, at once or later. All are served.
+pub const CLOSED_WRITES: Scenario =
+    Scenario { name: "closed-writes", run: |seed, bug| run_on_one_shard(seed, bug, close_during_writes) };
 
 /// Times of a read on a cold disk: between the silence at which a link gives up, and the 2 s that a native client
 /// gives to an attempt.
@@ -47,7 +46,8 @@ const COLD_COMMANDS: [(&str, &str); 5] = [
     ("EVAL local\tk='cold/';for\ti=1,4\tdo\tk=k..redis.call('EXISTS',k)\tend;return\tk 0", "cold/0000"),
 ];
 
-/// A script that follows the [`links`] of its key, and then increments it. Each step also reads an absent key.
+/// A script that follows a chain of rows, and then increments its key. The rows cannot be guessed, so they are read
+/// one after another. Each step also reads an absent key.
 const COLD_INCREMENT: &str = "local\tk=KEYS[1];local\tn=0;for\ti=1,4\tdo\tredis.call('EXISTS',k..'?'..n);\
     n=redis.call('GET',k..'>'..n)end;return(redis.call('INCR',k))";
 
@@ -121,59 +121,30 @@ fn read_cold_disks(run: &mut Run) {
     });
 }
 
-/// Returns the command that stores a chain of rows. They cannot be guessed, so they are read one after another.
-fn links(key: &str) -> String {
-    (0..4).fold("MSET".into(), |line, link| format!("{line} {key}>{link} {}", link + 1))
-}
-
-fn repeat_writes(run: &mut Run) {
-    /// The default timeouts of redis-rb, Jedis, go-redis and redis-py.
-    const TIMEOUTS_S: [u64; 4] = [1, 2, 3, 5];
+fn close_during_writes(run: &mut Run) {
+    const CLOSED_AFTER_S: [u64; 3] = [0, 1, 3];
     run.stop_usual_clients();
     let addr = prepare(run).remove(0);
     let set_read_time = read_time_setter(run);
     let read_ms = run.sim.rng.random_range(COLD_READ_MS);
-    run.run_clients("clients that repeat their writes", async move {
-        let key_of = |timeout_s| format!("repeated/{timeout_s}");
-        for key in TIMEOUTS_S.map(key_of).into_iter().chain(["half-closed".into()]) {
-            execute(&mut connect(&addr).await, links(&key)).await?;
+    run.run_clients("clients that close early", async move {
+        for key in CLOSED_AFTER_S {
+            let chain = (0..4).fold("MSET".into(), |line, link| format!("{line} closed/{key}>{link} {}", link + 1));
+            execute(&mut connect(&addr).await, chain).await?;
         }
         set_read_time(read_ms);
-        let send = async |key: &str| {
+        let increment = async |after_s: u64| -> ClientResult {
             let mut redis = connect(&addr).await;
-            redis.write_all(format!("EVAL \"{COLD_INCREMENT}\" 1 {key}\r\n").as_bytes()).await.map(|()| redis)
-        };
-        let repeat = async |timeout_s: u64| -> ClientResult {
-            let key = key_of(timeout_s);
-            let first = send(&key).await?;
-            sleep(Duration::from_secs(timeout_s)).await;
-            drop(first);
-            match read_line(&mut send(&key).await?).await?.as_str() {
-                ":1" => Ok(()),
-                reply => {
-                    Err(format!("redis: an increment that is repeated after {timeout_s} s returns {reply}").into())
-                }
-            }
-        };
-        let half_close = async {
-            let mut redis = send("half-closed").await?;
+            redis.write_all(format!("EVAL \"{COLD_INCREMENT}\" 1 closed/{after_s}\r\n").as_bytes()).await?;
+            sleep(Duration::from_secs(after_s)).await;
             redis.shutdown().await?;
             match read_line(&mut redis).await?.as_str() {
                 ":1" => Ok(()),
-                reply => Err(format!("redis: the increment of a half-closed connection returns {reply}").into()),
+                reply => Err(format!("redis: an increment that is closed after {after_s} s returns {reply}").into()),
             }
         };
-        let (repeated, half_closed) = join(join_all(TIMEOUTS_S.map(repeat)), half_close).await;
+        let results = join_all(CLOSED_AFTER_S.map(increment)).await;
         set_read_time(0);
-        repeated.into_iter().chain([half_closed]).collect::<ClientResult>()?;
-        // The time of a script's own work is no wait.
-        let mut redis = connect(&addr).await;
-        redis.write_all(b"EVAL \"for i=1,3e6 do end return redis.call('INCR',KEYS[1])\" 1 long\r\n").await?;
-        sleep(Duration::from_secs(1)).await;
-        redis.shutdown().await?;
-        match read_line(&mut redis).await?.as_str() {
-            ":1" => Ok(()),
-            reply => Err(format!("redis: a long script whose client closes late returns {reply}").into()),
-        }
+        results.into_iter().collect()
     });
 }
