@@ -145,6 +145,11 @@ impl ClusterClient {
         }
     }
 
+    /// Returns whether this member has listed a slot, and has not told the client otherwise.
+    pub(super) fn expects(&self, slot: u16) -> bool {
+        self.state.lock().expected.has(slot)
+    }
+
     /// Returns whether the client may expect other keys here than this member lists in `layout`.
     pub(super) fn is_outdated(&self, layout: &Layout) -> bool {
         self.state.lock().is_outdated(layout)

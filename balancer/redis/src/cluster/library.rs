@@ -7,8 +7,10 @@ pub(super) enum Library {
     Jedis,
     Lettuce,
     StackExchange,
-    #[default]
     Other,
+    /// It has not sent that command.
+    #[default]
+    Unnamed,
 }
 
 /// The commands of a client that get `MOVED`.
@@ -17,7 +19,16 @@ pub(super) enum Redirected {
     All,
     /// Those that arrive alone.
     Single,
+    /// Those that arrive alone, for a slot that this member has lost while the connection was open.
+    Lost,
     Never,
+}
+
+impl Redirected {
+    /// Returns whether the client takes up a new layout once it is told that its own is outdated.
+    pub(super) fn learns_layout(self) -> bool {
+        matches!(self, Self::All | Self::Lost)
+    }
 }
 
 /// The roles that a client is shown.
@@ -50,6 +61,8 @@ impl Library {
             Self::Jedis => Redirected::Single,
             // By default it refuses a redirect to a member that it does not know, and learns nothing from others.
             Self::Lettuce => Redirected::Never,
+            // Predis guesses the layout, and fails at a redirect in a pipeline, which can bring a member just one command.
+            Self::Unnamed => Redirected::Lost,
             Self::Glide | Self::StackExchange | Self::Other => Redirected::All,
         }
     }
@@ -62,7 +75,7 @@ impl Library {
             // It keeps the role of a replica for a minute after that member has got slots. Until then it sends their
             // writes to all masters in turn, out of order.
             Self::StackExchange => Roles::WithoutReplicas,
-            Self::Jedis | Self::Lettuce | Self::Other => Roles::Agreed,
+            Self::Jedis | Self::Lettuce | Self::Other | Self::Unnamed => Roles::Agreed,
         }
     }
 }

@@ -78,13 +78,15 @@ impl ClusterSession {
             return Adapted::Execute(action);
         }
         let layout = self.layout().clone();
+        let is_single = position == Position::Alone && !matches!(action, Action::Exec(..));
         let is_served = || {
             (session.is_readonly && layout.listed.has(first) && !commands(&action).iter().any(Command::writes))
                 // The transaction that has started with WATCH may name further slots.
                 || !session.watched.is_empty()
                 || match self.client.redirected() {
                     Redirected::All => false,
-                    Redirected::Single => position == Position::InPipeline || matches!(action, Action::Exec(..)),
+                    Redirected::Single => !is_single,
+                    Redirected::Lost => !is_single || !self.client.expects(first),
                     Redirected::Never => true,
                 }
         };
@@ -114,7 +116,7 @@ impl ClusterSession {
     pub(crate) fn reply(&self, words: &[Bytes], has_tls: bool) -> Reply {
         let layout = self.client.layout();
         // A client that gets no redirects may read the layout, and still keep its old one.
-        if is_one_of(words, &["SLOTS", "SHARDS", "NODES"]) && self.client.redirected() == Redirected::All {
+        if is_one_of(words, &["SLOTS", "SHARDS", "NODES"]) && self.client.redirected().learns_layout() {
             self.client.record_layout_sent(&layout);
         }
         layout.reply(words, has_tls)
@@ -229,7 +231,7 @@ impl ClusterSession {
             |text: &str| Reply::Error(format!("CLUSTERDOWN {text}; read CLUSTER SLOTS, and list the keys again"));
         let lists_lost = matches!(&action, Action::Database(DatabaseCommand::List(it)) if self.lists_lost(it, &layout));
         // A client that gets no redirects would not read the layout after a refusal, either.
-        if self.client.redirected() != Redirected::All || lists_lost {
+        if !self.client.redirected().learns_layout() || lists_lost {
             Adapted::Execute(action)
         } else if !layout.is_in_table() {
             Adapted::Execute(Action::Reply(refusal("this member is starting or leaving, and has no slots")))

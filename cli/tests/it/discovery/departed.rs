@@ -56,7 +56,8 @@ fn former_primary_drops_abandoned_writes() {
 #[test]
 fn former_master_of_slots_drops_abandoned_writes() {
     let members = Members::with_slots(slots::FLAGS);
-    let serves = |at: &usize| ask(&members.cluster_port(*at), "EXISTS key").starts_with(':');
+    let line = format!("{}\r\nEXISTS key", slots::SET_LIBRARY);
+    let serves = |at: &usize| ask(&members.cluster_port(*at), &line).starts_with(':');
     let first = (0..3).find(serves).unwrap();
     check_abandoned_writes(members.running[first].pid(), &members.cluster_port(first), || {
         let next = || (0..3).filter(|at| *at != first).find(serves);

@@ -11,6 +11,8 @@ use std::net::TcpStream;
 use std::process::Command;
 
 pub(crate) const FLAGS: &[&str] = &["--redis-cluster", "127.0.0.1:0", "--shards", "3"];
+/// Makes a client one that gets `MOVED` for each slot of another master.
+pub(super) const SET_LIBRARY: &str = "CLIENT SETINFO lib-name redis-py";
 const SLOTS_MOVED: &str =
     "-CLUSTERDOWN slots have moved to another member; read CLUSTER SLOTS, and list the keys again\r\n";
 
@@ -47,7 +49,7 @@ impl Members {
     }
 
     fn connect(&self, at: usize) -> Redis {
-        Redis::connect_to(&self.cluster_port(at))
+        self.connect_as("redis-py", at)
     }
 
     /// Returns a field of `CLUSTER INFO`.
@@ -170,7 +172,8 @@ fn clients_that_only_list_or_listen_notice_lost_slots() {
     let key = members.keys(1).remove(0);
     let port = members.cluster_port(1);
     assert_eq!(execute(&mut members.connect(1), "CONFIG SET notify-keyspace-events KA"), "OK");
-    let [mut lister, mut scanner, mut pipelined, mut redirected] = [(); 4].map(|()| Raw::start(&port, "PING", "+PONG"));
+    let [mut lister, mut scanner, mut pipelined] = [(); 3].map(|()| Raw::start(&port, "PING", "+PONG"));
+    let mut redirected = Raw::start(&port, SET_LIBRARY, "+OK");
     let listener = Raw::start(&port, "PSUBSCRIBE __keyspace@0__:*", ":1");
     let mut subscriber = Raw::start(&port, "SUBSCRIBE news", ":1");
     let mut lettuce = members.connect_as("Lettuce", 1);
@@ -200,6 +203,21 @@ fn clients_that_only_list_or_listen_notice_lost_slots() {
     }
     assert_eq!((scanned[0].len(), BTreeSet::from_iter(scanned[0].clone())), (keys.len(), keys));
     assert!(own.iter().all(|key| scanned[1].contains(key)));
+}
+
+#[test]
+fn unnamed_client_is_redirected_only_from_lost_slots() {
+    let members = Members::with_slots(FLAGS);
+    members.fill();
+    let own = [0, 1].map(|at| members.keys(at).remove(0));
+    let [foreign, lost] = own.each_ref().map(|key| format!("GET {key}"));
+    let mut redis = Redis::connect_to(&members.cluster_port(1));
+    assert_eq!(redis.pipeline(&[&foreign, &lost, &foreign]), ["\"v\""; 3]);
+    assert_eq!(execute(&mut redis, &foreign), "\"v\"", "it can be the only command of a pipeline for this member");
+
+    members.gather_slots();
+    assert_eq!(redis.pipeline(&[&lost, &foreign]), ["\"v\""; 2]);
+    assert_eq!(redis.command_line(&lost), format!("MOVED {} {}", slot_of(own[1].as_bytes()), members.cluster_port(0)));
 }
 
 #[test]

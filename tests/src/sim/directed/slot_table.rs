@@ -61,7 +61,8 @@ impl Observed {
 
 async fn ask(addr: &str, line: &str) -> Reply {
     let Ok(Ok(stream)) = timeout(TIMEOUT, net::connect(addr)).await else { return Reply::Unknown };
-    send_pipeline_within(&mut BufReader::new(stream), &[line.into()], TIMEOUT).await
+    let lines = ["CLIENT SETINFO LIB-NAME simulated".into(), line.into()]; // an unnamed client gets no redirects
+    send_pipeline_within(&mut BufReader::new(stream), &lines, TIMEOUT).await
 }
 
 /// Returns a member's epoch and slots, unless they change meanwhile, or it has no table yet.
