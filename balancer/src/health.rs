@@ -258,10 +258,18 @@ impl Health {
         self.storage.extend(storage.map(|storage| (node, storage)));
     }
 
-    /// Returns what the live nodes last reported about their rows and their disk space.
-    pub(crate) fn storage(&self, now: Instant) -> Vec<(NodeId, NodeStorage)> {
-        let live = self.storage.iter().filter(|(node, _)| self.is_live(**node, now));
-        live.map(|(node, storage)| (*node, *storage)).collect()
+    /// Returns what the live nodes last reported about their rows and their disk space. The share of the retired shards
+    /// is added to the returnable bytes.
+    pub(crate) fn storage(&self, now: Instant, is_retired: impl Fn(ShardId) -> bool) -> Vec<(NodeId, NodeStorage)> {
+        let with_retired = |(node, storage): (&NodeId, &NodeStorage)| {
+            let shards = self.loads.get(node).into_iter().flat_map(|load| &load.shards);
+            let all_bytes: u64 = shards.clone().filter_map(|load| load.bytes).sum();
+            let retired_bytes: u64 = shards.filter(|load| is_retired(load.shard)).filter_map(|load| load.bytes).sum();
+            let used_bytes = storage.disk_bytes.saturating_sub(storage.returnable_bytes);
+            let share_bytes = (used_bytes as f64 * retired_bytes as f64 / all_bytes.max(1) as f64) as u64;
+            (*node, NodeStorage { returnable_bytes: storage.returnable_bytes + share_bytes, ..*storage })
+        };
+        self.storage.iter().filter(|(node, _)| self.is_live(**node, now)).map(with_retired).collect()
     }
 
     /// Records what a node reported about its processors.

@@ -230,7 +230,7 @@ impl LocalBalancer for Local {
             foreign_members: cluster.foreign_members.all(Instant::now()),
             start_errors: pending.filter_map(|(name, pending)| Some((name.clone(), pending.error.clone()?))).collect(),
             leaving_names: leaving_names.cloned().collect(),
-            storage: cluster.health(|health, now| health.storage(now)),
+            storage: status::storage(cluster),
             domains: status::domains(cluster),
             can_start_nodes: cluster.setup.provisioner.can_start(),
         }

@@ -10,9 +10,10 @@ use crate::problems::{self, ClientEvidence, Evidence};
 use crate::reshards::Reshard;
 use shkv_proto::codec::CodecError;
 use shkv_proto::map::DEFAULT_KEYSPACE;
+use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{
-    Problem, StatusClocks, StatusDomains, StatusDone, StatusHistories, StatusLoads, StatusNotices, StatusProblems,
-    StatusReshards, StatusSeparators, StatusStorage,
+    NodeStorage, Problem, StatusClocks, StatusDomains, StatusDone, StatusHistories, StatusLoads, StatusNotices,
+    StatusProblems, StatusReshards, StatusSeparators, StatusStorage,
 };
 use shkv_proto::tail::StatusTail;
 use shkv_proto::{Epoch, NodeId};
@@ -31,6 +32,18 @@ pub(crate) fn head(cluster: &Cluster) -> StatusDone {
         nodes: cluster.health(report),
         control: Some(control::status(cluster)),
     }
+}
+
+/// Returns the disk space of the live nodes. That of retired shards counts as returnable, which a node cannot know.
+pub(crate) fn storage(cluster: &Cluster) -> Vec<(NodeId, NodeStorage)> {
+    let state = cluster.state();
+    let is_retired = |shard| {
+        state.as_ref().is_some_and(|state| {
+            let is_target = |info: &ShardInfo| state.reshards.iter().any(|reshard| reshard.staging == info.keyspace);
+            state.map.shard(shard).is_some_and(|info| state.map.is_retired(info) && !is_target(info))
+        })
+    };
+    cluster.health(|health, now| health.storage(now, is_retired))
 }
 
 /// Returns the tail of the response whose head is `status`.
@@ -57,7 +70,7 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
         histories,
         keyspaces,
         warnings,
-        storage: StatusStorage { nodes: cluster.health(Health::storage) },
+        storage: StatusStorage { nodes: storage(cluster) },
         domains: domains(cluster),
         listeners: Some(cluster.setup.listeners.clone()),
     }

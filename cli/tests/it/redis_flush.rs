@@ -2,11 +2,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
+use super::backup::run_json;
 use super::redis_channels::Redis;
 use super::redis_swap::start;
+use crate::binaries::binary;
+use crate::space::random_bytes;
 use shkv_client::Client;
 use shkv_proto::ShardId;
-use shkv_tests::wait_until_blocking;
+use shkv_tests::{Cluster, wait_for, wait_until_blocking};
 
 async fn shards(client: &Client) -> Vec<ShardId> {
     let map = client.newest_map().await.unwrap();
@@ -45,4 +48,21 @@ async fn clients_continue_after_a_large_database_is_emptied() {
 
     redis.check("FLUSHDB => OK\n DBSIZE => 0");
     assert_eq!(shards(&client).await, after, "a small database keeps its shards");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_counts_an_emptied_database_as_space_to_return() {
+    let folder = tempfile::tempdir().unwrap();
+    let flags = ["--nodes", "1", "--redis", "127.0.0.1:0", "--table-bytes", "1MiB"];
+    let cluster = Cluster::start(binary(), folder.path(), &flags);
+    let client = cluster.client().await;
+    for part in 0..11 {
+        let rows = (part * 5_000..).take(5_000).map(|number| (number.to_string(), random_bytes(number, 100)));
+        rows.fold(client.batch(), |batch, (key, value)| batch.put(key, value)).await.unwrap();
+    }
+    let before = shards(&client).await;
+    Redis::connect(cluster.ready()).check("FLUSHDB => OK");
+    let returnable = async || run_json(&cluster, &["nodes"])["nodes"][0]["returnable_bytes"].as_u64();
+    wait_for("the old rows count", returnable, |bytes| *bytes > Some(3 << 20)).await;
+    assert!(client.newest_map().await.unwrap().shard(before[0]).is_some(), "the old shard is still kept");
 }

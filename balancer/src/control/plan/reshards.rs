@@ -5,7 +5,9 @@ use crate::reshards::Reshard;
 use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::map::ShardInfo;
-use shkv_proto::message::CopyShardsDone;
+use shkv_proto::message::{CopyShardsDone, NodeStatus};
+use shkv_proto::{NodeId, ShardId};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Seconds without progress after which a reshard is aborted.
@@ -13,6 +15,8 @@ const STALLED_S_MAX: u64 = 30;
 /// Seconds after which an emptying reshard is aborted, because its balancer has failed. A command that still
 /// runs starts another.
 const EMPTYING_S_MAX: u64 = 60;
+/// Free bytes that a node needs besides those for its rows: twice the default reserve, below which histories end, too.
+const SPARE_BYTES: u64 = 256 << 20;
 /// Time after which a target shard without a leader is reported as a problem.
 const LEADER_WITHIN: PeerTime = PeerTime::new(Duration::from_secs(5), 30);
 /// Interval at which the progress is written to the system shard. An iteration that writes starts no steps, so this
@@ -27,10 +31,24 @@ impl Planner<'_> {
 
     /// Returns whether a retired source shard may still be read.
     pub(super) fn is_reshard_source(&self, shard: &ShardInfo) -> bool {
-        let blocks_evacuation = || shard.replicas.iter().any(|replica| self.evacuating.contains(&replica.node));
         self.before.reshards.iter().any(|reshard| {
             reshard.is_needed(shard.id, self.observed.unix_s)
-                && (reshard.old.contains(&shard.id) || !blocks_evacuation())
+                && (reshard.old.contains(&shard.id) || !self.must_go_early(&reshard.earlier_sources.0))
+        })
+    }
+
+    /// Returns whether source shards must go before their time, because one of their nodes leaves or is short of space.
+    fn must_go_early(&self, sources: &[ShardId]) -> bool {
+        let mut bytes_by_node = BTreeMap::<NodeId, u64>::new();
+        for shard in sources.iter().filter_map(|id| self.before.map.shard(*id)) {
+            let bytes = self.observed.bytes_of(shard.id).unwrap_or(0);
+            shard.replicas.iter().for_each(|replica| *bytes_by_node.entry(replica.node).or_default() += bytes);
+        }
+        bytes_by_node.into_iter().any(|(node, bytes)| {
+            // Clients may load the same rows again, which takes their size in the log and in the file.
+            let is_short = |status: &NodeStatus| status.disk_full || status.disk_free_bytes < 2 * bytes + SPARE_BYTES;
+            let status = self.observed.nodes.get(&node).and_then(|report| report.status.as_ref());
+            self.evacuating.contains(&node) || status.is_some_and(is_short)
         })
     }
 
@@ -49,10 +67,7 @@ impl Planner<'_> {
         let name = map.keyspaces.iter().find(|info| info.id == reshard.keyspace).map(|info| info.name.clone())?;
         let mut after = reshard.clone();
         if let Some(removal_unix_s) = reshard.source_removal_unix_s() {
-            let old = map.shards.iter().filter(|info| reshard.old.contains(&info.id));
-            let blocks_evacuation =
-                old.flat_map(|info| &info.replicas).any(|replica| self.evacuating.contains(&replica.node));
-            let is_over = now >= removal_unix_s || blocks_evacuation;
+            let is_over = now >= removal_unix_s || self.must_go_early(&reshard.old);
             return (!is_over).then_some(after);
         }
         if reshard.is_emptying && !reshard.is_switched {
@@ -129,8 +144,8 @@ impl Planner<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Observations;
     use super::super::simulation::{Model, node};
+    use super::super::{Observations, plan};
     use crate::control::auto_sharding::LoadSamples;
     use crate::control::jobs::{Claimant, Job};
     use crate::control::partition_splits::Middle;
@@ -457,6 +472,26 @@ mod tests {
         }
         model.settle();
         assert_eq!(model.state.map.shards.len(), 1 + 3);
+    }
+
+    #[test]
+    fn sources_go_at_once_if_a_node_is_short_of_space() {
+        const GIB: u64 = 1 << 30;
+        let mut model = Model::new(3, 2, 3);
+        model.settle();
+        model.state.level.level = 2;
+        model.command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3))).unwrap();
+        while model.state.reshards[0].opened_unix_s.is_none() {
+            model.steps(1);
+        }
+        for (free_bytes, is_full, are_kept) in [(5 * GIB, false, true), (4 * GIB, false, false), (5 * GIB, true, false)]
+        {
+            let mut observed = with_loads(&model, GIB, 0);
+            let status = observed.nodes.get_mut(&node(2)).unwrap().status.as_mut().unwrap();
+            status.disk_free_bytes = free_bytes;
+            status.disk_full = is_full;
+            assert_eq!(!plan(&model.state, &observed).after.reshards.is_empty(), are_kept, "{free_bytes}, {is_full}");
+        }
     }
 
     #[test]

@@ -241,7 +241,7 @@ impl Model {
             epoch: self.state.map.epoch,
             table_bytes: 0,
             log_bytes: 0,
-            disk_free_bytes: 0,
+            disk_free_bytes: u64::MAX,
             disk_full: false,
             log_syncs: 0,
             replicas: simulated.replicas.iter().map(replica).collect(),
