@@ -7,10 +7,10 @@ use shkv_tests::{Cluster, wait_for_blocking};
 
 const FLAGS: [&str; 8] = ["--nodes", "1", "--shards", "1", "--redis", "127.0.0.1:0", "--cache-bytes", "1MiB"];
 
-/// Writes keys whose values of 256 bytes do not compress.
+/// Writes keys whose values of 32 bytes do not compress.
 fn load(redis: &mut Redis, numbers: impl Iterator<Item = u64>) {
     let word = |seed: u64| format!("{:016x}", seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let pair = |number| format!(" k{number:06} {}", String::from_iter((0..16).map(|at| word(number * 16 + at))));
+    let pair = |number| format!(" k{number:06} {}", String::from_iter((0..2).map(|at| word(number * 2 + at))));
     for pairs in Vec::from_iter(numbers.map(pair)).chunks(1_000) {
         assert_eq!(execute(redis, &format!("MSET{}", pairs.concat())), "OK");
     }
@@ -28,7 +28,7 @@ fn restart(cluster: &mut Cluster) -> Redis {
 fn counts_do_not_read_unchanged_rows() {
     let (_data, mut cluster) = start(&FLAGS);
     let mut redis = Redis::connect(&cluster);
-    load(&mut redis, 0..20_000);
+    load(&mut redis, 0..160_000);
     redis.check_replies("EXPIRE k000001 900 => 1");
     let mut redis = restart(&mut cluster);
     let read_bytes = || {
@@ -36,29 +36,33 @@ fn counts_do_not_read_unchanged_rows() {
         counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse::<u64>().unwrap()
     };
     // Half of these keys replace rows on the disk.
-    load(&mut redis, 19_000..21_000);
+    load(&mut redis, 159_000..161_000);
     let before = read_bytes();
-    assert_eq!(info(&mut redis, "INFO keyspace")["db0"], "keys=21000,expires=1,avg_ttl=0");
+    assert_eq!(info(&mut redis, "INFO keyspace")["db0"], "keys=161000,expires=1,avg_ttl=0");
     assert!(info(&mut redis, "INFO").contains_key("db0"));
     assert!(read_bytes() - before < 2 << 20, "INFO has read {} bytes", read_bytes() - before);
 
-    redis.check_replies("DBSIZE => 21000");
+    redis.check_replies("DBSIZE => 161000");
     (0..20).for_each(|at| redis.check_replies(&format!("DEL k{at:03}500 => 1")));
     let before = read_bytes();
-    redis.check_replies("DBSIZE => 20980");
+    redis.check_replies("DBSIZE => 160980");
     assert!(read_bytes() - before < 2 << 20, "DBSIZE has read {} bytes", read_bytes() - before);
 }
 
 #[test]
-fn info_does_not_count_pages_among_few_keys() {
+fn info_does_not_count_pages() {
     let (_data, mut cluster) = start(&FLAGS);
     let mut redis = Redis::connect(&cluster);
-    load(&mut redis, 0..500);
     for _ in 0..6 {
         execute(&mut redis, &format!("RPUSH list{}", format!(" {:01000}", 0).repeat(1_000)));
     }
-    let mut redis = restart(&mut cluster);
-    assert_eq!(info(&mut redis, "INFO keyspace")["db0"], "keys=501,expires=0,avg_ttl=0");
+    // The first number is counted. The second is estimated, and no row is overwritten or in memory.
+    for numbers in [0..11_000, 11_000..190_000] {
+        let keys = numbers.end + 1;
+        load(&mut redis, numbers);
+        redis = restart(&mut cluster);
+        assert_eq!(info(&mut redis, "INFO keyspace")["db0"], format!("keys={keys},expires=0,avg_ttl=0"));
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! A count is not atomic. So it checks its consistency once, at its start: every later state of the replica is at least
 //! as fresh. Only locked and overdue rows need more, and are read as a scan reads them.
 
+use super::estimate::{EXACT_ROWS_MAX, Estimate};
 use super::scan::{self, ScanContext};
 use super::{ReadState, estimate, read_blocking, read_consistent};
 use crate::replica_view::ReplicaView;
@@ -71,14 +72,47 @@ struct CountRequest<'a> {
 }
 
 impl CountRequest<'_> {
-    async fn run(&mut self, mut scan: Scan, may_estimate: bool) -> Result<PartialCount, Failure> {
-        let mut replica = self.fresh_replica(&scan).await?;
-        if may_estimate
-            && let Some(FreshReplica { replica_view, budget, .. }) = &replica
-            && let Some(count) = estimate::if_large(self.shared, replica_view, &scan, budget.row_bytes).await?
-        {
-            return Ok(PartialCount { count, next: None });
+    async fn run(&mut self, scan: Scan, may_estimate: bool) -> Result<PartialCount, Failure> {
+        let replica = self.fresh_replica(&scan).await?;
+        let estimate = match replica.as_ref().filter(|_| may_estimate) {
+            Some(it) => estimate::if_large(self.shared, &it.replica_view, &scan, it.budget.row_bytes).await?,
+            None => None,
+        };
+        match estimate {
+            None => self.count_up_to(u64::MAX, replica, scan).await,
+            Some(Estimate { count, has_pages: false }) => Ok(PartialCount { count, next: None }),
+            Some(Estimate { count, has_pages: true }) => self.count_beside_pages(count, replica, scan).await,
         }
+    }
+
+    /// Counts the keys of a large shard with pages of Redis collections, and `all` rows. If it has many keys and fewer
+    /// pages, it counts only the pages. Otherwise the caller continues with the keys.
+    async fn count_beside_pages(
+        &mut self,
+        all: RowCount,
+        replica: Option<FreshReplica>,
+        scan: Scan,
+    ) -> Result<PartialCount, Failure> {
+        let keys = self.count_up_to(EXACT_ROWS_MAX, replica.clone(), scan.clone()).await?;
+        if keys.next.is_none() || keys.count.rows <= EXACT_ROWS_MAX {
+            return Ok(keys);
+        }
+        self.rows_read = 0;
+        let pages = self.count_up_to(all.rows / 2, replica, estimate::pages_of(&scan)).await?;
+        if pages.next.is_some() || pages.count.rows > all.rows / 2 {
+            return Ok(keys);
+        }
+        let rows = (all.rows - pages.count.rows).max(keys.count.rows);
+        Ok(PartialCount { count: RowCount { rows, expiring: all.expiring.min(rows) }, next: None })
+    }
+
+    /// Counts a range, but takes no further step once it has found more than `rows_max` rows.
+    async fn count_up_to(
+        &mut self,
+        rows_max: u64,
+        mut replica: Option<FreshReplica>,
+        mut scan: Scan,
+    ) -> Result<PartialCount, Failure> {
         let mut count = RowCount::default();
         loop {
             let step = match &replica {
@@ -91,7 +125,8 @@ impl CountRequest<'_> {
                 continue;
             }
             count += step.count;
-            let may_continue = self.rows_read < COUNT_ROWS_MAX && self.shared.clock.now() < self.reply_at;
+            let may_continue =
+                count.rows <= rows_max && self.rows_read < COUNT_ROWS_MAX && self.shared.clock.now() < self.reply_at;
             match step.next {
                 Some(next) if may_continue => scan = scan.resumed(next),
                 next => return Ok(PartialCount { count, next }),

@@ -12,62 +12,58 @@ use shkv_proto::message::{Failure, NEVER, Scan};
 use shkv_proto::reserved::{PAGE_ROWS, is_hidden};
 use std::sync::Arc;
 
-/// The size up to which a shard is counted exactly.
-const EXACT_MAX: PageLimits = PageLimits { rows: 10_000, bytes: 4 << 20 };
+/// Number of rows up to which a shard is counted exactly. The manual promises 100,000, and the rest is for the error of
+/// the estimate.
+pub(super) const EXACT_ROWS_MAX: u64 = 150_000;
 /// The size up to which a range of a larger shard is counted exactly.
 const SMALL_RANGE_MAX: PageLimits = PageLimits { rows: 256, bytes: 1 << 20 };
-/// Maximum number of pages in which the end of a range is searched. Tombstones end a page early.
-const PROBE_PAGES_MAX: usize = 32;
 /// Number of keys of a memtable that are looked up in the older rows.
 const SAMPLE_KEYS_MAX: usize = 64;
+/// Bytes of stored rows that those lookups may read.
+const SAMPLE_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns the estimated rows of the whole shard, which are never 0; or `None` if the range is small enough to count.
-/// `row_bytes` is the average size of a stored row.
+/// The estimated rows of a whole shard.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Estimate {
+    pub(super) count: RowCount,
+    /// Whether they include pages of Redis collections.
+    pub(super) has_pages: bool,
+}
+
+/// Returns the range of the pages of Redis collections in the keyspace of a scan.
+pub(super) fn pages_of(scan: &Scan) -> Scan {
+    Scan { start: PAGE_ROWS.start.to_vec(), end: Some(PAGE_ROWS.end.to_vec()), ..scan.clone() }
+}
+
+/// Returns an estimate, or `None` if the range is small enough to count. `row_bytes` is the average size of a stored row.
 pub(super) async fn if_large(
     shared: &Shared,
     replica_view: &Arc<ReplicaView>,
     scan: &Scan,
     row_bytes: u64,
-) -> Result<Option<RowCount>, Failure> {
-    let exact_rows_max = (EXACT_MAX.rows as u64).min(EXACT_MAX.bytes as u64 / row_bytes);
+) -> Result<Option<Estimate>, Failure> {
     let visible_rows = shared.sizes.visible(replica_view.shard).rows;
     let hidden_rows = shared.sizes.of(replica_view.shard).rows.saturating_sub(visible_rows);
     let rows_in_memory = {
         let view = replica_view.view.read();
         view.active.live() + view.sealed.as_deref().map_or(0, Memtable::live)
     };
-    if visible_rows + rows_in_memory as u64 <= exact_rows_max {
+    // The rest of a count must not include the rows of its earlier steps.
+    if visible_rows + rows_in_memory as u64 <= EXACT_ROWS_MAX || !scan.start.is_empty() {
         return Ok(None);
     }
     let replica_view = replica_view.clone();
     let scan = Scan { keys_only: false, ..scan.clone() }; // so that the limit on bytes includes the values
     read_blocking(move || {
-        if is_small_range(&replica_view, &scan)? {
+        if first_page(&replica_view, &scan, SMALL_RANGE_MAX)?.next.is_none() {
             return Ok(None);
         }
-        let count = of_shard(&replica_view, hidden_rows, EXACT_MAX.bytes / row_bytes as usize)?;
-        Ok((count.rows > exact_rows_max).then_some(count))
+        let count = of_shard(&replica_view, hidden_rows, (SAMPLE_BYTES_MAX / row_bytes) as usize)?;
+        let pages = first_page(&replica_view, &pages_of(&scan), PageLimits { rows: 1, bytes: 1 })?;
+        let has_pages = !pages.rows.is_empty() || pages.next.is_some();
+        Ok((count.rows > EXACT_ROWS_MAX).then_some(Estimate { count, has_pages }))
     })
     .await
-}
-
-fn is_small_range(replica_view: &ReplicaView, scan: &Scan) -> Result<bool, StoreError> {
-    // With pages of Redis collections, a shard can have far more rows than keys. That justifies a longer read.
-    let pages = Scan::range(scan.keyspace, PAGE_ROWS.start.to_vec(), Some(PAGE_ROWS.end.to_vec()));
-    let has_pages = first_page(replica_view, &pages, PageLimits { rows: 1, bytes: 1 })?.next.is_some();
-    let mut left = if has_pages { EXACT_MAX } else { SMALL_RANGE_MAX };
-    let mut rest = scan.clone();
-    for _ in 0..if has_pages { PROBE_PAGES_MAX } else { 1 } {
-        let page = first_page(replica_view, &rest, left)?;
-        let Some(next) = page.next else { return Ok(true) };
-        left.rows -= page.rows.len();
-        left.bytes = left.bytes.saturating_sub(page.keys.len() + page.values.len());
-        if left.rows == 0 || left.bytes == 0 {
-            break;
-        }
-        rest = rest.resumed(next);
-    }
-    Ok(false)
 }
 
 /// Reads a page. Unlike a scan, it skips a limited number of tombstones.
