@@ -1,9 +1,27 @@
-//! Parses the address of the other Redis, without ignoring any part of it. Pure.
+//! Parses the address of the other Redis, as applications have it. Pure.
 
 use super::link::Location;
 use crate::load::sources::resp::{self, Address, RedisEndpoint};
 use crate::tls_files::TlsFiles;
 use url::Url;
+
+/// Parts of the names of parameters by which client libraries only tune their connections.
+const TUNING_WORDS: [&str; 14] = [
+    "backoff",
+    "buffer",
+    "client",
+    "conn",
+    "encoding",
+    "health",
+    "idle",
+    "keepalive",
+    "pool",
+    "protocol",
+    "response",
+    "retr",
+    "ssl_",
+    "timeout",
+];
 
 /// The other side of a migration.
 pub struct OtherRedis {
@@ -12,6 +30,8 @@ pub struct OtherRedis {
     pub id: String,
     /// The database that its address names.
     pub database: Option<u32>,
+    /// A description of a part of the address that is not understood. It may select other data than a copy covers.
+    pub unknown_part: Option<String>,
 }
 
 /// Parses an address. `default_password` is used if it has none. No error quotes it, because it may have a password.
@@ -19,20 +39,26 @@ pub fn parse(text: &str, tls: TlsFiles, default_password: Option<String>) -> Res
     let mut address = Address::parse(text)?;
     let url = Url::parse(text).map_err(|error| format!("invalid address: {error}"))?;
     let is_socket = matches!(address.server, RedisEndpoint::Unix(_));
-    if url.fragment().is_some() {
-        return Err("invalid address: remove its part after #".into());
-    }
+    let mut unknown_part = url.fragment().map(|_| "the part after #".to_owned());
     let mut database = Some(address.database).filter(|_| !is_socket && !url.path().trim_matches('/').is_empty());
     let mut master = None;
     for (name, value) in url.query_pairs() {
         match &*name {
-            "db" => match value.parse() {
+            "db" | "database" => match value.parse() {
                 Ok(number) if database.is_none_or(|other| other == number) => database = Some(number),
                 _ => return Err("invalid address: db is not the number of one database".into()),
             },
             "master" if master.is_none() => master = Some(value.into_owned()),
-            "user" | "pass" if is_socket => {}
-            _ => return Err(format!("invalid address: the parameter {name:?} is repeated or not supported")),
+            "master" => return Err("invalid address: it names several masters".into()),
+            "user" | "username" => address.user = address.user.or(Some(value.into_owned())),
+            "pass" | "password" => address.password = address.password.or(Some(value.into_owned())),
+            // The password would be sent in plain text.
+            "ssl" | "tls" if !resp::uses_tls(text) && !matches!(&*value.to_lowercase(), "false" | "0") => {
+                return Err("invalid address: for TLS, use rediss://".into());
+            }
+            "ssl" | "tls" => {}
+            _ if TUNING_WORDS.iter().any(|word| name.to_lowercase().contains(word)) => {}
+            _ => unknown_part = Some(format!("the parameter {name:?}")),
         }
     }
     let is_password_optional = address.password.is_none();
@@ -47,7 +73,7 @@ pub fn parse(text: &str, tls: TlsFiles, default_password: Option<String>) -> Res
         is_cluster_port: false,
     };
     let suffix = location.master.as_ref().map(|name| format!("?master={name}")).unwrap_or_default();
-    Ok(OtherRedis { id: location.endpoint().to_lowercase() + &suffix, location, database })
+    Ok(OtherRedis { id: location.endpoint().to_lowercase() + &suffix, location, database, unknown_part })
 }
 
 #[cfg(test)]
@@ -66,8 +92,18 @@ mod tests {
     }
 
     #[test]
-    fn no_part_is_ignored_or_quoted() {
-        for end in ["/1?db=2", "?db=", "?password=geheim", "?master=a&master=b", "#geheim"] {
+    fn only_parts_that_select_no_data_are_ignored() {
+        let unknown = |end: &str| parsed(&format!("redis://h{end}")).unwrap().unknown_part;
+        assert_eq!(unknown("/0?protocol=3&socket_timeout=5&clientName=web&ssl_cert_reqs=none&ssl=false"), None);
+        assert_eq!(unknown("?prefix=geheim").unwrap(), "the parameter \"prefix\"");
+        assert_eq!(unknown("#geheim").unwrap(), "the part after #");
+        let address = parsed("redis://h?username=ana&password=own").unwrap().location.address;
+        assert_eq!([address.user, address.password].map(Option::unwrap), ["ana", "own"]);
+    }
+
+    #[test]
+    fn invalid_address_is_not_quoted() {
+        for end in ["/1?db=2", "?database=geheim", "?password=geheim&ssl=true", "?master=a&master=b"] {
             let error = parsed(&format!("redis://h{end}")).err().unwrap();
             assert!(error.starts_with("invalid address") && !error.contains("geheim"), "{end}: {error}");
         }

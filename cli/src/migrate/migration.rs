@@ -149,8 +149,8 @@ impl Migration {
         let warn = |text: &str| self.warn(text);
         preflight::check_target(sides, &warn)?;
         let verdict = permission::situation(sides, recorder, self.options)?.verdict();
-        if let Verdict::Refuse(reason) = verdict {
-            return Err(Failure::Fatal(reason));
+        if let Verdict::Refuse(reason) = &verdict {
+            permission::refuse(reason.clone(), self.options, self.output)?;
         }
         preflight::check_settings(sides, &warn)?;
         sides.source.check_topology()?;
@@ -176,7 +176,7 @@ impl Migration {
                 return Err(Failure::Fatal(text));
             }
         }
-        if verdict == Verdict::Start {
+        if matches!(verdict, Verdict::Start | Verdict::Refuse(_)) {
             return Ok(());
         }
         let losses = permission::losses(sides, || self.check_stop())?;

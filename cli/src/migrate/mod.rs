@@ -82,8 +82,16 @@ pub async fn run(global: &Global, args: Migrate) -> Result<Outcome, CliError> {
         return Err(CliError::Usage("this token may not see all keys; use the secret, or a token with --admin".into()));
     }
     let may_be_files = !is_outward && cut_over.is_none() && !options.is_some_and(|options| options.follow);
-    let (OtherRedis { location, id, database }, _files) =
+    let (OtherRedis { location, id, database, unknown_part }, _files) =
         tokio::task::block_in_place(|| locate(&other.address, tls, may_be_files, global.output))?;
+    let output = global.output;
+    if let Some(part) = unknown_part {
+        let text = format!("{part} of the address is not supported");
+        match options {
+            Some(options) => permission::refuse(format!("{text}; remove it"), options, output)?,
+            None => outcome::warn(output, &format!("{text}, and is ignored")),
+        }
+    }
     let direction = if is_outward { Direction::To } else { Direction::From };
     let mut recorder = Recorder::new(listeners.client.clone(), direction, id);
     let exclusions = Exclusions(other.exclude.iter().map(|pattern| RedisGlob::new(pattern.as_bytes())).collect());
@@ -97,7 +105,13 @@ pub async fn run(global: &Global, args: Migrate) -> Result<Outcome, CliError> {
         theirs.exclusions = exclusions.clone();
         let mut sides =
             if is_outward { Sides { source: ours, target: theirs } } else { Sides { source: theirs, target: ours } };
-        database.map_or(Ok(()), |named| preflight::check_database(&mut sides, named))?;
+        if let Some(text) = database.map_or(Ok(None), |named| preflight::other_database(&mut sides, named))? {
+            let remedy = "A migration covers all databases; to accept that, remove the number from the address";
+            match options {
+                Some(options) => permission::refuse(format!("{text}. {remedy}"), options, output)?,
+                None => outcome::warn(output, &format!("{text}; all databases are compared")),
+            }
+        }
         Ok(sides)
     };
     let Some(options) = options else { return tokio::task::block_in_place(|| verify::run(connect()?, global.output)) };
@@ -138,5 +152,8 @@ fn locate(
         return Err(CliError::Usage(format!("expected redis://HOST:PORT or rediss://HOST:PORT{files}")));
     }
     let server = FileServer::start(texts, &|text| outcome::warn(output, text))?;
-    Ok((OtherRedis { location: server.location.clone(), id: server.id.clone(), database: None }, Some(server)))
+    Ok((
+        OtherRedis { location: server.location.clone(), id: server.id.clone(), database: None, unknown_part: None },
+        Some(server),
+    ))
 }

@@ -65,12 +65,20 @@ pub fn losses(sides: &mut Sides, mut step: impl FnMut() -> Result<()>) -> Result
     Ok(format!("{text}, and overwrites {overwritten} keys"))
 }
 
+/// Refuses a copy that puts data at risk. A dry run writes nothing, so it only warns.
+pub fn refuse(reason: String, options: CopyOptions, output: Output) -> Result<()> {
+    if !options.dry_run {
+        return Err(Failure::Fatal(reason));
+    }
+    outcome::warn(output, &format!("the copy would be refused: {reason}"));
+    Ok(())
+}
+
 /// Prints the losses, and fails unless they are permitted.
 pub fn obtain(verdict: &Verdict, losses: &str, options: CopyOptions, output: Output) -> Result<()> {
-    let refuse = |text: &str| Err(Failure::Fatal(text.to_owned()));
     match verdict {
         Verdict::Start => return Ok(()),
-        Verdict::Refuse(reason) => return refuse(reason),
+        Verdict::Refuse(reason) => return refuse(reason.clone(), options, output),
         Verdict::Repeat | Verdict::Replace => outcome::warn(output, losses),
         Verdict::Doubt(reason) => outcome::warn(output, &format!("{reason}; {losses}")),
     }
@@ -78,10 +86,11 @@ pub fn obtain(verdict: &Verdict, losses: &str, options: CopyOptions, output: Out
         return Ok(());
     }
     if !waiting::can_ask() {
-        return if *verdict == Verdict::Replace { Ok(()) } else { refuse("nothing was written; --yes accepts that") };
+        let reason = "nothing was written; --yes accepts that".into();
+        return if *verdict == Verdict::Replace { Ok(()) } else { refuse(reason, options, output) };
     }
     IS_ASKING.store(true, Ordering::Relaxed);
     let is_accepted = options.dry_run || waiting::ask("Continue?").unwrap_or(false);
     IS_ASKING.store(false, Ordering::Relaxed);
-    if is_accepted { Ok(()) } else { refuse("nothing was written") }
+    if is_accepted { Ok(()) } else { Err(Failure::Fatal("nothing was written".into())) }
 }

@@ -119,18 +119,17 @@ pub fn check_keys(
     Ok(count)
 }
 
-/// Fails if a database other than the one in the address has keys, because all would be copied or emptied.
-pub fn check_database(Sides { source, target }: &mut Sides, named: u32) -> Result<()> {
+/// Describes a database with keys besides the one in the address. A copy would write or empty it, too.
+pub fn other_database(Sides { source, target }: &mut Sides, named: u32) -> Result<Option<String>> {
     for server in [source, target] {
         if let Some(other) = server.databases(BTreeSet::new())?.into_iter().find(|other| *other != named) {
-            return Err(Failure::Fatal(format!(
-                "the address names database {named}, but {} has keys in database {other}. \
-                 A migration covers all databases; to accept that, remove the number from the address",
+            return Ok(Some(format!(
+                "the address names database {named}, but {} has keys in database {other}",
                 server.name
             )));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Fails if the target cannot take the writes, the databases or the functions of the source.

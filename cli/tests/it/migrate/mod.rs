@@ -170,7 +170,7 @@ fn wrong_addresses_and_files_are_refused() {
     for (line, code, reason) in [
         (&format!("migrate from {} --replace", url_of(&cluster))[..], 2, "this cluster itself"),
         ("migrate from redis://:geheim@127.0.0.1:1", 3, "127.0.0.1:1"),
-        ("migrate from redis://127.0.0.1:1?password=geheim", 2, "not supported"),
+        ("migrate from redis://127.0.0.1:1?prefix=geheim", 2, "not supported"),
         ("migrate from redis:/:geheim@127.0.0.1:1", 2, "expected redis://"),
         ("migrate to redis://127.0.0.1:1 --keyspace db1", 2, "only for etcd"),
         ("migrate to etcd://127.0.0.1:1 --follow", 2, "only for Redis"),

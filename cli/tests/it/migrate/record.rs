@@ -17,8 +17,8 @@ fn rehearsal_is_replaced_until_it_is_used() {
 
     for (line, evidence) in [("put order paid", "\"order\""), ("del a", "keys were deleted")] {
         shkv(&target, line, 0);
-        for flags in [" --dry-run", ""] {
-            assert_mentions(&shkv(&target, &format!("{from}{flags}"), 2), &[evidence, "--yes"]);
+        for (flags, code) in [(" --dry-run", 0), ("", 2)] {
+            assert_mentions(&shkv(&target, &format!("{from}{flags}"), code), &[evidence, "--yes"]);
         }
         shkv(&target, &format!("{from} --yes"), 0);
     }
@@ -54,6 +54,18 @@ fn address_of_one_database_spares_the_others() {
         }
     }
     assert_eq!(execute(&mut new, "DBSIZE"), "1");
+}
+
+#[test]
+fn commands_that_write_nothing_take_any_address() {
+    let [(_from, source), (_to, target)] = [start(), start()];
+    let url = url_of(&source);
+    write(&mut Redis::connect(&source), "SET a 1; SELECT 1; SET b 1");
+    write(&mut Redis::connect(&target), "SET theirs 1");
+    let warnings = shkv(&target, &format!("migrate from {url}/0?prefix=app --dry-run"), 0);
+    assert_mentions(&warnings, &["would be refused", "\"prefix\"", "all databases", "not empty"]);
+    shkv(&target, &format!("migrate from {url}?protocol=3 --replace"), 0);
+    assert_mentions(&shkv(&target, &format!("migrate verify {url}/0?prefix=app"), 0), &["all databases", "ignored"]);
 }
 
 #[test]
