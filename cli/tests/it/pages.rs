@@ -349,7 +349,7 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
     let mut clients = Vec::new();
     for (addr, request) in requests {
         for _ in hosts {
-            // One connection to each member, because HAProxy uses them in turn.
+            // HAProxy uses the members in turn for HTTP, and only the first one for Redis.
             let mut stream = TcpStream::connect(addr).await.unwrap();
             assert_eq!(until_answered(&mut stream, addr, request, "found").await, 0);
             clients.push((stream, addr, request));
