@@ -151,10 +151,17 @@ impl AsyncWrite for TolerantStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let Self { stream, rewriter, gathered } = self.get_mut();
-        match rewriter.protocol {
-            Protocol::Http2 => gathered.poll_write(stream, cx, slices),
-            Protocol::Unknown | Protocol::Http1 => Pin::new(stream).poll_write_vectored(cx, slices),
+        if rewriter.protocol != Protocol::Http2 {
+            return Pin::new(stream).poll_write_vectored(cx, slices);
         }
+        let written = ready!(gathered.poll_write(stream, cx, slices))?;
+        let mut left = written;
+        for slice in slices {
+            let sent = &slice[..left.min(slice.len())];
+            rewriter.last_call.record_sent(sent);
+            left -= sent.len();
+        }
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
