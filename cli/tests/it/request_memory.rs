@@ -1,6 +1,6 @@
 //! Requests that together exceed the memory for requests are read in turn, and all end.
 
-#![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test starts threads, and panics on errors")]
+#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
 use crate::backup::start;
 use bytes::BytesMut;

@@ -5,8 +5,6 @@
 //! byte the client cannot start another pipeline, and falls silent. That ends its [input](super::input). The connection
 //! then answers all that it has read, and closes.
 
-#![expect(clippy::disallowed_methods, reason = "waits: for the connections")]
-
 use parking_lot::Mutex;
 use shkv_net::local::Process;
 use std::io;
