@@ -17,6 +17,7 @@ use super::{Executor, reply_gate, stopping};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row};
+use crate::resp::reply::Reply;
 use crate::script::Digest;
 use crate::storage::encoding::CollectionType;
 use crate::storage::footprint::Footprint;
@@ -233,7 +234,10 @@ impl Group {
         let deadline = request.deadline;
         match request.advance(outcome) {
             Some(outcome) => {
-                self.delay_followers(&request, deadline.extra_time());
+                // All requests of a stalled round have waited at once, and their followers for the same shard.
+                if !outcome.as_ref().is_err_and(|failure| Reply::from_failure(failure).is_unavailable()) {
+                    self.delay_followers(&request, deadline.extra_time());
+                }
                 (request.on_done)(outcome);
             }
             None => {

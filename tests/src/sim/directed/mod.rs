@@ -68,7 +68,7 @@ pub use members::{LOST_SUBSCRIBERS, MEMBERS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use orderly_stop::ORDERLY_STOP;
-pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, LEADERLESS_LANE};
+pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, CLOSING_CROWD, LEADERLESS_LANE};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
 pub use sentinel::SENTINEL;
@@ -89,7 +89,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 84] = [
+pub const ALL: [Scenario; 85] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -140,6 +140,7 @@ pub const ALL: [Scenario; 84] = [
     THROTTLED_WRITES,
     COLD_READS,
     CLOSED_WRITES,
+    CLOSING_CROWD,
     LEADERLESS_LANE,
     ABANDONED_WRITES,
     ABANDONED_FLUSHES,

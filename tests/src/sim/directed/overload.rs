@@ -23,7 +23,12 @@ pub const ABANDONED_WRITES: Scenario =
 pub const ABANDONED_FLUSHES: Scenario =
     Scenario { name: "abandoned-flushes", run: |seed, bug| run_on_one_shard(seed, bug, abandon_flushes) };
 
-/// More pipelines than a lane admits meet a shard without a majority. Each is refused before its client repeats it.
+/// More clients than a lane admits send a job and close, so that their first reply causes a reset. No job is dropped.
+pub const CLOSING_CROWD: Scenario =
+    Scenario { name: "closing-crowd", run: |seed, bug| run_on_one_shard(seed, bug, send_and_close) };
+
+/// A long pipeline, and then more pipelines than a lane admits, meet a shard without a majority. Each is refused before
+/// its client repeats it.
 pub const LEADERLESS_LANE: Scenario = Scenario {
     name: "leaderless-lane",
     // Without Sentinel, whose clients would be disconnected instead.
@@ -163,9 +168,24 @@ fn abandon_flushes(run: &mut Run) {
     });
 }
 
+fn send_and_close(run: &mut Run) {
+    const CLIENTS: usize = 400;
+    run.stop_usual_clients();
+    run.stop_delaying_reads();
+    let addr = prepare(run).remove(0);
+    run.run_clients("clients that send and close", async move {
+        for mut redis in join_all((0..CLIENTS).map(|_| connect(&addr))).await {
+            redis.write_all(b"PING\r\nINFO server\r\nLPUSH crowd/jobs j\r\n").await?;
+        }
+        sleep(Duration::from_secs(5)).await;
+        match execute(&mut connect(&addr).await, "LLEN crowd/jobs".into()).await? {
+            jobs if jobs == CLIENTS.to_string() => Ok(()),
+            jobs => Err(format!("redis: {jobs} of {CLIENTS} jobs that were sent before a close have arrived").into()),
+        }
+    });
+}
+
 fn stall_lane(run: &mut Run) {
-    const CLIENTS: usize = 100;
-    const DEPTH: usize = 50;
     /// The default of redis-py, which then sends its pipeline again.
     const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
     run.stop_usual_clients();
@@ -174,11 +194,11 @@ fn stall_lane(run: &mut Run) {
     let hosts = Vec::from_iter(followers.into_iter().map(|at| run.cluster.nodes[at].host));
     hosts.iter().for_each(|host| run.sim.pause(*host, true));
     run.run_clients("pipelines at a shard without a leader", async move {
-        let count = async |client: usize| -> ClientResult {
+        let count = async |client: usize, depth: usize| -> ClientResult {
             let mut redis = connect(&addr).await;
-            let pipeline = String::from_iter((0..DEPTH).map(|key| format!("INCR stalled/{client}/{key}\r\n")));
+            let pipeline = String::from_iter((0..depth).map(|key| format!("INCR stalled/{client}/{key}\r\n")));
             redis.write_all(pipeline.as_bytes()).await?;
-            for _ in 0..DEPTH {
+            for _ in 0..depth {
                 let reply = timeout(CLIENT_TIMEOUT, read_line(&mut redis)).await;
                 let reply = reply.map_err(|_| "redis: a pipeline waits for a leaderless shard without a reply")??;
                 if !reply.starts_with("-TRYAGAIN") && !reply.starts_with("-UNKNOWN") {
@@ -187,7 +207,8 @@ fn stall_lane(run: &mut Run) {
             }
             Ok(())
         };
-        join_all((0..CLIENTS).map(count)).await.into_iter().collect()
+        count(0, 2_000).await?;
+        join_all((1..=100).map(|client| count(client, 50))).await.into_iter().collect()
     });
     hosts.iter().for_each(|host| run.sim.pause(*host, false));
 }
