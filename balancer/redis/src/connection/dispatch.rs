@@ -8,7 +8,7 @@
 //! | answered | the outbox | The room is free again. |
 //!
 //! Waiting commands are refused if the work in their lane fails as unavailable. They are dropped only if they have
-//! waited for other clients and their connection was reset meanwhile, or if their client has
+//! waited long for other clients and their connection was reset meanwhile, or if their client has
 //! [departed](super::departed). Their connection then starts no later one. A started command can be
 //! [deferred](super::large_replies) or [suspended](super::suspending), which frees its room and stops its deadline.
 
@@ -146,12 +146,14 @@ impl Connection {
         // A long pipeline fills its lane also at an idle member.
         let waits_for_others =
             matches!(admission, Admission::Queued(_)) && flow_control.pieces_in(needs.lane) > own_pieces;
-        let queued = self.server.queued.token();
+        let (queued, queued_at) = (self.server.queued.token(), Instant::now());
         let permit = match admission.granted().await {
             Ok(permit) => permit,
             Err(failure) => return Ok(Some(Err(Reply::from_failure(&failure)))),
         };
         drop(queued);
+        // A client that sends and exits also resets its connection, so a usual wait drops nothing.
+        let was_held_up = waits_for_others && flow_control.is_late(queued_at.elapsed());
         place.reached().await;
         if let Some(database) = needs.follows_writes_of() {
             self.server.database_writes.wait_for_abandoned(self.id, database).await;
@@ -160,7 +162,7 @@ impl Connection {
         if !self.try_follow(needs) {
             return Ok(None);
         }
-        let is_abandoned = waits_for_others && self.peer_state() == PeerState::Reset;
+        let is_abandoned = was_held_up && self.peer_state() == PeerState::Reset;
         if is_abandoned || (needs.is_write() && self.has_departed().await) {
             return Err(io::ErrorKind::ConnectionReset.into());
         }

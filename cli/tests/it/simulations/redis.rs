@@ -53,6 +53,11 @@ fn slow_write_outlasts_the_close_of_its_client() {
 }
 
 #[test]
+fn short_wait_drops_no_command_of_a_closed_connection() {
+    assert_directed_valid(directed::CLOSING_CROWD, 2);
+}
+
+#[test]
 fn waiters_of_a_leaderless_shard_are_refused_in_time() {
     assert_directed_valid(directed::LEADERLESS_LANE, 2);
 }

@@ -220,7 +220,9 @@ impl FlowControl {
         }
     }
 
-    fn is_late(&self, latency: Duration) -> bool {
+    /// Returns whether a time exceeds the one within which the work in flight should be finished.
+    #[must_use]
+    pub fn is_late(&self, latency: Duration) -> bool {
         latency > TARGET_MIN && latency > self.target()
     }
 
