@@ -16,7 +16,8 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Silence that ends a pipeline.
 pub(super) const PIPELINE_GAP: Duration = Duration::from_millis(200);
-/// Time for which a closing connection reads a client that is never silent, as one whose tasks share it.
+/// Time for which a closing connection waits for a client that is never silent, as one whose tasks share it. The backlog
+/// of a long pipeline needs no wait, and is read to its end.
 pub(super) const READ_TIME_MAX: Duration = Duration::from_secs(5);
 /// Time after a stop from which a connection starts nothing more, even of what it has read.
 const CLOSE_TIME_MAX: Duration = READ_TIME_MAX.saturating_mul(2);

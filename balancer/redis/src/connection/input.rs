@@ -15,7 +15,7 @@ use std::io;
 use std::sync::Arc;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
@@ -41,7 +41,7 @@ impl ReadAheadBudget {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Open,
-    /// Until the client is silent, or until this time.
+    /// Until the client is silent. From this time on, only what has already arrived.
     Closing(Instant),
     Ended,
 }
@@ -80,11 +80,9 @@ impl Input {
 
     /// Like [`Input::read`], with a limit of at least [`READ_BYTES`].
     pub(super) async fn read_at_most(&mut self, bytes_max: usize, buffer: &mut BytesMut) -> io::Result<usize> {
-        self.stage = match self.stage {
-            Stage::Open if !self.ahead.is_empty() && self.finish.is_cancelled() => Stage::closing(),
-            Stage::Closing(until) if until <= Instant::now() => Stage::Ended,
-            stage => stage,
-        };
+        if self.stage == Stage::Open && !self.ahead.is_empty() && self.finish.is_cancelled() {
+            self.stage = Stage::closing();
+        }
         if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
             buffer.extend_from_slice(&chunk);
             return Ok(chunk.len());
@@ -97,8 +95,9 @@ impl Input {
             }
             self.stage = Stage::closing();
         }
-        if self.stage != Stage::Ended
-            && let Ok(read) = Box::pin(timeout(PIPELINE_GAP, self.half.read_buf(&mut room))).await
+        if let Stage::Closing(until) = self.stage
+            && let silent_at = until.min(Instant::now() + PIPELINE_GAP)
+            && let Ok(read) = Box::pin(timeout_at(silent_at, self.half.read_buf(&mut room))).await
         {
             return read;
         }

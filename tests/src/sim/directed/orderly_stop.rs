@@ -5,7 +5,7 @@ use super::fairness::connect;
 use super::overload::{PATIENCE, execute, prepare, run_on_one_shard};
 use crate::sim::redis_workload::{Reply, read_line, send_pipeline_within};
 use crate::sim::run::Run;
-use futures_util::future::{join_all, join5};
+use futures_util::future::{join, join_all, join5};
 use shkv_net::platform::sim::ConnectionLoss;
 use std::collections::VecDeque;
 use std::io;
@@ -85,6 +85,18 @@ async fn count_and_block(addr: &str) -> io::Result<usize> {
     Ok(PIECES)
 }
 
+/// Sends a pipeline of scripts that take 7 s together. `WATCH` keeps the balancer from reading ahead of them.
+async fn send_backlog(addr: &str) -> io::Result<()> {
+    const PIECES: usize = 18;
+    let mut redis = connect(addr).await;
+    let piece = format!("EVAL \"for i=1,4e5 do end\" 0\r\nWATCH {:60000}stop/slow\r\n", "");
+    redis.write_all(piece.repeat(PIECES).as_bytes()).await?;
+    for _ in 0..2 * PIECES {
+        read_line(&mut redis).await?;
+    }
+    Ok(())
+}
+
 /// Sends increments without waiting for replies, like tasks that share a connection. Returns the number of replies.
 async fn share_connection(addr: &str) -> Result<usize, String> {
     let mut redis = connect(addr).await;
@@ -113,8 +125,10 @@ async fn run_clients(addrs: Vec<String>) -> Result<(), String> {
     let workers = join_all((0..8).map(|_| pop_jobs(addr)));
     let pipelines =
         [(0, 30), (0, 50), (20_000, 80)].map(|(padding, gap_ms)| send_pipelines(addr, increment(padding), gap_ms));
-    let (popped, first, counted, blocked, shared) =
-        join5(workers, pop_and_block(addr), join_all(pipelines), count_and_block(addr), share_connection(addr)).await;
+    let counting =
+        join5(workers, pop_and_block(addr), join_all(pipelines), count_and_block(addr), share_connection(addr));
+    let ((popped, first, counted, blocked, shared), backlog) = join(counting, send_backlog(addr)).await;
+    backlog.map_err(|error| format!("redis: a stop cuts a pipeline that had arrived: {error}"))?;
     let blocked = blocked.map_err(|error| format!("redis: a stop cuts a pipeline that blocks: {error}"));
     let increments = counted.into_iter().chain([blocked, shared]).sum::<Result<usize, String>>()?;
     let expected = [JOBS - first - popped.iter().sum::<usize>(), increments].map(|count| count.to_string());
