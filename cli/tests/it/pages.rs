@@ -320,7 +320,7 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
         let starting = hosts.map(|host| scope.spawn(move || start(host)));
         starting.into_iter().map(|member| member.join().unwrap()).collect()
     });
-    let (http_addr, redis_addr) = (free_addr(), free_addr());
+    let [http_addr, redis_addr, probe_addr] = std::array::from_fn(|_| free_addr());
     let mut config = blocks("docs/operate/haproxy.md", "defaults").remove(0);
     let mut replace = |from: &str, to: &str| {
         assert!(config.contains(from), "{from} is not in {config}");
@@ -334,7 +334,8 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
         replace(&format!(" {name}:6379"), &format!(" {host}:{redis}"));
     }
     let file = data.path().join("haproxy.cfg");
-    std::fs::write(&file, config).unwrap();
+    let probe = "mode http\nmonitor-uri /\nmonitor fail unless { srv_is_up(redis/a) }";
+    std::fs::write(&file, format!("{config}\nfrontend probe\nbind {probe_addr}\n{probe}\n")).unwrap();
     let (_proxy, _) =
         ToolProcess::start(Command::new(haproxy).args(["-db", "-V", "-f"]).arg(file), "as the polling mechanism");
 
@@ -355,10 +356,19 @@ async fn clients_behind_haproxy_survive_the_loss_of_a_member() {
             clients.push((stream, addr, request));
         }
     }
-    let _lost = Frozen::new(&[members[0].pid()]);
+    let lost = Frozen::new(&[members[0].pid()]);
     let mut connects = 0;
     for (stream, addr, request) in &mut clients {
         connects += until_answered(stream, addr, request, "found").await;
     }
     assert!(connects >= 2, "an HTTP client and a Redis client were connected to the lost member: {connects}");
+
+    // New Redis clients join the others, also after the first member has returned.
+    drop(lost);
+    wait_until("HAProxy sees the return", async || Http::new(&probe_addr).get("/").await.status == 200).await;
+    let (old, ..) = clients.last_mut().unwrap();
+    let member = format!("process_id:{}\r\n", members[1].pid());
+    for stream in [old, &mut TcpStream::connect(&redis_addr).await.unwrap()] {
+        assert_eq!(until_answered(stream, &redis_addr, b"INFO server\r\n", &member).await, 0);
+    }
 }
