@@ -6,21 +6,27 @@ use crate::tls_files::TlsFiles;
 use url::Url;
 
 /// Parts of the names of parameters by which client libraries only tune their connections.
-const TUNING_WORDS: [&str; 14] = [
+const TUNING_WORDS: [&str; 20] = [
     "backoff",
     "buffer",
     "client",
     "conn",
     "encoding",
+    "family",
     "health",
     "idle",
     "keepalive",
+    "lazy",
+    "lib_",
+    "offline",
+    "persistent",
     "pool",
     "protocol",
     "response",
     "retr",
     "ssl_",
     "timeout",
+    "verify",
 ];
 
 /// The other side of a migration.
@@ -42,6 +48,7 @@ pub fn parse(text: &str, tls: TlsFiles, default_password: Option<String>) -> Res
     let mut unknown_part = url.fragment().map(|_| "the part after #".to_owned());
     let mut database = Some(address.database).filter(|_| !is_socket && !url.path().trim_matches('/').is_empty());
     let mut master = None;
+    let mut uses_tls = resp::uses_tls(text);
     for (name, value) in url.query_pairs() {
         match &*name {
             "db" | "database" => match value.parse() {
@@ -52,11 +59,7 @@ pub fn parse(text: &str, tls: TlsFiles, default_password: Option<String>) -> Res
             "master" => return Err("invalid address: it names several masters".into()),
             "user" | "username" => address.user = address.user.or(Some(value.into_owned())),
             "pass" | "password" => address.password = address.password.or(Some(value.into_owned())),
-            // The password would be sent in plain text.
-            "ssl" | "tls" if !resp::uses_tls(text) && !matches!(&*value.to_lowercase(), "false" | "0") => {
-                return Err("invalid address: for TLS, use rediss://".into());
-            }
-            "ssl" | "tls" => {}
+            "ssl" | "tls" => uses_tls |= !matches!(&*value.to_lowercase(), "false" | "0"),
             _ if TUNING_WORDS.iter().any(|word| name.to_lowercase().contains(word)) => {}
             _ => unknown_part = Some(format!("the parameter {name:?}")),
         }
@@ -68,7 +71,7 @@ pub fn parse(text: &str, tls: TlsFiles, default_password: Option<String>) -> Res
         name: resp::without_password(text),
         is_password_optional: is_password_optional && address.user.is_none(),
         address,
-        tls: resp::uses_tls(text).then_some(tls),
+        tls: uses_tls.then_some(tls),
         master,
         is_cluster_port: false,
     };
@@ -95,6 +98,7 @@ mod tests {
     fn only_parts_that_select_no_data_are_ignored() {
         let unknown = |end: &str| parsed(&format!("redis://h{end}")).unwrap().unknown_part;
         assert_eq!(unknown("/0?protocol=3&socket_timeout=5&clientName=web&ssl_cert_reqs=none&ssl=false"), None);
+        assert_eq!(unknown("?family=0&lib_name=a&persistent=1&enableOfflineQueue=false&lazy=1&verifyPeer=NONE"), None);
         assert_eq!(unknown("?prefix=geheim").unwrap(), "the parameter \"prefix\"");
         assert_eq!(unknown("#geheim").unwrap(), "the part after #");
         let address = parsed("redis://h?username=ana&password=own").unwrap().location.address;
@@ -102,8 +106,14 @@ mod tests {
     }
 
     #[test]
+    fn parameter_can_turn_tls_on_but_not_off() {
+        let texts = ["redis://h", "redis://h?ssl=False", "redis://h?ssl=true", "rediss://h?tls=0"];
+        assert_eq!(texts.map(|text| parsed(text).unwrap().location.tls.is_some()), [false, false, true, true]);
+    }
+
+    #[test]
     fn invalid_address_is_not_quoted() {
-        for end in ["/1?db=2", "?database=geheim", "?password=geheim&ssl=true", "?master=a&master=b"] {
+        for end in ["/1?db=2", "?database=geheim", "?master=a&master=b"] {
             let error = parsed(&format!("redis://h{end}")).err().unwrap();
             assert!(error.starts_with("invalid address") && !error.contains("geheim"), "{end}: {error}");
         }
