@@ -25,12 +25,16 @@ fn dry_run_fails_if_the_copy_could_not_start() {
         ("ACL SETUSER mover -xadd", "'xadd'", "ACL SETUSER mover +xadd"),
         ("ACL SETUSER mover -function|load", "'function|load'", "ACL SETUSER mover +function|load"),
         (&format!("REPLICAOF 127.0.0.1 {}", free_port()), "is a replica", "REPLICAOF NO ONE"),
-        ("SET theirs 1", "not empty", "DEL theirs"),
     ] {
         write(&mut new.redis, change);
         assert_mentions(&shkv(&cluster, &format!("{to} --dry-run"), 2), &[reason]);
         write(&mut new.redis, undo);
     }
+    // What only puts data at risk stops the copy, but not the dry run.
+    write(&mut new.redis, "SET theirs 1");
+    assert_mentions(&shkv(&cluster, &format!("{to} --dry-run"), 0), &["would be refused", "not empty"]);
+    assert_mentions(&shkv(&cluster, &to, 2), &["not empty"]);
+    write(&mut new.redis, "DEL theirs");
     shkv(&cluster, &format!("{to} --dry-run"), 0);
     assert_eq!(execute(&mut new.redis, "DBSIZE"), "0");
     shkv(&cluster, &to, 0);
