@@ -14,6 +14,8 @@ COPY --from=build --chown=65532:65532 /image/data /data
 COPY --from=build /image/shkv /shkv
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 USER 65532:65532
+# The allocator otherwise keeps freed memory for a second, which a flood of large writes can take beyond a limit of 1 GiB.
+ENV MIMALLOC_PURGE_DELAY=100
 VOLUME /data
 EXPOSE 7400 7401 8080
 HEALTHCHECK --interval=5s --timeout=4s --start-period=5s CMD ["/shkv", "ping", "--container", "--timeout", "3s"]
