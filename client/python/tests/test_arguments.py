@@ -3,7 +3,6 @@
 import importlib.metadata
 import subprocess
 import sys
-import warnings
 from datetime import timedelta
 
 import pytest
@@ -12,15 +11,12 @@ import shkv
 
 
 @pytest.mark.parametrize("name", ["if_version", "if_value"])
-def test_none_as_a_condition_warns(name, either):
-    with pytest.warns(UserWarning, match=f"{name}=None") as shown:
-        either.put("a", "1", **{name: None})
-        assert either.delete("a", **{name: None})
-    assert len(shown) == 2 and all("shkv/_" not in warning.filename for warning in shown)
-    with warnings.catch_warnings(action="error"):
-        with pytest.raises(UserWarning):
-            either.put("a", "1", **{name: None})
-        either.put("a", "2", if_absent=True, **{name: None})
+def test_none_as_a_condition_raises(name, either):
+    either.put("a", "1")
+    for write in (lambda **it: either.put("a", "2", **it)), (lambda **it: either.delete("a", **it)):
+        with pytest.raises(TypeError, match=f"{name} is None; pass if_row"):
+            write(**{name: None})
+    assert either.get("a").text == "1"
 
 
 def test_types_exclude_none_as_a_condition(tmp_path):

@@ -1,7 +1,6 @@
 """The conditions of writes."""
 
 import enum
-import warnings
 
 from shkv._rows import Data, Json, Row, b64, to_bytes
 
@@ -32,24 +31,23 @@ def condition_of(
     if_row: Row | Unset | None,
 ) -> Json:
     """Returns the condition in the arguments of a public method, as fields of an operation."""
+    if if_version is None or if_value is None:
+        name = "if_version" if if_version is None else "if_value"
+        raise TypeError(f"{name} is None; pass if_row=row, where None means a missing row, or omit the argument")
     conditions: list[Json] = []
-    if if_version is not UNSET and if_version is not None:
+    if if_version is not UNSET:
         # No row has version 0, so that means a missing row.
         conditions.append({"if_absent": True} if if_version == 0 else {"if_version": if_version})
-    if if_value is not UNSET and if_value is not None:
+    if if_value is not UNSET:
         conditions.append({"if_value_b64": b64(if_value)})
     if if_row is not UNSET:
         _check_row(key, if_row)
         conditions.append(row_condition(if_row))
     if if_absent + len(conditions) > 1:
         raise ValueError("at most one of if_absent, if_version, if_value and if_row can be given")
-    if if_absent or conditions:
-        return conditions[0] if conditions else {"if_absent": True}
-    if if_version is None or if_value is None:
-        name = "if_version" if if_version is None else "if_value"
-        advice = "pass if_row=row, where None means a missing row, or omit the argument"
-        warnings.warn(f"{name}=None writes without any condition; {advice}", stacklevel=3)
-    return {}
+    if if_absent:
+        return {"if_absent": True}
+    return conditions[0] if conditions else {}
 
 
 def _check_row(key: Data, row: Row | None) -> None:
