@@ -69,16 +69,17 @@ pub struct CopyOptions {
 #[derive(Clone, Copy, Debug, Args)]
 #[group(skip)]
 pub struct CutOver {
-    /// Follow until the lag is small, then pause the writes of the source, copy the rest, and exit
+    /// Follow until the lag is small, then pause the writes of the source, copy the rest, and wait until the source
+    /// is shut down; Ctrl-C ends the pause
     #[arg(long = "cut-over")]
     pub is_wanted: bool,
-    /// How long the source stays paused after the cut-over
-    #[arg(long, default_value = "5m", value_name = "TIME", value_parser = super::timeout, requires = "is_wanted")]
-    pub pause: Duration,
     /// Compare all keys while following, and in the pause only those that have changed
     #[arg(long, requires = "is_wanted")]
     pub verify: bool,
-    /// Renew the pause until the source is shut down; Ctrl-C ends it
-    #[arg(long, requires = "is_wanted")]
-    pub hold: bool,
+    /// No effect: every cut-over holds the pause
+    #[arg(long, hide = true, requires = "is_wanted")]
+    hold: bool,
+    /// No effect: the pause does not end by itself
+    #[arg(long, hide = true, value_parser = super::timeout, requires = "is_wanted")]
+    pause: Option<Duration>,
 }

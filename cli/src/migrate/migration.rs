@@ -5,7 +5,7 @@
 use super::changes::Changes;
 use super::command::{Command, Failure, Result};
 use super::pass::{Pass, Purpose, Round};
-use super::pause::{Pause, PauseEnd};
+use super::pause::{ENDLESS, Pause, PauseEnd};
 use super::record::Recorder;
 use super::server::{Server, Sides};
 use super::stages::{Stage, Verdict};
@@ -45,6 +45,8 @@ pub struct Migration {
     pub output: Output,
     /// Cancelled by the first signal.
     pub stop: CancellationToken,
+    /// Cancelled if that signal is SIGINT, which a person has sent.
+    pub ctrl_c: CancellationToken,
 }
 
 /// What lasts from one pass to the next.
@@ -96,14 +98,14 @@ impl Migration {
             });
             CliError::from(failure).after_effect()
         })?;
-        let printed = self.print(&copied, began.elapsed(), &mut run.pause);
-        if let Some(cut_over) = self.cut_over.filter(|it| it.hold) {
-            self.hold(&mut run.pause, cut_over.pause, &mut copied.changes)?;
+        let printed = self.print(&copied, began.elapsed());
+        if self.cut_over.is_some() && self.hold(&mut run.pause, &mut copied.changes)? == Outcome::Interrupted {
+            return Ok(Outcome::Interrupted);
         }
         printed
     }
 
-    fn print(&self, copied: &Copied, time: Duration, pause: &mut Pause) -> std::result::Result<Outcome, CliError> {
+    fn print(&self, copied: &Copied, time: Duration) -> std::result::Result<Outcome, CliError> {
         let Copied { keys, is_changing, paused_for, .. } = copied;
         if *is_changing {
             self.warn("keys of the source still change or expire, so the copy may differ; run `shkv migrate verify`");
@@ -112,26 +114,17 @@ impl Migration {
         let seconds = time.as_secs_f64();
         let mut text =
             format!("copied {}{keys} keys in {seconds:.1} s", if is_verified { "and compared " } else { "" });
-        if let Some((cut_over, paused_for)) = self.cut_over.zip(*paused_for) {
+        if let Some(paused_for) = paused_for {
             text += &format!(
                 ", the last ones {:.2} s after writes were paused\n\
-                 Switch the clients to shkv now, and then shut the source down. ",
+                 Switch the clients to shkv now, and then shut the source down. Its writes stay paused until then.\n\
+                 To stay with the source, end the pause with Ctrl-C.",
                 paused_for.as_secs_f64()
             );
-            text += &if cut_over.hold {
-                "Its writes stay paused until then.\nTo stay with the source, end the pause with Ctrl-C.".into()
-            } else {
-                format!(
-                    "Its writes stay paused for {}.\nTo stay with the source, end the pause with CLIENT UNPAUSE at {}.",
-                    humantime::format_duration(cut_over.pause),
-                    pause.servers_text()
-                )
-            };
         }
         let json = json!({
             "keys": keys, "seconds": seconds, "source_is_changing": is_changing, "is_verified": is_verified,
             "cut_over_ms": paused_for.map(|it| it.as_millis() as u64),
-            "pause_ms": self.cut_over.map(|it| it.pause.as_millis() as u64),
         });
         after_write(&text, print_result(self.output, &text, &json))
     }
@@ -256,14 +249,13 @@ impl Migration {
         }
         let mut paused_for = None;
         let mut is_changing = false;
-        if let Some(cut_over) = self.cut_over {
+        if self.cut_over.is_some() {
             let warn = |text: &str| self.warn(text);
             run.pause.prepare(&mut pass.transfer.sides.source, &warn)?;
             self.follow(pass, run)?;
             self.check_stop()?;
             check_left_out(pass)?;
-            paused_for =
-                Some(cut_over_now(pass, &mut run.pause, cut_over.pause).inspect_err(|_| run.pause.end(&warn))?);
+            paused_for = Some(cut_over_now(pass, &mut run.pause).inspect_err(|_| run.pause.end(&warn))?);
         } else {
             if self.options.follow {
                 self.follow(pass, run)?;
@@ -307,21 +299,26 @@ impl Migration {
         Ok(())
     }
 
-    fn hold(&self, pause: &mut Pause, time: Duration, changes: &mut Changes) -> Result<()> {
-        let end = pause.hold(time, changes, &self.stop);
+    /// Waits until the source is shut down. Only Ctrl-C ends the pause: whatever sends another signal, such as a job
+    /// runner, does not know whether clients have been switched.
+    fn hold(&self, pause: &mut Pause, changes: &mut Changes) -> std::result::Result<Outcome, CliError> {
+        let end = pause.hold(changes, &self.stop);
         match end.inspect_err(|_| self.warn("shkv may lack writes; `shkv migrate verify` names them"))? {
             PauseEnd::ShutDown => {
-                let time = humantime::format_duration(time);
-                self.warn(&format!(
-                    "no server of the source answers now; one that still runs is paused for up to {time}"
-                ));
+                self.warn("no server of the source answers now; one that still runs stays paused");
+                Ok(Outcome::Done)
             }
-            PauseEnd::Cancelled => {
+            PauseEnd::Cancelled if self.ctrl_c.is_cancelled() => {
                 pause.end(&|text| self.warn(text));
                 self.warn("the pause has ended; shkv does not get further writes of the source");
+                Ok(Outcome::Interrupted)
             }
+            PauseEnd::Cancelled => Err(CliError::InProgress(format!(
+                "stopped by a signal; the source stays paused. Switch the clients and shut it down, or, to stay with \
+                 it, send CLIENT UNPAUSE to {}",
+                pause.servers_text()
+            ))),
         }
-        Ok(())
     }
 
     fn check_stop(&self) -> Result<()> {
@@ -403,14 +400,13 @@ fn check_left_out(pass: &Pass<'_>) -> Result<()> {
 }
 
 /// Pauses the source, copies the rest, and returns how long that took.
-fn cut_over_now(pass: &mut Pass<'_>, pause: &mut Pause, time: Duration) -> Result<Duration> {
-    let first_pause = FIRST_PAUSE.min(time);
+fn cut_over_now(pass: &mut Pass<'_>, pause: &mut Pause) -> Result<Duration> {
     let began = Instant::now();
-    pause.extend(first_pause)?;
+    pause.extend(FIRST_PAUSE)?;
     pass.round(Round::Last)?;
     check_left_out(pass)?;
-    pause.extend(time)?;
-    if began.elapsed() >= first_pause || !pass.transfer.changes.take()?.is_empty() {
+    pause.extend(ENDLESS)?;
+    if began.elapsed() >= FIRST_PAUSE || !pass.transfer.changes.take()?.is_empty() {
         return Err(Failure::Fatal("the pause has ended before the copy was complete".into()));
     }
     pass.check_suspects()?;

@@ -50,6 +50,7 @@ use shkv_server::RedisGlob;
 use stages::Direction;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use tokio::signal::unix::SignalKind;
 use tokio_util::sync::CancellationToken;
 
 /// The variable from which `redis-cli` takes its password.
@@ -117,15 +118,19 @@ pub async fn run(global: &Global, args: Migrate) -> Result<Outcome, CliError> {
     let Some(options) = options else { return tokio::task::block_in_place(|| verify::run(connect()?, global.output)) };
 
     let mut signals = Signals::new()?;
-    let stop = CancellationToken::new();
-    let migration = Migration { options, cut_over, output: global.output, stop: stop.clone() };
+    let ctrl_c = CancellationToken::new();
+    let stop = ctrl_c.child_token();
+    let migration = Migration { options, cut_over, output: global.output, stop: stop.clone(), ctrl_c: ctrl_c.clone() };
     let mut running = tokio::task::spawn_blocking(move || migration.run(&connect, &mut recorder));
     loop {
         tokio::select! {
             result = &mut running => return result.unwrap_or_else(|error| Err(CliError::Failed(error.to_string()))),
-            () = signals.next() => {
+            kind = signals.next_kind() => {
                 if stop.is_cancelled() || permission::is_asking() {
                     return Ok(Outcome::Interrupted);
+                }
+                if kind == SignalKind::interrupt() {
+                    ctrl_c.cancel();
                 }
                 stop.cancel();
             }

@@ -1,6 +1,6 @@
 //! Pauses the writes of a source: at its masters, and at the replicas that could take their place.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock, and waits between renewals")]
+#![expect(clippy::disallowed_methods, reason = "waits between checks")]
 
 use super::changes::Changes;
 use super::command::{Command, Failure, Result};
@@ -10,13 +10,14 @@ use crate::load::sources::resp::RedisEndpoint;
 use crate::load::sources::resp_value::Value;
 use shkv_net::addr;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Interval at which a held pause is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
-/// Number of times that a held pause is renewed within its length.
-const RENEWALS: u32 = 4;
+/// Length of the pause once the copy is complete. It outlasts this process: the source would otherwise acknowledge the
+/// waiting writes, which the copy never gets.
+pub const ENDLESS: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// The connections for a pause. They are separate from the copy's, so they also work after its failure.
 #[derive(Default)]
@@ -66,6 +67,12 @@ impl Pause {
                              give it the master's login, stop it, or send SENTINEL REMOVE to each Sentinel"
                         )));
                     }
+                    if master.info("cluster")?.get("cluster_enabled") == "1" {
+                        return Err(Failure::Fatal(format!(
+                            "{text}, and the Redis Cluster would make it a master. Wait until it is in sync, give it \
+                             the master's login, or stop it"
+                        )));
+                    }
                     warn(&format!("{text}; it accepts writes if it becomes a master"));
                 }
                 self.replicas.insert(name, link.ok());
@@ -98,21 +105,17 @@ impl Pause {
         }
     }
 
-    /// Renews the pause until no server is left, or until `stop`. Fails if `changes` shows that it has ended.
-    pub fn hold(&mut self, time: Duration, changes: &mut Changes, stop: &CancellationToken) -> Result<PauseEnd> {
+    /// Waits until no server is left, or until `stop`. Fails if `changes` shows that the pause has ended.
+    pub fn hold(&mut self, changes: &mut Changes, stop: &CancellationToken) -> Result<PauseEnd> {
         let mut links = std::mem::take(&mut self.masters);
         links.extend(std::mem::take(&mut self.replicas).into_values().flatten());
-        let mut renewed = Instant::now();
         while !links.is_empty() && !stop.is_cancelled() {
-            std::thread::sleep(CHECK_EVERY.min(time / RENEWALS));
+            std::thread::sleep(CHECK_EVERY);
             if !changes.take_known().is_empty() {
                 return Err(Failure::Fatal("the pause has ended, and the source has executed writes".into()));
             }
-            let is_due = renewed.elapsed() >= time / RENEWALS;
-            let command = if is_due { pause_for(time) } else { Command::new("PING") };
-            renewed = if is_due { Instant::now() } else { renewed };
             for mut link in std::mem::take(&mut links) {
-                if link.call(&command).is_ok() {
+                if link.call(&Command::new("PING")).is_ok() {
                     links.push(link);
                 } else if link.location.connect().is_ok() {
                     let name = link.location.endpoint();
@@ -121,7 +124,7 @@ impl Pause {
             }
         }
         self.masters = links;
-        Ok(if self.masters.is_empty() { PauseEnd::ShutDown } else { PauseEnd::Cancelled })
+        Ok(if stop.is_cancelled() { PauseEnd::Cancelled } else { PauseEnd::ShutDown })
     }
 }
 

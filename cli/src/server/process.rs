@@ -30,11 +30,17 @@ impl Signals {
 
     /// Waits for the next signal. Cancel-safe.
     pub async fn next(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
+        self.next_kind().await;
+    }
+
+    /// Like [`Signals::next`], and returns which signal it is.
+    pub async fn next_kind(&mut self) -> SignalKind {
+        let kind = tokio::select! {
+            _ = self.terminate.recv() => SignalKind::terminate(),
+            _ = self.interrupt.recv() => SignalKind::interrupt(),
+        };
         info!("stopping");
+        kind
     }
 }
 

@@ -276,18 +276,18 @@ async fn accepted_jobs_survive_a_migration() {
     // As in the manual, the worker stops first, and the producer continues into the pause.
     let mut worker = before[0].worker.take().unwrap();
     signal(worker.0.id(), "TERM");
-    let mut submit_until_exit = async |program: &mut Child, phase| {
-        let step = |run: &mut Run| {
-            run.submit();
-            program.try_wait().unwrap().is_some() && run.undone().len() >= FIRST_JOBS
-        };
-        run_phase(&mut before, phase, step).await;
-    };
-    submit_until_exit(&mut worker.0, "while the worker stops").await;
-    let mut cut_over = cluster.command(&["migrate", "from", &old.url, "--cut-over"]);
-    let mut cut_over = Program(cut_over.process_group(0).spawn().unwrap());
-    submit_until_exit(&mut cut_over.0, "during the cut-over").await;
-    assert!(cut_over.0.try_wait().unwrap().is_some_and(|status| status.success()));
+    run_phase(&mut before, "while the worker stops", |run| {
+        run.submit();
+        worker.0.try_wait().unwrap().is_some() && run.undone().len() >= FIRST_JOBS
+    })
+    .await;
+    let cut_over = Follower::spawn(&cluster, &format!("migrate from {} --cut-over", old.url));
+    run_phase(&mut before, "during the cut-over", |run| {
+        run.submit();
+        cut_over.output().contains("Switch the clients")
+    })
+    .await;
+    cut_over.terminate();
     judge(&before, true);
 
     let port = cluster.ready()["redis"].as_str().unwrap().rsplit_once(':').unwrap().1;

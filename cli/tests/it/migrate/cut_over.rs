@@ -79,7 +79,7 @@ fn checked_cut_over_succeeds_under_writes() {
     let verify = format!("migrate verify {}", old.url);
     let line = format!("migrate from {} --cut-over --verify", old.url);
     beside(work, || {
-        assert_mentions(&shkv(&cluster, &line, 0), &["copied and compared"]);
+        assert_mentions(&Follower::cut_over(&cluster, &line).terminate(), &["copied and compared"]);
         assert!(!shkv(&cluster, &verify, 0).contains("was written"));
         write(&mut admin, "CLIENT UNPAUSE");
         assert_mentions(&shkv(&cluster, &verify, 1), &["was written (", " INCR"]);
@@ -104,7 +104,7 @@ fn replicas_are_paused_or_the_cut_over_is_refused() {
     drop(hidden);
     let info = || old.redis.command_line("INFO replication");
     wait_for_blocking("one replica is left", info, |info| info.contains("connected_slaves:1"));
-    shkv(&cluster, &line, 0);
+    Follower::cut_over(&cluster, &line).terminate();
     write(&mut replica.redis, "REPLICAOF NO ONE");
     assert!(old.is_paused() && replica.is_paused());
 }
@@ -115,22 +115,20 @@ fn held_pause_lasts_until_the_source_is_gone() {
     let (_data, cluster) = start();
     let mut old = Valkey::start("timeout 1");
     let port = old.port;
-    let line = format!("migrate from {} --cut-over --hold --pause 4s --replace", old.url);
+    let line = format!("migrate from {} --cut-over --replace", old.url);
     let connect = || Redis::connect_to(&format!("127.0.0.1:{port}"));
-    let holder = Follower::spawn(&cluster, &line);
-    holder.wait_for_text("Switch the clients");
+    let holder = Follower::cut_over(&cluster, &line);
     write(&mut connect(), "CLIENT UNPAUSE; SET late 1");
     assert_eq!(holder.wait_for_end("the pause has ended"), 2);
 
-    let holder = Follower::spawn(&cluster, &line);
-    holder.wait_for_text("Switch the clients");
+    Follower::cut_over(&cluster, &format!("{line} --hold --pause 1s")).terminate();
+    let clients = connect().command_line("INFO clients");
+    let left_ms = clients.split("paused_timeout_milliseconds:").nth(1).unwrap();
+    assert!(left_ms.chars().take_while(char::is_ascii_digit).count() > 10, "it lasts for years: {clients}");
+
+    let holder = Follower::cut_over(&cluster, &line);
     old.redis = connect();
-    write(&mut old.redis, "CONFIG RESETSTAT");
-    let is_past_its_length = |stats: &String| {
-        assert!(stats.contains("paused_actions:write"));
-        stats.contains("cmdstat_client|pause:calls=5")
-    };
-    wait_for_blocking("it is renewed", || old.redis.command_line("INFO clients commandstats"), is_past_its_length);
+    assert!(old.is_paused());
     drop(old);
     assert_eq!(holder.wait_for_end("no server of the source answers"), 0);
 }

@@ -66,7 +66,7 @@ fn hashes_may_expire_while_they_are_read() {
     let mut old = Valkey::start("");
     let script = "for n = 1, 4000 do redis.call('HSETEX', 'h' .. n, 'PX', n, 'FIELDS', 1, 'f', 1) end";
     old.redis.command(&["EVAL", script, "0"]);
-    shkv(&cluster, &format!("migrate from {} --cut-over --verify", old.url), 0);
+    Follower::cut_over(&cluster, &format!("migrate from {} --cut-over --verify", old.url)).terminate();
 }
 
 #[test]

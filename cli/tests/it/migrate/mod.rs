@@ -82,7 +82,21 @@ impl Follower {
         follower
     }
 
-    fn spawn(cluster: &Cluster, line: &str) -> Self {
+    /// Starts a cut-over, and waits until it holds the pause.
+    pub(crate) fn cut_over(cluster: &Cluster, line: &str) -> Self {
+        let holder = Self::spawn(cluster, line);
+        holder.wait_for_text("Switch the clients");
+        holder
+    }
+
+    /// Ends a cut-over by SIGTERM, which leaves its source paused, and returns its output.
+    pub(crate) fn terminate(mut self) -> String {
+        signal(self.child.id(), "TERM");
+        assert_eq!(self.child.wait().unwrap().code(), Some(4), "{}", self.output());
+        self.output()
+    }
+
+    pub(crate) fn spawn(cluster: &Cluster, line: &str) -> Self {
         let log = NamedTempFile::new().unwrap();
         let file = || log.as_file().try_clone().unwrap();
         let child = cluster.command(&Vec::from_iter(line.split(' '))).stdout(file()).stderr(file()).spawn().unwrap();
@@ -99,7 +113,7 @@ impl Follower {
         self.child.wait().unwrap().code().unwrap()
     }
 
-    fn output(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
@@ -107,6 +121,11 @@ impl Follower {
     fn wait_for_pass(&self, reason: &str) {
         let is_done = |log: &String| log.contains(reason) && log.lines().last().is_some_and(|it| it.contains(", lag "));
         wait_for_blocking("a pass is complete", || self.output(), is_done);
+    }
+
+    fn interrupt(mut self) -> std::process::ExitStatus {
+        signal(self.child.id(), "INT");
+        self.child.wait().unwrap()
     }
 
     fn finish(mut self) {

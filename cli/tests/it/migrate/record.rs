@@ -91,7 +91,8 @@ fn cut_over_is_neither_repeated_nor_turned_around() {
     let replica = replica_of(&mut old);
     shkv(&cluster, &format!("migrate from {}", replica.url), 0);
     assert_mentions(&shkv(&cluster, &format!("{to} --yes"), 2), &["was the source"]);
-    assert_mentions(&shkv(&cluster, &format!("{from} --cut-over"), 0), &["paused for 5m", "CLIENT UNPAUSE"]);
+    let stopped = Follower::cut_over(&cluster, &format!("{from} --cut-over")).terminate();
+    assert_mentions(&stopped, &["stays paused", "CLIENT UNPAUSE"]);
     write(&mut Redis::connect(&cluster), "INCR orders");
     assert_mentions(&shkv(&cluster, &format!("{from} --cut-over --yes"), 2), &["cut-over from this source is done"]);
 

@@ -64,9 +64,11 @@ fn closed_cluster_reads_through_tls_and_sentinel() {
     let from = format!("{from} --cacert {cert} --listener {}", cluster.ready()["redis"].as_str().unwrap());
     assert_mentions(&migrate(&from.replace("geheim", "wrong"), 2), &["WRONGPASS"]);
     migrate(&format!("{from} --dry-run"), 0);
-    let line = format!("migrate {} --cut-over --secret-file {}", from.replace(":geheim", ""), path("secret"));
+    let line = format!("migrate {} --secret-file {}", from.replace(":geheim", ""), path("secret"));
     let output = cluster.command(&Vec::from_iter(line.split(' '))).env("REDISCLI_AUTH", "geheim").output().unwrap();
     assert!(output.status.success() && !format!("{output:?}").contains("geheim"), "{output:?}");
+    let line = format!("migrate {from} --cut-over --secret-file {}", path("secret"));
+    assert!(!Follower::cut_over(&cluster, &line).terminate().contains("geheim"));
 
     let token =
         cluster.command(&["access", "create", "web", "--read", "default/a", "--secret-file", &path("secret")]).output();
@@ -104,7 +106,8 @@ fn all_masters_of_a_redis_cluster_take_part() {
     shkv(&cluster, &format!("migrate to {url}"), 0);
     write(&mut masters[0].redis, "INCR b");
     write(&mut masters[1].redis, "INCR a; DEL x{a}");
-    shkv(&cluster, &format!("migrate from {} --replace --cut-over", url.replace("//", "//mover:geheim@")), 0);
+    let line = format!("migrate from {} --replace --cut-over", url.replace("//", "//mover:geheim@"));
+    Follower::cut_over(&cluster, &line).terminate();
     assert_eq!(execute(&mut own, "MGET a b x{a}"), r#"["2" "3" nil]"#);
     assert!(masters.iter_mut().all(Valkey::is_paused));
     shkv(&cluster, &format!("migrate verify {url}"), 0);

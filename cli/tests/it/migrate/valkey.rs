@@ -76,7 +76,7 @@ fn documented_way_in_and_out_keeps_the_digest() {
     let holder = Follower::spawn(&cluster, block("shkv migrate from redis://old:6379 --cut-over").trim());
     holder.wait_for_text("copied and compared");
     assert!(old.is_paused());
-    holder.finish();
+    assert!(!holder.interrupt().success());
     assert!(!old.is_paused());
 
     let follower = Follower::start(&cluster, block("shkv migrate to redis").trim());
