@@ -22,6 +22,8 @@ pub struct PagedExport {
     keys: BTreeMap<Vec<u8>, u64>,
     /// Trees whose further pages are not needed.
     finished: BTreeSet<u64>,
+    /// Trees that a value under another key than their own refers to.
+    foreign_roots: BTreeSet<u64>,
     /// Size of the pages in `trees`.
     bytes: u64,
     /// Whether the input has had a root or a page.
@@ -66,9 +68,10 @@ impl PagedExport {
         let value = Bytes::from(value);
         let Some(root) = Root::of(&value) else { return Ok(Some((key, value.into(), ttl_ms))) };
         if !root.belongs_to(&key) {
-            return Err(
-                "the value is the root of a Redis collection of another key; export the collection again".into()
-            );
+            // Without pages, it is a string that only looks like a root.
+            self.foreign_roots.insert(root.tree);
+            self.check_foreign_root(root.tree)?;
+            return Ok(Some((key, value.into(), ttl_ms)));
         }
         self.is_used = true;
         let tree = root.tree;
@@ -85,10 +88,20 @@ impl PagedExport {
         self.take_if_complete(tree)
     }
 
+    /// Fails if the input has pages whose only root is under another key, as after the keys of an export were edited.
+    fn check_foreign_root(&self, tree: u64) -> Result<(), String> {
+        if self.foreign_roots.contains(&tree) && self.trees.get(&tree).is_some_and(|partial| partial.root.is_none()) {
+            return Err("the input has the root of a Redis collection under another key; export it again".into());
+        }
+        Ok(())
+    }
+
     fn add_page(&mut self, tree: u64, number: u64, value: Vec<u8>) -> Result<Option<Row>, String> {
         if self.finished.contains(&tree) {
             return Ok(None);
         }
+        self.trees.entry(tree).or_default();
+        self.check_foreign_root(tree)?;
         let partial = self.trees.entry(tree).or_default();
         partial.bytes += value.len() as u64;
         self.bytes += value.len() as u64;
@@ -183,8 +196,10 @@ mod tests {
     }
 
     #[test]
-    fn root_under_another_key_is_refused() {
-        let (_, root, _) = list("k").1.swap_remove(0);
-        assert!(PagedExport::default().add(("other".into(), root, None)).unwrap_err().contains("another key"));
+    fn root_under_another_key_is_refused_with_its_pages() {
+        let (mut export, (_, mut rows)) = (PagedExport::default(), list("k"));
+        rows[0].0 = "other".into();
+        assert!(written(&mut export, [rows[0].clone()]) == rows[..1]);
+        assert!(export.add(rows[2].clone()).unwrap_err().contains("another key"));
     }
 }

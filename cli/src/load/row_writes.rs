@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use shkv_client::collections::page::{load_marker_key, tree_of_owner};
+use shkv_client::collections::whole::Root;
 use shkv_client::{Check, Error, Keyspace, RefusalCode, Txn};
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_server::redis_import::{Imported, ImportedRows, rows_of};
@@ -85,7 +86,14 @@ impl Destination {
 
     /// Writes rows atomically. Returns `false` if one of them is kept, so that none is written.
     async fn put_batch(&self, rows: &[LoadedRow]) -> Result<bool, Error> {
-        with_retries(async || is_met(put_once(&self.keyspace, rows, &self.check(), self.timeout).await)).await
+        // The input has no pages by now, and a root only if it is a string that looks like one.
+        let has_root = rows.iter().any(|(_, (value, _))| Root::of(value).is_some());
+        let keyspace = if has_root && !rows.iter().any(|(key, _)| key.starts_with(shkv_proto::reserved::PREFIX)) {
+            self.keyspace.with_pages()
+        } else {
+            self.keyspace.clone()
+        };
+        with_retries(async || is_met(put_once(&keyspace, rows, &self.check(), self.timeout).await)).await
     }
 }
 

@@ -54,7 +54,7 @@ const KINDS: [(Kind, &str, &str); 6] = [
 pub struct Key {
     pub name: Bytes,
     pub type_name: String,
-    /// `None` if the key is missing, or has the type of a module.
+    /// `None` if the key is missing, cannot be read, or has the type of a module.
     pub kind: Option<Kind>,
     /// Number of items.
     pub length: usize,
@@ -120,17 +120,26 @@ pub fn describe(server: &mut Server, names: &[Bytes]) -> Result<Vec<Key>> {
         let type_name = well_formed(reply.string())?;
         let known = KINDS.iter().find(|(_, known, _)| *known == type_name);
         if let Some((kind, _, length)) = known {
-            commands.push(query(length, name));
+            commands.push(Command::on(length, name).expecting(&["WRONGTYPE", "ERR"]));
             commands.extend((*kind != Kind::String).then(|| Command::on("MEMORY USAGE", name).optional()));
         }
         keys.push(Key { name: name.clone(), type_name, kind: known.map(|it| it.0), length: 1, bytes: 0 });
     }
-    let mut sizes = server.read(commands)?.into_iter().map(|reply| reply.number().map(|size| size as usize));
+    let mut replies = server.read(commands)?.into_iter();
+    let size = |reply: &Value| reply.number().map(|size| size as usize);
     for key in keys.iter_mut().filter(|key| key.kind.is_some()) {
-        if key.kind != Some(Kind::String) {
-            key.length = sizes.next().flatten().unwrap_or(0);
+        let length = replies.next().expect("each command has a reply");
+        if key.kind == Some(Kind::String) {
+            key.bytes = size(&length).unwrap_or(ITEM_BYTES_DEFAULT);
+        } else {
+            key.length = size(&length).unwrap_or(0);
+            key.bytes = replies.next().as_ref().and_then(size).unwrap_or(key.length * ITEM_BYTES_DEFAULT);
         }
-        key.bytes = sizes.next().flatten().unwrap_or(key.length * ITEM_BYTES_DEFAULT);
+        // Such as a corrupt collection. It must not stop the copy of the other keys.
+        if length.is_error("ERR") {
+            key.type_name = format!("an unreadable {}", key.type_name);
+            key.kind = None;
+        }
     }
     Ok(keys)
 }

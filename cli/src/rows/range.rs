@@ -235,8 +235,14 @@ async fn whole_row(
     if Root::of(&stored.0.value).is_none() {
         return Ok(Some(stored));
     }
-    let whole = keyspace.get(&stored.0.key).consistency(global.consistency.into()).with_expiry().await?;
-    Ok(whole.map(|whole| (whole.row, ttl_ms(whole.expiry))))
+    match keyspace.get(&stored.0.key).consistency(global.consistency.into()).with_expiry().await {
+        // It has lost pages. A refusal would hide all later rows.
+        Err(Error::Refused { code: RefusalCode::Conflict, text }) => {
+            outcome::warn(global.output, &text);
+            Ok(Some(stored))
+        }
+        whole => Ok(whole?.map(|whole| (whole.row, ttl_ms(whole.expiry)))),
+    }
 }
 
 /// Prints a row in the chosen format.

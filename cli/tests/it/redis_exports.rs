@@ -14,6 +14,8 @@ use shkv_proto::reserved;
 use shkv_server::redis_collections::{Collection, CollectionType, Items};
 use shkv_tests::http::Http;
 use shkv_tests::{Cluster, TIMEOUT};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -238,7 +240,63 @@ async fn root_without_its_pages_is_refused() {
     }
     redis.check_replies(&format!("SELECT 0 => OK\nHGET moved field7 => \"{:020}\"", 7));
     assert_eq!(client.get("c:hash").await.unwrap_err().code(), Some(RefusalCode::Conflict));
-    assert!(run_refused(&cluster, &["range", "--output", "jsonl"]).contains("has lost pages"));
+    assert_eq!(rows_of(client.scan(..)).await.len(), KEYS.len() + 1);
+    let listed = cluster.command(&["range", "--output", "jsonl"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&listed.stderr).contains("has lost pages"), "{listed:?}");
+    assert!(String::from_utf8_lossy(&listed.stdout).contains(r#""key":"moved""#));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn string_cannot_become_a_collection() {
+    let (_data, cluster) = start(&FLAGS);
+    let client = cluster.client().await;
+    let mut redis = TcpStream::connect(cluster.ready()["redis"].as_str().unwrap()).unwrap();
+    let mut replies = BufReader::new(redis.try_clone().unwrap()).lines();
+    for line in [
+        r#"SET a "\xffshkv\x04""#,
+        r#"MSET b 1 a "\xffshkv""#,
+        r#"APPEND a "\xffshkv\x04""#,
+        r#"SET a "\xffsh";APPEND a "kv\x04""#,
+        r#"SET a "\xffs";APPEND a h;APPEND a k;APPEND a v"#,
+        r#"SET a "xshkv";SETRANGE a 0 "\xff""#,
+        r#"SET a "\xfeshkv";SETBIT a 7 1"#,
+        r#"SET a "\xfeshkv";BITFIELD a SET u8 0 255"#,
+        r#"SET b "\x00\x8c\x97\x94\x89";BITOP NOT a b"#,
+        r#"EVAL "return redis.call('SET', 'a', '\\255shkv')" 0"#,
+    ] {
+        write!(redis, "DEL a\r\n{}\r\n", line.replace(';', "\r\n")).unwrap();
+        let last = replies.nth(line.split(';').count()).unwrap().unwrap();
+        assert!(last.starts_with("-ERR") && last.contains("cannot start with"), "{line}: {last}");
+        assert!(!client.get("a").await.unwrap().is_some_and(|row| row.value.starts_with(b"\xffshkv")), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_malformed_rows_are_listed_and_copied() {
+    let (data, cluster) = start(&FLAGS);
+    let client = cluster.client().await;
+    let root = [&b"\xffshkv\x14"[..], &[b'A'; 16], b"\0\0"].concat();
+    let long = [&b"\xffshkv\x01"[..], &[0xff; 20_000]].concat();
+    let rows = [("flat", b"\xffshkv\x01\x02a".to_vec()), ("long", long), ("root", root), ("z", b"1".to_vec())];
+    for (key, value) in rows.clone() {
+        client.default_keyspace().with_pages().put(key, value).await.unwrap();
+    }
+    assert_eq!(client.get("root").await.unwrap().unwrap().value, rows[2].1);
+    let listed = Http::new(cluster.http()).get("/v1/kv/default").await.expect(200);
+    assert_eq!(listed["rows"].as_array().unwrap().len(), rows.len());
+    let export = data.path().join("export.jsonl");
+    std::fs::write(&export, run(&cluster, &["range", "--output", "jsonl"]).stdout).unwrap();
+    let copy = client.create_keyspace("db1").await.unwrap();
+    run(&cluster, &["--keyspace", "db1", "load", export.to_str().unwrap()]);
+    let copied = rows_of(copy.scan(..)).await;
+    assert!(copied.iter().map(|row| &row.value[..]).eq(rows.iter().map(|(_, value)| &value[..])), "{copied:?}");
+
+    // No Redis can store them, so a migration names them, and copies the others.
+    let (_other_data, other) = start(&FLAGS);
+    let source = format!("redis://{}", cluster.ready()["redis"].as_str().unwrap());
+    let migrated = other.command(&["migrate", "from", &source]).output().unwrap();
+    assert!(String::from_utf8_lossy(&migrated.stderr).contains("6 keys were left out"), "{migrated:?}");
+    assert_eq!(execute(&mut Redis::connect(&other), "GET z"), r#""1""#);
 }
 
 #[tokio::test(flavor = "multi_thread")]

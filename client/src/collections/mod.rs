@@ -9,6 +9,6 @@ pub mod encoding;
 pub mod entries;
 pub mod hidden;
 pub mod page;
-mod read;
+pub(crate) mod read;
 mod unused;
 pub mod whole;

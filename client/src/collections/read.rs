@@ -114,7 +114,7 @@ impl<'a> CollectionReader<'a> {
     /// Returns the whole value of a root that the row had at `version`, or `None` if one of its pages is no longer stored.
     async fn exact(&mut self, root: &Root, version: u64) -> Result<Option<Bytes>, Failure> {
         if !root.belongs_to(self.key) {
-            return Err(self.damaged());
+            return Ok(Some(root.stored.clone())); // bytes that only look like a root
         }
         if self.tree != Some(root.tree) {
             self.pages = PageSet::default();
@@ -260,6 +260,12 @@ fn changes_too_fast() -> Failure {
     Failure::Busy { retry_after_ms: 0, text: "a large Redis collection has changed while it was read".into() }
 }
 
+/// Returns whether the read of a collection has failed because it has lost pages. A listing has its stored root then:
+/// a refusal would hide all later rows.
+pub(crate) fn is_damaged(failure: &Failure) -> bool {
+    matches!(failure, Failure::Refusal { code: RefusalCode::Conflict, .. })
+}
+
 /// Returns the failure of a write that was applied, if a collection that it has read cannot be returned.
 fn applied_but(failure: &Failure) -> Failure {
     Failure::unknown(format!("the request was applied, but a row that it has read cannot be returned: {failure}"))
@@ -284,9 +290,11 @@ impl Connection {
         row: Row,
         options: &RequestOptions,
     ) -> Result<Option<Row>, Failure> {
-        let read = read_of(StoredRow { version: row.version, value: row.value });
-        let read = self.whole_read((keyspace, &row.key), read, false, options).await?;
-        Ok(read.row.map(|whole| whole.with_key(row.key)))
+        let read = read_of(StoredRow { version: row.version, value: row.value.clone() });
+        match self.whole_read((keyspace, &row.key), read, false, options).await {
+            Err(failure) if is_damaged(&failure) => Ok(Some(row)),
+            read => Ok(read?.row.map(|whole| whole.with_key(row.key))),
+        }
     }
 
     /// Replaces the roots in a page of a scan. The page ends early at its size limit, and before a collection that cannot be read.

@@ -21,6 +21,8 @@ pub const STREAM_ENTRY: u8 = b'e';
 pub struct Root {
     /// The id in the keys of the pages; never 0.
     pub tree: u64,
+    /// The value that it was decoded from.
+    pub(super) stored: Bytes,
     kind: CollectionType,
     key_hash: u64,
     header: Bytes,
@@ -35,7 +37,8 @@ impl Root {
         let key_hash = rest.try_get_u64().ok()?;
         let tree = rest.try_get_u64().ok().filter(|tree| *tree != 0)?;
         let header = take_item(&mut rest).ok()?;
-        Some(Self { tree, kind: CollectionType::of(value)?, key_hash, header, node: Node::decode(rest).ok()? })
+        let node = Node::decode(rest).ok()?;
+        Some(Self { tree, stored: value.clone(), kind: CollectionType::of(value)?, key_hash, header, node })
     }
 
     /// Returns whether the root was written for the row `key`.

@@ -3,6 +3,7 @@
 use super::validate::{LOCKED_BYTES_MAX, OPTIMISTIC_ATTEMPTS, ReadToValidate, mismatch, pause_after_conflict};
 use super::{Connection, Request, RequestOptions, RequestTarget, check_progress};
 use crate::collections::hidden;
+use crate::collections::read::is_damaged;
 use crate::collections::whole::Root;
 use bytes::Buf;
 use shkv_proto::keys::bound_after;
@@ -193,7 +194,10 @@ impl Connection {
                 break;
             }
             if let Some(root) = Root::of(&row.value).filter(|_| options.hides_pages) {
-                row.value = self.exact_value((scan.keyspace, &row.key), &root, row.version, options).await?;
+                match self.exact_value((scan.keyspace, &row.key), &root, row.version, options).await {
+                    Err(failure) if is_damaged(&failure) => {}
+                    value => row.value = value?,
+                }
             }
             first.add(row);
         }

@@ -41,7 +41,10 @@ impl Changes {
         for command in commands {
             push_ops(command, &mut ops, &mut values)?;
         }
-        if ops.is_empty()
+        // The shard checks the start of the value only before the first command.
+        let may_start_mark = |value: &Bytes| value.starts_with(&MARK[..1]);
+        if (commands.iter().any(may_complete_mark) && values[1..].iter().any(may_start_mark))
+            || ops.is_empty()
             || ops.len() > CHANGE_OPS_MAX
             || commands.iter().filter(|it| returns_value(it)).count() > READS_MAX
         {
@@ -80,12 +83,20 @@ fn returns_value(command: &Command) -> bool {
 
 /// Returns the start of the values to which the shard must not apply the commands.
 fn refused_prefix(commands: &[Command]) -> Option<Bytes> {
+    if commands.iter().any(may_complete_mark) {
+        return Some(Bytes::from_static(&MARK[..1]));
+    }
     if commands.iter().any(needs_string) {
         return Some(Bytes::from_static(&MARK));
     }
     // The row of a hash in a tree may have the expiry of its last field instead of that of its key.
     let changes_expiry = |command: &Command| matches!(command, Command::Expire { .. } | Command::Persist { .. });
     commands.iter().any(changes_expiry).then(|| CollectionType::Hash.tree_prefix().freeze())
+}
+
+/// Returns whether a command can turn a short string into one that starts with [`MARK`], which must be refused.
+fn may_complete_mark(command: &Command) -> bool {
+    matches!(command, Command::Append { value, .. } if (0..MARK.len()).any(|at| value.starts_with(&MARK[at..])))
 }
 
 /// Returns whether the shard must check that the row is a string, because the operations of the command would also change a collection.

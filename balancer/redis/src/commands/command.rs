@@ -7,6 +7,7 @@ use super::stream::StreamCommand;
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::reply::Reply;
 use crate::script::ScriptCall;
+use crate::storage::encoding::MARK;
 use crate::storage::listing::Listing;
 use crate::storage::rows::{Message, Row};
 use bytes::Bytes;
@@ -343,8 +344,24 @@ impl Command {
             }
             _ => return Ok(CollectionCommand::parse(name, arguments)?.map(Self::Collection)),
         };
-        if rest.is_empty() { Ok(Some(command)) } else { Err(wrong_argument_count(name)) }
+        if !rest.is_empty() {
+            return Err(wrong_argument_count(name));
+        }
+        if let Self::Set(Set { value, .. }) = &command {
+            check_string(value)?;
+        } else if let Self::SetMany { rows, .. } = &command {
+            rows.iter().try_for_each(|(_, value)| check_string(value))?;
+        }
+        Ok(Some(command))
     }
+}
+
+/// Checks that a value can be stored as a string: every reader takes one with [`MARK`] for a collection.
+pub(crate) fn check_string(value: &[u8]) -> Result<(), Reply> {
+    if value.starts_with(&MARK) {
+        return Err(Reply::error("a string cannot start with \\xffshkv, which marks collections; encode the value"));
+    }
+    Ok(())
 }
 
 fn set(rest: &mut Arguments<'_>) -> Result<Set, Reply> {

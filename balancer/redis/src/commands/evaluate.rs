@@ -1,6 +1,6 @@
 //! Evaluates commands on rows in memory: computes the changed rows and the replies. Pure.
 
-use super::command::{AfterGet, Command, RowCondition, Set, SetReply, too_long};
+use super::command::{AfterGet, Command, RowCondition, Set, SetReply, check_string, too_long};
 use crate::resp::arguments::not_an_integer;
 use crate::resp::numbers::{self, SumError, integer};
 use crate::resp::reply::Reply;
@@ -129,7 +129,7 @@ impl RowSet {
                 if length > VALUE_BYTES_MAX {
                     return Err(too_long());
                 }
-                self.replace(key, [before, value.clone()].concat().into());
+                self.replace_string(key, [before, value.clone()].concat().into())?;
                 Reply::Int(length as i64)
             }
             Command::Length { key } => Reply::Int(self.string(key)?.map_or(0, |value| value.len() as i64)),
@@ -194,6 +194,13 @@ impl RowSet {
         })
     }
 
+    /// Stores a string that a command has computed from arbitrary bytes, and keeps the expiry.
+    pub(super) fn replace_string(&mut self, key: &Bytes, value: Bytes) -> Result<(), Reply> {
+        check_string(&value)?;
+        self.replace(key, value);
+        Ok(())
+    }
+
     /// Returns the value of a row for MGET: null if it is absent or a collection.
     fn string_or_null(&mut self, key: &Bytes) -> Reply {
         self.string(key).ok().flatten().map_or(Reply::Null, Reply::Bulk)
@@ -252,7 +259,7 @@ impl RowSet {
         after.resize(before.len().max(end), 0);
         after[at..end].copy_from_slice(value);
         let length = after.len() as i64;
-        self.replace(key, after.freeze());
+        self.replace_string(key, after.freeze())?;
         Ok(Reply::Int(length))
     }
 }

@@ -11,7 +11,7 @@ use shkv_proto::Feature;
 use shkv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use shkv_proto::message::NEVER;
 use shkv_proto::resp::Element;
-use shkv_server::redis_collections::{COLLECTION_BYTES_MAX, Collection, CollectionType};
+use shkv_server::redis_collections::{COLLECTION_BYTES_MAX, Collection, CollectionType, MARK};
 use shkv_server::redis_import::{Field, Imported, ImportedRows, rows_of, rows_of_hash};
 
 /// Approximate number of keys that a `SCAN` returns. The rows of these keys are read in one pipeline.
@@ -149,6 +149,9 @@ fn convert_rows(
     for (key, kind) in rows {
         let value = match redis.element()? {
             Element::Null | Element::Array(0) => None, // deleted or expired since its type was read
+            Element::Bulk(value) if value.starts_with(&MARK) => {
+                Some(Err(format!("its value starts with the reserved \"{}\"", MARK.escape_ascii())))
+            }
             Element::Bulk(value) => Some(Ok(one_row(value))),
             Element::Array(count) if kind == "stream" => {
                 let stream =

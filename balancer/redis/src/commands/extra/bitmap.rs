@@ -1,6 +1,7 @@
 //! Strings as arrays of bits. Bit 0 is the highest bit of the first byte, and a string continues with zeros. Pure.
 
 use super::{reserve_work, whole_string};
+use crate::commands::command::check_string;
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
@@ -57,7 +58,7 @@ pub(super) fn set(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Reply, 
     if bit(&before, at) != (new == 1) || at / 8 >= before.len() as u64 {
         let mut after = grown(&before, at + 1)?;
         set_bit(&mut after, at, new == 1);
-        rows.replace(&key, after.into());
+        rows.replace_string(&key, after.into())?;
     }
     Ok(Reply::from_bool(bit(&before, at)))
 }
@@ -152,6 +153,7 @@ pub(super) fn combine(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Rep
     if length == 0 {
         rows.remove(&target);
     } else {
+        check_string(&result)?;
         rows.put(&target, result.into(), NEVER);
     }
     Ok(Reply::Int(length as i64))
@@ -250,7 +252,7 @@ pub(super) fn fields(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Repl
     let mut after = grown(&before, end)?;
     let replies = fields.iter().map(|field| field.apply(&mut after)).collect();
     if after != before {
-        rows.replace(&key, after.into());
+        rows.replace_string(&key, after.into())?;
     }
     Ok(Reply::Array(replies))
 }
