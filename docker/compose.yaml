@@ -11,8 +11,9 @@
 # then need the same variable or an access token: see docs/operate/security.md.
 version: "3.9"
 
-x-closed: &closed
+x-access: &access
   SHKV_SECRET: ${SHKV_SECRET:-}
+  SHKV_OPEN: "true" # applies without a secret; the ports are published only on loopback
 
 x-ports: &ports
   - "127.0.0.1:${SHKV_PORT:-7400}:7400"
@@ -22,7 +23,7 @@ x-ports: &ports
 services:
   balancer:
     image: ${SHKV_IMAGE:-shkv}
-    environment: *closed
+    environment: *access
     command: >-
       balancer --bootstrap-all --nodes server0:7401,server1:7401,server2:7401
       --listen 0.0.0.0:7400 --advertise balancer:7400 --http 0.0.0.0:8080 --redis 0.0.0.0:6379
@@ -33,7 +34,7 @@ services:
   server0:
     &node
     image: ${SHKV_IMAGE:-shkv}
-    environment: *closed
+    environment: *access
     command: >-
       node --name Server0 --data /data --join balancer:7400 --listen 0.0.0.0:7401 --advertise server0:7401
       --advertise-outside 127.0.0.1:${SHKV_NODE0_PORT:-17401}
@@ -62,7 +63,7 @@ services:
   spawner:
     profiles: [spawn]
     image: ${SHKV_IMAGE:-shkv}
-    environment: *closed
+    environment: *access
     command: >-
       balancer --spawn docker --bootstrap-all --expect 3
       --listen 0.0.0.0:7400 --advertise spawner:7400 --http 0.0.0.0:8080 --redis 0.0.0.0:6379

@@ -8,8 +8,6 @@
 #
 #   sed 's/# redis-cluster: //' packaging/kubernetes.yaml | kubectl apply -f -
 #
-# Without that Secret, every program that can reach the members can use the cluster.
-#
 # Replicas are spread over zones from Kubernetes 1.35 on, and otherwise over machines.
 #
 # Before each update, run `kubectl exec shkv-0 -- /shkv status --wait`: Kubernetes restarts the first pod even while
@@ -74,7 +72,9 @@ spec:
             - name: SHKV_SECRET
               valueFrom:
                 secretKeyRef: {name: shkv, key: secret, optional: true}
-            # With this line, members do not start without the secret, and read a changed one without a restart.
+            # With this line, members start without the Secret, and every pod that reaches them can use the cluster.
+            # - {name: SHKV_OPEN, value: "true"}
+            # With this line, members read a changed secret without a restart.
             # - {name: SHKV_SECRET_FILE, value: /run/secrets/shkv/secret}
           # The same for all members, including later ones: --join has the addresses of the first three.
           # --http-host adds names to the certificate.

@@ -76,8 +76,8 @@ pub(crate) enum Responder {
 /// Why an address has not led to a node or a cluster yet.
 #[derive(Debug)]
 pub(crate) enum ProbeError {
-    /// A balancer that has no cluster either, with the name that it reports.
-    NoCluster(String),
+    /// A balancer that has no cluster either.
+    NoCluster,
     /// Any other error.
     Other(String),
 }
@@ -85,7 +85,7 @@ pub(crate) enum ProbeError {
 impl std::fmt::Display for ProbeError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NoCluster(_) => f.write_str("a balancer without a cluster answers at this address"),
+            Self::NoCluster => f.write_str("a balancer without a cluster answers at this address"),
             Self::Other(text) => f.write_str(text),
         }
     }
@@ -142,7 +142,7 @@ pub(crate) async fn find(
         answers,
     };
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
-    let accepting = pre_bootstrap::accept_registrations(listener, "balancer", None, keyring, registration_sender);
+    let accepting = pre_bootstrap::accept_registrations(listener, None, keyring, registration_sender);
     tokio::pin!(accepting);
     let expects_registrations = expect > 0 || addrs.is_empty();
     let mut until = Instant::now() + if expects_registrations { REGISTER_TIME_MAX } else { FIND_TIME_MAX };
@@ -203,7 +203,7 @@ async fn probe(addr: &str, session: Session<Welcome>, keyring: Option<Arc<Keyrin
             map.check().map_err(ProbeError::Other)?;
             Ok(Responder::Balancer(cluster, map.nodes))
         }
-        (Role::Balancer, None) => Err(ProbeError::NoCluster(welcome.name)),
+        (Role::Balancer, None) => Err(ProbeError::NoCluster),
         (Role::Client, _) => {
             Err(ProbeError::Other("the server at this address is neither a node nor a balancer".into()))
         }
@@ -292,7 +292,7 @@ impl Search {
                 if let Some(reason) = self.unanswered.get_mut(&addr) {
                     *reason = error.to_string();
                     match error {
-                        ProbeError::NoCluster(_) => self.without_cluster.insert(addr),
+                        ProbeError::NoCluster => self.without_cluster.insert(addr),
                         ProbeError::Other(_) => self.without_cluster.remove(&addr),
                     };
                 }
@@ -627,7 +627,7 @@ mod tests {
             assert!(!search.record(addr, answer));
         }
         assert!(!search.is_complete() && search.plan(layout).is_err(), "two addresses have not answered");
-        search.record("other:1".into(), Err(ProbeError::NoCluster("other".into())));
+        search.record("other:1".into(), Err(ProbeError::NoCluster));
         assert!(!search.is_complete(), "two:1 has not answered and may be in a cluster");
         search.nodes_min = 2;
         assert!(search.is_complete() && search.plan(layout).is_ok(), "two configured addresses have answered");

@@ -54,7 +54,7 @@ pub(crate) async fn wait_for_all(
         probes.spawn(boxed(prober.clone().run(source, sender.clone())));
     }
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
-    let accepting = pre_bootstrap::accept_registrations(listener, "balancer", Some(own), keyring, registration_sender);
+    let accepting = pre_bootstrap::accept_registrations(listener, Some(own), keyring, registration_sender);
     tokio::pin!(accepting);
     let mut registered = BTreeSet::from([own.advertised_addr.clone()]);
     let mut reports = Reports::new();
@@ -293,7 +293,7 @@ mod tests {
         let sources = sources.chain(registered.chars().map(|host| (Source::Registered(format!("{host}:2")), host)));
         let mut reports: Reports = sources.map(|(source, host)| (source, Ok(node(host)))).collect();
         reports.values_mut().flatten().filter(|node| node.info.name == "c").for_each(change);
-        let config = MemberConfig { addr: format!("{own}:1"), members, may_bootstrap: true, creates_cluster: false };
+        let config = MemberConfig { addr: format!("{own}:1"), members, creates_alone: false };
         decide(&config, &reports, LAYOUT).map(|(id, _)| id)
     }
 

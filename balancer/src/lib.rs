@@ -74,7 +74,6 @@ pub struct CoreConfig {
     pub addr: String,
     pub own: Option<OwnNode>,
     pub bootstrap: Option<Bootstrap>,
-    pub founder: Founder,
     pub expect: usize,
     pub cluster: Option<ClusterId>,
     pub provisioner: Arc<dyn Provisioner>,
@@ -104,17 +103,6 @@ pub struct Bootstrap {
     pub shards: u32,
     /// Replication factor. A cluster with fewer nodes starts with fewer copies.
     pub replicas: u32,
-}
-
-/// Which member creates a cluster, if it has a [`Bootstrap`] and finds none.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Founder {
-    /// The first listed member, with the nodes of all listed members, once each has answered that it has no cluster.
-    FirstWithAll,
-    /// The first listed member, alone, even if the others do not answer.
-    FirstAlone,
-    /// This member, alone, whichever members are listed.
-    ThisAlone,
 }
 
 /// Why a balancer does not start, or is not ready.
@@ -195,8 +183,7 @@ pub async fn start(
     tasks: TaskTracker,
     (stop, kill): (CancellationToken, CancellationToken),
 ) -> Result<Arc<Cluster>, StartError> {
-    let FoundCluster { id, plan, is_new, search, warns_when_others_join } =
-        Box::pin(startup::find(&config, &listener, &stop, &tasks)).await?;
+    let FoundCluster { id, plan, is_new, search } = Box::pin(startup::find(&config, &listener, &stop, &tasks)).await?;
     let setup = Setup {
         balancer_id: platform::rng().random_range(1..=u64::MAX),
         addr: config.addr,
@@ -214,9 +201,6 @@ pub async fn start(
         cluster.set_node_addr(node.id, node.addr.clone());
     }
     let tasks = &cluster.tasks;
-    if warns_when_others_join {
-        tasks.spawn(boxed(member_discovery::warn_when_others_join(cluster.clone())));
-    }
     let search_cluster = cluster.clone();
     tasks.spawn(boxed(async move { stop.run_until_cancelled(search.add_late_nodes(search_cluster)).await }));
     tasks.spawn(boxed(heartbeat::run(cluster.clone())));

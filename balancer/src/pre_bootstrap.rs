@@ -22,12 +22,11 @@ const CONNECTIONS_MAX: usize = 2_000;
 /// Time after which clients should retry, in milliseconds.
 const RETRY_MS: u32 = 200;
 
-/// Accepts connections and sends the addresses of nodes that register to `registrations`. Sends `name` in each handshake, so that the
-/// balancer can detect that a configured address is its own. Runs until it is dropped, which closes the connections that it has accepted.
-/// `offered` is the node that another member may include in a new cluster.
+/// Accepts connections and sends the addresses of nodes that register to `registrations`. Runs until it is dropped,
+/// which closes the connections that it has accepted. `offered` is the node that another member may include in a new
+/// cluster.
 pub(crate) async fn accept_registrations(
     listener: &TcpListener,
-    name: &str,
     offered: Option<&OwnNode>,
     keyring: Option<&Arc<Keyring>>,
     registrations: mpsc::Sender<String>,
@@ -37,10 +36,11 @@ pub(crate) async fn accept_registrations(
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept a connection");
         let (stream, permit) = admission::accept(listener, permits.clone().acquire_owned(), report).await;
-        let (registrations, name, keyring) = (registrations.clone(), name.to_owned(), keyring.cloned());
+        let registrations = registrations.clone();
+        let keyring = keyring.cloned();
         let offered = offered.map(|node| NodeInfo::new(node.id, "", node.advertised_addr.clone()));
         serving.spawn(boxed(async move {
-            serve(stream, name, offered, keyring.as_ref(), &registrations).await;
+            serve(stream, offered, keyring.as_ref(), &registrations).await;
             drop(permit);
         }));
         while serving.try_join_next().is_some() {}
@@ -49,15 +49,13 @@ pub(crate) async fn accept_registrations(
 
 async fn serve(
     stream: TcpStream,
-    name: String,
     offered: Option<NodeInfo>,
     keyring: Option<&Arc<Keyring>>,
     registrations: &mpsc::Sender<String>,
 ) {
     let welcome = |hello: &Hello, _: &BuildInfo| {
         let version = hello.common_version()?;
-        let (role, limits) = (Role::Balancer, Limits::OURS);
-        Ok(Welcome { version, cluster: None, role, name, limits })
+        Ok(Welcome { version, cluster: None, role: Role::Balancer, name: "balancer".into(), limits: Limits::OURS })
     };
     let Ok(Session { mut reader, mut writer, peer, .. }) = accept_with_keyring(stream, keyring, welcome).await else {
         return;

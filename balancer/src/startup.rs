@@ -2,7 +2,7 @@
 
 use crate::bootstrap::{self, CreationPlan, Search};
 use crate::member_discovery::{self, MemberConfig};
-use crate::{Bootstrap, CoreConfig, Founder, StartError, founding};
+use crate::{Bootstrap, CoreConfig, StartError, founding};
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_net::platform::net::TcpListener;
@@ -18,8 +18,6 @@ pub(crate) struct FoundCluster {
     pub(crate) plan: Option<CreationPlan>,
     pub(crate) is_new: bool,
     pub(crate) search: Search,
-    /// Whether this member would create a cluster alone, and its configuration does not show that there are others.
-    pub(crate) warns_when_others_join: bool,
 }
 
 /// Searches until a cluster is found, or until this balancer must create one.
@@ -34,29 +32,18 @@ pub(crate) async fn find(
         let search = bootstrap::find(&config.nodes, config.expect, listener, keyring, stop, tasks).await;
         return FoundCluster::of(search, config.bootstrap, config.cluster);
     };
-    let mut member = MemberConfig {
-        addr: config.addr.clone(),
-        members: config.nodes.clone(),
-        may_bootstrap: false,
-        creates_cluster: config.founder == Founder::ThisAlone,
-    };
-    let needs_others = config.founder == Founder::FirstWithAll && member.lists_others();
-    if let Some(layout) = config.bootstrap.filter(|_| needs_others)
+    let mut member = MemberConfig { addr: config.addr.clone(), members: config.nodes.clone(), creates_alone: false };
+    if let Some(layout) = config.bootstrap.filter(|_| member.lists_others())
         && let Some((id, plan)) = founding::wait_for_all(own, &member, layout, listener, keyring).await?
     {
         let (_, no_answers) = mpsc::channel(1);
         let search = Search::for_member(own.clone(), std::iter::empty(), no_answers);
-        return Ok(FoundCluster { id, plan: Some(plan), is_new: true, search, warns_when_others_join: false });
+        return Ok(FoundCluster { id, plan: Some(plan), is_new: true, search });
     }
-    let layout_alone = config.bootstrap.filter(|_| !needs_others && !member.is_listed_after_first());
-    member.may_bootstrap = layout_alone.is_some();
-    let lists_several = member.members.len() > 1;
-    if member.may_bootstrap && lists_several {
-        member_discovery::warn_of_second_cluster();
-    }
+    let layout_alone = config.bootstrap.filter(|_| !member.lists_others());
+    member.creates_alone = layout_alone.is_some();
     let search = member_discovery::find(own, &member, listener, keyring, stop, tasks).await;
-    let found = FoundCluster::of(search, layout_alone, config.cluster)?;
-    Ok(FoundCluster { warns_when_others_join: member.may_bootstrap && !lists_several, ..found })
+    FoundCluster::of(search, layout_alone, config.cluster)
 }
 
 impl FoundCluster {
@@ -67,6 +54,6 @@ impl FoundCluster {
             None => Some(search.plan(layout)?),
         };
         let id = existing.or(new_id).unwrap_or_else(|| ClusterId(platform::rng().random()));
-        Ok(Self { id, plan, is_new: existing.is_none(), search, warns_when_others_join: false })
+        Ok(Self { id, plan, is_new: existing.is_none(), search })
     }
 }

@@ -33,7 +33,6 @@ pub(crate) struct Peer {
     pub(crate) server: Arc<Server>,
     /// The keyspace of the listener.
     pub(crate) keyspace: Option<String>,
-    pub(crate) is_listener_loopback: bool,
     pub(crate) client: WebClient,
     /// Whether the client is on another machine.
     pub(crate) is_remote: bool,

@@ -7,7 +7,7 @@ use crate::messages::{HealthCheckRequest, HealthCheckResponse};
 use crate::server::Server;
 use crate::status::{Code, Status};
 use crate::transport::{Encoding, Outbox, Reply};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, WWW_AUTHENTICATE};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Response};
 use shkv_net::access::{AUTHORIZATION_SCHEMES, token_in_authorization};
 use shkv_net::local::METRICS_TYPE;
@@ -56,13 +56,6 @@ pub(crate) async fn watch(server: &Server, request: &HealthCheckRequest, outbox:
 
 /// Answers `/metrics`. As at an HTTP listener, any valid credentials suffice.
 pub(crate) fn metrics(peer: &Peer, headers: &HeaderMap) -> Result<Response<Reply>, Status> {
-    // A page whose host name points at this machine would send no `Origin`.
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    if peer.is_listener_loopback && !(peer.server.is_own_host)(host) {
-        let text =
-            format!("the Host {host:.200} is unknown; use localhost or an IP address, or add it with --http-host");
-        return Err(Status::own(Code::PermissionDenied, text));
-    }
     let token = headers.get(AUTHORIZATION).and_then(|value| token_in_authorization(value.to_str().ok()?));
     if !peer.has_valid_credentials(token.as_deref()) {
         let text = "this cluster is closed: send a valid access token or client certificate";

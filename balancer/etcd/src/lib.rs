@@ -28,4 +28,4 @@ mod watch;
 #[doc(hidden)]
 pub use http2::fuzzing::check_any_frames;
 pub use listen::serve;
-pub use server::{Endpoint, HostCheck, KEYSPACE_DEFAULT, Server};
+pub use server::{Endpoint, KEYSPACE_DEFAULT, Server};

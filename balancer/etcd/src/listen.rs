@@ -34,7 +34,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// comes from the listener's [`Endpoint`](crate::Endpoint).
 pub async fn serve(server: Arc<Server>, listener: TcpListener, keyspace: Option<String>, kill: CancellationToken) {
     let process = server.store.process();
-    let is_loopback = listener.local_addr().is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept an etcd client");
         let accepted = admission::accept(&listener, admission::handshake_permit(), report);
@@ -46,7 +45,7 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, keyspace: Option<
         let (server, keyspace, kill) = (server.clone(), keyspace.clone(), kill.child_token());
         process.tasks.spawn(boxed(async move {
             server.store.balancer().add_connections(1);
-            let connection = Box::pin(serve_connection(server.clone(), stream, keyspace, is_loopback));
+            let connection = Box::pin(serve_connection(server.clone(), stream, keyspace));
             if let Some(Err(error)) = kill.run_until_cancelled(connection).await {
                 tracing::debug!(%error, "an etcd client's connection ended");
             }
@@ -60,7 +59,6 @@ async fn serve_connection(
     server: Arc<Server>,
     stream: TcpStream,
     keyspace: Option<String>,
-    is_listener_loopback: bool,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let process = server.store.process().clone();
     let stop = process.stop.child_token(); // a separate token is not contended
@@ -82,17 +80,7 @@ async fn serve_connection(
     let is_authenticated = AtomicBool::new(is_open || client.certificate.is_some());
     let backlogs = Backlogs::default();
     let stream = TolerantStream::new(stream, backlogs.clone());
-    let peer = Arc::new(Peer {
-        server,
-        keyspace,
-        is_listener_loopback,
-        client,
-        is_remote,
-        reached,
-        is_exposed,
-        is_authenticated,
-        backlogs,
-    });
+    let peer = Arc::new(Peer { server, keyspace, client, is_remote, reached, is_exposed, is_authenticated, backlogs });
 
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().header_read_timeout(None).auto_date_header(false);

@@ -17,9 +17,6 @@ pub const KEYSPACE_DEFAULT: &str = "etcd";
 /// Maximum number of calls that wait for a lock or an election.
 const CANDIDATES_MAX: usize = 100_000;
 
-/// Returns whether a listener on a loopback address may show its metrics to a request with this `Host`.
-pub type HostCheck = Box<dyn Fn(&str) -> bool + Send + Sync>;
-
 /// The configuration of a listener, written as `ADDRESS` or `ADDRESS=KEYSPACE`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Endpoint {
@@ -57,13 +54,12 @@ pub struct Server {
     pub(crate) seen_revisions: Option<Mutex<BTreeMap<KeyspaceId, i64>>>,
     /// Has a permit for each call that may wait for a lock or an election.
     pub(crate) candidates: Arc<Semaphore>,
-    pub(crate) is_own_host: HostCheck,
 }
 
 impl Server {
     /// Creates the front end. With `tls`, clients on other machines must use TLS.
     #[must_use]
-    pub fn new(store: Store, tls: Option<Arc<WebTls>>, is_own_host: HostCheck, has_local_reads: bool) -> Arc<Self> {
+    pub fn new(store: Store, tls: Option<Arc<WebTls>>, has_local_reads: bool) -> Arc<Self> {
         let member_id = crate::members::member_id(&store.balancer().directory().get().own);
         Arc::new(Self {
             store,
@@ -74,7 +70,6 @@ impl Server {
             feeds: Feeds::default(),
             seen_revisions: has_local_reads.then(Mutex::default),
             candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
-            is_own_host,
         })
     }
 

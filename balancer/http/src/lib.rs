@@ -18,7 +18,7 @@ use compat::database::catalog_reads::CatalogReads;
 use compat::load_balancer::pool::Pool;
 use serve::body_budget::BodyBudget;
 use serve::cross_origin::OriginGuard;
-pub use serve::cross_origin::{Cors, WebAccess};
+pub use serve::cross_origin::WebAccess;
 use serve::extract::idempotency_key;
 use serve::listen::Endpoint;
 use serve::middleware::ConnectionLimit;
@@ -219,7 +219,7 @@ impl HttpServer {
             front.node_listeners.register(node, addr);
         }
         let own_front = self.config.http_node.as_ref().map_or_else(|| front.clone(), |node| front.at(node));
-        self.endpoint.open(own_front, self.addr);
+        self.endpoint.open(own_front);
         if let Some(base) = self.config.node_http {
             tasks.spawn(boxed(node_listeners::run(front.clone(), base, self.kill)));
         }
@@ -245,17 +245,17 @@ impl Front {
     pub fn service(&self, node: Option<&str>) -> HttpService {
         let front = node.map_or_else(|| self.clone(), |node| self.at(node));
         let free = Arc::new(Semaphore::new(front.limits.connections));
-        router(front, free, None)
+        router(front, free)
     }
 }
 
-/// Returns the service with all routes and their middleware. `free` has a permit for each connection that can still be opened. `addr` is
-/// the listener's address, or `None` if another server accepts the connections.
-fn router(front: Front, free: Arc<Semaphore>, addr: Option<SocketAddr>) -> HttpService {
+/// Returns the service with all routes and their middleware. `free` has a permit for each connection that can still be opened.
+fn router(front: Front, free: Arc<Semaphore>) -> HttpService {
     let connection_limit = ConnectionLimit { free, connections_max: front.limits.connections };
-    let (origin_guard, response_budget) =
-        (OriginGuard::new(front.web_access.clone(), addr), front.response_budget.clone());
     let keyring = front.store.process().keyring.clone();
+    let is_open = keyring.as_ref().is_none_or(|keyring| keyring.is_also_open());
+    let origin_guard = OriginGuard::new(front.web_access.clone(), is_open);
+    let response_budget = front.response_budget.clone();
     let dispatch = Arc::new(move |route: &Route, mut request: Request| -> ResponseFuture {
         if compat::first_map::is_missing_for(route, &front.store) {
             let route = *route;

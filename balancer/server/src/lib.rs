@@ -8,14 +8,14 @@ pub use discovery::{Advertised, Discovery};
 use shkv_balancer::cluster::Cluster;
 use shkv_balancer::health::DOWN_AFTER;
 use shkv_balancer::provision::{NoProvisioner, Provisioner};
-pub use shkv_balancer::{Bootstrap, Founder, OwnNode, StartError, offline_system, problems, provision};
+pub use shkv_balancer::{Bootstrap, OwnNode, StartError, offline_system, problems, provision};
 use shkv_balancer::{CoreConfig, Local};
 use shkv_client::store::Store;
 pub use shkv_etcd::{
     Endpoint as EtcdEndpoint, KEYSPACE_DEFAULT as ETCD_KEYSPACE_DEFAULT, export as etcd_export, import as etcd_import,
 };
 pub use shkv_http::{
-    CausalMember, Cors, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable, range_token,
+    CausalMember, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable, range_token,
 };
 use shkv_http::{Front, HttpConfig, HttpServer};
 use shkv_net::access::Keyring;
@@ -72,11 +72,9 @@ pub struct BalancerConfig {
     /// The node that runs in the same process, if any. `nodes` then lists the balancers of all members, possibly including this one, and
     /// the balancer waits without a time limit until it finds a cluster or may create one.
     pub own: Option<OwnNode>,
-    /// Layout of the cluster to create if the nodes are not in a cluster yet. If all members have the same configuration, only the first in
-    /// `nodes` creates the cluster.
+    /// Layout of the cluster to create if the nodes are not in a cluster yet. With `own`, the first in `nodes` creates
+    /// it, once all of them have answered that they are in none.
     pub bootstrap: Option<Bootstrap>,
-    /// Which member creates the cluster. It has no effect without `own`.
-    pub founder: Founder,
     /// Number of nodes that a new cluster waits for; 0 means all of `nodes`.
     pub expect: usize,
     /// Id of a new cluster; random if `None`.
@@ -126,7 +124,6 @@ impl BalancerConfig {
             advertise: None,
             own: None,
             bootstrap: None,
-            founder: Founder::FirstAlone,
             expect: 0,
             cluster: None,
             provisioner: Arc::new(NoProvisioner),
@@ -276,7 +273,6 @@ impl Balancer {
             addr: config.advertise.unwrap_or_else(|| addr.to_string()),
             own: config.own,
             bootstrap: config.bootstrap,
-            founder: config.founder,
             expect: config.expect,
             cluster: config.cluster,
             provisioner: config.provisioner,
@@ -289,13 +285,8 @@ impl Balancer {
         };
         let cluster = Box::pin(shkv_balancer::start(core_config, listener, tasks, tokens)).await?;
         let store = Store::new(Arc::new(Local::new(cluster.clone())));
-        let is_own_host = Box::new(move |host: &str| config.web_access.is_own_host(host));
-        let etcd_server = shkv_etcd::Server::new(
-            store.clone(),
-            config.web_tls.clone(),
-            is_own_host,
-            config.discovery.etcd_local_reads,
-        );
+        let etcd_server =
+            shkv_etcd::Server::new(store.clone(), config.web_tls.clone(), config.discovery.etcd_local_reads);
         let etcd_addrs = etcd.iter().map(|(_, addr)| *addr).collect();
         for ((listener, _), endpoint) in etcd.into_iter().zip(config.etcd) {
             cluster.tasks.spawn(boxed(shkv_etcd::serve(

@@ -14,7 +14,7 @@ mod tests;
 
 pub(crate) use clients::ClientEvidence;
 pub use copies::{outage, too_few_nodes};
-pub use founders::{FOUNDS_ALONE, FOUNDS_WITH};
+pub use founders::FOUNDS_WITH;
 
 use crate::health::Health;
 use crate::health::copies::LaggingCopy;

@@ -295,7 +295,10 @@ impl DockerProvisioner {
         ContainerCreateBody {
             image: Some(image.clone()),
             cmd: Some(command),
-            env: secrets.as_ref().map(|secrets| vec![format!("SHKV_SECRET={}", secrets.to_text())]),
+            env: Some(vec![match secrets {
+                Some(secrets) => format!("SHKV_SECRET={}", secrets.to_text()),
+                None => "SHKV_OPEN=true".into(),
+            }]),
             labels: Some(labels),
             exposed_ports: Some(vec![container_port]),
             stop_timeout: Some(i64::from(STOP_TIME_MAX_S)),

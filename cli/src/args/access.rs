@@ -1,15 +1,19 @@
 //! Security options of servers, and arguments of the commands for access tokens.
 
 use super::SECURITY;
+use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use shkv_proto::access::Right;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Options of a closed server, in addition to the secret, which all commands accept.
+/// Security options of a server, in addition to the secret, which all commands accept.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = SECURITY)]
 pub struct Security {
+    /// Without a secret: listen beyond loopback anyway, so that everyone who reaches a port can read and change all data
+    #[arg(long, env = "SHKV_OPEN", value_parser = BoolishValueParser::new())]
+    pub open: bool,
     /// While a cluster is being closed: also accept members and clients without its secret, and plain HTTP
     #[arg(long)]
     pub also_open: bool,

@@ -1,7 +1,7 @@
 //! Options of all commands that listen for HTTP.
 
 use clap::{Args, ValueEnum};
-use shkv_server::{Cors, WebAccess};
+use shkv_server::WebAccess;
 
 /// HTTP options: the response formats that clients of older APIs expect, and the hosts and origins that listeners accept.
 #[derive(Debug, Clone, Args)]
@@ -13,13 +13,13 @@ pub struct Dialects {
     /// Format of the batch proxy's response to /set
     #[arg(long, default_value = "object", value_name = "FORM")]
     pub set_shape: SetShape,
-    /// Names under which browsers and reverse proxies reach this server, separated by commas. A listener on a loopback address
-    /// refuses other names, and only pages from its names may change data
+    /// Public names under which clients and reverse proxies reach this server, separated by commas. An open cluster
+    /// refuses other public names, and only pages from its names may change data
     #[arg(long, value_delimiter = ',', value_name = "NAME", value_parser = host_name)]
     pub http_host: Vec<String>,
     /// Origins of web pages that may use /v1, /set, /fetch and /query, such as `https://app.example`, separated by commas; or none.
     /// With *, all pages may use /set, /fetch and /query, but not /v1
-    #[arg(long, value_delimiter = ',', value_name = "ORIGIN", default_value = "*", value_parser = origin)]
+    #[arg(long, value_delimiter = ',', value_name = "ORIGIN", default_value = "none", value_parser = origin)]
     pub cors: Vec<String>,
 }
 
@@ -62,13 +62,10 @@ pub enum SetShape {
 }
 
 impl Dialects {
-    /// Returns the accepted hosts and origins.
-    pub fn access(&self) -> WebAccess {
-        let cors = match self.cors.iter().all(|origin| origin == "*") {
-            true => Cors::Any,
-            false => Cors::Only(self.cors.iter().filter(|origin| *origin != "none").cloned().collect()),
-        };
-        WebAccess { hosts: self.http_host.clone(), cors }
+    /// Returns the hosts and origins that a server with these names accepts.
+    pub fn access(&self, own_names: &[String]) -> WebAccess {
+        let origins = self.cors.iter().filter(|origin| *origin != "none").cloned().collect();
+        WebAccess { hosts: self.http_host.clone(), own_names: own_names.to_vec(), origins }
     }
 
     /// Returns the chosen response formats.

@@ -325,13 +325,10 @@ pub struct Balancer {
     #[arg(help_heading = NETWORK)]
     pub nodes: Vec<String>,
     /// Create a cluster once every node of --nodes, and at least --expect nodes, have answered that they are in none
-    #[arg(long, group = "creation", help_heading = NEW_CLUSTER)]
+    #[arg(long, alias = "bootstrap", help_heading = NEW_CLUSTER)]
     pub bootstrap_all: bool,
-    /// Like --bootstrap-all, but --expect nodes are enough, even if others of --nodes do not answer
-    #[arg(long, group = "creation", help_heading = NEW_CLUSTER)]
-    pub bootstrap: bool,
     /// Number of nodes that a new cluster waits for [default: as many as are named; with --spawn 3]
-    #[arg(long, requires = "creation", value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
+    #[arg(long, requires = "bootstrap_all", value_parser = clap::value_parser!(u32).range(1..=NODES_MAX))]
     #[arg(help_heading = NEW_CLUSTER)]
     pub expect: Option<u32>,
     /// Address of the balancer
@@ -434,16 +431,13 @@ pub struct Serve {
     #[command(flatten)]
     pub member: Member,
     /// Balancers of the members, separated by commas; the same list for all members, this one included
-    #[arg(long, required_unless_present_any = ["bootstrap", "bootstrap_all", "view"])]
+    #[arg(long, required_unless_present_any = ["bootstrap_all", "view"])]
     #[arg(value_delimiter = ',', value_parser = address)]
     #[arg(value_name = "HOST:PORT", help_heading = NETWORK)]
     pub join: Vec<String>,
     /// Create a cluster once every member of --join has answered that it is in none
-    #[arg(long, conflicts_with = "bootstrap", help_heading = NEW_CLUSTER)]
+    #[arg(long, alias = "bootstrap", help_heading = NEW_CLUSTER)]
     pub bootstrap_all: bool,
-    /// Let the first of --join create a cluster alone if it reaches none; unsafe with several members
-    #[arg(long, help_heading = NEW_CLUSTER)]
-    pub bootstrap: bool,
     /// Address of the balancer, for clients and other members [default: 127.0.0.1:7400]
     #[arg(long, value_name = "HOST:PORT", help_heading = NETWORK)]
     pub listen: Option<String>,

@@ -27,10 +27,9 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
     let listen_addrs = [Some(&args.listen[..]), args.http.as_deref(), args.redis.as_deref()].into_iter().flatten();
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
     let listen_addrs = listen_addrs.chain(args.discovery.listen_addrs());
-    let hosts = listen_addrs.clone().chain(args.advertise.as_deref());
-    let hosts = hosts.chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
-    let security = Security::of(global, &args.security, hosts)?;
-    security.warn_if_open(listen_addrs);
+    let listen_addrs = listen_addrs.chain(args.docker.docker_publish.as_deref());
+    let hosts = args.advertise.iter().chain(&args.dialects.http_host).chain(&advertised).map(String::as_str);
+    let security = Security::of(global, &args.security, listen_addrs, hosts)?;
     let own_nodes = OwnNodes::of(&args, &security).await?;
     let provisioner = own_nodes.provisioner();
     let join = vec![args.advertise.clone().unwrap_or_else(|| args.listen.clone())];
@@ -40,10 +39,10 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
         ));
     }
     let cluster = own_nodes.cluster().await?;
-    let bootstraps = args.bootstrap || args.bootstrap_all;
+    let bootstraps = args.bootstrap_all;
     let expect = args.expect.unwrap_or(if bootstraps && provisioner.can_start() { NODES } else { 0 });
-    let known = if args.bootstrap_all { count_known_nodes(&args, &own_nodes, cluster).await? } else { 0 };
-    if args.bootstrap_all && expect == 0 && known == 0 {
+    let known = if bootstraps { count_known_nodes(&args, &own_nodes, cluster).await? } else { 0 };
+    if bootstraps && expect == 0 && known == 0 {
         return Err(CliError::Usage("--bootstrap-all needs --nodes, --expect or --spawn".into()));
     }
     let config = BalancerConfig {
@@ -54,7 +53,7 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
         discovery: discovery(&args.discovery, &args.etcd)?,
         http_limits: http_limits(1),
         dialects: args.dialects.response_formats(),
-        web_access: args.dialects.access(),
+        web_access: args.dialects.access(&security.names),
         nodes: args.nodes.clone(),
         advertise: args.advertise.clone(),
         bootstrap: bootstraps

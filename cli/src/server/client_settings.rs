@@ -9,8 +9,8 @@ use shkv_net::access::Keyring;
 use shkv_node::Node;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::ClientSetting;
-use shkv_server::problems::{FOUNDS_ALONE, FOUNDS_WITH};
-use shkv_server::{BalancerConfig, Founder};
+use shkv_server::BalancerConfig;
+use shkv_server::problems::FOUNDS_WITH;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
@@ -28,7 +28,6 @@ fn current(config: &BalancerConfig, security: &args::Security) -> Vec<ClientSett
     let keyring = config.keyring.as_deref();
     let passwords = config.redis_passwords.as_ref().zip(keyring);
     let etcd_keyspaces = BTreeSet::from_iter(config.etcd.iter().map(|it| it.keyspace.as_deref().unwrap_or_default()));
-    let founds_with_all = config.founder == Founder::FirstWithAll;
     // A member without a list asks only itself.
     let listed = || {
         let own = config.nodes.is_empty().then_some(config.advertise.as_ref().unwrap_or(&config.listen));
@@ -44,8 +43,7 @@ fn current(config: &BalancerConfig, security: &args::Security) -> Vec<ClientSett
         ("--also-open", flag(security.also_open)),
         ("--secret-file", keyring.map(Keyring::secret_fingerprints)),
         ("--redis-password-file", passwords.map(|(passwords, keyring)| passwords.fingerprints(keyring))),
-        (FOUNDS_ALONE, flag(config.bootstrap.is_some() && !founds_with_all)),
-        (FOUNDS_WITH, founds_with_all.then(listed)),
+        (FOUNDS_WITH, config.bootstrap.is_some().then(listed)),
     ];
     let setting = |(option, fingerprints): (&str, Option<Vec<u64>>)| ClientSetting {
         option: option.into(),

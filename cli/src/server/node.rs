@@ -25,9 +25,9 @@ pub async fn run(global: &Global, args: args::Node) -> Result<Outcome, CliError>
     let mut signals = Signals::new()?;
     let parent_gone = if args.exit_with_parent { Some(end_of_stdin()) } else { None };
     let args::Node { member, listen, join, http, dialects, tuning, security, .. } = args;
-    let hosts = [member.advertise.as_deref(), Some(&listen[..]), http.as_deref()].into_iter().flatten();
-    let security = Security::of(global, &security, hosts.chain(dialects.http_host.iter().map(String::as_str)))?;
-    security.warn_if_open([Some(&listen[..]), http.as_deref()].into_iter().flatten());
+    let listen_addrs = [Some(&listen[..]), http.as_deref()].into_iter().flatten();
+    let hosts = member.advertise.iter().chain(&member.advertise_outside).chain(&dialects.http_host);
+    let security = Security::of(global, &security, listen_addrs, hosts.map(String::as_str))?;
     let config = node_config(&member, &listen, join.clone(), &tuning, &security);
     let Some((data_dir_lock, node)) = start_unless_stopped(config, &mut signals).await? else {
         return Ok(Outcome::Done);
@@ -111,7 +111,7 @@ impl HttpFront {
             nodes: join,
             never_controls: true,
             dialects: dialects.response_formats(),
-            web_access: dialects.access(),
+            web_access: dialects.access(&security.names),
             http_limits: http_limits(1),
             keyring: security.keyring.clone(),
             web_tls: security.web_tls.clone(),

@@ -7,10 +7,10 @@ use crate::args::{self, Global};
 use crate::cluster::access::{SecretSource, read_text_file};
 use crate::terminal::outcome::CliError;
 use shkv_net::access::{Keyring, Secrets};
-use shkv_net::addr;
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
+use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +29,8 @@ pub struct Security {
     pub arguments: Vec<String>,
     /// The secrets as read at startup, for a node that has access to neither the file nor the environment of this process.
     pub secrets: Option<Secrets>,
+    /// The host names and addresses under which clients reach this server.
+    pub names: Vec<String>,
 }
 
 /// Paths of a certificate and its key, and their contents when last read.
@@ -52,10 +54,14 @@ impl Certificate {
 
 impl Security {
     /// Loads what the command line and the environment configure, and starts a task that reloads changed files for as long as the
-    /// process runs. `hosts` are the addresses and names under which clients reach the server.
+    /// process runs. `hosts` are further addresses and names under which clients reach the server.
+    ///
+    /// # Errors
+    /// Also if other machines could use a server without a secret, unless it is meant to be open.
     pub fn of<'a>(
         global: &Global,
         args: &args::Security,
+        listen_addrs: impl Iterator<Item = &'a str> + Clone,
         hosts: impl IntoIterator<Item = &'a str>,
     ) -> Result<Self, CliError> {
         let source = SecretSource::of(global);
@@ -71,7 +77,10 @@ impl Security {
                 "--also-open needs the cluster's secret: name its file with --secret-file".into(),
             ));
         }
-        let names = names(hosts);
+        if keyring.is_none() && !args.open {
+            check_loopback(listen_addrs.clone())?;
+        }
+        let names = names(listen_addrs.chain(hosts));
         let web_tls = match (&certificate, &keyring) {
             (Some(certificate), _) => Some(certificate.tls().map_err(CliError::Failed)?),
             (None, Some(keyring)) => Some(cluster_tls(keyring, &names).map_err(CliError::Failed)?),
@@ -81,7 +90,7 @@ impl Security {
         let reload = CredentialReload {
             source: source.clone(),
             certificate,
-            names,
+            names: names.clone(),
             keyring: keyring.clone(),
             web_tls: web_tls.clone(),
         };
@@ -94,23 +103,24 @@ impl Security {
                  all members and clients have the secret or an access token"
             );
         }
-        Ok(Self { keyring, web_tls, arguments: arguments(source.as_ref(), args.also_open)?, secrets })
+        Ok(Self { keyring, web_tls, arguments: arguments(source.as_ref(), args.also_open)?, secrets, names })
     }
+}
 
-    /// Logs a warning if the server is open and listens at an address that other machines can reach.
-    pub fn warn_if_open<'a>(&self, listen_addrs: impl IntoIterator<Item = &'a str>) {
-        if self.keyring.is_some() {
-            return;
-        }
-        let reachable: Vec<&str> = listen_addrs.into_iter().filter(|addr| !addr::is_loopback(addr)).collect();
-        if !reachable.is_empty() {
-            tracing::warn!(
-                "this cluster is open: everyone who can reach {} can read, write and change everything. To close it: `shkv secret`, and \
-                 --secret-file for all members",
-                reachable.join(", ")
-            );
-        }
+/// Checks that only this machine can reach these addresses. One that does not resolve fails later, when it is bound.
+fn check_loopback<'a>(listen_addrs: impl Iterator<Item = &'a str>) -> Result<(), CliError> {
+    let is_reachable =
+        |addr: &&str| addr.to_socket_addrs().into_iter().flatten().any(|addr| !addr.ip().to_canonical().is_loopback());
+    let reachable = Vec::from_iter(listen_addrs.filter(is_reachable));
+    if reachable.is_empty() {
+        return Ok(());
     }
+    Err(CliError::Usage(format!(
+        "without a secret, everyone who reaches {} could read and change all data. Create one with `shkv secret > \
+         cluster.secret`, and give all members --secret-file cluster.secret. To stay open, as a cluster that has run \
+         without a secret must at first, set SHKV_OPEN=true or add --open",
+        reachable.join(", ")
+    )))
 }
 
 /// Returns the arguments that give a child process the same secret. It inherits the environment.
@@ -203,6 +213,16 @@ impl CredentialReload {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_loopback_addresses_need_no_secret() {
+        for addr in ["127.0.0.1:1", "127.9.9.9:0", "localhost:1", "[::1]:1", "[::ffff:127.0.0.1]:1"] {
+            assert!(check_loopback([addr].into_iter()).is_ok(), "{addr}");
+        }
+        for addr in ["0.0.0.0:1", "[::]:1", "0:1", "192.0.2.1:1", "[fd00::1]:1"] {
+            assert!(check_loopback(["127.0.0.1:1", addr].into_iter()).is_err(), "{addr}");
+        }
+    }
 
     #[test]
     fn certificate_has_all_host_names() {

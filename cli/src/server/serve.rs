@@ -11,7 +11,7 @@ use crate::server::security::Security;
 use crate::server::{client_settings, redis_passwords};
 use crate::terminal::outcome::{CliError, Outcome};
 use shkv_node::NodeConfig;
-use shkv_server::{Balancer, BalancerConfig, CausalMember, Founder, Listeners};
+use shkv_server::{Balancer, BalancerConfig, CausalMember, Listeners};
 
 /// Default port of a balancer.
 const LISTEN_PORT: u16 = 7400;
@@ -35,10 +35,11 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         [&settings.listen[..], &settings.node_listen, &settings.http].into_iter().chain(args.redis.as_deref());
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
     let listen_addrs = listen_addrs.chain(args.discovery.listen_addrs());
-    let hosts = listen_addrs.clone().chain(args.member.advertise.as_deref());
-    let hosts = hosts.chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
-    let security = Security::of(global, &args.security, hosts)?;
-    security.warn_if_open(listen_addrs);
+    let hosts = args.member.advertise.iter().chain(&args.member.advertise_outside).chain(&args.causal.socket_address);
+    let hosts = hosts.chain(&args.dialects.http_host).chain(&advertised).map(String::as_str);
+    // The clients of the causal store have no credentials.
+    let open = args.security.open || settings.causal.is_some();
+    let security = Security::of(global, &args::Security { open, ..args.security.clone() }, listen_addrs, hosts)?;
     let config = BalancerConfig {
         keyring: security.keyring.clone(),
         web_tls: security.web_tls.clone(),
@@ -51,18 +52,17 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         http_node: Some(settings.name.clone()),
         http_limits: http_limits(1),
         dialects: args.dialects.response_formats(),
-        web_access: args.dialects.access(),
+        web_access: args.dialects.access(&security.names),
         nodes: settings.join.clone(),
         advertise,
         bootstrap: settings.bootstraps.then(|| {
-            // The first member may create the cluster alone. The others then get slots without a reshard.
+            // Each member gets slots without a reshard.
             let members = args.discovery.redis_cluster.as_ref().map(|_| settings.join.len().max(1) as u32);
             bootstrap(
                 &args::Layout { shards: args.layout.shards.or(members), ..args.layout.clone() },
                 args.redis.as_deref(),
             )
         }),
-        founder: settings.founder,
         replace_after: args.healing.replace_after(settings.causal.is_none()), // a member of the causal store is replaced sooner
         shard_bytes: args.healing.shard_bytes,
         is_default_auto: is_default_auto(
@@ -121,7 +121,6 @@ struct MemberSettings {
     name: String,
     join: Vec<String>,
     bootstraps: bool,
-    founder: Founder,
     listen: String,
     node_listen: String,
     http: String,
@@ -134,8 +133,7 @@ fn member_settings(args: &args::Serve) -> Result<MemberSettings, CliError> {
         return Ok(MemberSettings {
             name: args.member.name.clone(),
             join: args.join.clone(),
-            bootstraps: args.bootstrap || args.bootstrap_all,
-            founder: if args.bootstrap_all { Founder::FirstWithAll } else { Founder::FirstAlone },
+            bootstraps: args.bootstrap_all,
             listen: or_default(&args.listen, format!("127.0.0.1:{LISTEN_PORT}")),
             node_listen: or_default(&args.node_listen, format!("127.0.0.1:{NODE_PORT}")),
             http: or_default(&args.http, "127.0.0.1:8080".into()),
@@ -150,24 +148,12 @@ fn member_settings(args: &args::Serve) -> Result<MemberSettings, CliError> {
     if !view.contains(&address) {
         return Err(CliError::Usage(format!("VIEW does not have SOCKET_ADDRESS {address}: {}", view.join(","))));
     }
-    // The first member of the sorted view creates the cluster, and the others join it. A member without a shard count may be joining an
-    // existing cluster, so it creates one only if all other members report that they are not in a cluster.
-    let is_first = view.first() == Some(&address);
-    let listed = view.iter().filter(|member| args.bootstrap_all || **member != address);
-    let listed = listed.map(|member| format!("{}:{LISTEN_PORT}", host_of(member))).collect();
-    let founder = if args.bootstrap_all {
-        Founder::FirstWithAll
-    } else if args.join.is_empty() && (args.bootstrap || args.causal.shard_count.is_some()) {
-        Founder::ThisAlone
-    } else {
-        Founder::FirstAlone
-    };
+    let listed = view.iter().map(|member| format!("{}:{LISTEN_PORT}", host_of(member))).collect();
     let name =
         if args.member.name == args::NAME_DEFAULT { address.replace(':', "-") } else { args.member.name.clone() };
     Ok(MemberSettings {
-        join: if args.join.is_empty() && !args.bootstrap { listed } else { args.join.clone() },
-        bootstraps: args.bootstrap || args.bootstrap_all || (args.join.is_empty() && is_first),
-        founder,
+        join: if args.join.is_empty() { listed } else { args.join.clone() },
+        bootstraps: args.bootstrap_all || args.join.is_empty(),
         listen: or_default(&args.listen, format!("{host}:{LISTEN_PORT}")),
         node_listen: or_default(&args.node_listen, format!("{host}:{NODE_PORT}")),
         http: or_default(&args.http, address.clone()),
@@ -202,7 +188,7 @@ mod tests {
                 Cli::try_parse_from(&line).unwrap_or_else(|error| panic!("{command}: {error}")).command
             {
                 let member = member_settings(&args).unwrap();
-                assert!(member.causal.is_some() && member.founder == Founder::FirstWithAll, "{command}");
+                assert!(member.causal.is_some(), "{command}");
                 assert!(member.bootstraps && member.join.len() == args.causal.view.len(), "{command}");
             }
             count += 1;

@@ -71,9 +71,8 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         [&args.listen[..], &args.http].into_iter().chain(args.node_http.as_deref()).chain(args.redis.as_deref());
     let listen_addrs = listen_addrs.chain(args.etcd.iter().map(|endpoint| &endpoint.addr[..]));
     let listen_addrs = listen_addrs.chain(args.discovery.listen_addrs());
-    let hosts = listen_addrs.clone().chain(args.dialects.http_host.iter().chain(&advertised).map(String::as_str));
-    let security = Security::of(global, &args.security, hosts)?;
-    security.warn_if_open(listen_addrs);
+    let hosts = args.dialects.http_host.iter().chain(&advertised).map(String::as_str);
+    let security = Security::of(global, &args.security, listen_addrs, hosts)?;
     let config = BalancerConfig {
         keyring: security.keyring.clone(),
         web_tls: security.web_tls.clone(),
@@ -84,7 +83,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         discovery: discovery(&args.discovery, &args.etcd)?,
         node_http: args.node_http.clone(),
         dialects: args.dialects.response_formats(),
-        web_access: args.dialects.access(),
+        web_access: args.dialects.access(&security.names),
         http_limits: http_limits(1 + args.node_http.as_ref().map_or(0, |_| count)),
         bootstrap: Some(bootstrap(&args.layout, args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()))),
         replace_after: args.healing.replace_after(false),

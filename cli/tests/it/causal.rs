@@ -38,12 +38,13 @@ fn start_member_with_flags(
 ) -> Server {
     let data = folder.join(format!("member{n}"));
     let (address, data) = (address(n), data.to_str().unwrap().to_owned());
-    let mut line = vec!["serve", "--data", &data, "--listen", "127.0.0.1:0", "--node-listen", "127.0.0.1:0"];
+    let listen = shkv_tests::free_addr();
+    let mut line = vec!["serve", "--data", &data, "--listen", &listen, "--node-listen", "127.0.0.1:0"];
     line.extend(["--http", "127.0.0.1:0", "--shards", "1", "--socket-address", &address, "--view", view]);
     line.extend(shard_count.into_iter().flat_map(|count| ["--shard-count", count]));
     match join {
         Some(join) => line.extend(["--join", join]),
-        None => line.push("--bootstrap"),
+        None => line.extend(["--bootstrap", "--join", &listen]), // the addresses of the view do not exist
     }
     line.extend(more);
     Server::start(binary(), &line)
@@ -386,6 +387,15 @@ fn start_by_environment(data: &Path, own: &str, view: &str, shard_count: Option<
     Server::try_start_with(binary(), &["serve", "--data", data.to_str().unwrap()], &environment)
 }
 
+/// Starts members 1 to `count` concurrently, because none is ready before all have started.
+fn start_together(count: usize, start: impl Fn(usize) -> Server + Sync) -> Vec<Server> {
+    std::thread::scope(|scope| {
+        let start = &start;
+        let starting = Vec::from_iter((1..=count).map(|n| scope.spawn(move || start(n))));
+        starting.into_iter().map(|member| member.join().unwrap()).collect()
+    })
+}
+
 /// Members that are configured only by environment variables: their own address, the view and the shard count. All other ports are
 /// derived, so each member needs its own loopback address.
 #[tokio::test]
@@ -398,7 +408,9 @@ async fn members_start_from_environment_variables() {
         start_by_environment(&folder.path().join(format!("member{n}")), &address(n), view, shard_count)
     };
     let four = view(4);
-    let mut members: Vec<Server> = (1..=4).map(|n| start(n, &four, Some("2")).unwrap()).collect();
+    let mut members = start_together(4, |n| start(n, &four, Some("2")).unwrap());
+    let map = shkv_tests::connect(&[members[0].addr()]).await.status().await.unwrap().map.unwrap();
+    assert_eq!(map.shards[0].founders, 3, "the first member has not created the cluster alone");
     let mut clients: Vec<Http> = (1..=4).map(|n| Http::new(address(n))).collect();
     for (n, client) in (1..).zip(&mut clients) {
         let ids = wait_for(client, "/key-value-store-shard/shard-ids", |_| true).await;
@@ -529,15 +541,8 @@ async fn members_without_shard_count_create_one_shard() {
     let folder = tempfile::tempdir().unwrap();
     let address = |n: usize| format!("{}.{}:8080", block(), n + 100);
     let view: String = (1..=3).map(address).collect::<Vec<_>>().join(",");
-    // No member is ready before all have started.
-    let starting = (1..=3).map(|n| {
-        let (own, data, view) = (address(n), folder.path().join(format!("member{n}")), view.clone());
-        tokio::task::spawn_blocking(move || start_by_environment(&data, &own, &view, None).unwrap())
-    });
-    let mut members = Vec::new();
-    for member in starting.collect::<Vec<_>>() {
-        members.push(member.await.unwrap());
-    }
+    let data = |n: usize| folder.path().join(format!("member{n}"));
+    let _members = start_together(3, |n| start_by_environment(&data(n), &address(n), &view, None).unwrap());
     let mut clients: Vec<Http> = (1..=3).map(|n| Http::new(address(n))).collect();
     for client in &mut clients {
         wait_for(client, "/key-value-store-view", |body| body["view"] == view).await;
@@ -556,7 +561,7 @@ async fn member_without_disk_rejoins() {
     let view: String = (1..=3).map(address).collect::<Vec<_>>().join(",");
     let data = |n: usize| folder.path().join(format!("member{n}"));
     let start = |n: usize| start_by_environment(&data(n), &address(n), &view, Some("1")).unwrap();
-    let mut members: Vec<Server> = (1..=3).map(start).collect();
+    let mut members = start_together(3, start);
     let (mut first, mut third) = (Http::new(address(1)), Http::new(address(3)));
     wait_for(&mut first, "/key-value-store-shard/shard-ids", |_| true).await; // all three have registered
     first.json("PUT", "/key-value-store/key", &json!({"value": "v"})).await.expect(201);

@@ -51,7 +51,7 @@ fn status_compares_listeners_and_passwords() {
     let passwords = "--redis-password-file has one value on a, b, and another on c";
     wait_for_blocking("both are reported", differences, |found| *found == [listener, passwords]);
     let [founder] = warnings(&["--addr", &first, "--secret-file", &secret], "bootstrap").try_into().unwrap();
-    assert!(founder.ends_with("use --bootstrap-all on a"), "{founder}");
+    assert!(founder.ends_with("list all members on a"), "{founder}");
     std::fs::write(path("c.password"), "old\nnew\n").unwrap();
     wait_for_blocking("the passwords are equal", differences, |found| *found == [listener]);
 }

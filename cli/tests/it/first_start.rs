@@ -66,21 +66,14 @@ async fn new_cluster_has_all_members_and_their_domains() {
     assert!(!servers[0].stderr().contains("second cluster"));
 }
 
-#[test]
-fn member_that_creates_alone_warns_at_each_start() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_lists_others_creates_no_cluster_alone() {
     let folder = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| Member::new(folder.path(), name));
     let flags = format!("--bootstrap --join {},{}", a.addr, b.addr);
-    let mut second = Some(b.spawn(&flags));
-    let mut others = Vec::new();
-    for flags in [&flags[..], &flags, "--bootstrap"] {
-        let mut first = a.spawn(flags).join().unwrap();
-        others.extend(second.take().map(|thread| thread.join().unwrap()));
-        wait_for_blocking("the warning", || first.stderr(), |log| log.contains("use --bootstrap-all"));
-        wait_for_blocking("b has joined", || a.send("GET /rep", "", 1_000)(), |text| text.contains(r#""N":2"#));
-        first.kill();
-    }
-    assert!(!others[0].stderr().contains("use --bootstrap-all"));
+    let _servers = [a.spawn(&flags), b.spawn(&flags)].map(|thread| thread.join().unwrap());
+    let map = connect(&[a.addr]).await.status().await.unwrap().map.unwrap();
+    assert!(map.shards.iter().all(|shard| shard.founders == 2), "{map:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -92,7 +85,7 @@ async fn balancer_creates_a_cluster_only_of_all_nodes() {
         spawn(format!("node --name {name} --data {data}/{name} --listen {listen} --join {addr}")).join().unwrap()
     };
     let _first = node("a", &one);
-    let balancer = spawn(format!("balancer --bootstrap-all --expect 1 --shards 1 --listen {addr} --nodes {one},{two}"));
+    let balancer = spawn(format!("balancer --bootstrap --expect 1 --shards 1 --listen {addr} --nodes {one},{two}"));
     shkv_tests::wait_until("the balancer answers", async || shkv_client::ping(&addr).await.is_ok()).await;
     let _second = node("b", &two);
     let balancer = balancer.join().unwrap();
@@ -105,7 +98,7 @@ fn first_causal_requests_wait_for_the_members() {
     let folder = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| Member::new(folder.path(), name));
     let view = format!("--view {},{} --shard-count 1 --socket-address", a.http, b.http);
-    let _first = a.spawn(&format!("{view} {} --bootstrap", a.http)).join().unwrap();
+    let _first = a.spawn(&format!("{view} {} --bootstrap --join {}", a.http, a.addr)).join().unwrap();
     let put = a.send("PUT /key-value-store/k", r#"{"value":1}"#, 60_000);
     let ids = a.send("GET /key-value-store-shard/shard-ids", "", 60_000);
     assert_has(&a.send("PUT /key-value-store/other", r#"{"value":1}"#, 200)(), "503 Service");

@@ -526,7 +526,7 @@ async fn batch_proxy_routes_report_partial_success() {
         .send("PUT", "/set", &[("content-type", "application/x-www-form-urlencoded")], pairs.to_string().as_bytes())
         .await;
     assert_eq!(set.expect(200), json!({"keys_added": 3, "keys_failed": []}));
-    assert_eq!(set.header("access-control-allow-origin"), Some("*"));
+    assert_eq!(set.header("access-control-allow-origin"), None);
     let some = json!([
         pair(item("string", "2"), item("string", "two")),
         pair(item("hex", "3"), item("string", "three")),

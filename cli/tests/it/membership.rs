@@ -573,7 +573,12 @@ async fn same_command_starts_every_member() {
     let machines = Machines::start(folder.path());
     let page = include_str!("../../../docs/operate/machines.md");
     let line = page.lines().find(|line| line.starts_with("shkv serve --bootstrap-all --join a:7400")).unwrap();
-    let line = format!("exec {line} --replace-after 5s \"$@\""); // the default is long enough for a reboot
+    let enter = format!("cd {}", folder.path().display());
+    machines.run(0, &format!("{enter} && shkv secret > cluster.secret")).unwrap();
+    let refused = machines.run(0, &line.replace(" --secret-file cluster.secret", "")).unwrap_err();
+    assert!(refused.contains("SHKV_OPEN=true"), "{refused}");
+    // The clients of this test have no token, and the default of `--replace-after` is long enough for a reboot.
+    let line = format!("{enter} && exec {line} --also-open --replace-after 5s \"$@\"");
     let start = |machine: usize| machines.serve(machine, &line);
     // A member is ready only when it has joined the cluster, which needs the others, so start all of them concurrently.
     let mut members: Vec<Server> = std::thread::scope(|scope| {
@@ -585,7 +590,6 @@ async fn same_command_starts_every_member() {
     assert_eq!(machines.run(1, "exec shkv --addr b:7400 get precious").unwrap().trim(), "data");
 
     assert!(machines.run(1, "exec curl -sSf http://a:8080/metrics").unwrap().contains("shkv_balancer_controls"));
-    assert!(members[1].stderr().contains("this cluster is open: everyone who can reach"));
 
     // The first machine restarts with an empty disk. It must not create a second cluster.
     members.remove(0).kill();
@@ -596,11 +600,11 @@ async fn same_command_starts_every_member() {
     let is_logged = |log: &String| log.contains("a node does not answer: it counts as down");
     wait_for("b logs that a is down", async || members[0].stderr(), is_logged).await;
 
-    // The first machine loses its disk again, and starts without a network. With `--bootstrap`, its member creates a
-    // second cluster, and exits when it detects the original one.
+    // The first machine loses its disk again, and starts without a network. If it lists no others, its member
+    // creates a second cluster, and exits when it detects the original one.
     restarted.kill();
     machines.run(0, "rm -r /var/lib/shkv && ip link set net down").unwrap();
-    let mut alone = machines.serve(0, &line.replace("--bootstrap-all", "--bootstrap"));
+    let mut alone = machines.serve(0, &line.replace("--join a:7400,b:7400,c:7400", ""));
     machines.run(0, "ip link set net up").unwrap();
     assert!(!alone.wait().success());
     assert!(alone.stderr().contains("has made a second cluster"), "{}", alone.stderr());

@@ -101,7 +101,7 @@ async fn member_in_1_gib_survives_all_protocols_at_once() {
     let published: String =
         ports.iter().zip(PORTS).map(|(out, inner)| format!("-p 127.0.0.1:{out}:{inner} ")).collect();
     let line = format!(
-        "run --detach --name {} --memory 1g --memory-swap 1g {published}{} up --nodes 1 --shards 1 --data /data \
+        "run --detach --name {} --memory 1g --memory-swap 1g {published}{} up --open --nodes 1 --shards 1 --data /data \
          --listen 0.0.0.0:7400 --http 0.0.0.0:8080 --redis 0.0.0.0:6379 --etcd 0.0.0.0:2379",
         container.0,
         image()

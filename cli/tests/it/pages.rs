@@ -179,7 +179,7 @@ fn documented_commands_work() {
         Terminal { machines: &machines, machine, folder: &folders[machine], exports, servers }
     };
     let mut terminals = [terminal(0), terminal(1), terminal(2)];
-    terminals[2].type_block("shkv up --nodes 1 --listen 0.0.0.0:7400");
+    terminals[2].type_block("shkv up --nodes 1 --open --listen 0.0.0.0:7400");
     for &(page, start, tested) in BLOCKS {
         let On(machine) = tested else { continue };
         for block in blocks(page, start) {

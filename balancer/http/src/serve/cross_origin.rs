@@ -7,7 +7,7 @@ use crate::serve::response::{ErrorFormat, empty_answer};
 use crate::serve::route::{NATIVE_PATHS, Route};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// The header in which browsers report how the page that sends a request is related to this server: `same-origin`, `same-site`,
 /// `cross-site`, or `none` if the user opened the URL directly.
@@ -20,25 +20,23 @@ const EXPOSED_HEADERS: HeaderValue =
 /// Time for which a browser may cache the response to a preflight request, in seconds.
 const PREFLIGHT_MAX_AGE_S: HeaderValue = HeaderValue::from_static("600");
 /// Suffixes of host names that cannot be registered on the internet.
-const PRIVATE_SUFFIXES: [&str; 3] = [".localhost", ".local", ".internal"];
+const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".svc"];
+/// Paths that accept any `Host`: load balancers and monitors use names of their own, and no row is in the response.
+const ANY_HOST_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
 /// The origins and host names that HTTP listeners accept.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WebAccess {
-    /// Additional host names of this server. Listeners on loopback addresses accept them as `Host`, and all listeners treat pages from them
-    /// as same-origin.
+    /// Additional host names of this server. They are accepted as `Host`, and pages from them count as same-origin.
     pub hosts: Vec<String>,
-    /// The other origins whose pages may use this server.
-    pub cors: Cors,
+    /// The names of this machine and its listeners. They are accepted as `Host`, but other ports have other origins.
+    pub own_names: Vec<String>,
+    /// The other origins, such as `https://app.example`, whose pages may use `/v1` and the routes of the batch proxy.
+    /// A `*` opens the batch proxy to all.
+    pub origins: Vec<String>,
 }
 
 impl WebAccess {
-    /// Returns whether a listener on a loopback address accepts a `Host`, which may be empty or have a port.
-    #[must_use]
-    pub fn is_own_host(&self, host: &str) -> bool {
-        self.is_private_name(name_of(host))
-    }
-
     /// Returns whether a host name cannot belong to a third party on the internet.
     fn is_private_name(&self, name: &str) -> bool {
         let bare = name.strip_suffix('.').unwrap_or(name);
@@ -51,48 +49,37 @@ impl WebAccess {
             || bare.parse::<Ipv4Addr>().is_ok()
             || is_v6()
             || is_private()
-            || self.is_configured_host(bare)
-    }
-
-    fn is_configured_host(&self, name: &str) -> bool {
-        let bare = |name: &str| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-        self.hosts.iter().any(|host| bare(host) == bare(name))
+            || has_name(&self.hosts, name)
+            || has_name(&self.own_names, name)
     }
 }
 
-/// The other origins whose pages may use a server.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum Cors {
-    /// All origins may use the routes of the batch proxy, as in the original, and none may use `/v1`.
-    #[default]
-    Any,
-    /// These origins, such as `https://app.example`, may use the routes of the batch proxy, and `/v1`. A `*` among them
-    /// opens the batch proxy to all.
-    Only(Vec<String>),
+fn has_name(names: &[String], name: &str) -> bool {
+    names.iter().any(|own| own.trim_end_matches('.').eq_ignore_ascii_case(name.trim_end_matches('.')))
 }
 
 /// The origin and host name checks of one listener.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OriginGuard {
     web_access: WebAccess,
-    /// Whether the listener is on a loopback address, which only programs and browsers on this machine can reach.
-    is_loopback: bool,
+    /// Whether requests need no credentials. Otherwise a page gains nothing by a host name, because it has no token.
+    is_open: bool,
 }
 
 impl OriginGuard {
-    /// Creates the checks of the listener at `addr`. The address is `None` if another server accepts the connections.
-    pub(crate) fn new(web_access: WebAccess, addr: Option<SocketAddr>) -> Self {
-        Self { web_access, is_loopback: addr.is_some_and(|addr| addr.ip().to_canonical().is_loopback()) }
+    pub(crate) fn new(web_access: WebAccess, is_open: bool) -> Self {
+        Self { web_access, is_open }
     }
 
     /// Returns the reason why a request is refused, or `None` if it is accepted.
     pub(crate) fn refusal(&self, route: &Route, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<String> {
         // The authority in the request target takes precedence over `Host` (RFC 9112, section 3.2.2).
         let host = uri.authority().map_or_else(|| text_of(headers.get(header::HOST)), |authority| authority.as_str());
-        if self.is_loopback && !self.web_access.is_own_host(host) {
+        let name = name_of(host);
+        if self.is_open && !self.web_access.is_private_name(name) && !ANY_HOST_PATHS.contains(&route.path) {
             return Some(format!(
-                "this listener is on a loopback address and does not know the Host {host:?}: use localhost or an IP address, or start shkv with --http-host {}",
-                name_of(host)
+                "this cluster is open, and does not know the Host {host:?}: use an IP address, or start shkv with \
+                 --http-host {name}"
             ));
         }
         if !route.writes_on_get && [Method::GET, Method::HEAD, Method::OPTIONS].contains(method) {
@@ -105,7 +92,7 @@ impl OriginGuard {
         match headers.get(FETCH_SITE).map(|site| text_of(Some(site))) {
             Some("same-origin" | "none") => None,
             Some(site) => Some(format!(
-                "a page of another site ({}) may not change this cluster (Sec-Fetch-Site is {site:?}): send the request from a program, or from a page of {host}",
+                "a page of another site ({}) may not change this cluster (Sec-Fetch-Site is {site:?}): send the request from a program or from a page of {host}, or name its origin with --cors",
                 origin.unwrap_or("origin unknown")
             )),
             None => match origin {
@@ -132,7 +119,7 @@ impl OriginGuard {
         let bare = |authority: &str| authority.strip_suffix(port).unwrap_or(authority).to_ascii_lowercase();
         let is_ours = !authority.is_empty()
             && ([host, forwarded].into_iter().any(|own| bare(own) == bare(authority))
-                || self.web_access.is_configured_host(name_of(authority)));
+                || has_name(&self.web_access.hosts, name_of(authority)));
         (!is_ours).then(|| {
             let name = if authority.is_empty() { "NAME" } else { name_of(authority) };
             format!(
@@ -149,23 +136,22 @@ impl OriginGuard {
         headers: &HeaderMap,
     ) -> Vec<(HeaderName, HeaderValue)> {
         let origin = headers.get(header::ORIGIN);
-        match &self.web_access.cors {
-            _ if self.allows_origin(route, path, None) => {
-                vec![(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"))]
-            }
-            Cors::Only(origins) if !origins.is_empty() && (is_open(route) || path.starts_with(NATIVE_PATHS)) => {
-                let mut lines = vec![(header::VARY, HeaderValue::from_static("origin"))];
-                if let Some(origin) = origin.filter(|_| self.allows_origin(route, path, Some(text_of(origin)))) {
-                    lines.push((header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()));
-                    lines.push((header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS));
-                }
-                lines
-            }
-            Cors::Any | Cors::Only(_) => vec![],
+        if self.allows_origin(route, path, None) {
+            return vec![(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"))];
         }
+        let has_named_origins = self.web_access.origins.iter().any(|origin| origin != "*");
+        if !has_named_origins || !(is_batch_proxy(route) || path.starts_with(NATIVE_PATHS)) {
+            return vec![];
+        }
+        let mut lines = vec![(header::VARY, HeaderValue::from_static("origin"))];
+        if let Some(origin) = origin.filter(|_| self.allows_origin(route, path, Some(text_of(origin)))) {
+            lines.push((header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()));
+            lines.push((header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED_HEADERS));
+        }
+        lines
     }
 
-    /// Returns the response to a browser that queries whether a page may send a request to `/v1`; `None` for other requests.
+    /// Returns the response to a browser that queries whether a page may send a request; `None` for other requests.
     pub(crate) fn preflight(
         &self,
         route: &Route,
@@ -174,13 +160,16 @@ impl OriginGuard {
         headers: &HeaderMap,
     ) -> Option<Response> {
         let is_preflight = method == Method::OPTIONS && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-        if !is_preflight || !path.starts_with(NATIVE_PATHS) {
+        if !is_preflight || !(is_batch_proxy(route) || path.starts_with(NATIVE_PATHS)) {
             return None;
         }
         let origin = text_of(headers.get(header::ORIGIN));
         if !self.allows_origin(route, path, Some(origin)) {
-            let text = format!("pages of {origin:?} may not use {NATIVE_PATHS}: start shkv with --cors {origin}");
+            let text = format!("pages of {origin:?} may not use this route: start shkv with --cors {origin}");
             return Some(route.error_format.error(StatusCode::FORBIDDEN, &text));
+        }
+        if is_batch_proxy(route) {
+            return None; // it has routes for `OPTIONS`
         }
         let mut answer = empty_answer(StatusCode::NO_CONTENT);
         let lines = answer.headers_mut();
@@ -195,19 +184,17 @@ impl OriginGuard {
 
     /// Returns whether pages of another origin may use a route. Without an origin, returns whether all pages may.
     fn allows_origin(&self, route: &Route, path: &str, origin: Option<&str>) -> bool {
-        let Cors::Only(origins) = &self.web_access.cors else { return is_open(route) };
-        origins.iter().any(|allowed| match allowed.as_str() {
-            "*" => is_open(route),
+        self.web_access.origins.iter().any(|allowed| match allowed.as_str() {
+            "*" => is_batch_proxy(route),
             named => {
                 let is_named = origin.is_some_and(|origin| named.eq_ignore_ascii_case(origin));
-                is_named && (is_open(route) || path.starts_with(NATIVE_PATHS))
+                is_named && (is_batch_proxy(route) || path.starts_with(NATIVE_PATHS))
             }
         })
     }
 }
 
-/// Returns whether a route is open to all origins by default.
-fn is_open(route: &Route) -> bool {
+fn is_batch_proxy(route: &Route) -> bool {
     route.error_format == ErrorFormat::Batch
 }
 
@@ -249,15 +236,16 @@ mod tests {
         guard.refusal(&TABLE.find(method, uri.path()).0, method, &uri, &lines.collect())
     }
 
-    fn guard(hosts: &[&str], cors: Cors, addr: &str) -> OriginGuard {
-        let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-        OriginGuard::new(WebAccess { hosts, cors }, Some(addr.parse().unwrap()))
+    fn guard(hosts: &[&str], origins: &[&str]) -> OriginGuard {
+        let owned = |texts: &[&str]| texts.iter().map(ToString::to_string).collect();
+        let own_names = owned(&["localhost", "db-1.example"]);
+        OriginGuard::new(WebAccess { hosts: owned(hosts), own_names, origins: owned(origins) }, true)
     }
 
     #[test]
     fn cross_site_write_is_refused() {
         const IMAGE: [(&str, &str); 2] = [("user-agent", "Mozilla/5.0"), ("accept-language", "en")];
-        let any = guard(&[], Cors::Any, "10.0.0.1:8080");
+        let any = guard(&[], &[]);
         let host = ("host", "db:8080");
         for (method, path, line, is_refused) in [
             (Method::POST, "/v1/txn", ("sec-fetch-site", "cross-site"), true),
@@ -276,7 +264,8 @@ mod tests {
             (Method::GET, "/add?N=100", ("sec-fetch-site", "none"), false),
             (Method::GET, "/add?N=100", ("user-agent", "curl/8"), false),
             (Method::GET, "/v1/status", ("sec-fetch-site", "cross-site"), false),
-            (Method::PUT, "/set", ("sec-fetch-site", "cross-site"), false),
+            (Method::POST, "/v1/txn", ("origin", "http://localhost:3000"), true),
+            (Method::PUT, "/set", ("sec-fetch-site", "cross-site"), true),
         ] {
             let refused = refusal(&any, &method, path, &[host, line]);
             assert_eq!(refused.is_some(), is_refused, "{method} {path} {line:?}: {refused:?}");
@@ -289,32 +278,37 @@ mod tests {
     fn forwarded_or_configured_host_is_same_origin() {
         let origin = ("origin", "https://db.example.com");
         let put = |guard: &OriginGuard, lines: &[_]| refusal(guard, &Method::PUT, "/v1/kv/default/k", lines);
-        let plain = guard(&[], Cors::Any, LOOPBACK);
+        let plain = guard(&[], &[]);
         let error = put(&plain, &[("host", LOOPBACK), origin]).unwrap();
         assert!(error.contains("X-Forwarded-Host") && error.ends_with("--http-host db.example.com"), "{error}");
         let forwarded = ("x-forwarded-host", "db.example.com");
         assert_eq!(put(&plain, &[("host", LOOPBACK), origin, forwarded]), None);
-        let named = guard(&["DB.example.com"], Cors::Any, LOOPBACK);
+        let named = guard(&["DB.example.com"], &[]);
         assert_eq!(put(&named, &[("host", LOOPBACK), origin]), None);
         assert_eq!(put(&named, &[("host", "db.example.com"), origin]), None);
         assert_eq!(put(&named, &[("host", "db.example.com:443"), origin]), None);
     }
 
     #[test]
-    fn loopback_listener_refuses_public_host_names() {
+    fn open_cluster_refuses_public_host_names() {
         let get = |guard: &OriginGuard, host| refusal(guard, &Method::GET, "/v1/kv/default/k", &[("host", host)]);
-        let plain = guard(&[], Cors::Any, LOOPBACK);
-        let ours = "127.0.0.1 127.0.0.1:8080 [::1]:8080 [::1] 10.1.2.3 localhost localhost:8080 LOCALHOST. x db.localhost host.docker.internal:8080 me.local";
-        for host in ours.split(' ') {
+        let plain = guard(&[], &[]);
+        let addresses = "127.0.0.1 127.0.0.1:8080 [::1]:8080 [::1] 10.1.2.3";
+        let names =
+            "localhost:8080 LOCALHOST. x db.localhost host.docker.internal:8080 me.local a.b.svc DB-1.example.:80";
+        for host in addresses.split(' ').chain(names.split(' ')) {
             assert_eq!(get(&plain, host), None);
         }
         for host in ["evil.example", "evil.example:8080", "127.0.0.1.evil.example", "localhost.evil.example.", "a.b:x"]
         {
             let error = get(&plain, host).unwrap();
             assert!(error.contains("--http-host"), "{error}");
-            assert_eq!(get(&guard(&[], Cors::Any, "0.0.0.0:8080"), host), None, "{host}");
+            assert_eq!(get(&OriginGuard::new(WebAccess::default(), false), host), None, "{host}");
+            for path in ["/livez", "/readyz", "/metrics"] {
+                assert_eq!(refusal(&plain, &Method::GET, path, &[("host", host)]), None);
+            }
         }
-        assert_eq!(get(&guard(&["evil.example"], Cors::Any, "[::1]:8080"), "evil.example:8080"), None);
+        assert_eq!(get(&guard(&["evil.example"], &[]), "evil.example:8080"), None);
         assert!(refusal(&plain, &Method::GET, "http://evil.example/home", &[("host", "localhost")]).is_some());
     }
 
@@ -328,7 +322,7 @@ mod tests {
             let allowed = lines.into_iter().find(|(name, _)| name == header::ACCESS_CONTROL_ALLOW_ORIGIN);
             allowed.map(|(_, value)| value.to_str().unwrap().to_owned())
         };
-        let some = guard(&[], Cors::Only(vec!["https://app.example".into()]), LOOPBACK);
+        let some = guard(&[], &["https://app.example"]);
         assert_eq!(refusal(&some, &Method::PUT, "/set", &theirs), None);
         assert_eq!(cors_headers(&some, "https://app.example").as_deref(), Some("https://app.example"));
         assert!(refusal(&some, &Method::PUT, "/set", &others).is_some());
@@ -336,8 +330,9 @@ mod tests {
         assert_eq!(refusal(&some, &Method::PUT, "/v1/kv/default/k", &theirs), None);
         assert!(refusal(&some, &Method::PUT, "/v1/kv/default/k", &others).is_some());
         assert!(refusal(&some, &Method::POST, "/init", &theirs).is_some());
-        assert!(refusal(&guard(&[], Cors::Only(vec![]), LOOPBACK), &Method::PUT, "/set", &theirs).is_some());
+        assert!(refusal(&guard(&[], &[]), &Method::PUT, "/set", &theirs).is_some());
         assert_eq!(refusal(&some, &Method::PUT, "/set", &[("host", "db")]), None, "not sent by a browser");
-        assert_eq!(cors_headers(&guard(&[], Cors::Any, LOOPBACK), "https://evil.example").as_deref(), Some("*"));
+        assert_eq!(cors_headers(&guard(&[], &[]), "https://evil.example"), None);
+        assert_eq!(cors_headers(&guard(&[], &["*"]), "https://evil.example").as_deref(), Some("*"));
     }
 }

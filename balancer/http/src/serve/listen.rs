@@ -22,7 +22,6 @@ use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebTls};
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -58,9 +57,9 @@ impl Endpoint {
         Arc::new(Self { routes: SetOnce::new(), limits, free_connections, response_budget, tls })
     }
 
-    /// Sets the routes, and wakes the requests that wait for them. `addr` is the address of the listener.
-    pub(crate) fn open(&self, front: Front, addr: Option<SocketAddr>) {
-        let _ = self.routes.set(router(front, self.free_connections.clone(), addr)); // fails only on a second call, which does not happen
+    /// Sets the routes, and wakes the requests that wait for them.
+    pub(crate) fn open(&self, front: Front) {
+        let _ = self.routes.set(router(front, self.free_connections.clone())); // fails only on a second call, which does not happen
     }
 
     /// Accepts TLS if the client starts a handshake. Also returns whether the connection is exposed, which means that it is unencrypted and

@@ -98,7 +98,7 @@ async fn open(front: &Front, name: &str, base: &str, kill: &CancellationToken) -
     let node_listener = NodeListener { addr, offset, close: close.clone() };
     front.node_listeners.by_node.lock().insert(name.to_owned(), node_listener);
     let endpoint = Endpoint::new(front.limits, front.response_budget.clone(), front.tls.clone());
-    endpoint.open(front.at(name), Some(addr));
+    endpoint.open(front.at(name));
     process.tasks.spawn(boxed(serve(endpoint, process.tasks.clone(), listener, close, kill.clone())));
     tracing::info!(node = name, %addr, "HTTP listener of a node");
     Ok(())

@@ -129,6 +129,7 @@ fn start_members(machines: &Machines) -> Vec<Server> {
     let serve = command_in(include_str!("../../../../docs/operate/machines.md"), "shkv serve --bootstrap");
     let flags = command_in(include_str!("../../../../docs/operate/discovery.md"), "shkv serve …");
     let line = format!("exec {} \"$@\"", flags.replace("shkv serve …", serve));
+    let line = line.replace("--secret-file cluster.secret", "--open");
     let members = std::thread::scope(|scope| {
         let starting = [0, 1, 2].map(|machine| {
             let line = &line;

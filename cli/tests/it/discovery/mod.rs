@@ -59,7 +59,6 @@ impl Members {
             let starting: Vec<_> = (0..3).map(|at| scope.spawn(move || members.start_one(at))).collect();
             starting.into_iter().map(|member| member.join().unwrap()).collect()
         });
-        // The first member may create the cluster alone, and would then have a majority without the others.
         let shards = || serde_json::from_slice(&shkv(&members.addrs[0], "shards --output json").stdout).ok();
         wait_for_blocking("all members vote", shards, |found| found.as_ref().is_some_and(have_three_voters));
         assert!(shkv(&members.addrs[0], "status --wait 1m").status.success());

@@ -80,10 +80,9 @@ async fn health_follows_the_readiness() {
 
 #[test]
 fn metrics_and_the_state_of_authentication_are_shown() {
-    let (_data, _cluster, etcd) = start(&["--http-host", "known.example"]);
+    let (_data, _cluster, etcd) = start(&[]);
     assert!(etcd.metrics().contains("# TYPE shkv_"));
-    assert!(etcd.with_header("host", "known.example:1").metrics().contains("# TYPE shkv_"));
-    assert!(etcd.with_header("host", "other.example").metrics().starts_with("HTTP/1.0 403"));
+    assert!(etcd.with_header("host", "other.example").metrics().contains("# TYPE shkv_"));
     assert_eq!(etcd.call("auth/status", &json!({})).get("enabled"), None);
     assert!(etcd.error("maintenance/snapshot", &json!({})).contains("shkv backup"));
 }

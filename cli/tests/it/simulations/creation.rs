@@ -1,8 +1,7 @@
 //! Simulated members that create their cluster together.
 
 use crate::simulation_checks::assert_directed_valid;
-use shkv_server::Founder;
-use shkv_tests::sim::directed::{INTERRUPTED_CREATION, WIPED_DISKS, WIPED_DISKS_SEEDS, wipe_disks};
+use shkv_tests::sim::directed::{FirstLists, INTERRUPTED_CREATION, WIPED_DISKS, WIPED_DISKS_SEEDS, wipe_disks};
 
 #[test]
 fn wiped_first_member_loses_nothing_in_any_order() {
@@ -11,7 +10,7 @@ fn wiped_first_member_loses_nothing_in_any_order() {
 
 #[test]
 fn wiped_disks_expose_a_member_that_creates_alone() {
-    let violations = wipe_disks(1, None, Founder::FirstAlone).violations;
+    let violations = wipe_disks(1, None, FirstLists::Nobody).violations;
     assert!(violations.iter().any(|text| text.contains("has lost the row")), "{violations:?}");
 }
 

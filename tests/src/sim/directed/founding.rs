@@ -10,7 +10,7 @@ use rand::RngExt;
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
 use shkv_node::{Node, NodeConfig};
-use shkv_server::{Balancer, BalancerConfig, Bootstrap, Founder, OwnNode};
+use shkv_server::{Balancer, BalancerConfig, Bootstrap, OwnNode};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use std::time::Duration;
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 /// All sets of members that leave one unaffected.
 const SUBSETS: [&[usize]; 6] = [&[0], &[1], &[2], &[0, 1], &[0, 2], &[1, 2]];
-/// Time between two starts: longer than a member with `--bootstrap` waits for the others.
+/// Time between two starts: longer than any wait for an answer.
 const START_GAP_MS: u64 = 7_500;
 /// Time from the first replica of a new cluster within which its creation is interrupted.
 const CREATION_MS_MAX: u64 = 300;
@@ -31,14 +31,23 @@ pub const WIPED_DISKS_SEEDS: u64 = (ORDERS.len() * SUBSETS.len()) as u64;
 /// Directly after the first acknowledged write, all members lose power, and some their disks. No member may report the
 /// row as missing. Seeds 1 to 6 wipe the first member.
 pub const WIPED_DISKS: Scenario =
-    Scenario { name: "wiped-disks", run: |seed, bug| wipe_disks(seed, bug, Founder::FirstWithAll) };
+    Scenario { name: "wiped-disks", run: |seed, bug| wipe_disks(seed, bug, FirstLists::All) };
 
 /// Some or all members lose power while the cluster is being created. It must be completed without an operator.
 pub const INTERRUPTED_CREATION: Scenario = Scenario { name: "interrupted-creation", run: interrupt_creation };
 
-/// Runs [`WIPED_DISKS`] with any rule for creating the cluster.
+/// The members in `--join` of the first member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FirstLists {
+    /// All three, as the pages say.
+    All,
+    /// None, so it creates a cluster alone.
+    Nobody,
+}
+
+/// Runs [`WIPED_DISKS`] with either configuration of the first member.
 #[must_use]
-pub fn wipe_disks(seed: u64, bug: Option<Bug>, founder: Founder) -> SeedReport {
+pub fn wipe_disks(seed: u64, bug: Option<Bug>, first_lists: FirstLists) -> SeedReport {
     let mut run = new_run(seed, bug);
     run.invariants_every_ms = u64::MAX; // they assume one cluster, and would end the run before a client sees a second
     let combination = (seed.wrapping_sub(1) % WIPED_DISKS_SEEDS) as usize;
@@ -47,7 +56,7 @@ pub fn wipe_disks(seed: u64, bug: Option<Bug>, founder: Founder) -> SeedReport {
     let written = run.start_task(write_row(member_addr(&run, order[0])));
     for at in order {
         run.run_until(START_GAP_MS / 3, |_| written.lock().is_some());
-        start_member(&mut run, at, founder);
+        start_member(&mut run, at, first_lists);
     }
     run.finish_task("the first write", &written);
     for at in NODES {
@@ -57,7 +66,7 @@ pub fn wipe_disks(seed: u64, bug: Option<Bug>, founder: Founder) -> SeedReport {
 
     let reads = Vec::from_iter(NODES.map(|at| run.start_task(has_row(member_addr(&run, at)))));
     for at in order {
-        start_member(&mut run, at, founder);
+        start_member(&mut run, at, first_lists);
         run.run_for(START_GAP_MS);
     }
     // One disk is no majority, so that cluster must stay unavailable.
@@ -73,7 +82,7 @@ pub fn wipe_disks(seed: u64, bug: Option<Bug>, founder: Founder) -> SeedReport {
 
 fn interrupt_creation(seed: u64, bug: Option<Bug>) -> SeedReport {
     let mut run = new_run(seed, bug);
-    NODES.for_each(|at| start_member(&mut run, at, Founder::FirstWithAll));
+    NODES.for_each(|at| start_member(&mut run, at, FirstLists::All));
     run.wait_for("the creation starts", |run| !replica_states(&run.sim, &run.cluster).is_empty());
     // Most steps are early.
     let delay_ms = run.sim.rng.random_range(0..CREATION_MS_MAX).pow(2) / CREATION_MS_MAX;
@@ -85,7 +94,7 @@ fn interrupt_creation(seed: u64, bug: Option<Bug>) -> SeedReport {
     for at in ORDERS[run.sim.rng.random_range(0..ORDERS.len())].into_iter().filter(|at| affected.contains(at)) {
         let pause_ms = run.sim.rng.random_range(0..START_GAP_MS / 3);
         run.run_for(pause_ms);
-        start_member(&mut run, at, Founder::FirstWithAll);
+        start_member(&mut run, at, FirstLists::All);
     }
     let written = run.start_task(write_row(member_addr(&run, 0)));
     run.finish_task("the first write", &written);
@@ -111,7 +120,7 @@ fn member_addr(run: &Run, at: usize) -> String {
 }
 
 /// Starts a node and a balancer, as `shkv serve` does.
-fn start_member(run: &mut Run, at: usize, founder: Founder) {
+fn start_member(run: &mut Run, at: usize, first_lists: FirstLists) {
     let members = Vec::from_iter(NODES.map(|at| member_addr(run, at)));
     let machine = &mut run.cluster.nodes[at];
     let node_addr = SimCluster::addr(&run.sim, machine.host);
@@ -121,9 +130,8 @@ fn start_member(run: &mut Run, at: usize, founder: Founder) {
         ..NodeConfig::new(&machine.name, machine.disk.path_buf(), node_addr.clone())
     };
     let mut config = BalancerConfig {
-        nodes: members.clone(),
+        nodes: if at == 0 && first_lists == FirstLists::Nobody { vec![] } else { members.clone() },
         bootstrap: Some(Bootstrap { shards: run.cluster.shards, replicas: 3 }),
-        founder,
         ..BalancerConfig::new(&members[at])
     };
     machine.process = Arc::default();

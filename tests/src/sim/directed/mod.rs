@@ -54,7 +54,7 @@ pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use flushes::{FLUSHES, FLUSHES_AND_THE_PAST, HALF_A_FLUSH};
-pub use founding::{INTERRUPTED_CREATION, WIPED_DISKS, WIPED_DISKS_SEEDS, wipe_disks};
+pub use founding::{FirstLists, INTERRUPTED_CREATION, WIPED_DISKS, WIPED_DISKS_SEEDS, wipe_disks};
 pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS, NEEDED_FULL_FOLLOWER};
 pub use growth::{SIZE, SLOTS};
 pub use idempotency::IDEMPOTENCY_KEYS;
