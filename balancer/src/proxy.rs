@@ -29,7 +29,7 @@ use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
     AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest, LevelRequest, MapDone,
-    PreferDomains, ReadModeRequest, RefusalCode, Role, SetQuota, Welcome, counted_kind,
+    PreferDomains, ReadModeRequest, RefusalCode, Role, SetQuota, StatusDone, Welcome, counted_kind,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::slots::check_routing;
@@ -244,7 +244,8 @@ impl ProxyConnection {
         check_routing(self.build_info.level, routes.map(), header.shard)?;
         if header.kind == Kind::Status {
             let head = status::head(&self.cluster);
-            let mut answer = done(header, &head)?;
+            let visible = StatusDone { map: head.map.as_ref().map(|map| self.caller.visible_map(map)), ..head.clone() };
+            let mut answer = done(header, &visible)?;
             if Feature::Levels.is_in_this_build() {
                 answer.tail = status::tail(&self.cluster, &head).unwrap_or_default().into();
             }
@@ -302,13 +303,14 @@ impl ProxyConnection {
             }
             Kind::Map if header.epoch != Epoch::NONE => {
                 let cluster = self.cluster.clone();
+                let caller = self.caller.clone();
                 self.answer_later(header, async move {
                     system::catch_up(&cluster, deadline).await?;
-                    Ok(map_done(&cluster.routes()))
+                    Ok(map_done(&cluster.routes(), &caller))
                 });
                 return Ok(None);
             }
-            Kind::Map => return done(header, &map_done(routes)).map(Some),
+            Kind::Map => return done(header, &map_done(routes, &self.caller)).map(Some),
             Kind::Admin => {
                 let command: Admin = codec::decode(&frame.head).map_err(malformed)?;
                 let tail = AdminTail::decode(&frame.tail).map_err(malformed)?;
@@ -520,8 +522,8 @@ impl Completion for ForwardedRequest {
     }
 }
 
-fn map_done(routes: &Routes) -> MapDone {
-    let map = routes.map().clone();
+fn map_done(routes: &Routes, caller: &Caller) -> MapDone {
+    let map = caller.visible_map(routes.map());
     let leaders = map.shards.iter().filter_map(|shard| Some((shard.id, routes.leader(shard.id)?))).collect();
     MapDone { map, leaders }
 }

@@ -409,7 +409,10 @@ impl Connection {
             Kind::Map => reply.result(
                 shared
                     .routes()
-                    .map(|routes| MapDone { leaders: leaders(shared, routes.map()), map: routes.map().clone() })
+                    .map(|routes| MapDone {
+                        leaders: leaders(shared, routes.map()),
+                        map: self.caller.visible_map(routes.map()),
+                    })
                     .ok_or_else(|| Failure::Busy {
                         retry_after_ms: 100,
                         text: "no balancer has sent the map yet".into(),
@@ -417,9 +420,10 @@ impl Connection {
             ),
             Kind::Status => {
                 let shared = shared.clone();
+                let caller = self.caller.clone();
                 tokio::spawn(boxed(async move {
                     let (status, _) = shared.status().await;
-                    let map = shared.routes().map(|routes| routes.map().clone());
+                    let map = shared.routes().map(|routes| caller.visible_map(routes.map()));
                     let process = (status.process, status.cpu_us);
                     reply.done(&StatusDone { map, process, nodes: vec![(status.id, Ok(status))], control: None });
                 }));

@@ -5,10 +5,11 @@ use crate::codec;
 use crate::frame::{Frame, Kind};
 use crate::ids::KeyspaceId;
 use crate::kind::{NeededRight, Senders};
-use crate::map::Map;
+use crate::map::{Map, Part, ShardInfo};
 use crate::message::{Batch, Changes, CopyRows, Failure, GetMany, KeyPrefix, RefusalCode, Scan};
 use crate::message::{EarlierRead, Validate};
 use crate::message::{KeepSnapshot, SnapshotPurpose, TakeSnapshot};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum length of a key in a refusal message.
@@ -177,6 +178,25 @@ impl Caller {
             return Ok(());
         }
         Err(self.refusal(&format!("read this whole range of keyspace {name}; use a prefix that its rights cover")))
+    }
+
+    /// Returns the map as the caller may see it. The boundaries of key ranges can be keys of rows, so a keyspace in
+    /// which it has no right appears as hashed, as do retired shards. That map is still valid, and a scan by it reads
+    /// all shards.
+    #[must_use]
+    pub fn visible_map(&self, map: &Map) -> Map {
+        let mut visible = map.clone();
+        let mut hidden = BTreeMap::<KeyspaceId, Vec<&mut Part>>::new();
+        let has_boundary =
+            |shard: &&mut ShardInfo| matches!(shard.part, Part::Range { .. }) && shard.part != Part::all();
+        for shard in visible.shards.iter_mut().filter(has_boundary) {
+            hidden.entry(shard.keyspace).or_default().push(&mut shard.part);
+        }
+        hidden.retain(|keyspace, _| self.check_snapshot(map, &[*keyspace]).is_err());
+        for parts in hidden.into_values() {
+            Part::hash_split(parts.len() as u32).into_iter().zip(parts).for_each(|(hashed, part)| *part = hashed);
+        }
+        visible
     }
 
     /// Checks that the caller may read some keys of each keyspace. Each read at the snapshot is checked like any other.

@@ -34,8 +34,9 @@ fn answer(body: &Value) -> Response {
     json_answer(StatusCode::OK, body)
 }
 
-async fn shards(State(front): State<Front>) -> Response {
-    answer(&json!({"shards": shards_json(&front)}))
+async fn shards(State(front): State<Front>, caller: Option<Extension<Caller>>) -> Response {
+    let caller = caller.map_or(Caller::Trusted, |caller| caller.0);
+    answer(&json!({"shards": shards_json(&front, &caller)}))
 }
 
 async fn history(State(front): State<Front>) -> Response {
@@ -81,7 +82,7 @@ fn nodes_json(front: &Front) -> Vec<Value> {
     routes.map().nodes.iter().map(node).collect()
 }
 
-fn shards_json(front: &Front) -> Vec<Value> {
+fn shards_json(front: &Front, caller: &Caller) -> Vec<Value> {
     let (routes, progress) = (front.store.routes(), front.store.balancer().status().shards);
     let map = routes.map();
     let lacks = front.store.balancer().readiness().cluster;
@@ -92,9 +93,13 @@ fn shards_json(front: &Front) -> Vec<Value> {
         let keyspace = map.keyspaces.iter().find(|keyspace| keyspace.id == shard.keyspace);
         let part = match &shard.part {
             Part::Hash { low, high } => json!({"hash": {"low": low.to_string(), "high": high.to_string()}}),
-            Part::Range { start, end } => json!({"range": {
-                "start_b64": STANDARD.encode(start), "end_b64": end.as_ref().map(|end| STANDARD.encode(end)),
-            }}),
+            Part::Range { start, end } => {
+                // A boundary can be the key of a row.
+                let bounds = [("start_b64", Some(start)), ("end_b64", end.as_ref())].into_iter().filter(|(_, key)| {
+                    key.is_none_or(|key| key.is_empty() || caller.check_key(map, shard.keyspace, key, false).is_ok())
+                });
+                json!({"range": Value::from_iter(bounds.map(|(name, key)| (name, key.map(|key| STANDARD.encode(key)))))})
+            }
         };
         let replica = |replica: &shkv_proto::map::ReplicaInfo| {
             let role = match replica.role {
