@@ -19,6 +19,7 @@ mod wakes;
 use args::{Cli, ClusterCommand, Command};
 use cluster::{access, admin, feature_level, hashing, leaders, read_mode, reset_clocks};
 use rows::{atomic_ops, lock, range, single_row, snapshot, txn, watch};
+use rustix::fs::Mode;
 use server::process;
 use shkv_net::task::boxed;
 use shkv_proto::message::BuildInfo;
@@ -90,6 +91,12 @@ async fn run(cli: Cli) -> Result<Outcome, CliError> {
 
 async fn dispatch(cli: Cli) -> Result<Outcome, CliError> {
     let global = &cli.global;
+    // Their files have rows or secrets. Other commands keep the mask: `lock` passes it on to its job.
+    if cli.command.serves()
+        || matches!(cli.command, Command::Backup(_) | Command::Recover(_) | Command::Migrate(_) | Command::Load(_))
+    {
+        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    }
     match cli.command {
         Command::Up(args) => server::up::run(global, args).await,
         Command::Node(args) => server::node::run(global, args).await,
