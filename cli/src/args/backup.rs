@@ -55,6 +55,9 @@ pub struct Restore {
     /// Delete the rows that an interrupted restore has written, and start over
     #[arg(long)]
     pub start_over: bool,
+    /// Confirm that revoked access tokens may work again, because the backup does not list them
+    #[arg(long)]
+    pub yes: bool,
 }
 
 #[derive(Debug, Args)]

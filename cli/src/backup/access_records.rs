@@ -23,6 +23,16 @@ pub async fn read(client: &Client) -> Result<Vec<(AccessInfo, AccessSigner)>, Er
     Ok(records_if_closed(client).await?.unwrap_or_default())
 }
 
+/// Checks that a restore cannot give the backup's rows to a token that was revoked.
+pub async fn check_revocations(client: &Client, newest: &RestorePoint) -> Result<(), CliError> {
+    if newest.revoked_tokens.is_some() || records_if_closed(client).await?.is_none() {
+        return Ok(());
+    }
+    let text = "this backup does not say which access tokens were revoked: in a new cluster with the old secret, they \
+                would work again. Give the cluster a new secret if it has the old one, and then add --yes";
+    Err(CliError::Usage(text.into()))
+}
+
 /// Records and revokes the tokens of all moments of a backup: going back to earlier rows must not undo a later
 /// revocation, or hide a later token.
 pub async fn restore(
@@ -66,11 +76,6 @@ pub async fn restore(
     if newest.access_tokens.iter().any(|token| token.record.is_none()) {
         let text = "this backup has only the names of access tokens: if the cluster is new and has the old secret, they work \
                     but are not listed, so change the secret";
-        outcome::warn(output, text);
-    }
-    if newest.revoked_tokens.is_none() {
-        let text = "this backup does not say which access tokens were revoked: if the cluster is new and has the old secret, they \
-                    work again, so change the secret";
         outcome::warn(output, text);
     }
     Ok(())

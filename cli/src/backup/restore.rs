@@ -53,6 +53,9 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     })?;
     let rows = reader.rows;
     let client = connect_to_cluster(global).await?;
+    if !args.yes {
+        super::access_records::check_revocations(&client, &newest).await?;
+    }
     let targets: Vec<(&Keyspace, String)> = restore_point
         .keyspaces
         .iter()

@@ -80,6 +80,7 @@ mod request_memory;
 mod reshard;
 mod revocations;
 mod rows;
+mod safe_defaults;
 mod security;
 mod shard_clocks;
 mod snapshots;
