@@ -48,6 +48,9 @@ pub(crate) fn start(
             }
         }
         Ok(Destination::Merged(scan, shards)) => {
+            if let Err(failure) = request.check_client_map(routes, scan.keyspace) {
+                return completion.complete(Err(failure));
+            }
             let Request { frame, deadline, link_index, is_patient, .. } = request;
             let is_requested = |tail: &&[u8]| frame.header.kind == Kind::Count && frame.tail == *tail;
             let count_tail = [WITH_EXPIRING_ROWS, MAY_ESTIMATE].into_iter().find(is_requested).unwrap_or_default();

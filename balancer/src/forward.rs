@@ -16,10 +16,10 @@ use shkv_net::write_ids::retry_id_of;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::EtcdWrite;
 use shkv_proto::kind::{Class, Deduplication};
-use shkv_proto::message::{Batch, Change, Consistency, Failure, Get, KeyPrefix, RefusalCode, RetryId, Write};
+use shkv_proto::message::{Batch, Change, Consistency, Failure, Fence, Get, KeyPrefix, RefusalCode, RetryId, Write};
 use shkv_proto::reserved::is_hidden;
 use shkv_proto::route::Routes;
-use shkv_proto::{Epoch, Frame, Kind, NodeId, ShardId};
+use shkv_proto::{Epoch, Frame, KeyspaceId, Kind, NodeId, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -57,6 +57,8 @@ pub(crate) struct Request {
     pub(crate) link_index: usize,
     /// The epoch of the map in which a front end has looked up the keyspace, if the request relies on its name.
     pub(crate) resolved_at: Option<Epoch>,
+    /// The epoch of the map of a client on a socket, which has looked up the keyspace itself; otherwise [`Epoch::NONE`].
+    pub(crate) client_epoch: Epoch,
     /// Whether a write is retried only if its first attempt may have applied it.
     pub(crate) is_tentative: bool,
     /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
@@ -86,6 +88,7 @@ impl Request {
             deadline,
             link_index,
             resolved_at: None,
+            client_epoch: Epoch::NONE,
             is_tentative: false,
             yields_to_locks: false,
             is_patient: false,
@@ -110,6 +113,7 @@ impl Request {
         };
         // The attempt gets the epoch of `routes`, with which it would pass the shard's fence.
         routes.check_name(shard.keyspace, self.resolved_at)?;
+        self.check_client_map(routes, shard.keyspace)?;
         // Front ends store the idempotency keys of admin commands there.
         if self.frame.header.kind.is_write() && !self.is_internal && shard.id == ShardId::SYSTEM && !is_hidden(key) {
             let text = "the system keyspace is written by balancers only";
@@ -118,6 +122,11 @@ impl Request {
         let node = routes.target(shard, consistency, key, tries).ok_or(Failure::NotLeader { hint: None })?;
         let updates_leader = consistency == Consistency::Linearizable && routes.leader(shard.id) != Some(node);
         Ok(Destination { shard: shard.id, node, epoch, updates_leader })
+    }
+
+    /// Applies the fence of a keyspace's last swap to the map of the client, as its shards would.
+    pub(crate) fn check_client_map(&self, routes: &Routes, keyspace: KeyspaceId) -> Result<(), Failure> {
+        Fence { epoch: routes.swap(keyspace).fence }.check(self.client_epoch)
     }
 
     /// Returns the shard of the request, if the map has one for it.
@@ -307,6 +316,10 @@ async fn retry_until_done(cluster: &Arc<Cluster>, request: &Request, error: Call
             && let Err(swapped @ Failure::Aborted { .. }) = request.target(&cluster.routes(), next.number)
         {
             return Err(AttemptError::Final(swapped));
+        }
+        let routes = cluster.routes();
+        if let Some(shard) = request.shard(&routes).and_then(|shard| routes.map().shard(shard)) {
+            request.check_client_map(&routes, shard.keyspace).map_err(AttemptError::Final)?;
         }
         cluster.metrics.retries.inc();
         // If the write was already a retry when it was received, an earlier attempt of the client may have been applied.

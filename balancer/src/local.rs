@@ -21,7 +21,7 @@ use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, NodeHealth, Problem};
 use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
-use shkv_proto::{Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
+use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -86,6 +86,7 @@ impl LocalBalancer for Local {
         let is_usually_quick = frame.header.kind.is_write() || frame.header.kind.is_prompt();
         let request = Request {
             resolved_at,
+            client_epoch: Epoch::NONE,
             is_tentative,
             yields_to_locks,
             is_patient: self.stage == Stage::Admitted && is_usually_quick,

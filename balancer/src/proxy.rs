@@ -444,7 +444,7 @@ impl ProxyConnection {
             &self.cluster,
             routes,
             links_by_node,
-            Request::new(frame, now, deadline, self.link_index),
+            Request { client_epoch: header.epoch, ..Request::new(frame, now, deadline, self.link_index) },
             dispatch::Stage::Waiting,
             completion,
         );

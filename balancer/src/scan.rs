@@ -18,7 +18,7 @@ use shkv_proto::limits::{MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT,
 use shkv_proto::merge::{self, MERGED_TIME_MAX, Merge, Row, rows_per_shard};
 use shkv_proto::message::{Consistency, CountDone, Failure, RowHead, Scan, ScanDone};
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, Header, Kind, NodeId, ShardId, keys};
+use shkv_proto::{Epoch, Frame, Header, Kind, NodeId, ShardId, keys};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -281,6 +281,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         deadline: read.deadline,
         link_index: read.link_index,
         resolved_at: None,
+        client_epoch: Epoch::NONE,
         is_tentative: false,
         yields_to_locks: false,
         is_patient: read.is_patient,

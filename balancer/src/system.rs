@@ -366,6 +366,7 @@ async fn send(cluster: &Arc<Cluster>, frame: Frame, consistency: Consistency) ->
         deadline: Instant::now() + SYSTEM_TIME_MAX.get(),
         link_index: 0,
         resolved_at: None,
+        client_epoch: Epoch::NONE,
         is_tentative: false,
         yields_to_locks: false,
         is_patient: false,

@@ -306,7 +306,9 @@ async fn change(
         let text = format!("{} changes of a row; a request can have 1 to {CHANGE_OPS_MAX}", ops.len());
         return Err(Error::refused(RefusalCode::BatchLimits, text));
     }
-    let options = keyspace.options(timeout);
-    let id = keyspace.id(options.deadline).await?;
-    Ok(keyspace.connection().change(id, key, (ops, &tail), check.condition(), &options).await?)
+    let tail = &tail;
+    let change = |id, options| async move {
+        keyspace.connection().change(id, key, (ops, tail), check.condition(), &options).await
+    };
+    keyspace.call(timeout, change).await
 }

@@ -6,7 +6,7 @@ use crate::call::{CONNECT_TIME_MAX, attempt_deadline, span_of};
 use crate::connection::{Connection, Transport};
 use crate::error::Error;
 use crate::inner::{Inner, access_refused, check_map, check_seeds, first_map, open_seed, query};
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Binding, Keyspace};
 use crate::point::Call;
 use crate::token::Token;
 use shkv_net::access::Credentials;
@@ -177,11 +177,11 @@ impl Client {
     /// # }
     /// ```
     pub async fn keyspace(&self, name: &str) -> Result<Keyspace, Error> {
-        let id = self.inner.find_keyspace(name, span_of(self.inner.config.deadline).deadline).await?;
-        Ok(Keyspace::new(self.inner.clone(), Some(id)))
+        self.inner.find_keyspace(name, span_of(self.inner.config.deadline).deadline).await?;
+        Ok(Keyspace::new(self.inner.clone(), Binding::Name(name.into())))
     }
 
-    /// Returns the keyspace `default`, which is looked up at its first use.
+    /// Returns the keyspace `default`.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -191,7 +191,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn default_keyspace(&self) -> Keyspace {
-        Keyspace::new(self.inner.clone(), self.inner.default_keyspace.get().copied())
+        Keyspace::new(self.inner.clone(), Binding::Default)
     }
 
     /// Returns the status of the cluster: the map and the state of each node.

@@ -1,5 +1,6 @@
 //! Counts rows on the server. All shards count concurrently, in steps of limited size.
 
+use crate::connection::RequestOptions;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::Call;
@@ -8,6 +9,7 @@ use crate::scan::{is_removed, shards_of_range};
 use crate::token::Consistency;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_proto::message::Scan;
+use shkv_proto::{Epoch, KeyspaceId};
 use std::future::IntoFuture;
 use std::time::Duration;
 
@@ -81,9 +83,12 @@ impl Count {
         if self.range.is_empty() {
             return Ok(0);
         }
+        self.keyspace.call(self.timeout, |id, options| self.count(id, options.resolved_at)).await
+    }
+
+    async fn count(&self, keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Result<u64, Error> {
         let (inner, connection) = (self.keyspace.inner(), self.keyspace.connection());
-        let options = || self.keyspace.options(self.timeout).with(self.consistency);
-        let keyspace = self.keyspace.id(options().deadline).await?;
+        let options = || RequestOptions { resolved_at, ..self.keyspace.options(self.timeout).with(self.consistency) };
         let range = Scan::range(keyspace, self.range.start.clone(), self.range.end.clone());
         'all: loop {
             let shards = shards_of_range(inner, &range, self.consistency)?;

@@ -84,8 +84,8 @@ impl DeleteRange {
         let skips_pages =
             self.keyspace.hides_pages && hidden::are_skipped(&self.range.start, self.range.end.as_deref());
         let rows = self.keyspace.scan(self.range).keys_only().deadline(self.timeout).rows();
-        let (keyspace, has_empty_prefix, timeout) = (self.keyspace, self.has_empty_prefix, self.timeout);
-        DeleteSteps { keyspace, rows, has_empty_prefix, skips_pages, timeout, found: Vec::new(), removed: 0 }
+        let Self { has_empty_prefix, timeout, .. } = self;
+        DeleteSteps { rows, has_empty_prefix, skips_pages, timeout, found: Vec::new(), removed: 0 }
     }
 
     async fn send(self) -> Result<u64, Error> {
@@ -124,7 +124,6 @@ impl IntoFuture for DeleteRange {
 /// ```
 #[derive(Debug)]
 pub struct DeleteSteps {
-    keyspace: Keyspace,
     rows: Rows,
     /// Whether the range contains pages of Redis collections. Those that are unused are deleted after the last row, and not counted.
     skips_pages: bool,
@@ -165,17 +164,21 @@ impl DeleteSteps {
         if self.found.is_empty() && !self.skips_pages {
             return Ok(None);
         }
-        let options = self.keyspace.options(self.timeout);
-        let keyspace = self.keyspace.id(options.deadline).await?;
+        let options = self.rows.keyspace().options(self.timeout);
+        let keyspace = self.rows.keyspace().id(options.deadline).await?;
         if self.found.is_empty() {
-            let options = || self.keyspace.options(self.timeout);
-            Box::pin(self.keyspace.connection().delete_unused_trees(keyspace, &options)).await?;
+            let options = || self.rows.keyspace().options(self.timeout);
+            Box::pin(self.rows.keyspace().connection().delete_unused_trees(keyspace, &options)).await?;
             self.skips_pages = false;
             return Ok(None);
         }
         let before = self.removed;
-        let deleted =
-            self.keyspace.connection().delete_keys(keyspace, self.found.clone(), &options, &mut self.removed).await;
+        let deleted = self
+            .rows
+            .keyspace()
+            .connection()
+            .delete_keys(keyspace, self.found.clone(), &options, &mut self.removed)
+            .await;
         deleted.map_err(|failure| after_deleting(self.removed - before, failure.into()))?;
         self.found.clear();
         Ok(Some(self.removed))

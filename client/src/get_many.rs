@@ -1,11 +1,13 @@
 //! Reads several rows at once.
 
 use crate::change::ExpiringRow;
+use crate::connection::RequestOptions;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::{Call, check_key};
 use crate::token::Consistency;
 use bytes::Bytes;
+use shkv_proto::KeyspaceId;
 use shkv_proto::merge::Row;
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -105,8 +107,15 @@ impl GetMany {
         if self.keys.is_empty() {
             return Ok(vec![]);
         }
-        let options = self.keyspace.options(self.timeout).with(self.consistency);
-        let keyspace = self.keyspace.id(options.deadline).await?;
+        self.keyspace.call(self.timeout, |id, options| self.read(id, options.with(self.consistency), with_expiry)).await
+    }
+
+    async fn read(
+        &self,
+        keyspace: KeyspaceId,
+        options: RequestOptions,
+        with_expiry: bool,
+    ) -> Result<Vec<Option<ExpiringRow>>, Error> {
         let mut rows = vec![None; self.keys.len()];
         let mut on_row = |index: usize, read| {
             rows[index] = ExpiringRow::of(self.keys[index].clone(), read);

@@ -26,8 +26,8 @@ use shkv_proto::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
 use shkv_proto::limits::{Limits, NAME_BYTES_MAX};
 use shkv_proto::message::{self, Failure, MapDone, RefusalCode, Role, Welcome};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -56,7 +56,6 @@ pub(crate) struct Inner {
     view: RwLock<Arc<View>>,
     token: Mutex<Token>,
     limits: Limits,
-    pub(crate) default_keyspace: OnceLock<KeyspaceId>,
     /// Names of the opened keyspaces, so that an error can name a keyspace after it was dropped.
     names: Mutex<BTreeMap<KeyspaceId, String>>,
     pub(crate) write_ids: WriteIds,
@@ -101,7 +100,6 @@ impl Inner {
             view: RwLock::new(Arc::new(view)),
             token: Mutex::new(Token::default()),
             limits,
-            default_keyspace: OnceLock::new(),
             names: Mutex::default(),
             write_ids: WriteIds::default(),
             watches: Arc::default(),
@@ -185,13 +183,19 @@ impl Inner {
         self.seed.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns the keyspace that has a name in the cached map, and the epoch of that map.
+    pub(crate) fn resolve_cached(&self, name: &str) -> Option<(KeyspaceId, Epoch)> {
+        let view = self.view.read();
+        Some((view.keyspace(name)?, view.routes.map().epoch))
+    }
+
     pub(crate) async fn find_keyspace(&self, name: &str, deadline: Instant) -> Result<KeyspaceId, Error> {
         if name.len() > NAME_BYTES_MAX {
             let text = format!("the name of the keyspace is {} bytes; the limit is {NAME_BYTES_MAX}", name.len());
             return Err(Error::refused(RefusalCode::UnknownKeyspace, text));
         }
         let find_cached = |view: &View| {
-            let id = view.routes.map().keyspace(name)?.id;
+            let id = view.keyspace(name)?;
             let mut names = self.names.lock();
             if names.len() >= NAMES_MAX {
                 names.retain(|id, _| view.routes.map().keyspaces.iter().any(|info| info.id == *id));

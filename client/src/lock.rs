@@ -18,6 +18,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use shkv_net::platform::{self, boot_time};
 use shkv_net::task::boxed;
+use shkv_proto::message::RefusalCode;
 use std::future::IntoFuture;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -78,14 +79,17 @@ impl Lock {
         let wait_until = Instant::now() + self.wait;
         let holder = Bytes::from(format!("{} {:032x}", std::process::id(), platform::rng().random::<u128>()));
         loop {
-            match self.try_acquire(&holder).await {
+            // It is renewed and released in the rows in which it was acquired, or not at all.
+            let bound = Self { keyspace: self.keyspace.bound().await?, key: self.key.clone(), ..self };
+            match bound.try_acquire(&holder).await {
                 Ok((fencing_token, held_until)) => {
                     let (sender, held_until) = watch::channel(held_until);
                     let (release, released) = oneshot::channel();
                     let key = self.key.clone();
-                    let renewals = tokio::spawn(boxed(self.hold(holder.clone(), sender, released)));
+                    let renewals = tokio::spawn(boxed(bound.hold(holder.clone(), sender, released)));
                     return Ok(LockGuard { fencing_token, key, holder, held_until, release, renewals });
                 }
+                Err(error) if self.keyspace.has_other_rows(bound.keyspace.resolved_at(), &error) => {}
                 Err(Error::Condition { .. }) if Instant::now() < wait_until => {
                     timeout_at(wait_until, self.wait_until_free()).await.unwrap_or(Ok(()))?;
                 }
@@ -139,6 +143,7 @@ impl Lock {
         drop(held_until);
         match self.keyspace.delete(&self.key).check(Check::Value(holder)).await {
             Ok(_) => Ok(is_held),
+            Err(error) if error.code() == Some(RefusalCode::UnknownKeyspace) => Ok(false),
             Err(error) if is_held && !matches!(error, Error::Condition { .. }) => Err(error),
             Err(_) => Ok(false),
         }

@@ -7,7 +7,6 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::token::Consistency;
 use bytes::Bytes;
-use shkv_proto::ids::KeyspaceId;
 use shkv_proto::limits::Limits;
 use shkv_proto::merge::Row;
 use shkv_proto::message::RefusalCode;
@@ -120,8 +119,12 @@ impl Get {
     /// # }
     /// ```
     pub async fn answer(self) -> Result<Answer, Error> {
-        let (keyspace, options) = self.prepare().await?;
-        let read = self.keyspace.connection().get(keyspace, &self.key, &options).await?;
+        let Self { keyspace, key, consistency, timeout } = &self;
+        check_key(keyspace.inner().limits(), key)?;
+        let get = |id, options: RequestOptions| async move {
+            keyspace.connection().get(id, key, &options.with(*consistency)).await
+        };
+        let read = keyspace.call(*timeout, get).await?;
         let consistency = read.consistency.map_or(self.consistency, Into::into);
         Ok(Answer { row: read.row.map(|row| row.with_key(self.key)), consistency, revision: read.revision })
     }
@@ -138,15 +141,13 @@ impl Get {
     /// # }
     /// ```
     pub async fn with_expiry(self) -> Result<Option<ExpiringRow>, Error> {
-        let (keyspace, options) = self.prepare().await?;
-        let read = self.keyspace.connection().get_with_expiry(keyspace, &self.key, &options).await?;
+        let Self { keyspace, key, consistency, timeout } = &self;
+        check_key(keyspace.inner().limits(), key)?;
+        let get = |id, options: RequestOptions| async move {
+            keyspace.connection().get_with_expiry(id, key, &options.with(*consistency)).await
+        };
+        let read = keyspace.call(*timeout, get).await?;
         Ok(ExpiringRow::of(self.key, read))
-    }
-
-    async fn prepare(&self) -> Result<(KeyspaceId, RequestOptions), Error> {
-        check_key(self.keyspace.inner().limits(), &self.key)?;
-        let options = self.keyspace.options(self.timeout).with(self.consistency);
-        Ok((self.keyspace.id(options.deadline).await?, options))
     }
 }
 
@@ -223,11 +224,11 @@ impl IntoFuture for Put {
             let Some(ttl) = ttl else { return write(&keyspace, &key, Some(value), &check, timeout).await };
             check_key(keyspace.inner().limits(), &key)?;
             check_condition(&check)?;
-            let options = keyspace.options(timeout);
-            let id = keyspace.id(options.deadline).await?;
-            let connection = keyspace.connection();
-            let put = connection.put_until(id, &key, (&value, expiry_after(ttl)), check.condition(), &options);
-            Ok(Written { version: Box::pin(put).await?.revision, removed: 0 })
+            let (connection, key, value, check) = (&keyspace.connection(), &key, &value, &check);
+            let put = |id, options| async move {
+                connection.put_until(id, key, (value, expiry_after(ttl)), check.condition(), &options).await
+            };
+            Ok(Written { version: Box::pin(keyspace.call(timeout, put)).await?.revision, removed: 0 })
         })
     }
 }
@@ -367,9 +368,11 @@ async fn write(
 ) -> Result<Written, Error> {
     check_key(keyspace.inner().limits(), key)?;
     check_condition(check)?;
-    let options = keyspace.options(timeout);
-    let id = keyspace.id(options.deadline).await?;
-    let done = keyspace.connection().write(id, key, value, check.condition(), &options).await?;
+    let value = &value;
+    let write = |id, options| async move {
+        keyspace.connection().write(id, key, value.clone(), check.condition(), &options).await
+    };
+    let done = keyspace.call(timeout, write).await?;
     Ok(Written { version: done.revision, removed: done.removed })
 }
 

@@ -20,7 +20,7 @@ use crate::client::Client;
 use crate::connection::{Request, RequestOptions, RequestTarget};
 use crate::copying::{self, PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Binding, Keyspace};
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_net::platform;
 use shkv_net::task::boxed;
@@ -96,7 +96,7 @@ impl ClosedKeyspace {
     /// closed still takes effect.
     #[must_use]
     pub fn keyspace(&self, client: &Client) -> Keyspace {
-        Keyspace::new(client.inner().clone(), Some(self.id))
+        Keyspace::new(client.inner().clone(), Binding::Id(self.id, None))
     }
 
     /// Returns the name of the keyspace if a swap has changed it.

@@ -10,7 +10,7 @@
 use crate::call::{attempt, span_of};
 use crate::collections::hidden;
 use crate::collections::whole::Root;
-use crate::connection::{Connection, RequestOptions, SnapshotRead, Transport, check_progress};
+use crate::connection::{RequestOptions, check_progress};
 use crate::error::Error;
 use crate::inner::Inner;
 use crate::keyspace::Keyspace;
@@ -27,7 +27,6 @@ use shkv_proto::map::Part;
 use shkv_proto::merge::{MERGED_TIME_MAX, Merge, Page, Row, rows_per_shard};
 use shkv_proto::message;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -177,7 +176,16 @@ impl Scan {
     pub fn rows(self) -> Rows {
         let rows_left = self.limit.unwrap_or(u64::MAX);
         let remaining = self.range.clone();
-        Rows { scan: self, state: ScanState::NotStarted, remaining, rows_left, root: None, fetches: JoinSet::new() }
+        let named = Some(self.keyspace.clone());
+        Rows {
+            scan: self,
+            named,
+            state: ScanState::NotStarted,
+            remaining,
+            rows_left,
+            root: None,
+            fetches: JoinSet::new(),
+        }
     }
 }
 
@@ -197,6 +205,8 @@ impl Scan {
 /// ```
 #[derive(Debug)]
 pub struct Rows {
+    /// The keyspace by its name, until a row is returned. The one in `scan` is bound once the scan has started.
+    named: Option<Keyspace>,
     scan: Scan,
     state: ScanState,
     /// The range after the last row that was returned.
@@ -264,6 +274,26 @@ impl Rows {
     /// # }
     /// ```
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
+        while let Some(named) = self.named.clone() {
+            if matches!(self.state, ScanState::NotStarted) {
+                self.scan.keyspace = named.bound().await?;
+            }
+            match self.next_row().await {
+                Err(error) if named.has_other_rows(self.scan.keyspace.resolved_at(), &error) => {
+                    *self = Scan { keyspace: named, ..self.scan.clone() }.rows();
+                }
+                first => return first.inspect(|_| self.named = None),
+            }
+        }
+        self.next_row().await
+    }
+
+    /// Returns the keyspace that the returned rows are from.
+    pub(crate) fn keyspace(&self) -> &Keyspace {
+        &self.scan.keyspace
+    }
+
+    async fn next_row(&mut self) -> Result<Option<Row>, Error> {
         while self.rows_left > 0 {
             let stored = if self.root.is_some() { self.root.clone() } else { self.next_stored().await? };
             let Some(stored) = stored else { break };
@@ -336,11 +366,10 @@ impl Rows {
                 if let Some(scan) = input.remaining.as_ref().filter(|_| !input.is_fetching && input.page.is_none()) {
                     input.is_fetching = true;
                     let rows_max = rows_per_shard as u32;
-                    let (inner, scan) =
-                        (self.scan.keyspace.inner().clone(), message::Scan { rows_max, ..scan.clone() });
+                    let scan = message::Scan { rows_max, ..scan.clone() };
                     let span = input.span.take().unwrap_or_else(|| span_of(self.scan.timeout));
-                    let snapshot = self.scan.keyspace.snapshot_read();
-                    let page = fetch(inner, input.shards.clone(), scan, self.scan.consistency, snapshot, span);
+                    let page =
+                        fetch(self.scan.keyspace.clone(), input.shards.clone(), scan, self.scan.consistency, span);
                     self.fetches.spawn(boxed(async move { (at, page.await) }));
                 }
             }
@@ -525,27 +554,27 @@ pub(crate) fn is_removed(inner: &Inner, shard: ShardId) -> bool {
 }
 
 async fn fetch(
-    inner: Arc<Inner>,
+    keyspace: Keyspace,
     shards: InputShards,
     scan: message::Scan,
     consistency: Consistency,
-    snapshot: Option<SnapshotRead>,
     span: Span,
 ) -> Result<Page, FetchError> {
     match shards {
         InputShards::Sequential(shards) => {
-            let options = RequestOptions::until(span.deadline).with(consistency);
-            let options = snapshot.into_iter().fold(options, RequestOptions::at);
-            let page = Connection(Transport::Network(inner)).scan_stored(&scan, Some(shards[0]), &options).await;
+            let options =
+                RequestOptions { resolved_at: keyspace.resolved_at(), ..RequestOptions::until(span.deadline) };
+            let options = keyspace.snapshot_read().into_iter().fold(options.with(consistency), RequestOptions::at);
+            let page = keyspace.connection().scan_stored(&scan, Some(shards[0]), &options).await;
             page.map_err(|failure| FetchError::Failed(failure.into()))
         }
-        InputShards::Merged(node, shards) => fetch_merged(&inner, node, &shards, &scan, consistency, span).await,
+        InputShards::Merged(node, shards) => fetch_merged(&keyspace, node, &shards, &scan, consistency, span).await,
     }
 }
 
 /// Requests a merged page from a node, without retries. After an error the shards are read separately by [`Connection::scan`], which retries.
 async fn fetch_merged(
-    inner: &Arc<Inner>,
+    keyspace: &Keyspace,
     node: NodeId,
     shards: &[ShardId],
     scan: &message::Scan,
@@ -553,7 +582,9 @@ async fn fetch_merged(
     span: Span,
 ) -> Result<Page, FetchError> {
     let not_merged = || FetchError::NotMerged(span);
+    let inner = keyspace.inner();
     let view = inner.view();
+    view.check_name(scan.keyspace, keyspace.resolved_at()).map_err(|_| not_merged())?;
     let (shard, other_shards) = shards.split_first().ok_or_else(not_merged)?;
     let peer = view.peer(node).ok_or_else(not_merged)?;
     let consistency = inner.required_consistency(&view, consistency, *shard);

@@ -10,7 +10,9 @@ use crate::point::{Call, Get};
 use crate::range::KeyRange;
 use crate::scan::Scan;
 use shkv_proto::access::Caller;
-use shkv_proto::message::{NodeHistory, NodeStorage, SnapshotPurpose, check_history, check_snapshot_ttl};
+use shkv_proto::message::{
+    NodeHistory, NodeStorage, SnapshotPurpose, TakeSnapshotDone, check_history, check_snapshot_ttl,
+};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -169,16 +171,33 @@ impl NewSnapshot {
         self
     }
 
-    async fn named_keyspaces(&self, options: &RequestOptions) -> Result<Vec<(KeyspaceId, String)>, Error> {
+    async fn take_at(
+        &self,
+        own: Option<KeyspaceId>,
+        options: RequestOptions,
+        purpose: SnapshotPurpose,
+    ) -> Result<(Vec<(KeyspaceId, String)>, TakeSnapshotDone), Error> {
+        let keyspaces = self.named_keyspaces(own, &options).await?;
+        let ids: Vec<KeyspaceId> = keyspaces.iter().map(|(id, _)| *id).collect();
+        Ok((keyspaces, self.keyspace.connection().take_snapshot(&ids, purpose, &options).await?))
+    }
+
+    /// Returns the keyspace `own` with its name, or those of `names`.
+    async fn named_keyspaces(
+        &self,
+        own: Option<KeyspaceId>,
+        options: &RequestOptions,
+    ) -> Result<Vec<(KeyspaceId, String)>, Error> {
         let inner = self.keyspace.inner();
-        let Some(names) = &self.names else {
-            let id = self.keyspace.id(options.deadline).await?;
+        if let Some(id) = own {
             let view = inner.view();
             let info = view.routes.map().keyspaces.iter().find(|info| info.id == id);
             return Ok(vec![(id, info.ok_or_else(|| inner.dropped_keyspace(id))?.name.clone())]);
-        };
+        }
+        // Only the first shard checks that the cached map is not older than a swap.
+        inner.fetch_map(inner.view().routes.map().epoch, options.deadline).await?;
         let mut keyspaces = Vec::new();
-        for name in names {
+        for name in self.names.iter().flatten() {
             let named = (inner.find_keyspace(name, options.deadline).await?, name.clone());
             if !keyspaces.contains(&named) {
                 keyspaces.push(named);
@@ -193,10 +212,13 @@ impl NewSnapshot {
             let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             SnapshotPurpose::ReadPast { keep_ms, unix_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX) }
         });
-        let (connection, options) = (self.keyspace.connection(), RequestOptions::within(self.timeout));
-        let keyspaces = self.named_keyspaces(&options).await?;
+        let connection = self.keyspace.connection();
+        let (keyspaces, done) = if self.names.is_some() {
+            self.take_at(None, RequestOptions::within(self.timeout), purpose).await?
+        } else {
+            self.keyspace.call(self.timeout, |id, options| self.take_at(Some(id), options, purpose)).await?
+        };
         let ids: Vec<KeyspaceId> = keyspaces.iter().map(|(id, _)| *id).collect();
-        let done = connection.take_snapshot(&ids, purpose, &options).await?;
         let first = ids[0];
         let lease = Some(connection.lease_snapshot(done.id, ids, keep_ms, Caller::Trusted));
         let handle = SnapshotHandle { id: done.id, unix_ms: done.unix_ms, keyspaces };

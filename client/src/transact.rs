@@ -340,13 +340,16 @@ where
     let (mut backoff, mut attempts) = (BACKOFF_MIN, 0);
     loop {
         attempts += 1;
-        let txn = Transaction { keyspace: keyspace.clone(), deadline, state: Arc::default() };
+        let txn = Transaction { keyspace: keyspace.bound().await?, deadline, state: Arc::default() };
         let result = function(txn.clone()).await;
         if matches!(result, Err(Error::Unavailable { .. } | Error::Unknown { .. })) {
             return result;
         }
         // The function may have failed only because it has seen rows of different moments, so its reads are checked in that case, too.
-        match Box::pin(txn.commit(result.is_ok())).await {
+        let is_swapped = |error| keyspace.has_other_rows(txn.keyspace.resolved_at(), error);
+        let committed = Box::pin(txn.commit(result.is_ok())).await;
+        match committed {
+            _ if result.as_ref().err().into_iter().chain(committed.as_ref().err()).any(is_swapped) => {}
             Ok(()) => return result,
             Err(Error::Condition { .. }) => {}
             Err(error) => return result.and(Err(error)),

@@ -320,9 +320,10 @@ impl Txn {
         if self.has_misplaced_ttl {
             return Err(Error::refused(RefusalCode::Malformed, "a time to live must directly follow a put"));
         }
-        let options = self.keyspace.options(self.timeout);
-        let keyspace = self.keyspace.id(options.deadline).await?;
-        Ok((keyspace, self.keyspace.connection().batch(keyspace, &self.ops, &options).await?))
+        let batch = |id, options| async move {
+            self.keyspace.connection().batch(id, &self.ops, &options).await.map(|done| (id, done))
+        };
+        self.keyspace.call(self.timeout, batch).await
     }
 
     fn committed(&self, done: BatchOutcome) -> Committed {

@@ -5,9 +5,9 @@ use parking_lot::Mutex;
 use shkv_net::addr;
 use shkv_net::link::Link;
 use shkv_net::pool::{Connector, NodeLinks};
-use shkv_proto::ids::{NodeId, ShardId};
+use shkv_proto::ids::{Epoch, KeyspaceId, NodeId, ShardId};
 use shkv_proto::map::{Map, ShardInfo};
-use shkv_proto::message::Consistency;
+use shkv_proto::message::{Consistency, Failure, RefusalCode};
 use shkv_proto::route::Routes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +31,9 @@ const NAMED_TIME_MAX: Duration = Duration::from_millis(100);
 pub(crate) struct View {
     pub(crate) routes: Routes,
     peers: BTreeMap<NodeId, Arc<Peer>>,
+    ids: BTreeMap<String, KeyspaceId>,
+    /// For each keyspace that a swap has renamed, the epoch of the first fetched map with its current name.
+    renamed_at: BTreeMap<KeyspaceId, Epoch>,
 }
 
 /// The connections to one node, which are opened at their first use.
@@ -83,12 +86,33 @@ impl View {
         // The machines that a client was given are the only sign of where it runs.
         let is_of_seed = |addr: &String| seeds.iter().any(|seed| addr::split(seed.addr()).0 == addr::split(addr).0);
         let near = peers.values().filter(|peer| peer.addrs.iter().any(is_of_seed)).map(|peer| peer.node).collect();
+        let ids = map.keyspaces.iter().map(|info| (info.name.clone(), info.id)).collect();
+        let renamed_at = map.keyspaces.iter().filter_map(|info| {
+            let before = before.filter(|before| info.id < before.routes.map().next_keyspace)?;
+            let has_same_name = before.keyspace(&info.name) == Some(info.id);
+            Some((info.id, if has_same_name { *before.renamed_at.get(&info.id)? } else { map.epoch }))
+        });
+        let renamed_at = renamed_at.collect();
         let routes = Routes::new(map, before.map(|view| &view.routes)).with_near(near);
         // `leaders` overrides the cached leaders: it is newer, and a map is fetched when a cached leader was wrong.
         for (shard, node) in leaders {
             routes.note_leader(*shard, *node);
         }
-        Self { routes, peers }
+        Self { routes, peers, ids, renamed_at }
+    }
+
+    /// Returns the keyspace that has a name.
+    pub(crate) fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
+        self.ids.get(name).copied()
+    }
+
+    /// Checks that a keyspace still has the name that was looked up in the map of epoch `resolved_at`.
+    pub(crate) fn check_name(&self, keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Result<(), Failure> {
+        if resolved_at.zip(self.renamed_at.get(&keyspace)).is_some_and(|(resolved, renamed)| resolved < *renamed) {
+            let text = "the keyspace was swapped with another one; start again, with the rows that have its name now";
+            return Err(Failure::refusal(RefusalCode::UnknownKeyspace, text));
+        }
+        Ok(())
     }
 
     /// Returns the node for attempt number `tries`, starting at 1. Skips nodes that could not be reached recently.

@@ -2,13 +2,17 @@
 //! rows.
 
 use crate::call::span_of;
-use crate::change_stream as stream;
-use crate::connection::Connection;
+use crate::change_stream::{self as stream, Source};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::range::KeyRange;
 use crate::token::Token;
 use bytes::Bytes;
+use shkv_proto::changes_page::ChangesPage;
+use shkv_proto::merge::Page;
+use shkv_proto::message::{Changes, Failure, RefusalCode, Scan};
+use shkv_proto::{KeyspaceId, ShardId};
+use std::time::Duration;
 
 /// Options of a watch; see [`crate::Client::watch`]. [`Watch::events`] starts it.
 ///
@@ -67,7 +71,7 @@ impl Watch {
     }
 
     /// Continues after the token of an earlier stream ([`WatchEvents::token`]). Without [`Watch::initial`] the stream fails with
-    /// [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten) if the change buffer no longer contains all changes since then.
+    /// [`RefusalCode::Forgotten`] if the change buffer no longer contains all changes since then.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client, earlier: shkv_client::WatchEvents) -> Result<(), shkv_client::Error> {
@@ -92,7 +96,7 @@ impl Watch {
     /// ```
     #[must_use]
     pub fn events(self) -> WatchEvents {
-        WatchEvents { options: self, running: None }
+        WatchEvents { options: self, running: None, has_events: false }
     }
 }
 
@@ -148,7 +152,10 @@ pub struct RowChange {
 #[derive(Debug)]
 pub struct WatchEvents {
     options: Watch,
-    running: Option<stream::Watch<Connection>>,
+    /// The stream, and the keyspace that is bound to its rows.
+    running: Option<(stream::Watch<BoundSource>, Keyspace)>,
+    /// Whether an event was returned.
+    has_events: bool,
 }
 
 impl WatchEvents {
@@ -157,8 +164,8 @@ impl WatchEvents {
     /// Cancel safe: no event is lost.
     ///
     /// # Errors
-    /// [`Error::Refused`] ends the stream. With [`RefusalCode::Forgotten`](crate::RefusalCode::Forgotten), the change buffer no longer
-    /// contains all changes after the stream's position. With [`RefusalCode::NotAllowed`](crate::RefusalCode::NotAllowed), the client's
+    /// [`Error::Refused`] ends the stream. With [`RefusalCode::Forgotten`], the change buffer no longer
+    /// contains all changes after the stream's position. With [`RefusalCode::NotAllowed`], the client's
     /// access token has expired or was revoked.
     /// [`Error::Unavailable`] means that no server has responded for several seconds; call `next` again to continue at the same position.
     ///
@@ -169,16 +176,36 @@ impl WatchEvents {
     /// # }
     /// ```
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
-        let running = match &mut self.running {
-            Some(running) => running,
-            None => {
-                let Watch { keyspace, range, from } = self.options.clone();
-                let id = keyspace.id(span_of(keyspace.inner().config.deadline).deadline).await?;
-                let span = stream::Span { start: range.start, end: range.end };
-                self.running.insert(keyspace.connection().watch(id, span, from).hiding_pages(keyspace.hides_pages))
+        let event = loop {
+            let Watch { keyspace, range, from } = &mut self.options;
+            let (running, bound) = match &mut self.running {
+                Some(running) => running,
+                None => {
+                    let bound = keyspace.bound().await?;
+                    let id = bound.id(span_of(bound.inner().config.deadline).deadline).await?;
+                    let span = stream::Span { start: range.start.clone(), end: range.end.clone() };
+                    let hub = bound.inner().watches.clone();
+                    let running = stream::Watch::new(BoundSource(bound.clone()), hub, id, span, from.clone());
+                    self.running.insert((running.hiding_pages(bound.hides_pages), bound))
+                }
+            };
+            match Box::pin(running.next()).await.map_err(Error::from) {
+                Err(error) if !keyspace.has_other_rows(bound.resolved_at(), &error) => return Err(error),
+                Err(_) if !self.has_events => self.running = None,
+                Err(_) if from.initial => {
+                    from.positions = None;
+                    self.running = None;
+                    break stream::Event::Reset;
+                }
+                Err(_) => {
+                    let text = "the keyspace has other rows now: read the rows and start a new watch";
+                    return Err(Error::refused(RefusalCode::Forgotten, text));
+                }
+                Ok(event) => break event,
             }
         };
-        Ok(match Box::pin(running.next()).await? {
+        self.has_events = true;
+        Ok(match event {
             stream::Event::Ready => WatchEvent::Ready,
             stream::Event::Reset => WatchEvent::Reset,
             stream::Event::Change(stream::Change { key, version, value, txn, .. }) => {
@@ -200,6 +227,43 @@ impl WatchEvents {
     /// ```
     #[must_use]
     pub fn token(&self) -> Option<Token> {
-        self.running.as_ref()?.positions().map(Token::of_positions)
+        self.running.as_ref()?.0.positions().map(Token::of_positions)
+    }
+}
+
+/// The changes of a [bound](Keyspace::bound) keyspace. Its requests fail once a swap has renamed the rows.
+#[derive(Clone, Debug)]
+struct BoundSource(Keyspace);
+
+impl BoundSource {
+    /// Replaces the result of a request if its rows have lost their name. The fence has made the request fetch the map.
+    fn checked<T>(&self, keyspace: KeyspaceId, result: Result<T, Failure>) -> Result<T, Failure> {
+        self.0.inner().view().check_name(keyspace, self.0.resolved_at()).and(result)
+    }
+}
+
+impl Source for BoundSource {
+    async fn changes(&self, shard: ShardId, request: Changes, timeout: Duration) -> Result<ChangesPage, Failure> {
+        self.checked(request.keyspace, Source::changes(&self.0.connection(), shard, request, timeout).await)
+    }
+
+    async fn page(&self, shard: ShardId, scan: Scan, timeout: Duration) -> Result<Page, Failure> {
+        self.checked(scan.keyspace, self.0.connection().page(shard, scan, timeout).await)
+    }
+
+    async fn whole(&self, keyspace: KeyspaceId, change: stream::Change) -> Result<Option<stream::Change>, Failure> {
+        self.0.connection().whole(keyspace, change).await
+    }
+
+    fn shards(&self, keyspace: KeyspaceId, span: &stream::Span) -> Result<Vec<ShardId>, Failure> {
+        self.0.connection().shards(keyspace, span)
+    }
+
+    fn has_ended(&self, shard: ShardId) -> Option<bool> {
+        self.0.connection().has_ended(shard)
+    }
+
+    async fn refresh(&self) {
+        self.0.connection().refresh().await;
     }
 }

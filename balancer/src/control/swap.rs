@@ -4,6 +4,8 @@
 //! therefore marks both keyspaces as pending, which makes balancers with that map wait; fences their shards, which stops balancers with an
 //! older map; and only then changes the names. That last write is the moment of the swap. Before it, any balancer may cancel the swap.
 //!
+//! Clients do not see the marks. So the shards refuse the marked map, too, and the names change in the very next one.
+//!
 //! Before the names change, all rows get new versions, so that a version that a client has read under a name matches no row afterwards.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
@@ -35,15 +37,23 @@ const PENDING_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_800), 1
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A swap that is marked as pending.
-#[derive(Debug)]
+#[derive(PartialEq, Eq, Debug)]
 struct StartedSwap {
     keyspaces: [KeyspaceId; 2],
     /// Identifies the swap, too: no two changes of the map start from the same epoch.
     fence: Epoch,
+    /// The epoch that the shards require: 1 more than that of a map with the marks.
+    shard_fence: Epoch,
     /// The shards of each keyspace.
     shards: [Vec<ShardId>; 2],
     /// Whether the cluster's level allows new versions.
     renumbers: bool,
+}
+
+impl StartedSwap {
+    fn mark(&self) -> Swap {
+        Swap { fence: self.fence, is_pending: true }
+    }
 }
 
 /// Exchanges the names of two different keyspaces.
@@ -63,7 +73,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: In
             None => start(state, &names),
         }
     };
-    let swap = loop {
+    let mut swap = loop {
         match update_keyspaces(cluster, start_unless_etcd).await {
             Err(Failure::Busy { .. }) if Instant::now() + RETRY_PAUSE < deadline => {
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -71,14 +81,26 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: In
             started => break started.map_err(not_started)?,
         }
     };
-    if let Err(failure) = fence_shards(cluster, &swap, deadline.min(Instant::now() + FENCE_TIME_MAX.get())).await {
-        cancel(cluster, swap.fence).await;
-        return Err(match failure {
-            Failure::Refusal { code: RefusalCode::Conflict, .. } => failure, // an etcd keyspace
-            _ => busy(format!("a shard of the keyspaces is not available: {failure}")),
-        });
+    // Epochs have gaps. A fence above a map without the marks could stay for good, because no later map need follow.
+    if let Some(marked) = cluster.state().filter(|state| state.swaps.get(&swap.keyspaces[0]) == Some(&swap.mark())) {
+        swap.shard_fence = Epoch(marked.map.epoch.0 + 1);
     }
-    update_keyspaces(cluster, |state| finish(state, &swap, unix_s())).await
+    let deadline = deadline.min(Instant::now() + FENCE_TIME_MAX.get());
+    let mut fenced = fence_shards(cluster, &swap, deadline).await;
+    loop {
+        if let Err(failure) = fenced {
+            cancel(cluster, swap.fence).await;
+            return Err(match failure {
+                Failure::Refusal { code: RefusalCode::Conflict, .. } => failure, // an etcd keyspace
+                _ => busy(format!("a shard of the keyspaces is not available: {failure}")),
+            });
+        }
+        let Some(raised) = update_keyspaces(cluster, |state| finish(state, &swap, unix_s())).await? else {
+            return Ok(());
+        };
+        swap = raised;
+        fenced = send_fences(cluster, &swap, None, deadline).await.map(drop);
+    }
 }
 
 fn busy(text: String) -> Failure {
@@ -94,9 +116,18 @@ fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Fa
     };
     let (keyspaces, fence) = ([id_of(&names[0])?, id_of(&names[1])?], Epoch(state.map.epoch.0 + 1));
     state.swaps.extend(keyspaces.map(|id| (id, Swap { fence, is_pending: true })));
-    // Shards that a reshard adds later need no fence: older maps route no requests to them.
-    let shards = keyspaces.map(|id| state.map.shards_of(id).map(|shard| shard.id).collect());
-    Ok(StartedSwap { keyspaces, fence, shards, renumbers: state.has(Feature::NewVersions) })
+    let renumbers = state.has(Feature::NewVersions);
+    Ok(StartedSwap {
+        keyspaces,
+        fence,
+        shard_fence: Epoch(fence.0 + 1),
+        shards: shards_of(state, keyspaces),
+        renumbers,
+    })
+}
+
+fn shards_of(state: &SystemState, keyspaces: [KeyspaceId; 2]) -> [Vec<ShardId>; 2] {
+    keyspaces.map(|id| state.map.shards_of(id).map(|shard| shard.id).collect())
 }
 
 /// Fences all shards of a swap, and renumbers their rows.
@@ -121,7 +152,7 @@ async fn send_fences(
     deadline: Instant,
 ) -> Result<Vec<Frame>, Failure> {
     let malformed = |error| Failure::malformed(&error);
-    let head = codec::encode(&Fence { epoch: swap.fence }).map_err(malformed)?;
+    let head = codec::encode(&Fence { epoch: swap.shard_fence }).map_err(malformed)?;
     let mut requests = JoinSet::new();
     for (at, shards) in swap.shards.iter().enumerate() {
         let tail = revisions.map(|revisions| codec::encode(&Renumber { revision: revisions[at] }));
@@ -141,25 +172,29 @@ async fn send_fences(
     Ok(responses)
 }
 
-/// Exchanges the names and removes the marks, unless the swap was cancelled or a keyspace was dropped.
-fn finish(state: &mut SystemState, swap: &StartedSwap, unix_s: u64) -> Result<(), Failure> {
+/// Exchanges the names and removes the marks, unless the swap was cancelled or a keyspace was dropped. If another map
+/// was written meanwhile, it changes nothing, and returns the swap with a fence above that map.
+fn finish(state: &mut SystemState, swap: &StartedSwap, unix_s: u64) -> Result<Option<StartedSwap>, Failure> {
+    let next_epoch = Epoch(state.map.epoch.0 + 1);
     if !swap.renumbers && state.has(Feature::NewVersions) {
         return Err(busy("the feature level has risen during the swap".into()));
     }
-    let pending = Swap { fence: swap.fence, is_pending: true };
-    let is_marked = |id: &KeyspaceId| swap.keyspaces.contains(id) && state.swaps.get(id) == Some(&pending);
+    let is_marked = |id: &KeyspaceId| swap.keyspaces.contains(id) && state.swaps.get(id) == Some(&swap.mark());
     let mut marked = state.map.keyspaces.iter_mut().filter(|info| is_marked(&info.id));
     let (Some(first), Some(second)) = (marked.next(), marked.next()) else {
         return Err(busy("the swap was cancelled, because it took too long or a keyspace was dropped".into()));
     };
+    if next_epoch > swap.shard_fence {
+        return Ok(Some(StartedSwap { shard_fence: next_epoch, shards: shards_of(state, swap.keyspaces), ..*swap }));
+    }
     std::mem::swap(&mut first.name, &mut second.name);
     let text = format!("keyspaces {} and {} have exchanged their names", first.name, second.name);
     state.note(unix_s, text);
-    remove_marks(state, swap.fence);
-    Ok(())
+    state.swaps.extend(swap.keyspaces.map(|id| (id, Swap { fence: next_epoch, is_pending: false })));
+    Ok(None)
 }
 
-/// Ends a swap. The keyspaces keep its fence, because their shards may have it.
+/// Cancels a swap. The keyspaces keep its fence, because their shards may have it.
 fn remove_marks(state: &mut SystemState, fence: Epoch) {
     state.swaps.values_mut().filter(|swap| swap.fence == fence).for_each(|swap| swap.is_pending = false);
 }
@@ -222,10 +257,22 @@ mod tests {
         let mut state = state();
         let swap = start_swap(&mut state, ["a", "b"]).unwrap();
         assert!(matches!(start_swap(&mut state, ["c", "b"]), Err(Failure::Busy { .. })));
-        assert_eq!((finish(&mut state, &swap, 0), names(&state)), (Ok(()), "bac".into()));
+        assert_eq!((finish(&mut state, &swap, 0), names(&state)), (Ok(None), "bac".into()));
         assert!(finish(&mut state, &swap, 0).is_err(), "a swap takes effect once");
         let swap = start_swap(&mut state, ["c", "b"]).unwrap();
-        assert_eq!((finish(&mut state, &swap, 0), names(&state)), (Ok(()), "cab".into()));
+        assert_eq!((finish(&mut state, &swap, 0), names(&state)), (Ok(None), "cab".into()));
+    }
+
+    #[test]
+    fn no_map_with_the_old_names_passes_the_fence() {
+        let mut state = state();
+        let swap = start_swap(&mut state, ["a", "b"]).unwrap();
+        assert!(state.map.epoch < swap.shard_fence);
+        state.map.epoch.0 += 2;
+        let raised = finish(&mut state, &swap, 0).unwrap().unwrap();
+        assert!(state.map.epoch < raised.shard_fence && names(&state) == "abc");
+        assert_eq!((finish(&mut state, &raised, 0), names(&state)), (Ok(None), "bac".into()));
+        assert_eq!(state.swaps[&KeyspaceId(1)], Swap { fence: raised.shard_fence, is_pending: false });
     }
 
     #[test]

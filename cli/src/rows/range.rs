@@ -75,6 +75,7 @@ fn hint_lone_start(global: &Global, command: &str, bounds: &Bounds) {
 /// Runs the command `range [START] [END]`.
 pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
     let mut source = RowSource::open(global, &args.moment, SnapshotUse::of_range(args.snapshot, &args.bounds)?).await?;
+    source.bind().await?;
     let result = print_range(global, args, &mut source).await;
     source.close(global, result).await
 }

@@ -111,6 +111,14 @@ impl RowSource {
         Ok(source)
     }
 
+    /// Makes further reads fail after a swap, so that a listing never has rows of two keyspaces.
+    pub async fn bind(&mut self) -> Result<(), Error> {
+        for keyspace in self.fallback.iter_mut().chain([&mut self.keyspace]) {
+            *keyspace = keyspace.bound().await?;
+        }
+        Ok(())
+    }
+
     /// Switches to the current rows if `error` shows that the snapshot is lost, and the command may do without it. Returns whether it has.
     pub fn falls_back(&mut self, error: &Error) -> bool {
         let Some(current) = self.fallback.take_if(|_| error.code() == Some(RefusalCode::Forgotten)) else {

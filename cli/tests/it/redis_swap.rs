@@ -1,12 +1,16 @@
 //! SWAPDB: at a balancer that has missed it, for clients that wait or watch, and for other protocols.
 
+#![expect(clippy::disallowed_methods, reason = "starts a task, and limits a wait")]
+
 use super::redis::{Redis, execute};
 use crate::binaries::binary;
+use shkv_client::{Check, Client, ClientConfig, RefusalCode, WatchEvent};
 use shkv_tests::{Cluster, Server, TIMEOUT, signal, wait_until_blocking};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 pub(super) fn start(folder: &Path) -> Cluster {
     Cluster::start(binary(), folder, &["--nodes", "1", "--shards", "3", "--redis", "127.0.0.1:0"])
@@ -81,9 +85,6 @@ async fn swap_reaches_waiting_clients_and_survives_a_restart() {
     assert_eq!(blocked.read_reply(), r#"["jobs" "last"]"#);
     watching.check_replies("EXEC => none");
     unrelated.check_replies(r#"EXEC => ["1"]"#);
-    // A native client passes the fence, and stays with the rows that it has used.
-    client.put("native", "1").await.unwrap();
-    blocked.check_replies(r#"GET native => "1""#);
 
     cluster.terminate();
     let cluster = start(folder.path());
@@ -92,6 +93,93 @@ async fn swap_reaches_waiting_clients_and_survives_a_restart() {
     assert_eq!(cluster.client().await.keyspace("db1").await.unwrap().get("name").await.unwrap().unwrap().value, "blue");
     swap(&mut redis, r#""blue""#);
     redis.check_replies("LLEN jobs => 2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn library_follows_the_name_after_a_swap() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let mut redis = Redis::connect(&cluster);
+    redis.check_replies("SELECT 1 => OK\nMSET name green only-green 1 => OK\nSELECT 0 => OK\nSET name blue => OK");
+    for through_balancer in [false, true] {
+        let config = ClientConfig { through_balancer, ..ClientConfig::default() };
+        let client = Client::connect_with([cluster.addr()], config).await.unwrap();
+        let rows = client.keyspace("default").await.unwrap();
+        // Each call is the first one after a swap, and returns whether it has found the green rows.
+        for call in ["get", "get_many", "scan", "count", "snapshot", "watch", "put", "txn", "transact", "lock"] {
+            assert_eq!(rows.get("name").await.unwrap().unwrap().value, "blue", "before {call}");
+            swap(&mut redis, r#""green""#);
+            let is_green = match call {
+                "get" => rows.get("only-green").await.unwrap().is_some(),
+                "get_many" => rows.get_many(["only-green", "a", "b"]).await.unwrap()[0].is_some(),
+                "scan" => rows.scan(..).prefix("only").rows().next().await.unwrap().is_some(),
+                "count" => rows.count(..).prefix("only").await.unwrap() == 1,
+                "snapshot" => rows.snapshot().await.unwrap().get("only-green").await.unwrap().is_some(),
+                "watch" => rows.watch(..).prefix("only").initial().events().next().await.unwrap() != WatchEvent::Ready,
+                "put" => rows.put("name", "green").if_value("green").await.is_ok(),
+                "txn" => rows.txn().check("only-green", Check::Present).put("a", "1").commit().await.is_ok(),
+                "transact" => rows.transact(async |txn| Ok(txn.get("only-green").await?.is_some())).await.unwrap(),
+                _ => rows.lock("job").await.is_ok_and(|_guard| execute(&mut redis, "EXISTS lock/job") == "1"),
+            };
+            assert!(is_green, "{call}, through a balancer: {through_balancer}");
+            swap(&mut redis, r#""blue""#);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swap_ends_locks_scans_and_watches_of_the_library() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let mut redis = Redis::connect(&cluster);
+    let client = cluster.client().await;
+    redis.check_replies("SELECT 1 => OK\nSET name green => OK\nSELECT 0 => OK\nSET name blue => OK");
+    for number in 0..100 {
+        client.put(format!("row{number}"), "a value").await.unwrap();
+    }
+    let lock = client.lock("job").ttl(Duration::from_secs(3)).await.unwrap();
+    let mut scan = client.scan(..).page_bytes(1).rows();
+    scan.next().await.unwrap();
+    let mut changes = client.watch(..).prefix("name").events();
+    let mut mirror = client.watch(..).prefix("name").initial().events();
+    assert_eq!(changes.next().await.unwrap(), WatchEvent::Ready);
+    while mirror.next().await.unwrap() != WatchEvent::Ready {}
+
+    swap(&mut redis, r#""green""#);
+    tokio::time::timeout(TIMEOUT, lock.lost()).await.unwrap();
+    let refusal = loop {
+        match scan.next().await {
+            Ok(row) => assert!(row.is_some(), "the scan has ended in the old rows"),
+            Err(error) => break error,
+        }
+    };
+    assert!(refusal.to_string().contains("swapped"), "{refusal}");
+    assert_eq!(changes.next().await.unwrap_err().code(), Some(RefusalCode::Forgotten));
+    assert_eq!(mirror.next().await.unwrap(), WatchEvent::Reset);
+    let row = loop {
+        if let WatchEvent::Change(row) = mirror.next().await.unwrap() {
+            break row;
+        }
+    };
+    assert_eq!(row.value.unwrap(), "green");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_client_writes_no_old_rows_after_a_swap() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(folder.path());
+    let mut redis = Redis::connect(&cluster);
+    let client = cluster.client().await;
+    redis.check_replies("SELECT 1 => OK\nSET name green => OK\nSELECT 0 => OK\nSET name blue => OK");
+    // The fence refuses these reads, so the client fetches maps while the swap is pending.
+    let reader = client.clone();
+    let reads = tokio::spawn(async move { while reader.get("name").await.is_ok() {} });
+    for (round, name) in [r#""green""#, r#""blue""#].repeat(10).into_iter().enumerate() {
+        tokio::task::block_in_place(|| swap(&mut redis, name));
+        client.put("round", round.to_string()).await.unwrap();
+        assert_eq!(execute(&mut redis, "GET round"), format!("\"{round}\""));
+    }
+    assert!(!reads.is_finished());
 }
 
 #[test]

@@ -51,6 +51,8 @@ pub(super) async fn attempt(
     // The first attempt reuses `started`, because reading the clock costs as much as taking a lock.
     let now = if next.number == 1 { started } else { Instant::now() };
     let view = inner.view();
+    // The attempt gets the epoch of this map, with which it would pass the fence of a swap.
+    view.check_name(request.keyspace, options.resolved_at).map_err(AttemptError::Final)?;
     let shard = locate(inner, &view, request).map_err(AttemptError::Final)?;
     let wanted = request.consistency(options.consistency);
     let consistency = request.at_snapshot(options).unwrap_or_else(|| inner.required_consistency(&view, wanted, shard));
@@ -62,8 +64,9 @@ pub(super) async fn attempt(
     // A balancer selects the shard of keys itself, because its map may be newer.
     let has_keys = matches!(request.target, RequestTarget::Key(_) | RequestTarget::Ops(_));
     if shard != ShardId::UNROUTED && (matches!(target, AttemptTarget::Node(_)) || !has_keys) {
-        (frame.header.shard, frame.header.epoch) = (shard, view.routes.map().epoch);
+        frame.header.shard = shard;
     }
+    frame.header.epoch = view.routes.map().epoch;
     let (link, at) = match target {
         AttemptTarget::Node(peer) => peer.link_at(),
         AttemptTarget::Seed(link) => (link, 0),
@@ -89,6 +92,11 @@ pub(super) async fn attempt(
             Ok(answer)
         }
         Err(error) => {
+            // Rights belong to a name, and servers check them before the fence.
+            if matches!(error, CallError::Failure(Failure::Refusal { code: RefusalCode::NotAllowed, .. })) {
+                Box::pin(inner.refresh(deadline)).await;
+                inner.view().check_name(request.keyspace, options.resolved_at).map_err(AttemptError::Final)?;
+            }
             let has_alternative = note_failure(inner, &view, &target, at, shard, &error);
             let error = inner.refused_or(error);
             Err(if has_alternative { AttemptError::TryNext(error) } else { AttemptError::Failed(error) })

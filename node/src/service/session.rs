@@ -379,6 +379,14 @@ impl Connection {
     /// Handles a request that is not a write. The caller has checked the sender.
     async fn handle_other(&mut self, frame: Frame, reply: Reply) {
         let shared = &self.shared;
+        // A client that only lists or watches rows must learn of a swap, too. Balancers read the map on their own.
+        if self.peer.role == Role::Client
+            && matches!(frame.header.kind, Kind::Scan | Kind::Count | Kind::Changes | Kind::TakeSnapshot)
+            && let Some(Err(failure)) =
+                shared.replica_view(frame.header.shard).map(|it| it.check_fence(frame.header.epoch))
+        {
+            return reply.failed(&failure);
+        }
         match frame.header.kind {
             Kind::Get | Kind::GetWithExpiry => reads::get(shared, &frame, reply, &mut self.value),
             Kind::GetMany => reads::get_many::get_many(shared, &frame, reply, &mut self.value),
