@@ -28,6 +28,7 @@ pub struct Reshard {
     client: Client,
     name: String,
     partitioning: Repartition,
+    may_end_history: bool,
 }
 
 impl Reshard {
@@ -86,6 +87,20 @@ impl Reshard {
         self
     }
 
+    /// Confirms that the reshard ends the keyspace's history and snapshots. Without this, a keyspace that has either is
+    /// refused with [`RefusalCode::WouldLose`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// client.reshard("notes").shards(16).ending_history().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn ending_history(mut self) -> Self {
+        self.may_end_history = true;
+        self
+    }
+
     async fn start(self) -> Result<(), Error> {
         let inner = self.client.inner();
         let deadline = span_of(inner.config.deadline).deadline;
@@ -97,6 +112,9 @@ impl Reshard {
         };
         let parts = balanced.map_or_else(|| self.partitioning.parts(inner.view().routes.map(), id), Ok);
         let parts = parts.map_err(|text| Error::refused(RefusalCode::Malformed, text))?;
+        if !self.may_end_history && inner.view().routes.map().lacks_any(id, &parts) {
+            self.client.past(&self.name).await?.check_reshard(&self.name, "to confirm that, call `ending_history`")?;
+        }
         let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
         self.client.admin(&Admin::Reshard { keyspace: self.name, shards }).await.map(drop)
     }
@@ -125,7 +143,12 @@ impl Client {
     /// # }
     /// ```
     pub fn reshard(&self, keyspace: &str) -> Reshard {
-        Reshard { client: self.clone(), name: keyspace.to_owned(), partitioning: Repartition::AddSplits(vec![]) }
+        Reshard {
+            client: self.clone(),
+            name: keyspace.to_owned(),
+            partitioning: Repartition::AddSplits(vec![]),
+            may_end_history: false,
+        }
     }
 
     /// Cancels a reshard, unless the new shards already serve requests.

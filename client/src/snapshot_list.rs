@@ -1,7 +1,7 @@
 //! Lists the snapshots of a cluster, for operators.
 
 use crate::client::Client;
-use crate::connection::{RequestOptions, SnapshotHandle};
+use crate::connection::{Past, RequestOptions, SnapshotHandle};
 use crate::error::Error;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -21,6 +21,13 @@ pub struct SnapshotInfo {
 }
 
 impl Client {
+    /// Returns what a keyspace retains of its earlier rows. Not a stable API.
+    #[doc(hidden)]
+    pub async fn past(&self, name: &str) -> Result<Past, Error> {
+        let past = |id, options| async move { self.connection().past(id, &options).await };
+        self.keyspace(name).await?.call(self.inner().config.deadline, past).await
+    }
+
     /// Lists the snapshots of these keyspaces, the oldest first. It needs the right `admin`.
     ///
     /// # Errors

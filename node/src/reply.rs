@@ -134,8 +134,8 @@ impl Reply {
     }
 
     /// Responds with success and a head that is already encoded.
-    pub fn done_encoded(self, head: Vec<u8>) {
-        self.conn.outbox.push(&Frame::new(self.header.answer(Kind::Done), head, Bytes::new()));
+    pub fn done_encoded(self, head: Vec<u8>, tail: Vec<u8>) {
+        self.conn.outbox.push(&Frame::new(self.header.answer(Kind::Done), head, tail));
     }
 
     /// Responds to a read, or with `Busy` if too many responses wait for the client to read them. Must not be used for writes: `Busy` would

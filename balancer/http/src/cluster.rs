@@ -30,14 +30,19 @@ pub(crate) async fn wait_for_names(store: &Store, names: &[String], until: Insta
     }
 }
 
+/// The end of a refusal that `yes` overrides.
+pub(crate) const CONFIRM: &str = r#"to confirm that, add "yes":true to the body"#;
+
 /// Starts to reshard a keyspace and returns without waiting for the new shards.
 ///
 /// # Errors
-/// A refusal if the partitioning is invalid or the keyspace is being resharded already; other [`Failure`]s.
+/// A refusal if the partitioning is invalid or the keyspace is being resharded already, or if it has a history or a
+/// snapshot and their end is not confirmed; other [`Failure`]s.
 pub(crate) async fn start_reshard(
     store: &Store,
     name: &str,
     repartition: &Repartition,
+    is_confirmed: bool,
     options: &RequestOptions,
 ) -> Result<(), Failure> {
     store.catch_up(options).await?;
@@ -60,6 +65,9 @@ pub(crate) async fn start_reshard(
             parts.map_err(|text| Failure::refusal(RefusalCode::Malformed, text))?
         }
     };
+    if !is_confirmed && store.routes().map().lacks_any(id, &parts) {
+        store.past(id, options).await?.check_reshard(name, CONFIRM)?;
+    }
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
     store
         .admin_until(Admin::Reshard { keyspace: name.to_owned(), shards }, AdminOptions::default(), options.deadline)
@@ -84,6 +92,9 @@ pub(crate) async fn reshard(
     while store.balancer().status().reshards.contains_key(&id) && Instant::now() < options.deadline {
         wait_for_progress(store).await;
         store.catch_up(options).await?;
+    }
+    if store.routes().map().lacks_any(id, shards.iter().map(|new| &new.part)) {
+        store.past(id, options).await?.check_reshard(name, "turn its history off, and release its snapshots first")?;
     }
     store
         .admin_until(Admin::Reshard { keyspace: name.to_owned(), shards }, AdminOptions::default(), options.deadline)

@@ -59,6 +59,9 @@ pub struct HistoryLength {
     /// Length of the history from now on: 1s to 30d, or off
     #[arg(value_name = "TIME", value_parser = history)]
     pub length: Duration,
+    /// Confirm that a shorter history deletes earlier rows
+    #[arg(long)]
+    pub yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -136,6 +139,9 @@ pub struct ReshardKeyspace {
     /// Do not wait until the new shards serve
     #[arg(long)]
     pub no_wait: bool,
+    /// Confirm that the reshard ends the history and the snapshots of the keyspace
+    #[arg(long)]
+    pub yes: bool,
 }
 
 #[derive(Debug, Args)]

@@ -17,6 +17,9 @@ use shkv_proto::partition::Separator;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The end of a refusal that `--yes` overrides.
+const CONFIRM: &str = "to confirm that, add --yes";
+
 /// Runs a subcommand of `keyspace`.
 pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
@@ -53,7 +56,11 @@ pub async fn run(global: &Global, args: KeyspaceCommand) -> Result<Outcome, CliE
             }
             after_write(&text, print_result(global.output, &text, &json))
         }
-        KeyspaceCommand::History(HistoryLength { name, length }) => {
+        KeyspaceCommand::History(HistoryLength { name, length, yes }) => {
+            if !yes {
+                let past = client.past(&name).await?;
+                past.check_history(&name, length.as_millis() as u64, CONFIRM).map_err(Error::from)?;
+            }
             client.set_history(&name, length).await?;
             let text = match length.is_zero() {
                 true if client.is_etcd(&name).await.unwrap_or(false) => {

@@ -10,7 +10,7 @@ use serde_json::json;
 use shkv_client::{Client, Error, ReshardStatus};
 use shkv_proto::Epoch;
 use shkv_proto::map::{Map, Part, ShardInfo};
-use shkv_proto::message::{Admin, AdminDone, KeyspaceHistory, NewShard};
+use shkv_proto::message::{Admin, AdminDone, NewShard};
 use shkv_proto::repartition::Repartition;
 use std::io::{IsTerminal, stderr};
 use std::time::Duration;
@@ -25,7 +25,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Runs the command `keyspace reshard NAME` with `--shards N`, `--split KEYS`, `--merge` or `--stop`.
 pub async fn run(global: &Global, client: &Client, args: ReshardKeyspace) -> Result<Outcome, CliError> {
-    let ReshardKeyspace { name, shards, split, merge: _, stop, dry_run, no_wait } = args;
+    let ReshardKeyspace { name, shards, split, merge: _, stop, dry_run, no_wait, yes } = args;
     if stop {
         client.stop_reshard(&name).await?;
         let text = format!("the reshard of keyspace {name} was stopped; its shards are unchanged");
@@ -63,10 +63,11 @@ pub async fn run(global: &Global, client: &Client, args: ReshardKeyspace) -> Res
             current.len()
         ),
     };
-    if new > 0
-        && let Some(loss) = loss_of_past(client, &before, &name).await?
-    {
-        outcome::warn(global.output, &loss);
+    if new > 0 && !yes {
+        match client.past(&name).await?.check_reshard(&name, super::CONFIRM).map_err(Error::from) {
+            Err(refusal) if dry_run => outcome::warn(global.output, &refusal.to_string()),
+            checked => checked?,
+        }
     }
     if dry_run {
         return print_result(global.output, &text, &json);
@@ -90,21 +91,6 @@ pub async fn run(global: &Global, client: &Client, args: ReshardKeyspace) -> Res
     }
     let text = format!("keyspace {name} has {} shards now; it had {}", target.len(), current.len());
     after_write(&text, print_result(global.output, &text, &json))
-}
-
-/// Describes the history and the snapshots that a reshard of a keyspace ends, if it has any.
-async fn loss_of_past(client: &Client, map: &Map, name: &str) -> Result<Option<String>, Error> {
-    let histories = KeyspaceHistory::of_nodes(&client.histories().await?);
-    let Some(past) = map.keyspace(name).and_then(|keyspace| histories.get(&keyspace.id)) else { return Ok(None) };
-    let length = humantime::format_duration(Duration::from_millis(past.setting.keep_ms));
-    let history = format!("its history of {length}, which then starts again");
-    let ended = match (past.setting.keep_ms, past.snapshots) {
-        (0, 0) => return Ok(None),
-        (0, count) => format!("its snapshots ({count})"),
-        (_, 0) => history,
-        (_, count) => format!("its snapshots ({count}) and {history}"),
-    };
-    Ok(Some(format!("the reshard of keyspace {name} ends {ended}; until the new shards serve, --stop keeps them")))
 }
 
 /// Returns the parts of a keyspace's current shards.

@@ -3,7 +3,7 @@
 
 use crate::backup::{run, run_json, run_refused, start};
 use serde_json::json;
-use shkv_client::Keyspace;
+use shkv_client::{Keyspace, RefusalCode};
 use shkv_tests::http::Http;
 use shkv_tests::{TIMEOUT, wait_for, wait_for_within};
 use std::time::{Duration, SystemTime};
@@ -30,10 +30,36 @@ async fn automatic_split_waits_for_a_history() {
     assert_eq!(notes.snapshot().as_of(before).await.unwrap().count(..).await.unwrap(), 0);
 
     let dry_run = run(&cluster, &["keyspace", "reshard", "notes", "--shards", "2", "--dry-run"]);
-    assert!(String::from_utf8_lossy(&dry_run.stderr).contains("its history of 1h"), "{dry_run:?}");
+    assert!(String::from_utf8_lossy(&dry_run.stderr).contains("ends its history"), "{dry_run:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ending_a_history_or_a_snapshot_needs_confirmation() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
     let mut http = Http::new(cluster.http());
-    let started = http.json("POST", "/v1/keyspaces/notes/reshard", &json!({"shards": 2})).await.expect(202);
-    assert!(started["warning"].to_string().contains("ends the history"), "{started}");
+    let code = |line: &str| cluster.command(&Vec::from_iter(line.split(' '))).output().unwrap().status.code().unwrap();
+    let reshard = "/v1/keyspaces/default/reshard";
+    let history = "/v1/keyspaces/default/history";
+
+    // Each check directly follows the change that it must see.
+    let snapshot = client.snapshot().await.unwrap();
+    assert_eq!(client.reshard("default").shards(2).await.unwrap_err().code(), Some(RefusalCode::WouldLose));
+    assert_eq!(code("keyspace reshard default --shards 1"), 0, "the shards stay");
+    snapshot.release().await.unwrap();
+    assert_eq!(code("keyspace history default 1h"), 0);
+    assert!(http.json("POST", reshard, &json!({"shards": 2})).await.expect(409).to_string().contains("yes"));
+    http.json("PUT", history, &json!({"history_ms": 0})).await.expect(409);
+    for line in ["keyspace reshard default --shards 2", "keyspace history default off", "keyspace history default 59m"]
+    {
+        assert_eq!(code(line), 2, "{line}");
+    }
+    http.json("PUT", history, &json!({"history_ms": 60_000, "yes": true})).await.expect(200);
+    assert_eq!(code("keyspace reshard default --shards 2 --yes"), 0);
+    assert_eq!(code("keyspace history default off --yes"), 0);
+    assert_eq!(code("keyspace reshard default --shards 3"), 0);
+    assert_eq!(code("keyspace history default 1h"), 0);
+    http.json("POST", reshard, &json!({"shards": 1, "yes": true})).await.expect(202);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -69,7 +69,7 @@ async fn id_reads_the_same_rows_everywhere(cluster: &Cluster, client: &Client) -
     };
     wait_until("the snapshot has expired", async || is_lost(brief.count(..).await)).await;
     let before_reshard = other.snapshot().await?;
-    client.reshard("other").shards(1).await?;
+    client.reshard("other").shards(1).ending_history().await?;
     // A client with the old shard map still reads the snapshot from the old shards, until they are removed.
     wait_until("the snapshot is lost", async || {
         let opened = cluster.client().await.open_snapshot(&before_reshard.id()).await.expect("a valid id");
@@ -115,7 +115,7 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
     of_users(cluster, &["load", file.path().to_str().expect("a path in UTF-8")]);
     assert_eq!(of_users(cluster, &["get", "u/2"])["value"], "bob");
     let history_ms = |cluster: &Cluster| run_json(cluster, &["keyspace", "list"])["keyspaces"][2]["history_ms"].clone();
-    run_json(cluster, &["keyspace", "reshard", "users", "--merge", "--timeout", "30s"]);
+    run_json(cluster, &["keyspace", "reshard", "users", "--merge", "--yes", "--timeout", "30s"]);
     wait_until("the new shard has a history", async || {
         run(cluster, &["count", "--keyspace", "users", "--as-of", "0s"]).status.success()
     })

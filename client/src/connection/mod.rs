@@ -12,6 +12,7 @@ mod etcd;
 mod get_many;
 mod in_process;
 mod network;
+mod past;
 mod point;
 mod range;
 mod read_only;
@@ -21,6 +22,7 @@ mod validate;
 
 pub use atomic_range::{ATOMIC_RANGE_BYTES_MAX, FirstRows};
 pub use batch::{BatchOutcome, Op, add_failure};
+pub use past::Past;
 pub use point::{ChangeOutcome, RowRead, StoredRow, WriteOutcome};
 pub use range::RemovedRows;
 pub use snapshot::{SNAPSHOT_ID_PREFIX, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease, SnapshotRead};

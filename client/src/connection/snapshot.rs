@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks and timers: to renew snapshots")]
 
+use super::past::Past;
 use super::{Connection, Request, RequestOptions, RequestTarget, Response};
 use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
@@ -187,6 +188,19 @@ impl Connection {
         }
     }
 
+    /// Returns what a keyspace retains of its earlier rows.
+    pub async fn past(&self, keyspace: KeyspaceId, options: &RequestOptions) -> Result<Past, Failure> {
+        let head = |_, _| codec::encode(&ListSnapshots { keyspace });
+        match self.coordinator_response::<Vec<ListedSnapshot>>(Kind::ListSnapshots, &[keyspace], &head, options).await {
+            Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => Ok(Past::NONE),
+            Err(failure) => Err(failure),
+            Ok(Response { head, tail, .. }) => {
+                let snapshots = head.iter().filter(|listed| !listed.id.is_of_backup()).count();
+                Ok(Past { history: codec::decode(&tail).ok(), snapshots })
+            }
+        }
+    }
+
     async fn call_coordinator<T: serde::de::DeserializeOwned>(
         &self,
         kind: Kind,
@@ -194,14 +208,23 @@ impl Connection {
         head: super::request::EncodeHead<'_>,
         options: &RequestOptions,
     ) -> Result<T, Failure> {
+        Ok(self.coordinator_response(kind, keyspaces, head, options).await?.head)
+    }
+
+    async fn coordinator_response<T: serde::de::DeserializeOwned>(
+        &self,
+        kind: Kind,
+        keyspaces: &[KeyspaceId],
+        head: super::request::EncodeHead<'_>,
+        options: &RequestOptions,
+    ) -> Result<Response<T>, Failure> {
         let Some(first) = keyspaces.first() else {
             return Err(Failure::refusal(RefusalCode::Malformed, "a snapshot needs at least one keyspace"));
         };
         let missing = self.with_routes(|routes| keyspaces.iter().find(|id| !routes.has(**id)).copied());
         let request = Request::new(kind, missing.unwrap_or(*first), RequestTarget::Keyspaces(keyspaces), head);
-        let options = RequestOptions { caller: options.caller.clone(), ..RequestOptions::until(options.deadline) };
-        let response: Response<T> = Box::pin(self.call(&request, &options)).await?;
-        Ok(response.head)
+        let RequestOptions { caller, resolved_at, deadline, .. } = options.clone();
+        Box::pin(self.call(&request, &RequestOptions { caller, resolved_at, ..RequestOptions::until(deadline) })).await
     }
 
     /// Starts a task that renews a snapshot with this time to live.

@@ -10,7 +10,7 @@ const TRIM_DELAY_MS: u64 = 30_000;
 /// The same time if the disk has no space for these events.
 const URGENT_TRIM_DELAY_MS: u64 = 1_000;
 /// Age at which revisions are compacted in a keyspace without a history setting.
-const KEEP_MS_DEFAULT: u64 = 3_600_000;
+pub const KEEP_MS_DEFAULT: u64 = 3_600_000;
 /// Number of revisions whose time is recorded for automatic compaction.
 const SAMPLES: u64 = 32;
 /// Interval of log entries while there are leases. A new leader continues from the log time of the last entry, so a

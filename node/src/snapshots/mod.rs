@@ -18,6 +18,7 @@ mod history;
 pub use history::{record, report, shortened};
 
 use crate::reply::{Reply, deadline_of};
+use crate::rows::etcd_state::KEEP_MS_DEFAULT;
 use crate::rows::marks::Mark;
 use crate::shared::Shared;
 use crate::snapshot_queues::{SnapshotRequest, Wanted};
@@ -28,8 +29,8 @@ use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::Feature;
 use shkv_proto::message::{
-    Failure, KeepSnapshot, ListSnapshots, ListedSnapshot, MarkChange, MarkShard, RefusalCode, SnapshotPurpose,
-    TakeSnapshot, TakeSnapshotDone, WriteDone, check_snapshot_ttl,
+    Failure, HistoryLength, KeepSnapshot, ListSnapshots, ListedSnapshot, MarkChange, MarkShard, RefusalCode,
+    SnapshotPurpose, TakeSnapshot, TakeSnapshotDone, WriteDone, check_snapshot_ttl,
 };
 use shkv_proto::{Frame, KeyspaceId, Kind, ShardId, codec};
 use std::collections::BTreeMap;
@@ -54,6 +55,7 @@ pub async fn serve(shared: Arc<Shared>, frame: Frame, reply: Reply) {
     let deadline = deadline_of(&frame) - REPLY_MARGIN;
     let Frame { header, head, .. } = frame;
     let malformed = |error| Failure::malformed(&error);
+    let mut tail = vec![];
     let encoded = async {
         Feature::Snapshots.check(shared.levels.cluster())?;
         match header.kind {
@@ -65,8 +67,10 @@ pub async fn serve(shared: Arc<Shared>, frame: Frame, reply: Reply) {
                 keep(&shared, codec::decode(&head).map_err(malformed)?, deadline).await.map(|()| vec![])
             }
             Kind::ListSnapshots => {
-                let request = codec::decode(&head).map_err(malformed)?;
-                codec::encode(&list(&shared, header.shard, request, deadline).await?).map_err(malformed)
+                let (listed, length) =
+                    list(&shared, header.shard, codec::decode(&head).map_err(malformed)?, deadline).await?;
+                tail = codec::encode(&length).map_err(malformed)?;
+                codec::encode(&listed).map_err(malformed)
             }
             Kind::SetHistory => {
                 let request = codec::decode(&head).map_err(malformed)?;
@@ -76,7 +80,7 @@ pub async fn serve(shared: Arc<Shared>, frame: Frame, reply: Reply) {
         }
     };
     match encoded.await {
-        Ok(head) => reply.done_encoded(head),
+        Ok(head) => reply.done_encoded(head, tail),
         Err(failure) => reply.failed(&failure),
     }
 }
@@ -125,7 +129,7 @@ async fn list(
     shard: ShardId,
     request: ListSnapshots,
     deadline: Instant,
-) -> Result<Vec<ListedSnapshot>, Failure> {
+) -> Result<(Vec<ListedSnapshot>, HistoryLength), Failure> {
     check_coordinates(shared, shard, &[request.keyspace])?;
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
     // This entry removes the marks that have expired, and advances the log time of an idle shard.
@@ -136,7 +140,9 @@ async fn list(
         unix_ms: mark.unix_ms,
         expires_in_ms: expires_ms.saturating_sub(view.state.log_time_ms),
     };
-    Ok(view.state.marks.snapshots().map(listed).collect())
+    let default_ms = if view.state.etcd.is_some() { KEEP_MS_DEFAULT } else { 0 };
+    let length = HistoryLength { keep_ms: view.state.marks.setting().keep_ms, default_ms };
+    Ok((view.state.marks.snapshots().map(listed).collect(), length))
 }
 
 /// Returns the shards of keyspaces in ascending order.

@@ -68,6 +68,15 @@ pub struct ListSnapshots {
     pub keyspace: KeyspaceId,
 }
 
+/// Tail of the response to [`crate::Kind::ListSnapshots`]: the length of the keyspace's history, in milliseconds.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HistoryLength {
+    /// Its setting; 0 if it has none.
+    pub keep_ms: u64,
+    /// The length without a setting. It is 0 except in an etcd keyspace.
+    pub default_ms: u64,
+}
+
 /// A snapshot of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedSnapshot {

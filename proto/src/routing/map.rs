@@ -312,6 +312,11 @@ impl Map {
         self.shards.iter().filter(move |shard| shard.keyspace == keyspace)
     }
 
+    /// Returns whether a reshard of a keyspace into these parts would create any shard.
+    pub fn lacks_any<'a>(&self, keyspace: KeyspaceId, parts: impl IntoIterator<Item = &'a Part>) -> bool {
+        parts.into_iter().any(|part| self.shards_of(keyspace).all(|shard| shard.part != *part))
+    }
+
     /// Returns whether a shard belongs to no listed keyspace: the keyspace was dropped, or a reshard has replaced the shard. Such a shard
     /// accepts no new requests, and is removed from the map once all transactions that it coordinates are finished. Also true for the
     /// target of a reshard before the switch.

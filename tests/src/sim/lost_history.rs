@@ -33,7 +33,7 @@ impl Run {
         let addrs = self.cluster.addrs(&self.sim);
         self.sim.spawn_on(self.cluster.clients[0], async move {
             let client = connect(&addrs).await;
-            while client.reshard(DEFAULT_KEYSPACE).shards(shards).await.is_err() {
+            while client.reshard(DEFAULT_KEYSPACE).shards(shards).ending_history().await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });

@@ -75,7 +75,7 @@ impl Run {
         let shards = last + 1; // one more than the keyspace has: shard 0 is the system shard
         self.sim.spawn_on(self.cluster.clients[1], async move {
             let client = connect(&addrs).await;
-            while client.reshard(DEFAULT_KEYSPACE).shards(shards).await.is_err() {
+            while client.reshard(DEFAULT_KEYSPACE).shards(shards).ending_history().await.is_err() {
                 tokio::time::sleep(POLL_EVERY).await;
             }
         });

@@ -27,7 +27,7 @@ pub async fn run(workload: Arc<Workload>, addrs: Vec<String>) {
     let client = connect(&addrs).await;
     while !workload.faults_stopped() {
         let shards = platform::rng().random_range(1..=SHARDS_MAX);
-        if client.reshard(DEFAULT_KEYSPACE).shards(shards).await.is_ok() {
+        if client.reshard(DEFAULT_KEYSPACE).shards(shards).ending_history().await.is_ok() {
             workload.count_admin_command();
         }
         tokio::time::sleep(Duration::from_millis(platform::rng().random_range(0..PAUSE_MS_MAX))).await;

@@ -62,7 +62,7 @@ async fn reshard_and_write(shared: Arc<ClientsState>, addrs: Vec<String>) {
             break count;
         }
     };
-    while client.reshard(DEFAULT_KEYSPACE).shards(count % 3 + 1).await.is_err() {}
+    while client.reshard(DEFAULT_KEYSPACE).shards(count % 3 + 1).ending_history().await.is_err() {}
     loop {
         match client.reshards().await {
             Ok(all) if all.iter().all(|one| one.is_switched) => break,

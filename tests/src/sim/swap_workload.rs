@@ -161,7 +161,7 @@ impl SwapWorkload {
                 return;
             }
             let shards = platform::rng().random_range(1..=3);
-            let _ = client.reshard("db1").shards(shards).await; // refused before the first write, and during another reshard
+            let _ = client.reshard("db1").shards(shards).ending_history().await; // refused before the first write, and during another reshard
         }
     }
 

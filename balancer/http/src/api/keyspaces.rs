@@ -51,12 +51,13 @@ pub(super) const ROUTES: &[Route] = &[
         .response(RESHARDING),
     route!(Native, POST, "/v1/keyspaces/{keyspace}/reshard", Admin, reshard)
         .doc(
-            "Starts an online reshard: to a given number of shards, by splitting at given keys, or automatically",
+            "Starts an online reshard: to a given number of shards, by splitting at given keys, or automatically. \
+             `yes` confirms that it ends the history and the snapshots",
             &[202, 400, 404, 408, 409, 413, 501, 503, 507],
         )
         .headers(&[DEADLINE])
-        .body(r#"{"shards?":12,"split?":["m"],"auto?":false}"#)
-        .response(r#"{"name":"users","shards":8,"resharding":null,"warning?":"the reshard ends the history"}"#),
+        .body(r#"{"shards?":12,"split?":["m"],"auto?":false,"yes?":false}"#)
+        .response(RESHARDING),
     route!(Native, DELETE, "/v1/keyspaces/{keyspace}/reshard", Admin, stop_reshard)
         .doc("Cancels a reshard, unless the new shards already serve requests", &[200, 400, 404, 409, 503, 507])
         .headers(&[DEADLINE])
@@ -166,7 +167,7 @@ async fn create(
     Ok(json_answer(StatusCode::CREATED, &json))
 }
 
-/// Request body for resharding a keyspace. Exactly one field is set.
+/// Request body for resharding a keyspace. Exactly one of `shards`, `split` and `auto` is set.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReshardBody {
@@ -177,6 +178,9 @@ struct ReshardBody {
     /// Whether the balancer chooses and adjusts the number of shards.
     #[serde(default)]
     auto: bool,
+    /// Whether the reshard may end the history and the snapshots.
+    #[serde(default)]
+    yes: bool,
 }
 
 async fn reshard(
@@ -185,24 +189,18 @@ async fn reshard(
     options: RequestOptions,
     JsonBody(body, _permits): JsonBody<ReshardBody>,
 ) -> ApiResult {
+    let is_confirmed = body.yes;
     let repartition = match body {
-        ReshardBody { shards: Some(count), split: None, auto: false } => Repartition::Shards(count),
-        ReshardBody { shards: None, split: None, auto: true } => Repartition::Auto,
-        ReshardBody { shards: None, split: Some(keys), auto: false } => {
+        ReshardBody { shards: Some(count), split: None, auto: false, .. } => Repartition::Shards(count),
+        ReshardBody { shards: None, split: None, auto: true, .. } => Repartition::Auto,
+        ReshardBody { shards: None, split: Some(keys), auto: false, .. } => {
             Repartition::AddSplits(keys.into_iter().map(String::into_bytes).collect())
         }
         ReshardBody { .. } => return Err("expected a number of shards, auto, or keys to split at".to_owned().into()),
     };
     let name = name_in(&uri, "the keyspace")?;
-    cluster::start_reshard(&front.store, &name, &repartition, &options).await?;
-    let mut json = reshard_json(&front, &name);
-    let histories = KeyspaceHistory::of_nodes(&front.store.balancer().status().histories);
-    let past = front.store.routes().map().keyspace(&name).and_then(|keyspace| histories.get(&keyspace.id));
-    if !json["resharding"].is_null() && past.is_some_and(|past| past.setting.keep_ms > 0 || past.snapshots > 0) {
-        json["warning"] =
-            "the reshard ends the history and the snapshots; until the new shards serve, DELETE keeps them".into();
-    }
-    Ok(json_answer(StatusCode::ACCEPTED, &json))
+    cluster::start_reshard(&front.store, &name, &repartition, is_confirmed, &options).await?;
+    Ok(json_answer(StatusCode::ACCEPTED, &reshard_json(&front, &name)))
 }
 
 async fn reshard_status(State(front): State<Front>, uri: Uri, options: RequestOptions) -> ApiResult {

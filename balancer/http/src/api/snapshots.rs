@@ -40,11 +40,12 @@ pub(super) const ROUTES: &[Route] = &[
         .response("{}"),
     route!(Native, PUT, "/v1/keyspaces/{keyspace}/history", Admin, set_history)
         .doc(
-            "Sets how long a keyspace keeps earlier rows and changes from now on; 0 for no history",
-            &[200, 400, 404, 408, 413, 501, 503],
+            "Sets how long a keyspace keeps earlier rows and changes from now on; 0 for no history. `yes` \
+             confirms a shorter one",
+            &[200, 400, 404, 408, 409, 413, 501, 503],
         )
         .headers(&[DEADLINE])
-        .body(r#"{"history_ms":600000}"#)
+        .body(r#"{"history_ms":600000,"yes?":false}"#)
         .response(r#"{"name":"users","history_ms":600000}"#),
 ];
 
@@ -63,6 +64,9 @@ struct TakeBody {
 #[serde(deny_unknown_fields)]
 struct HistoryBody {
     history_ms: u64,
+    /// Whether a shorter history may delete earlier rows.
+    #[serde(default)]
+    yes: bool,
 }
 
 fn ttl_of(ttl_ms: Option<u64>) -> Result<u32, Failure> {
@@ -133,7 +137,11 @@ async fn set_history(
     JsonBody(body, _permits): JsonBody<HistoryBody>,
 ) -> ApiResult {
     let (name, keep_ms) = (name_in(&uri, "the keyspace")?, check_history(body.history_ms.into())?);
-    front.store.set_history(front.store.keyspace(&name, &options).await?, keep_ms, &options).await?;
+    let keyspace = front.store.keyspace(&name, &options).await?;
+    if !body.yes {
+        front.store.past(keyspace, &options).await?.check_history(&name, keep_ms, crate::cluster::CONFIRM)?;
+    }
+    front.store.set_history(keyspace, keep_ms, &options).await?;
     Ok(json_answer(StatusCode::OK, &json!({"name": name, "history_ms": keep_ms})))
 }
 

@@ -71,7 +71,7 @@ impl KeyspaceAdmin {
             let name = any(&[DEFAULT_KEYSPACE, DEFAULT_KEYSPACE, "db1", REPLACED[0], REPLACED[1]]);
             let shards = platform::rng().random_range(1..=3);
             // Refused during another reshard of the keyspace.
-            if client.reshard(name).shards(shards).await.is_ok() && REPLACED.contains(&name) {
+            if client.reshard(name).shards(shards).ending_history().await.is_ok() && REPLACED.contains(&name) {
                 self.swap_until_switch(&client, name).await;
             }
         }
