@@ -303,9 +303,14 @@ impl Migration {
     /// runner, does not know whether clients have been switched.
     fn hold(&self, pause: &mut Pause, changes: &mut Changes) -> std::result::Result<Outcome, CliError> {
         let end = pause.hold(changes, &self.stop);
-        match end.inspect_err(|_| self.warn("shkv may lack writes; `shkv migrate verify` names them"))? {
+        let advice =
+            "shkv may lack writes, which `shkv migrate verify` names; CLIENT UNPAUSE ends a pause that is left";
+        match end.inspect_err(|_| self.warn(advice))? {
             PauseEnd::ShutDown => {
-                self.warn("no server of the source answers now; one that still runs stays paused");
+                self.warn(
+                    "no server of the source answers now. Do not start one again: it would accept writes. One that \
+                     still runs stays paused until CLIENT UNPAUSE",
+                );
                 Ok(Outcome::Done)
             }
             PauseEnd::Cancelled if self.ctrl_c.is_cancelled() => {
