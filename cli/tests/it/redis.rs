@@ -602,13 +602,8 @@ async fn closed_cluster_requires_redis_auth() {
     let mut root =
         client.keyspace("default").await.unwrap().with_pages().get("jobs").await.unwrap().unwrap().value.to_vec();
     root[6..14].copy_from_slice(&shkv_proto::hashing::key_hash(b"web/forged").to_be_bytes());
-    redis
-        .0
-        .get_mut()
-        .write_all(format!("*3\r\n$3\r\nSET\r\n$10\r\nweb/forged\r\n${}\r\n", root.len()).as_bytes())
-        .unwrap();
-    redis.0.get_mut().write_all(&[&root[..], b"\r\n"].concat()).unwrap();
-    assert_eq!([redis.read_reply(), redis.command_line("LLEN web/forged")], ["OK", "2"]);
+    client.default_keyspace().with_pages().put("web/forged", root).await.unwrap();
+    assert_eq!(redis.command_line("LLEN web/forged"), "2");
     assert!(execute(&mut redis, "LSET web/forged 0 changed").starts_with("ERR "));
     owner.check_replies(&format!("LINDEX jobs 0 => \"{item}\""));
 

@@ -277,7 +277,7 @@ async fn stored_malformed_rows_are_listed_and_copied() {
     let client = cluster.client().await;
     let root = [&b"\xffshkv\x14"[..], &[b'A'; 16], b"\0\0"].concat();
     let long = [&b"\xffshkv\x01"[..], &[0xff; 20_000]].concat();
-    let rows = [("flat", b"\xffshkv\x01\x02a".to_vec()), ("long", long), ("root", root), ("z", b"1".to_vec())];
+    let rows = [("flat", b"\xffshkv\x01\x01a".to_vec()), ("long", long), ("root", root), ("z", b"1".to_vec())];
     for (key, value) in rows.clone() {
         client.default_keyspace().with_pages().put(key, value).await.unwrap();
     }

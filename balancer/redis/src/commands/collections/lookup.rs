@@ -41,7 +41,9 @@ fn count(mut items: Items<'_>) -> Result<usize, Damaged> {
 
 fn in_hash(op: &HashOp, mut items: Items<'_>) -> LookupResult {
     let (HashOp::Get { name } | HashOp::Has { name } | HashOp::Length { name }) = op else {
-        return matches!(op, HashOp::Count).then(|| Ok(Reply::Int(count(items)? as i64 / 2)));
+        let pairs =
+            |count: usize| if count.is_multiple_of(2) { Ok(Reply::Int(count as i64 / 2)) } else { Err(Damaged) };
+        return matches!(op, HashOp::Count).then(|| count(items).and_then(pairs));
     };
     let mut find = || {
         while let Some(other) = items.item()? {
