@@ -120,7 +120,9 @@ impl<'de> Visitor<'de> for UnknownFields<'_> {
                 "op" => (fields.next_value::<Option<Value>>()?.is_some_and(|op| op != "put"), false),
                 name => {
                     let text = fields.next_value::<&RawValue>()?.get();
-                    (text != "null" && !OWN_FIELDS.contains(&name), matches!(text, "true" | "false"))
+                    // A null is no expiry, but as a condition it would mean a missing row.
+                    let is_set = text != "null" || name.starts_with("if_");
+                    (is_set && !OWN_FIELDS.contains(&name), matches!(text, "true" | "false"))
                 }
             };
             if has_data {
@@ -434,6 +436,7 @@ mod tests {
         {
             assert!(load(&format!(r#""{name}":5"#)).unwrap_err().contains(name), "{name}");
         }
+        assert!(load(r#""if_version":null"#).unwrap_err().contains("if_version"));
         for fields in [r#""ttl":null"#, r#""shkv_ttl_ms":null"#] {
             assert_eq!(load(fields).unwrap().unwrap().2, None, "{fields}");
         }

@@ -26,14 +26,14 @@ def condition_of(
     key: Data,
     *,
     if_absent: bool = False,
-    if_version: int | Unset | None,
-    if_value: Data | Unset | None,
+    if_version: int | Unset,
+    if_value: Data | Unset,
     if_row: Row | Unset | None,
 ) -> Json:
     """Returns the condition in the arguments of a public method, as fields of an operation."""
-    if if_version is None or if_value is None:
-        name = "if_version" if if_version is None else "if_value"
-        raise TypeError(f"{name} is None; pass if_row=row, where None means a missing row, or omit the argument")
+    for name, condition in ("if_absent", if_absent), ("if_version", if_version), ("if_value", if_value):
+        if condition is None:
+            raise TypeError(f"{name} is None; pass if_row=row, where None means a missing row, or omit the argument")
     conditions: list[Json] = []
     if if_version is not UNSET:
         # No row has version 0, so that means a missing row.
