@@ -67,11 +67,10 @@ impl Keyspace {
         Ok(Self { binding: Binding::Id(id, resolved_at), ..self.clone() })
     }
 
-    /// Returns the rows that have the name in the newest map, and stays with them after a swap. Not a stable API.
+    /// Returns the rows that have the name in the cached map, and stays with them after a swap. Not a stable API.
     #[doc(hidden)]
     pub async fn by_id(&self) -> Result<Self, Error> {
         let deadline = span_of(self.inner.config.deadline).deadline;
-        self.inner.fetch_map(self.inner.view().routes.map().epoch, deadline).await?;
         Ok(Self { binding: Binding::Id(self.id(deadline).await?, None), ..self.clone() })
     }
 

@@ -78,9 +78,11 @@ impl Lock {
     async fn acquire(self) -> Result<LockGuard, Error> {
         let wait_until = Instant::now() + self.wait;
         let holder = Bytes::from(format!("{} {:032x}", std::process::id(), platform::rng().random::<u128>()));
+        // It is awaited, renewed and released in the same rows. After a swap the name has no lock, although its holder
+        // may still run, so a waiter must fail.
+        let mut bound = Self { keyspace: self.keyspace.bound().await?, key: self.key.clone(), ..self };
+        let mut has_waited = false;
         loop {
-            // It is renewed and released in the rows in which it was acquired, or not at all.
-            let bound = Self { keyspace: self.keyspace.bound().await?, key: self.key.clone(), ..self };
             match bound.try_acquire(&holder).await {
                 Ok((fencing_token, held_until)) => {
                     let (sender, held_until) = watch::channel(held_until);
@@ -89,9 +91,12 @@ impl Lock {
                     let renewals = tokio::spawn(boxed(bound.hold(holder.clone(), sender, released)));
                     return Ok(LockGuard { fencing_token, key, holder, held_until, release, renewals });
                 }
-                Err(error) if self.keyspace.has_other_rows(bound.keyspace.resolved_at(), &error) => {}
+                Err(error) if !has_waited && self.keyspace.has_other_rows(bound.keyspace.resolved_at(), &error) => {
+                    bound.keyspace = self.keyspace.bound().await?;
+                }
                 Err(Error::Condition { .. }) if Instant::now() < wait_until => {
-                    timeout_at(wait_until, self.wait_until_free()).await.unwrap_or(Ok(()))?;
+                    has_waited = true;
+                    timeout_at(wait_until, bound.wait_until_free()).await.unwrap_or(Ok(()))?;
                 }
                 Err(error) => return Err(error),
             }

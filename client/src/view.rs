@@ -109,7 +109,9 @@ impl View {
     /// Checks that a keyspace still has the name that was looked up in the map of epoch `resolved_at`.
     pub(crate) fn check_name(&self, keyspace: KeyspaceId, resolved_at: Option<Epoch>) -> Result<(), Failure> {
         if resolved_at.zip(self.renamed_at.get(&keyspace)).is_some_and(|(resolved, renamed)| resolved < *renamed) {
-            let text = "the keyspace was swapped with another one; start again, with the rows that have its name now";
+            let info = self.routes.map().keyspaces.iter().find(|info| info.id == keyspace);
+            let name = info.map_or("", |info| &info.name);
+            let text = format!("the keyspace was swapped with another one; its former rows are in {name} now");
             return Err(Failure::refusal(RefusalCode::UnknownKeyspace, text));
         }
         Ok(())

@@ -44,7 +44,9 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         file.source = waiting::standard_input("the rows").await?;
     }
     let (client, keyspace) = connect(global).await?;
-    let keyspace = keyspace.by_id().await?; // a swap must not divide the rows
+    // A swap must not divide the rows, and one that has just ended must be known.
+    client.newest_map().await?;
+    let keyspace = keyspace.by_id().await?;
     let file = match file {
         Some(file) => file,
         None => open_input(&args, feature_level(&client).await.map_err(CliError::Client)?)?,

@@ -8,7 +8,7 @@ use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use shkv_client::Error;
+use shkv_client::{Error, RefusalCode};
 use std::io::{IsTerminal, stderr};
 
 /// Deletes all selected rows, or only counts them if `dry_run`.
@@ -55,7 +55,10 @@ pub async fn run(global: &Global, many: Many, dry_run: bool) -> Result<Outcome, 
         outcome::warn(global.output, &format!("{introduction}: {command}"));
     }
     if let Err(error) = result {
-        if removed > 0 || !matches!(error, Error::Refused { .. }) {
+        if error.code() == Some(RefusalCode::UnknownKeyspace) {
+            // The same command would delete the rows that have got the name since.
+            outcome::warn(global.output, &format!("{removed} rows were removed"));
+        } else if removed > 0 || !matches!(error, Error::Refused { .. }) {
             outcome::warn(global.output, &format!("{removed} rows were removed; run the same command to continue"));
         }
         let failed = with_cause(&client, global, None, Err(error)).await;

@@ -138,6 +138,8 @@ async fn swap_ends_locks_scans_and_watches_of_the_library() {
         client.put(format!("row{number}"), "a value").await.unwrap();
     }
     let lock = client.lock("job").ttl(Duration::from_secs(3)).await.unwrap();
+    let mut waiter = client.lock("job").into_future();
+    assert!(tokio::time::timeout(Duration::from_secs(2), &mut waiter).await.is_err(), "the lock is held");
     let mut scan = client.scan(..).page_bytes(1).rows();
     scan.next().await.unwrap();
     let mut changes = client.watch(..).prefix("name").events();
@@ -147,6 +149,7 @@ async fn swap_ends_locks_scans_and_watches_of_the_library() {
 
     swap(&mut redis, r#""green""#);
     tokio::time::timeout(TIMEOUT, lock.lost()).await.unwrap();
+    assert!(waiter.await.is_err(), "the waiter runs beside the holder");
     let refusal = loop {
         match scan.next().await {
             Ok(row) => assert!(row.is_some(), "the scan has ended in the old rows"),

@@ -270,6 +270,7 @@ impl Run {
             for addr in self.cluster.redis_addrs(&self.sim) {
                 self.sim.spawn_on(host, self.swaps.clone().run(addr));
             }
+            self.sim.spawn_on(host, self.swaps.clone().run_library(self.cluster.addrs(&self.sim)));
         }
     }
 

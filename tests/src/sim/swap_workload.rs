@@ -1,10 +1,11 @@
-//! Redis clients at two balancers that read and write a row in each of two databases, while these are swapped and resharded.
+//! Redis clients at two balancers, and the library, read and write a row in each of two databases, while these are swapped and resharded.
 
 use super::redis_workload::{REDIS_FROM, Reply, send_pipeline};
 use super::workload::connect;
 use crate::checkers::linearizability::{Event, Model, Verdict, search};
 use parking_lot::Mutex;
 use rand::RngExt;
+use shkv_client::{Client, ClientConfig, Error, Row};
 use shkv_net::platform::{self, net};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -150,6 +151,41 @@ impl SwapWorkload {
         };
         self.history.lock().push(Event { op, from, until });
         until.is_some()
+    }
+
+    /// Runs a client of the library until [`Self::stop`].
+    pub async fn run_library(self: Arc<Self>, addrs: Vec<String>) {
+        self.workers.fetch_add(1, Ordering::Relaxed);
+        let config = ClientConfig { through_balancer: platform::rng().random_ratio(1, 3), ..ClientConfig::default() };
+        let mut client = None;
+        while !self.stop.load(Ordering::Relaxed) {
+            match &client {
+                None => client = Client::connect_with(addrs.clone(), config.clone()).await.ok(),
+                Some(client) => self.call_library(client).await,
+            }
+            tokio::time::sleep(Duration::from_millis(platform::rng().random_range(0..PAUSE_MS_MAX))).await;
+        }
+        self.workers.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    async fn call_library(&self, client: &Client) {
+        let database = platform::rng().random_range(1..=2);
+        let Ok(rows) = client.keyspace(&format!("db{database}")).await else { return };
+        let from = self.now();
+        let number = |row: Option<Row>| row.map_or(0, |row| String::from_utf8_lossy(&row.value).parse().unwrap_or(0));
+        let (written, found) = match platform::rng().random_range(0..4) {
+            0 | 1 => (None, rows.get("row").await.map(|row| Some(number(row)))),
+            2 => (Some(from), rows.put("row", from.to_string()).await.map(|_| None)),
+            _ => {
+                (Some(from), rows.batch().put("row", from.to_string()).put("a", "0").put("b", "0").await.map(|_| None))
+            }
+        };
+        let (found, until) = match found {
+            Ok(found) => (found, Some(self.now())),
+            Err(Error::Unknown { .. }) => (None, None),
+            Err(_) => return,
+        };
+        self.history.lock().push(Event { op: Op::Access { database, found, written }, from, until });
     }
 
     /// Reshards one of the databases from time to time, until [`Self::stop`].

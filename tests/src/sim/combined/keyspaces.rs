@@ -49,7 +49,7 @@ fn any<T: Copy>(items: &[T]) -> T {
 /// Returns the keyspace that has a name in the latest map.
 pub(super) async fn look_up(client: &Client, name: &str) -> Option<(KeyspaceId, Keyspace)> {
     let id = client.newest_map().await.ok()?.keyspace(name)?.id;
-    Some((id, client.keyspace(name).await.ok()?)) // does not wait, so it uses the same map
+    Some((id, client.keyspace(name).await.ok()?.by_id().await.ok()?)) // does not wait, so it uses the same map
 }
 
 impl KeyspaceAdmin {

@@ -38,7 +38,7 @@ async fn create_keyspaces(client: &Client) -> Result<(), Error> {
 async fn reshard_under_swaps(client: &Client, redis_addr: &str, shards: u32) -> Result<Vec<u64>, Error> {
     let mut redis = BufReader::new(net::connect(redis_addr).await.expect("the scenario has no faults"));
     client.newest_map().await?;
-    let keyspace = client.keyspace(NAMES[0]).await?; // keeps its rows when the name gets other ones
+    let keyspace = client.keyspace(NAMES[0]).await?.by_id().await?; // keeps its rows when the name gets other ones
     let mut versions = Vec::new();
     client.reshard(NAMES[0]).shards(shards).await?;
     loop {
