@@ -1,7 +1,6 @@
 //! Security options of servers, and arguments of the commands for access tokens.
 
 use super::SECURITY;
-use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use shkv_proto::access::Right;
 use std::path::PathBuf;
@@ -12,7 +11,7 @@ use std::time::Duration;
 #[command(next_help_heading = SECURITY)]
 pub struct Security {
     /// Without a secret: listen beyond loopback anyway, so that everyone who reaches a port can read and change all data
-    #[arg(long, env = "SHKV_OPEN", value_parser = BoolishValueParser::new())]
+    #[arg(long, env = "SHKV_OPEN", value_parser = switch)]
     pub open: bool,
     /// While a cluster is being closed: also accept members and clients without its secret, and plain HTTP
     #[arg(long)]
@@ -23,6 +22,15 @@ pub struct Security {
     /// Private key for --tls-cert
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
+}
+
+/// Parses the variable of a flag. An empty one counts as unset, as the other variables do.
+fn switch(text: &str) -> Result<bool, &'static str> {
+    match &text.to_ascii_lowercase()[..] {
+        "true" | "yes" | "1" => Ok(true),
+        "false" | "no" | "0" | "" => Ok(false),
+        _ => Err("expected true or false"),
+    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -54,7 +54,7 @@ fn open_server_listens_beyond_loopback_only_on_request() {
         let error = |line: &str, open| {
             Server::try_start_with(binary(), &Vec::from_iter(line.split(' ')), &[("SHKV_OPEN", open)]).err().unwrap()
         };
-        let refusal = error(&line, "false");
+        let refusal = error(&line, "");
         assert!(["--secret-file", "SHKV_OPEN=true", OTHER].iter().all(|it| refusal.contains(it)), "{refusal}");
         for error in [error(&line, "true"), error(&format!("{line} --open"), "false")] {
             assert!(error.contains("listen") && !error.contains("SHKV_OPEN"), "{line}: {error}");

@@ -121,7 +121,7 @@ async fn history_undoes_a_deletion(cluster: &mut Cluster) -> Result<(), Failed> 
     })
     .await;
     wait_until("status shows the history", async || history_ms(cluster) == 600_000).await;
-    run_json(cluster, &["keyspace", "history", "users", "off"]);
+    run_json(cluster, &["keyspace", "history", "users", "off", "--yes"]);
     assert!(run_refused(cluster, &["count", "--keyspace", "users", "--as-of", "0s"]).contains("keeps no history"));
     Ok(())
 }

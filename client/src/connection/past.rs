@@ -36,7 +36,9 @@ impl Past {
         if self.history.is_some_and(is_kept) {
             return Ok(());
         }
-        let text = format!("a shorter history of keyspace {name} deletes its earlier rows for good; {remedy}");
+        let cause =
+            if self.history.is_some() { "" } else { ", and a node of 0.2.5 does not report the current length" };
+        let text = format!("a shorter history of keyspace {name} deletes its earlier rows for good{cause}; {remedy}");
         Err(Failure::refusal(RefusalCode::WouldLose, text))
     }
 }

@@ -112,7 +112,7 @@ fn restore_keeps_keys_and_makes_watchers_list_again() {
     let (data, cluster, etcd) = start(&["--etcd", "127.0.0.1:0=copy"]);
     let backed_up_at = write_sample(&etcd);
     shkv(&cluster, &["keyspace", "quota", "etcd", "1GiB"]);
-    shkv(&cluster, &["keyspace", "history", "etcd", "10m"]);
+    shkv(&cluster, &["keyspace", "history", "etcd", "10m", "--yes"]);
     let folder = data.path().join("backup").display().to_string();
     shkv(&cluster, &["backup", &folder]);
     let restore = |name| cluster.command(&["restore", &folder, "--only", "etcd", "--into", name]);
