@@ -10,6 +10,7 @@ use super::workload::connect;
 use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_client::WatchEvent;
+use shkv_client::collections::hidden::is_page_row;
 use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::changes_page::ChangesPage;
@@ -199,7 +200,10 @@ impl WatchWorkload {
             let differs = |key: &&Vec<u8>| {
                 let (watched, stored) = (rows.get(*key).map(|(_, value)| value), found.get(*key));
                 let may_have_gone = watched.or(stored).is_some_and(|value| expires(key, value));
-                watched != stored && !may_have_gone
+                // The sweep may delete unused pages after the final rows were read.
+                let last_change = history.changes.get(*key).and_then(|changes| changes.values().next_back());
+                let is_swept = is_page_row(key) && watched.is_none() && last_change == Some(&None);
+                watched != stored && !may_have_gone && !is_swept
             };
             let key = rows.keys().chain(found.keys()).find(differs);
             let text = key.map(|key| {
