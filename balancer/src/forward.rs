@@ -57,7 +57,7 @@ pub(crate) struct Request {
     pub(crate) link_index: usize,
     /// The epoch of the map in which a front end has looked up the keyspace, if the request relies on its name.
     pub(crate) resolved_at: Option<Epoch>,
-    /// The epoch of the map of a client on a socket, which has looked up the keyspace itself; otherwise [`Epoch::NONE`].
+    /// The epoch of the map of a client on a socket, which has looked up the keyspace; otherwise [`Epoch::NONE`].
     pub(crate) client_epoch: Epoch,
     /// Whether a write is retried only if its first attempt may have applied it.
     pub(crate) is_tentative: bool,

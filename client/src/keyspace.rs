@@ -176,8 +176,8 @@ impl Keyspace {
         error.code() == Some(RefusalCode::UnknownKeyspace) && newest() > resolved_at
     }
 
-    /// Returns the shard of a key, or `None` if the keyspace was dropped. A batch is cheapest if all its keys are in one
-    /// shard.
+    /// Returns the shard of a key, or `None` if the keyspace was dropped. A batch is cheapest if all its keys are in
+    /// one shard.
     ///
     /// ```no_run
     /// # fn example(users: shkv_client::Keyspace) {

@@ -249,7 +249,8 @@ impl Front {
     }
 }
 
-/// Returns the service with all routes and their middleware. `free` has a permit for each connection that can still be opened.
+/// Returns the service with all routes and their middleware. `free` has a permit for each connection that can still be
+/// opened.
 fn router(front: Front, free: Arc<Semaphore>) -> HttpService {
     let connection_limit = ConnectionLimit { free, connections_max: front.limits.connections };
     let keyring = front.store.process().keyring.clone();

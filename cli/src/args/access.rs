@@ -10,7 +10,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = SECURITY)]
 pub struct Security {
-    /// Without a secret: listen beyond loopback anyway, so that everyone who reaches a port can read and change all data
+    /// Without a secret: listen beyond loopback anyway, so that everyone who reaches a port can use all data
     #[arg(long, env = "SHKV_OPEN", value_parser = switch)]
     pub open: bool,
     /// While a cluster is being closed: also accept members and clients without its secret, and plain HTTP

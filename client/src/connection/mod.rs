@@ -82,7 +82,8 @@ pub struct RequestOptions {
     /// check the rights of a client.
     pub caller: Caller,
     /// The epoch of the map in which the keyspace was looked up by name. If set, a get or a write fails once the
-    /// keyspace was swapped with another one, or dropped: in a front end with [`Failure::Aborted`], in a client with a refusal.
+    /// keyspace was swapped with another one, or dropped: in a front end with [`Failure::Aborted`], in a client with
+    /// a refusal.
     pub resolved_at: Option<Epoch>,
     /// Whether a large Redis collection is one row: see [`crate::collections`]. Otherwise its root and its pages are rows like any other.
     pub hides_pages: bool,

@@ -1,4 +1,5 @@
-//! Redis clients at two balancers, and the library, read and write a row in each of two databases, while these are swapped and resharded.
+//! Redis clients at two balancers, and clients of the library, that read and write a row in each of two databases,
+//! while these are swapped and resharded.
 
 use super::redis_workload::{REDIS_FROM, Reply, send_pipeline};
 use super::workload::connect;
@@ -197,7 +198,8 @@ impl SwapWorkload {
                 return;
             }
             let shards = platform::rng().random_range(1..=3);
-            let _ = client.reshard("db1").shards(shards).ending_history().await; // refused before the first write, and during another reshard
+            // Refused before the first write, and during another reshard.
+            let _ = client.reshard("db1").shards(shards).ending_history().await;
         }
     }
 

@@ -98,7 +98,8 @@ fn shards_json(front: &Front, caller: &Caller) -> Vec<Value> {
                 let bounds = [("start_b64", Some(start)), ("end_b64", end.as_ref())].into_iter().filter(|(_, key)| {
                     key.is_none_or(|key| key.is_empty() || caller.check_key(map, shard.keyspace, key, false).is_ok())
                 });
-                json!({"range": Value::from_iter(bounds.map(|(name, key)| (name, key.map(|key| STANDARD.encode(key)))))})
+                let bounds = bounds.map(|(name, key)| (name, key.map(|key| STANDARD.encode(key))));
+                json!({"range": Value::from_iter(bounds)})
             }
         };
         let replica = |replica: &shkv_proto::map::ReplicaInfo| {

@@ -92,7 +92,8 @@ impl OriginGuard {
         match headers.get(FETCH_SITE).map(|site| text_of(Some(site))) {
             Some("same-origin" | "none") => None,
             Some(site) => Some(format!(
-                "a page of another site ({}) may not change this cluster (Sec-Fetch-Site is {site:?}): send the request from a program or from a page of {host}, or name its origin with --cors",
+                "a page of another site ({}) may not change this cluster (Sec-Fetch-Site is {site:?}): send the \
+                 request from a program or from a page of {host}, or name its origin with --cors",
                 origin.unwrap_or("origin unknown")
             )),
             None => match origin {
