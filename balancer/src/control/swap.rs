@@ -244,7 +244,7 @@ mod tests {
 
     fn start_swap(state: &mut SystemState, names: [&str; 2]) -> Result<StartedSwap, Failure> {
         let started = start(state, &names.map(str::to_owned));
-        state.map.epoch.0 += 1;
+        state.map.epoch.0 += u64::from(started.is_ok());
         started
     }
 

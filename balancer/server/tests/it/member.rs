@@ -69,7 +69,7 @@ async fn members_with_same_options_form_one_cluster() {
         clusters.push(balancer.ready(TIMEOUT).await.unwrap());
         let nodes = map(&balancer).await.nodes;
         let addrs: Vec<&str> = nodes.iter().map(|node| node.addr.as_str()).collect();
-        assert_eq!(addrs, [advertised_addr(&first)], "the map has the advertised address");
+        assert_eq!(addrs, [&second, &first, &third].map(advertised_addr), "the map has the advertised addresses");
         balancers.push(balancer);
     }
     assert!(clusters.iter().all(|cluster| *cluster == clusters[0]), "{clusters:?}");
