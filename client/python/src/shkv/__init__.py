@@ -9,7 +9,7 @@ from shkv._blocking import Client, Lock, Snapshot, Transaction
 from shkv._errors import ConditionFailed, Error, LockLost, Refused, Unavailable, UnknownOutcome
 from shkv._rows import Event, Row
 
-__version__ = "0.2.5"
+__version__ = "0.2.6"
 
 __all__ = [
     "AsyncClient",
