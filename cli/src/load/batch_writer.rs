@@ -17,7 +17,6 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shkv_client::{Client, Error};
 use shkv_net::platform;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_server::REDIS_DATABASES;
 use shkv_server::redis_collections::{CollectionType, FLAT_BYTES_MAX};
 use shkv_server::redis_import::last_field_expiry;
@@ -52,8 +51,6 @@ pub struct BatchWriter {
     destination: Destination,
     /// Whether Redis clients can use the keyspace.
     is_database: bool,
-    /// The cluster's feature level, once a large collection has needed it.
-    level: Option<u32>,
     export: PagedExport,
     pub(super) repeated_keys: RepeatedKeys,
     /// Position before the first line that belongs to `export`.
@@ -100,7 +97,6 @@ impl BatchWriter {
             client,
             destination,
             is_database: REDIS_DATABASES.contains(&&global.keyspace[..]),
-            level: None,
             export: PagedExport::default(),
             repeated_keys: RepeatedKeys::default(),
             resumable_until: None,
@@ -208,7 +204,7 @@ impl BatchWriter {
         let expires = expires_in_ms.map(|ms| Instant::now() + Duration::from_millis(ms.min(EXPIRY_MS_MAX)));
         // The last row of a key in a batch replaces earlier ones, unless existing rows are kept.
         if !(self.destination.if_absent && self.next_batch.rows.contains_key(&key)) {
-            if self.needs_pages(&value).await? {
+            if self.needs_pages(&value) {
                 self.next_batch.paged.insert(key.clone());
             } else {
                 self.next_batch.paged.remove(&key);
@@ -225,15 +221,9 @@ impl BatchWriter {
     }
 
     /// Returns whether a value is a Redis collection that is stored as a tree. Where Redis clients cannot use it, one row is simpler.
-    async fn needs_pages(&mut self, value: &[u8]) -> Result<bool, Error> {
+    fn needs_pages(&self, value: &[u8]) -> bool {
         let bytes_max = if self.is_database { FLAT_BYTES_MAX } else { self.client.limits().value_bytes_max as usize };
-        if value.len() <= bytes_max || CollectionType::of(value).is_none() {
-            return Ok(false);
-        }
-        if self.level.is_none() {
-            self.level = Some(feature_level(&self.client).await?);
-        }
-        Ok(self.level.is_some_and(|level| Feature::Trees.is_in(level)))
+        value.len() > bytes_max && CollectionType::of(value).is_some()
     }
 
     /// Sends the collected rows as soon as fewer than [`IN_FLIGHT_MAX`] batches are in flight and none of them has one of these keys.
@@ -275,15 +265,6 @@ impl BatchWriter {
         let rate = self.rows as f64 / self.began.elapsed().as_secs_f64().max(1e-6);
         self.bar.set_message(format!("{rate:.0} rows/s"));
         Ok(())
-    }
-}
-
-/// Returns the feature level of the cluster.
-pub async fn feature_level(client: &Client) -> Result<u32, Error> {
-    match client.feature_level(None).await {
-        Ok(found) => Ok(found.level),
-        Err(Error::Refused { .. }) => Ok(1), // the first release does not know the request
-        Err(error) => Err(error),
     }
 }
 

@@ -15,7 +15,7 @@ pub mod text_input;
 
 use crate::args::{Format, Global, Load, Output};
 use crate::connection::{connect, with_cause};
-use crate::load::batch_writer::{BatchWriter, feature_level};
+use crate::load::batch_writer::BatchWriter;
 use crate::load::input_format::InputFormat;
 use crate::load::line_reader::{LinePosition, RowReader};
 use crate::load::load_progress::{Identity, Progress, with_suffix};
@@ -39,7 +39,7 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     if address.is_some() && args.table.key.is_some() {
         return Err(CliError::Usage("--key is for CSV and JSON records; an import from Redis keeps its keys".into()));
     }
-    let mut file = address.is_none().then(|| open_input(&args, 0)).transpose()?;
+    let mut file = address.is_none().then(|| open_input(&args)).transpose()?;
     if let Some(file) = file.as_mut().filter(|_| args.file.as_os_str() == "-") {
         file.source = waiting::standard_input("the rows").await?;
     }
@@ -49,7 +49,7 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     let keyspace = keyspace.by_id().await?;
     let file = match file {
         Some(file) => file,
-        None => open_input(&args, feature_level(&client).await.map_err(CliError::Client)?)?,
+        None => open_input(&args)?, // an import starts to read at once, so not before the cluster has answered
     };
     let warnings_of_target = match address {
         Some(address) => check_import_target(address, &keyspace, &global.keyspace).await,
@@ -141,8 +141,8 @@ struct OpenInput {
     warnings: Warnings,
 }
 
-/// Opens the input. Only an import from Redis depends on the cluster's feature level.
-fn open_input(args: &Load, level: u32) -> Result<OpenInput, CliError> {
+/// Opens the file, or starts the import from Redis.
+fn open_input(args: &Load) -> Result<OpenInput, CliError> {
     let path = &args.file;
     let error = |error: io::Error| {
         CliError::Failed(format!("cannot read {}: {error}", resp::without_password(&path.to_string_lossy())))
@@ -151,8 +151,9 @@ fn open_input(args: &Load, level: u32) -> Result<OpenInput, CliError> {
     let (source, bytes): (Box<dyn Read + Send>, _) = if path.as_os_str() == "-" {
         (Box::new(io::stdin()), None)
     } else if let Some(address) = path.to_str().filter(|text| resp::is_address(text)) {
-        let (address, target, warnings) =
-            (address.to_owned(), redis::Target { as_json: args.json, level }, warnings.clone());
+        let address = address.to_owned();
+        let target = if args.json { redis::Target::Json } else { redis::Target::Redis };
+        let warnings = warnings.clone();
         (Box::new(ConvertedLines::new(move |out| redis::write(&address, target, out, &warnings)).map_err(error)?), None)
     } else {
         let file = File::open(path).map_err(|failed| match path.to_string_lossy().split_once("://") {

@@ -251,6 +251,16 @@ async fn redis_import_keeps_expiries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn redis_import_through_a_node_keeps_a_stream() {
+    let [(_from, source), (_to, target)] = [(); 2].map(|()| start(&["--nodes", "1", "--redis", "127.0.0.1:0"]));
+    let address = format!("redis://{}", source.ready()["redis"].as_str().unwrap());
+    Redis::connect(&source).check_replies(r#"XADD events 1-0 f a => "1-0""#);
+    let nodes = run_json(&target, &["nodes"]);
+    run_json(&target, &["--addr", nodes["nodes"][0]["addr"].as_str().unwrap(), "import", &address]);
+    Redis::connect(&target).check_replies(r#"XRANGE events - + => [["1-0" ["f" "a"]]]"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn redis_import_keeps_expiries_of_fields() {
     let [(_from, source), (_to, target)] = [(); 2].map(|()| start(&["--nodes", "1", "--redis", "127.0.0.1:0"]));
     let address = format!("redis://{}", source.ready()["redis"].as_str().unwrap());

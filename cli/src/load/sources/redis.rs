@@ -7,11 +7,10 @@ use super::{Out, Warnings, object, write_row};
 use crate::terminal::sizes;
 use bytes::Bytes;
 use shkv_net::platform;
-use shkv_proto::Feature;
 use shkv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use shkv_proto::message::NEVER;
 use shkv_proto::resp::Element;
-use shkv_server::redis_collections::{COLLECTION_BYTES_MAX, Collection, CollectionType, MARK};
+use shkv_server::redis_collections::{Collection, CollectionType, MARK};
 use shkv_server::redis_import::{Field, Imported, ImportedRows, rows_of, rows_of_hash};
 
 /// Approximate number of keys that a `SCAN` returns. The rows of these keys are read in one pipeline.
@@ -21,13 +20,13 @@ const FIELDS_PER_COMMAND_MAX: usize = 10_000;
 /// The field of `INFO` that every write changes.
 const CHANGES_FIELD: &str = "rdb_changes_since_last_save";
 
-/// How values are stored.
-#[derive(Clone, Copy, Debug)]
-pub struct Target {
-    /// Whether hashes, lists, sets and sorted sets become JSON. Otherwise only Redis clients can read them.
-    pub as_json: bool,
-    /// Feature level of the cluster.
-    pub level: u32,
+/// How hashes, lists, sets and sorted sets are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// As the Redis listener stores them. Only Redis clients can read them.
+    Redis,
+    /// As JSON.
+    Json,
 }
 
 /// Writes each key to `out` as a line of JSON with its value and time to live. This is not a snapshot: clients may change keys during the
@@ -123,11 +122,7 @@ fn convert_rows(
             _ if key.len() > KEY_BYTES_MAX => {
                 warnings.omit(key, &format!("the key is {} bytes; the limit is {KEY_BYTES_MAX}", key.len()));
             }
-            b"stream" if target.as_json => warnings.omit(key, "its type is stream, which has no form in JSON"),
-            b"stream" if !Feature::Trees.is_in(target.level) => {
-                warnings
-                    .omit(key, &format!("its type is stream, which needs feature level {}", Feature::Trees.level()));
-            }
+            b"stream" if target == Target::Json => warnings.omit(key, "its type is stream, which has no form in JSON"),
             b"string" | b"hash" | b"list" | b"set" | b"zset" | b"stream" => rows.push((key, kind)),
             other => warnings.omit(key, &format!("its type is {}, which is not supported", other.escape_ascii())),
         }
@@ -229,10 +224,7 @@ fn convert_hashes(
                 let items: Vec<Bytes> = fields.into_iter().flat_map(|(name, field)| [name, field.value]).collect();
                 collection_rows(hash.key, b"hash", &items, target).map(|rows| (rows, hash.expires))
             }
-            None if target.as_json => Err("it has expiring fields, which have no form in JSON".to_owned()),
-            None if !Feature::Trees.is_in(target.level) => {
-                Err(format!("it has expiring fields, which need feature level {}", Feature::Trees.level()))
-            }
+            None if target == Target::Json => Err("it has expiring fields, which have no form in JSON".to_owned()),
             None => rows_of_hash(hash.key, fields, hash.expires),
         };
         write_key(hash.key, b"hash", value, out, warnings)?;
@@ -264,12 +256,12 @@ fn write_key(
 ) -> Result<(), String> {
     match value {
         Ok((ImportedRows { root, .. }, _)) if root.len() > VALUE_BYTES_MAX => {
-            warnings.omit(key, &too_large(kind, &root, VALUE_BYTES_MAX));
+            warnings.omit(key, &too_large(kind, &root));
         }
         Ok((ImportedRows { ref hidden, .. }, _))
             if let Some((_, page)) = hidden.iter().find(|(_, page)| page.len() > VALUE_BYTES_MAX) =>
         {
-            warnings.omit(key, &too_large(b"single item", page, VALUE_BYTES_MAX));
+            warnings.omit(key, &too_large(b"single item", page));
         }
         Ok((ImportedRows { hidden, root }, expires)) => {
             hidden.iter().try_for_each(|(key, value)| write_row(out, key, value, None))?;
@@ -282,18 +274,9 @@ fn write_key(
 
 /// Converts the items of a hash, list, set or sorted set.
 fn collection_rows(key: &Bytes, kind: &[u8], items: &[Bytes], target: Target) -> Result<ImportedRows, String> {
-    if target.as_json {
-        return json_of(kind, items).map(one_row);
-    }
-    let value = collection_of(kind, items)?;
-    match value.len() {
-        _ if Feature::Trees.is_in(target.level) => rows_of(key, Imported::Flat(value)),
-        0..=COLLECTION_BYTES_MAX => Ok(one_row(value)),
-        _ => Err(format!(
-            "{} below feature level {}",
-            too_large(kind, &value, COLLECTION_BYTES_MAX),
-            Feature::Trees.level()
-        )),
+    match target {
+        Target::Redis => rows_of(key, Imported::Flat(collection_of(kind, items)?)),
+        Target::Json => json_of(kind, items).map(one_row),
     }
 }
 
@@ -301,8 +284,9 @@ fn one_row(root: Bytes) -> ImportedRows {
     ImportedRows { hidden: vec![], root }
 }
 
-fn too_large(kind: &[u8], value: &[u8], bytes_max: usize) -> String {
-    let (size, max) = (sizes::show(value.len() as u64), sizes::show(bytes_max as u64));
+fn too_large(kind: &[u8], value: &[u8]) -> String {
+    let size = sizes::show(value.len() as u64);
+    let max = sizes::show(VALUE_BYTES_MAX as u64);
     format!("a {} of {size}; the limit is {max}", kind.escape_ascii())
 }
 
