@@ -1,7 +1,7 @@
 //! Recognises the format of an input by its start, and converts it to lines of rows.
 
-use crate::args::{Load, Table};
-use crate::load::sources::{ConvertedLines, Warnings, csv, csv_export, etcd, json_array, json_records};
+use crate::args::{Format, Load, Table};
+use crate::load::sources::{ConvertedLines, Warnings, csv, csv_export, etcd, json_array, json_records, redis};
 use crate::rows::csv_format;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::fmt;
@@ -9,6 +9,8 @@ use std::io::{self, BufRead, BufReader, Read};
 
 /// Number of bytes from which no more are read to recognise the format.
 const HEAD_BYTES_MAX: u64 = 64 << 10;
+/// Number of bytes at the start that show whether an input is text.
+pub const SAMPLE_BYTES: usize = 8 << 10;
 /// The fields that show that an object is a single row.
 const ROW_FIELDS: [&str; 4] = ["key", "key_b64", "value", "value_b64"];
 
@@ -27,6 +29,28 @@ pub enum InputFormat {
     EtcdDump,
     /// An array of rows, perhaps in the field `rows` of an object.
     JsonArray,
+}
+
+/// Checks that an input is text, by its first [`SAMPLE_BYTES`] after decoding.
+///
+/// Text has no zero bytes, except in lines of key, tab and value, as `range` prints them. An archive of such lines
+/// differs from them only by zeros before the first tab, so the first key may have none unless `format` is given.
+pub fn check_is_text(sample: &[u8], format: Option<Format>) -> Result<(), String> {
+    if redis::is_rdb(sample) {
+        return Err("this is an RDB file of Redis; load it with `shkv migrate from FILE`".into());
+    }
+    let is_row = |line: &[u8]| match line.ends_with(b"\n") {
+        true => line.contains(&b'\t') || line.trim_ascii().is_empty(),
+        false => sample.len() == SAMPLE_BYTES, // the line continues after the sample
+    };
+    let are_rows = sample.split_inclusive(|byte| *byte == b'\n').all(is_row);
+    let starts_with_zeros = sample.iter().take_while(|byte| **byte != b'\t').any(|byte| *byte == 0);
+    if sample.contains(&0) && (!are_rows || starts_with_zeros && format != Some(Format::Tsv)) {
+        return Err("the input is not text; unpack it or save it as UTF-8. Only gzip, and UTF-16 with a byte-order \
+                    mark, are converted. For rows with zero bytes in their keys, use --format tsv"
+            .into());
+    }
+    Ok(())
 }
 
 /// Reads as much of an input as shows its format.

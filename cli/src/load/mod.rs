@@ -216,10 +216,16 @@ impl Input {
             None => None,
         };
         let (mut reader, encoding) = text_input::decoded(source).map_err(error)?;
-        let head = input_format::read_head(&mut reader).map_err(error)?;
-        if redis::is_rdb(&head) {
-            return Err(CliError::Usage("this is an RDB file of Redis; load it with `shkv migrate from FILE`".into()));
+        let mut sample = Vec::new();
+        reader.by_ref().take(input_format::SAMPLE_BYTES as u64).read_to_end(&mut sample).map_err(error)?;
+        // Rows that an earlier load has accepted are checked by their hash instead.
+        let saved = progress.as_ref().filter(|_| args.resume).map(|progress| Progress::read(&progress.path));
+        let saved = saved.transpose().map_err(CliError::Usage)?.flatten();
+        if saved.as_ref().is_none_or(|saved| saved.offset == 0) {
+            input_format::check_is_text(&sample, args.format).map_err(CliError::Usage)?;
         }
+        let mut reader = Cursor::new(sample).chain(reader);
+        let head = input_format::read_head(&mut reader).map_err(error)?;
         let format = InputFormat::of(&head, args);
         let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
         let is_converted = format != InputFormat::Lines;
@@ -228,12 +234,12 @@ impl Input {
             true => RowReader::new(reader, Some(Format::Jsonl), None),
             false => RowReader::new(reader, args.format, args.line_ends),
         };
-        let bytes = bytes.filter(|_| !is_converted && matches!(encoding, TextEncoding::Plain | TextEncoding::Marked));
+        let bytes = bytes.filter(|_| !is_converted && encoding.is_utf8());
         let is_plain = encoding == TextEncoding::Plain && !is_converted;
         let start = LinePosition::default();
         let mut input = Self { lines, start, bytes, warnings, is_plain, progress, output: global.output };
-        if args.resume {
-            input.resume()?;
+        if let Some(saved) = saved {
+            input.resume(&saved)?;
         }
         if let Some(file) = &args.progress {
             Progress::read(file).map_err(CliError::Usage)?; // do not overwrite a file that is not a progress file
@@ -243,9 +249,8 @@ impl Input {
     }
 
     /// Skips the lines that an earlier load has written, after checking that they have not changed.
-    fn resume(&mut self) -> Result<(), CliError> {
+    fn resume(&mut self, saved: &Progress) -> Result<(), CliError> {
         let Some(progress) = &self.progress else { return Ok(()) };
-        let Some(saved) = Progress::read(&progress.path).map_err(CliError::Usage)? else { return Ok(()) };
         self.lines.skip_to(saved.offset).map_err(CliError::Usage)?;
         let is_decoded = self.is_decoded();
         saved.check(&progress.identity, self.lines.at(), is_decoded).map_err(CliError::Usage)?;

@@ -1,67 +1,41 @@
-//! Decodes input from a file, a pipe or standard input to UTF-8: removes a byte-order mark, converts UTF-16 and decompresses gzip.
-//! All detection of encodings is in this file.
+//! Decodes input from a file, a pipe or standard input to UTF-8: removes a byte-order mark, converts UTF-16 and
+//! decompresses gzip.
 
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use flate2::read::MultiGzDecoder;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 
-/// Number of bytes at the start that identify the encoding.
-const MARK_BYTES_MAX: usize = 10;
+/// Length of the longest byte-order mark.
+const MARK_BYTES_MAX: u64 = 3;
 /// Size of the read buffer.
 const READ_BYTES: usize = 1 << 20;
-/// Number of bytes of UTF-16 that are decoded at a time.
-const UTF16_BYTES: u64 = 64 << 10;
+/// Maximum size of the text that is decoded from UTF-16 at a time.
+const DECODED_BYTES_MAX: usize = 64 << 10;
 
 /// Encoding of an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TextEncoding {
     /// UTF-8 without a byte-order mark.
     Plain,
-    /// UTF-8 after a byte-order mark.
-    Marked,
-    /// UTF-16, little-endian, after a byte-order mark.
-    Utf16Le,
-    /// UTF-16, big-endian, after a byte-order mark.
-    Utf16Be,
+    /// The encoding that a byte-order mark names, and the length of the mark in bytes.
+    Marked(&'static Encoding, usize),
     /// Compressed with gzip.
     Gzip,
 }
 
-/// Unsupported formats: their first bytes, their name, and a command that converts them.
-const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 7] = [
-    (b"\xff\xfe\0\0", "UTF-32", "iconv -f UTF-32 -t UTF-8 FILE"),
-    (b"\0\0\xfe\xff", "UTF-32", "iconv -f UTF-32 -t UTF-8 FILE"),
-    (b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc FILE"),
-    (b"\xfd7zXZ\0", "compressed with xz", "xz -dc FILE"),
-    (b"BZh91AY&SY", "compressed with bzip2", "bzip2 -dc FILE"),
-    (b"\x04\x22\x4d\x18", "compressed with lz4", "lz4 -dc FILE"),
-    (b"PK\x03\x04", "a zip archive, or a spreadsheet that was not saved as text", "unzip -p FILE"),
-];
-
 impl TextEncoding {
-    /// Detects the encoding of a text that starts with `head`.
-    ///
-    /// # Errors
-    /// The format is not supported. The message says how to convert it.
-    pub fn of(head: &[u8]) -> Result<Self, String> {
-        if let Some((_, kind, command)) = UNSUPPORTED_FORMATS.iter().find(|(mark, ..)| head.starts_with(mark)) {
-            return Err(format!("the input is {kind}; convert it to text: `{command} | shkv …`"));
+    /// Returns the encoding of a text that starts with `head`.
+    pub fn of(head: &[u8]) -> Self {
+        match Encoding::for_bom(head) {
+            Some((encoding, mark_bytes)) => Self::Marked(encoding, mark_bytes),
+            None if head.starts_with(b"\x1f\x8b") => Self::Gzip,
+            None => Self::Plain,
         }
-        Ok(match head {
-            [0xef, 0xbb, 0xbf, ..] => Self::Marked,
-            [0xff, 0xfe, ..] => Self::Utf16Le,
-            [0xfe, 0xff, ..] => Self::Utf16Be,
-            [0x1f, 0x8b, ..] => Self::Gzip,
-            _ => Self::Plain,
-        })
     }
 
-    /// Returns the length of the byte-order mark in bytes.
-    pub fn mark_bytes(self) -> usize {
-        match self {
-            Self::Plain | Self::Gzip => 0,
-            Self::Marked => 3,
-            Self::Utf16Le | Self::Utf16Be => 2,
-        }
+    /// Returns whether decoding changes nothing but a byte-order mark.
+    pub fn is_utf8(self) -> bool {
+        self == Self::Plain || matches!(self, Self::Marked(encoding, _) if encoding == UTF_8)
     }
 }
 
@@ -72,86 +46,58 @@ pub fn is_unmarked_utf16(line: &[u8]) -> bool {
     line.len() >= 4 && ((zeros(0) && none(1)) || (zeros(1) && none(0)))
 }
 
-/// Decodes `source` to UTF-8. Also returns its encoding.
+/// Decodes `source` to UTF-8. Also returns its encoding. Input in any other encoding is passed on unchanged.
 ///
 /// # Errors
-/// I/O errors, and [`ErrorKind::InvalidData`] for an unsupported format. Damaged input fails when the returned reader reaches it.
+/// I/O errors. Damaged input fails when the returned reader reaches it.
 pub fn decoded(source: impl Read + Send + 'static) -> io::Result<(Box<dyn BufRead + Send>, TextEncoding)> {
-    let (encoding, source) = skip_mark(source)?;
-    if encoding != TextEncoding::Gzip {
-        return Ok((decoder(encoding, source), encoding));
-    }
-    match skip_mark(MultiGzDecoder::new(BufReader::with_capacity(READ_BYTES, source)))? {
-        (TextEncoding::Gzip, _) => {
-            Err(io::Error::new(ErrorKind::InvalidData, "the input is compressed twice; decompress it first"))
-        }
-        (inner, source) => Ok((decoder(inner, source), encoding)),
-    }
-}
-
-fn skip_mark<R: Read>(mut source: R) -> io::Result<(TextEncoding, impl Read + use<R>)> {
-    let mut head = Vec::with_capacity(MARK_BYTES_MAX);
-    source.by_ref().take(MARK_BYTES_MAX as u64).read_to_end(&mut head)?;
-    let encoding = TextEncoding::of(&head).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-    head.drain(..encoding.mark_bytes());
-    Ok((encoding, Cursor::new(head).chain(source)))
-}
-
-fn decoder(encoding: TextEncoding, source: impl Read + Send + 'static) -> Box<dyn BufRead + Send> {
+    let (encoding, text) = without_mark(source)?;
     match encoding {
-        TextEncoding::Plain | TextEncoding::Marked | TextEncoding::Gzip => {
-            Box::new(BufReader::with_capacity(READ_BYTES, source))
-        }
-        TextEncoding::Utf16Le => Box::new(BufReader::with_capacity(READ_BYTES, Utf16::new(source, u16::from_le_bytes))),
-        TextEncoding::Utf16Be => Box::new(BufReader::with_capacity(READ_BYTES, Utf16::new(source, u16::from_be_bytes))),
+        TextEncoding::Gzip => Ok((without_mark(MultiGzDecoder::new(text))?.1, encoding)),
+        TextEncoding::Plain | TextEncoding::Marked(..) => Ok((text, encoding)),
     }
 }
 
-/// Decodes UTF-16 to UTF-8.
+/// Removes a byte-order mark, and converts from the encoding that it names.
+fn without_mark(mut source: impl Read + Send + 'static) -> io::Result<(TextEncoding, Box<dyn BufRead + Send>)> {
+    let mut head = Vec::new();
+    source.by_ref().take(MARK_BYTES_MAX).read_to_end(&mut head)?;
+    let encoding = TextEncoding::of(&head);
+    let mut source = Cursor::new(head).chain(BufReader::with_capacity(READ_BYTES, source));
+    if let TextEncoding::Marked(named, mark_bytes) = encoding {
+        source.consume(mark_bytes);
+        if named != UTF_8 {
+            let decoder = Some(named.new_decoder_without_bom_handling());
+            let text = Cursor::new(String::with_capacity(DECODED_BYTES_MAX));
+            return Ok((encoding, Box::new(BufReader::new(Utf16 { source, decoder, text }))));
+        }
+    }
+    Ok((encoding, Box::new(source)))
+}
+
+/// Reader that decodes UTF-16 to UTF-8, and fails at a damaged character.
 struct Utf16<R> {
     source: R,
-    unit: fn([u8; 2]) -> u16,
-    /// Bytes of an incomplete character: fewer than 4.
-    incomplete: Vec<u8>,
-    text: Cursor<Vec<u8>>,
+    /// `None` after the end of `source`.
+    decoder: Option<Decoder>,
+    text: Cursor<String>,
 }
 
-impl<R: Read> Utf16<R> {
-    fn new(source: R, unit: fn([u8; 2]) -> u16) -> Self {
-        Self { source, unit, incomplete: Vec::new(), text: Cursor::default() }
-    }
-
-    /// Reads and decodes the next block. `text` is empty only at the end.
-    fn fill(&mut self) -> io::Result<()> {
-        let text = self.text.get_mut();
-        text.clear();
-        while text.is_empty() {
-            let read = self.source.by_ref().take(UTF16_BYTES).read_to_end(&mut self.incomplete)?;
-            let units: Vec<u16> = self.incomplete.chunks_exact(2).map(|pair| (self.unit)([pair[0], pair[1]])).collect();
-            // The second half of a surrogate pair may not have been read yet.
-            let is_split = read > 0 && units.last().is_some_and(|last| (0xd800..0xdc00).contains(last));
-            let whole = units.len() - usize::from(is_split);
-            for char in char::decode_utf16(units[..whole].iter().copied()) {
-                let char = char.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("UTF-16: {error}")))?;
-                text.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes());
-            }
-            self.incomplete.drain(..whole * 2);
-            if read == 0 {
-                if !self.incomplete.is_empty() {
-                    return Err(io::Error::new(ErrorKind::UnexpectedEof, "the UTF-16 text ends within a character"));
-                }
-                break;
-            }
-        }
-        self.text.set_position(0);
-        Ok(())
-    }
-}
-
-impl<R: Read> Read for Utf16<R> {
+impl<R: BufRead> Read for Utf16<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.text.position() == self.text.get_ref().len() as u64 {
-            self.fill()?;
+        while self.text.fill_buf()?.is_empty()
+            && let Some(decoder) = &mut self.decoder
+        {
+            let bytes = self.source.fill_buf()?;
+            let is_last = bytes.is_empty();
+            self.text.set_position(0);
+            self.text.get_mut().clear();
+            let (result, read) = decoder.decode_to_string_without_replacement(bytes, self.text.get_mut(), is_last);
+            self.source.consume(read);
+            self.decoder.take_if(|_| is_last);
+            if let DecoderResult::Malformed(..) = result {
+                return Err(io::Error::new(ErrorKind::InvalidData, "the UTF-16 text has an incomplete character"));
+            }
         }
         self.text.read(buffer)
     }
@@ -193,7 +139,7 @@ mod tests {
     #[test]
     fn marked_encodings_decode_to_same_text() {
         let long = "k\u{e9}y\t\u{1f600} value\r\n".repeat(20_000);
-        for text in ["", "k\tv\n", "k\t\u{1f600}", long.as_str()] {
+        for text in ["", "k\tv\n", "k\t\u{1f600}", "k\t\u{fffd}", long.as_str()] {
             let marked = [b"\xef\xbb\xbf", text.as_bytes()].concat();
             let forms = [utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes), marked, text.into()];
             for encoding in forms {
@@ -205,16 +151,13 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_input_format_is_named() {
+    fn damaged_input_is_refused() {
         let cut = gzip(b"k\tvalue\n");
-        let wrong: [(&[u8], &str); 7] = [
-            (b"\x28\xb5\x2f\xfd\x04", "zstd"),
-            (b"PK\x03\x04\x14", "zip"),
-            (b"\xff\xfe\0\0k\0\0\0", "UTF-32"),
-            (b"\xff\xfek", "within a character"),
-            (b"\xff\xfe\x3d\xd8k\0", "UTF-16"),
+        let wrong: [(&[u8], &str); 4] = [
+            (b"\xff\xfek", "incomplete character"),
+            (b"\xff\xfek\0\x3d\xd8", "incomplete character"),
+            (b"\xff\xfe\x3d\xd8k\0", "incomplete character"),
             (&cut[..cut.len() - 4], ""),
-            (&gzip(&cut), "twice"),
         ];
         for (bytes, expected) in wrong {
             let error = read(bytes).unwrap_err().to_string();

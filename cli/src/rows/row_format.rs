@@ -1,7 +1,7 @@
 //! Formats and parses rows as lines: JSON, which `range` prints and `load` reads, and tab-separated text. Pure.
 
 use crate::args::Format;
-use crate::load::text_input::{TextEncoding, is_unmarked_utf16};
+use crate::load::text_input::TextEncoding;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
@@ -257,9 +257,8 @@ fn fits_a_line(key: &[u8], value: &[u8]) -> bool {
     let has_separator =
         key.contains(&b'\t') || key.contains(&b'\n') || value.contains(&b'\n') || value.ends_with(b"\r");
     let is_blank = key.trim_ascii().is_empty() && value.trim_ascii().is_empty();
-    // As the first line of a file it could be mistaken for a byte-order mark, another encoding, or a row in JSON.
-    let looks_encoded = TextEncoding::of(key) != Ok(TextEncoding::Plain)
-        || (key.iter().take(2).any(|byte| *byte == 0) && is_unmarked_utf16(&line()));
+    // As the first line of a file it could be mistaken for another encoding, a file that is not text, or a row in JSON.
+    let looks_encoded = TextEncoding::of(key) != TextEncoding::Plain || key.contains(&0);
     let is_json =
         || matches!(key.trim_ascii_start().first(), None | Some(b'{')) && parse_json(&line(), &mut Vec::new()).is_ok();
     let may_be_titles = [key, value].into_iter().any(crate::rows::csv_format::may_have_title);
@@ -506,7 +505,7 @@ mod tests {
                 let text = printed.strip_suffix(b"\n").unwrap();
                 assert!(!text.contains(&b'\n') && !text.ends_with(b"\r"));
                 assert_eq!(parse(Format::Tsv, text), Ok(Some((key.to_vec(), value.to_vec(), None))), "{printed:?}");
-                assert_eq!(TextEncoding::of(text), Ok(TextEncoding::Plain));
+                assert_eq!(TextEncoding::of(text), TextEncoding::Plain);
                 let read_first = parse(format_of(text), text);
                 assert!(read_first.is_err() || read_first == parse(Format::Tsv, text), "{printed:?}");
             }

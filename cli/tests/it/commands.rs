@@ -219,6 +219,63 @@ async fn load_reads_pipes_and_gzip() {
 }
 
 #[tokio::test]
+async fn input_that_is_not_text_gets_one_refusal() {
+    let shell = TestShell::new().await;
+    let folder = tempfile::tempdir().expect("a folder is created");
+    let path = folder.path().join("rows");
+    let rows = "key\tvalue\n".repeat(2_000);
+    let utf16: Vec<u8> = rows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf32 = |bytes: fn(u32) -> [u8; 4]| "\u{feff}a\t1\n".chars().map(u32::from).flat_map(bytes).collect();
+    let inputs: [(&str, Vec<u8>); 9] = [
+        ("bzip2 -1", b"BZh11AY&SY\x1d\x10\x1c\x17\0\0\x01\xc9\0\x000 \0 \0 \0!\x9ah3M\x17<]\xc9\x14\xe1B@t@p\\".into()),
+        // Its checksum has a tab, so it starts like a key of text.
+        (
+            "bzip2 -1, tab",
+            b"BZh11AY&SY\t(Te\0\0\x02I\0\x000\x01\0 \0 \0!\x9ah3M\x16g\x8b\xb9\"\x9c(H\x04\x94*2\x80".into(),
+        ),
+        ("zstd", b"\x28\xb5\x2f\xfd\x04\x58\x21\0\0a\t1\n\x8e\x12\x4c\x77".into()),
+        ("PNG", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR".into()),
+        ("tar", [&b"rows.tsv"[..], &[0; 504], rows.as_bytes()].concat()),
+        ("zip", [b"PK\x03\x04\x0a\0\0\0rows.tsv", rows.as_bytes()].concat()),
+        ("UTF-16 without a mark", utf16),
+        ("UTF-32LE", utf32(u32::to_le_bytes)),
+        ("UTF-32BE", utf32(u32::to_be_bytes)),
+    ];
+    for (name, bytes) in inputs {
+        std::fs::write(&path, bytes).expect("the file is written");
+        for options in [&[][..], &["--key", "1"]] {
+            let output = shell.run(&[&["load", path.to_str().expect("the path is UTF-8")], options].concat()).await;
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.code() == Some(2) && error.contains("is not text"), "{name} {options:?}: {error}");
+        }
+    }
+    assert_eq!(shell.text(&["range"]).await, "");
+}
+
+#[tokio::test]
+async fn exports_with_zero_bytes_load() {
+    let shell = TestShell::new().await;
+    let folder = tempfile::tempdir().expect("a folder is created");
+    let file = folder.path().join("rows");
+    let path = file.to_str().expect("the path is UTF-8");
+    // As release 0.2.5 prints them.
+    std::fs::write(&file, b"a\t\0\xff\nb\0\t2\n").expect("the file is written");
+    assert_eq!(shell.json(&["load", path]).await["rows"], 2);
+    std::fs::write(&file, b"\0\0\0\x01\t1\n").expect("the file is written");
+    assert_eq!(shell.json(&["load", path, "--format", "tsv"]).await["rows"], 1);
+
+    // A load that has begun, as with an earlier release, resumes without the option.
+    let loaded = [&b"\0\0\0\x01\t1\n"[..], &b"a\t1\n".repeat(3_000)].concat();
+    std::fs::write(&file, [&loaded[..], b"broken\n"].concat()).expect("the file is written");
+    assert!(!shell.run(&["load", path, "--format", "tsv"]).await.status.success());
+    std::fs::write(&file, [&loaded[..], b"a\t2\n"].concat()).expect("the file is written");
+    assert_eq!(shell.json(&["load", path, "--resume"]).await["rows"], 1);
+
+    std::fs::write(&file, shell.run(&["range"]).await.stdout).expect("the file is written");
+    assert_eq!(shell.json(&["load", path]).await["rows"], 3);
+}
+
+#[tokio::test]
 async fn write_succeeds_if_its_result_cannot_be_printed() {
     let shell = TestShell::new().await;
     let run = |args: &'static [&str]| {

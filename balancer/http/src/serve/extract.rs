@@ -14,6 +14,7 @@ use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use bytes::Bytes;
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use shkv_client::Consistency;
@@ -162,20 +163,18 @@ impl FromRequest<Front> for RawBody {
 /// Converts JSON to UTF-8 without a byte-order mark. UTF-16 without a mark is detected by a zero in one of the first two bytes, because
 /// JSON starts with an ASCII character. The position of the zero gives the byte order.
 fn utf8(body: Bytes) -> Bytes {
-    let (text, unit): (_, fn([u8; 2]) -> u16) = match body[..] {
-        [0xef, 0xbb, 0xbf, ..] => return body.slice(3..),
-        [0xff, 0xfe, ..] => (&body[2..], u16::from_le_bytes),
-        [0xfe, 0xff, ..] => (&body[2..], u16::from_be_bytes),
-        [first, 0, ..] if first != 0 => (&body[..], u16::from_le_bytes),
-        [0, second, ..] if second != 0 => (&body[..], u16::from_be_bytes),
-        _ => return body,
+    let (encoding, mark_bytes) = match body[..] {
+        [1..=u8::MAX, 0, ..] => (UTF_16LE, 0),
+        [0, 1..=u8::MAX, ..] => (UTF_16BE, 0),
+        _ => match Encoding::for_bom(&body) {
+            None => return body,
+            Some((encoding, mark_bytes)) if encoding == UTF_8 => return body.slice(mark_bytes..),
+            Some(marked) => marked,
+        },
     };
-    let (pairs, rest) = text.as_chunks::<2>();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().map(|pair| unit(*pair))).collect();
-    match text {
-        Ok(text) if rest.is_empty() => text.into(),
-        _ => body, // the parser reports the error
-    }
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&body[mark_bytes..]);
+    // A copy, because the decoder allocates for the worst case. The parser reports a damaged body.
+    text.map_or_else(|| body.clone(), |text| Bytes::copy_from_slice(text.as_bytes()))
 }
 
 /// Properties of a JSON body that are estimated before it is parsed.
