@@ -9,6 +9,7 @@ use flate2::bufread::MultiGzDecoder;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::{Value, json};
 use shkv_proto::etcd;
 use std::convert::Infallible;
@@ -104,11 +105,8 @@ fn grpc_status(result: &Result<(), Status>) -> HeaderMap {
         headers.insert(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
         return headers;
     };
-    let escape = |byte: u8| match byte {
-        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    let text: String = status.text.bytes().map(escape).collect();
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    let text = utf8_percent_encode(&status.text, ESCAPED).to_string();
     headers.insert("grpc-status", (status.code as u16).into());
     headers.insert("grpc-message", text.try_into().expect("the text is escaped"));
     headers

@@ -16,6 +16,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
@@ -23,6 +24,7 @@ use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::{ShardId, token};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -381,7 +383,7 @@ impl FromRequestParts<Front> for PathId {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, _: &Front) -> Result<Self, Response> {
-        let id = percent_encoding::percent_decode_str(parts.uri.path().rsplit('/').next().unwrap_or_default());
+        let id = percent_decode_str(parts.uri.path().rsplit('/').next().unwrap_or_default());
         let invalid = |_| text_answer(StatusCode::BAD_REQUEST, "Invalid URL: Invalid UTF-8 in `id`");
         Ok(Self(id.decode_utf8().map_err(invalid)?.into_owned()))
     }
@@ -401,22 +403,12 @@ pub(crate) fn name_in(uri: &Uri, what: &str) -> Result<String, String> {
 /// # Errors
 /// A message for the client if a percent sign is not followed by two hexadecimal digits.
 pub(crate) fn percent_decoded(text: &str) -> Result<Vec<u8>, String> {
-    let mut rest = text.as_bytes();
-    let mut bytes = Vec::with_capacity(rest.len());
-    while let [first, more @ ..] = rest {
-        if *first != b'%' {
-            bytes.push(*first);
-            rest = more;
-            continue;
-        }
-        let digit = |at: usize| more.get(at).and_then(|digit| (*digit as char).to_digit(16));
-        let (Some(high), Some(low)) = (digit(0), digit(1)) else {
-            return Err("a percent sign must be followed by two hexadecimal digits".into());
-        };
-        bytes.push((high * 16 + low) as u8);
-        rest = &more[2..];
+    // The library would keep such a sign, so that `%` and `%25` would name the same key.
+    let has_digits = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(has_digits) {
+        return Err("a percent sign must be followed by two hexadecimal digits".into());
     }
-    Ok(bytes)
+    Ok(Cow::from(percent_decode_str(text)).into_owned())
 }
 
 impl FromRequestParts<Front> for RequestOptions {
