@@ -8,6 +8,7 @@ use crate::terminal::terminal_table::{COLUMNS, table, wrap};
 use shkv_client::{ReshardStatus, StatusDone};
 use shkv_proto::map::{KeyspaceInfo, Map, ReplicaInfo, ReplicaRole, ShardInfo};
 use shkv_proto::message::{Control, Event, KeyspaceHistory};
+use unicode_width::UnicodeWidthStr;
 
 /// Height of a terminal, minus one line for the shell's prompt. `status` prints at most this many lines; `nodes` and `shards` print
 /// everything.
@@ -223,7 +224,7 @@ fn shards(status: &StatusDone, details: &StatusDetails, lines: &mut Vec<String>)
     });
     let title = "REPLICAS (-N: log entries behind)".to_owned();
     for (title_cells, copies) in titles.into_iter().zip(std::iter::once(title).chain(copies)) {
-        let indent = (title_cells.chars().count() + 2).min(COLUMNS / 2);
+        let indent = (title_cells.width() + 2).min(COLUMNS / 2);
         wrap(lines, &format!("{title_cells}  {copies}"), ", ", indent);
     }
 }

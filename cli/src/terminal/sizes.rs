@@ -1,8 +1,10 @@
 //! Parses and formats sizes in bytes, and formats durations. Pure.
 
+use bytesize::ByteSize;
 use std::time::Duration;
 
-/// Supported units in lower case, and their sizes in bytes. Single letters are binary units.
+/// Supported units in lower case, and their sizes in bytes. Single letters are binary units; `bytesize` would parse
+/// them as decimal ones.
 const UNITS: &[(&str, u64)] = &[
     ("", 1),
     ("b", 1),
@@ -48,15 +50,9 @@ pub fn show_time(time: Duration) -> String {
     if rest.is_zero() { days } else { format!("{days} {}", humantime::format_duration(rest)) }
 }
 
-/// Formats a size in B, KiB, MiB or GiB: the largest unit in which it is at least 1.
+/// Formats a size in the largest binary unit in which it is at least 1, such as `1.5 KiB`.
 pub fn show(bytes: u64) -> String {
-    let (unit, factor) = match bytes {
-        0..1_024 => return format!("{bytes} B"),
-        1_024..1_048_576 => ("KiB", 1_u64 << 10),
-        1_048_576..1_073_741_824 => ("MiB", 1 << 20),
-        _ => ("GiB", 1 << 30),
-    };
-    format!("{:.1} {unit}", bytes as f64 / factor as f64)
+    ByteSize(bytes).display().iec().to_string()
 }
 
 #[cfg(test)]
