@@ -2,6 +2,7 @@
 
 use crate::args::{Format, Load, Table};
 use crate::load::sources::{ConvertedLines, Warnings, csv, csv_export, etcd, json_array, json_records, redis};
+use crate::load::text_input::looks_binary;
 use crate::rows::csv_format;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::fmt;
@@ -34,7 +35,7 @@ pub enum InputFormat {
 /// Checks that an input is text, by its first [`SAMPLE_BYTES`] after decoding.
 ///
 /// Text has no zero bytes, except in lines of key, tab and value, as `range` prints them. An archive of such lines
-/// differs from them only by zeros before the first tab, so the first key may have none unless `format` is given.
+/// differs from them only by its first key, which may [look binary](looks_binary) only if `format` is given.
 pub fn check_is_text(sample: &[u8], format: Option<Format>) -> Result<(), String> {
     if redis::is_rdb(sample) {
         return Err("this is an RDB file of Redis; load it with `shkv migrate from FILE`".into());
@@ -44,8 +45,8 @@ pub fn check_is_text(sample: &[u8], format: Option<Format>) -> Result<(), String
         false => sample.len() == SAMPLE_BYTES, // the line continues after the sample
     };
     let are_rows = sample.split_inclusive(|byte| *byte == b'\n').all(is_row);
-    let starts_with_zeros = sample.iter().take_while(|byte| **byte != b'\t').any(|byte| *byte == 0);
-    if sample.contains(&0) && (!are_rows || starts_with_zeros && format != Some(Format::Tsv)) {
+    let first_line = sample.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if sample.contains(&0) && (!are_rows || looks_binary(first_line) && format != Some(Format::Tsv)) {
         return Err("the input is not text; unpack it or save it as UTF-8. Only gzip, and UTF-16 with a byte-order \
                     mark, are converted. For rows with zero bytes in their keys, use --format tsv"
             .into());

@@ -46,6 +46,12 @@ pub fn is_unmarked_utf16(line: &[u8]) -> bool {
     line.len() >= 4 && ((zeros(0) && none(1)) || (zeros(1) && none(0)))
 }
 
+/// Returns whether a line starts like an archive or another encoding. Single zero bytes may separate the parts of a key.
+pub fn looks_binary(line: &[u8]) -> bool {
+    let key = line.split(|byte| *byte == b'\t').next().unwrap_or_default();
+    key.windows(2).any(|pair| pair == [0, 0]) || is_unmarked_utf16(line)
+}
+
 /// Decodes `source` to UTF-8. Also returns its encoding. Input in any other encoding is passed on unchanged.
 ///
 /// # Errors

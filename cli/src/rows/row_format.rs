@@ -1,7 +1,7 @@
 //! Formats and parses rows as lines: JSON, which `range` prints and `load` reads, and tab-separated text. Pure.
 
 use crate::args::Format;
-use crate::load::text_input::TextEncoding;
+use crate::load::text_input::{TextEncoding, looks_binary};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
@@ -258,7 +258,7 @@ fn fits_a_line(key: &[u8], value: &[u8]) -> bool {
         key.contains(&b'\t') || key.contains(&b'\n') || value.contains(&b'\n') || value.ends_with(b"\r");
     let is_blank = key.trim_ascii().is_empty() && value.trim_ascii().is_empty();
     // As the first line of a file it could be mistaken for another encoding, a file that is not text, or a row in JSON.
-    let looks_encoded = TextEncoding::of(key) != TextEncoding::Plain || key.contains(&0);
+    let looks_encoded = TextEncoding::of(key) != TextEncoding::Plain || (key.contains(&0) && looks_binary(&line()));
     let is_json =
         || matches!(key.trim_ascii_start().first(), None | Some(b'{')) && parse_json(&line(), &mut Vec::new()).is_ok();
     let may_be_titles = [key, value].into_iter().any(crate::rows::csv_format::may_have_title);
