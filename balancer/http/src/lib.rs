@@ -7,9 +7,10 @@ mod api;
 mod cluster;
 mod compat;
 mod long_read;
-pub mod nullable;
+mod nullable;
 pub mod range_token;
 mod serve;
+pub mod txn_ops;
 
 use api::idempotency::{self, RecentSwaps, RunningKeys};
 use axum::extract::Request;

@@ -1,4 +1,4 @@
-//! JSON fields whose `null` must not be mistaken for a missing field, for `/v1/txn` and `shkv txn`. Pure.
+//! JSON fields whose `null` must not be mistaken for a missing field. Pure.
 //!
 //! A program that has not found a row has `null` as the row's version and value. If it sends that as a condition, and the
 //! field counted as missing, the write would be unconditional.

@@ -9,7 +9,8 @@ pub const TXN_HELP: &str = r#"Standard input is a list of operations, which may 
    {"op": "delete", "key": "c", "if_version": 7},
    {"op": "read", "key": "d"},
    {"op": "add", "key": "e", "by": -5},
-   {"op": "append", "key": "f", "value": "more"}]
+   {"op": "append", "key": "f", "value": "more"},
+   {"op": "put", "key": "g", "value": "3", "ttl": "60s"}]
 {"op": "check", "range": RANGE} checks that the rows which `shkv range --check`
 has printed are unchanged, and that no row was added among them.
 Conditions are "if_absent": true, "if_present": true, "if_version" and

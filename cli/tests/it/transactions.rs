@@ -473,7 +473,7 @@ async fn invalid_database_request_changes_nothing() {
 
     let wrong = run(&cluster, &["txn"], r#"[{"op":"read","key":"a"},{"op":"put","key":"b"}]"#);
     assert_eq!(wrong.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&wrong.stderr).contains("operation 1: neither value"));
+    assert!(String::from_utf8_lossy(&wrong.stderr).contains("operation 1 is a put and has no value"));
     let twice = run(&cluster, &["txn"], r#"[{"op":"delete","key":"a"},{"op":"delete","key":"a"}]"#);
     assert_eq!(twice.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&twice.stderr).contains("operation 1"));

@@ -1,6 +1,6 @@
 //! The native API: rows, transactions and administration under `/v1`, health, metrics, the console and the OpenAPI document.
 
-mod atomic_ops;
+pub(crate) mod atomic_ops;
 mod by_name;
 mod count;
 mod cursor;

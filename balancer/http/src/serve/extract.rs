@@ -70,7 +70,7 @@ pub(crate) const IF_MATCH: &str = "if-match";
 pub(crate) const IF_NONE_MATCH: &str = "if-none-match";
 /// The header with which a client makes a write idempotent.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// The header with which a client requires that its key is not ignored, and with which a response reports that it was.
+/// The header with which a client requires that its key is not ignored, as releases before 0.2.2 would.
 pub(crate) const IDEMPOTENCY: &str = "shkv-idempotency";
 
 /// Returns the idempotency key of a request. Its header may be spelled otherwise, as in `X-Idempotency-Key` or `Idempotence_Key`:
