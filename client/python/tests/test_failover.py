@@ -125,23 +125,11 @@ def error(status, code, message, **fields):
     return response(status, json.dumps({"error": {"code": code, "message": message, **fields}}).encode())
 
 
-@pytest.mark.parametrize(
-    "reply",
-    [
-        error(404, "not_found", "other words", reason="no_route"),
-        error(404, "not_found", "there is no route /v1"),
-        error(404, "not_found", "there is nothing at /v1"),
-    ],
-    ids=["reason", "released", "first-release"],
-)
-def test_missing_route_is_not_a_missing_row(reply, proxy, proxied):
-    proxy.on_response = lambda data: reply
+def test_missing_route_is_not_a_missing_row(proxy, proxied):
+    proxy.on_response = lambda data: error(404, "not_found", "other words", reason="no_route")
     with pytest.raises(shkv.Refused) as refused:
         proxied.get("a")
     assert (refused.value.code, refused.value.reason) == ("no_route", "no_route")
-    with pytest.raises(shkv.Refused, match="too old for a time to live"):
-        proxied.put("a", "1", ttl=5)
-    assert not proxy.count(b"PUT")
 
 
 def test_unknown_reason_changes_nothing(proxy, proxied):
@@ -153,18 +141,8 @@ def test_unknown_reason_changes_nothing(proxy, proxied):
     assert refused.value.reason is None
 
 
-@pytest.mark.parametrize(
-    "reply",
-    [
-        error(501, "unsupported", "other words", reason="idempotency_unsupported"),
-        error(501, "unsupported", "Idempotency-Key needs feature level 4"),
-        error(400, "bad_request", "unknown header shkv-idempotency; expected"),
-    ],
-    ids=["reason", "released-level", "released-header"],
-)
-def test_only_a_generated_key_is_dropped_for_an_old_cluster(reply, proxy, proxied):
-    proxy.on_response = lambda data: reply if b"idempotency-key" in proxy.requests[-1] else data
-    assert proxied.put("a", "1") > 0
-    with pytest.raises(shkv.Refused) as refused:
-        proxied.put("a", "1", idempotency_key="mine")
-    assert refused.value.reason == "idempotency_unsupported"
+def test_write_is_not_repeated_without_its_key(proxy, proxied):
+    proxy.on_response = lambda data: error(501, "unsupported", "other words", reason="idempotency_unsupported")
+    with pytest.raises(shkv.Refused):
+        proxied.put("a", "1")
+    assert proxy.count(b"PUT") == 1

@@ -15,7 +15,6 @@ from shkv._clock import now
 from shkv._cluster import ATTEMPT_S_MIN, Cluster, Message
 from shkv._connection import TRANSPORT_ERRORS, Response, Timer
 from shkv._errors import ConditionFailed, Error, Refused, Unavailable, UnknownOutcome
-from shkv._released import reason_in
 from shkv._steps import Call, Enter, Sleep, T
 
 BACKOFF_S_MIN = 0.005
@@ -37,7 +36,7 @@ def error_of(address: Address, response: Response) -> Error:
     try:
         details = json.loads(response.body)["error"]
         code, message = details["code"], details["message"]
-        reason = details.get("reason") or reason_in(message)
+        reason = details.get("reason")
     except PARSE_ERRORS:
         details = {}
         code = ""
@@ -145,10 +144,7 @@ class Request(Generic[T]):
                 self.may_be_applied = was_uncertain
             elif not isinstance(outcome, UnknownOutcome):
                 self.may_be_applied = False
-                if not self._can_drop_key(outcome):
-                    raise outcome
-                self._key = None
-                continue
+                raise outcome
             at = self._cluster.fail_over(at)
             failures += 1
             pause = backoff(failures)
@@ -182,7 +178,7 @@ class Request(Generic[T]):
             return transport_error(address, error, is_sent=True)
         finally:
             cluster.pool.give_back(connection)
-        if message.older_target is not None and _lacks_encoded_keys(address, response):
+        if message.older_target is not None and _lacks_encoded_keys(response):
             older = replace(message, target=message.older_target, older_target=None)
             return (yield from self._attempt(at, older, deadline))
         try:
@@ -190,20 +186,10 @@ class Request(Generic[T]):
         except PARSE_ERRORS as error:
             return transport_error(address, error, is_sent=True)
 
-    def _can_drop_key(self, error: Error) -> bool:
-        """Returns whether the cluster is too old for the idempotency key, and the caller has not asked for one."""
-        is_own = self._key is not None and self._message.idempotency_key is None
-        return is_own and isinstance(error, Refused) and error.reason == "idempotency_unsupported"
-
     def _given_up(self, message: str) -> Error:
         return UnknownOutcome(message, self._key) if self.may_be_applied else Unavailable(message)
 
 
-def _lacks_encoded_keys(address: Address, response: Response) -> bool:
-    """Recognises the refusals of an unknown route: for its headers, for the rights of a token, or for itself."""
-    if response.is_success or b"shkv-key-encoding" in response.headers:
-        return False
-    if response.status in (401, 403, 404, 405):  # also those of a proxy that forwards only `/v1/kv/`
-        return True
-    error = error_of(address, response)
-    return isinstance(error, Refused) and error.code == "bad_request"
+def _lacks_encoded_keys(response: Response) -> bool:
+    """Recognises the refusal of a proxy that forwards only `/v1/kv/`."""
+    return response.status in (401, 403, 404, 405) and b"shkv-key-encoding" not in response.headers

@@ -14,7 +14,7 @@ from shkv._conditions import headers_of
 from shkv._connection import Response
 from shkv._errors import Error, Refused, UnknownOutcome
 from shkv._rows import Data, Duration, Json, Row, b64, escaped, row_of, to_bytes, ttl_text, with_query
-from shkv._steps import Call, Enter, T
+from shkv._steps import Call, T
 
 Bounds: TypeAlias = dict[str, Data | None]
 # A union, because the key of a Mapping is invariant.
@@ -62,7 +62,6 @@ class Keyspace:
         self.cluster = cluster
         self.name = to_bytes(name).decode()
         self.snapshot = snapshot
-        self._has_expiry = False
 
     def path(self, route: str) -> str:
         return f"/v1/{route}/{escaped(self.name)}"
@@ -137,26 +136,7 @@ class Keyspace:
         if "if_value_b64" in condition:
             request = self.txn([put_op(key, value, ttl) | condition], request_key=request_key)
             return (yield from request.send()).revision
-        put = self.put_request(key, value, ttl, condition, request_key)
-        if ttl is not None:
-            yield from self.check_expiry()
-        return (yield from put.send())
-
-    def check_expiry(self) -> Call[None]:
-        """Refuses a server that ignores `shkv-ttl`: it also lacks the route of keyspaces. Asks once for each client."""
-        if self._has_expiry:
-            return
-        leave = yield Enter(self.cluster.pool.gates().exclusive("expiry"), self.cluster.timeout)
-        try:
-            if not self._has_expiry:
-                yield from Request(self.cluster, Message("OPTIONS", "/v1/keyspaces"), lambda _: None).send()
-        except Refused as refusal:
-            if refusal.reason == "no_route":
-                raise Refused("this server is too old for a time to live; upgrade it", "unsupported") from None
-        finally:
-            if leave is not None:
-                leave()
-        self._has_expiry = True
+        return (yield from self.put_request(key, value, ttl, condition, request_key).send())
 
     def put_many(self, rows: Rows, ttl: Duration | None, request_key: str | None) -> Call[None]:
         ops = {}

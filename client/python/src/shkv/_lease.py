@@ -57,7 +57,6 @@ class Hold:
         sent_at = now()
         try:
             version = yield from self._put.send()
-            yield from self._keyspace.check_expiry()
             # After a slow response, too little of the time to live may be left.
             if now() - sent_at > self._ttl / RENEWALS_PER_TTL:
                 sent_at = now()

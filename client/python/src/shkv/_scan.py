@@ -1,6 +1,5 @@
 """Reads a range page by page."""
 
-import warnings
 
 from shkv._errors import Refused
 from shkv._keyspace import Bounds, Keyspace, Page
@@ -34,7 +33,9 @@ class Scan:
     def next_page(self) -> Call[list[Row]]:
         self._parameters["limit"] = str(min(PAGE_ROWS, self._rows_left or PAGE_ROWS))
         page = yield from self._keyspace.list_page(self._parameters)
-        if self._needs_snapshot and not self._is_last(page) and (yield from self._take_snapshot()):
+        if self._needs_snapshot and not self._is_last(page):
+            self._snapshot = yield from take_snapshot(self._keyspace, None)
+            self._keyspace = self._snapshot.keyspace
             page = yield from self._keyspace.list_page(self._parameters)
         self._needs_snapshot = False
         self.is_complete = self._is_last(page)
@@ -47,17 +48,6 @@ class Scan:
 
     def _is_last(self, page: Page) -> bool:
         return page.cursor is None or len(page.rows) == self._rows_left
-
-    def _take_snapshot(self) -> Call[bool]:
-        try:
-            self._snapshot = yield from take_snapshot(self._keyspace, None)
-        except Refused as refusal:
-            if refusal.code not in ("unsupported", "no_route"):
-                raise
-            warnings.warn(f"the pages of this scan are read at different times: {refusal}", stacklevel=1)
-            return False
-        self._keyspace = self._snapshot.keyspace
-        return True
 
     def close(self) -> None:
         """Does no I/O, because the garbage collector may call it."""

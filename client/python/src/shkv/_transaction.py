@@ -90,8 +90,6 @@ class TransactionState:
             parameters["limit"] = str(min(wanted - len(rows), RANGE_ROWS_MAX))
             page = yield from self._keyspace.list_page(parameters)
             self._check_running()
-            if page.range is None:
-                raise Refused("this server is too old for a scan in a transaction; upgrade it", "unsupported")
             self._range_checks.append({"op": "check", "range": page.range})
             rows.update((row.key, row) for row in page.rows)
             if len(rows) > RANGE_ROWS_MAX:
