@@ -51,7 +51,7 @@ pub(crate) struct FoundNode {
     id: NodeId,
     name: String,
     cluster: Option<ClusterId>,
-    /// The options that it was started with; earlier releases report none.
+    /// The options that it was started with.
     options: Option<NodeOptions>,
 }
 

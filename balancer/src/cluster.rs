@@ -22,6 +22,7 @@ use shkv_net::local::{BalancerReadiness, ClusterReadiness};
 use shkv_net::platform;
 use shkv_net::platform::notify::{Notifier, Subscription};
 use shkv_net::pool::{Connector, NodeLinks, Pool};
+use shkv_proto::feature::FLOOR;
 use shkv_proto::limits::CREDIT_REQUESTS;
 use shkv_proto::map::{NodeInfo, Part, ReplicaRole, ShardInfo};
 use shkv_proto::message::{Controller, NodeHealth, NodeStatus, Role};
@@ -75,8 +76,8 @@ pub struct Cluster {
     pub setup: Setup,
     /// Members of other clusters that have tried to register.
     pub foreign_members: ForeignMembers,
-    /// The reason to stop, set if this cluster duplicates another cluster that lists this member.
-    pub duplicate_of: SetOnce<String>,
+    /// The reason to stop: this cluster duplicates another one, or runs below the floor of feature levels.
+    pub failure: SetOnce<String>,
     connector: Connector,
     /// The runtime on which links are opened, whichever thread changes a node's address.
     runtime: Handle,
@@ -147,7 +148,7 @@ pub(crate) fn unix_ms() -> u64 {
 impl Cluster {
     /// Creates the state without a map or nodes.
     pub(crate) fn new(id: ClusterId, setup: Setup, stop: CancellationToken, tasks: TaskTracker) -> Self {
-        let level = Arc::new(AtomicU32::new(1));
+        let level = Arc::new(AtomicU32::new(FLOOR));
         let shared_level = level.clone();
         let connector = Connector {
             role: Role::Balancer,
@@ -174,7 +175,7 @@ impl Cluster {
             tasks,
             setup,
             foreign_members: ForeignMembers::default(),
-            duplicate_of: SetOnce::new(),
+            failure: SetOnce::new(),
             routes: RwLock::new(Arc::new(Routes::new(Map::empty(id), None))),
             state: RwLock::default(),
             controller: Mutex::default(),
@@ -230,7 +231,7 @@ impl Cluster {
         Some(self.health(|health, now| health.keyspaces(&state.map, &state.quotas, now)))
     }
 
-    /// Returns the cluster's feature level as last read, or 1 before the first read.
+    /// Returns the cluster's feature level as last read, or the floor before the first read.
     pub fn level(&self) -> u32 {
         self.level.load(Ordering::Relaxed)
     }
@@ -483,7 +484,7 @@ impl Cluster {
         let ready = !cluster.map_missing
             && cut_off.is_none()
             && shards_filling == 0
-            && !self.duplicate_of.initialized()
+            && !self.failure.initialized()
             && matches!(*self.served.lock(), ServedShards::All);
         BalancerReadiness { ready, shards_filling, cluster, trouble: self.not_ready_reason().or(cut_off) }
     }

@@ -6,7 +6,6 @@ use crate::scan::{self, MultiShardRead};
 use crate::write_admission;
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::etcd::FROM_ANY_REPLICA;
 use shkv_proto::message::{
@@ -39,7 +38,7 @@ pub(crate) fn start(
     stage: Stage,
     completion: impl Completion,
 ) {
-    match destination(cluster, routes, &request.frame) {
+    match destination(routes, &request.frame) {
         Ok(Destination::Shard(selector)) => {
             let request = Request { selector, ..request };
             match stage {
@@ -64,13 +63,11 @@ pub(crate) fn start(
     }
 }
 
-fn destination(cluster: &Cluster, routes: &Routes, frame: &Frame) -> Result<Destination, Failure> {
+fn destination(routes: &Routes, frame: &Frame) -> Result<Destination, Failure> {
     let Frame { header, head, .. } = frame;
     let malformed = |error| Failure::malformed(&error);
     let (shard, consistency) = match header.kind {
-        Kind::Get | Kind::Put | Kind::Delete => return Ok(Destination::Shard(ShardSelector::Key)),
-        Kind::Change | Kind::GetWithExpiry => {
-            Feature::Changes.check(cluster.level())?;
+        Kind::Get | Kind::Put | Kind::Delete | Kind::Change | Kind::GetWithExpiry => {
             return Ok(Destination::Shard(ShardSelector::Key));
         }
         Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::ReplacingBatch | Kind::MaintainingBatch

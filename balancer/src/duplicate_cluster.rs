@@ -18,7 +18,7 @@ use tokio::time::Instant;
 const MAP_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Checks whether this cluster is a duplicate of `other_cluster`, after a node of that cluster has tried to register here. If so, sets
-/// [`Cluster::duplicate_of`].
+/// [`Cluster::failure`].
 pub(crate) async fn check(cluster: &Cluster, join: &Join, other_cluster: ClusterId) {
     let routes = cluster.routes();
     let Some(own) = cluster.setup.own_node.and_then(|own| routes.map().node(own)) else { return };
@@ -34,7 +34,7 @@ pub(crate) async fn check(cluster: &Cluster, join: &Join, other_cluster: Cluster
             cluster.id, own.addr, join.name, join.addr
         );
         tracing::error!("{text}");
-        let _ = cluster.duplicate_of.set(text); // fails if a reason was already set
+        let _ = cluster.failure.set(text); // fails if a reason was already set
     }
 }
 

@@ -9,7 +9,7 @@
 use crate::cluster::Cluster;
 use shkv_net::call::{self, AttemptError, RetryKind, Span};
 use shkv_net::distance::PeerTime;
-use shkv_net::link::{self, CallError, Link, LinkError};
+use shkv_net::link::{self, CallError, LinkError};
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
 use shkv_net::write_ids::retry_id_of;
@@ -234,9 +234,6 @@ pub(crate) fn start(
         return retry(request, no_address(target.node).into(), completion);
     };
     let link = links.link(request.link_index);
-    if let Some(failure) = unsupported_by(link, request.frame.header.kind) {
-        return retry(request, failure.into(), completion);
-    }
     let (frame, received, deadline) = (request.frame_for(&target), request.received, request.deadline);
     let callback = move |result| match record_outcome(completion.cluster(), &request, &target, result) {
         Ok(answer) => completion.complete(Ok(answer)),
@@ -359,22 +356,11 @@ pub(crate) async fn attempt(cluster: &Arc<Cluster>, request: &Request, tries: u3
         return Err(no_address(target.node).into());
     };
     let link = links.link(request.link_index + tries as usize).clone();
-    if let Some(failure) = unsupported_by(&link, request.frame.header.kind) {
-        return Err(failure.into());
-    }
     let (sender, receiver) = oneshot::channel();
     let callback = move |result| drop(sender.send(result));
     link.submit(request.frame_for(&target), request.deadline, callback).await;
     let result = receiver.await.unwrap_or_else(|_| Err(LinkError::Lost("the link was closed".into())));
     record_outcome(cluster, request, &target, result)
-}
-
-/// Returns a refusal if the node does not support this kind of request. A node of the first release would close the connection if it
-/// received the request.
-fn unsupported_by(link: &Link, kind: Kind) -> Option<Failure> {
-    let build_info = if kind.feature().is_in_all_releases() { None } else { link.build_info() }?;
-    let text = format!("a node runs shkv {}, which cannot do this; upgrade it first", build_info.build);
-    (!kind.feature().is_in(build_info.level)).then(|| Failure::refusal(RefusalCode::Unsupported, text))
 }
 
 fn no_address(node: NodeId) -> LinkError {

@@ -199,7 +199,7 @@ impl Health {
     }
 
     /// Records the feature levels and the clock that a node reported, with the local times of the heartbeat and of its answer, in
-    /// milliseconds since 1970. The first release reports neither.
+    /// milliseconds since 1970.
     pub(crate) fn record_levels(&mut self, node: NodeId, levels: Option<MemberLevels>, local_times_ms: (u64, u64)) {
         match levels {
             Some(levels) => {
@@ -226,7 +226,7 @@ impl Health {
         self.earlier_sync_us.insert(node, earlier.map_or(0, |notice| notice.sync_us));
     }
 
-    /// Records the details that a node reported. Earlier releases report none.
+    /// Records the details that a node reported.
     pub(crate) fn record_details(&mut self, node: NodeId, details: Option<NodeDetails>) {
         match details {
             Some(details) => drop(self.details.insert(node, details)),
@@ -240,7 +240,7 @@ impl Health {
         live.map(|(node, details)| (*node, details.run)).collect()
     }
 
-    /// Records what a node reported about snapshots and histories. Earlier releases report nothing.
+    /// Records what a node reported about snapshots and histories.
     pub(crate) fn record_history(&mut self, node: NodeId, history: Option<NodeHistory>) {
         self.histories.remove(&node);
         self.histories.extend(history.map(|history| (node, history)));
@@ -252,7 +252,7 @@ impl Health {
         live.map(|(node, history)| (*node, history.clone())).collect()
     }
 
-    /// Records what a node reported about its rows and their disk space. Earlier releases report nothing.
+    /// Records what a node reported about its rows and their disk space.
     pub(crate) fn record_storage(&mut self, node: NodeId, storage: Option<NodeStorage>) {
         self.storage.remove(&node);
         self.storage.extend(storage.map(|storage| (node, storage)));

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use shkv_net::link::{Link, LinkError, done_or_failure};
 use shkv_net::pool::NodeLinks;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{Heartbeat, HeartbeatLevel, NodeHealth, NodeStatus};
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
@@ -138,8 +137,8 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
         revoked: cluster.setup.keyring.as_ref().map(|keyring| keyring.revoked()).unwrap_or_default(),
         quotas: cluster.keyspaces().map(|keyspaces| keyspaces.quotas),
     };
-    // The first release, feature level 1, sends no tail.
-    let tail = if Feature::Levels.is_in_this_build() { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };
+    // Before the first read the level is only assumed, and would raise a node that runs below the floor.
+    let tail = if state.is_some() { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };
     let (Ok(without_map), Ok(without_addrs), Ok(tail)) = (encode_heartbeat(None), encode(vec![], None), tail) else {
         return tracing::error!("the list of addresses or of revoked tokens is too large for a frame");
     };

@@ -5,7 +5,6 @@
 //! processors and disks of more machines.
 
 use serde::{Deserialize, Serialize};
-use shkv_proto::Feature;
 use shkv_proto::message::{Failure, LeaderMode, LeaderPlacement, NodeCapacity, RefusalCode};
 use shkv_proto::slots::HashFunction;
 use shkv_proto::{KeyspaceId, Map, NodeId, ShardId};
@@ -23,10 +22,10 @@ pub(crate) struct LeaderPolicy {
     pub(crate) overloaded: BTreeMap<KeyspaceId, String>,
     /// Shards that an operator has transferred, each with the node and the time in seconds since 1970.
     pub(crate) transferred: BTreeMap<ShardId, (NodeId, u64)>,
-    /// The failure domains in which leaders are placed, the most preferred first; since level 6.
+    /// The failure domains in which leaders are placed, the most preferred first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) preferred: Vec<String>,
-    /// Why a node is saturated although others are not, and what an operator can do; since level 6.
+    /// Why a node is saturated although others are not, and what an operator can do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bottleneck: Option<String>,
 }
@@ -35,9 +34,8 @@ impl LeaderPolicy {
     /// Sets the preferred domains, and ends the effect of manual transfers.
     ///
     /// # Errors
-    /// A refusal if the feature level is too low, a domain has no node, or occurs twice.
-    pub(crate) fn prefer(&mut self, domains: &[String], map: &Map, level: u32) -> Result<(), Failure> {
-        Feature::PreferredDomains.check(level)?;
+    /// A refusal if a domain has no node, or occurs twice.
+    pub(crate) fn prefer(&mut self, domains: &[String], map: &Map) -> Result<(), Failure> {
         let known: BTreeSet<_> = map.nodes.iter().map(|node| &node.domain).filter(|it| !it.is_empty()).collect();
         for (at, domain) in domains.iter().enumerate() {
             if !known.contains(domain) {
@@ -60,13 +58,10 @@ impl LeaderPolicy {
     /// that is up.
     pub(crate) fn reason_to_spread_all(
         &self,
-        level: u32,
         mut capacities: impl Iterator<Item = Option<NodeCapacity>>,
     ) -> Option<&'static str> {
         if self.mode != LeaderMode::Auto {
             Some("set by `shkv cluster leaders spread`")
-        } else if !Feature::GatheredLeaders.is_in(level) {
-            Some("gathering them needs a higher feature level")
         } else if capacities.any(|capacity| capacity.is_none()) {
             Some("a node cannot measure its processors")
         } else {

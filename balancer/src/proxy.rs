@@ -22,7 +22,6 @@ use shkv_net::response_budget;
 use shkv_net::session::{self, Session, SessionError};
 use shkv_net::task::boxed;
 use shkv_net::tls::WriteHalf;
-use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::kind::Class;
@@ -246,9 +245,7 @@ impl ProxyConnection {
             let head = status::head(&self.cluster);
             let visible = StatusDone { map: head.map.as_ref().map(|map| self.caller.visible_map(map)), ..head.clone() };
             let mut answer = done(header, &visible)?;
-            if Feature::Levels.is_in_this_build() {
-                answer.tail = status::tail(&self.cluster, &head).unwrap_or_default().into();
-            }
+            answer.tail = status::tail(&self.cluster, &head).unwrap_or_default().into();
             return Ok(Some(answer));
         }
         if routes.map().epoch == Epoch::NONE {
@@ -321,7 +318,7 @@ impl ProxyConnection {
             }
             Kind::Access => {
                 let request: AccessRequest = codec::decode(&frame.head).map_err(malformed)?;
-                let signer = codec::decode(&frame.tail).unwrap_or_default(); // earlier releases send no signer
+                let signer = codec::decode(&frame.tail).unwrap_or_default();
                 let (connection, by) = (self.clone(), self.caller.name().to_owned());
                 self.cluster.tasks.spawn(boxed(async move {
                     let answer =
@@ -336,7 +333,7 @@ impl ProxyConnection {
                 let join: Join = codec::decode(&frame.head).map_err(malformed)?;
                 let (cluster, is_remote) = (self.cluster.clone(), self.is_remote);
                 let caller = (self.role, self.build_info.clone());
-                let process = codec::decode_prefix(&frame.tail).ok().map(|(process, _)| process); // earlier releases send none
+                let process = codec::decode_prefix(&frame.tail).ok().map(|(process, _)| process);
                 let joined = JoinDone { cluster: cluster.id };
                 self.answer_later(header, async move {
                     control::join(&cluster, (caller.0, &caller.1), is_remote, join, process).await.map(|()| joined)
@@ -365,8 +362,7 @@ impl ProxyConnection {
                 let PreferDomains { domains } = codec::decode(&frame.head).map_err(malformed)?;
                 tracing::info!(target: "shkv::audit", by = self.caller.name(), ?domains, "an operator sets the domains of leaders");
                 let cluster = self.cluster.clone();
-                let change =
-                    move |state: &mut SystemState| state.leaders.prefer(&domains, &state.map, state.level.level);
+                let change = move |state: &mut SystemState| state.leaders.prefer(&domains, &state.map);
                 self.answer_later(header, async move { control::update_state(&cluster, change).await });
                 return Ok(None);
             }

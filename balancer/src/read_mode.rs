@@ -11,7 +11,6 @@ use crate::system::{self, SystemError};
 use serde::{Deserialize, Serialize};
 use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::message::{
     BatchOp, Condition, Failure, ReadMode, ReadModeDone, ReadModeRequest, RefusalCode, UseReadMode, UseReadModeDone,
 };
@@ -49,7 +48,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         loop {
             let processes = cluster.health(Health::live_processes);
             confirmed.take_if(|(known, at)| *known != processes || at.elapsed() >= CONFIRMED_FOR);
-            if confirmed.is_none() && Feature::QuorumReads.is_in(cluster.level()) {
+            if confirmed.is_none() && cluster.has_map() {
                 match distribute(&cluster).await {
                     Ok(done) => confirmed = done.pending.is_empty().then(|| (processes, Instant::now())),
                     Err(error) => tracing::debug!(%error, "cannot read the read mode"),
@@ -64,12 +63,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 /// Sets the mode if that is requested, and returns it with the nodes that have not confirmed it.
 ///
 /// # Errors
-/// A refusal if the cluster's feature level is too low; [`Failure::Unknown`] if the mode may have been set.
+/// [`Failure::Unknown`] if the mode may have been set.
 pub(crate) async fn handle_request(cluster: &Arc<Cluster>, request: ReadModeRequest) -> Result<ReadModeDone, Failure> {
-    if let Err(refusal) = Feature::QuorumReads.check(cluster.level()) {
-        let keeps_leases = request.set.is_none_or(|mode| mode == ReadMode::Lease);
-        return if keeps_leases { Ok(ReadModeDone { mode: ReadMode::Lease, pending: vec![] }) } else { Err(refusal) };
-    }
     let Some(mode) = request.set else {
         return distribute(cluster).await.map_err(|error| busy(&error));
     };

@@ -12,7 +12,6 @@ use crate::cluster::Cluster;
 use crate::forward::{self, Request, ShardSelector};
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::limits::{MERGED_ROWS_MAX, MERGED_SHARDS_MAX, PAGE_BYTES_DEFAULT, PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use shkv_proto::merge::{self, MERGED_TIME_MAX, Merge, Row, rows_per_shard};
@@ -69,9 +68,7 @@ pub(crate) async fn read_shards(
     }
     let mut revisions = BTreeMap::new();
     let (mut page, tail) = page(cluster, &read, &shards, &mut revisions).await?;
-    if Feature::AtomicReads.is_in(cluster.level()) {
-        page.other_revisions = revisions.into_iter().flat_map(|(shard, revision)| [shard.0.into(), revision]).collect();
-    }
+    page.other_revisions = revisions.into_iter().flat_map(|(shard, revision)| [shard.0.into(), revision]).collect();
     Ok(Frame::new(header, codec::encode(&page).map_err(encoding)?, tail))
 }
 

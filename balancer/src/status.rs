@@ -73,6 +73,8 @@ pub(crate) fn tail(cluster: &Cluster, status: &StatusDone) -> Result<Vec<u8>, Co
         storage: StatusStorage { nodes: storage(cluster) },
         domains: domains(cluster),
         listeners: Some(cluster.setup.listeners.clone()),
+        settings: state
+            .map(|it| (control::feature_level::report(cluster, &it), control::leader_placement(cluster, &it))),
     }
     .encode()
 }

@@ -17,6 +17,7 @@ use shkv_net::link::{self, CallError};
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::codec::{self, CodecError};
+use shkv_proto::feature::{FLOOR, is_behind};
 use shkv_proto::map::NodeInfo;
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::ListenerKind;
@@ -24,7 +25,7 @@ use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, FirstRevision, Get, GetDone,
     RecordBackup, RetryId, Scan, WriteId,
 };
-use shkv_proto::{Epoch, Feature, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
+use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -87,8 +88,20 @@ pub(crate) enum WriteResult {
     Deposed,
 }
 
-/// Reads the system shard; `None` if the creation of the cluster is incomplete.
+/// Reads the system shard; `None` if the creation of the cluster is incomplete. Raises a level below the floor first.
 pub(crate) async fn read(cluster: &Arc<Cluster>) -> Result<Option<SystemState>, SystemError> {
+    for _ in 0..READS_MAX {
+        match read_stored(cluster).await? {
+            Some(state) if is_behind(state.level.level, FLOOR) => {
+                Box::pin(control::feature_level::raise_to_floor(cluster, &state)).await?;
+            }
+            state => return Ok(state),
+        }
+    }
+    Err(SystemError::Unstable)
+}
+
+async fn read_stored(cluster: &Arc<Cluster>) -> Result<Option<SystemState>, SystemError> {
     let rows = rows(cluster).await?;
     // Revocations are loaded before the map is installed, because tokens are accepted from then on.
     access_tokens::load_revoked(cluster.setup.keyring.as_ref(), &rows);
@@ -99,7 +112,6 @@ pub(crate) async fn read(cluster: &Arc<Cluster>) -> Result<Option<SystemState>, 
 
 /// Stores the last moment of a backup. The other balancers see it when they next read the system shard.
 pub(crate) async fn record_backup(cluster: &Arc<Cluster>, record: RecordBackup) -> Result<(), Failure> {
-    Feature::SnapshotBackups.check(cluster.state().map_or(0, |state| state.level.level))?;
     let value = serde_json::to_vec(&record).map_err(|error| Failure::unknown(error.to_string()))?;
     let put = BatchOp::Put { key: BACKUP, value_bytes: value.len() as u32, condition: Condition::Always };
     conditional(cluster, vec![put], value).await.map_err(SystemError::into_failure)?;
@@ -128,7 +140,6 @@ pub(crate) async fn write_slots(
     version: Option<u64>,
     value: Vec<u8>,
 ) -> Result<Option<u64>, SystemError> {
-    Feature::SlotTable.check(cluster.level())?;
     let condition = version.map_or(Condition::Absent, Condition::Version);
     conditional(cluster, vec![BatchOp::Put { key: SLOTS, value_bytes: value.len() as u32, condition }], value).await
 }
@@ -249,8 +260,7 @@ pub(crate) async fn write_first(
     let empty = SystemState::of(Map::empty(cluster.id));
     let mut map = first_map(cluster.id, nodes, layout);
     let level = cluster.health(|health, now| control::feature_level::supported_level(health, &map, now)).level;
-    if Feature::Slots.is_in(level) && cluster.setup.listeners.all.iter().any(|it| it.kind == ListenerKind::RedisCluster)
-    {
+    if cluster.setup.listeners.all.iter().any(|it| it.kind == ListenerKind::RedisCluster) {
         if cluster.setup.is_default_auto {
             layout.shards = layout.shards.max(nodes.len() as u32);
         }
@@ -258,7 +268,6 @@ pub(crate) async fn write_first(
     }
     let mut first = SystemState::of(map.clone());
     first.level.level = level;
-    // A cluster of level 1 has no automatic sharding, and keeps its shards.
     if cluster.setup.is_default_auto
         && let Some(keyspace) = map.keyspaces.first()
         && let Err(failure) = control::auto_sharding::enable(&mut first, keyspace.id)

@@ -3,27 +3,27 @@
 //!
 //! | key             | value                                                                       | part of the map |
 //! |-----------------|-----------------------------------------------------------------------------|-----|
-//! | `closing`       | the epoch at which a drop has started to close shards, as JSON; from level 5  | yes |
+//! | `closing`       | the epoch at which a drop has started to close shards, as JSON                | yes |
 //! | `keyspace/<id>` | [`KeyspaceInfo`]                                                            | yes |
 //! | `meta`          | `Meta`; missing if the creation of the cluster was interrupted              | yes |
 //! | `node/<id>`     | [`NodeInfo`], the id in hexadecimal                                         | yes |
-//! | `restore/<id>`  | `RestoreClaim` as JSON: a keyspace that is being restored; from level 7     | yes |
+//! | `restore/<id>`  | `RestoreClaim` as JSON: a keyspace that is being restored                   | yes |
 //! | `shard/<id>`    | [`ShardInfo`], the system shard included                                    | yes |
-//! | `swap/<id>`     | `SwappedKeyspace` as JSON: the last swap of a keyspace; from level 3        | yes |
-//! | `versions`      | `FirstRevisions` as JSON: where new keyspaces start; from level 4           | yes |
+//! | `swap/<id>`     | `SwappedKeyspace` as JSON: the last swap of a keyspace                      | yes |
+//! | `versions`      | `FirstRevisions` as JSON: where new keyspaces start                         | yes |
 //! | `auto/<id>`     | `AutoSharding` as JSON: a keyspace with automatic sharding                  | no  |
-//! | `backup`        | `RecordBackup` as JSON: the last moment of a backup; from level 6           | no  |
+//! | `backup`        | `RecordBackup` as JSON: the last moment of a backup                         | no  |
 //! | `controller`    | [`Controller`]: the holder of the controller lease                          | no  |
 //! | `event/<n>`     | an action of the controller, in a ring of `EVENTS_MAX` rows                 | no  |
 //! | `gone/<id>`     | [`RemovedNode`]: a node that was removed from the cluster                   | no  |
-//! | `leaders`       | `LeaderPolicy` as JSON, unless it is the default; from level 4              | no  |
+//! | `leaders`       | `LeaderPolicy` as JSON, unless it is the default                            | no  |
 //! | `lease`         | rewritten by each renewal of the lease                                      | no  |
-//! | `level`         | `Level` as JSON, if it is above 1 or held; the first release ignores it     | no  |
-//! | `partition/<id>`| `PartitionedKeyspace` as JSON: the separator of a keyspace; from level 3    | no  |
-//! | `quota/<name>`  | `KeyspaceQuota` as JSON; from level 4                                       | no  |
-//! | `reads`         | the read mode as JSON, if it was ever set; from level 4                     | no  |
+//! | `level`         | `Level` as JSON; level 1 if it is missing                                   | no  |
+//! | `partition/<id>`| `PartitionedKeyspace` as JSON: the separator of a keyspace                  | no  |
+//! | `quota/<name>`  | `KeyspaceQuota` as JSON                                                     | no  |
+//! | `reads`         | the read mode as JSON, if it was ever set                                   | no  |
 //! | `reshard/<id>`  | `Reshard` as JSON: a keyspace whose shards are being replaced               | no  |
-//! | `slots`         | the masters of Redis Cluster as JSON, kept by that front end; from level 7  | no  |
+//! | `slots`         | the masters of Redis Cluster as JSON, kept by that front end                | no  |
 //! | `wanted/<name>` | [`PendingNode`]: a node that the provisioner is to start                    | no  |
 //!
 //! The map's epoch is the version of `meta`, which every change of the map rewrites. A change that was computed from an older map is
@@ -33,7 +33,6 @@ use crate::leaders::LeaderPolicy;
 use crate::reshards::{AutoSharding, Reshard};
 use crate::versions::FirstRevisions;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use shkv_proto::Feature;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{MAP_NODES_MAX, MAP_SHARDS_MAX};
 use shkv_proto::message::{Batch, BatchOp, Condition, Controller, Event, RemovedNode};
@@ -218,11 +217,6 @@ pub(crate) enum RowsError {
 }
 
 impl SystemState {
-    /// Returns whether the cluster has a feature.
-    pub(crate) fn has(&self, feature: Feature) -> bool {
-        feature.is_in(self.level.level)
-    }
-
     /// Creates a state with this map only.
     pub(crate) fn of(map: Map) -> Self {
         let (level, pending_nodes) = (Level::default(), BTreeMap::new());

@@ -5,11 +5,11 @@ use crate::error::Error;
 use shkv_net::access::{AccessToken, Credentials};
 use shkv_net::session::ConnectOptions;
 use shkv_proto::access::Grant;
+use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::message::{
     AccessDone, AccessInfo, AccessRequest, AccessSigner, AccessStale, RefusalCode, Role, Welcome,
 };
-use shkv_proto::{Feature, codec};
 
 /// An access token in the cluster's records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Client {
     /// ```
     pub async fn access_tokens(&self) -> Result<Vec<Access>, Error> {
         let (done, tail): (AccessDone, _) = self.call_balancer_with(Kind::Access, &AccessRequest::List, &()).await?;
-        let AccessStale { tokens: stale } = codec::decode(&tail).unwrap_or_default(); // earlier releases send no tail
+        let AccessStale { tokens: stale } = codec::decode(&tail).unwrap_or_default();
         let access = |info: AccessInfo| {
             let is_of_old_secret = stale.contains(&info.grant.id);
             Access { is_of_old_secret, ..Access::from(info) }
@@ -166,11 +166,8 @@ impl Client {
         Ok(self.call_balancer::<AccessDone>(Kind::Access, &AccessRequest::List).await?.tokens)
     }
 
-    /// Returns the records of all access tokens with their signers, which are empty below feature level 6.
+    /// Returns the records of all access tokens with their signers.
     pub async fn export_access(&self) -> Result<Vec<(AccessInfo, AccessSigner)>, Error> {
-        if !Feature::SnapshotBackups.is_in(self.feature_level(None).await?.level) {
-            return Ok(self.access_records().await?.into_iter().map(|info| (info, AccessSigner::default())).collect());
-        }
         let (done, tail): (AccessDone, _) = self.call_balancer_with(Kind::Access, &AccessRequest::Export, &()).await?;
         let signers: Vec<AccessSigner> = codec::decode(&tail).map_err(|error| Error::unavailable(error.to_string()))?;
         Ok(done.tokens.into_iter().zip(signers).collect())

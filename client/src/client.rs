@@ -212,7 +212,7 @@ impl Client {
     }
 
     /// Returns [`Client::status`], and by how many milliseconds each node's clock is ahead of the median. Rows expire by the clock of their
-    /// shard's leader. The map of clocks is empty if the server is a node, or a balancer of the first release.
+    /// shard's leader. The map of clocks is empty if the server is a node.
     ///
     /// # Errors
     /// The same as [`Client::status`].
@@ -229,15 +229,16 @@ impl Client {
         Ok((status, tail.clocks.ahead_ms.into_iter().collect()))
     }
 
-    /// Returns the listeners of the responding balancer; `None` from a node or an earlier release. For the tools of the
+    /// Returns the listeners of the responding balancer; `None` from a node. For the tools of the
     /// same release.
     #[doc(hidden)]
     pub async fn listeners(&self) -> Result<Option<shkv_proto::message::StatusListeners>, Error> {
         Ok(self.status_and_tail().await?.1.listeners)
     }
 
-    /// Returns the status, and the parts that newer releases add to it.
-    pub(crate) async fn status_and_tail(&self) -> Result<(StatusDone, StatusTail), Error> {
+    /// Returns the status, and its further parts. For the tools of the same release.
+    #[doc(hidden)]
+    pub async fn status_and_tail(&self) -> Result<(StatusDone, StatusTail), Error> {
         let (inner, span) = (&self.inner, span_of(self.inner.config.deadline));
         let attempt = |_| async move {
             let until = attempt_deadline(span.deadline, Instant::now()); // then the next address is tried, while this link keeps connecting

@@ -14,28 +14,25 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shkv_net::platform;
-use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId, SnapshotId};
-use shkv_proto::limits::WRITE_PAUSE_MS_MAX;
 use shkv_proto::map::{Map, ShardInfo};
-use shkv_proto::message::{CopiedRow, CopyProgress, CopyRows, FetchRowsDone, PauseWrites, PauseWritesDone};
+use shkv_proto::message::{CopiedRow, CopyProgress, FetchRowsDone};
 use shkv_proto::message::{RecordBackup, RefusalCode, SnapshotPurpose};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Timeout of a request, including its retries.
 pub(crate) const PAGE_TIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum time to find a moment without writes.
+/// Maximum time to take a snapshot.
 const MOMENT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Timeout of one request for a snapshot.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(10);
-/// Delay before a retry. Between attempts to pause writes, it doubles up to [`RETRY_DELAY_MAX`].
+/// Delay before a retry. Between attempts to take a snapshot, it doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum delay between attempts to pause writes.
+/// Maximum delay between attempts to take a snapshot.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Time to live of the snapshot of a backup, which renews it.
@@ -107,8 +104,7 @@ pub(crate) async fn call_shard<Q: Serialize + Sync, A: DeserializeOwned>(
     head: &Q,
     timeout: Duration,
 ) -> Result<Response<A>, Error> {
-    let consistency =
-        if matches!(kind, Kind::CopyRows | Kind::CopyAt) { Consistency::Eventual } else { Consistency::Linearizable };
+    let consistency = if kind == Kind::CopyAt { Consistency::Eventual } else { Consistency::Linearizable };
     let head = |_, _| codec::encode(head);
     let request = Request::new(kind, shard.0, RequestTarget::Shard(shard.1), &head);
     Ok(client.connection().call(&request, &RequestOptions::within(timeout).with(consistency)).await?)
@@ -131,70 +127,35 @@ impl Client {
         }
     }
 
-    /// Returns the next page of a shard's rows. `progress` is the state of the copy after the last page.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] with [`RefusalCode::Forgotten`] if the shard must be copied again from the
-    /// beginning; other refusals; [`Error::Unavailable`], also if a reshard has replaced the shard.
-    pub async fn copy_rows(&self, shard: (KeyspaceId, ShardId), progress: &CopyProgress) -> Result<Page, Error> {
-        let request = CopyRows { keyspace: shard.0, progress: progress.clone() };
-        let response = call_shard(self, Kind::CopyRows, shard, &request, PAGE_TIME_MAX).await?;
-        Ok(Page { head: response.head, values: response.tail })
-    }
-
-    /// Finds a moment with all or nothing of each transaction, by a snapshot that keeps no rows. Below feature level 4 it pauses clients'
-    /// writes instead, for up to 100 ms in each attempt.
-    ///
-    /// # Errors
-    /// [`Error::Refused`]; [`Error::Unavailable`] if every attempt within a minute fails, because a shard has no leader or always has
-    /// unfinished transactions.
-    pub async fn moment(&self) -> Result<Moment, Error> {
-        self.moment_without(&BTreeSet::new()).await
-    }
-
-    /// Like [`Client::moment`], but ignores the shards of some keyspaces.
-    ///
-    /// # Errors
-    /// The same as for [`Client::moment`].
-    pub async fn moment_without(&self, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
-        Ok(self.find_moment(omitted, SnapshotPurpose::Backup).await?.0)
-    }
-
     /// Tells the cluster that a backup has stored a moment, for the metric of its age.
     ///
     /// # Errors
-    /// [`Error::Refused`], also below feature level 6; [`Error::Unavailable`].
+    /// [`Error::Refused`]; [`Error::Unavailable`].
     pub async fn record_backup(&self, record: RecordBackup) -> Result<(), Error> {
         self.call_balancer(Kind::RecordBackup, &record).await
     }
 
-    /// Returns a moment, and its snapshot if `purpose` keeps one.
+    /// Takes a snapshot of all keyspaces except `omitted`. Returns its moment, and its id unless there is no keyspace.
     pub(crate) async fn find_moment(
         &self,
         omitted: &BTreeSet<KeyspaceId>,
-        purpose: SnapshotPurpose,
     ) -> Result<(Moment, Option<SnapshotId>), Error> {
         let (until, mut delay) = (Instant::now() + MOMENT_TIME_MAX, RETRY_DELAY);
         loop {
             let map = self.newest_map().await?;
-            let found = match self.snapshot_moment(&map, omitted, purpose).await {
-                Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {
-                    let found = self.try_moment(&map, omitted).await;
-                    self.pause_writes(&map, omitted, Duration::ZERO).await.ok(); // ends the pause; if this fails, the pause times out
-                    found.map(|moment| (moment, None))
-                }
+            let found = match self.snapshot_moment(&map, omitted).await {
                 Err(Error::Refused { code: RefusalCode::UnknownKeyspace, text }) => Err(Error::Unavailable { text }),
                 found => found,
             };
             let why = match found {
-                // A keyspace created during the pause may have rows already.
+                // A keyspace created meanwhile may have rows already.
                 Ok(moment) if self.newest_map().await?.epoch == map.epoch => return Ok(moment),
                 Ok(_) => "the map has changed".into(),
                 Err(Error::Unavailable { text }) => text,
                 Err(error) => return Err(error),
             };
             if Instant::now() + delay >= until {
-                return Err(Error::Unavailable { text: format!("found no moment without writes: {why}") });
+                return Err(Error::Unavailable { text: format!("no snapshot was taken: {why}") });
             }
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(RETRY_DELAY_MAX);
@@ -205,13 +166,14 @@ impl Client {
         &self,
         map: &Map,
         omitted: &BTreeSet<KeyspaceId>,
-        purpose: SnapshotPurpose,
     ) -> Result<(Moment, Option<SnapshotId>), Error> {
         let keyspaces: Vec<_> = map.keyspaces.iter().map(|info| info.id).filter(|id| !omitted.contains(id)).collect();
         if keyspaces.is_empty() {
-            return Ok((self.try_moment(map, omitted).await?, None));
+            let unix_ms = platform::unix_time().as_millis() as u64;
+            return Ok((Moment { unix_ms, map: map.clone(), revisions: BTreeMap::new() }, None));
         }
         let options = RequestOptions::within(SNAPSHOT_TIME_MAX);
+        let purpose = SnapshotPurpose::Copy { keep_ms: SNAPSHOT_KEEP_MS };
         let done = self.connection().take_snapshot(&keyspaces, purpose, &options).await?;
         let revisions = BTreeMap::from_iter(done.revisions);
         let expected = shards(map).filter(|info| !omitted.contains(&info.keyspace)).map(|info| info.id);
@@ -219,52 +181,6 @@ impl Client {
             return Err(Error::unavailable("a node has another map"));
         }
         let moment = Moment { unix_ms: done.unix_ms, map: map.clone(), revisions };
-        Ok((moment, (purpose != SnapshotPurpose::Backup).then_some(done.id)))
-    }
-
-    /// Reads the revisions of all shards until two consecutive results are equal: between the two reads, all shards were at these revisions
-    /// simultaneously. No transaction is half applied then, because reading a revision waits until the shard has no locks.
-    async fn try_moment(&self, map: &Map, omitted: &BTreeSet<KeyspaceId>) -> Result<Moment, Error> {
-        let until = Instant::now() + Duration::from_millis(u64::from(WRITE_PAUSE_MS_MAX));
-        let mut before = None;
-        loop {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(Error::Unavailable { text: "writes did not stop in time".into() });
-            }
-            let revisions = self.pause_writes(map, omitted, left).await?;
-            let unix_ms = platform::unix_time().as_millis() as u64;
-            match before.replace((revisions, unix_ms)) {
-                Some((revisions, unix_ms)) if before.as_ref().is_some_and(|(now, _)| *now == revisions) => {
-                    return Ok(Moment { unix_ms, map: map.clone(), revisions });
-                }
-                Some(_) | None => {}
-            }
-        }
-    }
-
-    /// Pauses clients' writes for up to `time`, or ends the pause if `time` is zero. Returns the revisions of all shards.
-    async fn pause_writes(
-        &self,
-        map: &Map,
-        omitted: &BTreeSet<KeyspaceId>,
-        time: Duration,
-    ) -> Result<BTreeMap<ShardId, u64>, Error> {
-        let (mut requests, mut revisions) = (JoinSet::new(), BTreeMap::new());
-        for info in shards(map).filter(|info| !omitted.contains(&info.keyspace)) {
-            let (client, shard) = (self.clone(), (info.keyspace, info.id));
-            let request = PauseWrites { pause_ms: time.as_millis() as u32 };
-            let timeout = time.max(Duration::from_millis(u64::from(WRITE_PAUSE_MS_MAX)));
-            requests.spawn(boxed(async move {
-                let response =
-                    call_shard::<_, PauseWritesDone>(&client, Kind::PauseWrites, shard, &request, timeout).await?;
-                Ok::<_, Error>((shard.1, response.head.revision))
-            }));
-        }
-        while let Some(response) = requests.join_next().await {
-            let revision = response.map_err(|error| Error::Unavailable { text: error.to_string() })?;
-            revisions.extend([revision?]);
-        }
-        Ok(revisions)
+        Ok((moment, Some(done.id)))
     }
 }

@@ -6,7 +6,6 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::Call;
 use crate::table::Shards;
-use shkv_proto::Feature;
 use shkv_proto::Kind;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
@@ -110,7 +109,7 @@ impl NewKeyspace {
     /// bytes; a key without it is its own partition. Transactions and scans within a partition then involve only one shard.
     ///
     /// The keyspace starts with one shard, or with the ranges of [`NewKeyspace::split_at`], and shards that get too large or busy are
-    /// split between partitions. It cannot be combined with [`NewKeyspace::shards`], and needs feature level 3.
+    /// split between partitions. It cannot be combined with [`NewKeyspace::shards`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -125,7 +124,7 @@ impl NewKeyspace {
     }
 
     /// Hashes the keys to the slots of Redis Cluster, so that the keyspace can become database 0 of its clients. It
-    /// cannot be combined with ranges or partitions, and needs feature level 7.
+    /// cannot be combined with ranges or partitions.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -168,7 +167,6 @@ impl NewKeyspace {
     async fn create(self) -> Result<Keyspace, Error> {
         if !self.history.is_zero() {
             check_history(self.history.as_millis().max(1))?;
-            Feature::Snapshots.check(self.client.feature_level(None).await?.level)?;
         }
         let parts = match &self.partitioning {
             None if self.separator.is_none() => Part::by_hash(SHARDS_DEFAULT),

@@ -21,6 +21,7 @@ use shkv_net::staggered;
 use shkv_net::task::boxed;
 use shkv_net::write_ids::WriteIds;
 use shkv_proto::codec;
+use shkv_proto::feature::FLOOR;
 use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
 use shkv_proto::limits::{Limits, NAME_BYTES_MAX};
@@ -61,16 +62,15 @@ pub(crate) struct Inner {
     pub(crate) write_ids: WriteIds,
     /// Requests that are shared by watches.
     pub(crate) watches: Arc<Hub>,
-    /// The highest feature level that the cluster has reported to this client.
-    pub(crate) level: std::sync::atomic::AtomicU32,
     refreshing: AtomicBool,
     refreshing_in_background: AtomicBool,
 }
 
-/// Returns the failure with which the server denies access on `link`, and the time of the first denial. Other refusals are reported as
-/// [`Error::Unavailable`], as in the first release.
+/// Returns the failure with which the server denies access on `link`, or is too old, and the time of the first denial.
+/// Other refusals are reported as [`Error::Unavailable`].
 pub(crate) fn access_refused(link: &Link) -> Option<(Failure, Instant)> {
-    link.refusal().filter(|(failure, _)| matches!(failure, Failure::Refusal { code: RefusalCode::NotAllowed, .. }))
+    let is_final = |code: &RefusalCode| matches!(code, RefusalCode::NotAllowed | RefusalCode::Version);
+    link.refusal().filter(|(failure, _)| matches!(failure, Failure::Refusal { code, .. } if is_final(code)))
 }
 
 impl Inner {
@@ -92,8 +92,8 @@ impl Inner {
         limits: Limits,
     ) -> Self {
         let (cluster, links_per_node) = (Some(found.map.cluster), config.links_per_node);
-        // A client works with nodes of any feature level.
-        let connector = Connector { role: Role::Client, cluster, credentials, links_per_node, level: Arc::new(|| 1) };
+        let connector =
+            Connector { role: Role::Client, cluster, credentials, links_per_node, level: Arc::new(|| FLOOR) };
         let view = View::new(found.map, &found.leaders, &connector, &seeds, None);
         Self {
             seed: AtomicUsize::new(0),
@@ -103,7 +103,6 @@ impl Inner {
             names: Mutex::default(),
             write_ids: WriteIds::default(),
             watches: Arc::default(),
-            level: 1.into(),
             refreshing: AtomicBool::new(false),
             refreshing_in_background: AtomicBool::new(false),
             seeds,

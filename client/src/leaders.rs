@@ -10,7 +10,7 @@ impl Client {
     /// Setting it also ends earlier decisions by load, and the effect of manual transfers. It needs the right `admin`.
     ///
     /// # Errors
-    /// The same as [`Client::admin`]; [`Error::Refused`] for a new mode below feature level 4.
+    /// The same as [`Client::admin`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -27,7 +27,7 @@ impl Client {
     /// [`LeaderMode::Auto`]. It needs the right `admin`.
     ///
     /// # Errors
-    /// The same as [`Client::admin`]; [`Error::Refused`] for a domain without a node, and below feature level 6.
+    /// The same as [`Client::admin`]; [`Error::Refused`] for a domain without a node.
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {

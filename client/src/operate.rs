@@ -12,16 +12,14 @@ use serde::de::DeserializeOwned;
 use shkv_net::call::{RetryKind, call};
 use shkv_net::link::{CallError, LinkError};
 use shkv_net::session::ConnectOptions;
-use shkv_proto::Feature;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::message::{
     Admin, AdminDone, AdminOptions, Failure, Hello, LevelDone, LevelRequest, RefusalCode, Role, Welcome,
 };
-use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
-/// The feature level of a cluster. The first release has level 1.
+/// The feature level of a cluster.
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -43,6 +41,13 @@ pub struct FeatureLevel {
     pub highest: u32,
     /// The members that do not support `highest` yet, each with the reason.
     pub behind: Vec<String>,
+}
+
+#[doc(hidden)]
+impl From<LevelDone> for FeatureLevel {
+    fn from(LevelDone { level, hold, highest, behind }: LevelDone) -> Self {
+        Self { level, hold, highest, behind }
+    }
 }
 
 impl Client {
@@ -89,7 +94,7 @@ impl Client {
     /// nothing.
     ///
     /// # Errors
-    /// The same as [`Client::admin`]; [`Error::Refused`] if the balancer runs the first release, which does not support this request.
+    /// The same as [`Client::admin`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -99,21 +104,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn feature_level(&self, hold: Option<bool>) -> Result<FeatureLevel, Error> {
-        let LevelDone { level, hold, highest, behind } =
-            self.call_balancer(Kind::Level, &LevelRequest { hold }).await?;
-        Ok(FeatureLevel { level, hold, highest, behind })
-    }
-
-    /// Returns whether the cluster is known to have a feature level. Asks a balancer until it has reported that level once.
-    pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
-        let inner = self.inner();
-        if !feature.is_in(inner.level.load(Ordering::Relaxed))
-            && inner.may_have_balancer()
-            && let Ok(found) = self.feature_level(None).await
-        {
-            inner.level.fetch_max(found.level, Ordering::Relaxed);
-        }
-        feature.is_in(inner.level.load(Ordering::Relaxed))
+        Ok(self.call_balancer::<LevelDone>(Kind::Level, &LevelRequest { hold }).await?.into())
     }
 
     /// Sends an administrative request to a balancer. Retries it until the deadline, unless it may have been executed.
@@ -150,7 +141,6 @@ async fn call_once<T: DeserializeOwned>(
     frame: Frame,
     deadline: Instant,
 ) -> Result<(T, Bytes), CallError> {
-    let kind = frame.header.kind;
     let link = inner.seed();
     let connect_by = deadline.min(Instant::now() + CONNECT_TIME_MAX);
     let welcome = link.connected(connect_by).await.inspect_err(|_| link.retry_now())?;
@@ -160,14 +150,6 @@ async fn call_once<T: DeserializeOwned>(
         }
         let text = format!("{} is a node; use the address of a balancer", welcome.name);
         return Err(Failure::refusal(RefusalCode::NotAllowed, text).into());
-    }
-    // The first release closes the connection when it receives an unknown request.
-    if let Some(build_info) = link.build_info().filter(|build_info| !kind.feature().is_in(build_info.level)) {
-        let text = format!(
-            "the balancer runs shkv {}, which does not support this request; upgrade it first",
-            build_info.build
-        );
-        return Err(Failure::refusal(RefusalCode::Unsupported, text).into());
     }
     let response = attempt(link, frame, Instant::now(), deadline).await?;
     let decoded = codec::decode_prefix(&response.head); // a newer balancer may add fields

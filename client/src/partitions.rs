@@ -4,9 +4,8 @@ use crate::call::span_of;
 use crate::client::Client;
 use crate::connection::RequestOptions;
 use crate::error::Error;
-use shkv_proto::Feature;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, PartitionRule, RefusalCode, StatusDone};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, PartitionRule, StatusDone};
 use shkv_proto::partition::Separator;
 use shkv_proto::tail::{AdminTail, StatusTail};
 use shkv_proto::{KeyspaceId, Kind};
@@ -16,16 +15,12 @@ impl Client {
     /// Sends an [`Admin::CreateKeyspace`] for a partitioned keyspace.
     #[doc(hidden)]
     pub async fn create_partitioned(&self, command: &Admin, rule: PartitionRule) -> Result<AdminDone, Error> {
-        // A balancer of an earlier release would ignore the rule, and create a plain keyspace.
-        Feature::Partitions.check(self.feature_level(None).await.map_err(not_executed)?.level)?;
         let tail = (AdminOptions::default(), Some(rule));
         self.call_balancer_with(Kind::Admin, command, &tail).await.map(|(done, _)| done)
     }
 
     /// Sends an [`Admin::CreateKeyspace`] for a keyspace with slots.
     pub(crate) async fn create_with_slots(&self, command: &Admin) -> Result<AdminDone, Error> {
-        // A balancer of an earlier release would create a keyspace without them.
-        Feature::RequestedSlots.check(self.feature_level(None).await.map_err(not_executed)?.level)?;
         let tail = AdminTail { has_slots: true, ..AdminTail::default() };
         self.call_balancer_with(Kind::Admin, command, &tail).await.map(|(done, _)| done)
     }
@@ -33,10 +28,7 @@ impl Client {
     /// Returns the separators of all partitioned keyspaces. Only balancers report them.
     #[doc(hidden)]
     pub async fn separators(&self) -> Result<BTreeMap<KeyspaceId, Separator>, Error> {
-        let tail = match self.call_balancer_with::<StatusDone>(Kind::Status, &(), &()).await {
-            Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => return Ok(BTreeMap::new()), // the first release
-            response => response.map_err(not_executed)?.1,
-        };
+        let (_, tail): (StatusDone, _) = self.call_balancer_with(Kind::Status, &(), &()).await.map_err(not_executed)?;
         Ok(StatusTail::decode(&tail).separators.all.into_iter().collect())
     }
 

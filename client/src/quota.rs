@@ -3,15 +3,15 @@
 use crate::client::Client;
 use crate::connection::RequestOptions;
 use crate::error::Error;
+use shkv_proto::Kind;
 use shkv_proto::message::{SetQuota, StatusKeyspaces};
-use shkv_proto::{Feature, Kind};
 
 impl Client {
     /// Limits the bytes of a keyspace's rows, or removes the limit with `None`. Above it, puts are refused with
     /// [`RefusalCode::DiskFull`](crate::RefusalCode::DiskFull). It needs the right `admin`.
     ///
     /// # Errors
-    /// The same as [`Client::admin`]; [`Error::Refused`] below feature level 4.
+    /// The same as [`Client::admin`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -37,8 +37,6 @@ impl Client {
         let options = RequestOptions::within(self.inner().config.deadline);
         let keyspace = self.inner().find_keyspace(keyspace, options.deadline).await?;
         let has_one_shard = self.newest_map().await?.shards_of(keyspace).nth(1).is_none();
-        Ok(has_one_shard
-            && self.has_feature(Feature::Etcd).await
-            && self.connection().is_etcd(keyspace, &options).await?)
+        Ok(has_one_shard && self.connection().is_etcd(keyspace, &options).await?)
     }
 }

@@ -28,7 +28,7 @@ impl Client {
     /// later. An access token needs the right `admin`.
     ///
     /// # Errors
-    /// The same as [`Client::admin`]; [`Error::Refused`] for [`ReadMode::Quorum`] below feature level 4.
+    /// The same as [`Client::admin`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {

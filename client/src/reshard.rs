@@ -222,7 +222,7 @@ impl Client {
     }
 
     /// Returns the status of the cluster, and why it is not well: without problems any one member can stop, and writes continue. The
-    /// problems are `None` if a node or a balancer of an earlier release has answered.
+    /// problems are `None` if a node has answered.
     ///
     /// # Errors
     /// The same as [`Client::status`].

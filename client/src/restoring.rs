@@ -5,16 +5,12 @@
 //! point in time that a backup can restore. An interrupted restore is resumed by restoring the same moment again. If any shard is then
 //! marked as complete, all rows have been written, and only the last two steps are repeated.
 //!
-//! From feature level 7, a restore claims its keyspace before it closes a shard, which excludes reshards and swaps.
-//!
-//! Shards cannot be closed below feature level 3. A restore then only checks that they are empty, and writes ordinary batches.
+//! A restore claims its keyspace before it closes a shard, which excludes reshards and swaps.
 
 mod claim;
 mod contents;
 mod resharded;
 mod start_over;
-
-pub use start_over::can_start_over_closed;
 
 use crate::client::Client;
 use crate::connection::{Request, RequestOptions, RequestTarget};
@@ -24,7 +20,6 @@ use crate::keyspace::{Binding, Keyspace};
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_net::platform;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId};
@@ -83,8 +78,6 @@ pub struct ClosedKeyspace {
     pub id: KeyspaceId,
     /// Its shards. They do not change while the keyspace is closed.
     pub shards: Vec<ShardId>,
-    /// `false` if the cluster's feature level is too low to close shards. The restore may then overwrite rows that clients write.
-    pub is_closed: bool,
     /// Whether an earlier restore has written all rows.
     pub is_complete: bool,
     /// Whether this restore found a shard that was still open, which proves that no earlier restore has written rows.
@@ -114,13 +107,13 @@ impl ClosedKeyspace {
     /// # Errors
     /// [`Error::Refused`], also if another restore has started over; [`Error::Unavailable`].
     pub async fn step(&self, client: &Client, moment: &str, step: RestoreStep) -> Result<(), Error> {
-        for shard in self.shards.iter().filter(|_| self.is_closed) {
+        for shard in &self.shards {
             let state = self.step_shard(client, *shard, moment, step).await?;
             if state.is_some_and(|state| state.moment != moment) {
                 return Err(taken_over(&self.name));
             }
         }
-        if self.is_closed && step == RestoreStep::Open {
+        if step == RestoreStep::Open {
             self.release(client, moment).await;
         }
         Ok(())
@@ -136,7 +129,7 @@ impl ClosedKeyspace {
 }
 
 /// Closes an existing keyspace to clients. It must be empty, except for rows from an interrupted restore of the same moment.
-/// `start_over` first deletes the rows of an interrupted restore, from feature level 4 on without opening the keyspace.
+/// `start_over` first deletes the rows of an interrupted restore, without opening the keyspace.
 /// It has no effect if that restore wrote all rows, because clients may then already use the keyspace.
 /// `revision_max` is the highest revision of the backup's shards: restored rows get higher versions.
 ///
@@ -149,27 +142,15 @@ pub async fn close(
     revision_max: u64,
     start_over: bool,
 ) -> Result<ClosedKeyspace, Error> {
-    let (mut keyspace, mut states) = inspect(client, &client.newest_map().await?, name).await?;
-    if !keyspace.is_closed {
-        return leave_open(client, keyspace, revision_max).await;
-    }
+    let (mut keyspace, states) = inspect(client, &client.newest_map().await?, name).await?;
     check_moments(&keyspace, &states, moment, start_over)?;
     if keyspace.is_complete {
         return Ok(keyspace);
     }
     if start_over && states.iter().any(Option::is_some) {
         // Rows of open shards were written by clients, and must not be deleted.
-        let closed = keyspace.shards.iter().zip(&states).filter_map(|(shard, state)| Some((*shard, state.as_ref()?)));
-        let closed: Vec<(ShardId, &RestoreState)> = closed.collect();
-        if can_start_over_closed(client).await? {
-            let shards: Vec<ShardId> = closed.iter().map(|(shard, _)| *shard).collect();
-            start_over::run(client, &keyspace, &shards, moment).await?;
-        } else {
-            for (shard, state) in closed {
-                start_over::open_and_delete(client, &keyspace, shard, &state.moment).await?;
-            }
-            states.fill(None);
-        }
+        let closed = keyspace.shards.iter().zip(&states).filter(|(_, state)| state.is_some()).map(|(shard, _)| *shard);
+        start_over::run(client, &keyspace, &Vec::from_iter(closed), moment).await?;
     }
     keyspace.is_empty = states.iter().any(Option::is_none); // rows are written only after all shards are closed
     if let Err(error) = Box::pin(close_shards(client, &keyspace, &states, moment)).await {
@@ -205,10 +186,10 @@ pub async fn obstacles(
     if keyspace.has_client_rows(client, &open).await? {
         found.push(has_rows(name));
     }
-    if keyspace.is_closed && open == keyspace.shards && Box::pin(keyspace.has_etcd_history(client)).await? {
+    if open == keyspace.shards && Box::pin(keyspace.has_etcd_history(client)).await? {
         found.push(used_by_etcd(name));
     }
-    if keyspace.is_closed && open == keyspace.shards && keyspace.is_being_resharded(client).await? {
+    if open == keyspace.shards && keyspace.is_being_resharded(client).await? {
         found.push(being_resharded(name));
     }
     Ok(found)
@@ -223,21 +204,12 @@ async fn inspect(client: &Client, map: &Map, name: &str) -> Result<(ClosedKeyspa
         name: name.to_owned(),
         id: info.id,
         shards: map.shards_of(info.id).map(|shard| shard.id).collect(),
-        is_closed: true,
         is_complete: false,
         is_empty: false,
     };
-    let mut states = vec![None; keyspace.shards.len()];
-    for (at, shard) in keyspace.shards.iter().enumerate() {
-        match keyspace.step_shard(client, *shard, "", RestoreStep::Query).await {
-            Err(Error::Refused { code: RefusalCode::Unsupported, .. })
-                if !Feature::ClosedRestores.is_in(client.feature_level(None).await?.level) =>
-            {
-                keyspace.is_closed = false;
-                break;
-            }
-            state => states[at] = state?,
-        }
+    let mut states = Vec::new();
+    for shard in &keyspace.shards {
+        states.push(keyspace.step_shard(client, *shard, "", RestoreStep::Query).await?);
     }
     // If a shard is complete, other shards may already be open and contain rows that clients have written.
     keyspace.is_complete = states.iter().flatten().any(|state| state.is_complete);
@@ -268,13 +240,6 @@ fn first_revision(keyspace: KeyspaceId, revision_max: u64) -> u64 {
     // Limited, so that a wrong clock leaves room for later restores.
     let by_clock = platform::unix_time().saturating_sub(CLOCK_ORIGIN).as_micros().min((REVISION_JUMP_MAX / 2).into());
     (revision_max + VERSION_GAP + u64::from(keyspace.0) * KEYSPACE_GAP % VERSION_GAP).max(by_clock as u64)
-}
-
-/// Prepares a restore into a keyspace whose shards cannot be closed.
-async fn leave_open(client: &Client, keyspace: ClosedKeyspace, revision_max: u64) -> Result<ClosedKeyspace, Error> {
-    Box::pin(keyspace.empty_revisions(client, &keyspace.shards)).await?;
-    client.advance_shards(keyspace.id, &keyspace.shards, first_revision(keyspace.id, revision_max)).await?;
-    Ok(keyspace)
 }
 
 /// Returns the refusal for a keyspace whose shards are closed for other moments.
@@ -370,15 +335,12 @@ impl Client {
         Ok(closed)
     }
 
-    /// Returns the restore that has closed a shard; `None` if the shard is open, as all are below feature level 3.
+    /// Returns the restore that has closed a shard; `None` if the shard is open.
     ///
     /// # Errors
     /// [`Error::Refused`]; [`Error::Unavailable`].
     pub async fn restore_state(&self, shard: (KeyspaceId, ShardId)) -> Result<Option<RestoreState>, Error> {
-        match self.restore_step(shard, "", RestoreStep::Query).await {
-            Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => Ok(None),
-            state => state,
-        }
+        self.restore_step(shard, "", RestoreStep::Query).await
     }
 
     /// Returns the revision of a shard if it is empty; `None` if it has rows.
@@ -452,10 +414,10 @@ impl Client {
         ops: &[BatchOp<'_>],
         values: Bytes,
     ) -> Result<(), Error> {
-        let kind = if keyspace.is_closed { Kind::FillRows } else { Kind::Batch };
         let keyspace = keyspace.id;
         let head = |_, id| codec::encode(&Batch { keyspace, ops: ops.to_vec(), id });
-        let request = Request { tail: values, ..Request::new(kind, keyspace, RequestTarget::Shard(shard), &head) };
+        let request =
+            Request { tail: values, ..Request::new(Kind::FillRows, keyspace, RequestTarget::Shard(shard), &head) };
         self.connection().call::<BatchDone>(&request, &RequestOptions::within(FILL_TIME_MAX)).await?;
         Ok(())
     }

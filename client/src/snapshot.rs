@@ -10,9 +10,7 @@ use crate::point::{Call, Get};
 use crate::range::KeyRange;
 use crate::scan::Scan;
 use shkv_proto::access::Caller;
-use shkv_proto::message::{
-    NodeHistory, NodeStorage, SnapshotPurpose, TakeSnapshotDone, check_history, check_snapshot_ttl,
-};
+use shkv_proto::message::{NodeHistory, SnapshotPurpose, TakeSnapshotDone, check_history, check_snapshot_ttl};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -248,7 +246,7 @@ impl Client {
     /// round trip and one commit while it is taken.
     ///
     /// # Errors
-    /// When awaited: [`Error::Unavailable`] while a shard has no leader; [`Error::Refused`] below feature level 4, or if a keyspace has
+    /// When awaited: [`Error::Unavailable`] while a shard has no leader; [`Error::Refused`] if a keyspace has
     /// 1,000 snapshots already.
     pub fn snapshot(&self) -> NewSnapshot {
         self.default_keyspace().snapshot()
@@ -298,11 +296,5 @@ impl Client {
     #[doc(hidden)]
     pub async fn histories(&self) -> Result<Vec<(NodeId, NodeHistory)>, Error> {
         Ok(self.status_and_tail().await?.1.histories.nodes)
-    }
-
-    /// Returns what the nodes have last reported about their rows and their disk space. Only balancers report it.
-    #[doc(hidden)]
-    pub async fn storage(&self) -> Result<Vec<(NodeId, NodeStorage)>, Error> {
-        Ok(self.status_and_tail().await?.1.storage.nodes)
     }
 }

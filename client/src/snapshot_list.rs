@@ -31,7 +31,7 @@ impl Client {
     /// Lists the snapshots of these keyspaces, the oldest first. It needs the right `admin`.
     ///
     /// # Errors
-    /// [`Error::Refused`] if a keyspace does not exist, or below feature level 5; [`Error::Unavailable`].
+    /// [`Error::Refused`] if a keyspace does not exist; [`Error::Unavailable`].
     ///
     /// ```no_run
     /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {

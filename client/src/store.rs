@@ -5,9 +5,7 @@
 use crate::connection::{Connection, InProcess, RequestOptions, SnapshotRead, Transport, keyspace_dropped};
 use shkv_net::local::{LocalBalancer, Process};
 use shkv_net::write_ids::WriteTicket;
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
-use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode};
 use shkv_proto::route::Routes;
@@ -48,12 +46,6 @@ impl Store {
     #[must_use]
     pub fn balancer(&self) -> &dyn LocalBalancer {
         &*self.local.balancer
-    }
-
-    /// Returns whether the cluster has a feature.
-    #[must_use]
-    pub fn has(&self, feature: Feature) -> bool {
-        feature.is_in(self.balancer().level())
     }
 
     /// Returns the tasks and secrets of the process.
@@ -164,9 +156,6 @@ impl Store {
         replicas: u32,
         options: &RequestOptions,
     ) -> Result<KeyspaceId, Failure> {
-        if !self.has(Feature::AutoSharding) {
-            return self.ensure_hashed(name, SHARDS_DEFAULT, replicas, options).await; // it could not be split
-        }
         if let Some(found) = self.find_before_creation(name, options).await? {
             return Ok(found);
         }

@@ -2,14 +2,12 @@
 
 use crate::change::expiry_after;
 use crate::check::{Check, check_condition};
-use crate::client::Client;
 use crate::connection::{BatchOutcome, Op};
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::point::{check_key, check_value};
 use crate::range_check::RangeCheck;
 use bytes::Bytes;
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::Limits;
 use shkv_proto::merge::Row;
@@ -78,7 +76,7 @@ pub struct WrittenRow {
     /// The key.
     pub key: Bytes,
     /// The new version of the row, or the revision of a delete. `None` if its shard has not reported it, which can happen in a transaction
-    /// over several shards: during a failover or a reshard, below feature level 4, or if the client knows no balancer.
+    /// over several shards: during a failover or a reshard.
     pub version: Option<u64>,
     /// The result of [`Txn::add`].
     pub sum: Option<i64>,
@@ -107,7 +105,10 @@ impl Txn {
         Self::of(keyspace, Vec::new())
     }
 
-    pub(crate) fn of(keyspace: Keyspace, ops: Vec<Op>) -> Self {
+    /// Creates a transaction from its operations. For the tools of the same release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(keyspace: Keyspace, ops: Vec<Op>) -> Self {
         let timeout = keyspace.inner().config.deadline;
         Self { keyspace, ops, timeout, has_misplaced_ttl: false }
     }
@@ -307,11 +308,7 @@ impl Txn {
     /// ```
     pub async fn commit_with_writes(self) -> Result<(Committed, Vec<WrittenRow>), Error> {
         let (keyspace, done) = self.send().await?;
-        let client = Client { inner: self.keyspace.inner().clone() };
-        let trusts_participants = done.revisions.len() > 1
-            && self.ops.iter().any(Op::is_write)
-            && client.has_feature(Feature::AtomicReads).await;
-        let written = self.keyspace.connection().written_rows(keyspace, &self.ops, &done, trusts_participants);
+        let written = self.keyspace.connection().written_rows(keyspace, &self.ops, &done);
         Ok((self.committed(done), written))
     }
 

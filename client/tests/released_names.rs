@@ -2,14 +2,6 @@
 
 use shkv_client::table::{Dtype, RowsError};
 use shkv_client::{AccessTokenError, NodeHealth, RefusalCode};
-use shkv_proto::map::{Part, ShardInfo};
-use shkv_proto::{KeyspaceId, NodeId, ShardId};
-
-#[test]
-fn released_methods_keep_working() {
-    let shard = ShardInfo::founded(ShardId(1), KeyspaceId(1), Part::everything(), &[NodeId(1)]);
-    assert!(shard.part.holds(b"key") && shard.part.meets(&Part::all()));
-}
 
 /// Fails to compile if a variant is renamed.
 #[expect(dead_code, reason = "only the compiler checks it")]

@@ -9,7 +9,6 @@ use crate::round_trips::RoundTrips;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
-use shkv_proto::Feature;
 use shkv_proto::route::Routes;
 use shkv_proto::{Map, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +73,7 @@ impl Contacts {
     pub fn report(&self, peers: &Peers) -> Vec<(NodeId, bool)> {
         let monitored = self.monitored.lock().clone();
         let report_of = |(node, contact): (NodeId, Contact)| {
-            let is_connected = level_of(peers, node).is_some();
+            let is_connected = is_connected(peers, node);
             let received = self.received_from(node);
             match contact {
                 _ if contact.lacks_large_packets() && !received.large.load(Ordering::Relaxed) => Some((node, false)),
@@ -114,13 +113,11 @@ impl Contacts {
         for (node, contact) in monitored.iter_mut() {
             let received = self.received_from(*node);
             let has_received = received.frame.swap(false, Ordering::Relaxed);
-            let sends_no_large_probes = level_of(peers, *node).is_some_and(|level| !Feature::LargeProbes.is_in(level));
             #[cfg(debug_assertions)]
-            let sends_no_large_probes = sends_no_large_probes || planted(Bug::OnlySmallProbes);
-            let passes_large = received.large.swap(false, Ordering::Relaxed) || sends_no_large_probes;
+            received.large.fetch_or(planted(Bug::OnlySmallProbes), Ordering::Relaxed);
+            let passes_large = received.large.swap(false, Ordering::Relaxed);
             contact.small_intervals = if passes_large { 0 } else { contact.small_intervals.saturating_add(1) };
-            // An earlier release sends no probes, so an open connection must suffice.
-            let works = level_of(peers, *node).is_some_and(|level| has_received || !Feature::NodeDetails.is_in(level));
+            let works = has_received && is_connected(peers, *node);
             contact.has_worked |= works;
             contact.silent_intervals = if works { 0 } else { contact.silent_intervals.saturating_add(1) };
             if !pinged.contains(node) {
@@ -129,7 +126,7 @@ impl Contacts {
             // A peer that has just returned waits for the first large probe, too.
             contact.large_probe_in = contact.large_probe_in.saturating_sub(1);
             let is_due = contact.large_probe_in == 0 || contact.small_intervals > LARGE_PROBE_INTERVALS;
-            if is_due && !sends_no_large_probes && peers.probe_with_large_frame(*node) {
+            if is_due && peers.probe_with_large_frame(*node) {
                 contact.large_probe_in = LARGE_PROBE_INTERVALS;
             }
         }
@@ -138,9 +135,8 @@ impl Contacts {
     }
 }
 
-/// Returns the feature level of a node while the connection to it is up.
-fn level_of(peers: &Peers, node: NodeId) -> Option<u32> {
-    Some(peers.link(node)?.build_info()?.level)
+fn is_connected(peers: &Peers, node: NodeId) -> bool {
+    peers.link(node).is_some_and(|link| link.is_up())
 }
 
 fn nodes_to_monitor(map: &Map, me: NodeId) -> BTreeSet<NodeId> {

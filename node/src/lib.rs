@@ -16,6 +16,7 @@ mod clock;
 mod contacts;
 mod copies;
 pub mod disk;
+mod floor;
 mod level;
 pub mod log;
 mod machine;
@@ -216,6 +217,14 @@ pub enum StartError {
         cluster_level: u32,
         /// The highest level that this build supports.
         supported_level: u32,
+    },
+    /// The data is below the lowest feature level of this build, and other members still run there.
+    #[error("the node in {} is not upgraded, and its data is unchanged: {reason}", data.display())]
+    BelowFloor {
+        /// The directory.
+        data: PathBuf,
+        /// What the node has found, and the remedy.
+        reason: String,
     },
     /// The advertised address is not reachable by other members.
     #[error(

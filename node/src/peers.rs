@@ -6,7 +6,7 @@
 use crate::level::Levels;
 use crate::peer_clocks::PeerClocks;
 use crate::replica::{DropReason, Outgoing};
-use crate::round_trips::{ping, responds_to_pings};
+use crate::round_trips::ping;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
@@ -131,7 +131,7 @@ impl Peers {
     /// Takes the requests for votes from `messages` if the peer's clock is not known, and sends them after a ping. A node
     /// that starts with a wrong clock thus knows the clocks of its voters before it leads. Raft repeats lost requests.
     fn read_clock_before_votes(&self, node: NodeId, link: &Link, messages: &mut Vec<Outgoing>) {
-        if !messages.iter().any(Outgoing::requests_vote) || self.clocks.knows(node) || !responds_to_pings(link) {
+        if !messages.iter().any(Outgoing::requests_vote) || self.clocks.knows(node) || !link.is_up() {
             return;
         }
         let requests: Vec<Outgoing> = messages.extract_if(.., |message| message.requests_vote()).collect();

@@ -3,13 +3,10 @@
 //! The node does not store the mode, because it may change while the node is down. Each process starts without leases,
 //! and uses them once a balancer has read the mode *after* the process started.
 
-use crate::level::Levels;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use parking_lot::Mutex;
-use shkv_proto::Feature;
 use shkv_proto::message::{ReadMode, UseReadMode, UseReadModeDone};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The read mode of this process.
@@ -19,7 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// * `is_lease_mode` is the mode of `version`, and `false` without one.
 #[derive(Debug)]
 pub struct KnownReadMode {
-    levels: Arc<Levels>,
     process: u64,
     version: Mutex<Option<u64>>,
     is_lease_mode: AtomicBool,
@@ -28,8 +24,8 @@ pub struct KnownReadMode {
 impl KnownReadMode {
     /// Creates the state of a process that has not received the mode. `process` is its random id, which is not 0.
     #[must_use]
-    pub fn new(levels: Arc<Levels>, process: u64) -> Self {
-        Self { levels, process, version: Mutex::new(None), is_lease_mode: AtomicBool::new(false) }
+    pub fn new(process: u64) -> Self {
+        Self { process, version: Mutex::new(None), is_lease_mode: AtomicBool::new(false) }
     }
 
     /// Returns whether linearizable reads may rely on leases.
@@ -39,22 +35,17 @@ impl KnownReadMode {
         if planted(Bug::LeaseBeforeReadMode) && self.version.lock().is_none() {
             return true;
         }
-        self.is_lease_mode.load(Ordering::SeqCst) || !self.cluster_has_modes()
+        self.is_lease_mode.load(Ordering::SeqCst)
     }
 
     /// Adopts the mode, unless the request may be outdated. Reads that check their lease afterwards follow it.
     pub fn handle(&self, request: &UseReadMode) -> UseReadModeDone {
         let mut version = self.version.lock();
-        // Without the stored level, the node would confirm the mode, and use leases after its next start.
-        if request.process == self.process && Some(request.version) > *version && self.cluster_has_modes() {
+        if request.process == self.process && Some(request.version) > *version {
             *version = Some(request.version);
             self.is_lease_mode.store(request.mode == ReadMode::Lease, Ordering::SeqCst);
         }
         UseReadModeDone { process: self.process, version: *version }
-    }
-
-    fn cluster_has_modes(&self) -> bool {
-        Feature::QuorumReads.is_in(self.levels.cluster())
     }
 }
 
@@ -64,15 +55,12 @@ mod tests {
 
     #[test]
     fn outdated_read_mode_is_ignored() {
-        let levels = Levels::new(3);
-        let known = KnownReadMode::new(levels.clone(), 6);
+        let known = KnownReadMode::new(6);
         let process = known.handle(&UseReadMode::default()).process;
         let offer = |process, version, mode| {
             let confirmed = known.handle(&UseReadMode { process, version, mode }).version;
             (confirmed, known.allows_leases())
         };
-        assert_eq!(offer(process, 5, ReadMode::Quorum), (None, true), "the node has not stored level 4");
-        levels.raise(4);
         assert_eq!(offer(process ^ 1, 5, ReadMode::Lease), (None, false), "read before this process started");
         assert_eq!(offer(process, 0, ReadMode::Lease), (Some(0), true));
         assert_eq!(offer(process, 7, ReadMode::Quorum), (Some(7), false));

@@ -11,7 +11,6 @@ use crate::rows::view_lock::ViewLock;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use parking_lot::Mutex;
-use shkv_proto::Feature;
 use shkv_proto::field_expiry::first_field_expiry;
 use shkv_proto::limits::PAGE_BYTES_MAX;
 use shkv_proto::map::Part;
@@ -357,15 +356,15 @@ impl ReplicaView {
         if is_in_shard { Ok(()) } else { Err(Failure::WrongShard { epoch }) }
     }
 
-    /// Checks that the shard can be that of an etcd keyspace, in a cluster of this feature level.
+    /// Checks that the shard can be that of an etcd keyspace.
     ///
     /// # Errors
     /// A refusal.
-    pub fn check_fits_etcd(&self, level: u32) -> Result<(), Failure> {
-        if Feature::Etcd.is_in(level) && (KeySpan { start: &[], end: None, skips_pages: false }).is_within(&self.part) {
+    pub fn check_fits_etcd(&self) -> Result<(), Failure> {
+        if (KeySpan { start: &[], end: None, skips_pages: false }).is_within(&self.part) {
             return Ok(());
         }
-        let text = format!("{} and one shard: use a keyspace that does not exist yet", Feature::Etcd.requirement());
+        let text = "etcd keyspaces need one shard: use a keyspace that does not exist yet";
         Err(Failure::refusal(RefusalCode::Conflict, text))
     }
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use shkv_net::distance::{self, Observer, RoundTripSamples};
 use shkv_net::link::Link;
 use shkv_net::pool::LinksByNode;
-use shkv_proto::{Feature, Frame, Header, Kind, NodeId};
+use shkv_proto::{Frame, Header, Kind, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl RoundTrips {
         let mut pinged = BTreeSet::new();
         for (&node, links) in links_by_node {
             let link = links.heartbeat_link();
-            if !responds_to_pings(link) {
+            if !link.is_up() {
                 self.0.lock().remove(&node);
             } else if self.begin_ping(node, now) {
                 let round_trips = Self(self.0.clone());
@@ -73,11 +73,6 @@ impl RoundTrips {
         }
         distance::publish(Observer::Node, peers.values().map(|peer| peer.samples.shortest()).max().unwrap_or_default());
     }
-}
-
-/// Returns whether a link is connected to a peer that can be pinged.
-pub fn responds_to_pings(link: &Link) -> bool {
-    Feature::RoundTrips.is_in_this_build() && link.build_info().is_some_and(|it| Feature::RoundTrips.is_in(it.level))
 }
 
 /// Records the clock of a peer in `clocks`, and calls `done` with the round trip, or with `None` if no response arrives.

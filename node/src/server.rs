@@ -21,7 +21,7 @@ use crate::service::join::{Registration, keep_registered};
 use crate::service::session;
 use crate::shared::Shared;
 use crate::yielding::yield_before_sleep;
-use crate::{NodeConfig, StartError, Tuning, txn};
+use crate::{NodeConfig, StartError, Tuning, floor, txn};
 use shkv_net::addr;
 use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::direct::{self, DirectReads};
@@ -30,7 +30,7 @@ use shkv_net::platform;
 use shkv_net::platform::net::{self, StdListener, TcpListener, TcpStream};
 use shkv_net::session::accept_with_keyring;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
+use shkv_proto::feature::FLOOR;
 use shkv_proto::limits::Limits;
 use shkv_proto::message::{BuildInfo, ClientSetting, Failure, Hello, NodeOptions, RefusalCode, Role, Welcome};
 use shkv_proto::{ClusterId, NodeId, ShardId};
@@ -140,9 +140,7 @@ impl Node {
         let handles = threads.iter().map(|thread| thread.handle.clone()).collect::<Vec<_>>();
         let mut is_logged = false;
         let (shared, failed) = loop {
-            let (data_dir, config, handles) = (data_dir.clone(), config.clone(), handles.clone());
-            let opened = platform::blocking(move || open(&data_dir, &config, &handles)).await;
-            match opened.map_err(|error| StartError::Thread(std::io::Error::other(error)))? {
+            match check_and_open(&data_dir, &config, &listener, &handles).await {
                 // A partial start needs no cleanup: the next attempt recovers from it as from a crash.
                 Err(error) if error.is_no_space() => {
                     if !std::mem::replace(&mut is_logged, true) {
@@ -175,13 +173,11 @@ impl Node {
         if !platform::is_simulated() {
             handles[0].spawn(tracker.track_future(boxed(scrub::run(shared.clone()))));
         }
-        if Feature::NodeDetails.is_in_this_build() {
-            let probing = shared.clone();
-            handles[0].spawn(tracker.track_future(boxed(async move {
-                let probes = probing.contacts.probe_regularly(&probing.peers, || probing.routes());
-                probing.stop.run_until_cancelled(probes).await;
-            })));
-        }
+        let probing = shared.clone();
+        handles[0].spawn(tracker.track_future(boxed(async move {
+            let probes = probing.contacts.probe_regularly(&probing.peers, || probing.routes());
+            probing.stop.run_until_cancelled(probes).await;
+        })));
         let advertised_addr = registration.addr.clone();
         if !registration.balancers.is_empty() {
             handles[0].spawn(tracker.track_future(boxed(keep_registered(shared.clone(), registration))));
@@ -326,15 +322,32 @@ fn join_threads(threads: Vec<Thread>) {
     }
 }
 
+type Opened = (Arc<Shared>, watch::Receiver<Option<String>>);
+
+/// Locks the data directory, checks that its feature level may be raised if that is needed, and opens it.
+async fn check_and_open(
+    data_dir: &Arc<dyn DataDir>,
+    config: &NodeConfig,
+    listener: &TcpListener,
+    handles: &[Handle],
+) -> Result<Opened, StartError> {
+    let thread_error = |error| StartError::Thread(std::io::Error::other(error));
+    let (locked_dir, name) = (data_dir.clone(), config.name.clone());
+    let identity = platform::blocking(move || Identity::open(locked_dir, &name)).await.map_err(thread_error)??;
+    floor::check(&identity, config, listener).await?;
+    let (data_dir, config, handles) = (data_dir.clone(), config.clone(), handles.to_vec());
+    platform::blocking(move || open(identity, &data_dir, &config, &handles)).await.map_err(thread_error)?
+}
+
 /// Opens the data directory and starts everything except the listener.
 fn open(
+    identity: Identity,
     data_dir: &Arc<dyn DataDir>,
     config: &NodeConfig,
     handles: &[Handle],
-) -> Result<(Arc<Shared>, watch::Receiver<Option<String>>), StartError> {
-    let NodeConfig { name, data, tuning, .. } = config;
+) -> Result<Opened, StartError> {
+    let NodeConfig { data, tuning, .. } = config;
     let tuning: Tuning = *tuning;
-    let identity = Identity::open(data_dir.clone(), name)?;
     let store_error = |error: StoreError| match error.is_no_space() {
         true => StartError::NoSpace(data.clone()),
         false => StartError::Store { data: data.clone(), text: error.to_string() },
@@ -350,11 +363,9 @@ fn open(
     if was_used && !Store::is_in(&*rows).map_err(at("cannot be read"))? {
         return Err(StartError::RowsMissing(data.clone()));
     }
-    let (mut store, replicas) = Store::open(&*rows, tuning.cache_bytes).map_err(store_error)?;
-    if Feature::Checksums.is_in(identity.level()) {
-        store.checksums().begin(&*rows);
-    }
-    store.raise_level(identity.level());
+    identity.raise_level(FLOOR)?; // before any form of that level is written
+    let (store, replicas) = Store::open(&*rows, tuning.cache_bytes).map_err(store_error)?;
+    store.checksums().begin(&*rows);
     let (reason, failed) = watch::channel(None);
     let space =
         Arc::new(DiskSpace::new(data_dir.clone(), store.redb_space().clone(), &tuning, fail_once(reason.clone())));
@@ -364,7 +375,7 @@ fn open(
         store.return_pages(space.wanted_bytes());
         space.refresh();
     }
-    let parts = (store.cache().clone(), store.sizes().clone(), store.checksums().clone());
+    let parts = (store.cache().clone(), store.sizes().clone());
     // The names of new files are made durable before any data in them is acknowledged.
     data_dir.sync_names().map_err(at("cannot be synced"))?;
     let (log, mut recovered) = Log::open(disk, identity.id(), tuning.log_segment_bytes).map_err(log_error)?;

@@ -20,9 +20,9 @@ use crate::read_mode::KnownReadMode;
 use crate::replica_view::ReplicaView;
 use crate::request_stats::RequestStats;
 use crate::rows::count_cache::SpanMemory;
-use crate::rows::flusher::{Flusher, Job};
+use crate::rows::flusher::Flusher;
 use crate::rows::store::BlockCache;
-use crate::rows::store::{PageChecksums, ShardSize, ShardSizes};
+use crate::rows::store::{ShardSize, ShardSizes};
 use crate::snapshot_queues::SnapshotQueues;
 use crate::targets::ReshardTargets;
 #[cfg(debug_assertions)]
@@ -68,8 +68,6 @@ pub struct Shared {
     pub cache: Arc<BlockCache>,
     /// Sizes of the shards in redb.
     pub sizes: Arc<ShardSizes>,
-    /// Checksums of redb's pages.
-    checksums: Arc<PageChecksums>,
     /// Request counters.
     pub request_stats: Arc<RequestStats>,
     /// How much of its processors the node has to spare.
@@ -148,7 +146,7 @@ impl Shared {
         clock: Clock,
         log: LogWriter,
         flusher: Flusher,
-        (cache, sizes, checksums): (Arc<BlockCache>, Arc<ShardSizes>, Arc<PageChecksums>),
+        (cache, sizes): (Arc<BlockCache>, Arc<ShardSizes>),
         space: Arc<DiskSpace>,
         (peers, levels): (Peers, Arc<Levels>),
         owners: Vec<mpsc::Sender<Message>>,
@@ -169,7 +167,6 @@ impl Shared {
             flusher,
             cache,
             sizes,
-            checksums,
             request_stats: Arc::default(),
             capacity: CapacityMeter::default(),
             space,
@@ -177,7 +174,7 @@ impl Shared {
             peers,
             contacts: Contacts::default(),
             announcements: Announcements::default(),
-            read_mode: KnownReadMode::new(levels.clone(), run),
+            read_mode: KnownReadMode::new(run),
             levels,
             raft_only,
             steps,
@@ -361,10 +358,10 @@ impl Shared {
                 self.fail(&format!("the cluster's feature level is {to}; this build supports up to level {}", level()));
                 return Ok(());
             }
-            self.identity.raise_level(to)?;
+            self.identity
+                .raise_level(to)
+                .map_err(|error| Failure::Busy { retry_after_ms: 500, text: error.to_string() })?;
             self.levels.raise(to);
-            self.checksums.begin(&*self.space.data_dir.rows());
-            self.flusher.submit(Job::RaiseLevel(to));
             tracing::info!(level = to, "the cluster's feature level was raised");
         }
         Ok(())

@@ -68,11 +68,14 @@ impl SnapshotQueues {
         Ok(is_new)
     }
 
-    /// Returns the requests whose callers still wait. If there is none, removes the queue, and its task must end.
+    /// Returns the requests of the next attempt, whose callers still wait. If there is none, removes the queue, and its task must end.
     pub fn take(&self, keyspaces: &[KeyspaceId]) -> Option<Vec<SnapshotRequest>> {
         let mut queues = self.0.lock();
-        let mut requests = std::mem::take(queues.get_mut(keyspaces)?);
-        requests.retain(|request| !request.reply.is_closed());
+        let queue = queues.get_mut(keyspaces)?;
+        queue.retain(|request| !request.reply.is_closed());
+        // Backups get an attempt of their own, because only they may exceed the limit of snapshots.
+        let has_backup = queue.iter().any(|request| request.wanted.is_for_backup());
+        let requests = Vec::from_iter(queue.extract_if(.., |request| request.wanted.is_for_backup() == has_backup));
         if requests.is_empty() {
             queues.remove(keyspaces);
             return None;

@@ -1,4 +1,4 @@
-//! Idempotency keys, by which a request that a client repeats takes effect once. Since feature level 4. Pure.
+//! Idempotency keys, by which a request that a client repeats takes effect once. Pure.
 //!
 //! Their records are [hidden rows](crate::reserved::HiddenRow), so that they are replicated, flushed, expired and
 //! resharded like all rows, and take no memory of their own. Backups omit them.

@@ -1,7 +1,6 @@
 //! The kinds of frames, and the one table of their properties, from which clients, balancers and nodes derive their
 //! checks. Pure.
 
-use crate::Feature;
 use crate::message::{Effect, Failure, RefusalCode, Role};
 
 /// The peers that may send a kind.
@@ -87,14 +86,13 @@ enum Latency {
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
 struct Properties {
-    feature: Feature,
     senders: Senders,
     class: Class,
     latency: Latency,
 }
 
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $number:literal: $feature:ident, $senders:expr, $class:expr, $latency:expr;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $number:literal: $senders:expr, $class:expr, $latency:expr;)*) => {
         /// Type of a frame. Numbers are never reused.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[repr(u8)]
@@ -121,175 +119,167 @@ macro_rules! kinds {
                 use NeededRight::Snapshot;
                 use Senders::{Anyone, Members, Nodes};
                 match self {
-                    Self::Unknown => Properties { feature: Feature::Unknown, senders: Anyone(Nothing), class: Command, latency: Slow },
-                    $(Self::$name => Properties { feature: Feature::$feature, senders: $senders, class: $class, latency: $latency },)*
+                    Self::Unknown => Properties { senders: Anyone(Nothing), class: Command, latency: Slow },
+                    $(Self::$name => Properties { senders: $senders, class: $class, latency: $latency },)*
                 }
             }
         }
     };
 }
 
-// Name = number: feature, senders, class, latency;
+// Name = number: senders, class, latency;
 kinds! {
     /// First frame of the side that opens a connection.
-    Hello = 1: Rows, Members, NotRequest, Slow;
+    Hello = 1: Members, NotRequest, Slow;
     /// Accepts the connection.
-    Welcome = 2: Rows, Members, NotRequest, Slow;
+    Welcome = 2: Members, NotRequest, Slow;
     /// Response: the request succeeded.
-    Done = 3: Rows, Members, NotRequest, Slow;
+    Done = 3: Members, NotRequest, Slow;
     /// Response: the request failed, or its outcome is unknown. The head is a [`crate::message::Failure`].
-    Failed = 4: Rows, Members, NotRequest, Slow;
+    Failed = 4: Members, NotRequest, Slow;
     /// Reads a row.
-    Get = 16: Rows, Anyone(Key), Read, Prompt;
+    Get = 16: Anyone(Key), Read, Prompt;
     /// Writes a row.
-    Put = 17: Rows, Anyone(Key), Write(IdInWrite), Prompt;
+    Put = 17: Anyone(Key), Write(IdInWrite), Prompt;
     /// Removes a row.
-    Delete = 18: Rows, Anyone(Key), Write(IdInWrite), Prompt;
+    Delete = 18: Anyone(Key), Write(IdInWrite), Prompt;
     /// Atomic batch of operations.
-    Batch = 19: Rows, Anyone(Ops), Write(IdInBatch), Prompt;
+    Batch = 19: Anyone(Ops), Write(IdInBatch), Prompt;
     /// Reads a page of rows in order.
-    Scan = 20: Rows, Anyone(ScanRange), Read, Prompt;
+    Scan = 20: Anyone(ScanRange), Read, Prompt;
     /// Counts rows.
-    Count = 21: Rows, Anyone(ScanRange), Query, Slow;
+    Count = 21: Anyone(ScanRange), Query, Slow;
     /// Reads the shard map.
-    Map = 32: Rows, Anyone(Nothing), Query, Slow;
+    Map = 32: Anyone(Nothing), Query, Slow;
     /// Reads the status of a member.
-    Status = 33: Rows, Anyone(Nothing), Query, Slow;
+    Status = 33: Anyone(Nothing), Query, Slow;
     /// Heartbeat of a balancer, with addresses and the map; the node responds with its status.
-    Heartbeat = 34: Rows, Members, Command, Slow;
+    Heartbeat = 34: Members, Command, Slow;
     /// Creates a replica of a shard on the node.
-    CreateReplica = 35: Rows, Members, Command, Slow;
+    CreateReplica = 35: Members, Command, Slow;
     /// Transfers the leadership of a shard to another replica.
-    TransferLeader = 36: Rows, Members, Command, Slow;
+    TransferLeader = 36: Members, Command, Slow;
     /// Registers a node.
-    Join = 37: Rows, Nodes, Command, Slow;
+    Join = 37: Nodes, Command, Slow;
     /// Changes the configuration of a Raft group.
-    ChangeReplicas = 38: Rows, Members, Command, Slow;
+    ChangeReplicas = 38: Members, Command, Slow;
     /// Deletes the node's replica of a shard.
-    RemoveReplica = 39: Rows, Members, Command, Slow;
+    RemoveReplica = 39: Members, Command, Slow;
     /// Admin command.
-    Admin = 40: Rows, Anyone(Admin), Command, Slow;
+    Admin = 40: Anyone(Admin), Command, Slow;
     /// Reads the cluster's feature level, or keeps it from rising.
-    Level = 41: Levels, Anyone(AdminToSet), Command, Slow;
+    Level = 41: Anyone(AdminToSet), Command, Slow;
     /// Reads or sets the cluster's read mode.
-    ReadMode = 42: QuorumReads, Anyone(Admin), Command, Slow;
+    ReadMode = 42: Anyone(Admin), Command, Slow;
     /// Passes the cluster's read mode to a node.
-    UseReadMode = 43: QuorumReads, Members, Command, Slow;
+    UseReadMode = 43: Members, Command, Slow;
     /// Reads how leaders are placed, or sets it.
-    Leaders = 44: GatheredLeaders, Anyone(AdminToSet), Command, Slow;
+    Leaders = 44: Anyone(AdminToSet), Command, Slow;
     /// Sets the quota of a keyspace.
-    SetQuota = 45: Quotas, Anyone(Admin), Command, Slow;
+    SetQuota = 45: Anyone(Admin), Command, Slow;
     /// Publishes a balancer's listeners, and reads those of the others.
-    Announce = 46: Discovery, Members, Command, Slow;
+    Announce = 46: Members, Command, Slow;
     /// Measures the round trip to a node.
-    Ping = 47: RoundTrips, Nodes, Query, Slow;
+    Ping = 47: Nodes, Query, Slow;
     /// Raft messages of many shards, without a response.
-    Raft = 48: Rows, Nodes, OneWay, Slow;
+    Raft = 48: Nodes, OneWay, Slow;
     /// Start of a snapshot stream.
-    SnapshotBegin = 49: Rows, Nodes, Command, Slow;
+    SnapshotBegin = 49: Nodes, Command, Slow;
     /// Rows of a snapshot.
-    SnapshotChunk = 50: Rows, Nodes, Command, Slow;
+    SnapshotChunk = 50: Nodes, Command, Slow;
     /// End of a snapshot stream.
-    SnapshotEnd = 51: Rows, Nodes, Command, Slow;
+    SnapshotEnd = 51: Nodes, Command, Slow;
     /// First phase of a transaction over several shards: checks conditions and locks keys.
-    Prepare = 52: Rows, Nodes, Write(Idempotent), Slow;
+    Prepare = 52: Nodes, Write(Idempotent), Slow;
     /// Second phase: applies or drops the prepared writes.
-    Finish = 53: Rows, Nodes, Write(Idempotent), Slow;
+    Finish = 53: Nodes, Write(Idempotent), Slow;
     /// Queries the decision about a transaction.
-    Resolve = 54: Rows, Nodes, Query, Slow;
+    Resolve = 54: Nodes, Query, Slow;
     /// Compact AppendEntries and acknowledgements, without a response.
-    AppendEntries = 55: Rows, Nodes, OneWay, Slow;
+    AppendEntries = 55: Nodes, OneWay, Slow;
     /// Lists, records and revokes access tokens.
-    Access = 56: AccessTokens, Anyone(Admin), Command, Slow;
+    Access = 56: Anyone(Admin), Command, Slow;
     /// Sets the failure domains in which leaders are placed. Repeating it has no further effect.
-    PreferDomains = 57: PreferredDomains, Anyone(Admin), Query, Slow;
+    PreferDomains = 57: Anyone(Admin), Query, Slow;
     /// Makes a restore the exclusive job of a keyspace, or ends that. Repeating it has no further effect.
-    ClaimKeyspace = 59: RestoreClaims, Anyone(Admin), Query, Slow;
+    ClaimKeyspace = 59: Anyone(Admin), Query, Slow;
     /// Atomic operations on one row.
-    Change = 60: Changes, Anyone(Key), Write(IdInChange), Prompt;
+    Change = 60: Anyone(Key), Write(IdInChange), Prompt;
     /// Reads a row with its expiry.
-    GetWithExpiry = 61: Changes, Anyone(Key), Read, Prompt;
+    GetWithExpiry = 61: Anyone(Key), Read, Prompt;
     /// Reads several rows of a shard, but skips rows that cannot be read without waiting.
-    GetMany = 62: GetMany, Anyone(Keys), Read, Prompt;
+    GetMany = 62: Anyone(Keys), Read, Prompt;
     /// Like `Batch`, but answered as soon as it is decided, with the revision of only the first shard.
-    DecideBatch = 63: EarlyResponses, Anyone(Ops), Write(IdInBatch), Prompt;
+    DecideBatch = 63: Anyone(Ops), Write(IdInBatch), Prompt;
     /// Reads the change buffer of a shard.
-    Changes = 64: Watches, Anyone(ChangesRange), Read, Slow;
+    Changes = 64: Anyone(ChangesRange), Read, Slow;
     /// Starts or continues copying source shards into a target shard.
-    CopyShards = 65: Resharding, Members, Command, Slow;
+    CopyShards = 65: Members, Command, Slow;
     /// Fetches rows, changes and write outcomes from a source shard.
-    FetchRows = 66: Resharding, Nodes, Command, Slow;
+    FetchRows = 66: Nodes, Command, Slow;
     /// Looks up the outcome of a retried batch.
-    FindOutcome = 67: Resharding, Nodes, Query, Slow;
+    FindOutcome = 67: Nodes, Query, Slow;
     /// Copies rows of a shard for a backup.
-    CopyRows = 68: Backups, Anyone(Keyspace), Read, Slow;
+    CopyRows = 68: Anyone(Keyspace), Read, Slow;
     /// Pauses writes and returns the revision of a shard. The pause ends by itself, so it counts as no change.
-    PauseWrites = 69: Backups, Anyone(Admin), Query, Slow;
+    PauseWrites = 69: Anyone(Admin), Query, Slow;
     /// Raises the revision of a shard.
-    Advance = 70: Backups, Anyone(Admin), Write(Idempotent), Slow;
+    Advance = 70: Anyone(Admin), Write(Idempotent), Slow;
     /// Closes a shard to clients while a backup is restored, or opens it.
-    Restore = 71: ClosedRestores, Anyone(Admin), Write(Idempotent), Slow;
+    Restore = 71: Anyone(Admin), Write(Idempotent), Slow;
     /// Writes rows of a backup to a closed shard.
-    FillRows = 72: ClosedRestores, Anyone(Admin), Write(IdInBatch), Slow;
+    FillRows = 72: Anyone(Admin), Write(IdInBatch), Slow;
     /// Makes a shard refuse requests that were routed by an older map.
-    Fence = 73: Swaps, Members, Write(Idempotent), Slow;
+    Fence = 73: Members, Write(Idempotent), Slow;
     /// Reads a page of keys, also of a shard that a restore has closed.
-    ScanClosed = 74: ClosedStartOver, Anyone(Admin), Read, Slow;
+    ScanClosed = 74: Anyone(Admin), Read, Slow;
     /// Makes a shard refuse all requests until a newer map still assigns it to its keyspace.
-    Close = 75: FinalDrops, Members, Write(Idempotent), Slow;
+    Close = 75: Members, Write(Idempotent), Slow;
     /// Like `DecideBatch`, for a batch that a front end has found to free space.
-    FreeingBatch = 76: DeclaredEffects, Members, Write(IdInBatch), Prompt;
+    FreeingBatch = 76: Members, Write(IdInBatch), Prompt;
     /// Like `DecideBatch`, for a batch that a front end has found to maintain what exists.
-    MaintainingBatch = 77: DeclaredEffects, Members, Write(IdInBatch), Prompt;
+    MaintainingBatch = 77: Members, Write(IdInBatch), Prompt;
     /// Like `Prepare`, for a part of a `FreeingBatch`.
-    FreeingPrepare = 78: DeclaredEffects, Nodes, Write(Idempotent), Slow;
+    FreeingPrepare = 78: Nodes, Write(Idempotent), Slow;
     /// Like `Prepare`, for a part of a `MaintainingBatch`.
-    MaintainingPrepare = 79: DeclaredEffects, Nodes, Write(Idempotent), Slow;
+    MaintainingPrepare = 79: Nodes, Write(Idempotent), Slow;
     /// Checks that rows are unchanged since they were read.
-    Validate = 80: AtomicReads, Anyone(NeededRight::EarlierReads), Query, Prompt;
+    Validate = 80: Anyone(NeededRight::EarlierReads), Query, Prompt;
     /// Reads the clock of a shard, or sets it back to the time of day. Repeating it has no further effect.
-    ShardClock = 81: ClockResets, Anyone(Admin), Query, Slow;
+    ShardClock = 81: Anyone(Admin), Query, Slow;
     /// Like `FreeingBatch`, for a batch that renews or replaces rows. Its new versions need space on the disk.
-    ReplacingBatch = 82: DeclaredReplacements, Members, Write(IdInBatch), Prompt;
+    ReplacingBatch = 82: Members, Write(IdInBatch), Prompt;
     /// Like `Prepare`, for a part of a `ReplacingBatch`.
-    ReplacingPrepare = 83: DeclaredReplacements, Nodes, Write(Idempotent), Slow;
+    ReplacingPrepare = 83: Nodes, Write(Idempotent), Slow;
     /// Takes a snapshot of keyspaces. It expires by itself, so it counts as no change.
-    TakeSnapshot = 90: Snapshots, Anyone(Snapshot), Query, Slow;
+    TakeSnapshot = 90: Anyone(Snapshot), Query, Slow;
     /// Renews or releases a snapshot.
-    KeepSnapshot = 91: Snapshots, Anyone(Snapshot), Query, Slow;
+    KeepSnapshot = 91: Anyone(Snapshot), Query, Slow;
     /// Sets how long a keyspace keeps its history. Repeating it has no further effect.
-    SetHistory = 92: Snapshots, Anyone(Admin), Query, Slow;
+    SetHistory = 92: Anyone(Admin), Query, Slow;
     /// Reads several rows of a shard at a snapshot.
-    GetManyAt = 93: Snapshots, Anyone(Keys), Read, Prompt;
+    GetManyAt = 93: Anyone(Keys), Read, Prompt;
     /// Holds back the writes of a shard, or changes its marks.
-    MarkShard = 94: Snapshots, Nodes, Command, Slow;
+    MarkShard = 94: Nodes, Command, Slow;
     /// Old rows and changes in the stream of a Raft snapshot.
-    SnapshotHistory = 95: Snapshots, Nodes, Command, Slow;
+    SnapshotHistory = 95: Nodes, Command, Slow;
     /// Lists the snapshots of a keyspace.
-    ListSnapshots = 96: SnapshotLists, Anyone(Admin), Query, Slow;
+    ListSnapshots = 96: Anyone(Admin), Query, Slow;
     /// Copies rows of a shard at a snapshot, for a backup.
-    CopyAt = 97: SnapshotBackups, Anyone(Admin), Read, Slow;
+    CopyAt = 97: Anyone(Admin), Read, Slow;
     /// Lists the keys of a shard that have changed since a revision.
-    ListChanged = 98: SnapshotBackups, Anyone(Admin), Read, Slow;
+    ListChanged = 98: Anyone(Admin), Read, Slow;
     /// Records that a backup has stored a moment. Repeating it has no further effect.
-    RecordBackup = 99: SnapshotBackups, Anyone(Admin), Query, Slow;
+    RecordBackup = 99: Anyone(Admin), Query, Slow;
     /// Changes an etcd keyspace. Front ends check the rights of their own clients.
-    EtcdWrite = 100: Etcd, Anyone(Admin), Write(IdInEtcdWrite), Prompt;
+    EtcdWrite = 100: Anyone(Admin), Write(IdInEtcdWrite), Prompt;
     /// Reads an etcd keyspace.
-    EtcdRead = 101: Etcd, Anyone(Admin), Read, Prompt;
+    EtcdRead = 101: Anyone(Admin), Read, Prompt;
     /// Like `EtcdRead`, for a query that may wait for changes.
-    EtcdWatch = 102: Etcd, Anyone(Admin), Read, Slow;
+    EtcdWatch = 102: Anyone(Admin), Read, Slow;
 }
 
 impl Kind {
-    /// Returns the feature that this kind belongs to. The first release closes a connection on which it receives an
-    /// unsupported request.
-    #[must_use]
-    #[inline]
-    pub const fn feature(self) -> Feature {
-        self.properties().feature
-    }
-
     /// Returns the peers that may send this kind as a request.
     #[must_use]
     #[inline]
@@ -346,13 +336,13 @@ impl Kind {
         matches!(self, Self::DecideBatch | Self::FreeingBatch | Self::ReplacingBatch | Self::MaintainingBatch)
     }
 
-    /// Checks that this process supports the kind, and that a peer in this role may send it.
+    /// Checks that this build supports the kind, and that a peer in this role may send it.
     ///
     /// # Errors
     /// The refusal `Unsupported` or `NotAllowed`.
     #[inline]
     pub fn check_sender(self, role: Role) -> Result<(), Failure> {
-        if !self.feature().is_in_this_build() {
+        if self == Self::Unknown {
             return Err(Failure::unsupported());
         }
         let is_allowed = match self.senders() {

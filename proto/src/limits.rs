@@ -81,6 +81,8 @@ pub const CONDITION_BYTES_MAX: usize = 1 << 20;
 pub const WRITE_PAUSE_MS_MAX: u32 = 100;
 /// Maximum number of snapshots of a keyspace.
 pub const SNAPSHOTS_MAX: usize = 1_000;
+/// Number of further snapshots that only backups get. A backup that was killed keeps its own until that expires.
+pub const BACKUP_SNAPSHOTS_RESERVED: usize = 10;
 /// Age in milliseconds at which a snapshot expires, however often it is renewed: 24 hours.
 pub const SNAPSHOT_AGE_MS_MAX: u32 = 86_400_000;
 /// Maximum time in milliseconds for which a shard holds back writes for one attempt at a snapshot.

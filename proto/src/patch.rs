@@ -1,4 +1,4 @@
-//! Patches, which turn one value into a similar one, so that only the changed bytes are sent and logged. Since feature level 4. Pure.
+//! Patches, which turn one value into a similar one, so that only the changed bytes are sent and logged. Pure.
 //!
 //! A patch starts with the xxh3-64 of the value to which it applies. Edits follow, each with three lengths of 4 bytes: the bytes
 //! that it keeps, those that it removes, and those that it inserts, which come next. The rest of the value is kept. Numbers are

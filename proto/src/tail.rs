@@ -3,15 +3,14 @@
 //! A tail is a sequence of parts. A release appends its new parts, and earlier releases ignore them. To add one, append
 //! a field to the tail's type, and a line to its `encode` and `decode`.
 
-use crate::Feature;
 use crate::access::AccessId;
 use crate::codec::{self, CodecError};
 use crate::ids::{KeyspaceId, NodeId};
 use crate::message::{
-    AdminOptions, ClientSetting, HeartbeatLevel, MemberLevels, NodeCapacity, NodeDetails, NodeHistory, NodeKeyspaces,
-    NodeLoad, NodeNotice, NodeStorage, PartitionRule, Quota, StatusClocks, StatusDomains, StatusHistories,
-    StatusKeyspaces, StatusListeners, StatusLoads, StatusNotices, StatusProblems, StatusReshards, StatusSeparators,
-    StatusStorage,
+    AdminOptions, ClientSetting, HeartbeatLevel, LeaderPlacement, LevelDone, MemberLevels, NodeCapacity, NodeDetails,
+    NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, NodeStorage, PartitionRule, Quota, StatusClocks, StatusDomains,
+    StatusHistories, StatusKeyspaces, StatusListeners, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
+    StatusSeparators, StatusStorage,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -61,20 +60,22 @@ pub struct StatusTail {
     pub notices: StatusNotices,
     /// The partitioned keyspaces.
     pub separators: StatusSeparators,
-    /// Why the cluster is not well; `None` before level 4, where an empty list would claim that it is.
+    /// Why the cluster is not well; `None` from a node, where an empty list would claim that it is.
     pub problems: Option<StatusProblems>,
-    /// Snapshots and histories; since level 4.
+    /// Snapshots and histories.
     pub histories: StatusHistories,
-    /// Quotas and etcd keyspaces; since level 4.
+    /// Quotas and etcd keyspaces.
     pub keyspaces: StatusKeyspaces,
-    /// What an operator should know, although the cluster may be well; since level 5.
+    /// What an operator should know, although the cluster may be well.
     pub warnings: StatusProblems,
-    /// Rows and their disk space; since level 5.
+    /// Rows and their disk space.
     pub storage: StatusStorage,
-    /// Preferred domains and round trips; since level 6.
+    /// Preferred domains and round trips.
     pub domains: StatusDomains,
-    /// The listeners for Redis and etcd clients; `None` before level 6.
+    /// The listeners for Redis and etcd clients; `None` from a node.
     pub listeners: Option<StatusListeners>,
+    /// The feature level and the placement of leaders; since level 8, and once the balancer has read them.
+    pub settings: Option<(LevelDone, LeaderPlacement)>,
 }
 
 impl StatusTail {
@@ -96,6 +97,7 @@ impl StatusTail {
             storage,
             domains,
             listeners,
+            settings,
         } = self;
         let mut tail = Encoder::default();
         tail.push(Some(clocks))?;
@@ -110,10 +112,11 @@ impl StatusTail {
         tail.push(problems.as_ref().map(|_| storage))?;
         tail.push(problems.as_ref().map(|_| domains))?;
         tail.push(listeners.as_ref())?;
+        tail.push(settings.as_ref())?;
         Ok(tail.bytes)
     }
 
-    /// Decodes the tail of any release.
+    /// Decodes the tail.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Self {
         let mut parts = Parts(bytes);
@@ -130,25 +133,26 @@ impl StatusTail {
             storage: parts.next().unwrap_or_default(),
             domains: parts.next().unwrap_or_default(),
             listeners: parts.next(),
+            settings: parts.next(),
         }
     }
 }
 
-/// Tail of a [`Kind::Admin`](crate::Kind::Admin). Parts that an earlier release does not send have their defaults.
+/// Tail of a [`Kind::Admin`](crate::Kind::Admin). Missing parts have their defaults.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct AdminTail {
     /// Options of a removal or a drain.
     pub options: AdminOptions,
     /// Makes a new keyspace a partitioned one.
     pub rule: Option<PartitionRule>,
-    /// Whether shards that have no quorum are discarded without being closed; since level 5.
+    /// Whether shards that have no quorum are discarded without being closed.
     pub without_quorum: bool,
-    /// Whether a new keyspace is partitioned by [slots](crate::slots); since level 7.
+    /// Whether a new keyspace is partitioned by [slots](crate::slots).
     pub has_slots: bool,
 }
 
 impl AdminTail {
-    /// Decodes the tail of any release.
+    /// Decodes the tail.
     ///
     /// # Errors
     /// If the rule is malformed. To ignore it would create another kind of keyspace than the caller wants.
@@ -162,19 +166,19 @@ impl AdminTail {
     }
 }
 
-/// Tail of a [`Kind::Heartbeat`](crate::Kind::Heartbeat). The first release sends none.
+/// Tail of a [`Kind::Heartbeat`](crate::Kind::Heartbeat). A balancer sends none until it has read the system shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeartbeatTail {
     /// Feature level of the cluster.
     pub level: HeartbeatLevel,
     /// The revoked access tokens.
     pub revoked: Vec<AccessId>,
-    /// The quotas; `None` below level 4, and if the balancer has not read them yet.
+    /// The quotas; `None` if the balancer has not read them yet.
     pub quotas: Option<Vec<Quota>>,
 }
 
 impl HeartbeatTail {
-    /// Encodes the tail in the form of its cluster's level.
+    /// Encodes the tail.
     ///
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
@@ -182,32 +186,21 @@ impl HeartbeatTail {
         let Self { level, revoked, quotas } = self;
         let mut tail = Encoder::default();
         tail.push(Some(level))?;
-        if !Feature::RevokedList.is_in(level.cluster) {
-            // Earlier releases read all remaining bytes as ids.
-            tail.bytes.extend(revoked.iter().flat_map(|id| id.0.to_le_bytes()));
-            return Ok(tail.bytes);
-        }
         tail.push(Some(revoked))?;
         tail.push(Some(quotas))?;
         Ok(tail.bytes)
     }
 
-    /// Decodes the tail of any release. Returns `None` if there is none.
+    /// Decodes the tail. Returns `None` if there is none.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut parts = Parts(bytes);
-        let level: HeartbeatLevel = parts.next()?;
-        if !Feature::RevokedList.is_in(level.cluster) {
-            let (ids, _) = parts.0.as_chunks();
-            let revoked = ids.iter().map(|id| AccessId(u64::from_le_bytes(*id))).collect();
-            return Some(Self { level, revoked, quotas: None });
-        }
+        let level = parts.next()?;
         Some(Self { level, revoked: parts.next().unwrap_or_default(), quotas: parts.next().flatten() })
     }
 }
 
-/// Tail of a node's response to a [`Kind::Heartbeat`](crate::Kind::Heartbeat). Parts that an earlier release does not
-/// send are `None`.
+/// Tail of a node's response to a [`Kind::Heartbeat`](crate::Kind::Heartbeat). Missing parts are `None`.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct HeartbeatDoneTail {
     /// The feature levels that the node supports and sees, and its clock.
@@ -216,27 +209,27 @@ pub struct HeartbeatDoneTail {
     pub load: Option<NodeLoad>,
     /// Whether it is about to stop, restores a keyspace, or has a slow disk.
     pub notice: Option<NodeNotice>,
-    /// Its options, and which peers it reaches; since level 4.
+    /// Its options, and which peers it reaches.
     pub details: Option<NodeDetails>,
-    /// Its snapshots and histories; since level 4.
+    /// Its snapshots and histories.
     pub history: Option<NodeHistory>,
-    /// Its etcd keyspaces, and the sizes that count towards quotas; since level 4.
+    /// Its etcd keyspaces, and the sizes that count towards quotas.
     pub keyspaces: Option<NodeKeyspaces>,
-    /// How much of its processors is in use; since level 4.
+    /// How much of its processors is in use.
     pub capacity: Option<NodeCapacity>,
-    /// The keyspaces whose history it has shortened for lack of space; since level 5.
+    /// The keyspaces whose history it has shortened for lack of space.
     pub short_histories: Vec<KeyspaceId>,
-    /// Its rows and their disk space; since level 5.
+    /// Its rows and their disk space.
     pub storage: Option<NodeStorage>,
-    /// Its round trips to other nodes, in microseconds; since level 6.
+    /// Its round trips to other nodes, in microseconds.
     pub round_trips_us: Option<Vec<(NodeId, u32)>>,
-    /// The number of requests that it has received from clients without a balancer; since level 6.
+    /// The number of requests that it has received from clients without a balancer.
     pub direct_requests: Option<u64>,
-    /// How far the latest clock of its shards is ahead of the time of day, in milliseconds; since level 6.
+    /// How far the latest clock of its shards is ahead of the time of day, in milliseconds.
     pub shard_clock_lead_ms: Option<u64>,
-    /// Whether the balancer in its process is overloaded; since level 7.
+    /// Whether the balancer in its process is overloaded.
     pub is_overloaded: Option<bool>,
-    /// What clients need from that balancer; empty without one. Since level 7.
+    /// What clients need from that balancer; empty without one.
     pub client_settings: Option<Vec<ClientSetting>>,
 }
 
@@ -269,34 +262,29 @@ impl HeartbeatDoneTail {
         tail.push(details.as_ref())?;
         tail.push(history.as_ref())?;
         tail.push(keyspaces.as_ref())?;
-        if has_optional_capacity(*levels) && keyspaces.is_some() {
-            tail.push(Some(capacity))?;
-            tail.push(Some(short_histories))?;
-            tail.push(storage.as_ref())?;
-            tail.push(round_trips_us.as_ref())?;
-            tail.push(direct_requests.as_ref())?;
-            tail.push(shard_clock_lead_ms.as_ref())?;
-            tail.push(is_overloaded.as_ref())?;
-            tail.push(client_settings.as_ref())?;
-        } else {
-            tail.push(capacity.as_ref())?;
-        }
+        tail.push(keyspaces.as_ref().map(|_| capacity))?;
+        tail.push(keyspaces.as_ref().map(|_| short_histories))?;
+        tail.push(storage.as_ref())?;
+        tail.push(round_trips_us.as_ref())?;
+        tail.push(direct_requests.as_ref())?;
+        tail.push(shard_clock_lead_ms.as_ref())?;
+        tail.push(is_overloaded.as_ref())?;
+        tail.push(client_settings.as_ref())?;
         Ok(tail.bytes)
     }
 
-    /// Decodes the tail of any release.
+    /// Decodes the tail.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Self {
         let mut parts = Parts(bytes);
-        let levels = parts.next();
         Self {
-            levels,
+            levels: parts.next(),
             load: parts.next(),
             notice: parts.next(),
             details: parts.next(),
             history: parts.next(),
             keyspaces: parts.next(),
-            capacity: if has_optional_capacity(levels) { parts.next().flatten() } else { parts.next() },
+            capacity: parts.next().flatten(),
             short_histories: parts.next().unwrap_or_default(),
             storage: parts.next(),
             round_trips_us: parts.next(),
@@ -306,9 +294,4 @@ impl HeartbeatDoneTail {
             client_settings: parts.next(),
         }
     }
-}
-
-/// Returns whether the capacity is encoded as an option, which other parts can follow. Earlier releases omit a missing one.
-fn has_optional_capacity(levels: Option<MemberLevels>) -> bool {
-    levels.is_some_and(|levels| Feature::OptionalCapacity.is_in(levels.node.min(levels.balancers)))
 }

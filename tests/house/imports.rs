@@ -162,7 +162,7 @@ fn few_modules_import_each_other() {
 /// The layers of a node: each entry has a depth and its modules. A module may import only modules of the same entry and of entries with a
 /// greater depth. A module that is not listed belongs to its parent's entry.
 const NODE_PARTS: [(usize, &[&str]); 13] = [
-    (0, &["server"]),
+    (0, &["server", "floor"]),
     (1, &["service"]),
     (1, &["offline"]),
     (1, &["testing"]),

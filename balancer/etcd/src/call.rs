@@ -12,7 +12,6 @@ use shkv_client::connection::RequestOptions;
 use shkv_net::access::{AccessCheck, Keyring, Proof};
 use shkv_net::distance::PeerTime;
 use shkv_net::tls::WebClient;
-use shkv_proto::Feature;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::etcd::{self, EtcdCommand, EtcdError, EtcdQuery, EtcdReadDone, EtcdWriteDone, Keys};
 use shkv_proto::limits::REPLICAS_DEFAULT;
@@ -114,7 +113,7 @@ impl Call {
         // A token that was meant for another protocol must not turn its keyspace into an etcd keyspace by reading it.
         let may_create = peer.keyspace.is_some() || name == KEYSPACE_DEFAULT || rights.cover(name, &[], None, true);
         let store = &peer.server.store;
-        if store.routes().map().keyspace(name).is_none() || !store.has(Feature::Etcd) {
+        if store.routes().map().keyspace(name).is_none() {
             Box::pin(create_keyspace(&peer.server, name, may_create, access.as_ref())).await?;
         }
         let routes = store.routes_without_swap(name, RequestOptions::within(TIMEOUT.get()).deadline).await?;
@@ -215,7 +214,6 @@ async fn create_keyspace(
     let (store, options) = (&server.store, RequestOptions::within(TIMEOUT.get()));
     store.catch_up(&options).await?;
     check_valid(access)?;
-    Feature::Etcd.check(store.balancer().level()).map_err(|refusal| Status::own(Code::Unavailable, refusal))?;
     if !may_create && store.routes().map().keyspace(name).is_none() {
         return Err(not_an_etcd_keyspace());
     }

@@ -3,7 +3,6 @@
 use shkv_client::Consistency;
 use shkv_client::connection::{RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotLease, SnapshotRead};
 use shkv_client::store::Store;
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::{Failure, SnapshotPurpose};
 
@@ -15,13 +14,13 @@ pub(crate) struct ResponseSnapshot {
 }
 
 impl ResponseSnapshot {
-    /// Takes a snapshot, unless the consistency or the feature level promises no atomic read.
+    /// Takes a snapshot, unless the consistency promises no atomic read.
     pub(crate) async fn take(
         store: &Store,
         keyspace: KeyspaceId,
         options: &RequestOptions,
     ) -> Result<Option<Self>, Failure> {
-        if options.consistency != Consistency::Linearizable || !store.has(Feature::Snapshots) {
+        if options.consistency != Consistency::Linearizable {
             return Ok(None);
         }
         let keep_ms = SNAPSHOT_TTL_DEFAULT.as_millis() as u32;

@@ -144,7 +144,7 @@ impl FieldRemoval {
             }
             hash.finish().map_err(Reply::into_error_text)?;
         }
-        contents.store(key, pages, true).map(Some)
+        Ok(Some(contents.store(key, pages)))
     }
 }
 

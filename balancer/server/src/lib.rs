@@ -15,7 +15,7 @@ pub use shkv_etcd::{
     Endpoint as EtcdEndpoint, KEYSPACE_DEFAULT as ETCD_KEYSPACE_DEFAULT, export as etcd_export, import as etcd_import,
 };
 pub use shkv_http::{
-    CausalMember, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, nullable, range_token,
+    CausalMember, Dialects, HttpLimits, HttpService, KvsDialect, SetShape, WebAccess, range_token, txn_ops,
 };
 use shkv_http::{Front, HttpConfig, HttpServer};
 use shkv_net::access::Keyring;
@@ -441,7 +441,7 @@ impl Balancer {
 
     /// Waits until the balancer must stop and returns the reason: its cluster was created by mistake and duplicates another one.
     pub async fn failed(&self) -> String {
-        self.cluster.duplicate_of.wait().await.clone()
+        self.cluster.failure.wait().await.clone()
     }
 
     /// Updates the address of a node that has restarted.

@@ -11,7 +11,6 @@ use crate::health::HEARTBEAT_TIME_MAX;
 use crate::reshards::{Reshard, retire};
 use crate::system_rows::{PendingNode, SystemState};
 use shkv_net::addr;
-use shkv_proto::Feature;
 use shkv_proto::limits::{
     CAPACITY_MAX, MAP_KEYSPACES_MAX, MAP_NODES_MAX, MAP_SHARDS_MAX, NAME_BYTES_MAX, REPLICAS_MAX, SHARDS_DEFAULT,
 };
@@ -168,7 +167,6 @@ pub(crate) fn create_with_slots(
     replicas: u32,
     shards: &[NewShard],
 ) -> Result<Vec<String>, Failure> {
-    Feature::RequestedSlots.check(state.level.level)?;
     if shards.iter().any(|new| matches!(new.part, Part::Range { .. })) {
         return refuse(RefusalCode::Malformed, format!("keyspace {name:?} can have slots or key ranges, but not both"));
     }
@@ -243,7 +241,6 @@ pub(crate) fn create_partitioned(
     shards: &[NewShard],
     rule: &PartitionRule,
 ) -> Result<Vec<String>, Failure> {
-    Feature::Partitions.check(state.level.level)?;
     let one_shard = [NewShard { part: Part::all(), pinned: vec![] }];
     let shards = if shards.is_empty() { &one_shard[..] } else { shards };
     check_partitions(name, Some(&rule.separator), shards)?;
@@ -424,7 +421,6 @@ pub(crate) fn reshard(
     let Some(keyspace) = state.map.keyspace(name).cloned() else {
         return refuse(RefusalCode::NotFound, format!("there is no keyspace {name:?}"));
     };
-    Feature::Resharding.check(state.level.level)?;
     Job::Reshard.check_start(state, &keyspace)?;
     check_partitions(name, state.separators.get(&keyspace.id), new_shards)?;
     let (map, id) = (&state.map, keyspace.id);

@@ -14,7 +14,6 @@ use super::plan::{NodeReport, Observations};
 use super::saturation::{Remedy, Saturation};
 use crate::reshards::{AutoSharding, Reshard};
 use crate::system_rows::SystemState;
-use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeState, Part};
 use shkv_proto::message::{Failure, NewShard, NodeHealth, NodeLoad, RefusalCode};
@@ -55,10 +54,9 @@ fn split_bytes(map: &Map, keyspace: &KeyspaceInfo, configured: Option<u64>) -> u
 /// Enables automatic sharding for a keyspace.
 ///
 /// # Errors
-/// A refusal, without any change: the feature level is too low, or the keyspace has key ranges but no separator.
+/// A refusal, without any change: the keyspace has key ranges but no separator.
 pub(crate) fn enable(state: &mut SystemState, keyspace: KeyspaceId) -> Result<(), Failure> {
     let refuse = |code, text: &str| Err(Failure::refusal(code, text));
-    Feature::AutoSharding.check(state.level.level)?;
     let has_ranges = state.map.shards_of(keyspace).any(|info| matches!(info.part, Part::Range { .. }));
     if has_ranges && !state.separators.contains_key(&keyspace) {
         let text = "automatic sharding needs a keyspace that is partitioned by hash or by a separator: other key ranges are split at keys that you choose";
@@ -151,12 +149,10 @@ impl LoadSamples {
     fn relieving_shards(&mut self, state: &mut SystemState, observed: &Observations) -> BTreeMap<KeyspaceId, usize> {
         let mut counts = BTreeMap::new();
         state.leaders.bottleneck = None;
-        if Feature::Slots.is_in(state.level.level) {
-            for remedy in self.saturation.check(state, observed) {
-                match remedy {
-                    Remedy::Shards(keyspace, count) => _ = counts.insert(keyspace, count),
-                    Remedy::Advice(text) => state.leaders.bottleneck = Some(text),
-                }
+        for remedy in self.saturation.check(state, observed) {
+            match remedy {
+                Remedy::Shards(keyspace, count) => _ = counts.insert(keyspace, count),
+                Remedy::Advice(text) => state.leaders.bottleneck = Some(text),
             }
         }
         counts
@@ -166,9 +162,7 @@ impl LoadSamples {
     /// other reshard makes progress.
     pub(crate) fn reshard(&mut self, state: &mut SystemState, observed: &Observations, configured_bytes: Option<u64>) {
         abort_for_past(state, observed);
-        if Feature::Slots.is_in(state.level.level) {
-            self.saturation.sample(observed);
-        }
+        self.saturation.sample(observed);
         if !self.sample(observed) {
             return;
         }

@@ -23,7 +23,7 @@ use shkv_proto::limits::MAP_SHARDS_MAX;
 use shkv_proto::map::{KeyspaceInfo, ShardInfo};
 use shkv_proto::message::{Close, Consistency, CopyShardsDone, EMPTYING, Failure, RefusalCode};
 use shkv_proto::slots::HashFunction;
-use shkv_proto::{Epoch, Feature, Frame, Header, KeyspaceId, Kind, Map, ShardId, codec};
+use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, ShardId, codec};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -43,7 +43,6 @@ const CREATED_SHARDS_MAX: usize = 16;
 /// # Errors
 /// [`Failure::Unknown`] if it may have been emptied. A refusal if its shards cannot be replaced.
 pub(crate) async fn run(cluster: &Arc<Cluster>, keyspace: KeyspaceId, deadline: Instant) -> Result<(), Failure> {
-    Feature::Emptying.check(cluster.level())?;
     let mut emptying = Emptying { cluster, keyspace, deadline, staging: None };
     let failure = loop {
         match Box::pin(emptying.attempt()).await {
@@ -185,7 +184,6 @@ pub(super) fn start(
     observed: &Observations,
     keyspace: KeyspaceId,
 ) -> Result<Reshard, Failure> {
-    Feature::Emptying.check(state.level.level)?;
     let running = state.reshards.iter().find(|it| it.keyspace == keyspace && it.opened_unix_s.is_none()).cloned();
     // A reshard that still copies rows is replaced by one with the same result.
     let mut layout = state.map.clone();

@@ -5,11 +5,13 @@
 use super::update_state;
 use crate::cluster::Cluster;
 use crate::health::Health;
+use crate::system::{self, SystemError};
 use crate::system_rows::{Level, SystemState};
 use shkv_net::platform;
+use shkv_net::pool::NodeLinks;
 use shkv_proto::Map;
-use shkv_proto::feature::{is_behind, level};
-use shkv_proto::message::{Failure, LevelDone, LevelRequest, NodeHealth};
+use shkv_proto::feature::{FLOOR, check_floor, is_behind, level};
+use shkv_proto::message::{Failure, LevelDone, LevelRequest, NodeHealth, RefusalCode};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,7 +32,7 @@ pub(crate) struct SupportedLevel {
 }
 
 /// Returns the highest level that all members support, according to what the nodes report about themselves and the balancers connected to
-/// them. A node that is not up may return with any release, and counts as level 1.
+/// them. A node that is not up may return with the previous release, and counts as the floor.
 pub(crate) fn supported_level(health: &Health, map: &Map, now: Instant) -> SupportedLevel {
     let mut supported = SupportedLevel { level: level(), behind: vec![] };
     let mut note_member = |supports: u32, member: String| {
@@ -41,19 +43,15 @@ pub(crate) fn supported_level(health: &Health, map: &Map, now: Instant) -> Suppo
     };
     for node in &map.nodes {
         match health.levels(node.id) {
-            _ if health.state_of(node.id, now) != NodeHealth::Up => {
-                if !platform::has_fault(platform::FAULT_LEVEL_RAISED_EARLY) {
-                    note_member(1, format!("{} does not answer", node.name));
-                }
-            }
-            None => note_member(1, format!("{} runs a release of level 1", node.name)),
-            Some(levels) => {
+            Some(levels) if health.state_of(node.id, now) == NodeHealth::Up => {
                 note_member(levels.node, format!("{} runs a release of level {}", node.name, levels.node));
                 note_member(
                     levels.balancers,
                     format!("a balancer of level {} is connected to {}", levels.balancers, node.name),
                 );
             }
+            _ if platform::has_fault(platform::FAULT_LEVEL_RAISED_EARLY) => {}
+            _ => note_member(FLOOR, format!("{} does not answer", node.name)),
         }
     }
     supported
@@ -95,21 +93,44 @@ impl LevelRaise {
     }
 }
 
+/// Returns the cluster's level, and the members that keep it from rising.
+pub(crate) fn report(cluster: &Cluster, state: &SystemState) -> LevelDone {
+    let SupportedLevel { behind, .. } = cluster.health(|health, now| supported_level(health, &state.map, now));
+    LevelDone { level: state.level.level, hold: state.level.hold, highest: level(), behind }
+}
+
+/// Records the [`FLOOR`] as the level of a cluster whose members were all stopped below it, even if the level is held.
+/// Unlike a later raise, it needs only a quorum, so that a lost member does not keep the data closed.
+///
+/// # Errors
+/// A failure to write it. If a node runs the previous release, the cluster may still use its lower level, and this
+/// balancer fails.
+pub(crate) async fn raise_to_floor(cluster: &Arc<Cluster>, state: &SystemState) -> Result<(), SystemError> {
+    let is_previous =
+        |links: &Arc<NodeLinks>| links.link(0).build_info().is_some_and(|it| is_behind(it.level, level()));
+    if let Err(text) = check_floor(state.level.level)
+        && cluster.pool.nodes().values().any(is_previous)
+    {
+        let _ = cluster.failure.set(text.clone()); // fails if a reason was already set
+        return Err(Failure::refusal(RefusalCode::Version, text).into());
+    }
+    let mut raised = state.clone();
+    raised.level.level = FLOOR;
+    raised.note(super::unix_s(), format!("the cluster's feature level is now {FLOOR}, the lowest of this release"));
+    system::write(cluster, state, &raised, None).await.map(drop)
+}
+
 /// Answers an operator's request about the level, and holds or releases it if requested. A request that changes nothing needs no quorum.
 ///
 /// # Errors
 /// A failure to write the change.
 pub(crate) async fn handle_request(cluster: &Arc<Cluster>, request: LevelRequest) -> Result<LevelDone, Failure> {
-    let level_done = |state: &SystemState| {
-        let SupportedLevel { behind, .. } = cluster.health(|health, now| supported_level(health, &state.map, now));
-        LevelDone { level: state.level.level, hold: state.level.hold, highest: level(), behind }
-    };
     match (request.hold, cluster.state()) {
-        (None, Some(state)) => Ok(level_done(&state)),
+        (None, Some(state)) => Ok(report(cluster, &state)),
         (hold, _) => {
             let set_hold = |state: &mut SystemState| {
                 state.level.hold = hold.unwrap_or(state.level.hold);
-                Ok(level_done(state))
+                Ok(report(cluster, state))
             };
             update_state(cluster, set_hold).await
         }

@@ -8,7 +8,7 @@ use crate::system_rows::{RestoreClaim, SystemState};
 use shkv_net::platform;
 use shkv_proto::map::KeyspaceInfo;
 use shkv_proto::message::{Failure, MOMENT_BYTES_MAX, RefusalCode};
-use shkv_proto::{Feature, KeyspaceId, ShardId};
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
 /// Retry delay in milliseconds for a job that waits for another one.
@@ -81,7 +81,6 @@ impl Claimant<'_> {
     /// Those of [`Job::check_start`]; a refusal if the keyspace has changed. `state` must then be discarded.
     pub(super) fn acquire(self, state: &mut SystemState, unix_s: u64) -> Result<(), Failure> {
         let Self { keyspace, name, moment, shards } = self;
-        Feature::RestoreClaims.check(state.level.level)?;
         if moment.len() > MOMENT_BYTES_MAX {
             let text = format!("the moment is {} bytes; the limit is {MOMENT_BYTES_MAX}", moment.len());
             return Err(Failure::refusal(RefusalCode::Malformed, text));

@@ -45,7 +45,6 @@ use shkv_net::link::CallError;
 use shkv_net::platform;
 use shkv_net::session::{ConnectOptions, SessionError};
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{
     Admin, AdminDone, BuildInfo, Consistency, Control, Controller, Failure, Join, JoinProcess, LeaderMode,
@@ -190,10 +189,8 @@ async fn run_iteration(
     let plan = plan::plan(&state, &observed);
     let mut after = plan.after;
     executor.record_failures(&mut after, observed.unix_s);
-    if Feature::Levels.is_in_this_build() {
-        let supported = cluster.health(|health, now| (feature_level::supported_level(health, &state.map, now), now));
-        level_raise.update(&mut after, &supported.0, supported.1, observed.unix_s);
-    }
+    let supported = cluster.health(|health, now| (feature_level::supported_level(health, &state.map, now), now));
+    level_raise.update(&mut after, &supported.0, supported.1, observed.unix_s);
     for (shard, middle) in executor.take_middles() {
         load_samples.splits.record(&mut after, &observed, shard, middle);
     }
@@ -409,11 +406,10 @@ pub(crate) async fn execute_admin_command(
 /// Sets the mode in which leaders are placed if that is requested, and returns their placement.
 ///
 /// # Errors
-/// A refusal if the cluster's feature level is too low, or a failure to write the change.
+/// A failure to write the change.
 pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersRequest) -> Result<LeaderPlacement, Failure> {
     if let Some(mode) = request.set {
         let change = |state: &mut SystemState| {
-            Feature::GatheredLeaders.check(state.level.level)?;
             // Earlier decisions end, so that an operator can gather the leaders without waiting for an hour.
             let preferred =
                 if mode == LeaderMode::Auto { vec![] } else { std::mem::take(&mut state.leaders.preferred) };
@@ -423,16 +419,20 @@ pub(crate) async fn place_leaders(cluster: &Arc<Cluster>, request: LeadersReques
         update_state(cluster, change).await?;
     }
     let state = cluster.state().ok_or(Failure::Busy { retry_after_ms: 100, text: "there is no map yet".into() })?;
-    Ok(state.leaders.placement(&state.map, observe(cluster, &state).reason_to_spread_all(&state)))
+    Ok(leader_placement(cluster, &state))
+}
+
+/// Returns how the leaders are placed, and why.
+pub(crate) fn leader_placement(cluster: &Cluster, state: &SystemState) -> LeaderPlacement {
+    state.leaders.placement(&state.map, observe(cluster, state).reason_to_spread_all(state))
 }
 
 /// Sets or removes the quota of a keyspace.
 ///
 /// # Errors
-/// A refusal if the keyspace does not exist or the cluster's feature level is too low, or a failure to write the change.
+/// A refusal if the keyspace does not exist, or a failure to write the change.
 pub(crate) async fn set_quota(cluster: &Arc<Cluster>, request: SetQuota) -> Result<(), Failure> {
     let change = |state: &mut SystemState| {
-        Feature::Quotas.check(state.level.level)?;
         if state.map.keyspace(&request.keyspace).is_none() {
             return admin::refuse(RefusalCode::NotFound, format!("there is no keyspace {:?}", request.keyspace));
         }
@@ -454,14 +454,12 @@ fn random_name() -> String {
 async fn transfer(cluster: &Arc<Cluster>, shard: ShardId, node: &str) -> Result<Vec<String>, Failure> {
     let state = cluster.state().ok_or(Failure::Busy { retry_after_ms: 100, text: "there is no map yet".into() })?;
     let (name, replica) = admin::transfer(&state, &observe(cluster, &state), shard, node)?;
-    if state.has(Feature::GatheredLeaders) {
-        // Without this record, the controller would gather the leader again at once.
-        let record = |state: &mut SystemState| {
-            state.leaders.transferred.insert(shard, (replica.node, unix_s()));
-            Ok(())
-        };
-        update_state(cluster, record).await?;
-    }
+    // Without this record, the controller would gather the leader again at once.
+    let record = |state: &mut SystemState| {
+        state.leaders.transferred.insert(shard, (replica.node, unix_s()));
+        Ok(())
+    };
+    update_state(cluster, record).await?;
     let until = Instant::now() + TRANSFER_TIME_MAX.get();
     let mut last_error = "the shard has no leader".to_owned();
     loop {

@@ -52,15 +52,15 @@ pub(crate) struct NodeReport {
     pub(crate) contacted_for: Duration,
     /// Its last status, however old.
     pub(crate) status: Option<NodeStatus>,
-    /// Its last shard statistics; the first release reports none.
+    /// Its last shard statistics.
     pub(crate) load: Option<Arc<NodeLoad>>,
-    /// The options that it was started with; earlier releases report none.
+    /// The options that it was started with.
     pub(crate) options: Option<NodeOptions>,
     /// Its last report of its processors.
     pub(crate) capacity: Option<NodeCapacity>,
-    /// The disk space of its rows; earlier releases report none.
+    /// The disk space of its rows.
     pub(crate) rows_disk_bytes: Option<u64>,
-    /// The number of requests that it has received without a balancer; earlier releases report none.
+    /// The number of requests that it has received without a balancer.
     pub(crate) direct_requests: Option<u64>,
 }
 
@@ -104,7 +104,7 @@ impl Observations {
     /// Returns why the leaders of all keyspaces are spread, if they are.
     pub(crate) fn reason_to_spread_all(&self, state: &SystemState) -> Option<&'static str> {
         let up = self.nodes.values().filter(|report| report.health == NodeHealth::Up);
-        state.leaders.reason_to_spread_all(state.level.level, up.map(|report| report.capacity))
+        state.leaders.reason_to_spread_all(up.map(|report| report.capacity))
     }
 
     /// Returns a node that is up, and has last reported that it leads a shard.

@@ -8,8 +8,7 @@
 //! 3. Each shard is [closed](Close) in its log until there is a newer map.
 //! 4. The next map has the change, and no mark. If another change was written first, it has opened the shards, and step 3 is repeated.
 //!
-//! Any balancer removes a mark that stays for too long. That makes a newer map, so the shards open. Below level 5 there are no
-//! steps 2 and 3.
+//! Any balancer removes a mark that stays for too long. That makes a newer map, so the shards open.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock, waits and starts tasks")]
 
@@ -22,9 +21,8 @@ use crate::versions;
 use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::map::ShardInfo;
-use shkv_proto::message::{Advance, Close, Consistency, Failure, RefusalCode, WriteDone};
+use shkv_proto::message::{Close, Consistency, Failure, RefusalCode, WriteDone};
 use shkv_proto::{Epoch, Frame, Header, Kind, NodeId, ShardId, codec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,19 +82,18 @@ pub(super) async fn update_with_tail<T>(
     let result = update_keyspaces(cluster, change_if_harmless).await?;
     let Some((before, shards)) = probed else { return Ok(result) };
 
-    let revisions =
-        probe(cluster, &before, &shards, if without_quorum { LOST_TIME_MAX.get() } else { QUORUM_TIME_MAX.get() })
-            .await;
-    let is_probed = before.has(Kind::Advance.feature());
+    let deadline = Instant::now() + if without_quorum { LOST_TIME_MAX.get() } else { QUORUM_TIME_MAX.get() };
+    let probes = Vec::from_iter(shards.iter().map(|shard| (*shard, Close { until: Epoch::NONE })));
+    let revisions = send(cluster, probes, &[], deadline).await;
     let silent: BTreeSet<ShardId> = shards.iter().filter(|shard| !revisions.contains_key(shard)).copied().collect();
     let is_unchecked = platform::has_fault(platform::FAULT_DROP_NOT_CLOSED);
-    if is_probed && !silent.is_empty() && !without_quorum && !is_unchecked {
+    if !silent.is_empty() && !without_quorum && !is_unchecked {
         return Err(no_quorum(&silent));
     }
 
     let mut retirement = Retirement { cluster, change, shards, silent, revisions, close_tail };
-    let result = if !before.has(Feature::FinalDrops) || is_unchecked {
-        update_state(cluster, |state| retirement.apply_unclosed(&before, state)).await?
+    let result = if is_unchecked {
+        update_state(cluster, |state| retirement.apply(state)).await?
     } else {
         retirement.close_and_apply(&before).await?
     };
@@ -164,7 +161,7 @@ impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
         let to_close = &self.shards - &self.silent;
         let close = Close { until: Epoch(closed.map.epoch.0 + 1) };
         let requests = to_close.iter().map(|shard| (*shard, close));
-        self.revisions = send(self.cluster, requests, Kind::Close, self.close_tail, deadline).await;
+        self.revisions = send(self.cluster, requests, self.close_tail, deadline).await;
         if let Some(shard) = to_close.iter().find(|shard| !self.revisions.contains_key(shard)) {
             return Err(busy(format!("shard {shard} is not available")));
         }
@@ -179,21 +176,12 @@ impl<T, F: FnMut(&mut SystemState) -> Result<T, Failure>> Retirement<'_, F> {
         update_state_from(cluster, Some(closed.clone()), apply_if_next).await
     }
 
-    /// Applies the change in a cluster that cannot close shards. They were probed in the state `before`.
-    fn apply_unclosed(&mut self, before: &SystemState, state: &mut SystemState) -> Result<T, Failure> {
-        // A swap raises the revisions far, so the ones that were read before it has ended say nothing.
-        if state.swaps != before.swaps || state.level != before.level {
-            return Err(busy("a keyspace was swapped, or the feature level has changed"));
-        }
-        self.apply(state)
-    }
-
     /// Applies the change. Records how high the versions of a dropped keyspace were, so that the next one of its name starts above them.
     fn apply(&mut self, state: &mut SystemState) -> Result<T, Failure> {
         let before = state.clone();
         let result = (self.change)(state)?;
         let dropped: Vec<_> = before.map.keyspaces.iter().filter(|it| state.map.keyspace(&it.name).is_none()).collect();
-        for keyspace in dropped.into_iter().filter(|_| before.has(Feature::NewVersions)) {
+        for keyspace in dropped {
             if before.swaps.get(&keyspace.id).is_some_and(|swap| swap.is_pending) {
                 return Err(busy(format!("keyspace {:?} is being swapped", keyspace.name)));
             }
@@ -235,39 +223,23 @@ fn discarded_shards(before: &SystemState, after: &SystemState) -> BTreeSet<Shard
         before.map.shards.iter().filter(is_retired).filter(has_name).map(|it| it.id).collect();
     // After the switch of a reshard, its sources serve callers with an older map until the targets have taken over.
     for reshard in before.reshards.iter().filter(|it| it.is_switched && it.opened_unix_s.is_none()) {
-        if before.has(Feature::FinalDrops) && reshard.new.iter().any(|target| shards.contains(target)) {
+        if reshard.new.iter().any(|target| shards.contains(target)) {
             shards.extend(reshard.old.iter().filter(|source| before.map.shard(**source).is_some()));
         }
     }
     shards
 }
 
-/// Runs step 1. The first release has no entry for it.
-async fn probe(cluster: &Arc<Cluster>, state: &SystemState, shards: &BTreeSet<ShardId>, time: Duration) -> Revisions {
-    let deadline = Instant::now() + time;
-    let infos = shards.iter().filter_map(|shard| state.map.shard(*shard));
-    if state.has(Feature::FinalDrops) {
-        let requests: Vec<_> = infos.map(|info| (info.id, Close { until: Epoch::NONE })).collect();
-        send(cluster, requests, Kind::Close, &[], deadline).await
-    } else if state.has(Kind::Advance.feature()) {
-        let requests: Vec<_> = infos.map(|info| (info.id, Advance { keyspace: info.keyspace, revision: 0 })).collect();
-        send(cluster, requests, Kind::Advance, &[], deadline).await
-    } else {
-        Revisions::new()
-    }
-}
-
-/// Sends a write to each shard, and returns the revisions of the shards that have applied it in time.
+/// Sends a [`Close`] to each shard, and returns the revisions of the shards that have applied it in time.
 async fn send(
     cluster: &Arc<Cluster>,
-    heads: impl IntoIterator<Item = (ShardId, impl serde::Serialize)>,
-    kind: Kind,
+    heads: impl IntoIterator<Item = (ShardId, Close)>,
     tail: &'static [u8],
     deadline: Instant,
 ) -> Revisions {
     let mut requests = JoinSet::new();
     for (shard, head) in heads {
-        let frame = Frame::new(Header::new(kind), codec::encode(&head).expect("the head is small"), tail);
+        let frame = Frame::new(Header::new(Kind::Close), codec::encode(&head).expect("the head is small"), tail);
         let selector = ShardSelector::Shard(shard, Consistency::Linearizable);
         let request = Request { selector, is_internal: true, ..Request::new(frame, Instant::now(), deadline, 0) };
         let cluster = cluster.clone();

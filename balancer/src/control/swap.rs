@@ -19,7 +19,6 @@ use crate::system_rows::SystemState;
 use crate::versions;
 use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::message::{Consistency, Failure, Fence, RefusalCode, Renumber, WriteDone};
 use shkv_proto::route::Swap;
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, ShardId, codec};
@@ -46,8 +45,6 @@ struct StartedSwap {
     shard_fence: Epoch,
     /// The shards of each keyspace.
     shards: [Vec<ShardId>; 2],
-    /// Whether the cluster's level allows new versions.
-    renumbers: bool,
 }
 
 impl StartedSwap {
@@ -109,21 +106,13 @@ fn busy(text: String) -> Failure {
 
 /// Marks two keyspaces as pending.
 fn start(state: &mut SystemState, names: &[String; 2]) -> Result<StartedSwap, Failure> {
-    Feature::Swaps.check(state.level.level)?;
     let id_of = |name: &String| match state.map.keyspace(name) {
         None => refuse(RefusalCode::NotFound, format!("keyspace {name:?} does not exist")),
         Some(info) => Job::Swap.check_start(state, info).map(|()| info.id),
     };
     let (keyspaces, fence) = ([id_of(&names[0])?, id_of(&names[1])?], Epoch(state.map.epoch.0 + 1));
     state.swaps.extend(keyspaces.map(|id| (id, Swap { fence, is_pending: true })));
-    let renumbers = state.has(Feature::NewVersions);
-    Ok(StartedSwap {
-        keyspaces,
-        fence,
-        shard_fence: Epoch(fence.0 + 1),
-        shards: shards_of(state, keyspaces),
-        renumbers,
-    })
+    Ok(StartedSwap { keyspaces, fence, shard_fence: Epoch(fence.0 + 1), shards: shards_of(state, keyspaces) })
 }
 
 fn shards_of(state: &SystemState, keyspaces: [KeyspaceId; 2]) -> [Vec<ShardId>; 2] {
@@ -132,9 +121,6 @@ fn shards_of(state: &SystemState, keyspaces: [KeyspaceId; 2]) -> [Vec<ShardId>; 
 
 /// Fences all shards of a swap, and renumbers their rows.
 async fn fence_shards(cluster: &Arc<Cluster>, swap: &StartedSwap, deadline: Instant) -> Result<(), Failure> {
-    if !swap.renumbers {
-        return send_fences(cluster, swap, None, deadline).await.map(drop);
-    }
     // The first round only reads the revisions, so a swap that fails because a shard is unavailable leaves the versions as they are.
     let mut highest = 0;
     for response in send_fences(cluster, swap, Some([0, 0]), deadline).await? {
@@ -176,9 +162,6 @@ async fn send_fences(
 /// was written meanwhile, it changes nothing, and returns the swap with a fence above that map.
 fn finish(state: &mut SystemState, swap: &StartedSwap, unix_s: u64) -> Result<Option<StartedSwap>, Failure> {
     let next_epoch = Epoch(state.map.epoch.0 + 1);
-    if !swap.renumbers && state.has(Feature::NewVersions) {
-        return Err(busy("the feature level has risen during the swap".into()));
-    }
     let is_marked = |id: &KeyspaceId| swap.keyspaces.contains(id) && state.swaps.get(id) == Some(&swap.mark());
     let mut marked = state.map.keyspaces.iter_mut().filter(|info| is_marked(&info.id));
     let (Some(first), Some(second)) = (marked.next(), marked.next()) else {
@@ -237,9 +220,7 @@ mod tests {
     fn state() -> SystemState {
         let info = |(name, id): (&str, u32)| KeyspaceInfo { id: KeyspaceId(id), name: name.into(), replicas: 1 };
         let keyspaces = ["a", "b", "c"].into_iter().zip(1..).map(info).collect();
-        let mut state = SystemState::of(Map { epoch: Epoch(5), keyspaces, ..Map::empty(ClusterId(1)) });
-        state.level.level = 3;
-        state
+        SystemState::of(Map { epoch: Epoch(5), keyspaces, ..Map::empty(ClusterId(1)) })
     }
 
     fn start_swap(state: &mut SystemState, names: [&str; 2]) -> Result<StartedSwap, Failure> {
@@ -285,21 +266,5 @@ mod tests {
         drop_keyspace(&mut state, "b").unwrap();
         assert!(finish(&mut state, &later, 0).is_err());
         assert_eq!(names(&state), "ac");
-    }
-
-    #[test]
-    fn swap_without_new_versions_cannot_finish_at_level_4() {
-        let mut state = state();
-        let swap = start_swap(&mut state, ["a", "b"]).unwrap();
-        state.level.level = 4;
-        assert!(matches!(finish(&mut state, &swap, 0), Err(Failure::Busy { .. })));
-    }
-
-    #[test]
-    fn swap_needs_feature_level_3() {
-        let mut state = state();
-        state.level.level = 2;
-        let refused = start_swap(&mut state, ["a", "b"]);
-        assert!(matches!(refused, Err(Failure::Refusal { code: RefusalCode::Unsupported, .. })), "{refused:?}");
     }
 }

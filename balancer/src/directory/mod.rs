@@ -21,7 +21,7 @@ use shkv_net::distance::{self, PeerTime};
 use shkv_net::task::boxed;
 use shkv_proto::map::{DEFAULT_KEYSPACE, NodeState};
 use shkv_proto::message::{AnnounceDone, Announcement, Listener, ListenerKind, ListenerTls, Relayed, StatusListeners};
-use shkv_proto::{Feature, NodeId, hashing};
+use shkv_proto::{NodeId, hashing};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -179,9 +179,7 @@ impl Rounds {
                 self.selection.home = leadership.and_then(|_| home(&self.cluster));
                 leadership.and_then(|leadership| self.selection.update(own, &directory.others, leadership, now))
             }
-            None if !Feature::Discovery.is_in(self.cluster.level()) || silent_for > ALONE_AFTER => {
-                own.is_ready.then_some(own)
-            }
+            None if silent_for > ALONE_AFTER => own.is_ready.then_some(own),
             None => directory
                 .primary
                 .as_ref()
@@ -295,9 +293,7 @@ fn with_advertised_host(cluster: &Cluster, listeners: &[Listener]) -> Vec<Listen
         }
         Some(_) | None => listener.clone(),
     };
-    // A relay of an earlier release could not decode the announcement.
-    let is_known = |it: &&Listener| it.kind != ListenerKind::RedisCluster || Feature::Slots.is_in(cluster.level());
-    listeners.iter().filter(is_known).map(replace).collect()
+    listeners.iter().map(replace).collect()
 }
 
 fn home(cluster: &Cluster) -> Option<NodeId> {

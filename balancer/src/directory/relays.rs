@@ -9,7 +9,7 @@ use shkv_net::distance::PeerTime;
 use shkv_net::link::done_or_failure;
 use shkv_net::task::boxed;
 use shkv_proto::message::{AnnounceDone, Announcement, announcements_digest};
-use shkv_proto::{Feature, Frame, Header, Kind, NodeId, ShardId, codec};
+use shkv_proto::{Frame, Header, Kind, NodeId, ShardId, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl Relays {
         is_selected: impl Fn(NodeId) -> bool,
     ) -> Option<Vec<AnnounceDone>> {
         let routes = cluster.routes();
-        let system = routes.map().shard(ShardId::SYSTEM).filter(|_| Feature::Discovery.is_in(cluster.level()))?;
+        let system = routes.map().shard(ShardId::SYSTEM)?;
         self.0.lock().retain(|node, _| system.replica_on(*node).is_some());
         let nodes: Vec<NodeId> =
             system.voters().map(|replica| replica.node).filter(|node| is_selected(*node)).collect();

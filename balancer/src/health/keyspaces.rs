@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 impl Health {
-    /// Records what a node reported about keyspaces. Earlier releases report nothing.
+    /// Records what a node reported about keyspaces.
     pub(crate) fn record_keyspaces(&mut self, node: NodeId, keyspaces: Option<NodeKeyspaces>) {
         self.keyspaces.remove(&node);
         self.keyspaces.extend(keyspaces.map(|keyspaces| (node, keyspaces)));

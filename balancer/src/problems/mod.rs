@@ -1,7 +1,7 @@
 //! The definition of a healthy cluster: **it is well only if any one member can stop now, and writes continue after an election.** Pure.
 //!
 //! `shkv status`, the console, the metrics and the alerts all show the problems that [`find`] returns. A balancer computes them; the
-//! command line does so itself only for balancers of earlier releases.
+//! command line does so itself only for the status of a node.
 
 mod clients;
 mod copies;
@@ -161,18 +161,6 @@ impl<'a> Evidence<'a> {
     /// Adds how far the latest shard clock is ahead of the time of day.
     pub(crate) fn with_shard_clock_lead(self, shard_clock_lead_ms: u64) -> Self {
         Self { shard_clock_lead_ms, ..self }
-    }
-
-    /// Adds the progress of copies, for a balancer that does not report problems. `earlier` is its status from a heartbeat before.
-    #[must_use]
-    pub fn with_earlier(self, earlier: &StatusDone, earlier_at: Instant, now: Instant) -> Self {
-        let mut health = Health::new(earlier_at);
-        for (status, at) in [(earlier, earlier_at), (self.status, now)] {
-            for node in status.nodes.iter().filter_map(|(_, node)| node.as_ref().ok()) {
-                health.record_status(node.id, node.clone(), at);
-            }
-        }
-        self.with_health(&health, now)
     }
 
     /// Returns the names of nodes, sorted and joined; `None` without any.

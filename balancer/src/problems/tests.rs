@@ -138,8 +138,12 @@ fn lagging_copy_is_named_with_its_reason() {
     status.nodes[0].1.as_mut().unwrap().replicas[0].group.as_mut().unwrap().matched[2].1 -= 1;
     let (clocks, notices, now) = (BTreeMap::new(), StatusNotices::default(), start());
     let third = status.nodes[2].0;
+    let mut health = Health::new(now);
+    for (node, report) in status.nodes.iter().chain(&status.nodes) {
+        health.record_status(*node, report.clone().unwrap(), now);
+    }
     let last_text = |edit: &dyn Fn(&mut Evidence<'_>)| {
-        let mut evidence = Evidence::new(&status, &clocks, &notices).with_earlier(&status, now, now);
+        let mut evidence = Evidence::new(&status, &clocks, &notices).with_health(&health, now);
         edit(&mut evidence);
         find(&evidence).pop().unwrap().text
     };

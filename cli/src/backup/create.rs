@@ -14,7 +14,7 @@ use serde_json::json;
 use shkv_client::backup::{Backup, BackupError, CopiedMoment};
 use shkv_client::{Client, Error, RefusalCode, copying};
 use shkv_proto::message::{KeyspaceHistory, RecordBackup, ShardLoad, StatusLoads};
-use shkv_proto::{Feature, KeyspaceId, ShardId};
+use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -83,7 +83,6 @@ impl Run {
     async fn add_moment(&mut self, target: &mut OpenBackup) -> Result<Outcome, CliError> {
         let loads = largest_loads(self.client.loads().await?);
         let map = self.client.newest_map().await?;
-        let may_pack = self.client.feature_level(None).await.is_ok_and(|it| Feature::BackupPacks.is_in(it.level));
         if !target.is_prepared() {
             let closed =
                 if target.has_expired_moments() { self.client.closed_keyspaces(&map).await? } else { BTreeMap::new() };
@@ -107,14 +106,11 @@ impl Run {
         let every = if self.args.follow { self.args.every } else { Duration::ZERO };
         let next_due = Instant::now() + every;
         let record = RecordBackup { unix_ms: restore_point.unix_ms, every_ms: every.as_millis() as u64 };
-        match self.client.record_backup(record).await {
-            Ok(()) | Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {}
-            Err(error) => {
-                outcome::warn(self.output, &format!("the metric of the backup's age is not updated: {error}"));
-            }
+        if let Err(error) = self.client.record_backup(record).await {
+            outcome::warn(self.output, &format!("the metric of the backup's age is not updated: {error}"));
         }
         let printed = print(&restore_point, self.output);
-        let pruned = expired.and(target.start_maintenance(may_pack));
+        let pruned = expired.and(target.start_maintenance());
         if !self.args.follow {
             return pruned.and(target.finish_maintenance()).map_err(CliError::from).and(printed);
         }
@@ -123,13 +119,13 @@ impl Run {
         if let Err(error) = pruned {
             outcome::warn(self.output, &format!("old rows are not deleted: {}", error.text));
         }
-        self.backup.follow(target, next_due).await?;
+        tokio::time::sleep_until(next_due).await;
         Ok(Outcome::Done)
     }
 
     /// Returns the restore point of a moment, with the current settings of its keyspaces.
     async fn describe(&self, copied: &CopiedMoment, target: &OpenBackup) -> Result<RestorePoint, CliError> {
-        let CopiedMoment { moment, closed, is_exact } = copied;
+        let CopiedMoment { moment, closed } = copied;
         let client = &self.client;
         let loads = client.loads().await?;
         let auto = loads.auto.clone();
@@ -153,7 +149,7 @@ impl Run {
             }
             let shards = moment.map.shards_of(info.id).map(|shard| {
                 let bytes = loads.get(&shard.id).and_then(|load| load.bytes).unwrap_or(0);
-                target.entry_of(shard, moment.revisions[&shard.id], is_exact.then_some(bytes))
+                target.entry_of(shard, moment.revisions[&shard.id], bytes)
             });
             restore_point.keyspaces.push(Keyspace {
                 name: info.name.clone(),

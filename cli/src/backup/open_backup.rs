@@ -185,14 +185,9 @@ impl OpenBackup {
     }
 
     /// Returns the entry of a moment for a complete copy. `estimated_bytes` is as in [`Shard`].
-    pub fn entry_of(
-        &self,
-        info: &ShardInfo,
-        revision: u64,
-        estimated_bytes: Option<u64>,
-    ) -> Result<Shard, StorageError> {
+    pub fn entry_of(&self, info: &ShardInfo, revision: u64, estimated_bytes: u64) -> Result<Shard, StorageError> {
         self.with_copy((info.keyspace, info.id), |copy| {
-            if let Some(estimated_bytes) = estimated_bytes.filter(|_| !copy.has_base) {
+            if !copy.has_base {
                 let base_end = if copy.is_distinct { copy.writer.next } else { 0 };
                 self.folder.copy(&copy.writer.name)?.declare_base(base_end, estimated_bytes)?;
                 copy.has_base = true;
@@ -211,7 +206,7 @@ impl OpenBackup {
                 revision,
                 copy: name.clone(),
                 pages: *next,
-                estimated_bytes,
+                estimated_bytes: Some(estimated_bytes),
                 original_bytes: copy.earlier_bytes.map(|earlier| earlier + bytes),
                 base_end: self.newest.get(name).map_or(0, |shard| shard.base_end),
             })
@@ -262,12 +257,9 @@ impl OpenBackup {
     }
 
     /// Starts the work after a moment, unless the last round is still running. Returns that round's result.
-    pub fn start_maintenance(&mut self, may_pack: bool) -> Result<(), StorageError> {
+    pub fn start_maintenance(&mut self) -> Result<(), StorageError> {
         let Some(result) = self.maintenance.poll() else { return Ok(()) };
-        let mut round = self.round(&BTreeSet::new());
-        if !may_pack {
-            round.newest.clear();
-        }
+        let round = self.round(&BTreeSet::new());
         self.maintenance.start(round);
         result
     }

@@ -18,7 +18,6 @@ use serde_json::json;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error, RefusalCode};
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::limits::SHARDS_DEFAULT;
 use shkv_proto::map::Part;
 use shkv_proto::message::{Admin, NewShard, PartitionRule, RestoreStep};
@@ -61,14 +60,6 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         .iter()
         .map(|keyspace| (keyspace, args.into.clone().unwrap_or_else(|| keyspace.name.clone())))
         .collect();
-    if args.start_over && restoring::can_start_over_closed(&client).await.is_ok_and(|can| !can) {
-        let text = format!(
-            "below feature level {}, --start-over opens the keyspaces while it deletes their rows: programs can \
-                    read a part of them, and after a write or an interruption they stay open and incomplete",
-            Feature::ClosedStartOver.level()
-        );
-        outcome::warn(global.output, &text);
-    }
     let mut reasons = check_shard_clocks(&client, &reader, &targets).await?;
     for (backup, name) in targets.iter().filter(|_| args.slots) {
         reasons.extend(check_fits_slots(&client, backup, name).await.err());
@@ -94,14 +85,6 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
             outcome::warn(global.output, &text);
         }
     }
-    let is_closed = closed.iter().all(|(_, keyspace)| keyspace.is_closed);
-    if !is_closed {
-        let level = Feature::ClosedRestores.level();
-        let text = format!(
-            "below feature level {level}, keyspaces stay open during a restore: stop the programs that write to them"
-        );
-        outcome::warn(global.output, &text);
-    }
     let (bar, began, mut bytes) = (bar(global.output, rows), Instant::now(), 0);
     let restored = async {
         for (backup, keyspace) in closed.iter().filter(|(_, keyspace)| !keyspace.is_complete) {
@@ -116,9 +99,7 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
     };
     if let Err(error) = restored.await {
         let text = "keyspaces stay closed until all rows are restored; to continue, run the same command with --at";
-        if is_closed {
-            outcome::warn(global.output, &format!("{text} {}", restore_point.time));
-        }
+        outcome::warn(global.output, &format!("{text} {}", restore_point.time));
         return Err(error.after_effect());
     }
     bar.finish_and_clear();
@@ -302,8 +283,6 @@ pub async fn warn_if_swapped(client: &Client, keyspace: &ClosedKeyspace, output:
 
 /// Checks that a keyspace, which may be missing, can receive the rows of an etcd keyspace.
 pub async fn check_fits_etcd(client: &Client, name: &str) -> Result<(), CliError> {
-    let level = client.feature_level(None).await?.level;
-    Feature::Etcd.check(level).map_err(|refusal| CliError::Failed(refusal.to_string()))?;
     let map = client.newest_map().await?;
     let Some(keyspace) = map.keyspace(name) else { return Ok(()) };
     let shards: Vec<_> = map.shards_of(keyspace.id).map(|shard| (keyspace.id, shard.id)).collect();

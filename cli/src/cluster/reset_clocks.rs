@@ -5,14 +5,12 @@ use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use serde_json::json;
-use shkv_client::Error;
-use shkv_proto::{Feature, KeyspaceId};
+use shkv_proto::KeyspaceId;
 use shkv_server::reset_shard_clocks;
 
 /// Runs the command `cluster reset-clocks`. A keyspace that fails does not stop the others.
 pub async fn run(global: &Global) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
-    Feature::ClockResets.check(client.feature_level(None).await?.level).map_err(Error::from)?;
     let map = client.newest_map().await?;
     let named = map.keyspaces.iter().map(|info| (info.id, format!("keyspace {}", info.name)));
     let mut leads_ms = vec![];

@@ -216,14 +216,7 @@ async fn page_with_expiry(
     }
     *scanned += page.len() as u64;
     let keyspace = keyspace.with_pages();
-    let read = || keyspace.get_many(&page).not_atomic().consistency(global.consistency.into());
-    let rows = match read().with_expiry().await {
-        // The first release does not support expiry.
-        Err(Error::Refused { code: RefusalCode::Unsupported, .. }) => {
-            return Ok(Some(read().await?.into_iter().flatten().map(|row| (row, None)).collect()));
-        }
-        rows => rows?,
-    };
+    let rows = keyspace.get_many(&page).not_atomic().consistency(global.consistency.into()).with_expiry().await?;
     Ok(Some(rows.into_iter().flatten().map(|row| (row.row, ttl_ms(row.expiry))).collect()))
 }
 

@@ -94,7 +94,7 @@ impl RowSource {
             None => snapshot.await,
         };
         match snapshot {
-            // Below feature level 4 there are no snapshots. Other refusals are those of the read, which explains them better.
+            // Other refusals are those of the read, which explains them better.
             Err(Error::Refused { code, .. }) if !is_required && code != RefusalCode::Conflict => {}
             Err(error) if !is_required => source.warning = Some(error.to_string()),
             snapshot => {

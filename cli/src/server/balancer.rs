@@ -114,10 +114,11 @@ pub async fn wait_until_ready(balancer: &Balancer, log_every: Duration) -> Clust
     }
 }
 
-/// Waits until the cluster is ready, prints the addresses, and serves until a signal arrives.
+/// Waits until the cluster is ready, prints the addresses, and serves until a signal arrives or the balancer fails.
 pub async fn serve(global: &Global, balancer: &Balancer, signals: &mut Signals) -> Result<Outcome, CliError> {
-    let cluster = tokio::select! { // both arms are cancel-safe
+    let cluster = tokio::select! { // all arms are cancel-safe
         cluster = wait_until_ready(balancer, NOT_READY_LOG_EVERY) => cluster,
+        reason = balancer.failed() => return Err(CliError::Stopped(reason)),
         () = signals.next() => return Ok(Outcome::Done),
     };
     let (addr, http, redis) = (balancer.addr(), balancer.http_addr(), balancer.redis_addr());
@@ -137,6 +138,8 @@ pub async fn serve(global: &Global, balancer: &Balancer, signals: &mut Signals) 
         })
         .to_string(),
     });
-    signals.next().await;
-    Ok(Outcome::Done)
+    tokio::select! { // both arms are cancel-safe
+        reason = balancer.failed() => Err(CliError::Stopped(reason)),
+        () = signals.next() => Ok(Outcome::Done),
+    }
 }

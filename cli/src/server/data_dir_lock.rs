@@ -5,6 +5,8 @@
 
 use crate::terminal::outcome::CliError;
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 use shkv_node::{DataDirInfo, Node, NodeConfig, StartError};
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -26,7 +28,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// Lock of a server on its data directory. It is released when the server starts to shut down, so that the next server waits instead
 /// of failing. The nodes have their own locks, which they hold until they have ended.
-pub struct DataDirLock(#[expect(dead_code, reason = "the lock is released when it is dropped")] File);
+pub struct DataDirLock(File);
 
 impl DataDirLock {
     /// Creates the directory if it is missing, and locks it.
@@ -37,7 +39,7 @@ impl DataDirLock {
         std::fs::create_dir_all(data)
             .map_err(|error| CliError::Failed(io_error_text("cannot create", data, &error)))?;
         let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(data.join(RUNNING));
-        let mut file = file.map_err(|error| CliError::Failed(io_error_text("cannot write to", data, &error)))?;
+        let file = file.map_err(|error| CliError::Failed(io_error_text("cannot write to", data, &error)))?;
         let began = Instant::now();
         let until = began + KILLED_TIME_MAX;
         let mut is_reported = false;
@@ -56,15 +58,21 @@ impl DataDirLock {
             }
             sleep(RETRY_EVERY).await;
         }
-        // The process id is only used in error messages, so a full disk does not keep the server from starting.
-        let _ = file.set_len(0).and_then(|()| write!(file, "{}", std::process::id()));
         Ok(Self(file))
+    }
+
+    /// Writes the id of this process into the directory. A start that is refused leaves the directory as it was.
+    pub fn record_process(&self) {
+        // The process id is only used in error messages, so a full disk does not keep the server from starting.
+        let _ = self.0.set_len(0).and_then(|()| write!(&self.0, "{}", std::process::id()));
     }
 }
 
 fn in_use_text(data: &Path) -> String {
-    let process = std::fs::read_to_string(data.join(RUNNING)).unwrap_or_default(); // only makes the message more precise
-    let process = if process.is_empty() { process } else { format!(" (process {process})") };
+    // While a server starts, the file has the id of the previous one.
+    let id = std::fs::read_to_string(data.join(RUNNING)).ok().and_then(|text| Pid::from_raw(text.parse().ok()?));
+    let id = id.filter(|id| test_kill_process(*id) != Err(Errno::SRCH));
+    let process = id.map_or_else(String::new, |id| format!(" (process {})", id.as_raw_nonzero()));
     format!("the data directory {} is in use by another shkv{process}", data.display())
 }
 
@@ -134,6 +142,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("data");
         let lock = DataDirLock::acquire(&data).await.unwrap();
+        lock.record_process();
         let refused = text(DataDirLock::acquire(&data).await);
         assert!(refused.contains("in use") && refused.contains(&std::process::id().to_string()), "{refused}");
         drop(lock);

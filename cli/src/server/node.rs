@@ -80,6 +80,7 @@ pub async fn start_unless_stopped(
     let starting = async {
         let data_dir_lock = DataDirLock::acquire(&config.data).await?;
         let node = start_node(config).await.map_err(|error| CliError::Failed(error.to_string()))?;
+        data_dir_lock.record_process();
         Ok((data_dir_lock, node))
     };
     tokio::select! { // if a signal cancels the start, the next run resumes it

@@ -92,7 +92,6 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
             let result = tokio::select! { // dropping the first arm loses nothing: the balancer is stopped below
                 result = balancer::serve(global, &balancer, &mut signals) => result,
                 reason = node.failed() => Err(CliError::Stopped(reason)),
-                reason = balancer.failed() => Err(CliError::Stopped(reason)),
                 never = client_settings::report(&node, &config, &args.security) => match never {},
             };
             node.announce_stop();

@@ -97,6 +97,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
     // Take the lock and open the listeners before any node starts, because either may fail.
     let ready = async {
         let data_dir_lock = DataDirLock::acquire(&data).await?;
+        data_dir_lock.record_process();
         let listeners = Listeners::open(&config).await.map_err(|error| CliError::Failed(error.to_string()))?;
         Ok::<_, CliError>((data_dir_lock, listeners))
     };

@@ -1,35 +1,21 @@
 //! Gets the problems of a cluster, and derives the progress of changes from its status.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock and waits: compares two reports of an earlier release")]
-
 use shkv_client::{Client, Error, Problem, StatusDone};
 use shkv_proto::ids::NodeId;
 use shkv_proto::map::{Map, NodeInfo, NodeState, ReplicaRole, ShardInfo};
+use shkv_proto::tail::StatusTail;
 use shkv_server::problems::{self, Evidence, is_unresponsive};
 pub use shkv_server::problems::{name_of, outage};
-use std::collections::BTreeSet;
-use std::time::Duration;
-use tokio::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Time between two status requests to a balancer of an earlier release: a little more than the interval of its heartbeats.
-const REPORT_SPACING: Duration = Duration::from_millis(600);
-
-/// Returns the status of a member, and why the cluster is not well.
-pub async fn status_and_problems(client: &Client) -> Result<(StatusDone, Vec<Problem>), Error> {
-    let (earlier, reported) = client.status_and_problems().await?;
-    if let Some(problems) = reported {
-        return Ok((earlier, problems));
-    }
-    // Nodes, and balancers of earlier releases, report no problems. Only two reports show whether copies keep up.
-    let earlier_at = Instant::now();
-    if earlier.control.is_some() {
-        tokio::time::sleep(REPORT_SPACING).await;
-    }
-    let (status, clocks) = client.status_and_clocks().await?;
-    let now = Instant::now();
-    let notices = client.notices().await?;
-    let problems = problems::find(&Evidence::new(&status, &clocks, &notices).with_earlier(&earlier, earlier_at, now));
-    Ok((status, problems))
+/// Returns the status of a member with its further parts, and why the cluster is not well.
+pub async fn status_and_problems(client: &Client) -> Result<(StatusDone, StatusTail, Vec<Problem>), Error> {
+    let (status, mut tail) = client.status_and_tail().await?;
+    let problems = match tail.problems.take() {
+        Some(reported) => reported.all,
+        None => problems::find(&Evidence::new(&status, &BTreeMap::new(), &tail.notices)), // a node reports none
+    };
+    Ok((status, tail, problems))
 }
 
 /// Returns how many replicas of a drained node are being removed, or can be moved to another node.

@@ -44,7 +44,7 @@ pub enum StatusView {
     Shards,
 }
 
-/// Information about the cluster that is not in its status response.
+/// Information about the cluster that is not in the head of its status.
 #[derive(Debug, Default)]
 struct StatusDetails {
     builds: Builds,
@@ -74,34 +74,33 @@ pub async fn run(global: &Global, view: StatusView, args: &args::Status) -> Resu
             Some(limit) => wait_until_healthy(global, args, token.clone(), limit).await?,
             None => connect_with(global, token.clone()).await?,
         };
-        let (status, problems) = status_and_problems(&client).await?;
-        let (_, clocks) = client.status_and_clocks().await?;
-        // Errors are ignored: nodes do not support this request, nor do balancers of the first release.
-        let level = if view == StatusView::All { client.feature_level(None).await.ok() } else { None };
-        let leaders = if view == StatusView::All { client.leaders(None).await.ok() } else { None };
-        let reshards = client.reshards().await.unwrap_or_default();
-        let notices = client.notices().await.unwrap_or_default();
+        let (status, tail, problems) = status_and_problems(&client).await?;
+        let settings = match tail.settings {
+            Some((level, leaders)) => Some((level.into(), leaders)),
+            // A balancer of 0.2.5 has them only in responses of their own.
+            None if view == StatusView::All && status.control.is_some() && status.map.is_some() => {
+                Some((client.feature_level(None).await?, client.leaders(None).await?))
+            }
+            None => None,
+        };
+        let (level, leaders) = settings.unzip();
         let builds = if view == StatusView::Shards {
             Builds::new()
         } else {
             builds::request_builds(&status, token.clone()).await
         };
-        let histories = client.histories().await.unwrap_or_default();
-        let warnings = client.warnings().await.unwrap_or_default();
-        let storage = client.storage().await.unwrap_or_default().into_iter().collect();
-        let domains = client.domains().await.unwrap_or_default();
         let details = StatusDetails {
             builds,
-            clocks,
+            clocks: tail.clocks.ahead_ms.into_iter().collect(),
             level,
             leaders,
-            reshards,
-            notices,
+            reshards: tail.reshards.all,
+            notices: tail.notices,
             problems,
-            warnings,
-            histories,
-            storage,
-            domains,
+            warnings: tail.warnings.all,
+            histories: tail.histories.nodes,
+            storage: tail.storage.nodes.into_iter().collect(),
+            domains: tail.domains,
         };
         // A problem may have appeared since the end of the wait.
         let is_healthy = first_unaccepted(&details.problems, args).is_none();
@@ -199,7 +198,7 @@ async fn first_problem(
         Some(client) => client,
         None => client.insert(connect_with(global, token).await?),
     };
-    let (status, problems) = status_and_problems(client).await?;
+    let (status, _, problems) = status_and_problems(client).await?;
     if let Some(problem) = problems.iter().find(|it| it.kind == PERMANENT_PROBLEM && !args.ignore.contains(&it.kind)) {
         return Ok(Some(Obstacle::Permanent(problem.text.clone())));
     }

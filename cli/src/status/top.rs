@@ -56,10 +56,9 @@ pub async fn run(global: &Global, args: &Top) -> Result<Outcome, CliError> {
 }
 
 async fn take_sample(client: &Client) -> Result<StatusSample, CliError> {
-    let (status, problems) = status_and_problems(client).await?;
+    let (status, tail, problems) = status_and_problems(client).await?;
     let faults = problems.into_iter().map(|problem| problem.text).collect();
-    let loads = client.loads().await?;
-    Ok(StatusSample { at: Instant::now(), status, faults, loads })
+    Ok(StatusSample { at: Instant::now(), status, faults, loads: tail.loads })
 }
 
 /// Counters of one kind of request.

@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use shkv_client::{Client, ClientConfig, Error};
 use shkv_proto::Kind;
+use shkv_proto::limits::SNAPSHOTS_MAX;
 use shkv_tests::frame_filter::FrameFilter;
 use shkv_tests::{Cluster, captured, wait_for, wait_until};
 use std::path::Path;
@@ -200,6 +201,24 @@ async fn keep_bounds_the_size_of_a_backup() {
             assert_eq!(restored.get(key).await.unwrap().unwrap().value, value);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_gets_a_snapshot_when_all_are_taken() {
+    let (folder, cluster) = start(&["--nodes", "1", "--shards", "2"]);
+    let client = cluster.client().await;
+    client.put("key", "value").await.unwrap();
+    let take = async || client.snapshot().ttl(Duration::from_secs(600)).await;
+    let mut snapshots = Vec::new();
+    for _ in 0..SNAPSHOTS_MAX / 100 {
+        snapshots.extend(futures_util::future::try_join_all((0..100).map(|_| take())).await.unwrap());
+    }
+    assert!(take().await.unwrap_err().to_string().contains("1000 snapshots"));
+
+    let backup = folder.path().join("backup");
+    run_json(&cluster, &["backup", backup.to_str().unwrap()]);
+    run_json(&cluster, &["restore", backup.to_str().unwrap(), "--only", "default", "--into", "restored"]);
+    assert_eq!(run(&cluster, &["get", "key", "--keyspace", "restored"]).stdout.trim_ascii(), b"value");
 }
 
 #[tokio::test(flavor = "multi_thread")]

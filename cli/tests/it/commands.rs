@@ -259,7 +259,7 @@ async fn exports_with_zero_bytes_load() {
     let file = folder.path().join("rows");
     let path = file.to_str().expect("the path is UTF-8");
     // As release 0.2.5 prints them.
-    std::fs::write(&file, b"a\t\0\xff\nb\0\t2\n").expect("the file is written");
+    std::fs::write(&file, b"user\0b\t2\na\t\0\xff\n").expect("the file is written");
     assert_eq!(shell.json(&["load", path]).await["rows"], 2);
     std::fs::write(&file, b"\0\0\0\x01\t1\n").expect("the file is written");
     assert_eq!(shell.json(&["load", path, "--format", "tsv"]).await["rows"], 1);
@@ -271,7 +271,9 @@ async fn exports_with_zero_bytes_load() {
     std::fs::write(&file, [&loaded[..], b"a\t2\n"].concat()).expect("the file is written");
     assert_eq!(shell.json(&["load", path, "--resume"]).await["rows"], 1);
 
-    std::fs::write(&file, shell.run(&["range"]).await.stdout).expect("the file is written");
+    let export = shell.run(&["range"]).await.stdout;
+    assert!(export.ends_with(b"\nuser\0b\t2\n"), "{}", export.escape_ascii());
+    std::fs::write(&file, export).expect("the file is written");
     assert_eq!(shell.json(&["load", path]).await["rows"], 3);
 }
 

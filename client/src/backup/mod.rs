@@ -4,12 +4,11 @@
 //! changed since its previous one. So the work for a moment is fixed when the moment is taken, whatever is written
 //! afterwards. If a snapshot ends early, the copies continue from the next one in the same way.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock and starts timers: between moments")]
+#![expect(clippy::disallowed_methods, reason = "starts timers: between checks of the map")]
 
 mod pass;
 mod store;
 mod tracker;
-mod without_snapshot;
 
 pub use store::{BackupError, CopyStore, ShardOfKeyspace};
 
@@ -21,11 +20,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use pass::Pass;
 use shkv_proto::access::Caller;
 use shkv_proto::map::Map;
-use shkv_proto::message::{CopyProgress, RefusalCode, SnapshotPurpose};
-use shkv_proto::{Feature, KeyspaceId, SnapshotId};
+use shkv_proto::message::{CopyProgress, RefusalCode};
+use shkv_proto::{KeyspaceId, SnapshotId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 use tracker::{KeyMemory, Tracker};
 
 /// Number of shards that are copied concurrently. Each node limits the time that it spends on them.
@@ -36,8 +35,6 @@ const STARTS_IN_FLIGHT: usize = 64;
 const FAILURES_MAX: u32 = 8;
 /// Interval at which requests that are still waiting check whether their shards were removed or closed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Interval between requests for changes, in a backup without snapshots.
-const FOLLOW_EVERY: Duration = Duration::from_millis(500);
 /// Timeout of the release of a snapshot, which expires otherwise.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -48,8 +45,6 @@ pub struct CopiedMoment {
     pub moment: Moment,
     /// The keyspaces that it omits because they are closed, each with the moment that is being restored into it.
     pub closed: BTreeMap<KeyspaceId, String>,
-    /// Whether the copies end exactly at the moment. Without a snapshot they also have later changes.
-    pub is_exact: bool,
 }
 
 /// A running backup.
@@ -58,8 +53,6 @@ pub struct Backup {
     client: Client,
     trackers: BTreeMap<ShardOfKeyspace, Tracker>,
     memory: KeyMemory,
-    /// The shards of the last moment, if that had no snapshot.
-    without_snapshot: Vec<ShardOfKeyspace>,
     /// Whether the last attempt has copied further rows.
     has_advanced: bool,
 }
@@ -68,13 +61,7 @@ impl Backup {
     /// Creates a backup, which sends no request yet.
     #[must_use]
     pub fn new(client: Client) -> Self {
-        Self {
-            client,
-            trackers: BTreeMap::new(),
-            memory: KeyMemory::default(),
-            without_snapshot: vec![],
-            has_advanced: false,
-        }
+        Self { client, trackers: BTreeMap::new(), memory: KeyMemory::default(), has_advanced: false }
     }
 
     /// Takes a moment, and makes the copies of its shards complete and durable. Can be called again after any error.
@@ -98,23 +85,6 @@ impl Backup {
         }
     }
 
-    /// Waits for the time of the next moment. A backup without snapshots has to copy changes until then.
-    ///
-    /// # Errors
-    /// Only errors of the store. The next moment reports an error of the cluster that lasts.
-    pub async fn follow<S: CopyStore>(&self, store: &S, until: Instant) -> Result<(), S::Error> {
-        while !self.without_snapshot.is_empty() && Instant::now() + FOLLOW_EVERY < until {
-            sleep(FOLLOW_EVERY).await;
-            let current = BTreeMap::new();
-            let copy = without_snapshot::copy(&self.client, store, &self.without_snapshot, &current);
-            if let Ok(Err(BackupError::Store(error))) = tokio::time::timeout_at(until, copy).await {
-                return Err(error);
-            }
-        }
-        sleep_until(until).await;
-        Ok(())
-    }
-
     /// Fails with [`RefusalCode::Forgotten`] if another attempt may succeed.
     async fn attempt<S: CopyStore>(&mut self, store: &S) -> Result<CopiedMoment, BackupError<S::Error>> {
         let client = self.client.clone();
@@ -127,46 +97,17 @@ impl Backup {
             let text = "all keyspaces are closed until a backup is restored into them; finish `shkv restore` first";
             return Err(Error::unavailable(text).into());
         }
-        if Feature::SnapshotBackups.is_in(client.feature_level(None).await?.level) {
-            let take = Box::pin(self.take_snapshot(store, &shards, &omitted));
-            if let Some((moment, snapshot)) = unless_outdated(&client, &map, Some(&omitted), take).await? {
-                self.without_snapshot.clear();
-                self.copy_snapshot(store, &moment, snapshot).await?;
-                return Ok(CopiedMoment { moment, closed, is_exact: true });
-            }
-        }
-        self.trackers.clear();
-        let copy = async {
-            without_snapshot::copy(&client, store, &shards, &BTreeMap::new()).await?;
-            let moment = client.moment_without(&omitted).await?;
-            if open_shards(&moment.map, &omitted) != shards {
-                return Err(outdated().into());
-            }
-            without_snapshot::copy(&client, store, &shards, &moment.revisions).await?;
-            shards.iter().try_for_each(|shard| store.sync(*shard)).map_err(BackupError::Store)?;
-            Ok(moment)
+        let take = async {
+            self.track(store, &shards).await?; // first, so that no change after the snapshot is missed
+            let (moment, snapshot) = client.find_moment(&omitted).await?;
+            self.track(store, &open_shards(&moment.map, &omitted)).await?;
+            Ok((moment, snapshot))
         };
-        let moment = unless_outdated(&client, &map, Some(&omitted), Box::pin(copy)).await?;
-        self.without_snapshot = shards;
-        Ok(CopiedMoment { moment, closed, is_exact: false })
-    }
-
-    /// Returns `None` if a keyspace has its maximum number of snapshots.
-    async fn take_snapshot<S: CopyStore>(
-        &mut self,
-        store: &S,
-        shards: &[ShardOfKeyspace],
-        omitted: &BTreeSet<KeyspaceId>,
-    ) -> Result<Option<(Moment, SnapshotId)>, BackupError<S::Error>> {
-        self.track(store, shards).await?; // first, so that no change after the snapshot is missed
-        match self.client.find_moment(omitted, SnapshotPurpose::Copy { keep_ms: SNAPSHOT_KEEP_MS }).await {
-            Ok((moment, Some(snapshot))) => {
-                self.track(store, &open_shards(&moment.map, omitted)).await?;
-                Ok(Some((moment, snapshot)))
-            }
-            Ok((_, None)) | Err(Error::Refused { code: RefusalCode::Conflict, .. }) => Ok(None),
-            Err(error) => Err(error.into()),
+        let (moment, snapshot) = unless_outdated(&client, &map, Some(&omitted), Box::pin(take)).await?;
+        if let Some(snapshot) = snapshot {
+            self.copy_snapshot(store, &moment, snapshot).await?;
         }
+        Ok(CopiedMoment { moment, closed })
     }
 
     /// Collects the changed keys of exactly these shards.
@@ -222,8 +163,8 @@ async fn concurrently<T, E>(futures: Vec<impl Future<Output = Result<T, E>>>, co
     stream::iter(futures).buffer_unordered(count).try_collect().await
 }
 
-/// Runs requests that would wait for their whole timeouts once [`is_outdated`] holds, and cancels them then. A write
-/// pause or a hold that is cancelled ends by its own timeout.
+/// Runs requests that would wait for their whole timeouts once [`is_outdated`] holds, and cancels them then. A hold
+/// that is cancelled ends by its own timeout.
 async fn unless_outdated<T, E>(
     client: &Client,
     map: &Map,

@@ -4,8 +4,9 @@
 use super::validate::{LOCKED_BYTES_MAX, OPTIMISTIC_ATTEMPTS, ReadToValidate, mismatch, pause_after_conflict};
 use super::{Connection, RequestOptions, RowRead, StoredRow};
 use crate::collections::whole::Root;
+use crate::token::Consistency;
 use bytes::{Buf, Bytes};
-use shkv_proto::message::{BatchOp, EarlierRead, Failure, NEVER, RefusalCode};
+use shkv_proto::message::{BatchOp, EarlierRead, Failure, NEVER};
 use shkv_proto::{KeyspaceId, ShardId};
 
 /// Maximum number of keys that are locked. One shard cannot lock more.
@@ -21,13 +22,6 @@ struct KeyState {
     now: u64,
     /// Whether a validation has failed for it.
     is_contended: bool,
-}
-
-/// Whether the rows of a read are of one moment.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Moments {
-    One,
-    Several,
 }
 
 /// Receives a row with the index of its key.
@@ -56,22 +50,8 @@ impl Connection {
         options: &RequestOptions,
         on_row: &mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send),
     ) -> Result<(), Failure> {
-        // An older feature level promises no atomic reads, and each row is linearizable.
-        self.get_many_validated(keyspace, keys, with_expiry, options, on_row).await.map(drop)
-    }
-
-    /// Like [`Connection::get_many_atomic`], but returns whether the cluster can read atomically.
-    pub(super) async fn get_many_validated(
-        &self,
-        keyspace: KeyspaceId,
-        keys: &[Bytes],
-        with_expiry: bool,
-        options: &RequestOptions,
-        on_row: OnRow<'_>,
-    ) -> Result<Moments, Failure> {
-        if keys.len() < 2 || !self.validates(options) {
-            Box::pin(self.get_many(keyspace, keys, with_expiry, options, on_row)).await?;
-            return Ok(if keys.len() < 2 { Moments::One } else { Moments::Several });
+        if keys.len() < 2 || options.consistency != Consistency::Linearizable {
+            return Box::pin(self.get_many(keyspace, keys, with_expiry, options, on_row)).await;
         }
         let unread = KeyState {
             version: None,
@@ -87,7 +67,7 @@ impl Connection {
 }
 
 impl AtomicRead<'_> {
-    async fn run(mut self) -> Result<Moments, Failure> {
+    async fn run(mut self) -> Result<(), Failure> {
         let mut changed: Vec<usize> = (0..self.keys.len()).collect();
         let mut may_lock = true;
         let mut attempt = 1;
@@ -98,25 +78,19 @@ impl AtomicRead<'_> {
             let mut locked = vec![];
             if attempt > OPTIMISTIC_ATTEMPTS && may_lock {
                 locked = self.keys_to_lock();
-                may_lock = match Box::pin(self.read_locked(&locked)).await {
-                    Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(Moments::Several),
-                    result => result?,
-                };
+                may_lock = Box::pin(self.read_locked(&locked)).await?;
                 locked.retain(|_| may_lock);
             }
             if locked.is_empty() {
                 self.read(&changed).await?;
                 if attempt == 1 && self.is_one_state() {
-                    return Ok(Moments::One);
+                    return Ok(());
                 }
             }
             // The other keys were read before the locks were taken. If they are still unchanged, they were so while the locks were held.
-            changed = match self.validate_except(&locked).await {
-                Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(Moments::Several),
-                changed => changed?,
-            };
+            changed = self.validate_except(&locked).await?;
             if changed.is_empty() {
-                return Ok(Moments::One);
+                return Ok(());
             }
             changed.extend(locked); // their revisions are unknown, so they cannot be validated without another read
             changed.iter().for_each(|index| self.states[*index].is_contended = true);

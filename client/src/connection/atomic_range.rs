@@ -5,11 +5,12 @@ use super::{Connection, Request, RequestOptions, RequestTarget, check_progress};
 use crate::collections::hidden;
 use crate::collections::read::is_damaged;
 use crate::collections::whole::Root;
+use crate::token::Consistency;
 use bytes::Buf;
 use shkv_proto::keys::bound_after;
 use shkv_proto::limits::RANGE_ROWS_MAX;
 use shkv_proto::merge::{Page, Row};
-use shkv_proto::message::{BatchOp, EarlierRead, Failure, KeySpan, RefusalCode, Scan};
+use shkv_proto::message::{BatchOp, EarlierRead, Failure, KeySpan, Scan};
 use shkv_proto::{Frame, Kind, ShardId, codec};
 use std::collections::BTreeMap;
 
@@ -70,29 +71,22 @@ impl Connection {
         let rows_max = rows_max.clamp(1, RANGE_ROWS_MAX);
         let mut attempt = 1;
         loop {
-            if attempt == OPTIMISTIC_ATTEMPTS + 1 {
-                match Box::pin(self.scan_locked(scan, rows_max, options)).await {
-                    Ok(Some(first)) => return Ok(first),
-                    Ok(None) => {}
-                    // The feature level promises no atomic reads.
-                    Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => {
-                        return Ok(Box::pin(self.scan_pages(scan, rows_max, options)).await?.first);
-                    }
-                    Err(failure) => return Err(failure),
-                }
+            if attempt == OPTIMISTIC_ATTEMPTS + 1
+                && let Some(first) = Box::pin(self.scan_locked(scan, rows_max, options)).await?
+            {
+                return Ok(first);
             }
             if attempt > OPTIMISTIC_ATTEMPTS {
                 pause_after_conflict(options).await?;
             }
             let scanned = Box::pin(self.scan_pages(scan, rows_max, options)).await?;
-            if scanned.is_one_state || !self.validates(options) {
+            if scanned.is_one_state
+                || options.consistency != Consistency::Linearizable
+                || Box::pin(self.is_unchanged(scan, &scanned, options)).await?
+            {
                 return Ok(scanned.first);
             }
-            match Box::pin(self.is_unchanged(scan, &scanned, options)).await {
-                Ok(true) | Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(scanned.first),
-                Ok(false) => attempt += 1,
-                Err(failure) => return Err(failure),
-            }
+            attempt += 1;
         }
     }
 

@@ -8,7 +8,6 @@ use crate::range_check::RangeCheck;
 use crate::txn::WrittenRow;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use shkv_proto::Feature;
 use shkv_proto::codec;
 use shkv_proto::message::{Batch, BatchDone, BatchOp, Expiry, Failure};
 use shkv_proto::reason::Reason;
@@ -168,7 +167,6 @@ impl Connection {
         let borrowed: Vec<BatchOp<'_>> = ops.iter().map(|op| op.borrowed(options.hides_pages)).collect();
         let head = |_, id| codec::encode(&Batch { keyspace, ops: borrowed.clone(), id });
         let mut request = Request::new(options.batch_kind, keyspace, RequestTarget::Ops(&borrowed), &head);
-        request.feature = borrowed.iter().map(BatchOp::feature).fold(request.feature, Feature::newer);
         request.tail = concatenate_values(ops);
         let Response { head, tail, .. }: Response<BatchDone> =
             self.call(&request, options).await.map_err(explain_refused_prefix)?;
@@ -185,18 +183,10 @@ impl Connection {
 
     /// Returns the result of each write of a batch that was applied, in order.
     ///
-    /// Each write takes the next revision of its shard, so the versions follow from the revisions after the batch. Only from level 4 on
-    /// is that certain for other shards than the coordinator's, which `trusts_participants` states.
+    /// Each write takes the next revision of its shard, so the versions follow from the revisions after the batch.
     #[must_use]
-    pub fn written_rows(
-        &self,
-        keyspace: KeyspaceId,
-        ops: &[Op],
-        outcome: &BatchOutcome,
-        trusts_participants: bool,
-    ) -> Vec<WrittenRow> {
-        let revisions = outcome.revisions.iter().take(if trusts_participants { usize::MAX } else { 1 });
-        let mut revisions: BTreeMap<ShardId, u64> = revisions.copied().collect();
+    pub fn written_rows(&self, keyspace: KeyspaceId, ops: &[Op], outcome: &BatchOutcome) -> Vec<WrittenRow> {
+        let mut revisions: BTreeMap<ShardId, u64> = outcome.revisions.iter().copied().collect();
         let mut results = outcome.rows.iter().rev();
         let mut write_shards = outcome.write_shards.iter().rev();
         let mut written = Vec::new();

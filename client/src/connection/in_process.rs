@@ -9,10 +9,9 @@ use shkv_net::call::AttemptError;
 use shkv_net::cork::is_corked;
 use shkv_net::local::{LocalBalancer, LocalRequest};
 use shkv_net::write_ids::WriteIds;
-use shkv_proto::Feature;
 use shkv_proto::message::{Failure, RetryId, counted_kind};
 use shkv_proto::route::Routes;
-use shkv_proto::{Epoch, Frame, Kind, ShardId};
+use shkv_proto::{Epoch, Frame, ShardId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{Semaphore, oneshot};
@@ -108,10 +107,6 @@ impl InProcess {
     ) -> Result<Frame, Failure> {
         let routes = self.routes()?;
         routes.check_name(request.keyspace, options.resolved_at)?;
-        // A watch stores nothing, so it needs only nodes that support it.
-        if !request.feature.is_in_all_releases() && request.kind != Kind::Changes {
-            Feature::Changes.check(self.balancer.level())?;
-        }
         let shard =
             request.shard(&routes).ok_or_else(|| Routes::missing_keyspace(request.keyspace, options.resolved_at))?;
         let consistency = request.consistency(options.consistency);

@@ -3,13 +3,12 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
 use super::{Request, RequestOptions, RequestTarget};
-use crate::call::{CONNECT_TIME_MAX, attempt_deadline, send};
+use crate::call::{attempt_deadline, send};
 use crate::inner::Inner;
 use crate::token::Consistency;
 use crate::view::{Peer, View};
 use shkv_net::call::{Attempt, AttemptError, Span};
 use shkv_net::link::{CallError, Link, LinkError, done_or_failure};
-use shkv_proto::Feature;
 use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::ShardId;
 use shkv_proto::map::ShardInfo;
@@ -76,9 +75,6 @@ pub(super) async fn attempt(
         until = until.min(now + attempt_max(next.number)); // the others wait on the server until their own timeout
     }
     until = deadline.min(until + TIME_PER_MIB * (request.tail.len() >> 20) as u32);
-    if !request.feature.is_in_all_releases() {
-        Box::pin(check_feature(link, request.feature, until)).await?;
-    }
     match send(link, frame, now, until).await.map_err(CallError::from).and_then(|answer| Ok(done_or_failure(answer)?)) {
         Ok(answer) => {
             if answer.header.epoch > view.routes.map().epoch {
@@ -108,24 +104,6 @@ pub(super) async fn attempt(
 fn attempt_max(tries: u32) -> Duration {
     let first = FIRST_ATTEMPTS_MAX.get(tries.saturating_sub(1) as usize);
     first.copied().unwrap_or_else(|| ATTEMPT_MAX * (1 << tries.saturating_sub(3).min(10)))
-}
-
-/// Refuses a request that the server does not support, because a server of the first release would close the connection. Succeeds if the
-/// server cannot be reached: the attempt then reports that error.
-async fn check_feature(link: &Link, feature: Feature, until: Instant) -> Result<(), Failure> {
-    if !link.is_up() {
-        let _ = link.connected(until.min(Instant::now() + CONNECT_TIME_MAX)).await;
-    }
-    match link.build_info().filter(|build_info| !feature.is_in(build_info.level)) {
-        Some(build_info) => {
-            let text = format!(
-                "a server runs shkv {}, which does not support the request; upgrade it first",
-                build_info.build
-            );
-            Err(Failure::refusal(RefusalCode::Unsupported, text))
-        }
-        None => Ok(()),
-    }
 }
 
 /// Returns the shard of a request according to the cached map.

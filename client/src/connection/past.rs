@@ -12,9 +12,6 @@ pub struct Past {
 }
 
 impl Past {
-    /// That of a cluster whose feature level cannot list snapshots.
-    pub(super) const NONE: Self = Self { history: Some(HistoryLength { keep_ms: 0, default_ms: 0 }), snapshots: 0 };
-
     /// Checks that a reshard destroys nothing. `remedy` ends the message.
     pub fn check_reshard(self, name: &str, remedy: &str) -> Result<(), Failure> {
         let lost = match (self.history.map(|history| history.keep_ms), self.snapshots) {

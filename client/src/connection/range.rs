@@ -14,7 +14,7 @@ use shkv_proto::map::Part;
 use shkv_proto::merge::Page;
 use shkv_proto::message::{Changes, CountDone, Failure, RefusalCode, Scan, WITH_EXPIRY_MARKS};
 use shkv_proto::partition::{KeySample, Separator};
-use shkv_proto::{Feature, Frame, KeyspaceId, Kind, ShardId};
+use shkv_proto::{Frame, KeyspaceId, Kind, ShardId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -189,7 +189,7 @@ impl Source for Connection {
         let timeout = if matches!(self.0, Transport::InProcess(_)) { timeout / 2 } else { timeout };
         let head = |_, _| codec::encode(&changes);
         let mut request = Request::new(Kind::Changes, changes.keyspace, RequestTarget::Shard(shard), &head);
-        if matches!(&self.0, Transport::InProcess(local) if Feature::ExpiryMarks.is_in(local.balancer.level())) {
+        if matches!(self.0, Transport::InProcess(_)) {
             request.tail = Bytes::from_static(WITH_EXPIRY_MARKS);
         }
         let decode = |frame: Frame| ChangesPage::decode(&frame.head, frame.tail);

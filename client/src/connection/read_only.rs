@@ -2,7 +2,6 @@
 //!
 //! Ranges are read first and validated last, so they had their rows at the moment of the keys in between.
 
-use super::atomic_keys::Moments;
 use super::atomic_range::ScannedRows;
 use super::validate::LOCKED_BYTES_MAX;
 use super::{BatchOutcome, Connection, Op, RequestOptions, RowRead, StoredRow};
@@ -26,7 +25,7 @@ struct MatchingRange {
 
 impl Connection {
     /// Returns the outcome of a batch of reads and checks. Returns `None` if the shards must decide it: if a range has
-    /// changed, a read is refused, the rows are large, or the feature level has no atomic reads.
+    /// changed, a read is refused, or the rows are large.
     pub(super) async fn read_only(
         &self,
         keyspace: KeyspaceId,
@@ -34,9 +33,6 @@ impl Connection {
         options: &RequestOptions,
     ) -> Result<Option<BatchOutcome>, Failure> {
         let options = RequestOptions { consistency: Consistency::Linearizable, snapshot: None, ..options.clone() };
-        if !self.validates(&options) {
-            return Ok(None);
-        }
         match self.read_and_check(keyspace, ops, &options).await {
             Err(Failure::Refusal { .. }) => Ok(None),
             outcome => outcome,
@@ -73,9 +69,7 @@ impl Connection {
             if bytes > LOCKED_BYTES_MAX { Err(too_large()) } else { Ok(()) }
         };
         let stored = RequestOptions { hides_pages: false, ..options.clone() };
-        if self.get_many_validated(keyspace, &keys, false, &stored, &mut on_row).await? == Moments::Several {
-            return Ok(None);
-        }
+        self.get_many_atomic(keyspace, &keys, false, &stored, &mut on_row).await?;
         for ((operation, op), row) in on_keys.iter().zip(&rows) {
             if !op.condition().condition().holds(row.as_ref().map(|row| (row.version, &row.value[..]))) {
                 return Err(Failure::Condition { operation: *operation, version: row.as_ref().map(|row| row.version) });

@@ -3,7 +3,6 @@
 use super::RequestOptions;
 use crate::token::Consistency;
 use bytes::Bytes;
-use shkv_proto::Feature;
 use shkv_proto::codec::CodecError;
 use shkv_proto::limits::BATCH_BYTES_MAX;
 use shkv_proto::message::{self, BatchOp, Failure, RefusalCode, RetryId, Scan};
@@ -17,8 +16,6 @@ pub(super) type EncodeHead<'a> =
 /// A request for rows.
 pub(crate) struct Request<'a> {
     pub(crate) kind: Kind,
-    /// The newest feature that the request needs.
-    pub(crate) feature: Feature,
     pub(crate) keyspace: KeyspaceId,
     pub(crate) target: RequestTarget<'a>,
     pub(crate) head: EncodeHead<'a>,
@@ -43,7 +40,7 @@ pub(crate) enum RequestTarget<'a> {
 impl<'a> Request<'a> {
     /// Creates a request without a tail.
     pub(crate) fn new(kind: Kind, keyspace: KeyspaceId, target: RequestTarget<'a>, head: EncodeHead<'a>) -> Self {
-        Self { kind, feature: kind.feature(), keyspace, target, head, tail: Bytes::new() }
+        Self { kind, keyspace, target, head, tail: Bytes::new() }
     }
 
     /// Returns the consistency of the request, given the one that the caller wants for reads.

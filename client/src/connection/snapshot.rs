@@ -191,14 +191,10 @@ impl Connection {
     /// Returns what a keyspace retains of its earlier rows.
     pub async fn past(&self, keyspace: KeyspaceId, options: &RequestOptions) -> Result<Past, Failure> {
         let head = |_, _| codec::encode(&ListSnapshots { keyspace });
-        match self.coordinator_response::<Vec<ListedSnapshot>>(Kind::ListSnapshots, &[keyspace], &head, options).await {
-            Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => Ok(Past::NONE),
-            Err(failure) => Err(failure),
-            Ok(Response { head, tail, .. }) => {
-                let snapshots = head.iter().filter(|listed| !listed.id.is_of_backup()).count();
-                Ok(Past { history: codec::decode(&tail).ok(), snapshots })
-            }
-        }
+        let Response { head, tail, .. }: Response<Vec<ListedSnapshot>> =
+            self.coordinator_response(Kind::ListSnapshots, &[keyspace], &head, options).await?;
+        let snapshots = head.iter().filter(|listed| !listed.id.is_of_backup()).count();
+        Ok(Past { history: codec::decode(&tail).ok(), snapshots })
     }
 
     async fn call_coordinator<T: serde::de::DeserializeOwned>(

@@ -4,15 +4,14 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines; starts timers: between attempts")]
 
 use super::batch::rows_of;
-use super::{Connection, Request, RequestOptions, RequestTarget, Response, StoredRow, Transport};
+use super::{Connection, Request, RequestOptions, RequestTarget, Response, StoredRow};
 use crate::call::attempt_deadline;
 use crate::token::Consistency;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_net::platform::jitter;
-use shkv_proto::Feature;
 use shkv_proto::limits::{BATCH_BYTES_MAX, MERGED_SHARDS_MAX, VALIDATED_READS_MAX};
 use shkv_proto::message::{
-    Batch, BatchDone, BatchOp, EarlierRead, Failure, KeySpan, RefusalCode, ShardReads, Validate, ValidateDone,
+    Batch, BatchDone, BatchOp, EarlierRead, Failure, KeySpan, ShardReads, Validate, ValidateDone,
 };
 use shkv_proto::{KeyspaceId, Kind, NodeId, ShardId, codec};
 use std::collections::BTreeMap;
@@ -57,15 +56,6 @@ pub(super) async fn pause_after_conflict(options: &RequestOptions) -> Result<(),
 }
 
 impl Connection {
-    /// Returns whether reads with these options are validated. A client does not know the feature level, so it always tries.
-    pub(super) fn validates(&self, options: &RequestOptions) -> bool {
-        options.consistency == Consistency::Linearizable
-            && match &self.0 {
-                Transport::Network(_) => true,
-                Transport::InProcess(local) => Feature::AtomicReads.is_in(local.balancer.level()),
-            }
-    }
-
     /// Returns the shards that may have been written after their given revision, or have locked rows. In doubt, as
     /// after a failure, a shard counts as written.
     pub async fn written_shards(
@@ -82,7 +72,7 @@ impl Connection {
             read: EarlierRead::Range { range, rows: 0, revision },
         });
         let reads = Vec::from_iter(reads);
-        if self.validates(options)
+        if options.consistency == Consistency::Linearizable
             && let Ok(changed) = self.changed_reads(keyspace, reads, options).await
         {
             return changed.into_iter().map(|index| revisions[index].0).collect();
@@ -92,7 +82,7 @@ impl Connection {
 
     /// Returns the indexes of the reads whose rows may have changed. If there are none, all reads had their results at one moment.
     ///
-    /// Fails with [`RefusalCode::Unsupported`] if a node is too old. If a shard cannot be reached, its reads count as changed: the next read
+    /// If a shard cannot be reached, its reads count as changed: the next read
     /// then finds the new shard, or reports the failure.
     pub(super) async fn changed_reads(
         &self,
@@ -177,7 +167,6 @@ impl Connection {
     }
 
     /// Sends a batch of shared reads, and returns its rows. Returns `None` if it is refused, for example because the rows are too large.
-    /// Without [`Feature::AtomicReads`] it fails with [`RefusalCode::Unsupported`].
     pub(super) async fn read_locked(
         &self,
         keyspace: KeyspaceId,
@@ -186,13 +175,10 @@ impl Connection {
     ) -> Result<Option<Vec<Option<StoredRow>>>, Failure> {
         // Without a write id, because the reads can be repeated, and the shard need not store their results.
         let head = |_, _| codec::encode(&Batch { keyspace, ops: ops.to_vec(), id: None });
-        let request = Request {
-            feature: Feature::AtomicReads,
-            ..Request::new(Kind::Batch, keyspace, RequestTarget::Ops(ops), &head)
-        };
+        let request = Request::new(Kind::Batch, keyspace, RequestTarget::Ops(ops), &head);
         let Response { head, tail, .. }: Response<BatchDone> = match self.call(&request, options).await {
             Ok(response) => response,
-            Err(Failure::Refusal { code, .. }) if code != RefusalCode::Unsupported => return Ok(None),
+            Err(Failure::Refusal { .. }) => return Ok(None),
             Err(Failure::Unknown { text }) => return Err(Failure::Busy { retry_after_ms: 0, text }), // nothing was written
             Err(failure) => return Err(failure),
         };

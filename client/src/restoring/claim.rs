@@ -8,8 +8,7 @@ use shkv_proto::{KeyspaceId, Kind, ShardId};
 use std::collections::BTreeMap;
 
 impl ClosedKeyspace {
-    /// Claims the keyspace, whose open shards are empty at `revisions`. Returns `false` if the cluster's feature level
-    /// has no claims, or the client knows no balancer.
+    /// Claims the keyspace, whose open shards are empty at `revisions`. Returns `false` if the client knows no balancer.
     pub(super) async fn claim(
         &self,
         client: &Client,
@@ -19,7 +18,7 @@ impl ClosedKeyspace {
         let shards = self.shards.iter().map(|shard| (*shard, revisions.get(shard).copied())).collect();
         match client.claim_step(self.id, moment, ClaimStep::Acquire { name: self.name.clone(), shards }).await {
             Ok(()) => Ok(true),
-            Err(Error::Refused { code: RefusalCode::Unsupported | RefusalCode::NotAllowed, .. }) => Ok(false),
+            Err(Error::Refused { code: RefusalCode::NotAllowed, .. }) => Ok(false),
             Err(Error::Refused { code: RefusalCode::Exists, .. }) => Err(being_resharded(&self.name)),
             Err(error) => Err(error),
         }

@@ -6,7 +6,7 @@ use crate::connection::RequestOptions;
 use crate::copying::{PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use shkv_proto::etcd::{Detail, EtcdQuery, Keys, Position};
-use shkv_proto::message::{Condition, Failure, RefusalCode, RowHead, Scan, ScanDone};
+use shkv_proto::message::{Condition, Failure, RowHead, Scan, ScanDone};
 use shkv_proto::reserved::{FUNCTIONS_STAMP, PAGE_ROWS, REDIS_FUNCTIONS};
 use shkv_proto::{KeyspaceId, Kind, ShardId};
 use std::collections::BTreeMap;
@@ -41,11 +41,10 @@ impl ClosedKeyspace {
         }
         let connection = client.connection();
         let options = RequestOptions::within(PAGE_TIME_MAX);
-        let state = match connection.etcd_read(self.id, EtcdQuery::Leases, false, &options).await {
-            Ok((state, _)) if state.error.is_none() => state,
-            Ok(_) | Err(Failure::Refusal { code: RefusalCode::Unsupported, .. }) => return Ok(false),
-            Err(failure) => return Err(failure),
-        };
+        let (state, _) = connection.etcd_read(self.id, EtcdQuery::Leases, false, &options).await?;
+        if state.error.is_some() {
+            return Ok(false);
+        }
         // A position within the last revision is readable exactly as long as any event is stored.
         let before = Some(Position { revision: state.revision, change: u32::MAX });
         let query = EtcdQuery::Range { keys: Keys { key: &[0], end: &[] }, before, detail: Detail::Count, rows_max: 1 };

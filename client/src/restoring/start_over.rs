@@ -1,4 +1,4 @@
-//! Deletes the rows of an interrupted restore, while its shards stay closed. Feature level 3 must open them for that.
+//! Deletes the rows of an interrupted restore, while its shards stay closed.
 //!
 //! First all shards get a moment that no backup has. From then on the old restore can be neither continued nor completed,
 //! even if this procedure is interrupted. Each shard gets the new moment only when it is empty.
@@ -8,10 +8,9 @@ use crate::client::Client;
 use crate::copying::{PAGE_TIME_MAX, call_shard};
 use crate::error::Error;
 use bytes::Bytes;
-use shkv_proto::Feature;
 use shkv_proto::frame::Kind;
 use shkv_proto::ids::ShardId;
-use shkv_proto::message::{Advance, BatchOp, Condition, RestoreStep, RowHead, Scan, ScanDone, WriteDone};
+use shkv_proto::message::{BatchOp, Condition, RestoreStep, RowHead, Scan, ScanDone};
 use shkv_proto::reserved;
 
 /// End of the moment of shards whose rows are being deleted.
@@ -39,43 +38,12 @@ pub(super) async fn run(
     for shard in shards {
         // A scan of all rows skips those that describe the keys of an etcd keyspace.
         for range in [(reserved::ETCD_ROWS.start.to_vec(), Some(reserved::ETCD_ROWS.end)), (vec![], None)] {
-            delete_rows(client, keyspace, *shard, range, u64::MAX).await?;
+            delete_rows(client, keyspace, *shard, range).await?;
         }
         let revision = empty_revision(client, keyspace, *shard).await?.ok_or_else(|| taken_over(&keyspace.name))?;
         replace(client, keyspace, *shard, moment, revision).await?;
     }
     Ok(())
-}
-
-/// Returns whether the cluster's feature level lets shards stay closed while their rows are deleted.
-///
-/// # Errors
-/// [`Error::Refused`]; [`Error::Unavailable`].
-pub async fn can_start_over_closed(client: &Client) -> Result<bool, Error> {
-    Ok(Feature::ClosedStartOver.is_in(client.feature_level(None).await?.level))
-}
-
-/// Opens a shard that the restore of `interrupted` has closed, and deletes the rows of that restore. Rows that clients
-/// write meanwhile stay, so that the shard cannot be closed again and no acknowledged write is lost.
-///
-/// # Errors
-/// [`Error::Refused`]; [`Error::Unavailable`]; [`Error::Unknown`].
-pub(super) async fn open_and_delete(
-    client: &Client,
-    keyspace: &ClosedKeyspace,
-    shard: ShardId,
-    interrupted: &str,
-) -> Result<(), Error> {
-    let unchanged = Advance { keyspace: keyspace.id, revision: 0 };
-    let closed = call_shard::<_, WriteDone>(client, Kind::Advance, (keyspace.id, shard), &unchanged, PAGE_TIME_MAX);
-    let revision = closed.await?.head.revision;
-    // The revision separates the two kinds of rows only if the shard was still closed when it was read.
-    let state = client.restore_state((keyspace.id, shard)).await?;
-    if state.is_none_or(|state| state.moment != interrupted || state.is_complete) {
-        return Err(taken_over(&keyspace.name));
-    }
-    client.restore_step((keyspace.id, shard), interrupted, RestoreStep::Open).await?;
-    delete_rows(client, &ClosedKeyspace { is_closed: false, ..keyspace.clone() }, shard, (vec![], None), revision).await
 }
 
 /// Sets the moment of a closed shard that is still at `revision`.
@@ -95,19 +63,18 @@ async fn replace(
 /// The first key of a range, and its exclusive end if it has one.
 type KeyRange = (Vec<u8>, Option<&'static [u8]>);
 
-/// Deletes the rows of a range in a shard whose versions are at most `version_max`.
+/// Deletes the rows of a range in a shard.
 async fn delete_rows(
     client: &Client,
     keyspace: &ClosedKeyspace,
     shard: ShardId,
     (start, end): KeyRange,
-    version_max: u64,
 ) -> Result<(), Error> {
     let mut next = Some(start);
     while let Some(start) = next {
         let page = scan_keys(client, keyspace, shard, (start.clone(), end)).await?;
         next = page.next;
-        let ops: Vec<_> = page.rows.iter().filter(|row| row.version <= version_max).map(deletion).collect();
+        let ops: Vec<_> = page.rows.iter().map(deletion).collect();
         if ops.is_empty() {
             continue;
         }
@@ -148,6 +115,5 @@ async fn scan_keys(
         keys_only: true,
         ..Scan::range(keyspace.id, start, end.map(<[u8]>::to_vec))
     };
-    let kind = if keyspace.is_closed { Kind::ScanClosed } else { Kind::Scan };
-    Ok(call_shard(client, kind, (keyspace.id, shard), &scan, PAGE_TIME_MAX).await?.head)
+    Ok(call_shard(client, Kind::ScanClosed, (keyspace.id, shard), &scan, PAGE_TIME_MAX).await?.head)
 }

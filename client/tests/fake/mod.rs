@@ -14,8 +14,9 @@ use shkv_proto::limits::Limits;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
 use shkv_proto::message::RetryId;
 use shkv_proto::message::{
-    Batch, BatchDone, BatchOp, Condition, Consistency, CountDone, Failure, Get, GetDone, GetMany, GetManyDone,
-    GetManyRow, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Welcome, Write, WriteDone, WriteId,
+    Batch, BatchDone, BatchOp, Condition, Consistency, CountDone, EarlierRead, Failure, Get, GetDone, GetMany,
+    GetManyDone, GetManyRow, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Validate, ValidateDone,
+    Welcome, Write, WriteDone, WriteId,
 };
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -262,7 +263,20 @@ impl Fake {
                 let rows = self.matching(&scan, frame.header.shard).len() as u64;
                 Ok((encoded(&CountDone { rows, next: None }), Bytes::new()))
             }
-            _ => Err(Failure::unsupported()), // like a server of the first release
+            Kind::Validate => {
+                let Validate { shards, .. } = codec::decode_borrowed(&frame.head).unwrap();
+                let rows = self.rows.lock();
+                let has_changed = |read: &EarlierRead<'_>| match read {
+                    EarlierRead::Key { key, version, .. } => rows.get(*key).map(|row| row.0) != *version,
+                    EarlierRead::Range { revision, .. } => *self.revision.lock() != *revision,
+                };
+                let changed = |reads: &[EarlierRead<'_>]| {
+                    (0..).zip(reads).filter(|(_, read)| has_changed(read)).map(|it| it.0).collect()
+                };
+                let done = ValidateDone { changed: shards.iter().map(|shard| Some(changed(&shard.reads))).collect() };
+                Ok((encoded(&done), Bytes::new()))
+            }
+            _ => Err(Failure::unsupported()),
         }
     }
 

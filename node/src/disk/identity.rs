@@ -1,8 +1,7 @@
 //! The identity of a node: created once, stored in its data directory, never changed. A node with a new data directory is a new node.
 //!
 //! Some facts are added later, permanently: the cluster that the node joined, the reason why the cluster removed it, and the cluster's
-//! feature level, which only increases. From level 2 on, the level is stored after the other fields, in a format that the first release
-//! refuses to open. That is intended: the data directory may then contain data that the first release cannot read.
+//! feature level, which only increases. A release refuses a directory with a higher level than its own, because it could misread the data.
 
 use crate::StartError;
 use crate::disk::data_dir::{DataDir, LocalDataDir};
@@ -10,8 +9,7 @@ use parking_lot::RwLock;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use shkv_net::platform;
-use shkv_proto::Feature;
-use shkv_proto::feature::{is_behind, level};
+use shkv_proto::feature::{FLOOR, is_behind, level};
 use shkv_proto::limits::NAME_BYTES_MAX;
 use shkv_proto::message::{Failure, RefusalCode};
 use shkv_proto::{ClusterId, NodeId, codec};
@@ -19,9 +17,10 @@ use std::any::Any;
 use std::path::Path;
 use std::sync::Arc;
 
-const FORMAT: u8 = 2;
+/// The format of feature level 1, which is only read.
+const FORMAT_WITHOUT_LEVEL: u8 = 2;
 /// The format with the cluster's level after the other fields.
-const FORMAT_LEVEL: u8 = 3;
+const FORMAT: u8 = 3;
 const FILE: &str = "identity";
 
 /// A node's identity. Holds the lock of its data directory.
@@ -39,7 +38,7 @@ struct StoredIdentity {
     name: String,
     cluster: Option<ClusterId>,
     retired: Option<String>,
-    /// The cluster's feature level. Encoded after the other fields, and only if it is more than 1.
+    /// The cluster's feature level. Encoded after the other fields.
     #[serde(skip, default = "first_level")]
     level: u32,
 }
@@ -87,20 +86,18 @@ impl Identity {
         }
         let lock = data_dir.lock()?;
         let data = data_dir.path();
-        let at = |error| StartError::Data { data: data.to_owned(), problem: "cannot be written to", error };
         let stored = match read(&*data_dir)? {
             // A node that has not joined a cluster may be renamed, because a cluster refuses a node whose name is taken.
             Some(stored) if stored.cluster.is_none() && stored.name != name => {
                 let stored = StoredIdentity { name: name.to_owned(), ..stored };
-                write(&*data_dir, &stored).map_err(at)?;
+                write(&*data_dir, &stored).map_err(unwritable(&*data_dir))?;
                 stored
             }
             Some(stored) => stored,
             None => {
                 let id = NodeId(platform::rng().random_range(1..=u64::MAX));
-                let stored =
-                    StoredIdentity { id, name: name.to_owned(), cluster: None, retired: None, level: first_level() };
-                write(&*data_dir, &stored).map_err(at)?;
+                let stored = StoredIdentity { id, name: name.to_owned(), cluster: None, retired: None, level: FLOOR };
+                write(&*data_dir, &stored).map_err(unwritable(&*data_dir))?;
                 stored
             }
         };
@@ -145,15 +142,15 @@ impl Identity {
         self.stored.read().level
     }
 
-    /// Stores a higher feature level of the cluster.
+    /// Stores the cluster's feature level, if it is higher than the stored one.
     ///
     /// # Errors
-    /// [`Failure::Busy`] if the file cannot be written; nothing has changed then.
-    pub fn raise_level(&self, level: u32) -> Result<(), Failure> {
+    /// [`StartError::Data`] if the file cannot be written; nothing has changed then.
+    pub fn raise_level(&self, level: u32) -> Result<(), StartError> {
         let mut stored = self.stored.write();
         if is_behind(stored.level, level) {
             let raised = StoredIdentity { level, ..stored.clone() };
-            write(&*self.data_dir, &raised).map_err(|error| write_failure(&error))?;
+            write(&*self.data_dir, &raised).map_err(unwritable(&*self.data_dir))?;
             *stored = raised;
         }
         Ok(())
@@ -205,6 +202,10 @@ impl Identity {
     }
 }
 
+fn unwritable(data_dir: &dyn DataDir) -> impl FnOnce(std::io::Error) -> StartError {
+    |error| StartError::Data { data: data_dir.path().to_owned(), problem: "cannot be written to", error }
+}
+
 fn write_failure(error: &std::io::Error) -> Failure {
     Failure::Busy { retry_after_ms: 500, text: format!("{FILE}: {error}") }
 }
@@ -215,8 +216,8 @@ fn read(data_dir: &dyn DataDir) -> Result<Option<StoredIdentity>, StartError> {
         |error| StartError::Data { data: data.to_owned(), problem: "has an identity that cannot be read", error };
     let Some(bytes) = data_dir.identity().map_err(failed)? else { return Ok(None) };
     let stored = match bytes.split_first() {
-        Some((&FORMAT, body)) => codec::decode::<StoredIdentity>(body).ok(),
-        Some((&FORMAT_LEVEL, body)) if Feature::Levels.is_in_this_build() => decode_with_level(body).ok(),
+        Some((&FORMAT_WITHOUT_LEVEL, body)) => codec::decode::<StoredIdentity>(body).ok(),
+        Some((&FORMAT, body)) => decode_with_level(body).ok(),
         Some(_) | None => None,
     };
     stored.map(Some).ok_or_else(|| StartError::Identity(data.to_owned()))
@@ -230,12 +231,7 @@ fn decode_with_level(body: &[u8]) -> Result<StoredIdentity, codec::CodecError> {
 }
 
 fn write(data_dir: &dyn DataDir, stored: &StoredIdentity) -> std::io::Result<()> {
-    debug_assert!(Feature::Rows.is_in(stored.level), "feature levels start at 1");
-    let has_level = Feature::Levels.is_in(stored.level);
-    let mut bytes = vec![if has_level { FORMAT_LEVEL } else { FORMAT }];
-    codec::encode_into(stored, &mut bytes).map_err(std::io::Error::other)?;
-    if has_level {
-        codec::encode_into(&stored.level, &mut bytes).map_err(std::io::Error::other)?;
-    }
+    let mut bytes = vec![FORMAT];
+    codec::encode_into(&(stored, stored.level), &mut bytes).map_err(std::io::Error::other)?;
     data_dir.set_identity(&bytes)
 }

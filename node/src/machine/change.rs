@@ -24,7 +24,7 @@ pub struct Expire<'a> {
     pub rows: Vec<(&'a [u8], u64)>,
 }
 
-/// Returns whether a write depends on the shard clock. If so, a [`WriteKind::Clock`] must precede it in its entry. Since level 2.
+/// Returns whether a write depends on the shard clock. If so, a [`WriteKind::Clock`] must precede it in its entry.
 #[must_use]
 pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
     let expires = |ops: &[BatchOp<'_>]| ops.iter().any(|op| matches!(op, BatchOp::PutUntil { .. }));

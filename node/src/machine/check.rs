@@ -2,7 +2,6 @@
 
 use super::write_kind::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::{self, EtcdCommand, EtcdWrite, Keys, Step};
@@ -37,23 +36,9 @@ struct BatchLimits {
     ops_max: usize,
     /// Head and tail together.
     bytes_max: usize,
-    /// Whether the operations of [`Feature::TxnRanges`] are allowed, and a key may occur in several operations.
-    allows_ranges: bool,
 }
 
-impl BatchLimits {
-    /// Returns the limits that every feature level has, for this many bytes of keys and values.
-    fn with_bytes(bytes_max: usize) -> Self {
-        Self { ops_max: BATCH_OPS_MAX, bytes_max: bytes_max + BATCH_OPS_MAX * 64, allows_ranges: false }
-    }
-
-    /// Returns these limits if the feature level allows large batches.
-    fn at_level(self, level: u32) -> Self {
-        if Feature::LargeBatches.is_in(level) { self } else { Self::with_bytes(BATCH_BYTES_MAX) }
-    }
-}
-
-/// Checks a write at the cluster's feature level. `check_key_owner` returns an error if a valid key does not belong to the shard.
+/// Checks a write. `check_key_owner` returns an error if a valid key does not belong to the shard.
 ///
 /// # Errors
 /// A refusal that names the violated limit and, in a batch, the operation. The error of `check_key_owner` if a key belongs to another
@@ -62,7 +47,6 @@ pub fn check(
     kind: WriteKind,
     head: &[u8],
     tail: &[u8],
-    level: u32,
     check_key_owner: impl Fn(KeyspaceId, &[u8]) -> Result<(), Failure>,
 ) -> Result<WriteScope, Failure> {
     let malformed = |error: CodecError| Failure::malformed(&error);
@@ -75,19 +59,15 @@ pub fn check(
             }
             check_value(tail.len())?;
             check_condition(write.condition)?;
-            check_id(write.id.as_ref(), level)?;
+            check_id(write.id.as_ref())?;
             check_key_owner(write.keyspace, write.key)?;
             Ok(WriteScope::OneShard)
         }
         WriteKind::Batch => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
-            check_id(batch.id.as_ref(), level)?;
-            let limits = BatchLimits {
-                ops_max: LARGE_BATCH_OPS_MAX,
-                bytes_max: LARGE_BATCH_BYTES_MAX,
-                allows_ranges: Feature::TxnRanges.is_in(level),
-            };
-            check_ops(&batch.ops, head.len(), tail.len(), limits.at_level(level))?;
+            check_id(batch.id.as_ref())?;
+            let limits = BatchLimits { ops_max: LARGE_BATCH_OPS_MAX, bytes_max: LARGE_BATCH_BYTES_MAX };
+            check_ops(&batch.ops, head.len(), tail.len(), limits)?;
             if batch.ops.iter().any(|op| op.range().is_some()) {
                 return Ok(WriteScope::WithRanges(batch.keyspace));
             }
@@ -100,12 +80,8 @@ pub fn check(
         WriteKind::Prepare => {
             let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             // A larger part would wait for room in the table of locks forever.
-            let limits = BatchLimits {
-                ops_max: LOCKED_KEYS_MAX,
-                bytes_max: PREPARED_BYTES_MAX,
-                allows_ranges: Feature::TxnRanges.is_in(level),
-            };
-            check_ops(&prepare.ops, head.len(), tail.len(), limits.at_level(level))?;
+            let limits = BatchLimits { ops_max: LOCKED_KEYS_MAX, bytes_max: PREPARED_BYTES_MAX };
+            check_ops(&prepare.ops, head.len(), tail.len(), limits)?;
             let mut key_ops = prepare.ops.iter().filter(|op| op.range().is_none());
             key_ops.try_for_each(|op| check_key_owner(prepare.keyspace, op.key()))?;
             let has_ranges = prepare.ops.iter().any(|op| op.range().is_some());
@@ -113,10 +89,18 @@ pub fn check(
         }
         WriteKind::FillRows => {
             let batch: Batch<'_> = codec::decode_borrowed(head).map_err(malformed)?;
-            check_id(batch.id.as_ref(), level)?;
+            check_id(batch.id.as_ref())?;
             // A row may exceed the size limit of a batch. Such a row is restored in a batch with one operation.
             let bytes_max = if batch.ops.len() == 1 { VALUE_BYTES_MAX + KEY_BYTES_MAX } else { BATCH_BYTES_MAX };
-            check_ops(&batch.ops, head.len(), tail.len(), BatchLimits::with_bytes(bytes_max))?;
+            let limits = BatchLimits { ops_max: BATCH_OPS_MAX, bytes_max: bytes_max + BATCH_OPS_MAX * 64 };
+            check_ops(&batch.ops, head.len(), tail.len(), limits)?;
+            if batch
+                .ops
+                .iter()
+                .any(|op| !matches!(op, BatchOp::Put { .. } | BatchOp::PutUntil { .. } | BatchOp::Delete { .. }))
+            {
+                return Err(Failure::refusal(RefusalCode::Malformed, "a restore may only put and delete rows"));
+            }
             batch.ops.iter().try_for_each(|op| check_key_owner(batch.keyspace, op.key()))?;
             Ok(WriteScope::OneShard)
         }
@@ -139,7 +123,7 @@ pub fn check(
             let change: Change<'_> = codec::decode_borrowed(head).map_err(malformed)?;
             check_key(change.key)?;
             check_condition(change.condition)?;
-            check_id(change.id.as_ref(), level)?;
+            check_id(change.id.as_ref())?;
             check_changes(&change.ops, tail.len())?;
             check_key_owner(change.keyspace, change.key)?;
             Ok(WriteScope::OneShard)
@@ -163,7 +147,14 @@ pub fn check(
         WriteKind::Close => codec::decode::<Close>(head).map(|_| WriteScope::OneShard).map_err(malformed),
         WriteKind::Etcd => {
             let write: EtcdWrite<'_> = codec::decode_borrowed(head).map_err(malformed)?;
-            check_id(write.id.as_ref(), 0)?; // an idempotency key would write a hidden row that no revision covers
+            check_id(write.id.as_ref())?;
+            // An idempotency key would write a hidden row that no revision covers.
+            if matches!(write.id, Some(RetryId::Key(_))) {
+                return Err(Failure::refusal(
+                    RefusalCode::Malformed,
+                    "a write to an etcd keyspace has no idempotency key",
+                ));
+            }
             if !tail.is_empty() || !is_valid_for_etcd(&write.command) {
                 return Err(Failure::refusal(RefusalCode::Malformed, "the request exceeds a limit of etcd keyspaces"));
             }
@@ -256,7 +247,7 @@ fn check_expiry(expiry: Expiry) -> Result<(), Failure> {
 }
 
 fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: BatchLimits) -> Result<(), Failure> {
-    let BatchLimits { ops_max, bytes_max, allows_ranges } = limits;
+    let BatchLimits { ops_max, bytes_max } = limits;
     if ops.is_empty() || ops.len() > ops_max || head_bytes + tail_bytes > bytes_max {
         return Err(Failure::refusal(
             RefusalCode::BatchLimits,
@@ -270,10 +261,6 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
     let mut values = 0_usize;
     for (at, op) in ops.iter().enumerate() {
         let item = |failure: Failure| failure.map_refusal_text(|text| format!("operation {at}: {text}"));
-        if !allows_ranges && matches!(op.feature(), Feature::TxnRanges | Feature::AtomicReads | Feature::Patches) {
-            let text = format!("{} (see shkv cluster level)", Feature::TxnRanges.requirement());
-            return Err(item(Failure::refusal(RefusalCode::Unsupported, text)));
-        }
         if op.is_shared_read() != ops[0].is_shared_read() {
             return Err(item(Failure::refusal(
                 RefusalCode::Malformed,
@@ -293,11 +280,10 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
         }
     }
     check_ranges(ops)?;
-    if let Some((first, second)) = duplicate_key(ops, |op| op.is_write() || !allows_ranges) {
-        let verb = if allows_ranges { "write" } else { "name" };
+    if let Some((first, second)) = duplicate_key(ops) {
         return Err(Failure::refusal(
             RefusalCode::BatchLimits,
-            format!("operation {second} has the key of operation {first}; a batch may {verb} a key only once"),
+            format!("operation {second} has the key of operation {first}; a batch may write a key only once"),
         ));
     }
     if values != tail_bytes {
@@ -343,26 +329,23 @@ fn check_ranges(ops: &[BatchOp<'_>]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the first two operations with the same key, among those that `counts` selects.
-fn duplicate_key(ops: &[BatchOp<'_>], counts: impl Fn(&BatchOp<'_>) -> bool) -> Option<(usize, usize)> {
+/// Returns the first two operations that write the same key.
+fn duplicate_key(ops: &[BatchOp<'_>]) -> Option<(usize, usize)> {
     if ops.len() <= FEW_OPS {
-        let earlier =
-            |at: usize| ops[..at].iter().position(|op| op.key() == ops[at].key() && counts(op) && counts(&ops[at]));
+        let earlier = |at: usize| {
+            ops[..at].iter().position(|op| op.key() == ops[at].key() && op.is_write() && ops[at].is_write())
+        };
         return (1..ops.len()).find_map(|at| Some((earlier(at)?, at)));
     }
     let mut keys: Vec<(&[u8], usize)> =
-        ops.iter().zip(0..).filter(|(op, _)| counts(op)).map(|(op, at)| (op.key(), at)).collect();
+        ops.iter().zip(0..).filter(|(op, _)| op.is_write()).map(|(op, at)| (op.key(), at)).collect();
     keys.sort_unstable();
     let duplicates = keys.windows(2).filter(|pair| pair[0].0 == pair[1].0);
     duplicates.map(|pair| (pair[0].1, pair[1].1)).min_by_key(|(_, second)| *second)
 }
 
-fn check_id(id: Option<&RetryId>, level: u32) -> Result<(), Failure> {
+fn check_id(id: Option<&RetryId>) -> Result<(), Failure> {
     match id {
-        // Earlier releases know no keys, and refuse their encoding with this code.
-        Some(RetryId::Key(_)) if !Feature::IdempotencyKeys.is_in(level) => {
-            Err(Failure::refusal(RefusalCode::Malformed, Feature::IdempotencyKeys.requirement()))
-        }
         Some(RetryId::Write(id)) if id.sequence <= id.answered => Err(Failure::refusal(
             RefusalCode::Malformed,
             format!(

@@ -1,5 +1,5 @@
 //! Outcomes of writes that have an [idempotency key](shkv_proto::idempotency). Each is a hidden row that is written together with its
-//! write and expires later, so their number is limited only by the disk. Since level 4. Pure.
+//! write and expires later, so their number is limited only by the disk. Pure.
 //!
 //! The value of the row is an encoded [`OutcomeHead`], followed by the values that the write has read.
 

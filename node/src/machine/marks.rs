@@ -4,9 +4,9 @@ use super::{Answer, AppliedWrite, BadEntry, Done, aborted};
 use crate::rows::marks::Mark;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::codec;
-use shkv_proto::limits::SNAPSHOTS_MAX;
+use shkv_proto::limits::{BACKUP_SNAPSHOTS_RESERVED, SNAPSHOTS_MAX};
 use shkv_proto::message::{Failure, Finish, MarkChange, NewMarks, RefusalCode, WriteDone, snapshot_lost};
+use shkv_proto::{Feature, SnapshotId, codec};
 
 impl AppliedWrite<'_> {
     pub(super) fn change_marks(&mut self, head: &[u8]) -> Answer {
@@ -23,7 +23,7 @@ impl AppliedWrite<'_> {
                 self.view.state.marks.remove(&ids, now_ms);
                 Ok(())
             }
-            MarkChange::Copy { from, id, keep_ms } => self.check_room(1).and_then(|()| {
+            MarkChange::Copy { from, id, keep_ms } => self.check_room(&[id]).and_then(|()| {
                 let marks = &mut self.view.state.marks;
                 let (_, mark) = *marks.history().iter().find(|(id, _)| *id == from).ok_or_else(snapshot_lost)?;
                 marks.add_snapshot(id, Mark { created_ms: now_ms, ..mark }, keep_ms);
@@ -55,7 +55,7 @@ impl AppliedWrite<'_> {
             unix_ms: new.unix_ms,
             created_ms: state.log_time_ms,
         };
-        if let Err(failure) = self.check_room(new.snapshots.len()) {
+        if let Err(failure) = self.check_room(&Vec::from_iter(new.snapshots.iter().map(|(id, _)| *id))) {
             return Ok(Err(failure));
         }
         let marks = &mut self.view.state.marks;
@@ -64,9 +64,12 @@ impl AppliedWrite<'_> {
         Ok(Ok(()))
     }
 
-    /// Checks that the shard may have this many more snapshots.
-    fn check_room(&self, count: usize) -> Result<(), Failure> {
-        if self.view.state.marks.snapshot_count() + count <= SNAPSHOTS_MAX {
+    /// Checks that the shard may have these further snapshots.
+    fn check_room(&self, ids: &[SnapshotId]) -> Result<(), Failure> {
+        let state = &self.view.state;
+        let has_reserve = state.rules.have(Feature::ReservedSnapshots) && ids.iter().all(|id| id.is_of_backup());
+        let reserved = if has_reserve { BACKUP_SNAPSHOTS_RESERVED } else { 0 };
+        if state.marks.snapshot_count() + ids.len() <= SNAPSHOTS_MAX + reserved {
             return Ok(());
         }
         let text = format!("a keyspace can have {SNAPSHOTS_MAX} snapshots at a time; release some, or let them expire");

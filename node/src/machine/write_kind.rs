@@ -2,7 +2,6 @@
 
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::Feature;
 use shkv_proto::Kind;
 
 /// The kinds of writes in an entry.
@@ -160,32 +159,7 @@ impl WriteKind {
 
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.number() == number).filter(|kind| kind.feature().is_in_this_build())
-    }
-
-    /// Returns the feature that this kind belongs to.
-    fn feature(self) -> Feature {
-        match self {
-            Self::Put => Kind::Put.feature(),
-            Self::Delete => Kind::Delete.feature(),
-            Self::Batch => Kind::Batch.feature(),
-            Self::Prepare => Kind::Prepare.feature(),
-            Self::Finish => Kind::Finish.feature(),
-            Self::Change => Kind::Change.feature(),
-            Self::Advance => Kind::Advance.feature(),
-            Self::Restore => Kind::Restore.feature(),
-            Self::FillRows => Kind::FillRows.feature(),
-            Self::Fence => Kind::Fence.feature(),
-            Self::Decide | Self::ForgetDecision | Self::RecordFailure => Feature::Rows,
-            Self::Rules => Feature::Levels,
-            Self::Clock | Self::Expire => Feature::Changes,
-            Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => Feature::Resharding,
-            Self::RoutedBy => Feature::Swaps,
-            Self::Marks => Feature::Snapshots,
-            Self::Etcd | Self::EtcdTick => Feature::Etcd,
-            Self::Close => Kind::Close.feature(),
-            Self::ResetClock => Feature::ClockResets,
-        }
+        Self::ALL.into_iter().find(|kind| kind.number() == number)
     }
 
     /// Returns whether a fence applies to this kind of write. A batch over several shards takes effect with its decision.

@@ -14,15 +14,13 @@ use crate::rows::store::{FLUSHED_FACTOR, flush_bytes_max, rough_flush_bytes_max}
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use shkv_net::distance::PeerTime;
+use shkv_proto::ShardId;
 use shkv_proto::message::{Effect, RaftMessage};
-use shkv_proto::{Feature, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A flush, the next one and their log may each take this fraction of the free space.
 const FREE_SPACE_DIVISOR: u64 = 3;
-/// Bytes on disk for a byte in memory where each row rewrites a page: in plain tables, which levels below 6 have.
-const PLAIN_FACTOR: u64 = 48;
 /// Etcd events of up to this fraction of a flush are written like other rows, so that the log is released.
 const SMALL_EVENTS_DIVISOR: usize = 16;
 /// Time after which a full follower accepts entries that its leader cannot commit without it. After a second, clients
@@ -62,13 +60,7 @@ impl Owner {
 
     /// Returns by how many bytes the memtables may grow before a flush; negative above the budget.
     pub(super) fn disk_budget_bytes(&self) -> isize {
-        let disk_bytes = self.shared.space.last_free_bytes() / FREE_SPACE_DIVISOR;
-        let bytes_max = if Feature::ExpiryBlocks.is_in(self.shared.levels.cluster()) {
-            disk_bytes / FLUSHED_FACTOR
-        } else {
-            let beyond_file = disk_bytes.saturating_sub(self.shared.space.redb_space().disk_bytes());
-            (beyond_file / FLUSHED_FACTOR).max(disk_bytes / PLAIN_FACTOR)
-        };
+        let bytes_max = self.shared.space.last_free_bytes() / FREE_SPACE_DIVISOR / FLUSHED_FACTOR;
         #[cfg(debug_assertions)]
         let bytes_max = if planted(Bug::ApplyOutrunsDisk) { u64::from(u32::MAX) } else { bytes_max };
         self.share.of(bytes_max) as isize - self.active_bytes.saturating_sub(self.stalls.bytes) as isize

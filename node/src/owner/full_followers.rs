@@ -6,8 +6,8 @@
 use crate::disk::space::{AllowanceHold, DiskSpace, Purpose};
 use crate::replica::{HEARTBEAT_RESPONSE, Outgoing, Replica};
 use shkv_net::distance::PeerTime;
+use shkv_proto::ReplicaId;
 use shkv_proto::message::RaftMessage;
-use shkv_proto::{Feature, ReplicaId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,9 +30,7 @@ pub(super) struct FullFollowers {
 impl FullFollowers {
     /// Returns whether a follower's message has a report that must be [applied](FullFollowers::apply).
     pub(super) fn needs(&self, message: &RaftMessage) -> bool {
-        message.kind == HEARTBEAT_RESPONSE
-            && (message.index > 0 || !self.bytes.is_empty())
-            && Feature::SpaceReports.is_in_this_build()
+        message.kind == HEARTBEAT_RESPONSE && (message.index > 0 || !self.bytes.is_empty())
     }
 
     /// Applies the report in a response to `leader`. Returns the [bytes](FullFollowers::needed_bytes) that limit writes.
@@ -79,7 +77,7 @@ impl FullFollowers {
 
 /// Returns what followers report of this disk: 0 if it has its margin, and otherwise 1 more than the bytes that are left.
 pub(super) fn space_report(space: &DiskSpace) -> u64 {
-    let is_full = !space.admits(Purpose::Maintain) && Feature::SpaceReports.is_in_this_build();
+    let is_full = !space.admits(Purpose::Maintain);
     if is_full { 1 + space.bytes_beyond_deletes() } else { 0 }
 }
 

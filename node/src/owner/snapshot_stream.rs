@@ -25,7 +25,7 @@ use shkv_proto::limits::{KEY_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 use shkv_proto::message::{
     Failure, RaftMessage, RefusalCode, Role, SnapshotBegin, SnapshotChunk, SnapshotEnd, Welcome,
 };
-use shkv_proto::{Feature, Frame, Header, Kind, NodeId, ShardId};
+use shkv_proto::{Frame, Header, Kind, NodeId, ShardId};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -345,10 +345,6 @@ pub async fn receive(
                 StageOutcome::Superseded => Err(Failure::refusal(RefusalCode::Conflict, "the replica was deleted")),
                 StageOutcome::NoSpace => {
                     *transfer = None;
-                    // Earlier releases send the next one at once.
-                    if !Feature::SnapshotPauses.is_in(shared.levels.cluster()) {
-                        tokio::time::sleep(NO_SPACE_PAUSE).await;
-                    }
                     let text =
                         "the receiver's disk has no space for it next to the old rows: add space, or delete rows";
                     Err(Failure::refusal(RefusalCode::DiskFull, text))

@@ -17,7 +17,6 @@ impl Owner {
         self.share_memory(tick.now);
         self.free_space_if_idle(tick.now);
         self.end_transfers(tick.now);
-        let level = self.shared.levels.cluster();
         let disconnected = self.shared.peers.disconnected();
         // Followers that have lost the connection to their leader soon start an election. To prevent it, leaders send a heartbeat as soon
         // as a connection is restored.
@@ -33,7 +32,6 @@ impl Owner {
         let changes = self.shared.budgets.changes();
         for (number, shard) in self.shards.iter_mut() {
             shard.drop_old_changes(changes);
-            shard.replica.set_level(level);
             let must_ping = has_reconnected && shard.replica.leads();
             if must_ping {
                 shard.replica.ping();

@@ -4,12 +4,11 @@
 //! stopped, so the followers wait until its lease has expired. Then the voters campaign in a fixed order, instead of after random timeouts,
 //! so that they do not split the vote. They do the same if a leader is silent for longer than the shortest election timeout.
 
-use super::{ELECTION_TICKS, ELECTION_TIME, HEARTBEAT_TICKS, LEASE, Replica};
+use super::{ELECTION_TICKS, HEARTBEAT_TICKS, LEASE, Replica};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, INVALID_ID, StateRole};
-use shkv_proto::Feature;
 use shkv_proto::ReplicaId;
 use shkv_proto::append_entries::Append;
 use std::time::Duration;
@@ -18,12 +17,6 @@ use std::time::Duration;
 /// by which it exceeds the lease is a margin for clock drift (Ongaro, "Consensus: bridging theory and practice", 2014,
 /// section 6.4.1).
 pub(super) const PROMISE: u64 = LEASE.as_nanos() as u64 * 5 / 4;
-/// The leases of leaders that run earlier releases, in nanoseconds.
-const LEASE_LEVEL_3: u64 = 200_000_000;
-const LEASE_LEVEL_2: u64 = 500_000_000;
-/// Replace [`PROMISE`] while the cluster's feature level admits such leaders.
-const PROMISE_LEVEL_3: u64 = LEASE_LEVEL_3 * 5 / 4;
-pub(super) const PROMISE_LEVEL_2: u64 = ELECTION_TIME.as_nanos() as u64;
 
 /// Returns whether a promise ends after a lease if the leader's clock is slow by a twelfth, and the follower's is fast
 /// by a twelfth. chrony corrects clocks at up to this rate.
@@ -31,10 +24,6 @@ const fn outlasts(promise: u64, lease: u64) -> bool {
     promise * 12 / 13 > lease * 12 / 11
 }
 const _: () = assert!(outlasts(PROMISE, LEASE.as_nanos() as u64));
-const _: () = assert!(outlasts(PROMISE_LEVEL_3, LEASE_LEVEL_3));
-const _: () = assert!(outlasts(PROMISE_LEVEL_2, LEASE_LEVEL_2));
-// Followers of level 3 promise for 225 ms, and must outlast the lease of this release, too.
-const _: () = assert!(outlasts(LEASE_LEVEL_3 * 9 / 8, LEASE.as_nanos() as u64));
 
 /// Ticks without a message after which a connected leader counts as lost. They are counted in ticks instead of time, because a pause of
 /// this process says nothing about the leader.
@@ -73,8 +62,6 @@ pub struct Tick {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Promise {
     since: PromiseStart,
-    /// [`PROMISE`], or more at a lower feature level.
-    length: u64,
     /// The leader that has last contacted the replica, unless the replica has led since.
     leader: u64,
     /// Ticks since that contact. raft-rs has a similar counter, but resets it for other reasons, too.
@@ -94,13 +81,13 @@ impl Promise {
     /// Returns the promise of a replica that has just been opened.
     pub(super) fn at_start(voted_before: bool) -> Self {
         let since = if voted_before { PromiseStart::FirstTick } else { PromiseStart::Never };
-        Self { since, length: PROMISE_LEVEL_2, leader: INVALID_ID, silent_ticks: 0 }
+        Self { since, leader: INVALID_ID, silent_ticks: 0 }
     }
 
     /// Records a message from the current leader.
     pub(super) fn renew(&mut self, leader: u64, now: u64) {
         debug_assert!(!matches!(self.since, PromiseStart::At(since) if since > now), "the clock is monotonic");
-        *self = Self { since: PromiseStart::At(now), leader, silent_ticks: 0, ..*self };
+        *self = Self { since: PromiseStart::At(now), leader, silent_ticks: 0 };
     }
 
     /// Returns whether a leader may have a lease that relies on this replica.
@@ -108,7 +95,7 @@ impl Promise {
         match self.since {
             PromiseStart::Never => false,
             PromiseStart::FirstTick => true,
-            PromiseStart::At(since) => now < since + self.length,
+            PromiseStart::At(since) => now < since + PROMISE,
         }
     }
 }
@@ -146,17 +133,6 @@ impl Replica {
             _ => return,
         };
         *until = (now + pause).max(*until);
-    }
-
-    /// Sets the cluster's feature level. From level 4 on, no leader has the longer lease of an earlier release.
-    pub fn set_level(&mut self, level: u32) {
-        self.promise.length = if Feature::ShortestLeases.is_in(level) {
-            PROMISE
-        } else if Feature::ShorterLeases.is_in(level) {
-            PROMISE_LEVEL_3
-        } else {
-            PROMISE_LEVEL_2
-        };
     }
 
     /// Returns the replica without which the shard accepts no writes until a timeout: the target of this leader's transfer, the leader, or

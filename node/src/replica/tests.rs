@@ -1,7 +1,7 @@
 //! Tests groups of replicas in one thread, with lost messages and with crashes that lose unsynced data.
 
 use super::change::ChangeFailure;
-use super::elections::{PROMISE, PROMISE_LEVEL_2};
+use super::elections::PROMISE;
 use super::sending::ACK_REPEAT_AFTER;
 use super::*;
 use crate::disk::LocalDisk;
@@ -324,10 +324,6 @@ fn crashed_leader_is_replaced_soon_after_its_lease() {
         let mut net = Net::new(&all, seed);
         let old = 1 + seed % 3;
         net.lead_by(old);
-        let is_upgraded = seed % 4 > 0;
-        for member in net.members.values_mut().filter(|_| is_upgraded) {
-            member.replica.set_level(4);
-        }
         net.propose(old);
         net.deliver();
         net.members.remove(&old);
@@ -338,8 +334,7 @@ fn crashed_leader_is_replaced_soon_after_its_lease() {
         while net.leader().is_none() {
             net.tick();
             ticks += 1;
-            let promise_ticks =
-                if is_upgraded { PROMISE } else { PROMISE_LEVEL_2 }.div_ceil(TICK.as_nanos() as u64) as usize;
+            let promise_ticks = PROMISE.div_ceil(TICK.as_nanos() as u64) as usize;
             assert!(ticks <= promise_ticks + all.len(), "seed {seed}: no leader after {ticks} ticks");
         }
         assert!(net.now - ended > LEASE.as_nanos() as u64, "seed {seed}: elected while the lease was valid");
@@ -355,12 +350,12 @@ fn follower_does_not_campaign_during_its_promise() {
     let heard = net.now;
     let follower = net.replica(2);
     follower.raft.raft.set_randomized_election_timeout(ELECTION_TICKS);
-    // The first tick directly follows the leader's message.
+    // The ticks come in a burst, as after a pause of the thread, so the election timeout passes within the promise.
     let campaigns = |now: &u64| {
         follower.tick(tick_at(*now), false, &mut vec![]);
         follower.raft.raft.state != StateRole::Follower
     };
-    assert_eq!((heard..LATER).step_by(TICK.as_nanos() as usize).find(campaigns), Some(heard + PROMISE_LEVEL_2));
+    assert_eq!((heard..LATER).step_by(1_000_000).find(campaigns), Some(heard + PROMISE));
 }
 
 #[test]
@@ -381,12 +376,12 @@ fn restarted_voter_keeps_its_promise_to_a_leader() {
     };
     let vote = RaftMessage { kind: REQUEST_VOTE, log_term: term, ..convert::to_raft_message(&append, None) };
     let started = net.now;
-    for now in (started..started + PROMISE_LEVEL_2).step_by(TICK.as_nanos() as usize) {
+    for now in (started..started + PROMISE).step_by(TICK.as_nanos() as usize) {
         net.replica(2).step(&vote, vec![], now);
         assert_eq!(net.replica(2).term(), term, "a lease may rely on the replica");
         net.replica(2).tick(tick_at(now), false, &mut vec![]);
     }
-    net.replica(2).step(&vote, vec![], started + PROMISE_LEVEL_2);
+    net.replica(2).step(&vote, vec![], started + PROMISE);
     assert_eq!(net.replica(2).term(), term + 1);
 }
 

@@ -86,8 +86,6 @@ pub enum Job {
     /// Reports for some shards the index after which followers need the log. Once all shards are reported, removes the
     /// flushed entries that no follower needs.
     TrimLog(BTreeMap<u32, u64>),
-    /// Allows the forms of the cluster's new feature level.
-    RaiseLevel(u32),
     /// Takes the next steps of the [work between jobs](upkeep). The thread runs this automatically.
     Upkeep,
 }
@@ -343,7 +341,11 @@ impl FlusherThread {
         let is_history = matches!(job, Job::StageHistory(..));
         match job {
             Job::Flush { tables, reservations, rows_done, owner } => {
+                #[cfg(debug_assertions)]
+                let first_flushes = self.store.first_flushes(&tables);
                 self.write(&tables, &rows_done).await?;
+                #[cfg(debug_assertions)]
+                first_flushes.into_iter().try_for_each(|flush| self.store.imitate_earlier_release(flush))?;
                 drop(reservations);
                 self.complete_flush(&tables, owner).await
             }
@@ -366,10 +368,6 @@ impl FlusherThread {
                 Ok(())
             }
             Job::TrimLog(needed) => self.trim_log(needed),
-            Job::RaiseLevel(level) => {
-                self.store.raise_level(level);
-                Ok(())
-            }
             Job::Upkeep => self.keep_up().await,
             Job::Install { shard, meta, shard_state, owner } => {
                 self.staging.remove(&shard.0);
@@ -528,12 +526,9 @@ impl FlusherThread {
             return Ok(());
         }
         self.make_room().await?;
-        self.remove_replaced_expiries(tables).await?;
-        // Another program may have taken reserved space. In a plain table, each row may take a page.
+        // Another program may have taken reserved space.
         if self.reserve(Purpose::Maintain, 0).is_none() {
-            let is_plain = tables.iter().any(|flush| !self.store.writes_blocks(flush.shard));
-            let bytes = tables.iter().map(|flush| flush_bytes_max(&flush.table)).sum();
-            self.wait_for_space(if is_plain { u64::MAX } else { bytes }).await?;
+            self.wait_for_space(tables.iter().map(|flush| flush_bytes_max(&flush.table)).sum()).await?;
         }
         self.upkeep.has_replaced_pages = true;
         let mut flushing = self.store.begin_flush(tables, rows_done);
@@ -587,7 +582,7 @@ fn point_after(job: &Job) -> Option<Point> {
         Job::StageBegin(..) => Some(Point::SnapshotBegun),
         Job::Stage(..) | Job::StageHistory(..) => Some(Point::SnapshotRows),
         Job::Install { .. } => Some(Point::SnapshotInstalled),
-        Job::DropRows | Job::TrimLog(_) | Job::RaiseLevel(_) | Job::Upkeep => None,
+        Job::DropRows | Job::TrimLog(_) | Job::Upkeep => None,
     }
 }
 

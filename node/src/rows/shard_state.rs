@@ -176,7 +176,7 @@ impl ShardState {
         self.outcomes.write(|record, values| put(&Record::Outcomes(record.clone()), values));
         self.locks.prepared().for_each(|(_, part)| put(&Record::Part(&part.head), &part.tail));
         self.decisions.iter().for_each(|(txn, decision)| put(&Record::Decision(*txn, decision.clone()), b""));
-        if self.rules.have(Feature::Levels) {
+        if self.rules.have(Feature::StoredRules) {
             put(&Record::Rules(self.rules.level()), b"");
         }
         if self.clock_ms > 0 {

@@ -21,8 +21,8 @@ use crate::testing::faults;
 use shkv_net::distance::PeerTime;
 use shkv_net::flow_control;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::codec;
+use shkv_proto::feature::{FLOOR, is_behind};
 use shkv_proto::message::{
     ChangeReplicas, CreateReplica, Failure, FirstRevision, Heartbeat, Hello, NodeKeyspaces, NodeNotice, NodeStatus,
     NodeStorage, REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader,
@@ -56,13 +56,12 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             return reply.failed(&failure);
         }
     }
+    let tail = HeartbeatTail::decode(&frame.tail);
+    // Below the floor, revoked tokens have another form. Without them no token may be accepted, so the map is ignored.
+    let is_below_floor = tail.as_ref().is_some_and(|tail| is_behind(tail.level.cluster, FLOOR));
     if peer.role == Role::Balancer {
         shared.record_heartbeat();
-        // Balancers of the first release neither send nor expect a feature level.
-        if Feature::Levels.is_in_this_build()
-            && is_same_cluster
-            && let Some(tail) = HeartbeatTail::decode(&frame.tail)
-        {
+        if let Some(tail) = tail.filter(|_| is_same_cluster && !is_below_floor) {
             if let Some(keyring) = shared.peers.keyring() {
                 keyring.revoke(tail.revoked); // before the map is set: without a map no token is accepted
             }
@@ -79,7 +78,7 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
         }
     }
     shared.peers.set_addrs(&heartbeat.addrs);
-    if let Some(map) = heartbeat.map {
+    if let Some(map) = heartbeat.map.filter(|_| !is_below_floor) {
         match map.check() {
             Ok(()) if Some(map.cluster) == shared.cluster() => shared.set_map(map),
             Ok(()) => tracing::warn!("a balancer sent the map of cluster {}", map.cluster),
@@ -88,42 +87,39 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
     }
     tokio::spawn(boxed(async move {
         let (status, load) = shared.status().await;
-        let mut tail = HeartbeatDoneTail::default();
         let times = NodeTimes {
             now_us: shared.clock.now() / 1_000,
             process_us: status.cpu_us,
             threads_us: load.threads_us.clone(),
             disk_wait_us: disk_wait_us(),
         };
-        if Feature::Levels.is_in_this_build() {
-            let restores = BTreeSet::from_iter(shared.restores(&status)).into_iter().collect();
-            let sync_us = shared.sync_us.iter().map(|time| time.load(Ordering::Relaxed)).max().unwrap_or(0);
-            let is_stopping = shared.is_stopping.load(Ordering::Relaxed);
-            tail.levels = Some(shared.levels.report());
-            tail.load = Some(load);
-            tail.notice = Some(NodeNotice { is_stopping, restores, sync_us });
-        }
-        if Feature::NodeDetails.is_in_this_build() {
-            tail.details = Some(shared.details());
-            tail.history = Some(crate::snapshots::report(&shared, &status));
-            tail.keyspaces = Some(report_keyspaces(&shared, &status));
-            tail.short_histories = crate::snapshots::shortened(&shared, &status);
-            tail.capacity = shared.capacity.measure(times);
-            let space = shared.space.redb_space();
-            tail.storage = Some(NodeStorage {
-                rows: tail.load.iter().flat_map(|load| &load.shards).map(|shard| shard.rows).sum(),
-                disk_bytes: space.disk_bytes(),
-                returnable_bytes: space.returnable_bytes(),
-            });
-        }
-        if Feature::RoundTrips.is_in_this_build() {
-            tail.round_trips_us = Some(shared.contacts.round_trips.report_us());
-            tail.direct_requests = Some(shared.direct_requests.load(Ordering::Relaxed));
-            tail.shard_clock_lead_ms = Some(shard_clock_lead_ms(&shared, &status));
-        }
-        tail.is_overloaded = Feature::OverloadReports.is_in_this_build().then(flow_control::is_process_overloaded);
-        tail.client_settings =
-            Feature::ClientSettings.is_in_this_build().then(|| shared.client_settings.lock().clone());
+        let notice = NodeNotice {
+            is_stopping: shared.is_stopping.load(Ordering::Relaxed),
+            restores: BTreeSet::from_iter(shared.restores(&status)).into_iter().collect(),
+            sync_us: shared.sync_us.iter().map(|time| time.load(Ordering::Relaxed)).max().unwrap_or(0),
+        };
+        let space = shared.space.redb_space();
+        let storage = NodeStorage {
+            rows: load.shards.iter().map(|shard| shard.rows).sum(),
+            disk_bytes: space.disk_bytes(),
+            returnable_bytes: space.returnable_bytes(),
+        };
+        let tail = HeartbeatDoneTail {
+            levels: Some(shared.levels.report()),
+            load: Some(load),
+            notice: Some(notice),
+            details: Some(shared.details()),
+            history: Some(crate::snapshots::report(&shared, &status)),
+            keyspaces: Some(report_keyspaces(&shared, &status)),
+            capacity: shared.capacity.measure(times),
+            short_histories: crate::snapshots::shortened(&shared, &status),
+            storage: Some(storage),
+            round_trips_us: Some(shared.contacts.round_trips.report_us()),
+            direct_requests: Some(shared.direct_requests.load(Ordering::Relaxed)),
+            shard_clock_lead_ms: Some(shard_clock_lead_ms(&shared, &status)),
+            is_overloaded: Some(flow_control::is_process_overloaded()),
+            client_settings: Some(shared.client_settings.lock().clone()),
+        };
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     }));
 }

@@ -121,7 +121,7 @@ async fn copy_at(shared: &Shared, shard: ShardId, request: CopyAt) -> Result<Sou
     read_paced(shared, is_written, read).await
 }
 
-/// Handles a [`CopyRows`], which backups use below feature level 6.
+/// Handles a [`CopyRows`], which copies a shard without a snapshot.
 async fn copy_rows(shared: &Shared, shard: ShardId, request: CopyRows) -> Result<SourcePage, Failure> {
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
     replica_view.check_serves(request.keyspace, shared.epoch())?;

@@ -10,12 +10,17 @@
 
 use crate::shared::Shared;
 use bytes::BytesMut;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use shkv_net::link::done_or_failure;
 use shkv_net::session::{self, Session, SessionError};
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
+use shkv_proto::codec::CodecError;
+use shkv_proto::feature::{check_floor, is_behind, level};
 use shkv_proto::limits::DEADLINE_MS_MAX;
-use shkv_proto::message::{Failure, Join, JoinDone, JoinProcess, NodeOptions, RefusalCode, Role, Welcome};
+use shkv_proto::message::{
+    Failure, Join, JoinDone, JoinProcess, LevelDone, LevelRequest, NodeOptions, RefusalCode, Role, Welcome,
+};
 use shkv_proto::{ClusterId, Frame, Header, Kind, codec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -189,7 +194,13 @@ fn handle_error(shared: &Shared, addr: &str, error: RegisterError) -> Result<Str
 
 async fn register(shared: &Shared, registration: &Registration, addr: &str) -> Result<(), RegisterError> {
     let registering = async {
-        let session = session::connect(addr, shared.peers.connect_options()).await.map_err(session_error)?;
+        let mut session = session::connect(addr, shared.peers.connect_options()).await.map_err(session_error)?;
+        // The previous release can run below the floor.
+        if is_behind(session.build_info.level, level())
+            && let Some(level) = request_level(&mut session).await
+        {
+            check_floor(level).map_err(|text| RegisterError::Refused(RefusalCode::Version, text, None))?;
+        }
         send_join(shared, registration, session).await
     };
     let joined = tokio::time::timeout(REGISTER_TIME_MAX, registering).await;
@@ -223,18 +234,31 @@ async fn send_join(
         capacity,
         instance,
     };
-    let head = codec::encode(&join).map_err(|error| RegisterError::Temporary(error.to_string()))?;
-    let process = Feature::NodeDetails
-        .is_in_this_build()
-        .then(|| codec::encode(&JoinProcess { run: shared.run }).unwrap_or_default());
+    ask(&mut session, Kind::Join, &join, &JoinProcess { run: shared.run }).await
+}
+
+/// Returns the cluster's feature level; `None` if the balancer does not report it.
+pub async fn request_level(session: &mut Session<Welcome>) -> Option<u32> {
+    let done: LevelDone = ask(session, Kind::Level, &LevelRequest { hold: None }, &()).await.ok()?;
+    Some(done.level)
+}
+
+async fn ask<T: DeserializeOwned>(
+    session: &mut Session<Welcome>,
+    kind: Kind,
+    head: &impl Serialize,
+    tail: &impl Serialize,
+) -> Result<T, RegisterError> {
+    let invalid = |error: CodecError| RegisterError::Temporary(error.to_string());
     let deadline_ms = (REGISTER_TIME_MAX.as_millis() as u32).min(DEADLINE_MS_MAX);
-    let frame = Frame::new(Header { deadline_ms, ..Header::new(Kind::Join) }, head, process.unwrap_or_default());
+    let header = Header { deadline_ms, ..Header::new(kind) };
+    let frame = Frame::new(header, codec::encode(head).map_err(invalid)?, codec::encode(tail).map_err(invalid)?);
     let mut bytes = BytesMut::with_capacity(frame.wire_bytes());
     frame.encode(&mut bytes);
     session.writer.write_all(&bytes).await.map_err(|error| RegisterError::Temporary(error.to_string()))?;
     let response = session.reader.next_one().await.map_err(session_error)?;
     let response = done_or_failure(response).map_err(|failure| join_error(failure, session.peer.cluster))?;
-    codec::decode(&response.head).map_err(|error| RegisterError::Temporary(error.to_string()))
+    codec::decode_prefix(&response.head).map(|(done, _)| done).map_err(invalid)
 }
 
 fn join_error(failure: Failure, theirs: Option<ClusterId>) -> RegisterError {

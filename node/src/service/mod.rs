@@ -6,4 +6,3 @@ mod changes;
 pub mod join;
 pub mod session;
 mod shard_clock;
-mod write_level;

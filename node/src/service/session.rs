@@ -5,7 +5,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: for slow requests; starts timers: for silent peers")]
 
-use super::write_level::check_level;
 use super::{admin, backup, changes};
 use crate::admission::defer_refusal;
 use crate::announcements::Announcer;
@@ -266,25 +265,19 @@ impl Connection {
             return Err((reply, Failure::WrongShard { epoch }));
         };
         frame.header.epoch = replica_view.routed_by(frame.header.epoch);
-        let level = self.shared.levels.cluster();
-        if let Err(failure) = check_level(frame.header.kind, &frame.head, level) {
-            return Err((reply, failure));
-        }
         if replica_view.shard == ShardId::SYSTEM && self.peer.role == Role::Client {
             let text = "only balancers may write to the system keyspace";
             return Err((reply, Failure::refusal(RefusalCode::NotAllowed, text)));
         }
         let check_key_owner = |keyspace, key: &[u8]| match kind {
             WriteKind::FillRows if reserved::ETCD_ROWS.contains(&key) => {
-                replica_view.check_fits_etcd(level).and_then(|()| replica_view.check_restored_key(keyspace, key, epoch))
+                replica_view.check_fits_etcd().and_then(|()| replica_view.check_restored_key(keyspace, key, epoch))
             }
             WriteKind::FillRows => replica_view.check_restored_key(keyspace, key, epoch),
-            WriteKind::Etcd => {
-                replica_view.check_fits_etcd(level).and_then(|()| replica_view.check_serves(keyspace, epoch))
-            }
+            WriteKind::Etcd => replica_view.check_fits_etcd().and_then(|()| replica_view.check_serves(keyspace, epoch)),
             _ => replica_view.check_owns_key(keyspace, key, epoch),
         };
-        let scope = machine::check(kind, &frame.head, &frame.tail, level, check_key_owner).and_then(|scope| {
+        let scope = machine::check(kind, &frame.head, &frame.tail, check_key_owner).and_then(|scope| {
             let WriteScope::WithRanges(keyspace) = scope else { return Ok(scope) };
             replica_view.check_serves(keyspace, epoch)?;
             Ok(machine::scope_with_ranges(kind, &frame.head, keyspace, &replica_view.part))

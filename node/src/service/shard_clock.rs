@@ -8,7 +8,7 @@ use crate::txn::call::propose;
 use bytes::Bytes;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::message::{ClockStep, Failure, RefusalCode, ShardClock, ShardClockDone};
-use shkv_proto::{Feature, Frame, codec};
+use shkv_proto::{Frame, codec};
 
 /// Handles a [`ShardClock`].
 ///
@@ -16,7 +16,6 @@ use shkv_proto::{Feature, Frame, codec};
 /// [`Failure::NotLeader`] and [`Failure::WrongShard`]; [`Failure::Busy`] while the shard is closed or has many expired
 /// rows; a refusal if the nodes do not agree on the time.
 pub(super) async fn serve(shared: &Shared, frame: &Frame) -> Result<ShardClockDone, Failure> {
-    Feature::ClockResets.check(shared.levels.cluster())?;
     let ShardClock { keyspace, step } = codec::decode(&frame.head).map_err(|error| Failure::malformed(&error))?;
     let shard = frame.header.shard;
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;

@@ -27,7 +27,6 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use shkv_net::platform;
 use shkv_net::task::boxed;
-use shkv_proto::Feature;
 use shkv_proto::message::{
     Failure, HistoryLength, KeepSnapshot, ListSnapshots, ListedSnapshot, MarkChange, MarkShard, RefusalCode,
     SnapshotPurpose, TakeSnapshot, TakeSnapshotDone, WriteDone, check_snapshot_ttl,
@@ -57,7 +56,6 @@ pub async fn serve(shared: Arc<Shared>, frame: Frame, reply: Reply) {
     let malformed = |error| Failure::malformed(&error);
     let mut tail = vec![];
     let encoded = async {
-        Feature::Snapshots.check(shared.levels.cluster())?;
         match header.kind {
             Kind::TakeSnapshot => {
                 let request = codec::decode(&head).map_err(malformed)?;
@@ -184,7 +182,7 @@ async fn request(
         match timeout_at(deadline, result).await {
             Ok(Ok(Err(Failure::Busy { text, .. }))) => reason = text,
             // A refusal is for too many snapshots, which does not concern requests without one.
-            Ok(Ok(Err(Failure::Refusal { text, .. }))) if matches!(wanted, Wanted::Revisions | Wanted::History) => {
+            Ok(Ok(Err(Failure::Refusal { text, .. }))) if wanted == Wanted::History => {
                 reason = text;
             }
             Ok(Ok(result)) => return result,
@@ -241,8 +239,6 @@ async fn call_all<T: DeserializeOwned + Send + 'static>(
                 responses.insert(shard, response);
                 continue;
             }
-            // The shard's node learns of a new feature level with its next heartbeat.
-            Ok((_, Ok(Err(Failure::Refusal { code: RefusalCode::Unsupported, text, .. })))) => busy(text),
             Ok((_, Ok(Err(refusal @ Failure::Refusal { .. })))) => refusal,
             Ok((
                 shard,

@@ -40,8 +40,7 @@ impl ShardRows {
     /// # Errors
     /// If the file cannot be created.
     pub fn new(folder: &Path, cache_bytes: usize) -> Result<Self, Box<dyn Error>> {
-        let (mut store, _) = Store::open(&LocalDisk(folder.to_owned()), cache_bytes)?;
-        store.raise_level(shkv_proto::feature::level());
+        let (store, _) = Store::open(&LocalDisk(folder.to_owned()), cache_bytes)?;
         store.create_replica(SHARD, &meta(0))?;
         let base = store.base(SHARD)?;
         Ok(Self { store, view: View::new(base, ShardState::default(), EntryId::default(), 0) })

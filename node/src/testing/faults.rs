@@ -158,7 +158,6 @@ points! {
     BeforeRelease = "transaction: before the decision is released",
     AfterRelease = "transaction: the decision was released",
     FlushBegins = "flush: before it",
-    ExpiriesRemoved = "flush: replaced rows were removed from the expiry index",
     FlushDone = "flush: after it",
     RunsMerged = "blocks: a step has merged runs",
     RunsCompacted = "blocks: a step has moved runs into the base",

@@ -184,7 +184,7 @@ async fn call_local(shared: &Arc<Shared>, frame: Frame, deadline: Instant) -> Re
     };
     let replica_view = shared.replica_view(frame.header.shard).ok_or(Failure::WrongShard { epoch })?;
     let check_key_owner = |keyspace, key: &[u8]| replica_view.check_owns_key(keyspace, key, epoch);
-    let scope = machine::check(kind, &frame.head, &frame.tail, shared.levels.cluster(), check_key_owner)?;
+    let scope = machine::check(kind, &frame.head, &frame.tail, check_key_owner)?;
     if let machine::WriteScope::WithRanges(keyspace) = scope {
         replica_view.check_serves(keyspace, epoch)?;
     }

@@ -26,7 +26,7 @@ pub async fn outcome(
     shards: impl Iterator<Item = ShardId>,
     deadline: Instant,
 ) -> Option<BatchOutcome> {
-    let id = id.filter(|id| id.may_be_repeated() && Kind::FindOutcome.feature().is_in(shared.levels.cluster()))?;
+    let id = id.filter(|id| id.may_be_repeated())?;
     let mut requests = JoinSet::new();
     for shard in shards {
         let shared = shared.clone();

@@ -3,6 +3,7 @@
 mod backlog;
 mod common;
 mod costs;
+mod floor;
 mod get_many;
 mod group;
 mod join;

@@ -96,11 +96,10 @@ async fn retried_batch_applies_once_with_the_same_response() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_batch_is_refused_and_writes_nothing() {
     let mut shards = Shards::new(1, small(), Steps::default()).await;
-    let cases: [(&[BatchOp<'_>], &str, RefusalCode, &str); 4] = [
+    let cases: [(&[BatchOp<'_>], &str, RefusalCode, &str); 3] = [
         (&[put("a", "1"), put("z", "2"), put("a", "3")], "123", RefusalCode::BatchLimits, "operation 2"),
         (&[put("a", "1"), put("", "2")], "12", RefusalCode::KeyEmpty, "operation 1"),
         (&[put("a", "1"), put("z", "2")], "1", RefusalCode::Malformed, "1 bytes"),
-        (&[put("a", "1"), read("z"), check("z", Condition::Present)], "1", RefusalCode::BatchLimits, "operation 2"),
     ];
     for (ops, values, code, text) in cases {
         let error = shards.try_batch(ops, values, None).await.unwrap_err();

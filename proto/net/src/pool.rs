@@ -14,7 +14,6 @@ use crate::link::{Link, PeerSilence};
 use crate::platform::has_fault;
 use crate::session::ConnectOptions;
 use parking_lot::RwLock;
-use shkv_proto::Feature;
 use shkv_proto::ids::{ClusterId, NodeId};
 use shkv_proto::message::{BuildInfo, Role, Welcome};
 use std::collections::BTreeMap;
@@ -58,10 +57,7 @@ impl Connector {
         };
         let silence = PeerSilence::default();
         let links = (0..self.links_per_node).map(|_| open_link(silence.clone())).collect();
-        // A simulated process with a lower level acts as an earlier release.
-        let sends_heartbeats = self.role != Role::Client
-            && Feature::HeartbeatLinks.is_in_this_build()
-            && !has_fault(FAULT_HEARTBEATS_SHARE_LINK);
+        let sends_heartbeats = self.role != Role::Client && !has_fault(FAULT_HEARTBEATS_SHARE_LINK);
         let heartbeats = sends_heartbeats.then(|| open_link(silence));
         NodeLinks { links, heartbeats, addr, opened: Instant::now() }
     }

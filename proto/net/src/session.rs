@@ -9,7 +9,6 @@ use crate::intake::{Held, Intake};
 use crate::platform::net::{self, TcpStream};
 use crate::tls::{self, ReadHalf, Stream, WriteHalf};
 use bytes::{BufMut, Bytes, BytesMut};
-use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::codec;
 use shkv_proto::frame::{Frame, FrameError, Header, Kind, VERSION_MIN, peek_length};
@@ -380,9 +379,7 @@ fn encode_head(head: &impl serde::Serialize) -> Result<Vec<u8>, SessionError> {
 /// Encodes a handshake message, followed by the build information.
 fn encode_handshake(head: &impl serde::Serialize) -> Result<Vec<u8>, SessionError> {
     let mut message = encode_head(head)?;
-    if Feature::Levels.is_in_this_build() {
-        message.append(&mut encode_head(&BuildInfo::current())?);
-    }
+    message.append(&mut encode_head(&BuildInfo::current())?);
     Ok(message)
 }
 
@@ -397,18 +394,15 @@ fn bad_magic() -> Failure {
 pub async fn connect(addr: &str, options: impl Into<ConnectOptions>) -> Result<Session<Welcome>, SessionError> {
     let ConnectOptions { hello, credentials } = options.into();
     let Credentials::Token(renewable) = &credentials else {
-        return exchange_hello(
-            with_handshake_timeout(async { Ok(open(addr, &credentials).await?) }).await?,
-            &hello,
-            Bytes::new(),
-        )
-        .await;
+        let stream = with_handshake_timeout(async { Ok(open(addr, &credentials).await?) }).await?;
+        return exchange_hello(addr, stream, &hello, Bytes::new()).await;
     };
     let used = renewable.current();
     let token = Bytes::copy_from_slice(used.token.as_text().as_bytes());
-    let connected =
-        async { exchange_hello(with_handshake_timeout(open_with_token(addr, &used)).await?, &hello, token).await }
-            .await;
+    let connected = async {
+        exchange_hello(addr, with_handshake_timeout(open_with_token(addr, &used)).await?, &hello, token).await
+    }
+    .await;
     if let Err(SessionError::Refused(Failure::Refusal { code: RefusalCode::NotAllowed, .. })) = &connected {
         renewable.renew(&used.token);
     }
@@ -416,7 +410,12 @@ pub async fn connect(addr: &str, options: impl Into<ConnectOptions>) -> Result<S
 }
 
 /// Performs the handshake of an open connection.
-async fn exchange_hello(stream: Stream, hello: &Hello, token: Bytes) -> Result<Session<Welcome>, SessionError> {
+async fn exchange_hello(
+    addr: &str,
+    stream: Stream,
+    hello: &Hello,
+    token: Bytes,
+) -> Result<Session<Welcome>, SessionError> {
     let (read, mut writer) = stream.into_split();
     let mut reader = FrameReader::new(read);
     let frame = Frame::new(handshake_header(Kind::Hello), encode_handshake(hello)?, token);
@@ -428,6 +427,7 @@ async fn exchange_hello(stream: Stream, hello: &Hello, token: Bytes) -> Result<S
                 .map_err(|error| SessionError::Protocol(error.to_string()))?;
             reader.handshake_done();
             let build_info = BuildInfo::decode(&answer.head[used..]);
+            build_info.check_server(addr).map_err(SessionError::Refused)?;
             Ok(Session { reader, writer, peer, build_info, caller: Caller::Trusted, validity: Validity::default() })
         }
         Kind::Failed => Err(SessionError::Refused(failure_of(&answer))),

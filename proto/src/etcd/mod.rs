@@ -204,7 +204,7 @@ pub enum EtcdError {
     TooManyKeys,
 }
 
-/// Tail of a [`crate::Kind::EtcdRead`] that a follower may answer. Earlier releases ignore it.
+/// Tail of a [`crate::Kind::EtcdRead`] that a follower may answer.
 pub const FROM_ANY_REPLICA: &[u8] = &[1];
 
 /// Head of [`crate::Kind::EtcdRead`] and [`crate::Kind::EtcdWatch`]. Without a tail, the read is linearizable.

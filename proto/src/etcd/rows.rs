@@ -148,7 +148,7 @@ pub struct Event<'a> {
 const IS_LAST: u8 = 1;
 /// Flag of an event whose old value is stored as a [patch] of the new one.
 const IS_PATCH: u8 = 2;
-/// Flag of an event without its new value. Since level 5.
+/// Flag of an event without its new value.
 const LACKS_VALUE: u8 = 4;
 
 /// The start of an event's row. The new value follows, and then the old one.

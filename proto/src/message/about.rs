@@ -1,7 +1,7 @@
 //! Build information, and what members report about their [feature levels](crate::feature) and their load.
 
 use super::{Failure, RefusalCode, Role};
-use crate::feature::{is_behind, level};
+use crate::feature::{BELOW_FLOOR_REMEDY, FLOOR, is_behind, level};
 use crate::ids::{KeyspaceId, ShardId};
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -9,8 +9,8 @@ use std::sync::OnceLock;
 /// Version text of this process, if [`BuildInfo::set_build`] was called.
 static BUILD: OnceLock<String> = OnceLock::new();
 
-/// Version of a build. It follows the [`Hello`](super::Hello) or [`Welcome`](super::Welcome) in the same head; the first release
-/// does not send it.
+/// Version of a build. It follows the [`Hello`](super::Hello) or [`Welcome`](super::Welcome) in the same head. A client
+/// need not send it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BuildInfo {
     /// Feature level, as returned by [`level`].
@@ -36,6 +36,21 @@ impl BuildInfo {
     pub fn decode(bytes: &[u8]) -> Self {
         let first_release = || Self { level: 1, build: "0.1.0".into() };
         crate::codec::decode_prefix(bytes).map_or_else(|_| first_release(), |(build, _)| build)
+    }
+
+    /// Checks that a server of this build is not below the [`FLOOR`], where it would ignore parts of requests.
+    ///
+    /// # Errors
+    /// A refusal that names the ways to upgrade it.
+    pub fn check_server(&self, addr: &str) -> Result<(), Failure> {
+        if !is_behind(self.level, FLOOR) {
+            return Ok(());
+        }
+        let text = format!(
+            "{addr} runs shkv {}, which is too old for this release; {BELOW_FLOOR_REMEDY}",
+            self.build.escape_debug()
+        );
+        Err(Failure::refusal(RefusalCode::Version, text))
     }
 
     /// Checks that a member of this build can join a cluster of this level. Clients of any release are accepted.
@@ -96,7 +111,7 @@ pub struct NodeLoad {
     pub backed_up: (u64, u64),
 }
 
-/// Notices of a node; follows the [`NodeLoad`]. More data may follow it. Earlier releases neither send nor read it.
+/// Notices of a node; follows the [`NodeLoad`]. More data may follow it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeNotice {
     /// Whether the node is stopping.
@@ -139,7 +154,7 @@ pub struct ShardLoad {
     pub bytes: Option<u64>,
 }
 
-/// Head of [`Kind::Level`](crate::Kind::Level), sent to a balancer of level 2 or later.
+/// Head of [`Kind::Level`](crate::Kind::Level), sent to a balancer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LevelRequest {
     /// `true` keeps the cluster at its current level, `false` lets the level rise again, and `None` changes nothing.

@@ -16,7 +16,7 @@ pub enum AccessRequest {
         /// Its id, or its name if that is unique.
         token: String,
     },
-    /// Like `List`, but the tail of the response is an [`AccessSigner`] for each token. Since level 6.
+    /// Like `List`, but the tail of the response is an [`AccessSigner`] for each token.
     Export,
 }
 
@@ -38,14 +38,14 @@ pub struct AccessInfo {
     pub revoked_unix_s: Option<u64>,
 }
 
-/// Tail of an [`AccessRequest::Record`]. Earlier releases neither send nor read it.
+/// Tail of an [`AccessRequest::Record`].
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessSigner {
     /// Id of the secret that signed the token, as returned by `AccessToken::secret_id`.
     pub secret: String,
 }
 
-/// Tail of the response to an [`AccessRequest::List`]. Earlier releases neither send nor read it.
+/// Tail of the response to an [`AccessRequest::List`].
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessStale {
     /// Tokens that were signed with a secret that is no longer accepted.

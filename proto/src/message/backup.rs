@@ -1,7 +1,6 @@
 //! Requests of a backup and of a restore: copying rows together with later changes, pausing writes, and writing rows to closed shards.
 
 use super::CopyProgress;
-use crate::Feature;
 use crate::ids::{KeyspaceId, ShardId, SnapshotId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -152,17 +151,6 @@ pub enum RestoreStep {
         /// Revision at which the client has read the shard.
         revision: u64,
     },
-}
-
-impl RestoreStep {
-    /// Returns the feature that the step belongs to.
-    #[must_use]
-    pub fn feature(self) -> Feature {
-        match self {
-            Self::Query | Self::Begin { .. } | Self::Complete | Self::Open => Feature::ClosedRestores,
-            Self::Replace { .. } => Feature::ClosedStartOver,
-        }
-    }
 }
 
 /// Response head of a [`Restore`].

@@ -1,4 +1,4 @@
-//! Rows that expire, and changes that a shard applies to one row on the server: add, append, set the expiry. Since feature level 2.
+//! Rows that expire, and changes that a shard applies to one row on the server: add, append, set the expiry.
 //!
 //! The shard clock decides when a row expires. Only log entries change it, so all replicas agree. It goes back only
 //! after all expired rows were removed, so none reappears.

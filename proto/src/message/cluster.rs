@@ -81,7 +81,7 @@ pub struct CreateReplica {
     pub campaign: bool,
 }
 
-/// Optional tail of [`crate::Kind::CreateReplica`], since level 4. It must be the same for all replicas of a shard.
+/// Optional tail of [`crate::Kind::CreateReplica`]. It must be the same for all replicas of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FirstRevision {
     /// Revision of the shard before its first log entry; 0 without this tail.
@@ -195,7 +195,7 @@ pub enum Admin {
     },
 }
 
-/// Tail of a [`Kind::Admin`](crate::Kind::Admin). More data may follow it. Earlier releases neither send nor read it.
+/// Tail of a [`Kind::Admin`](crate::Kind::Admin). More data may follow it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AdminOptions {
     /// Whether a removal or drain may leave shards with fewer replicas than the replication factor of their keyspace.
@@ -358,7 +358,7 @@ impl StatusNotices {
     }
 }
 
-/// The partitioned keyspaces; follows the [`StatusNotices`]. Level 3 omits it if there are none.
+/// The partitioned keyspaces; follows the [`StatusNotices`].
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StatusSeparators {
     /// Each keyspace with its separator.

@@ -12,7 +12,7 @@ pub enum ListenerKind {
     Sentinel,
     /// etcd's API.
     Etcd,
-    /// Redis's commands for clients of Redis Cluster; since level 6.
+    /// Redis's commands for clients of Redis Cluster.
     RedisCluster,
 }
 
@@ -94,7 +94,7 @@ pub struct AnnounceDone {
 }
 
 /// Returns the digest of an encoded [`AnnounceDone`]. As the tail of the next request, it requests an empty response
-/// if nothing has changed. Earlier releases ignore it.
+/// if nothing has changed.
 #[must_use]
 pub fn announcements_digest(response: &[u8]) -> [u8; 8] {
     crate::hashing::key_hash(response).to_le_bytes()

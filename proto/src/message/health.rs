@@ -1,4 +1,4 @@
-//! What nodes report about themselves and their peers, and the problems that a balancer finds in a cluster. Since level 4.
+//! What nodes report about themselves and their peers, and the problems that a balancer finds in a cluster.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub struct NodeOptions {
     pub instance: String,
 }
 
-/// Tail of a [`Join`](super::Join). More data may follow it. Earlier releases neither send nor read it.
+/// Tail of a [`Join`](super::Join). More data may follow it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct JoinProcess {
     /// The [`NodeDetails::run`] of the process that registers.
@@ -60,7 +60,7 @@ impl Problem {
     }
 }
 
-/// An option of a member that its clients depend on; since level 7.
+/// An option of a member that its clients depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClientSetting {
     /// The option, as on the command line.

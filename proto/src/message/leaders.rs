@@ -1,4 +1,4 @@
-//! Placement of leaders by load, since level 4, and by distance, since level 6.
+//! Placement of leaders by load, and by distance.
 
 use crate::ids::KeyspaceId;
 use serde::{Deserialize, Serialize};

@@ -157,7 +157,7 @@ pub enum Consistency {
     },
     /// Served by any replica, however stale.
     Eventual,
-    /// Returns the rows of a snapshot. Served by any replica that has its mark. Since level 4.
+    /// Returns the rows of a snapshot. Served by any replica that has its mark.
     Snapshot {
         /// The snapshot.
         id: SnapshotId,
@@ -334,7 +334,7 @@ pub struct ScanDone {
     pub next: Option<Vec<u8>>,
     /// Revision of the shard at which the page was read; 0 if a balancer merged several shards.
     pub revision: u64,
-    /// Revisions of the shards in [`Scan::other_shards`]. In a page that a balancer has merged, since level 4: the id of each shard,
+    /// Revisions of the shards in [`Scan::other_shards`]. In a page that a balancer has merged: the id of each shard,
     /// followed by the revision at which its first rows were read.
     pub other_revisions: Vec<u64>,
 }
@@ -351,7 +351,7 @@ pub struct RowHead {
 }
 
 /// Tail of a count that also requests the number of rows that expire. That is the tail of the response, in 8 bytes,
-/// little-endian. Since feature level 6.
+/// little-endian.
 pub const WITH_EXPIRING_ROWS: &[u8] = &[1];
 
 /// Like [`WITH_EXPIRING_ROWS`], but a shard with many rows in the range may return an estimate of all its rows. Since

@@ -1,4 +1,4 @@
-//! Quotas of keyspaces, and what members report about keyspaces. Since feature level 4.
+//! Quotas of keyspaces, and what members report about keyspaces.
 
 use super::{Failure, RefusalCode};
 use crate::ids::{KeyspaceId, ShardId};

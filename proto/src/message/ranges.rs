@@ -1,4 +1,4 @@
-//! Ranges in batches, and the validation of earlier reads. Since feature level 4.
+//! Ranges in batches, and the validation of earlier reads.
 
 use crate::ids::{KeyspaceId, ShardId};
 use crate::map::Part;

@@ -31,12 +31,11 @@ pub struct CopyShardsDone {
     pub error: Option<String>,
 }
 
-/// Tail of a [`FetchRows`] to which only the leader of an open source may respond. Releases before level 6 ignore it.
+/// Tail of a [`FetchRows`] to which only the leader of an open source may respond.
 pub const FROM_LEADER: &[u8] = &[1];
 
 /// Tail of a [`CopyShards`], a [`FetchRows`] or a [`Close`](super::Close) for a reshard that empties its keyspace: it
 /// copies only the rows in [`KEPT_BY_EMPTYING`](crate::reserved::KEPT_BY_EMPTYING). Implies [`FROM_LEADER`].
-/// Since level 7.
 pub const EMPTYING: &[u8] = &[2];
 
 /// Number of revisions that the target of such a reshard skips. Its sources report their rows as deleted at these.

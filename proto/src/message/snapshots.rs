@@ -32,7 +32,7 @@ pub enum SnapshotPurpose {
     },
     /// To get the revisions of all shards at one moment. No rows are kept.
     Backup,
-    /// To copy the rows for a backup. Also returns the revisions. Since level 6.
+    /// To copy the rows for a backup. Also returns the revisions.
     Copy {
         /// Time after which the snapshot expires unless it is renewed.
         keep_ms: u32,

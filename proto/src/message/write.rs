@@ -7,7 +7,7 @@ use super::{Expiry, Failure, KeySpan, RetryId, RowsDigest};
 use crate::ids::{Epoch, KeyspaceId, ShardId};
 use crate::limits::KEY_BYTES_MAX;
 use crate::route::Routes;
-use crate::{Feature, Frame, Kind, codec};
+use crate::{Frame, Kind, codec};
 use serde::{Deserialize, Serialize};
 
 /// Condition on a row. It is checked when the write is applied, in log order, so no other write can come between check and write.
@@ -76,7 +76,6 @@ pub struct Batch<'a> {
     /// The keyspace.
     pub keyspace: KeyspaceId,
     /// The operations, applied atomically if the rows meet all conditions before the batch. A key is written at most once.
-    /// Below level 4, all keys are distinct.
     #[serde(borrow)]
     pub ops: Vec<BatchOp<'a>>,
     /// Makes a retry idempotent; without an id, a repeated request may apply twice.
@@ -117,7 +116,7 @@ pub enum BatchOp<'a> {
         /// The key.
         key: &'a [u8],
     },
-    /// Writes a row that expires. Since feature level 2.
+    /// Writes a row that expires.
     PutUntil {
         /// The key.
         key: &'a [u8],
@@ -129,7 +128,7 @@ pub enum BatchOp<'a> {
         /// Expiry of the row.
         expiry: Expiry,
     },
-    /// Adds to a row as [`ChangeOp::Add`](super::ChangeOp::Add) does. Its result is a row with the sum in decimal digits. Since level 4.
+    /// Adds to a row as [`ChangeOp::Add`](super::ChangeOp::Add) does. Its result is a row with the sum in decimal digits.
     Add {
         /// The key.
         key: &'a [u8],
@@ -139,7 +138,7 @@ pub enum BatchOp<'a> {
         #[serde(borrow)]
         condition: Condition<'a>,
     },
-    /// Appends to a row's value. Its result is a row with the new length in decimal digits. Since level 4.
+    /// Appends to a row's value. Its result is a row with the new length in decimal digits.
     Append {
         /// The key.
         key: &'a [u8],
@@ -151,7 +150,7 @@ pub enum BatchOp<'a> {
         /// The batch is refused if this is not empty, and the value starts with it.
         refused_prefix: &'a [u8],
     },
-    /// Checks that a range has exactly these rows, in all shards together. Since level 4.
+    /// Checks that a range has exactly these rows, in all shards together.
     CheckRange {
         /// The range.
         #[serde(borrow)]
@@ -159,13 +158,13 @@ pub enum BatchOp<'a> {
         /// The expected rows.
         rows: RowsDigest,
     },
-    /// Returns a row under a shared lock. The value is preceded by the expiry time, in 8 bytes. Since level 4.
+    /// Returns a row under a shared lock. The value is preceded by the expiry time, in 8 bytes.
     ReadShared {
         /// The key.
         key: &'a [u8],
     },
     /// Reads a range under a shared lock. Each of its shards returns a row whose value is the length of a
-    /// [`ScanDone`](super::ScanDone) in 4 bytes, that message, and its values. Since level 4.
+    /// [`ScanDone`](super::ScanDone) in 4 bytes, that message, and its values.
     ReadRange {
         /// The range.
         #[serde(borrow)]
@@ -180,7 +179,7 @@ pub enum BatchOp<'a> {
         bytes_max: u32,
     },
     /// Changes the value of a row by a [patch](crate::patch), and keeps its expiry. If the row is missing or has another value than
-    /// the patch was made for, that counts as a condition that does not hold. Since level 4.
+    /// the patch was made for, that counts as a condition that does not hold.
     Patch {
         /// The key.
         key: &'a [u8],
@@ -251,36 +250,26 @@ impl<'a> BatchOp<'a> {
         }
     }
 
-    /// Returns the feature of the operation, whether it writes its row, and whether it has a result in the response.
-    fn properties(&self) -> (Feature, bool, bool) {
+    /// Returns whether the operation writes its row, and whether it has a result in the response.
+    fn properties(&self) -> (bool, bool) {
         match self {
-            Self::Put { .. } | Self::Delete { .. } => (Feature::Rows, true, false),
-            Self::Check { .. } => (Feature::Rows, false, false),
-            Self::Read { .. } => (Feature::Rows, false, true),
-            Self::PutUntil { .. } => (Feature::Changes, true, false),
-            Self::Add { .. } | Self::Append { .. } => (Feature::TxnRanges, true, true),
-            Self::Patch { .. } => (Feature::Patches, true, false),
-            Self::CheckRange { .. } => (Feature::TxnRanges, false, false),
-            Self::ReadShared { .. } | Self::ReadRange { .. } => (Feature::AtomicReads, false, true),
+            Self::Put { .. } | Self::Delete { .. } | Self::PutUntil { .. } | Self::Patch { .. } => (true, false),
+            Self::Add { .. } | Self::Append { .. } => (true, true),
+            Self::Check { .. } | Self::CheckRange { .. } => (false, false),
+            Self::Read { .. } | Self::ReadShared { .. } | Self::ReadRange { .. } => (false, true),
         }
-    }
-
-    /// Returns the feature that the operation belongs to.
-    #[must_use]
-    pub fn feature(&self) -> Feature {
-        self.properties().0
     }
 
     /// Returns whether the operation writes its row, and so takes one revision of its shard.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        self.properties().1
+        self.properties().0
     }
 
     /// Returns whether the operation has a result in [`BatchDone::rows`].
     #[must_use]
     pub fn has_result(&self) -> bool {
-        self.properties().2
+        self.properties().1
     }
 
     /// Returns whether the operation is a read under a shared lock. A batch with such a read has no other operations.
@@ -418,7 +407,7 @@ pub struct Fence {
     pub epoch: Epoch,
 }
 
-/// Head of [`crate::Kind::Close`], since level 5. The response head is a [`WriteDone`] with the shard's revision.
+/// Head of [`crate::Kind::Close`]. The response head is a [`WriteDone`] with the shard's revision.
 ///
 /// A change of the map that discards shards closes them first, and is written only if no other change was written in between. So a newer
 /// map that still has the shard in its keyspace proves that the change has failed, and opens the shard without a further entry.
@@ -432,7 +421,7 @@ pub struct Close {
 /// is left for later writes.
 pub const REVISION_JUMP_MAX: u64 = 1 << 52;
 
-/// Optional tail of [`crate::Kind::Fence`], since level 4: gives all rows of the shard a new version. The response head is then a
+/// Optional tail of [`crate::Kind::Fence`]: gives all rows of the shard a new version. The response head is then a
 /// [`WriteDone`] with the shard's revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Renumber {

@@ -32,8 +32,6 @@ reasons! {
     Locked = "locked";
     /// Another request has used the idempotency key.
     IdempotencyKeyReused = "idempotency_key_reused";
-    /// The feature level is too low for idempotency keys.
-    IdempotencyUnsupported = "idempotency_unsupported";
     /// The value starts with the prefix that the write excludes, which marks a Redis collection.
     RefusedPrefix = "refused_prefix";
     /// No HTTP route has this path.

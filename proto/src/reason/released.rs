@@ -26,7 +26,7 @@ pub(crate) fn reason_of(failure: &Failure) -> Option<Reason> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Feature, codec, idempotency};
+    use crate::{codec, idempotency};
 
     #[test]
     fn texts_that_released_programs_read_are_unchanged() {
@@ -34,7 +34,5 @@ mod tests {
             let without_tail = Failure::decode(&codec::encode(&failure).unwrap(), &[]).unwrap();
             assert!(failure.reason().is_some() && without_tail.reason() == failure.reason(), "{failure}");
         }
-        // The Python package of release 0.2.2 then sends its writes without a key.
-        assert!(Feature::IdempotencyKeys.requirement().starts_with("Idempotency-Key needs feature level"));
     }
 }

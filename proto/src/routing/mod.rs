@@ -4,7 +4,6 @@ pub mod hashing;
 pub mod map;
 pub mod merge;
 pub mod partition;
-mod released_names;
 pub mod repartition;
 pub mod ring;
 pub mod route;

@@ -3,8 +3,7 @@
 //! The definitions are read from the sources, so that a new one must be documented.
 
 use serde::Serialize;
-use shkv_proto::Feature;
-use shkv_proto::feature::LEVEL;
+use shkv_proto::feature::{BELOW_FLOOR_REMEDY, FLOOR, LEVEL};
 use shkv_proto::kind::{Class, Senders};
 use shkv_proto::limits::*;
 use shkv_proto::message::{Failure, RefusalCode};
@@ -76,32 +75,15 @@ fn reasons_are_documented() {
     }
 }
 
-/// Returns Markdown without code marks and link targets.
-fn plain_text(markdown: &str) -> String {
-    let mut parts = markdown.split("](");
-    let first = parts.next().into_iter();
-    let text: String = first.chain(parts.map(|part| part.split_once(')').map_or(part, |(_, rest)| rest))).collect();
-    text.replace(['[', '`'], "")
-}
-
 #[test]
-fn page_on_upgrades_lists_the_features_of_each_level() {
-    let page = include_str!("../../../docs/operate/upgrade.md");
-    let table = page.lines().skip_while(|line| *line != "| level | release | enables |").skip(2);
-    let listed: Vec<(String, String)> = table
-        .take_while(|line| !line.is_empty())
-        .map(|row| {
-            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-            (cells[1].to_owned(), plain_text(cells[3]))
-        })
-        .collect();
-    let of_level = |level: u32| {
-        let features = Feature::ALL.iter().filter(|feature| feature.level() == level);
-        let names: Vec<&str> = features.filter_map(|feature| feature.listed_name()).collect();
-        (level.to_string(), names.join("; "))
-    };
-    assert_eq!(listed, (1..=LEVEL).map(of_level).collect::<Vec<_>>());
-    assert!(DOCUMENT.contains(&format!("This build has level {LEVEL}.")));
+fn floor_is_the_level_of_the_last_release() {
+    // Each release so far has added one level.
+    let releases =
+        Vec::from_iter(include_str!("../../../tests/releases.txt").lines().filter(|it| !it.starts_with('#')));
+    assert_eq!(releases.len(), FLOOR as usize);
+    let version = releases[releases.len() - 1].split(' ').nth(1).expect("a version");
+    assert!(BELOW_FLOOR_REMEDY.contains(version));
+    assert!(DOCUMENT.contains(&format!("This build has level {LEVEL}, and its floor is {FLOOR}.")));
 }
 
 #[test]
@@ -150,6 +132,7 @@ fn limits_are_documented() {
         ("HALF_FRAME_TIME_MAX", HALF_FRAME_TIME_MAX.as_millis() as u64),
         ("WRITE_PAUSE_MS_MAX", u64::from(WRITE_PAUSE_MS_MAX)),
         ("SNAPSHOTS_MAX", SNAPSHOTS_MAX as u64),
+        ("BACKUP_SNAPSHOTS_RESERVED", BACKUP_SNAPSHOTS_RESERVED as u64),
         ("SNAPSHOT_AGE_MS_MAX", u64::from(SNAPSHOT_AGE_MS_MAX)),
         ("HOLD_MS_MAX", u64::from(HOLD_MS_MAX)),
         ("HISTORY_MS_MIN", HISTORY_MS_MIN),

@@ -2,8 +2,8 @@
 
 use shkv_proto::access::AccessId;
 use shkv_proto::message::{
-    DomainRoundTrip, HeartbeatLevel, Listener, ListenerKind, ListenerTls, MemberLevels, NodeLoad, NodeNotice,
-    NodeStorage, Problem, StatusListeners, StatusProblems,
+    DomainRoundTrip, HeartbeatLevel, LeaderPlacement, LevelDone, Listener, ListenerKind, ListenerTls, MemberLevels,
+    NodeLoad, NodeNotice, NodeStorage, Problem, StatusListeners, StatusProblems,
 };
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail, StatusTail};
 use shkv_proto::{KeyspaceId, NodeId};
@@ -41,6 +41,14 @@ fn status_tail_of_each_release_is_decoded() {
     let redis = Listener { kind: ListenerKind::Redis, addr: "a:1".into(), keyspace: None };
     expected.listeners = Some(StatusListeners { tls: ListenerTls::Required, all: vec![redis] });
     assert_eq!(expected.encode().unwrap(), bytes);
+    assert_eq!(StatusTail::decode(&bytes), expected, "level 7");
+
+    let level = LevelDone { level: 7, hold: true, highest: 8, behind: vec![] };
+    let leaders = LeaderPlacement::default();
+    bytes.extend([7, 1, 8, 0]);
+    bytes.extend(shkv_proto::codec::encode(&leaders).unwrap());
+    expected.settings = Some((level, leaders));
+    assert_eq!(expected.encode().unwrap(), bytes);
     assert_eq!(StatusTail::decode(&[&bytes, LATER_PART].concat()), expected);
 }
 
@@ -52,69 +60,43 @@ fn status_tail_keeps_the_place_of_empty_parts() {
 }
 
 #[test]
-fn heartbeat_tail_has_the_form_of_its_level() {
-    let revoked = vec![AccessId(0), AccessId(7)];
-    let at = |cluster| HeartbeatTail { level: HeartbeatLevel { cluster }, revoked: revoked.clone(), quotas: None };
-    assert_eq!(HeartbeatTail::decode(&[]), None, "level 1");
-
-    let released = [3, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
-    assert_eq!(at(3).encode().unwrap(), released);
-    assert_eq!(HeartbeatTail::decode(&released), Some(at(3)));
-
-    assert_eq!(at(4).encode().unwrap(), [4, 2, 0, 7, 0]);
-    assert_eq!(HeartbeatTail::decode(&[&[4, 2, 0, 7, 0], LATER_PART].concat()), Some(at(4)));
+fn heartbeat_tail_keeps_the_released_bytes() {
+    let tail =
+        HeartbeatTail { level: HeartbeatLevel { cluster: 7 }, revoked: vec![AccessId(0), AccessId(7)], quotas: None };
+    assert_eq!(HeartbeatTail::decode(&[]), None);
+    assert_eq!(tail.encode().unwrap(), [7, 2, 0, 7, 0]);
+    assert_eq!(HeartbeatTail::decode(&[&[7, 2, 0, 7, 0], LATER_PART].concat()), Some(tail));
 }
 
 #[test]
 fn heartbeat_response_tail_keeps_the_released_bytes() {
-    assert_eq!(HeartbeatDoneTail::decode(&[]), HeartbeatDoneTail::default(), "level 1");
-
-    let released = HeartbeatDoneTail {
-        levels: Some(MemberLevels { node: 3, balancers: 2, unix_ms: 9 }),
-        load: Some(NodeLoad { watchers: 5, ..NodeLoad::default() }),
-        notice: Some(NodeNotice { is_stopping: true, ..NodeNotice::default() }),
-        ..HeartbeatDoneTail::default()
-    };
-    let bytes = [3, 2, 9, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0];
-    assert_eq!(released.encode().unwrap(), bytes);
-    assert_eq!(HeartbeatDoneTail::decode(&bytes), released);
-
-    // With `NodeHistory`, `NodeKeyspaces` and `NodeCapacity`.
-    let details = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0, 1, 3, 0, 9, 200, 150, 30, 4];
-    let current = HeartbeatDoneTail::decode(&[&bytes[..], &details, LATER_PART].concat());
-    let capacity = current.capacity.unwrap();
-    assert_eq!((capacity.pool, capacity.total_percent, capacity.spare_percent), (9, 200, 150));
-    assert_eq!((capacity.thread_percent, capacity.disk_wait_percent), (30, 4));
-    assert_eq!(current.encode().unwrap(), [&bytes[..], &details].concat());
-}
-
-#[test]
-fn new_parts_reach_only_balancers_of_level_5() {
-    // Load, notice, details, history and keyspaces, but no capacity.
-    let parts = [0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0, 7, 0, 0, 100, 0, 0, 9, 20, 0, 0, 0];
-    for (balancers, added) in [(4, &[][..]), (5, &[0, 1, 3, 30, 20, 10])] {
-        let released = [&[5, balancers, 9][..], &parts].concat();
-        let storage = Some(NodeStorage { rows: 30, disk_bytes: 20, returnable_bytes: 10 });
-        let tail =
-            HeartbeatDoneTail { short_histories: vec![KeyspaceId(3)], storage, ..HeartbeatDoneTail::decode(&released) };
-        let bytes = tail.encode().unwrap();
-        assert_eq!(bytes, [&released[..], added].concat());
-        assert_eq!(HeartbeatDoneTail::decode(&bytes) == tail, balancers == 5);
-        let with_round_trips = HeartbeatDoneTail {
+    assert_eq!(HeartbeatDoneTail::decode(&[]), HeartbeatDoneTail::default());
+    let levels_load_notice = [7, 7, 9, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1, 0, 0];
+    let details_history_keyspaces = [7, 0, 1, b'r', 100, 1, b'i', 1, 2, 1, 9, 20, 0, 1, 3, 0];
+    let rest = [1, 3, 30, 20, 10, 1, 2, 90, 7, 8, 1, 1, 1, b'a', 1, 9];
+    for capacity in [&[0][..], &[1, 9, 200, 150, 30, 4]] {
+        let bytes = [&levels_load_notice[..], &details_history_keyspaces, capacity, &rest].concat();
+        let tail = HeartbeatDoneTail::decode(&[&bytes, LATER_PART].concat());
+        let expected = HeartbeatDoneTail {
+            levels: Some(MemberLevels { node: 7, balancers: 7, unix_ms: 9 }),
+            load: Some(NodeLoad { watchers: 5, ..NodeLoad::default() }),
+            notice: Some(NodeNotice { is_stopping: true, ..NodeNotice::default() }),
+            short_histories: vec![KeyspaceId(3)],
+            storage: Some(NodeStorage { rows: 30, disk_bytes: 20, returnable_bytes: 10 }),
             round_trips_us: Some(vec![(NodeId(2), 90)]),
             direct_requests: Some(7),
             shard_clock_lead_ms: Some(8),
-            ..tail
+            is_overloaded: Some(true),
+            client_settings: Some(vec![shkv_proto::message::ClientSetting {
+                option: "a".into(),
+                fingerprints: vec![9],
+            }]),
+            ..tail.clone()
         };
-        assert_eq!(with_round_trips.encode().unwrap() == [&bytes[..], &[1, 2, 90, 7, 8]].concat(), balancers == 5);
-        let overloaded = HeartbeatDoneTail { is_overloaded: Some(true), ..with_round_trips }.encode().unwrap();
-        assert_eq!(overloaded == [&bytes[..], &[1, 2, 90, 7, 8, 1]].concat(), balancers == 5);
-        assert_eq!(HeartbeatDoneTail::decode(&overloaded).is_overloaded, (balancers == 5).then_some(true));
-        let setting = shkv_proto::message::ClientSetting { option: "a".into(), fingerprints: vec![9] };
-        let with_settings =
-            HeartbeatDoneTail { client_settings: Some(vec![setting]), ..HeartbeatDoneTail::decode(&overloaded) };
-        let expected = [&overloaded[..], &[1, 1, b'a', 1, 9]].concat();
-        assert_eq!(with_settings.encode().unwrap() == expected, balancers == 5);
-        assert_eq!(HeartbeatDoneTail::decode(&expected) == with_settings, balancers == 5);
+        assert_eq!(tail, expected);
+        let percents =
+            tail.capacity.map(|it| (it.total_percent, it.spare_percent, it.thread_percent, it.disk_wait_percent));
+        assert_eq!(percents, (capacity.len() > 1).then_some((200, 150, 30, 4)));
+        assert_eq!(tail.encode().unwrap(), bytes);
     }
 }

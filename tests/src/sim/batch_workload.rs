@@ -38,8 +38,6 @@ pub struct BatchWorkload {
     next_element: AtomicU64,
     stop: AtomicBool,
     workers: AtomicU64,
-    /// Set once all members know that the cluster has the feature level of atomic reads.
-    pub(super) has_atomic_reads: AtomicBool,
     pub(super) ranges: RangeWorkload,
 }
 
@@ -98,8 +96,8 @@ impl BatchWorkload {
         self.create_accounts(&mut client).await;
         while !self.stop.load(Ordering::Relaxed) {
             let library = match &client {
-                BatchClient::Library(client) if self.has_atomic_reads.load(Ordering::Relaxed) => Some(client.clone()),
-                BatchClient::Library(_) | BatchClient::Raw(_) => None,
+                BatchClient::Library(client) => Some(client.clone()),
+                BatchClient::Raw(_) => None,
             };
             let choice = platform::rng().random_range(0..if library.is_some() { 18 } else { 12 });
             match choice {

@@ -171,7 +171,7 @@ impl Run {
         }
     }
 
-    /// Waits until all shards are complete and the cluster has the feature level of this build, at which failovers are fastest.
+    /// Waits until all shards are complete and the cluster has the feature level of this build.
     pub(super) fn wait_for_newest_level(&mut self) -> bool {
         let is_complete = self
             .run_until(HEAL_MS_MAX, |run| run.is_fully_replicated() && run.is_converged() && run.has_newest_level());

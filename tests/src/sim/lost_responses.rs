@@ -43,7 +43,7 @@ async fn set_and_increment(addrs: Vec<String>, counter: Arc<Counter>) {
     let config = ClientConfig { through_balancer: true, ..ClientConfig::default() };
     let client = Client::connect_with(addrs, config).await.expect("the cluster has no fault yet");
     while client.change("counted").set("1").await.is_err() {
-        tokio::time::sleep(POLL_EVERY).await; // until the cluster's feature level has risen
+        tokio::time::sleep(POLL_EVERY).await;
     }
     counter.exists.store(true, Ordering::Relaxed);
     while !counter.is_cut_off.load(Ordering::Relaxed) {

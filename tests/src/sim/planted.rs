@@ -310,7 +310,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Upgrades and reports of health.
         Bug::OnlySmallProbes => health(Fault::SmallPacketsOnly, &["although large packets are dropped"]),
         Bug::OtherRules => random_faults(&[REPLICAS_DIFFER]),
-        Bug::RulesTooEarly => scenario(rolling_upgrade, &["a write of unknown kind"]),
+        Bug::RulesTooEarly => scenario(rolling_upgrade, &["follows the rules of level"]),
         Bug::LevelAlone => scenario(rolling_upgrade, &["supports only"]).seeds(1, 2), // the level is not held
         Bug::LagInEntries => health(Fault::SlowLinks, &["but writes wait for more than"]),
         Bug::LinksIgnored => health(Fault::BrokenLink, &["leaders stay at the link"]),

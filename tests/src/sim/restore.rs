@@ -1,6 +1,6 @@
 //! A scenario: a backup is restored while a program already uses the keyspace. The restore is interrupted, and a node fails.
 
-use super::run::{HEAL_MS_MAX, Run, SeedReport, Setup};
+use super::run::{HEAL_MS_MAX, Run, SeedReport};
 use super::scenarios::run_scenario;
 use super::workload::connect;
 use parking_lot::Mutex;
@@ -8,7 +8,6 @@ use rand::RngExt;
 use shkv_client::restoring::{self, ClosedKeyspace, RestoredRow};
 use shkv_client::{Client, Error};
 use shkv_net::platform::sim::ConnectionLoss;
-use shkv_net::task::boxed;
 use shkv_node::inspect::Bug;
 use shkv_proto::ShardId;
 use shkv_proto::message::RestoreStep;
@@ -54,18 +53,6 @@ pub fn restore_beside_program(seed: u64, bug: Option<Bug>) -> SeedReport {
 #[must_use]
 pub fn start_over_beside_program(seed: u64, bug: Option<Bug>) -> SeedReport {
     run_scenario(seed, bug, |run| run.run_restore(true))
-}
-
-/// Starts over at feature level 3, which opens the keyspace for a moment. With an odd seed a program writes at that moment: the restore
-/// is then refused, or no id is issued twice.
-#[must_use]
-pub fn start_over_at_level_3(seed: u64) -> SeedReport {
-    let mut run = Run::new(Setup { seed, bug: None, lines: false });
-    run.sim.hosts.iter_mut().for_each(|machine| machine.level = 3);
-    if run.start_cluster() {
-        run.run_start_over_at_level_3(seed % 2 == 1);
-    }
-    run.into_report()
 }
 
 /// Repeats a restore during a reshard of its keyspace. It must leave the source shard unchanged, and succeed after the reshard.
@@ -120,15 +107,6 @@ async fn take_ids(client: Client, shared: Arc<RestoreProgress>, delay: Duration)
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-}
-
-/// Takes ids as soon as their shard is open, instead of waiting for the retry delay of a closed shard.
-async fn write_when_open(client: Client, shared: Arc<RestoreProgress>) {
-    let Ok(keyspace) = client.keyspace(KEYSPACE).await else { return };
-    let (Ok(map), Some(shard)) = (client.newest_map().await, keyspace.shard_of("last-id")) else { return };
-    let Some(id) = map.keyspace(KEYSPACE).map(|info| info.id) else { return };
-    while !matches!(client.restore_state((id, ShardId(shard))).await, Ok(None)) {}
-    take_ids(client, shared, Duration::ZERO).await;
 }
 
 fn row(key: String, value: &str) -> RestoredRow {
@@ -240,29 +218,6 @@ impl Run {
         shared.stop.store(true, Ordering::Relaxed);
         self.check_restored(&shared, start_over);
         self.check_all();
-    }
-
-    fn run_start_over_at_level_3(&mut self, has_program: bool) {
-        let has_risen = |run: &Self| run.levels().iter().all(|level| *level == 3);
-        if !self.run_until(RESTORE_MS_MAX, has_risen) || !self.abandon_restore() {
-            return self.violations.push(format!("the first restore does not end: {}", self.describe()));
-        }
-        let shared = Arc::new(RestoreProgress::default());
-        let (addrs, state) = (self.cluster.addrs(&self.sim), shared.clone());
-        self.sim.spawn_on(self.cluster.clients[0], async move {
-            let client = connect(&addrs).await;
-            if has_program {
-                tokio::spawn(boxed(write_when_open(client.clone(), state.clone())));
-            }
-            let _ = restore(&client, true).await; // the rows show the outcome
-            state.has_ended.store(true, Ordering::Relaxed);
-        });
-        let has_written = || !has_program || shared.ids.lock().len() >= IDS_AFTER;
-        if !self.run_until(RESTORE_MS_MAX, |_| shared.has_ended.load(Ordering::Relaxed) && has_written()) {
-            return self.violations.push(format!("the restore does not end: {}", self.describe()));
-        }
-        shared.stop.store(true, Ordering::Relaxed);
-        self.check_restored(&shared, !has_program);
     }
 
     fn check_restored(&mut self, shared: &Arc<RestoreProgress>, must_succeed: bool) {

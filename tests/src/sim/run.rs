@@ -342,9 +342,6 @@ impl Run {
             self.nemesis.count(what);
         }
         self.violations.append(&mut self.nemesis.violations);
-        if self.sim.now_ms.is_multiple_of(100) && self.has_newest_level() {
-            self.batches.has_atomic_reads.store(true, std::sync::atomic::Ordering::Relaxed);
-        }
         for (ip, text) in panics::take() {
             let hosts = &self.sim.hosts;
             let node = self.cluster.nodes.iter().find(|node| hosts[node.host].ip == ip);

@@ -1,4 +1,4 @@
-//! A scenario: a rolling upgrade of a cluster from the first release to this one, under load. Some members are downgraded for a while, and
+//! A scenario: a rolling upgrade of a cluster from the previous release to this one, under load. Some members are downgraded for a while, and
 //! one is offline for a long time.
 
 use super::run::{HEAL_MS_MAX, Run, SeedReport, Setup};
@@ -8,12 +8,9 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
-use shkv_proto::feature::LEVEL;
+use shkv_proto::feature::{FLOOR, LEVEL};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The feature level of the first release.
-const FIRST: u32 = 1;
 /// Range of times until a member restarts, and of pauses after that, in milliseconds.
 const RESTART_MS: std::ops::Range<u64> = 10..1_500;
 const PAUSE_MS: std::ops::Range<u64> = 200..2_500;
@@ -37,7 +34,7 @@ enum Member {
 #[must_use]
 pub fn rolling_upgrade(seed: u64, bug: Option<Bug>) -> SeedReport {
     let mut run = Run::new(Setup { seed, bug, lines: false });
-    run.sim.hosts.iter_mut().for_each(|machine| machine.level = FIRST);
+    run.sim.hosts.iter_mut().for_each(|machine| machine.level = FLOOR);
     run.cluster.replace_after = REPLACE_AFTER;
     run.with_expiry = true;
     if run.start_cluster() {
@@ -58,7 +55,7 @@ impl Run {
             self.restart(member, LEVEL);
             if self.sim.rng.random_bool(0.3) {
                 self.nemesis.count("member downgraded");
-                self.restart(member, FIRST);
+                self.restart(member, FLOOR);
                 self.restart(member, LEVEL);
             }
         }
@@ -66,7 +63,7 @@ impl Run {
         if is_held && !self.set_hold(true) {
             return;
         }
-        // The last member is offline for a while, and still runs the first release afterwards.
+        // The last member is offline for a while, and still runs the previous release afterwards.
         self.cluster.end_node(&mut self.sim, *last, ConnectionLoss::Silence);
         self.run_for(OFFLINE_MS);
         self.cluster.start_node(&mut self.sim, *last);
@@ -74,11 +71,11 @@ impl Run {
         self.restart(Member::Node(*last), LEVEL);
         if is_held {
             self.run_for(HOLD_MS);
-            if self.levels().iter().any(|level| *level != FIRST) {
+            if self.levels().iter().any(|level| *level != FLOOR) {
                 return self.violations.push("the feature level has risen although it was held".into());
             }
             self.nemesis.count("member downgraded while the feature level is held");
-            self.restart(Member::Node(*last), FIRST);
+            self.restart(Member::Node(*last), FLOOR);
             self.restart(Member::Node(*last), LEVEL);
             if !self.set_hold(false) {
                 return;

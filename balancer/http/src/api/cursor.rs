@@ -9,7 +9,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 
 /// A position in a range.
@@ -36,9 +35,8 @@ impl Cursor {
     }
 
     /// Returns the text of a cursor that continues at `key`.
-    pub(super) fn text(store: &Store, keyspace: KeyspaceId, key: &[u8]) -> String {
-        let key = URL_SAFE_NO_PAD.encode(key);
-        if store.has(Feature::CursorIds) { format!("{key}.{keyspace}") } else { key }
+    pub(super) fn text(keyspace: KeyspaceId, key: &[u8]) -> String {
+        format!("{}.{keyspace}", URL_SAFE_NO_PAD.encode(key))
     }
 }
 

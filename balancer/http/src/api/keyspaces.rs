@@ -13,7 +13,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use shkv_client::connection::RequestOptions;
 use shkv_net::local::ClusterStatus;
-use shkv_proto::Feature;
 use shkv_proto::Map;
 use shkv_proto::limits::{REPLICAS_DEFAULT, SHARDS_DEFAULT};
 use shkv_proto::map::Part;
@@ -149,9 +148,6 @@ async fn create(
 ) -> ApiResult {
     let parts = body.parts()?;
     let history_ms = check_history(body.history_ms.unwrap_or(0).into())?;
-    if history_ms > 0 {
-        Feature::Snapshots.check(front.store.balancer().level())?;
-    }
     let replicas = body.replicas.unwrap_or(REPLICAS_DEFAULT);
     let shards = parts.into_iter().map(|part| NewShard { part, pinned: vec![] }).collect();
     let command = Admin::CreateKeyspace { name: body.name.clone(), replicas, shards };

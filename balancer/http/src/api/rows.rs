@@ -237,7 +237,7 @@ async fn remove_range(front: &Front, range: Scan, only_counts: bool, options: &R
         json!({"removed": 0, "cursor": null})
     } else {
         let done = front.store.delete_range(range, options).await?;
-        json!({"removed": done.rows, "cursor": done.next.map(|next| Cursor::text(&front.store, keyspace, &next))})
+        json!({"removed": done.rows, "cursor": done.next.map(|next| Cursor::text(keyspace, &next))})
     };
     Ok(json_answer(StatusCode::OK, &removed))
 }
@@ -405,7 +405,7 @@ async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Res
         }
         let rows = rows.len() as u64;
         if next.is_none() || rows >= state.limit || !may_continue {
-            let cursor = next.take().map(|next| Cursor::text(&front.store, scan.keyspace, &next));
+            let cursor = next.take().map(|next| Cursor::text(scan.keyspace, &next));
             text.push_str(&end_of_list(cursor.as_deref(), range.as_deref()));
         }
         Ok((text.into(), PageEnd { rows, next }))
@@ -452,7 +452,7 @@ async fn write_list(
             Ok(page) => page,
             Err(failure) => {
                 tracing::debug!(%failure, "a list ends early");
-                let cursor = Cursor::text(&front.store, state.scan.keyspace, &next);
+                let cursor = Cursor::text(state.scan.keyspace, &next);
                 (end_of_list(Some(&cursor), None).into(), PageEnd { rows: 0, next: None })
             }
         };

@@ -15,8 +15,7 @@ const FETCH_SITE: &str = "sec-fetch-site";
 /// The original `Host` of a request that a reverse proxy forwards.
 const FORWARDED_HOST: &str = "x-forwarded-host";
 /// The response headers that a page of a named origin may read.
-const EXPOSED_HEADERS: HeaderValue =
-    HeaderValue::from_static("etag, retry-after, shkv-idempotency, shkv-token, shkv-ttl, x-request-id");
+const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static("etag, retry-after, shkv-token, shkv-ttl, x-request-id");
 /// Time for which a browser may cache the response to a preflight request, in seconds.
 const PREFLIGHT_MAX_AGE_S: HeaderValue = HeaderValue::from_static("600");
 /// Suffixes of host names that cannot be registered on the internet.

@@ -187,7 +187,7 @@ impl HttpService {
         answer = self.response_budget.admit(&method, route.error_format, answer);
         answer = format_error(route.error_format, &method, uri.path(), answer);
         if has_encoded_key {
-            // Earlier releases refuse the unknown route with 403, too, and clients must distinguish the two.
+            // A proxy may refuse this route with 403, too, and clients must distinguish the two.
             answer.headers_mut().insert("shkv-key-encoding", HeaderValue::from_static("base64url"));
         }
         for (name, value) in cors_headers {

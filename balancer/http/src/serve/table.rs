@@ -137,7 +137,6 @@ async fn not_found(request: Request) -> Response {
         }
         ErrorFormat::Status if method == Method::GET || method == Method::HEAD => load_balancer::no_endpoint(path),
         error_format => {
-            // The Python package of release 0.2.2 reads the start of this text.
             let refusal = Failure::refusal(RefusalCode::NotFound, format!("there is no route {path}"));
             error_format.failure(&refusal.with_reason(Reason::NoRoute))
         }

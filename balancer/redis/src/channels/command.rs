@@ -6,15 +6,12 @@ use crate::resp::arguments::wrong_argument_count;
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use shkv_proto::Feature;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 
 /// Maximum length of the name of a channel that has subscribers. It is part of a key.
 const CHANNEL_BYTES_MAX: usize = 4_000;
 /// Maximum length of the payload of a message.
 const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX;
-/// The same without [`Feature::LargeBatches`].
-const SMALL_PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// A command for channels, except `PUBLISH` and `SPUBLISH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -122,21 +119,6 @@ impl Message {
         }
         Ok(Self { is_sharded: name == "SPUBLISH", channel: channel.clone(), payload: payload.clone() })
     }
-
-    /// Checks that all members of a cluster with this feature level can deliver the message. The error is the text of
-    /// the refusal.
-    pub(crate) fn check_level(&self, level: u32) -> Result<(), String> {
-        let bytes = self.payload.len();
-        let feature = match bytes {
-            _ if self.bytes() > VALUE_BYTES_MAX => Feature::LargestMessages,
-            0..=SMALL_PAYLOAD_BYTES_MAX => return Ok(()),
-            _ => Feature::LargeBatches,
-        };
-        if feature.is_in(level) {
-            return Ok(());
-        }
-        Err(format!("the message is {bytes} bytes; {} (see shkv cluster level)", feature.requirement()))
-    }
 }
 
 fn check_channel_length(name: &[u8]) -> Result<(), Reply> {
@@ -167,14 +149,5 @@ mod tests {
         }
         assert!(Message::parse("PUBLISH", &["a".into(), vec![0; PAYLOAD_BYTES_MAX + 1].into()]).is_err());
         assert!(Message::parse("PUBLISH", &["a".into()]).is_err());
-    }
-
-    #[test]
-    fn message_beyond_one_row_needs_its_feature_level() {
-        let first_level = |bytes| {
-            let message = Message::parse("PUBLISH", &["a".into(), vec![0; bytes].into()]).unwrap();
-            (1..10).find(|level| message.check_level(*level).is_ok()).unwrap()
-        };
-        assert_eq!([4 << 20, 5 << 20, (16 << 20) - 10, (16 << 20) - 9].map(first_level), [1, 4, 4, 7]);
     }
 }

@@ -3,9 +3,6 @@
 //! Any ready member writes a change, on the condition that the row is unchanged; waiting for a controller would prolong
 //! a failover. They do not undo each other's changes: all judge members by the announcements that a majority relays,
 //! and only a member that gains slots moves any from a live master.
-//!
-//! Below [`Feature::SlotTable`] each member keeps its own table, which follows the leaders at once. Like the members of
-//! earlier releases beside it, it then also lists the slots that it has lately lost.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
@@ -23,7 +20,7 @@ use shkv_net::distance::PeerTime;
 use shkv_net::platform::notify::{Notifier, Subscription};
 use shkv_proto::message::{Announcement, Failure, ListenerKind, NodeHealth};
 use shkv_proto::slots::{HashFunction, SLOTS, slots_of};
-use shkv_proto::{Feature, KeyspaceId, Map, NodeId};
+use shkv_proto::{KeyspaceId, Map, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,10 +34,8 @@ const ROUND_EVERY: Duration = Duration::from_millis(250);
 const CONFIRM_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 12);
 /// Time for which a member must be the best master of a shard before it takes the slots from a live one.
 const BEST_TIME_MIN: Duration = Duration::from_secs(10);
-/// Time for which scans list lost slots without an agreed table.
-pub(super) const LOST_SCANNED_FOR: Duration = Duration::from_secs(600);
 /// Time within which a client sends `KEYS` to all masters. Nothing else shows whether it has started before a change.
-pub(super) const KEYS_ROUND_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
+const KEYS_ROUND_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 12);
 /// Maximum number of writes in a round. One fails if another member was faster.
 const WRITES_MAX: usize = 3;
 
@@ -50,9 +45,6 @@ pub(crate) struct Slots {
     store: Store,
     /// `None` until there is a table.
     layouts: Mutex<Option<Layouts>>,
-    /// The slots that this member has stopped listing without an agreed table, and when. An earlier process of it may
-    /// have listed all.
-    lost: Mutex<Vec<(SlotSet, Instant)>>,
     /// Number of changes of `layouts`.
     generation: AtomicU64,
     changes: Notifier,
@@ -76,7 +68,6 @@ impl Slots {
         Arc::new(Self {
             store,
             layouts: Mutex::default(),
-            lost: Mutex::new(vec![(SlotSet::all(), Instant::now())]),
             generation: AtomicU64::new(0),
             changes: Notifier::default(),
             rounds_started: AtomicU64::new(0),
@@ -147,20 +138,8 @@ impl Slots {
         self.layouts.lock().as_ref().is_some_and(|layouts| layouts.installed.elapsed() < KEYS_ROUND_MAX.get())
     }
 
-    /// Returns the slots that this member has lost at most `age` ago, unless the table is agreed.
-    pub(super) fn lately_lost(&self, age: Duration) -> SlotSet {
-        let lost = self.lost.lock();
-        let recent = lost.iter().filter(|(_, at)| !self.is_agreed() && at.elapsed() <= age);
-        recent.flat_map(|(slots, _)| slots.ranges()).collect()
-    }
-
     pub(crate) fn has_table(&self) -> bool {
         self.layouts.lock().is_some()
-    }
-
-    /// Returns whether all members have the same table, so that a redirect leads to no circle.
-    pub(super) fn is_agreed(&self) -> bool {
-        self.store.has(Feature::SlotTable)
     }
 
     pub(super) fn layout(&self, roles: Roles) -> Option<Arc<Layout>> {
@@ -203,22 +182,19 @@ impl Rounds<'_> {
             return Ok(());
         }
         for _ in 0..WRITES_MAX {
-            let is_agreed = self.slots.is_agreed();
-            if is_agreed && let Some((version, row)) = balancer.read_slots(self.version).await? {
+            if let Some((version, row)) = balancer.read_slots(self.version).await? {
                 self.install_row(version, &row);
             }
             let directory = balancer.directory().get();
-            if self.plan(&directory, is_agreed).is_none() && !self.has_silent_member(&directory) {
+            if self.plan(&directory).is_none() && !self.has_silent_member(&directory) {
                 return Ok(());
             }
 
             // The table can be newer than the last announcements, and have a member that they lack.
             let Ok(directory) = timeout(CONFIRM_TIME_MAX.get(), balancer.directory().refreshed()).await else { break };
-            let Some(next) = self.plan(&directory, is_agreed) else { break };
-            if is_agreed {
-                let Some(version) = balancer.write_slots(self.version, next.encode()).await? else { continue };
-                self.version = Some(version);
-            }
+            let Some(next) = self.plan(&directory) else { break };
+            let Some(version) = balancer.write_slots(self.version, next.encode()).await? else { continue };
+            self.version = Some(version);
             self.install(next);
             break;
         }
@@ -226,7 +202,7 @@ impl Rounds<'_> {
     }
 
     /// Returns the table that this member should write, if any.
-    fn plan(&mut self, directory: &Directory, is_agreed: bool) -> Option<Table> {
+    fn plan(&mut self, directory: &Directory) -> Option<Table> {
         let store = &self.slots.store;
         let routes = store.routes();
         let map = routes.map();
@@ -238,9 +214,6 @@ impl Rounds<'_> {
             Some(Announced { id: it.member, node: it.node, addr, is_ready: it.is_ready })
         }));
         let led = units.iter().filter(|unit| unit.leader.is_some());
-        if !is_agreed {
-            return self.table.next(&announced, &units, &led.map(|unit| unit.slots.clone()).collect());
-        }
 
         let now = Instant::now();
         let best = led.filter_map(|unit| Some((unit.slots.start, unit.slots.end, unit.best_master(&announced)?)));
@@ -251,9 +224,7 @@ impl Rounds<'_> {
         }
         // A new cluster divides its slots before its clients arrive.
         let is_empty = keyspace.is_none_or(|keyspace| store.balancer().reported_rows(keyspace) == 0);
-        let next = self.table.next(&announced, &units, &self.moving_slots(directory.own.member, is_empty, now));
-        let is_unstored = self.version.is_none() && !self.table.members.is_empty();
-        next.or_else(|| is_unstored.then(|| self.table.clone()))
+        self.table.next(&announced, &units, &self.moving_slots(directory.own.member, is_empty, now))
     }
 
     /// Returns the slots that go to their best masters, although their masters are live.
@@ -314,14 +285,8 @@ impl Rounds<'_> {
             installed: Instant::now(),
             agreed: layout(table.clone(), true),
             without_replicas: layout(table.clone(), false),
-            // Members that do not agree would show different masters.
-            one_master: layout(if self.version.is_some() { table.with_one_master() } else { table.clone() }, true),
+            one_master: layout(table.with_one_master(), true),
         };
-        if let Some(before) = self.slots.layout(Roles::Agreed).filter(|_| self.version.is_none()) {
-            let mut lost = self.slots.lost.lock();
-            lost.retain(|(_, at)| at.elapsed() <= LOST_SCANNED_FOR);
-            lost.push((before.listed.without(&layouts.agreed.listed), Instant::now()));
-        }
         let slots = layouts.agreed.own.slots.len();
         tracing::info!(
             epoch = table.epoch,

@@ -120,7 +120,7 @@ impl ClusterClient {
     }
 
     pub(super) fn redirected(&self) -> Redirected {
-        if self.slots.is_agreed() { self.state.lock().library.redirected() } else { Redirected::Never }
+        self.state.lock().library.redirected()
     }
 
     /// Returns the current layout. A client that could not reach its addresses sees only this member.

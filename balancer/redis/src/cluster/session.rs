@@ -1,6 +1,5 @@
 //! Redirects the commands of a cluster client's connection, and adapts the commands that differ for it.
 
-use super::agreement::{KEYS_ROUND_MAX, LOST_SCANNED_FOR};
 use super::client::ClusterClient;
 use super::layout::Layout;
 use super::library::{Library, Redirected};
@@ -132,10 +131,10 @@ impl ClusterSession {
     pub(crate) fn listed_slots(&mut self, command: &DatabaseCommand) -> ListedSlots {
         let layout = self.layout().clone();
         // `start_listing` has refused the outdated clients that must not get the lost slots.
-        let with_lost = |age| self.client.expected_slots(&layout).union(&self.client.slots.lately_lost(age));
         let slots = match command {
-            DatabaseCommand::List(KeyListing::Scan { cursor: 0, .. }) => with_lost(LOST_SCANNED_FOR),
-            DatabaseCommand::List(KeyListing::Keys { .. }) => with_lost(KEYS_ROUND_MAX.get()),
+            DatabaseCommand::List(KeyListing::Scan { cursor: 0, .. } | KeyListing::Keys { .. }) => {
+                self.client.expected_slots(&layout)
+            }
             _ => layout.listed.clone(),
         };
         ListedSlots::of(self.client.clone(), slots)

@@ -15,7 +15,6 @@ use crate::storage::rows::Row;
 use crate::{COMMAND_TIMEOUT, DATABASES};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
-use shkv_proto::Feature;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
@@ -169,7 +168,7 @@ async fn move_row(
     // Otherwise only the removal would be refused, after the copy. The check shows the client no rows.
     let trusted = RequestOptions { caller: Caller::Trusted, ..options.clone() };
     let has_one_shard = resolved.routes.map().shards_of(keyspace).nth(1).is_none();
-    if has_one_shard && store.has(Feature::Etcd) && store.is_etcd(keyspace, &trusted).await? {
+    if has_one_shard && store.is_etcd(keyspace, &trusted).await? {
         return Ok(Reply::error("this is an etcd keyspace: only etcd clients can remove its keys; use COPY"));
     }
     let if_unchanged = |command| Transaction { database, commands: vec![command], watched: watched.clone() };

@@ -78,9 +78,6 @@ impl RowSet {
             Command::Listing(listing) => self.listing(listing),
             Command::Publish(message) => {
                 message.check_rights(&self.caller)?;
-                if let Err(text) = message.check_level(self.level) {
-                    self.abort = Some(text);
-                }
                 self.message_bytes += message.channel.len() + message.payload.len();
                 self.messages.push(message.clone());
                 Reply::Int(0)

@@ -9,10 +9,10 @@ use futures_util::future::join_all;
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
 use shkv_net::platform;
+use shkv_proto::KeyspaceId;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
-use shkv_proto::{Feature, KeyspaceId};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
@@ -73,7 +73,7 @@ impl Flush<'_> {
 
     async fn empty(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
         let Self { store, options, .. } = self;
-        if store.has(Feature::Emptying) && self.may_write_all(keyspace) && self.is_large(keyspace).await? {
+        if self.may_write_all(keyspace) && self.is_large(keyspace).await? {
             match store.balancer().empty_keyspace(keyspace, options.deadline).await {
                 Err(Failure::Refusal { text, .. }) => {
                     tracing::info!(%keyspace, "deletes the keys of a large Redis database in batches: {text}");
@@ -142,8 +142,7 @@ async fn may_refuse(store: &Store, keyspaces: &[KeyspaceId], options: &RequestOp
     }
     let routes = store.routes();
     let trusted = RequestOptions::until(options.deadline);
-    let candidates =
-        keyspaces.iter().filter(|id| store.has(Feature::Etcd) && routes.map().shards_of(**id).count() == 1);
+    let candidates = keyspaces.iter().filter(|id| routes.map().shards_of(**id).count() == 1);
     let checks = Vec::from_iter(candidates.map(|id| store.is_etcd(*id, &trusted)));
     join_all(checks).await.into_iter().any(|is_etcd| is_etcd != Ok(false))
 }

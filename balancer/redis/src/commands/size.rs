@@ -14,16 +14,14 @@ use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::local::LocalRequest;
 use shkv_proto::ShardId;
-use shkv_proto::message::{CountDone, Failure, MAY_ESTIMATE, Scan, WITH_EXPIRING_ROWS};
+use shkv_proto::message::{CountDone, Failure, MAY_ESTIMATE, Scan};
 use shkv_proto::slots::SLOTS;
-use shkv_proto::{Feature, Frame, Header, KeyspaceId, Kind, codec};
+use shkv_proto::{Frame, Header, KeyspaceId, Kind, codec};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Maximum number of times that a count continues with other shards, after a reshard.
 const REROUTES_MAX: usize = 3;
-/// Maximum number of rows that are counted while the feature level allows no estimates by shards.
-const COUNTED_ROWS_MAX: u64 = 100_000;
 
 /// Returns the size of a database by the last heartbeats, which do not count the expiring keys.
 pub(crate) fn reported(store: &Store, database: usize) -> DatabaseSize {
@@ -45,9 +43,6 @@ pub(crate) async fn of_database(store: &Store, database: usize, options: &Reques
 pub(crate) async fn of_slots(store: &Store, slots: &SlotSet, options: &RequestOptions) -> DatabaseSize {
     let counted = async {
         let keyspace = Resolved::cached(store, 0)?.keyspace?;
-        if is_too_large_to_count(store, keyspace) {
-            return None;
-        }
         let mut counts = Vec::new();
         for ScopeShard { id, share } in (Scope { store, keyspace, slots, options }).shards() {
             let count = async move |range| Some(of_range(store, range, id, options.deadline).await?.part(share));
@@ -68,15 +63,8 @@ impl DatabaseSize {
     }
 }
 
-fn is_too_large_to_count(store: &Store, keyspace: KeyspaceId) -> bool {
-    !store.has(Feature::EstimatedCounts) && store.balancer().reported_rows(keyspace) > COUNTED_ROWS_MAX
-}
-
 async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Instant) -> Option<DatabaseSize> {
     let Some(keyspace) = keyspace else { return Some(DatabaseSize::default()) };
-    if is_too_large_to_count(store, keyspace) {
-        return Some(DatabaseSize { keys: store.balancer().reported_rows(keyspace), expiring: 0 });
-    }
     let [before, after] = visible(keyspace).map(|range| of_range(store, range, None, deadline));
     let (before, after) = tokio::join!(before, after);
     Some(before?.plus(after?))
@@ -84,8 +72,6 @@ async fn of_keyspace(store: &Store, keyspace: Option<KeyspaceId>, deadline: Inst
 
 /// Counts a range in one shard or in all, in steps. The deadline bounds their number.
 async fn of_range(store: &Store, mut range: Scan, shard: Option<ShardId>, deadline: Instant) -> Option<DatabaseSize> {
-    let tail = if store.has(Feature::ExpiryCounts) { WITH_EXPIRING_ROWS } else { &[] };
-    let tail = if store.has(Feature::EstimatedCounts) { MAY_ESTIMATE } else { tail };
     let mut size = DatabaseSize::default();
     let mut reroutes = 0;
     let header = match shard {
@@ -94,7 +80,7 @@ async fn of_range(store: &Store, mut range: Scan, shard: Option<ShardId>, deadli
     };
     loop {
         let request = LocalRequest {
-            frame: Frame::new(header, codec::encode(&range).ok()?, Bytes::from_static(tail)),
+            frame: Frame::new(header, codec::encode(&range).ok()?, Bytes::from_static(MAY_ESTIMATE)),
             received: Instant::now(),
             deadline,
             link_index: 0,

@@ -9,7 +9,7 @@ use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
 use shkv_proto::codec::{self, CodecError};
-use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetMany, GetManyDone, GetManyRow, RefusalCode};
+use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetMany, GetManyDone, GetManyRow};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, Kind, ShardId};
 use std::collections::BTreeMap;
@@ -148,13 +148,8 @@ impl ShardBatch {
     fn complete(self, connection: &Arc<Connection>, result: Result<Frame, Failure>) {
         let answer = match result {
             Ok(answer) => answer,
-            // Nothing was executed: the rows now belong to several shards, a row is locked, the database was swapped, or the node does
-            // not support this request.
-            Err(
-                Failure::WrongShard { .. }
-                | Failure::Aborted { .. }
-                | Failure::Refusal { code: RefusalCode::Unsupported, .. },
-            ) => return self.retry_each(connection),
+            // Nothing was executed: the rows now belong to several shards, a row is locked, or the database was swapped.
+            Err(Failure::WrongShard { .. } | Failure::Aborted { .. }) => return self.retry_each(connection),
             Err(failure) => return self.fail(connection, &failure),
         };
         let done: GetManyDone = match codec::decode(&answer.head) {

@@ -15,7 +15,7 @@ use crate::storage::names::Resolved;
 use shkv_client::connection::Op;
 use shkv_proto::route::Routes;
 use shkv_proto::slots::HashFunction;
-use shkv_proto::{Epoch, Feature, KeyspaceId};
+use shkv_proto::{Epoch, KeyspaceId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -87,7 +87,6 @@ fn direct_write(
     keyspace: KeyspaceId,
     is_streaming: bool,
 ) -> Option<DirectWrite> {
-    let has_changes = connection.server.store.has(Feature::Changes);
     // The executor reports a lack of rights.
     let may_write = |key| segment.caller.check_key(routes.map(), keyspace, key, true).is_ok();
     if let Some(last) = segment.entries.last()?.plain_set()
@@ -99,7 +98,7 @@ fn direct_write(
     let is_set = |entry: &Entry| matches!(entry, Entry::Reply(_) | Entry::Command(Command::Set(_)));
     if !is_streaming
         && segment.entries.iter().all(is_set)
-        && let Some(puts) = blind_puts(segment.commands(), has_changes)
+        && let Some(puts) = blind_puts(segment.commands())
     {
         let shard_of = |put: &Op| routes.shard_of(keyspace, put.key()).map(|shard| shard.id);
         let shard = shard_of(&puts[0])?;
@@ -116,5 +115,5 @@ fn direct_write(
     }
     let [Entry::Command(command)] = &segment.entries[..] else { return None };
     let changes = Changes::from_commands(std::slice::from_ref(command))?;
-    (has_changes && may_write(command.key()?)).then_some(DirectWrite::Change(changes))
+    may_write(command.key()?).then_some(DirectWrite::Change(changes))
 }

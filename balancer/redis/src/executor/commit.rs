@@ -32,9 +32,8 @@ use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions, RowRead};
 use shkv_net::distance::PeerTime;
 use shkv_net::{agreed_time, platform};
-use shkv_proto::Feature;
 use shkv_proto::access::Caller;
-use shkv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, CHANGE_OPS_MAX};
+use shkv_proto::limits::{BATCH_BYTES_MAX, CHANGE_OPS_MAX};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
 use std::collections::BTreeMap;
@@ -171,7 +170,7 @@ impl<'a> Access<'a> {
         let needs_footprint = requests.iter().any(|request| request.needs_footprint);
         let replies = match first {
             Command::Set(_) if needs_footprint => return Ok(None),
-            Command::Set(_) if let Some(ops) = blind_puts(commands(), self.executor.store.has(Feature::Changes)) => {
+            Command::Set(_) if let Some(ops) = blind_puts(commands()) => {
                 let keyspace = self.create().await?;
                 for op in &ops {
                     self.options.caller.check_key(self.resolved.routes.map(), keyspace, op.key(), true)?;
@@ -184,7 +183,7 @@ impl<'a> Access<'a> {
                 let ops = keys.iter().map(|key| Op::Delete { key: key.clone(), condition: Check::Always });
                 vec![Reply::Int(self.write_in_parts(keyspace, ops.collect(), &self.options).await?)]
             }
-            Command::SetMany { rows, only_absent: false } if count == 1 && rows.len() > self.part_keys_max() => {
+            Command::SetMany { rows, only_absent: false } if count == 1 && rows.len() > ATOMIC_KEYS_MAX => {
                 let ops = rows.iter().map(|(key, value)| Op::Put {
                     key: key.clone(),
                     value: value.clone(),
@@ -214,11 +213,8 @@ impl<'a> Access<'a> {
     /// Sends commands on one row as one `Change` request. Returns `None` if the shard cannot execute them.
     async fn change_on_shard(&self, key: &Bytes, commands: &[Command]) -> Result<Option<Vec<Reply>>, Failure> {
         let store = &self.executor.store;
-        let keyspace = self.resolved.keyspace.filter(|_| store.has(Feature::Changes));
-        let (Some(keyspace), Some(Changes { ops, values, condition })) = (keyspace, Changes::from_commands(commands))
-        else {
-            return Ok(None);
-        };
+        let Some(keyspace) = self.resolved.keyspace else { return Ok(None) };
+        let Some(Changes { ops, values, condition }) = Changes::from_commands(commands) else { return Ok(None) };
         match store.change(keyspace, key, (&ops, &values), condition, &self.options).await {
             Ok(outcome) => {
                 let replies = change::replies(commands, &outcome.done.results, outcome.values);
@@ -241,10 +237,6 @@ impl<'a> Access<'a> {
         }
     }
 
-    fn part_keys_max(&self) -> usize {
-        if self.executor.store.has(Feature::LargeBatches) { ATOMIC_KEYS_MAX } else { BATCH_OPS_MAX }
-    }
-
     /// Writes unconditional operations, of which the last one for a key counts. They are atomic only if they fit into one batch. Returns the
     /// number of removed rows.
     async fn write_in_parts(
@@ -261,7 +253,7 @@ impl<'a> Access<'a> {
                 bytes += op.key().len() + op.value().map_or(0, Bytes::len);
                 bytes <= BATCH_BYTES_MAX
             };
-            let count = rest.iter().take(self.part_keys_max()).take_while(fits).count().max(1);
+            let count = rest.iter().take(ATOMIC_KEYS_MAX).take_while(fits).count().max(1);
             match self.executor.store.batch(keyspace, &rest[..count], &options).await {
                 Ok(done) => removed += i64::from(done.removed),
                 Err(failure) if rest.len() == ops.len() => return Err(failure),
@@ -290,11 +282,10 @@ impl<'a> Access<'a> {
             reads[index] = Some(read);
             Ok(())
         };
-        let with_expiry = store.has(Feature::Changes);
         if is_atomic {
-            store.get_many_atomic(keyspace, keys, with_expiry, &options, &mut on_row).await?;
+            store.get_many_atomic(keyspace, keys, true, &options, &mut on_row).await?;
         } else {
-            store.get_many(keyspace, keys, with_expiry, &options, &mut on_row).await?;
+            store.get_many(keyspace, keys, true, &options, &mut on_row).await?;
         }
         Ok(reads)
     }
@@ -457,7 +448,7 @@ impl<'a> Access<'a> {
             Some(version) => Check::Version(version),
             None => Check::Absent,
         };
-        if let ([(key, state)], true) = (&states[..], hidden.is_empty() && store.has(Feature::Changes)) {
+        if let ([(key, state)], true) = (&states[..], hidden.is_empty()) {
             // A single value may exceed the size limit of a batch.
             let condition = match condition(state) {
                 Check::Version(version) => Condition::Version(version),
@@ -472,7 +463,7 @@ impl<'a> Access<'a> {
         }
         let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
-        let may_patch = store.has(Feature::Patches) && bytes <= PATCHED_BYTES_MAX;
+        let may_patch = bytes <= PATCHED_BYTES_MAX;
         let patch_of =
             |before: Option<&Bytes>, value: &Bytes| patch::short(before.filter(|_| may_patch)?, value).map(Bytes::from);
         for (key, state) in states {
@@ -539,7 +530,7 @@ impl<'a> Access<'a> {
     /// Returns the kind in which a failed commit is sent again, because a full keyspace or disk may then admit it.
     fn exemption(&self, failure: &Failure, rows: &RowSet, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Option<Kind> {
         let Failure::Refusal { code: RefusalCode::DiskFull, .. } = failure else { return None };
-        rows.kind_of_commit(pages).filter(|kind| self.executor.store.has(kind.feature()))
+        rows.kind_of_commit(pages)
     }
 
     /// Sends the operations of a commit, and gives them at least `time_min`. Returns the revision of their shard, if
@@ -555,7 +546,7 @@ impl<'a> Access<'a> {
         let only_shard =
             ops.first().and_then(shard_of).filter(|first| ops.iter().all(|op| shard_of(op) == Some(*first)));
         // Redis has no versions, so the revisions of further shards are not worth a wait.
-        let ends_at_decision = only_shard.is_none() && store.has(Feature::EarlyResponses);
+        let ends_at_decision = only_shard.is_none();
         // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
         let is_small_transaction = only_shard.is_none() && can_share(ops) && ops.iter().any(Op::is_write);
         let batch_kind = if ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
@@ -574,12 +565,12 @@ impl<'a> Access<'a> {
 
 /// Returns the operations of commands that are all SETs without a condition, if they have several keys or a time to live,
 /// and are small. Larger ones need the time and the memory that an evaluation reserves.
-pub(crate) fn blind_puts<'a>(commands: impl Iterator<Item = &'a Command>, has_expiry: bool) -> Option<Vec<Op>> {
+pub(crate) fn blind_puts<'a>(commands: impl Iterator<Item = &'a Command>) -> Option<Vec<Op>> {
     let put = |command: &Command| {
         let Command::Set(set) = command else { return None };
         let key = set.key.clone();
         let value = set.value.clone();
-        match as_timed_put(command).filter(|_| has_expiry) {
+        match as_timed_put(command) {
             Some((_, expiry)) => Some(Op::PutUntil { key, value, condition: Check::Always, expiry }),
             None => (!needs_row(command)).then_some(Op::Put { key, value, condition: Check::Always }),
         }

@@ -27,7 +27,6 @@ use crate::storage::tree::Pages;
 use bytes::Bytes;
 use shkv_net::agreed_time;
 use shkv_net::platform::{self, jitter};
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::{BTreeSet, VecDeque};
@@ -315,8 +314,7 @@ impl Group {
         // Blocks that only read are validated like MGET, so writers cannot make them start again.
         let reads_blocks = requests.iter().all(|request| !request.transaction.writes())
             && requests.iter().any(|request| request.transaction.needs_snapshot())
-            && first_script(requests).is_none()
-            && executor.store.has(Feature::AtomicReads);
+            && first_script(requests).is_none();
         access.reads_atomically =
             reads_blocks || requests.iter().any(|request| request.transaction.is_read_of_several_keys());
         if let Some(committed) = access.read_strings(requests).await? {
@@ -342,9 +340,6 @@ impl Group {
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(agreed_time::now_ms(), 0, pages);
         rows.database = database;
-        rows.level = executor.store.balancer().level();
-        rows.is_flat_only = !executor.store.has(Feature::Trees);
-        rows.dumps_released_format = !executor.store.has(Feature::CollectionDumps);
         rows.caller = requests[0].options.caller.clone();
         rows.footprint = requests.iter().any(|request| request.needs_footprint).then(Footprint::default);
         let mut keys = rows_to_read(requests, &access.resolved);

@@ -29,7 +29,7 @@ pub struct ImportedRows {
     pub root: Bytes,
 }
 
-/// Returns the rows that store a value under `key`. They require [`shkv_proto::Feature::Trees`].
+/// Returns the rows that store a value under `key`.
 ///
 /// # Errors
 /// The value is corrupt, or exceeds a limit.
@@ -43,7 +43,7 @@ pub fn rows_of(key: &Bytes, value: Imported) -> Result<ImportedRows, String> {
         }
         Imported::Stream(stream) => Contents::Stream(stream.into_tree(&pages)?),
     };
-    store(key, contents, &pages)
+    Ok(store(key, contents, &pages))
 }
 
 /// Returns the rows of a hash with expiring fields, and the expiry that the key's own row must get. `expires` is that of the key.
@@ -53,14 +53,14 @@ pub fn rows_of(key: &Bytes, value: Imported) -> Result<ImportedRows, String> {
 pub fn rows_of_hash(key: &Bytes, fields: Vec<(Bytes, Field)>, expires: u64) -> Result<(ImportedRows, u64), String> {
     let pages = Pages::default();
     let hash = HashFields::new(fields, &pages, 0).map_err(Reply::into_error_text)?;
-    let ImportedRows { hidden, root } = store(key, Contents::Hash(hash), &pages)?;
+    let ImportedRows { hidden, root } = store(key, Contents::Hash(hash), &pages);
     let Row { value: root, expires } = stored_row(Row { value: root, expires });
     Ok((ImportedRows { hidden, root }, expires))
 }
 
-fn store(key: &Bytes, contents: Contents, pages: &Pages) -> Result<ImportedRows, String> {
-    let root = contents.store(key, pages, true)?;
+fn store(key: &Bytes, contents: Contents, pages: &Pages) -> ImportedRows {
+    let root = contents.store(key, pages);
     // The key of the owner's row is less than the keys of the pages.
     let hidden = pages.take_writes().into_iter().rev().filter_map(|(key, value)| Some((key, value?))).collect();
-    Ok(ImportedRows { hidden, root })
+    ImportedRows { hidden, root }
 }

@@ -12,9 +12,9 @@ use crate::storage::collections::fields::Fields;
 use crate::storage::collections::scores::Sorted;
 use crate::storage::listing::Listing;
 use bytes::Bytes;
+use shkv_proto::Kind;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::message::{Effect, Expiry, NEVER};
-use shkv_proto::{Feature, Kind};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -111,12 +111,6 @@ pub(crate) struct RowSet {
     pub(crate) local_ms: u64,
     /// Whether a row was loaded, and with it the time of its shard.
     pub(crate) has_loaded: bool,
-    /// The cluster's feature level.
-    pub(crate) level: u32,
-    /// Whether the cluster's feature level is too low for trees.
-    pub(crate) is_flat_only: bool,
-    /// Whether DUMP must return payloads that the releases below level 4 can restore.
-    pub(crate) dumps_released_format: bool,
     /// The reply to TIME in the current transaction, in microseconds since 1970.
     pub(crate) time_us: u64,
     /// The memory and the time that the evaluation has.
@@ -264,9 +258,7 @@ impl RowSet {
             _ => self.effect,
         };
         match effect {
-            Effect::Frees if self.is_removal(growth) || !Feature::DeclaredReplacements.is_in(self.level) => {
-                Some(Kind::FreeingBatch)
-            }
+            Effect::Frees if self.is_removal(growth) => Some(Kind::FreeingBatch),
             Effect::Frees => Some(Kind::ReplacingBatch),
             Effect::Maintains => Some(Kind::MaintainingBatch),
             Effect::Grows => None,
@@ -538,14 +530,12 @@ impl RowSet {
         Ok(())
     }
 
-    /// Encodes a changed collection into its row, and drops the decoded form. Sets `abort` if it cannot be stored.
+    /// Encodes a changed collection into its row, and drops the decoded form.
     pub(crate) fn write_back(&mut self, key: &Bytes) {
         if let Some((contents, true)) = self.decoded.remove(key) {
             let items = contents.len();
-            match contents.store(key, &self.pages, !self.is_flat_only) {
-                Ok(value) => self.replace(key, value),
-                Err(text) => self.abort = Some(text),
-            }
+            let value = contents.store(key, &self.pages);
+            self.replace(key, value);
             self.read(key).items = Some(items);
         }
     }

@@ -170,7 +170,6 @@ mod tests {
             let mut model = Model::new(4, 8, 3);
             model.random_state = chance;
             model.settle();
-            model.state.level.level = 2;
             for shards in [12, 4, 4] {
                 model
                     .command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(shards)))
@@ -220,8 +219,6 @@ mod tests {
             parts(model).len()
         };
         let reshard = |state: &mut _, observed: &_| admin::reshard_manually(state, observed, DEFAULT_KEYSPACE, &[]);
-        assert!(model.command(reshard).is_err(), "the cluster's level is too low");
-        model.state.level.level = 2;
         assert_eq!(run(&mut model, 100, 9 * LIMIT, 95), 8, "automatic sharding is off");
         model.command(reshard).unwrap();
         assert_eq!(run(&mut model, 700, LIMIT, 50), 8);
@@ -263,7 +260,6 @@ mod tests {
         ] {
             let mut model = Model::new(nodes, 1, 3);
             model.settle();
-            model.state.level.level = 2;
             model.command(|state, observed| admin::reshard_manually(state, observed, DEFAULT_KEYSPACE, &[])).unwrap();
             let mut samples = LoadSamples::default();
             for _ in 0..40 {
@@ -305,9 +301,6 @@ mod tests {
         let noon = Claimant { keyspace: info.id, name: DEFAULT_KEYSPACE, moment: "noon", shards: &shards };
         let reshard = |state: &mut _| admin::reshard(state, &model.observed(), DEFAULT_KEYSPACE, &by_hash(3));
         let mut idle = model.state.clone();
-        idle.level.level = 6;
-        assert!(noon.acquire(&mut idle, 0).unwrap_err().to_string().contains("feature level 7"));
-        idle.level.level = 7;
         assert!(Claimant { shards: &[], ..noon }.acquire(&mut idle, 0).is_err(), "the shards have changed");
         assert!(Claimant { name: "other", ..noon }.acquire(&mut idle, 0).is_err(), "the name has changed");
 
@@ -336,9 +329,6 @@ mod tests {
         let rule = PartitionRule { separator: Separator::try_from("/".to_owned()).unwrap(), auto: true };
         let create = |state: &mut _, observed: &_| admin::create_partitioned(state, observed, "orders", 3, &[], &rule);
         model.settle();
-        model.state.level.level = 2;
-        assert!(model.command(create).unwrap_err().to_string().contains("feature level 3"));
-        model.state.level.level = 3;
         model.command(create).unwrap();
         model.settle();
         model
@@ -409,7 +399,6 @@ mod tests {
     fn reshard_requires_disk_space() {
         let mut model = Model::new(3, 8, 3);
         model.settle();
-        model.state.level.level = 2;
         let mut observed = with_loads(&model, 1_000_000_000, 0);
         let mut reshard = |free: u64| {
             observed.nodes.values_mut().next().unwrap().status.as_mut().unwrap().disk_free_bytes = free;
@@ -429,7 +418,6 @@ mod tests {
     fn reshard_without_leaders_is_aborted() {
         let mut model = Model::new(3, 2, 2);
         model.settle();
-        model.state.level.level = 2;
         model.command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3))).unwrap();
         model.kill(node(2)); // before it has created its replicas
         model.steps(200);
@@ -447,9 +435,6 @@ mod tests {
         let before = model.state.map.clone();
         let id = before.keyspace(DEFAULT_KEYSPACE).unwrap().id;
         let start = |state: &mut _, observed: &_| emptying::start(state, observed, id);
-        model.state.level.level = 6;
-        assert!(model.command(start).is_err());
-        model.state.level.level = 7;
         assert_eq!(model.command(start).unwrap(), model.command(start).unwrap(), "commands share the reshard");
         model.settle();
         assert!(model.state.map.shards.iter().map(|it| it.id).eq(before.shards.iter().map(|it| it.id)));
@@ -459,7 +444,6 @@ mod tests {
     fn repeated_emptying_keeps_the_layout_and_few_sources() {
         let mut model = Model::new(3, 2, 3);
         model.settle();
-        model.state.level.level = 7;
         let id = model.state.map.keyspace(DEFAULT_KEYSPACE).unwrap().id;
         model.command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3))).unwrap();
         for _ in 0..5 {
@@ -479,7 +463,6 @@ mod tests {
         const GIB: u64 = 1 << 30;
         let mut model = Model::new(3, 2, 3);
         model.settle();
-        model.state.level.level = 2;
         model.command(|state, observed| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3))).unwrap();
         while model.state.reshards[0].opened_unix_s.is_none() {
             model.steps(1);
@@ -498,7 +481,6 @@ mod tests {
     fn reshard_can_be_stopped_before_switch() {
         let mut model = Model::new(3, 2, 3);
         model.settle();
-        model.state.level.level = 2;
         let reshard = |state: &mut _, observed: &_| admin::reshard(state, observed, DEFAULT_KEYSPACE, &by_hash(3));
         let stop = |state: &mut _, observed: &_| admin::stop_reshard(state, observed, DEFAULT_KEYSPACE);
         assert!(model.command(stop).is_err());

@@ -4,10 +4,9 @@ use crate::simulation_checks::{THREADS, assert_directed_valid, assert_valid, fai
 use shkv_tests::sim::backup_workload::BACKUPS_FROM;
 use shkv_tests::sim::directed;
 use shkv_tests::sim::restore::{
-    REFUSED, RESTORED, restore_beside_program, restore_during_reshard, start_over_at_level_3, start_over_beside_program,
+    REFUSED, RESTORED, restore_beside_program, restore_during_reshard, start_over_beside_program,
 };
 use shkv_tests::sim::run::BACKUPS;
-use shkv_tests::sim::run::SeedReport;
 use shkv_tests::sim::seeds::run_many;
 
 /// Number of seeds with backups.
@@ -52,11 +51,4 @@ fn keyspace_stays_closed_while_a_restore_starts_over() {
 #[test]
 fn repeated_restore_does_not_delay_a_reshard() {
     (1..=3).map(restore_during_reshard).for_each(|report| assert_valid(&report));
-}
-
-#[test]
-fn starting_over_at_level_3_loses_no_write() {
-    let reports: Vec<SeedReport> = (1..=6).map(start_over_at_level_3).collect();
-    reports.iter().for_each(assert_valid);
-    assert!(reports.iter().any(|report| report.faults.contains_key(REFUSED)), "no program wrote to an open shard");
 }

@@ -1,4 +1,4 @@
-//! Log entries of an [etcd keyspace](shkv_proto::etcd): transactions, leases, compaction. Since level 4. Pure.
+//! Log entries of an [etcd keyspace](shkv_proto::etcd): transactions, leases, compaction. Pure.
 
 mod events;
 mod leases;

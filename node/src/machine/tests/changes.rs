@@ -183,11 +183,10 @@ fn expiry_spares_rewritten_rows() {
 #[test]
 fn change_limit_violations_return_their_code() {
     let any_key = |_, _: &[u8]| Ok(());
-    let code =
-        |ops: &[ChangeOp], tail: &[u8]| match check(WriteKind::Change, &change(b"k", ops, None), tail, 2, any_key) {
-            Err(Failure::Refusal { code, .. }) => Some(code),
-            _ => None,
-        };
+    let code = |ops: &[ChangeOp], tail: &[u8]| match check(WriteKind::Change, &change(b"k", ops, None), tail, any_key) {
+        Err(Failure::Refusal { code, .. }) => Some(code),
+        _ => None,
+    };
     assert_eq!(code(&[], b""), Some(RefusalCode::BatchLimits));
     assert_eq!(code(&[ChangeOp::Read; 17], b""), Some(RefusalCode::BatchLimits));
     assert_eq!(code(&[ChangeOp::Set { value_bytes: 2 }], b"x"), Some(RefusalCode::Malformed));

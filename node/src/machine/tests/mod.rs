@@ -549,14 +549,13 @@ fn oversized_key_in_an_entry_is_refused() {
 }
 
 #[test]
-fn large_batches_need_level_4() {
+fn batch_has_at_most_200_000_operations() {
     let keys: Vec<[u8; 4]> = (0..=200_000_u32).map(u32::to_be_bytes).collect();
-    let passes = |count: usize, level| {
+    let passes = |count: usize| {
         let ops = keys[..count].iter().map(|key| BatchOp::Delete { key, condition: Condition::Always });
-        check(WriteKind::Batch, &batch(ops.collect(), None), b"", level, |_, _| Ok(())).is_ok()
+        check(WriteKind::Batch, &batch(ops.collect(), None), b"", |_, _| Ok(())).is_ok()
     };
-    assert_eq!([passes(10_000, 3), passes(10_001, 3)], [true, false]);
-    assert_eq!([passes(200_000, 4), passes(200_001, 4)], [true, false]);
+    assert_eq!([passes(200_000), passes(200_001)], [true, false]);
 }
 
 #[test]
@@ -566,23 +565,23 @@ fn limit_violations_return_their_code() {
         Err(Failure::Refusal { code, .. }) => Some(code),
         _ => None,
     };
-    assert_eq!(code(check(WriteKind::Put, &head(b""), b"", 1, any_key)), Some(RefusalCode::KeyEmpty));
+    assert_eq!(code(check(WriteKind::Put, &head(b""), b"", any_key)), Some(RefusalCode::KeyEmpty));
     assert_eq!(
-        code(check(WriteKind::Put, &head(&[1; KEY_BYTES_MAX + 1]), b"", 1, any_key)),
+        code(check(WriteKind::Put, &head(&[1; KEY_BYTES_MAX + 1]), b"", any_key)),
         Some(RefusalCode::KeyTooLarge)
     );
     let long = vec![0; VALUE_BYTES_MAX + 1];
-    assert_eq!(code(check(WriteKind::Put, &head(b"k"), &long, 1, any_key)), Some(RefusalCode::ValueTooLarge));
-    assert_eq!(code(check(WriteKind::Delete, &head(b"k"), b"x", 1, any_key)), Some(RefusalCode::Malformed));
-    assert_eq!(code(check(WriteKind::Put, b"\xff\xff", b"", 1, any_key)), Some(RefusalCode::Malformed));
-    assert_eq!(code(check(WriteKind::Batch, &batch(vec![], None), b"", 1, any_key)), Some(RefusalCode::BatchLimits));
+    assert_eq!(code(check(WriteKind::Put, &head(b"k"), &long, any_key)), Some(RefusalCode::ValueTooLarge));
+    assert_eq!(code(check(WriteKind::Delete, &head(b"k"), b"x", any_key)), Some(RefusalCode::Malformed));
+    assert_eq!(code(check(WriteKind::Put, b"\xff\xff", b"", any_key)), Some(RefusalCode::Malformed));
+    assert_eq!(code(check(WriteKind::Batch, &batch(vec![], None), b"", any_key)), Some(RefusalCode::BatchLimits));
     let wrong_length = batch(vec![BatchOp::Put { key: b"k", value_bytes: 5, condition: Condition::Always }], None);
-    assert_eq!(code(check(WriteKind::Batch, &wrong_length, b"four", 1, any_key)), Some(RefusalCode::Malformed));
-    for bad in [id(0, 1, 0, 0), id(1, 0, 0, 0), id(1, 3, 3, 0)] {
+    assert_eq!(code(check(WriteKind::Batch, &wrong_length, b"four", any_key)), Some(RefusalCode::Malformed));
+    for bad in [id(1, 0, 0, 0), id(1, 3, 3, 0)] {
         let head = write(b"k", Condition::Always, Some(bad));
-        assert_eq!(code(check(WriteKind::Put, &head, b"", 1, any_key)), Some(RefusalCode::Malformed), "{bad:?}");
+        assert_eq!(code(check(WriteKind::Put, &head, b"", any_key)), Some(RefusalCode::Malformed), "{bad:?}");
     }
-    assert_eq!(check(WriteKind::Put, &head(&[1; KEY_BYTES_MAX]), b"v", 1, any_key), Ok(WriteScope::OneShard));
+    assert_eq!(check(WriteKind::Put, &head(&[1; KEY_BYTES_MAX]), b"v", any_key), Ok(WriteScope::OneShard));
 }
 
 #[test]
@@ -590,14 +589,18 @@ fn duplicate_batch_key_is_reported() {
     let any_key = |_, _: &[u8]| Ok(());
     for length in [2_usize, 5, 100, 1_000] {
         let mut keys: Vec<String> = (0..length).map(|n| format!("key{:04}", n * 7919 % length)).collect();
-        let sound =
-            |keys: &[String]| batch(keys.iter().map(|key| BatchOp::Read { key: key.as_bytes() }).collect(), None);
+        let sound = |keys: &[String]| {
+            batch(
+                keys.iter().map(|key| BatchOp::Delete { key: key.as_bytes(), condition: Condition::Always }).collect(),
+                None,
+            )
+        };
         keys.sort();
         keys.dedup();
-        assert_eq!(check(WriteKind::Batch, &sound(&keys), b"", 1, any_key), Ok(WriteScope::OneShard));
+        assert_eq!(check(WriteKind::Batch, &sound(&keys), b"", any_key), Ok(WriteScope::OneShard));
         let twice = keys[keys.len() / 2].clone();
         keys.push(twice);
-        let failure = check(WriteKind::Batch, &sound(&keys), b"", 1, any_key).expect_err("a duplicate key");
+        let failure = check(WriteKind::Batch, &sound(&keys), b"", any_key).expect_err("a duplicate key");
         let (first, second) = ((keys.len() - 1) / 2, keys.len() - 1);
         let text = failure.to_string();
         assert!(

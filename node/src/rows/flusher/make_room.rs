@@ -4,9 +4,7 @@ use super::policy::{Task, Urgency};
 use super::upkeep::StepPages;
 use super::{FlusherThread, sleep};
 use crate::disk::space::{FlushStall, Purpose, Reservation};
-use crate::rows::store::{ShardFlush, StoreError};
-#[cfg(debug_assertions)]
-use crate::testing::faults::{Point, reached};
+use crate::rows::store::StoreError;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -63,38 +61,6 @@ impl FlusherThread {
                 break;
             }
             self.take_step(step).await?;
-        }
-        Ok(())
-    }
-
-    /// Removes entries from plain expiry indexes in steps, unless the flush can afford a page for each.
-    pub(super) async fn remove_replaced_expiries(&mut self, tables: &[ShardFlush]) -> Result<(), StoreError> {
-        let mut reservations = Vec::new();
-        for flush in tables {
-            let bytes = self.store.replaced_expiries_bytes_max(flush)?;
-            // Simulations take these steps for some flushes, whatever the disk has.
-            let is_forced = self.store.limits().is_arbitrary && flush.table.len().is_multiple_of(3);
-            if bytes == 0 {
-                continue;
-            }
-            if let Some(reservation) = self.reserve(Purpose::Grow, bytes).filter(|_| !is_forced) {
-                reservations.push(reservation);
-                continue;
-            }
-            let mut next = 0;
-            while next < flush.table.len() {
-                let step_bytes = self.step_bytes();
-                let reservation = self.wait_for_space(step_bytes).await?;
-                next = self.store.remove_replaced_expiries(flush, next, step_bytes)?;
-                self.upkeep.step_pages = StepPages::Sync;
-                self.release_pages().await?;
-                drop(reservation);
-                #[cfg(debug_assertions)]
-                if reached(Point::ExpiriesRemoved) {
-                    return Err(StoreError::stopped());
-                }
-                self.make_room().await?;
-            }
         }
         Ok(())
     }

@@ -27,8 +27,7 @@ pub(super) struct DroppedTables {
     all: Mutex<(Vec<u64>, u64)>,
 }
 
-/// Returns the name of a dropped table. The name has the prefix of incomplete snapshots, so that the first release, which does not support
-/// dropped tables, deletes the table at startup.
+/// Returns the name of a dropped table. It has the prefix of incomplete snapshots, which a start drops, too.
 fn name(number: u64) -> String {
     format!("{STAGED}gone/{number}")
 }

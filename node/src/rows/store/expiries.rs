@@ -3,24 +3,21 @@
 //! A key is the expiry time (u64, big-endian) followed by the key of the row; the value is the version of the row (u64, little-endian).
 //! The index covers only flushed rows, so readers must check whether a memtable has a newer version or a tombstone.
 //!
-//! Below feature level 6 it is a plain table, and a flush reads each row that it replaces to remove its entry. Since then
-//! it is a [tree](Tree) of blocks, and *lazy*: an entry leaves when compaction removes its row.
+//! It is a [tree](super::Tree) of blocks, and *lazy*: an entry leaves when compaction removes its row. The plain table of
+//! an earlier release is converted like that of the rows.
 //!
 //! # Invariants
 //! * Each expiring row that no other row hides has an entry, with its version.
 //! * For each entry, some table of the shard has a row with that key and expiry. So the index has no more entries than the
 //!   tables have rows, and an entry is current unless a run has another row for its key.
 
-use super::blocks::{MergedRows, RowTables, Tree, read_ahead};
+use super::blocks::{MergedRows, RowTables, read_ahead};
 use super::disk_waits;
 use super::error::StoreError;
 use super::expiring_row::{ExpiringRow, expiry_of};
-use super::stored_row::{StoredRow, split_row};
-use super::transaction::{Table, Transaction};
 use crate::rows::memtable::Key;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::message::NEVER;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -62,46 +59,4 @@ pub(super) fn mark_outdated(entries: &mut [ExpiringRow], rows: &RowTables) -> Re
         }
     }
     Ok(())
-}
-
-/// A plain index in a write transaction. Its table is opened, and created if missing, when the first expiring row is written
-/// or removed.
-pub(super) struct PlainIndex<'a> {
-    txn: &'a Transaction,
-    name: String,
-    table: Option<Table<'a>>,
-}
-
-impl<'a> PlainIndex<'a> {
-    pub(super) fn new(txn: &'a Transaction, tree: Tree) -> Self {
-        Self { txn, name: tree.plain_name(), table: None }
-    }
-
-    fn table(&mut self) -> Result<&mut Table<'a>, StoreError> {
-        let table = match self.table.take() {
-            Some(table) => table,
-            None => self.txn.table(&self.name)?,
-        };
-        Ok(self.table.insert(table))
-    }
-
-    /// Adds an entry for a row, unless the row never expires. `stored` is the stored form of the row.
-    pub(super) fn add(&mut self, key: &[u8], stored: &[u8]) -> Result<(), StoreError> {
-        let StoredRow { version, expires, .. } = split_row(stored)?;
-        if expires == NEVER {
-            return Ok(());
-        }
-        let position = [&expires.to_be_bytes(), key].concat();
-        self.table()?.insert(&position[..], &version.to_le_bytes()[..]).map(drop).map_err(StoreError::of)
-    }
-
-    /// Removes the entry of a row, and returns whether it had one. `stored` is the stored form of the row.
-    pub(super) fn remove(&mut self, key: &[u8], stored: &[u8]) -> Result<bool, StoreError> {
-        let expires = split_row(stored)?.expires;
-        if expires == NEVER {
-            return Ok(false);
-        }
-        let removed = self.table()?.remove(&[&expires.to_be_bytes(), key].concat()[..]).map_err(StoreError::of)?;
-        Ok(removed.is_some())
-    }
 }

@@ -5,27 +5,23 @@ use super::blocks::{
     CountedRows, FlushGoal, RowTables, SortedLookup, Step, StepSpace, Tree, read_ahead, sample_weight,
 };
 use super::error::StoreError;
-use super::expiries::PlainIndex;
 use super::expiring_row::ExpiringRow;
 use super::flushed_history::FlushedHistory;
 use super::history_table::OldRowWriter;
 use super::page_checksums::PAGE_BYTES;
 use super::sizes::{self, HiddenSize, ShardSize};
-use super::stored_row::{append_row, encode_row};
-use super::tables::rows_name;
-use super::transaction::{Table, Transaction, yield_every_few_rows};
+use super::stored_row::append_row;
+use super::transaction::{Transaction, yield_every_few_rows};
 use super::{ReadSnapshot, SMALL_WRITE_BYTES_MAX, ShardFlush, Store, put_meta, put_shard_state};
 use crate::rows::arena::{Row, Slot};
 use crate::rows::memtable::Key;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use redb::{AccessGuard, ReadableTable, ReadableTableMetadata};
-use shkv_proto::message::NEVER;
+use shkv_proto::ShardId;
 use shkv_proto::reserved::is_hidden;
-use shkv_proto::{Feature, ShardId};
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -50,7 +46,7 @@ pub struct FlushRun<'a> {
     rows_done: &'a AtomicUsize,
     /// The first row that is not written yet: index of the memtable, and position in its sorted rows.
     next: (usize, usize),
-    /// Like `next`, for the entries of lazy expiry indexes. They follow all rows, in the order of their expiry.
+    /// Like `next`, for the entries of expiry indexes. They follow all rows, in the order of their expiry.
     next_entry: (usize, usize),
     /// Number of steps since the last batch.
     steps: u32,
@@ -90,11 +86,6 @@ impl ShardFlush {
     pub fn work(&self) -> usize {
         self.table.len() + self.table.expiring_len() / ENTRIES_PER_ROW
     }
-
-    /// Returns whether the flush may change the expiry index. Rows restored from a backup can have an expiry while the shard clock is still 0.
-    fn has_expiries(&self) -> bool {
-        self.shard_state.clock_ms > 0 || self.table.next_expiry(0) != NEVER
-    }
 }
 
 /// Parts of memtables that are written in one transaction.
@@ -112,7 +103,7 @@ impl<'a> FlushRun<'a> {
     pub fn bytes_needed(&self) -> u64 {
         let batch = self.next_batch();
         // A row that goes into the base may also be removed from the runs.
-        let rows_bytes = batch.bytes_max as u64 * (1 + u64::from(self.store.has(Feature::Blocks)));
+        let rows_bytes = 2 * batch.bytes_max as u64;
         let bytes_max =
             self.history.with_history(batch.bytes_max).max(rows_bytes).max(self.store.limits.step_disk_bytes);
         self.store.with_checksums(bytes_max) + self.store.small_write_bytes_max()
@@ -128,17 +119,15 @@ impl<'a> FlushRun<'a> {
         trees.find_map(|tree| Some((tree, self.store.due_step(tree)?)))
     }
 
-    /// Returns the first entry of a lazy index that is not written yet, in the form of [`FlushRun::next_entry`].
+    /// Returns the first entry of an expiry index that is not written yet, in the form of [`FlushRun::next_entry`].
     fn next_entries(&self) -> Option<(usize, usize)> {
         let later = (self.next_entry.0 + 1..self.flushes.len()).map(|at| (at, 0));
-        std::iter::once(self.next_entry).chain(later).find(|(at, from)| {
-            let has_more =
-                |flush: &ShardFlush| *from < flush.table.expiring_len() && self.store.has_lazy_index(flush.shard);
-            self.flushes.get(*at).is_some_and(has_more)
-        })
+        let has_more =
+            |(at, from): &(usize, usize)| self.flushes.get(*at).is_some_and(|it| *from < it.table.expiring_len());
+        std::iter::once(self.next_entry).chain(later).find(has_more)
     }
 
-    /// Writes the next entries of a lazy index. Returns `false` if none are left.
+    /// Writes the next entries of an expiry index. Returns `false` if none are left.
     fn write_entries(&mut self) -> Result<bool, StoreError> {
         let Some((at, from)) = self.next_entries() else { return Ok(false) };
         let ShardFlush { shard, table, .. } = &self.flushes[at];
@@ -172,10 +161,9 @@ impl<'a> FlushRun<'a> {
             && let Some(flush) = self.flushes.get(table)
         {
             let most = (flush.table.len() - from).min(rows_left);
-            // A row also changes two entries of a plain expiry index. Without runs it may split a block and its filter.
+            // Without runs a row may split a block and its filter.
             let avoids_runs = self.store.flush_goal(Tree::Rows(flush.shard)) == FlushGoal::NoRuns;
-            let has_plain_index = flush.has_expiries() && !self.store.has_lazy_index(flush.shard);
-            let pages = 1 + 2 * usize::from(has_plain_index) + 2 * usize::from(avoids_runs);
+            let pages = 1 + 2 * usize::from(avoids_runs);
             let mut count = 0;
             for row in flush.table.sorted().part(from..from + most) {
                 bytes_max += pages_bytes_max(&row) * pages;
@@ -236,14 +224,8 @@ impl<'a> FlushRun<'a> {
             totals.before = None; // it would keep redb from reusing pages
             history.finish(store, txn)?;
             let grown = flushes.iter().map(|flush| {
-                let by = totals.grown.get(&flush.shard).copied().unwrap_or_default();
-                let size = match store.close_newest_run(Tree::Rows(flush.shard)) {
-                    Some(size) => size,
-                    None => {
-                        let rows = txn.table::<true>(&rows_name(flush.shard))?.len().map_err(StoreError::of)?;
-                        store.sizes.grown(flush.shard, rows, by)
-                    }
-                };
+                let size =
+                    store.close_newest_run(Tree::Rows(flush.shard)).unwrap_or_else(|| store.sizes.of(flush.shard));
                 sizes::put(txn, flush.shard, flush.meta.state.index, size)?;
                 store.sizes.grow_hidden(
                     txn,
@@ -279,8 +261,6 @@ impl Drop for FlushRun<'_> {
 /// The state of a flush that outlasts its batches.
 #[derive(Default)]
 struct FlushTotals {
-    /// Growth of each shard's plain table.
-    grown: BTreeMap<ShardId, i64>,
     /// Growth of each shard's hidden rows.
     hidden: BTreeMap<ShardId, HiddenSize>,
     /// The shard whose blocks were written last, with its rows before the flush.
@@ -315,7 +295,6 @@ fn put_batch(
         let mut dependents = Dependents {
             old_rows: OldRowWriter::new(txn, flush.shard, &flush.table, retention),
             old_bytes: &old_bytes,
-            expiries: (!store.has_lazy_index(flush.shard)).then(|| PlainIndex::new(txn, Tree::Expiries(flush.shard))),
             hidden: totals.hidden.get(&flush.shard).copied().unwrap_or_default(),
         };
         let sorted = flush.table.sorted();
@@ -326,17 +305,11 @@ fn put_batch(
             .inspect(|_| yield_every_few_rows(rows_done.fetch_add(1, Ordering::Relaxed)));
         #[cfg(debug_assertions)]
         let rows = rows.filter(|row| matches!(row.slot, Slot::Live { .. }) || !planted(Bug::FlushKeepsRemoved));
-        if store.writes_blocks(flush.shard) {
-            let before = totals.rows_before(store, flush.shard)?;
-            let has_expiries = dependents.expiries.is_some() && before.expiries.as_ref().is_some_and(|it| it.len() > 0);
-            let reads_all = has_expiries || !retention.revisions.is_empty() || store.sizes.must_be_exact(flush.shard);
-            let is_cold = read_replaced(&before.tables, || sorted.part(range.clone()).map(|row| row.key), reads_all);
-            let (rows, counted) = pack_rows(rows, SortedLookup::new(&before.tables), reads_all, &mut dependents)?;
-            store.put_blocks(txn, Tree::Rows(flush.shard), rows.rows(), CountedRows { is_cold, ..counted })?;
-        } else {
-            let grown = put_plain(&mut txn.table(&rows_name(flush.shard))?, rows, &mut dependents)?;
-            *totals.grown.entry(flush.shard).or_default() += grown;
-        }
+        let before = totals.rows_before(store, flush.shard)?;
+        let reads_all = !retention.revisions.is_empty() || store.sizes.must_be_exact(flush.shard);
+        let is_cold = read_replaced(&before.tables, || sorted.part(range.clone()).map(|row| row.key), reads_all);
+        let (rows, counted) = pack_rows(rows, SortedLookup::new(&before.tables), reads_all, &mut dependents)?;
+        store.put_blocks(txn, Tree::Rows(flush.shard), rows.rows(), CountedRows { is_cold, ..counted })?;
         totals.hidden.insert(flush.shard, dependents.hidden);
         drop(dependents);
         history.add(flush.shard, old_bytes.get() - old_bytes_before);
@@ -363,8 +336,6 @@ struct Dependents<'a> {
     old_rows: OldRowWriter<'a>,
     /// Bytes of old rows that the batch has written.
     old_bytes: &'a Cell<u64>,
-    /// `None` if the index is lazy.
-    expiries: Option<PlainIndex<'a>>,
     hidden: HiddenSize,
 }
 
@@ -375,10 +346,6 @@ impl Dependents<'_> {
         let old_bytes = self.old_rows.save(key, before)?;
         self.old_bytes.update(|sum| sum + old_bytes);
         self.hidden.count(key, before, after);
-        if let Some(index) = &mut self.expiries {
-            before.map_or(Ok(false), |before| index.remove(key, before))?;
-            after.map_or(Ok(()), |after| index.add(key, after))?;
-        }
         let bytes = |stored: Option<&[u8]>| stored.map_or(0, |stored| (key.len() + stored.len()) as i64);
         Ok(bytes(after) - bytes(before))
     }
@@ -421,42 +388,4 @@ fn pack_rows<'a>(
         counted.is_exact &= weight == 1;
     }
     Ok((buffer, counted))
-}
-
-/// Writes rows into a table with one entry per row. Returns by how many bytes it has grown.
-fn put_plain<'a>(
-    table: &mut Table<'_>,
-    rows: impl Iterator<Item = Row<'a>>,
-    dependents: &mut Dependents<'_>,
-) -> Result<i64, StoreError> {
-    let mut stored = Vec::new();
-    let mut grown = 0;
-    let mut rows = rows.peekable();
-    let last = table.last().map_err(StoreError::of)?.map(|(key, _)| key.value().to_vec());
-    while let Some(Row { key, slot }) = rows.next_if(|row| last.as_ref().is_some_and(|last| row.key <= &last[..])) {
-        match slot {
-            Slot::Live { version, expires, value } => {
-                encode_row(&mut stored, version, expires, &value);
-                let before = table.insert(key, &stored).map_err(StoreError::of)?;
-                grown += dependents.replace(key, before.as_ref().map(AccessGuard::value), Some(&stored))?;
-            }
-            Slot::Tombstone => {
-                let before = table.remove(key).map_err(StoreError::of)?;
-                grown += dependents.replace(key, before.as_ref().map(AccessGuard::value), None)?;
-            }
-        }
-    }
-    // The remaining keys are higher than all keys in the table. Appending them is cheaper than a lookup for each.
-    let mut end = table.gap(Bound::Unbounded)?;
-    for Row { key, slot } in rows {
-        let Slot::Live { version, expires, value } = slot else {
-            dependents.replace(key, None, None)?;
-            continue;
-        };
-        encode_row(&mut stored, version, expires, &value);
-        grown += dependents.replace(key, None, Some(&stored))?;
-        end.push(key, &stored)?;
-    }
-    end.close()?;
-    Ok(grown)
 }

@@ -30,13 +30,14 @@ mod holes;
 mod large_rows;
 mod page_checksums;
 pub mod readers;
-mod replaced_expiries;
 mod rewrite;
 mod rows_file;
 mod sizes;
 mod staging;
 mod stored_row;
 mod tables;
+#[cfg(any(test, debug_assertions))]
+mod testing;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -80,7 +81,7 @@ use serde::{Deserialize, Serialize};
 use shkv_proto::codec;
 use shkv_proto::map::Part;
 use shkv_proto::message::SnapshotHead;
-use shkv_proto::{Feature, KeyspaceId, NodeId, ReplicaId, ShardId};
+use shkv_proto::{KeyspaceId, NodeId, ReplicaId, ShardId};
 pub use sizes::{ShardSize, ShardSizes};
 use staging::StagedRows;
 use std::collections::BTreeMap;
@@ -167,8 +168,6 @@ pub struct Store {
     current: Arc<RowsFile>,
     rewrite: Option<Rewrite>,
     replaced: Option<ReplacedFile>,
-    /// The cluster's feature level, which limits the forms that are written.
-    level: u32,
     saves_space: AtomicBool,
     limits: Limits,
     /// The trees that are in blocks, as of the last transaction.
@@ -298,7 +297,6 @@ impl Store {
             current: Arc::new(RowsFile::open(file, cache_bytes, check)?),
             rewrite: None,
             replaced: None,
-            level: if cfg!(test) { shkv_proto::feature::level() } else { 1 },
             saves_space: AtomicBool::new(false),
             limits,
             layouts: Mutex::default(),
@@ -346,15 +344,6 @@ impl Store {
         replicas.iter().try_for_each(|(shard, meta)| store.load_history(ShardId(*shard), meta))?;
         store.current.file.wait_for_space();
         Ok((store, replicas))
-    }
-
-    /// Allows the forms of a feature level from now on. Releases below that level cannot open the file then.
-    pub fn raise_level(&mut self, level: u32) {
-        self.level = level.clamp(self.level, self.limits.level_max);
-    }
-
-    fn has(&self, feature: Feature) -> bool {
-        feature.is_in(self.level)
     }
 
     /// Sets whether the next transactions write as few pages as possible, instead of doing the least work.

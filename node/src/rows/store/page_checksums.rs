@@ -52,8 +52,7 @@ pub enum Comparison {
 #[derive(Default)]
 pub struct PageChecksums {
     file: OnceLock<Arc<dyn DiskFile>>,
-    /// The start of the file, until it exists. Locked while the file is created, because two balancers may announce the same feature level
-    /// at once.
+    /// The start of the file, until it exists.
     early: Mutex<Vec<u8>>,
     bytes: AtomicU64,
     is_unsynced: AtomicBool,

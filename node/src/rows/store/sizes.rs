@@ -113,7 +113,7 @@ impl ShardSizes {
     /// Stores the size of a shard's hidden rows. It is visible before `txn` commits; if that fails, the node stops.
     pub(super) fn set_hidden(&self, txn: &Transaction, shard: ShardId, size: HiddenSize) -> Result<(), StoreError> {
         if size == self.hidden_of(shard) {
-            return Ok(()); // does not create the table below level 4
+            return Ok(());
         }
         let mut table = txn.by_shard(HIDDEN_SIZES)?;
         if size == HiddenSize::default() {
@@ -128,11 +128,6 @@ impl ShardSizes {
     #[must_use]
     pub fn of(&self, shard: ShardId) -> ShardSize {
         self.all.lock().get(&shard.0).copied().unwrap_or_default()
-    }
-
-    /// Returns the size of a shard after a flush that changed its bytes by `by`.
-    pub(super) fn grown(&self, shard: ShardId, rows: u64, by: i64) -> ShardSize {
-        ShardSize { rows, bytes: self.of(shard).bytes.map(|bytes| bytes.saturating_add_signed(by)) }
     }
 
     pub(super) fn set(&self, shard: ShardId, size: ShardSize) {

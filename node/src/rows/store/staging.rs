@@ -4,13 +4,10 @@ use super::blocks::{self, Layout, RunSize, Tree};
 use super::error::StoreError;
 use super::sizes::{self, HiddenSize, ShardSize};
 use super::stored_row::ROW_FIXED_BYTES;
-use super::tables::{STAGED, rows_name};
-use super::transaction::{Table, Transaction, yield_every_few_rows};
-use super::unused_space::PLAIN_FACTOR;
+use super::transaction::Transaction;
 use super::{ReplicaMeta, SMALL_WRITE_BYTES_MAX, Store, history_table, put_meta, put_shard_state};
 use bytes::Bytes;
-use shkv_proto::{Feature, ShardId};
-use std::ops::Bound;
+use shkv_proto::ShardId;
 
 /// The rows of a snapshot that were received so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,13 +15,8 @@ pub(super) struct StagedRows {
     rows: u64,
     bytes: u64,
     hidden: HiddenSize,
-    /// The size of the staged base; `None` if the rows are staged in a plain table.
-    base: Option<RunSize>,
-    has_lazy_index: bool,
-}
-
-fn staged_name(shard: ShardId) -> String {
-    format!("{STAGED}{shard}")
+    /// The size of the staged base.
+    base: RunSize,
 }
 
 impl Store {
@@ -33,16 +25,12 @@ impl Store {
     /// # Errors
     /// [`StoreError`].
     pub fn stage_begin(&self, shard: ShardId) -> Result<(), StoreError> {
-        let base = self.has(Feature::Blocks).then(RunSize::default);
+        let mut staged = StagedRows::default();
         self.write_unsynced(SMALL_WRITE_BYTES_MAX, |txn| {
             self.drop_staged(txn, shard)?;
-            match base {
-                Some(mut base) => blocks::stage(txn, shard, &mut base, &[], self.block_limits()),
-                None => txn.table::<true>(&staged_name(shard)).map(drop),
-            }
+            blocks::stage(txn, shard, &mut staged.base, &[], self.limits)
         })?;
-        let has_lazy_index = self.has(Feature::ExpiryBlocks);
-        self.staged.lock().insert(shard, StagedRows { base, has_lazy_index, ..StagedRows::default() });
+        self.staged.lock().insert(shard, staged);
         Ok(())
     }
 
@@ -50,7 +38,7 @@ impl Store {
     pub(super) fn drop_staged(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
         self.staged.lock().remove(&shard);
         self.drop_tree(txn, Tree::StagedExpiries(shard))?;
-        let names = [history_table::staged_name(shard), staged_name(shard)];
+        let names = [history_table::staged_name(shard)];
         names.into_iter().chain(blocks::staged_names(shard)).try_for_each(|name| self.dropped_tables.add(txn, &name))
     }
 
@@ -69,11 +57,8 @@ impl Store {
         staged.bytes += bytes as u64;
         rows.iter().for_each(|(key, row)| staged.hidden.count(key, None, Some(row)));
         let work = |txn: &Transaction| {
-            match &mut staged.base {
-                Some(base) => blocks::stage(txn, shard, base, rows, self.block_limits())?,
-                None => append(&mut txn.table(&staged_name(shard))?, rows)?,
-            }
-            self.stage_expiries(txn, shard, rows, staged.has_lazy_index)
+            blocks::stage(txn, shard, &mut staged.base, rows, self.limits)?;
+            self.stage_expiries(txn, shard, rows)
         };
         let bytes_max = SMALL_WRITE_BYTES_MAX + 2 * bytes as u64;
         let write = || if durable { self.write(work) } else { self.write_unsynced(bytes_max, work) };
@@ -89,8 +74,7 @@ impl Store {
 
     /// Returns the estimated disk space of all staged rows.
     pub(super) fn staged_disk_bytes(&self) -> u64 {
-        let disk_bytes = |staged: &StagedRows| staged.base.map_or(PLAIN_FACTOR * staged.bytes, |base| base.disk_bytes);
-        self.staged.lock().values().map(disk_bytes).sum()
+        self.staged.lock().values().map(|staged| staged.base.disk_bytes).sum()
     }
 
     /// Replaces the rows of a shard by the staged ones, with the metadata and state as of the snapshot, in one
@@ -103,10 +87,7 @@ impl Store {
         let size = ShardSize { rows: staged.rows, bytes: Some(staged.bytes) };
         self.write(|txn| {
             self.drop_rows(txn, shard)?;
-            match staged.base {
-                Some(base) => self.install_base(txn, shard, Layout::of_base(base))?,
-                None => drop(txn.rename(&staged_name(shard), &rows_name(shard))?),
-            }
+            self.install_base(txn, shard, Layout::of_base(staged.base))?;
             self.install_index(txn, shard)?;
             txn.rename(&history_table::staged_name(shard), &history_table::name(shard))?;
             self.sizes.set_hidden(txn, shard, staged.hidden)?;
@@ -118,13 +99,4 @@ impl Store {
         self.sizes.set(shard, size);
         self.load_history(shard, meta)
     }
-}
-
-fn append(table: &mut Table<'_>, rows: &[(Bytes, Bytes)]) -> Result<(), StoreError> {
-    let mut end = table.gap(Bound::Unbounded)?;
-    for (number, (key, row)) in rows.iter().enumerate() {
-        yield_every_few_rows(number);
-        end.push(key, row)?;
-    }
-    end.close()
 }

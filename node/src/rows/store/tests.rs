@@ -1,12 +1,12 @@
 //! Tests of the store: disk space, sizes, dropped tables, page checksums.
 
 use super::page_checksums::CHECKSUM_MISMATCH;
+use super::testing::PlainTables;
 use super::*;
 use crate::disk::{Allocation, LocalDisk};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use shkv_proto::feature::level;
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Bound;
@@ -14,8 +14,6 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 pub(super) const SHARD: ShardId = ShardId(1);
-/// The last feature level without blocks.
-pub(super) const PLAIN_LEVEL: u32 = 4;
 const ROWS: u32 = 400;
 const VALUE_BYTES: usize = 20_000;
 /// A value that cannot be compressed.
@@ -180,9 +178,21 @@ fn random_rows(numbers: impl Iterator<Item = u32>, key_bytes: usize, value_bytes
     ShardFlush { shard: SHARD, meta: meta(), table: table.into(), shard_state: ShardState::default() }
 }
 
-fn store_in_memory(level: u32, cache_bytes: usize) -> (Store, Arc<Written>) {
+/// Returns the keys and the stored rows of a flush.
+fn stored_rows(flush: &ShardFlush) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut rows = Vec::new();
+    for row in flush.table.sorted().part(0..flush.table.len()) {
+        let crate::rows::arena::Slot::Live { version, expires, value } = row.slot else { continue };
+        let mut stored = Vec::new();
+        stored_row::append_row(&mut stored, version, expires, &value);
+        rows.push((row.key.to_vec(), stored));
+    }
+    rows
+}
+
+fn store_in_memory(cache_bytes: usize) -> (Store, Arc<Written>) {
     let file = Arc::new(Written::default());
-    let store = Store { level, limits: Limits::USUAL, ..Store::open_in(file.clone(), cache_bytes).unwrap().0 };
+    let store = Store { limits: Limits::USUAL, ..Store::open_in(file.clone(), cache_bytes).unwrap().0 };
     store.create_replica(SHARD, &meta()).unwrap();
     (store, file)
 }
@@ -196,9 +206,12 @@ fn blocks_take_at_most_a_tenth_more_than_plain_rows() {
         let large = [2, 4, 8, 16].map(|pages| filling(pages * PAGE_BYTES, 1));
         for value_bytes in small.into_iter().chain(large).flatten().chain([50, 1_300, 2_000, 4_000, 64 << 10]) {
             let rows = [random_rows(0..((2 << 20) / (key_bytes + value_bytes)) as u32, key_bytes, value_bytes, false)];
-            let [plain, blocks] = [PLAIN_LEVEL, level()].map(|level| {
-                let (store, file) = store_in_memory(level, 1 << 20);
-                store.flush(&rows, &AtomicUsize::new(0)).unwrap();
+            let [plain, blocks] = [true, false].map(|is_plain| {
+                let (store, file) = store_in_memory(1 << 20);
+                match is_plain {
+                    true => store.store_plain(SHARD, 1, &stored_rows(&rows[0]), PlainTables::RowsAndIndex).unwrap(),
+                    false => store.flush(&rows, &AtomicUsize::new(0)).unwrap(),
+                }
                 store.sync().unwrap();
                 free_pages::read(&*file).unwrap().used
             });
@@ -211,7 +224,7 @@ fn blocks_take_at_most_a_tenth_more_than_plain_rows() {
 fn flush_that_saves_space_stays_within_its_reservation() {
     for key_bytes in [8, 128, 1_400, 2_100, 4_096] {
         for value_bytes in [0, 1_400, 2_100, 17_000, 66_000] {
-            let (store, file) = store_in_memory(level(), 1 << 20);
+            let (store, file) = store_in_memory(1 << 20);
             store.save_space(true);
             let count = ((1 << 20) / (key_bytes + value_bytes + 100)) as u32;
             // The later rows lie between the first ones, or replace them.
@@ -232,7 +245,7 @@ fn flush_that_saves_space_stays_within_its_reservation() {
 
 #[test]
 fn get_reads_one_page_although_branches_exceed_the_cache() {
-    let (store, file) = store_in_memory(level(), 1 << 20);
+    let (store, file) = store_in_memory(1 << 20);
     let rows = [random_rows(0..8_000, 4, 3_000, false)];
     store.flush(&rows, &AtomicUsize::new(0)).unwrap();
     let base = store.base(SHARD).unwrap();
@@ -246,7 +259,7 @@ fn get_reads_one_page_although_branches_exceed_the_cache() {
 #[test]
 fn shard_bytes_survive_restart_unless_stale() {
     let folder = tempfile::tempdir().unwrap();
-    let open = || Store { level: PLAIN_LEVEL, ..Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0 };
+    let open = || Store::open(&LocalDisk(folder.path().to_owned()), 1 << 20).unwrap().0;
     let store = open();
     store.create_replica(SHARD, &meta()).unwrap();
     let size = |store: &Store| store.sizes().of(SHARD);
@@ -257,6 +270,7 @@ fn shard_bytes_survive_restart_unless_stale() {
         ShardSize { rows: rows.len() as u64, bytes: Some(bytes) }
     };
     assert_eq!(size(&store), ShardSize { rows: 0, bytes: Some(0) });
+    store.sizes().require_exact([SHARD].into());
     flush(&store, (0..20).map(|key| (key, true))); // all after the last row
     flush(&store, (10..30).map(|key| (key, key % 3 > 0))); // some rewritten, some deleted, some after the last row
     assert_eq!(size(&store), expected(&store));
@@ -272,15 +286,15 @@ fn shard_bytes_survive_restart_unless_stale() {
     assert_eq!((size(&store), expected(&store)), (ShardSize { rows: 1, bytes: Some(31) }, size(&store)));
 
     // The first release flushes without counting bytes.
-    let mut later = meta();
-    later.state.index += 1;
-    store.write(|txn| put_meta(txn, SHARD, &later)).unwrap();
+    store
+        .store_plain(SHARD, meta().state.index - 1, &[(b"k".to_vec(), vec![0; 30])], PlainTables::RowsAndIndex)
+        .unwrap();
     drop(store);
     let store = open();
     assert_eq!(size(&store), ShardSize { rows: 1, bytes: None });
+    store.sizes().require_exact([SHARD].into());
     flush(&store, (0..2).map(|key| (key, true)));
     assert_eq!(size(&store), ShardSize { rows: 3, bytes: None }, "the previous bytes are unknown");
-    let store = Store { level: level(), ..store };
     while !store.compact(Tree::Rows(SHARD), &Step::Compact(Moved::Everything), StepSpace::ample(1 << 20)).unwrap() {}
     assert_eq!(size(&store), expected(&store), "the conversion counts them");
     store.delete_replica(SHARD, ReplicaId(1)).unwrap();
@@ -300,15 +314,16 @@ fn dropped_tables_are_removed_stepwise_across_restart() {
     store.create_replica(SHARD, &meta()).unwrap();
     flush(&store, (0..ROWS).map(|key| (key, true))); // 8 MB
     store.delete_replica(SHARD, ReplicaId(1)).unwrap();
-    assert_eq!((store.has_no_dropped_tables(), tables(&store).len()), (false, 1));
+    assert!(!store.has_no_dropped_tables() && !tables(&store).is_empty());
     store.remove_dropped().unwrap();
     assert!(!store.has_no_dropped_tables());
+    let left = tables(&store).len();
     // An interrupted snapshot is dropped by the next start.
     store.stage_begin(ShardId(2)).unwrap();
     store.stage(ShardId(2), &[(Bytes::from_static(b"k"), Bytes::from(vec![0; 30]))], true).unwrap();
     drop(store);
     let store = open();
-    assert_eq!((store.has_no_dropped_tables(), tables(&store).len()), (false, 3));
+    assert_eq!((store.has_no_dropped_tables(), tables(&store).len()), (false, left + 2), "its blocks and filters");
     store.create_replica(SHARD, &ReplicaMeta { replica: ReplicaId(2), ..meta() }).unwrap();
     flush(&store, (0..3).map(|key| (key, true)));
     let pieces =
@@ -374,13 +389,8 @@ impl DiskFile for Written {
 
 #[test]
 fn flush_batch_stays_within_its_estimate() {
-    check_estimates(false);
-    check_estimates(true);
-}
-
-fn check_estimates(may_use_blocks: bool) {
     let mut rng = SmallRng::seed_from_u64(7);
-    let (store, file) = store_in_memory(if may_use_blocks { level() } else { PLAIN_LEVEL }, 1 << 20);
+    let (store, file) = store_in_memory(1 << 20);
     let mut tightest = 0.0_f64;
     for round in 0..40 {
         // The rounds range from many small rows all over the file to a few rows that each fill whole pages.
@@ -410,9 +420,8 @@ fn check_estimates(may_use_blocks: bool) {
             }
         }
     }
-    // The estimate for blocks is doubled, for the removal of rows from runs.
-    let tightest_min = if may_use_blocks { 0.1 } else { 0.2 };
-    assert!(tightest > tightest_min, "the estimate is far too high: {tightest}");
+    // The estimate is doubled, for the removal of rows from runs.
+    assert!(tightest > 0.1, "the estimate is far too high: {tightest}");
 }
 
 type Errors = Arc<Mutex<Vec<String>>>;

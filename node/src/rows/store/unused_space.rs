@@ -16,7 +16,7 @@ const FILE_FIXED_BYTES: u64 = 1 << 20;
 const SHARD_FIXED_BYTES: u64 = 16 << 10;
 pub(super) const EXPIRY_BYTES: u64 = 96;
 /// Pages of tables with one entry per row are assumed to be half full.
-pub(super) const PLAIN_FACTOR: u64 = 2;
+const PLAIN_FACTOR: u64 = 2;
 
 /// The disk space of redb's file, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -17,7 +17,8 @@ use shkv_proto::map::Part;
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::{
     ChangeReplicas, Condition, Consistency, CreateReplica, Failure, Get, GetDone, GroupStatus, Heartbeat, Hello,
-    NodeStatus, RefusalCode, RemoveReplica, ReplicaStatus, Role, Scan, ScanDone, Write, WriteDone,
+    NodeStatus, ReadMode, RefusalCode, RemoveReplica, ReplicaStatus, Role, Scan, ScanDone, UseReadMode,
+    UseReadModeDone, Write, WriteDone,
 };
 use shkv_proto::{ClusterId, Frame, Header, KeyspaceId, Kind, NodeId, ReplicaId, ShardId};
 use std::collections::BTreeMap;
@@ -191,9 +192,18 @@ impl Group {
             if node.is_some() {
                 let beat = Heartbeat { addrs: addrs.clone(), map: None, retired: None };
                 statuses.push(self.ask::<NodeStatus>(at, Kind::Heartbeat, &beat, Bytes::new()).await.unwrap().0);
+                self.allow_leases(at).await;
             }
         }
         statuses
+    }
+
+    async fn allow_leases(&self, at: usize) {
+        let mut request = UseReadMode { mode: ReadMode::Lease, ..UseReadMode::default() };
+        for _ in ["learns the process", "sets the mode"] {
+            let (done, _) = self.ask::<UseReadModeDone>(at, Kind::UseReadMode, &request, Bytes::new()).await.unwrap();
+            request.process = done.process;
+        }
     }
 
     pub async fn restart(&mut self, at: usize) {

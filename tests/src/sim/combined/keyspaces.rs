@@ -10,7 +10,6 @@ use rand::RngExt;
 use shkv_client::restoring::{self, RestoredRow};
 use shkv_client::{Client, Error, Keyspace};
 use shkv_net::platform::{self, net};
-use shkv_proto::Feature;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::RestoreStep;
 use shkv_proto::{KeyspaceId, ShardId};
@@ -134,8 +133,7 @@ impl KeyspaceAdmin {
 
     /// Replaces a keyspace by an empty one. After a failure, the next swap creates it.
     async fn replace(&self, client: &Client, name: &str) {
-        let is_final = Feature::FinalDrops.is_in(self.shared.level.load(Ordering::Relaxed));
-        let stale = if is_final { look_up(&connect(&self.shared.addrs).await, name).await } else { None };
+        let stale = look_up(&connect(&self.shared.addrs).await, name).await;
         if client.drop_keyspace(name).await.is_ok() {
             self.shared.count_operation(Outcome::Dropped);
             // A swap may have given the name to other rows.
@@ -161,7 +159,7 @@ impl KeyspaceAdmin {
             // A restore that has started is continued until it is complete or refused, also after the phase.
             let restored = loop {
                 match restore_rows(&client, name, &rows).await {
-                    Ok(restored) => break restored,
+                    Ok(restored) => break Some(restored),
                     Err(Error::Refused { .. }) => break None,
                     Err(error) => {
                         tracing::info!(name, %error, "a restore is continued");
@@ -217,15 +215,11 @@ impl KeyspaceAdmin {
     }
 }
 
-/// Restores rows as `shkv restore` does. Returns the keyspace, or `None` if clients could change its rows concurrently, as below feature
-/// level 3.
-async fn restore_rows(client: &Client, name: &str, rows: &Rows) -> Result<Option<Keyspace>, Error> {
+/// Restores rows as `shkv restore` does.
+async fn restore_rows(client: &Client, name: &str, rows: &Rows) -> Result<Keyspace, Error> {
     let revision_max = rows.values().map(|(version, _)| *version).max().unwrap_or(0);
     let moment = revision_max.to_string();
     let closed = restoring::close(client, name, &moment, revision_max, false).await?;
-    if !closed.is_closed {
-        return Ok(None);
-    }
     let keyspace = closed.keyspace(client);
     for shard in closed.shards.iter().filter(|_| !closed.is_complete) {
         let of_shard = rows.iter().filter(|(key, _)| keyspace.shard_of(key).map(ShardId) == Some(*shard));
@@ -240,5 +234,5 @@ async fn restore_rows(client: &Client, name: &str, rows: &Rows) -> Result<Option
     }
     closed.step(client, &moment, RestoreStep::Complete).await?;
     closed.step(client, &moment, RestoreStep::Open).await?;
-    Ok(Some(keyspace))
+    Ok(keyspace)
 }

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_net::platform::sim::{ConnectionLoss, Link};
-use shkv_proto::feature::LEVEL;
+use shkv_proto::feature::{FLOOR, LEVEL};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -223,7 +223,7 @@ impl Run {
             let name = format!("Server{INITIAL_NODES}");
             self.cluster.add_node(&mut self.sim, name.clone(), name);
         }
-        let first_level = [2, LEVEL - 1, LEVEL, LEVEL][self.sim.rng.random_range(0..4)];
+        let first_level = [FLOOR, FLOOR, LEVEL, LEVEL][self.sim.rng.random_range(0..4)];
         // The balancers are upgraded already: after a restart of the controller, most of the phase would pass without one.
         self.cluster.nodes.iter().for_each(|node| self.sim.hosts[node.host].level = first_level);
         if self.sim.seed % DISTANT_OF == DISTANT_OF - 1 {

@@ -12,9 +12,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// The feature level from which versions and watch tokens are invalidated.
-const LEVEL_MIN: u32 = 4;
 /// Timeout of a call. It is short, because the keyspace may be closed or dropped.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which a watch is ended, and resumed by name.
@@ -53,19 +50,18 @@ pub(super) async fn write(admin: Arc<KeyspaceAdmin>, name: &str) {
     let client = connect(&shared.addrs).await;
     let mut seen = SeenVersions::default();
     while shared.pause(20..150).await {
-        let is_checked = shared.level.load(Ordering::Relaxed) >= LEVEL_MIN;
         let Some((id, keyspace)) = look_up(&client, name).await else { continue };
         if admin.wants_empty.load(Ordering::Relaxed) {
             continue;
         }
         match access_rows(id, &keyspace).await {
-            Ok(versions) if is_checked => {
+            Ok(versions) => {
                 if let Err(text) = versions.iter().try_for_each(|(key, version)| seen.record(id, key, *version)) {
                     return shared.report(format!("{name}: {text}"));
                 }
             }
             Err(error) if error.code() == Some(RefusalCode::DiskFull) => shared.count(Outcome::DiskFull),
-            Ok(_) | Err(_) => {}
+            Err(_) => {}
         }
     }
 }
@@ -88,9 +84,6 @@ pub(super) async fn watch(shared: Arc<Shared>, name: &str) {
     let mut token: Option<Token> = None;
     let mut copy = BTreeMap::new();
     while shared.pause(0..300).await {
-        if shared.level.load(Ordering::Relaxed) < LEVEL_MIN {
-            continue;
-        }
         let Some((id, keyspace)) = look_up(&client, name).await else { continue };
         let mut watch = keyspace.watch(..).prefix(NAMED_PREFIX).initial();
         match &token {

@@ -11,7 +11,6 @@ use rand::RngExt;
 use shkv_client::{Error, Keyspace, RefusalCode, WatchEvent, WatchEvents};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
-use shkv_proto::Feature;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,15 +25,9 @@ pub const FLUSHES: Scenario = Scenario { name: "flushes", run: |seed, bug| run_f
 pub const FLUSHES_AND_THE_PAST: Scenario =
     Scenario { name: "flushes-and-the-past", run: |seed, bug| run_flushes(seed, bug, flush_and_read_the_past) };
 
-/// At a level at which `FLUSHDB` deletes in batches, all nodes are cut off after the first one.
-pub const HALF_A_FLUSH: Scenario = Scenario {
-    name: "half-a-flush",
-    run: |seed, bug| {
-        let hold_level =
-            |run: &mut Run| run.sim.hosts.iter_mut().for_each(|it| it.level = Feature::Emptying.level() - 1);
-        run_directed(SWAPS_FROM + seed % (1 << 32), bug, hold_level, interrupt_deletion)
-    },
-};
+/// A snapshot makes `FLUSHDB` delete in batches, and all nodes are cut off after the first one.
+pub const HALF_A_FLUSH: Scenario =
+    Scenario { name: "half-a-flush", run: |seed, bug| run_flushes(seed, bug, interrupt_deletion) };
 
 const KEYSPACE: &str = "db5";
 const KEYS: usize = 24;
@@ -267,6 +260,7 @@ fn interrupt_deletion(run: &mut Run) {
     nodes.iter().for_each(|node| net.set_link(balancer, *node, delay(100..101)));
     let reply = run.start_task(async move {
         addrs.fill(MANY_KEYS).await;
+        let _snapshot = addrs.keyspace().await.snapshot().await;
         let cut_after_first_batch = async {
             while addrs.execute("EXISTS key/0").await == ["1"] {}
             nodes.iter().for_each(|node| net.cut(balancer, *node));

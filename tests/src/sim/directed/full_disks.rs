@@ -11,7 +11,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use shkv_client::{Keyspace, RefusalCode};
 use shkv_net::platform::{self, sim::ConnectionLoss, sim::Storage};
-use shkv_proto::Feature;
+use shkv_proto::feature::FLOOR;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,22 +67,21 @@ enum Circumstance {
     TinyDisk,
     /// One node has a smaller disk, and another one is down until the disk was freed.
     LostNode,
-    /// The disks are filled at the level before this feature, and then the cluster is upgraded.
-    UpgradeTo(Feature),
-    /// The cluster stays at the level before this feature.
-    Without(Feature),
+    /// The disks are filled by the previous release, and then the cluster is upgraded.
+    Upgrade,
 }
 
+/// The last digit of a seed selects one.
 const CIRCUMSTANCES: [Circumstance; 10] = [
     Circumstance::None,
     Circumstance::Restarts,
     Circumstance::SmallerDisks(1),
-    Circumstance::UpgradeTo(Feature::Blocks),
+    Circumstance::Upgrade,
     Circumstance::History,
     Circumstance::Overwrites,
     Circumstance::SmallerDisks(2),
-    Circumstance::UpgradeTo(Feature::ExpiryBlocks),
-    Circumstance::Without(Feature::ExpiryBlocks),
+    Circumstance::Restarts,
+    Circumstance::Overwrites,
     Circumstance::TinyDisk,
 ];
 
@@ -117,8 +116,8 @@ fn configure(run: &mut Run, circumstance: Circumstance) {
     tuning.table_bytes = 4 * RESERVE_BYTES as usize;
     tuning.log_retain_bytes = 2 * RESERVE_BYTES;
     tuning.log_segment_bytes = RESERVE_BYTES / 8;
-    if let Circumstance::UpgradeTo(feature) | Circumstance::Without(feature) = circumstance {
-        run.sim.hosts.iter_mut().for_each(|machine| machine.level = feature.level() - 1);
+    if circumstance == Circumstance::Upgrade {
+        run.sim.hosts.iter_mut().for_each(|machine| machine.level = FLOOR);
     }
     if circumstance == Circumstance::LostNode {
         run.cluster.replace_after = Duration::from_secs(3_600);
@@ -169,7 +168,7 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
             run_part(run, "filling again", filler.clone().fill(), |_| ())?;
         }
         Circumstance::Overwrites => run_part(run, "overwriting", filler.clone().overwrite(), |_| ())?,
-        Circumstance::UpgradeTo(_) => {
+        Circumstance::Upgrade => {
             run.upgrade_all();
             run.stop_delaying_reads();
             run.wait_for("the level has risen", Run::has_newest_level);
@@ -178,8 +177,7 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
         | Circumstance::TinyDisk
         | Circumstance::LostNode
         | Circumstance::History
-        | Circumstance::SmallerDisks(_)
-        | Circumstance::Without(_) => {}
+        | Circumstance::SmallerDisks(_) => {}
     }
     run_part(run, "deleting", filler.clone().delete_half(), |run| {
         if filler.circumstance == Circumstance::Restarts {

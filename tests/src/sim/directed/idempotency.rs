@@ -143,8 +143,7 @@ async fn send(addr: &str, key: usize, (target, body): &(String, String)) -> Http
     };
     loop {
         match tokio::time::timeout(ATTEMPT_TIME_MAX, attempt()).await {
-            // 501: the balancer has not learned the feature level yet.
-            Ok(Some((501 | 503, _)) | None) | Err(_) => tokio::time::sleep(WRITE_INTERVAL).await,
+            Ok(Some((503, _)) | None) | Err(_) => tokio::time::sleep(WRITE_INTERVAL).await,
             Ok(Some(response)) => return response,
         }
     }

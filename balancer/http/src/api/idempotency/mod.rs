@@ -18,13 +18,13 @@ use crate::api::by_name::again_if_replaced;
 use crate::api::error::ApiResult;
 use crate::api::kv::write_target;
 use crate::serve::extract::{
-    IDEMPOTENCY, IF_MATCH, IF_NONE_MATCH, ROW_PATHS, RawBody, TTL, idempotency_key, name_in, request_options,
+    IF_MATCH, IF_NONE_MATCH, ROW_PATHS, RawBody, TTL, idempotency_key, name_in, request_options,
 };
 use crate::serve::route::Route;
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -33,14 +33,12 @@ use serde::Deserialize;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_net::cork::corked;
-use shkv_proto::Feature;
 use shkv_proto::KeyspaceId;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::hashing::key_hash;
 use shkv_proto::idempotency::{self, RETENTION_MS, RequestKey};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure};
-use shkv_proto::reason::Reason;
 use shkv_proto::reserved::HiddenRow;
 use std::collections::BTreeMap;
 
@@ -142,15 +140,6 @@ async fn run_once(route: Route, request: Request, front: Front) -> ApiResult {
         Some(name) => front.store.keyspace(name, &options).await?,
         None => front.store.catch_up(&options).await.map(|()| KeyspaceId::SYSTEM)?,
     };
-    if let Err(unsupported) = check_level(front.store.balancer().level()) {
-        // Earlier releases ignore the key. Their clients must be able to write during an upgrade.
-        if head.headers.contains_key(IDEMPOTENCY) {
-            return Err(unsupported.into());
-        }
-        let mut response = run(head).await;
-        response.headers_mut().insert(IDEMPOTENCY, HeaderValue::from_static("ignored"));
-        return Ok(response);
-    }
 
     let read_claim = || async {
         let keyspace =
@@ -183,10 +172,6 @@ async fn run_once(route: Route, request: Request, front: Front) -> ApiResult {
 /// Returns whether a status refuses a request before it is executed, whatever the rows contain.
 fn is_invalid(status: StatusCode) -> bool {
     [StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN, StatusCode::PAYLOAD_TOO_LARGE].contains(&status)
-}
-
-fn check_level(level: u32) -> Result<(), Failure> {
-    Feature::IdempotencyKeys.check(level).map_err(|refusal| refusal.with_reason(Reason::IdempotencyUnsupported))
 }
 
 /// Returns the key, without the quotes that the IETF draft requires and most clients omit.
@@ -311,11 +296,5 @@ mod tests {
         assert!(enter(2).is_err());
         drop(first);
         assert!(running.0.lock().is_empty());
-    }
-
-    #[test]
-    fn key_is_refused_below_its_feature_level() {
-        let refusal = check_level(3).unwrap_err().to_string();
-        assert!(refusal.contains("Idempotency-Key needs feature level 4"), "{refusal}");
     }
 }

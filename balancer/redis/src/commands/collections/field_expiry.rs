@@ -10,7 +10,6 @@ use crate::storage::collections::expiring::{Field, HashFields};
 use crate::storage::rows::RowSet;
 use crate::storage::tree;
 use bytes::Bytes;
-use shkv_proto::Feature;
 use shkv_proto::message::{ExpireIf, Expiry, NEVER};
 
 /// An operation on a hash that sets or reports expiries.
@@ -62,14 +61,7 @@ impl FieldExpiryOp {
         | Self::Get { expiry: Some(expiry), .. }
         | Self::Set { expiry: Some(expiry), .. } = self
         {
-            let expires = expiry.at(rows.now);
-            rows.check_expiry(expires);
-            if rows.is_flat_only && (rows.now + 1..NEVER).contains(&expires) {
-                return Err(Reply::error(format_args!(
-                    "{}: complete the upgrade of the cluster",
-                    Feature::Trees.requirement()
-                )));
-            }
+            rows.check_expiry(expiry.at(rows.now));
         }
         rows.with_hash(key, |hash| self.apply(hash))
     }

@@ -4,7 +4,7 @@ use super::super::command::tests::parsed;
 use super::super::evaluate::tests::check_transcript;
 use super::*;
 use crate::commands::evaluate::tests::shown;
-use crate::storage::encoding::{COLLECTION_BYTES_MAX, FLAT_BYTES_MAX, tree_in};
+use crate::storage::encoding::{FLAT_BYTES_MAX, tree_in};
 use proptest::prelude::*;
 
 #[test]
@@ -311,22 +311,19 @@ fn range_by_member_allows_ascending_scores() {
 }
 
 #[test]
-fn collection_stays_flat_below_feature_level_3() {
-    for (bytes, is_refused) in [(FLAT_BYTES_MAX * 2, false), (COLLECTION_BYTES_MAX, true)] {
-        let mut rows = RowSet::default();
-        rows.is_flat_only = true;
-        run(&mut rows, &format!("RPUSH l {}", "x".repeat(bytes)));
-        rows.write_back_all();
-        assert_eq!(rows.abort.is_some(), is_refused);
-        assert!(rows.pages.take_writes().is_empty());
-        if !is_refused {
-            rows.is_flat_only = false;
-            run(&mut rows, "RPUSH l y");
-            rows.write_back_all();
-            assert!(tree_in(&rows.row(&"l".into()).unwrap().value).is_some(), "the next write converts it");
-            assert_eq!(run(&mut rows, "LLEN l"), Reply::Int(2));
-        }
-    }
+fn large_flat_collection_is_converted_by_its_next_write() {
+    let key = "l".into();
+    let mut source = RowSet::default();
+    run(&mut source, &format!("RPUSH l {}", "x".repeat(FLAT_BYTES_MAX * 2)));
+    let flat = source.export(&key).unwrap().unwrap().value;
+    assert!(tree_in(&flat).is_none());
+
+    let mut rows = RowSet::default();
+    rows.replace(&key, flat); // as release 0.2.0 has stored it
+    run(&mut rows, "RPUSH l y");
+    rows.write_back_all();
+    assert!(tree_in(&rows.row(&key).unwrap().value).is_some());
+    assert_eq!(run(&mut rows, "LLEN l"), Reply::Int(2));
 }
 
 #[test]

@@ -61,11 +61,8 @@ pub(crate) fn memory_usage(rows: &mut RowSet, key: &Bytes) -> Result<Reply, Repl
 /// DUMP.
 pub(super) fn dump(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Reply, Reply> {
     let Some(Row { value, .. }) = rows.export(&rest.key()?)? else { return Ok(Reply::Null) };
-    let (format, value) = if CollectionType::of(&value).is_some() && !rows.dumps_released_format {
-        (COLLECTION_FORMAT, &value[1..])
-    } else {
-        (FORMAT, &value[..])
-    };
+    let (format, value) =
+        if CollectionType::of(&value).is_some() { (COLLECTION_FORMAT, &value[1..]) } else { (FORMAT, &value[..]) };
     Ok(Reply::Bulk([value, &trailer(format, value)].concat().into()))
 }
 

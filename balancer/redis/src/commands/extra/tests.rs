@@ -128,8 +128,6 @@ fn restore_accepts_only_an_intact_dump() {
     assert_eq!(run(&mut rows, "GET", &[b"saved"]), Reply::Bulk(payload.clone()));
     let list = b"\xffshkv\x04\x01a\x01b";
     let released = [&list[..], b"shkv\x01", &shkv_proto::hashing::key_hash(list).to_be_bytes()].concat();
-    rows.dumps_released_format = true;
-    assert_eq!(run(&mut rows, "DUMP", &[b"l"]), Reply::Bulk(released.clone().into()));
     assert_eq!(run(&mut rows, "RESTORE", &[b"old", b"0", &released]), Reply::OK);
     assert_eq!(shown(&run(&mut rows, "LRANGE", &[b"old", b"0", b"-1"])), r#"["a" "b"]"#);
     let mut restore = |payload: &[u8]| shown(&run(&mut rows, "RESTORE", &[b"copy", b"500", payload]));

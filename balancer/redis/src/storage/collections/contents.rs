@@ -4,12 +4,9 @@ use super::expiring::HashFields;
 use super::fields::Fields;
 use super::scores::Sorted;
 use crate::resp::reply::{Reply, wrong_type};
-use crate::storage::encoding::{
-    COLLECTION_BYTES_MAX, Collection, CollectionType, Damaged, FLAT_BYTES_MAX, Items, tree_in,
-};
+use crate::storage::encoding::{Collection, CollectionType, Damaged, FLAT_BYTES_MAX, Items, tree_in};
 use crate::storage::tree::{Item, Pages, Tree};
 use bytes::Bytes;
-use shkv_proto::Feature;
 
 /// The result of an operation on a collection.
 pub(crate) struct OpResult<T = Reply> {
@@ -145,26 +142,15 @@ impl Contents {
     }
 
     /// Returns the new value of the row `key`, and records the writes of pages in `pages`. The collection must not be used afterwards.
-    ///
-    /// # Errors
-    /// The collection needs a tree, and `allows_trees` is not set.
-    pub(crate) fn store(mut self, key: &Bytes, pages: &Pages, allows_trees: bool) -> Result<Bytes, String> {
+    pub(crate) fn store(mut self, key: &Bytes, pages: &Pages) -> Bytes {
         let kind = self.kind();
         let needs_tree = kind == CollectionType::Stream || matches!(&self, Self::Hash(hash) if hash.has_expiries());
-        let may_be_flat = !needs_tree && (!allows_trees || self.len() <= FLAT_BYTES_MAX);
-        if may_be_flat && self.tree().is_none_or(Tree::is_in_memory) {
-            match self.whole_value() {
-                Ok(value) if value.len() <= if allows_trees { FLAT_BYTES_MAX } else { COLLECTION_BYTES_MAX } => {
-                    return Ok(value);
-                }
-                _ => {}
-            }
-        }
-        if !allows_trees && !self.tree().is_some_and(|tree| tree.has_pages()) {
-            return Err(format!(
-                "{}, and other collections have up to {COLLECTION_BYTES_MAX} bytes: complete the upgrade of the cluster",
-                Feature::Trees.requirement()
-            ));
+        let may_be_flat = !needs_tree && self.len() <= FLAT_BYTES_MAX && self.tree().is_none_or(Tree::is_in_memory);
+        if may_be_flat
+            && let Ok(value) = self.whole_value()
+            && value.len() <= FLAT_BYTES_MAX
+        {
+            return value;
         }
         let tree = match &mut self {
             Self::Hash(HashFields { fields, .. }) | Self::Set(fields) => fields.make_tree(pages),
@@ -172,7 +158,7 @@ impl Contents {
         };
         let mut value = kind.tree_prefix();
         tree.store(key, &mut value);
-        Ok(value.freeze())
+        value.freeze()
     }
 }
 

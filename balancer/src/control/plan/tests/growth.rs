@@ -3,7 +3,6 @@
 use super::*;
 use crate::control::auto_sharding::{self, LoadSamples};
 use shkv_proto::KeyspaceId;
-use shkv_proto::feature::LEVEL;
 use shkv_proto::message::KindWork;
 
 const DEFAULT: KeyspaceId = KeyspaceId(1);
@@ -20,7 +19,6 @@ const PUTS: Load = Load { kind: "put", is_direct: true, busy_s: 7 };
 
 fn cluster(nodes: u64, machines: u64) -> Model {
     let mut model = Model::new(nodes, 1, 3);
-    model.state.level.level = LEVEL;
     for (at, simulated) in (0..).zip(model.nodes.values_mut()) {
         let pool = at % machines;
         simulated.capacity =

@@ -12,10 +12,9 @@ fn idle(pool: u64) -> NodeCapacity {
     NodeCapacity { pool, total_percent: 100, spare_percent: 100, ..NodeCapacity::default() }
 }
 
-/// Returns a settled cluster of level 4 whose nodes are idle, each on a machine of its own.
+/// Returns a settled cluster whose nodes are idle, each on a machine of its own.
 fn gathered(nodes: u64, shards: u32) -> Model {
     let mut model = Model::new(nodes, shards, 3);
-    model.state.level.level = 4;
     model.nodes.iter_mut().for_each(|(id, simulated)| simulated.capacity = Some(idle(id.0)));
     model.settle();
     model
@@ -100,10 +99,9 @@ fn leaders_do_not_return_to_a_restarted_node() {
 }
 
 #[test]
-fn leaders_stay_spread_by_setting_level_or_node() {
-    let changes: [fn(&mut Model); 3] = [
+fn leaders_stay_spread_by_setting_or_node() {
+    let changes: [fn(&mut Model); 2] = [
         |model| model.state.leaders.mode = LeaderMode::Spread,
-        |model| model.state.level.level = 3,
         |model| model.nodes.get_mut(&node(2)).unwrap().capacity = None,
     ];
     for change in changes {
@@ -215,11 +213,11 @@ fn leaders_follow_the_order_of_preferred_domains() {
     let mut model = gathered(3, 4);
     let state = &mut model.state;
     state.map.nodes.iter_mut().zip(["a", "b", "c"]).for_each(|(node, domain)| node.domain = domain.into());
-    let mut prefer = |domains: [&str; 2], level| state.leaders.prefer(&domains.map(String::from), &state.map, level);
-    for (domains, level) in [(["c", "x"], 6), (["c", ""], 6), (["c", "c"], 6), (["c", "b"], 5)] {
-        prefer(domains, level).unwrap_err();
+    let mut prefer = |domains: [&str; 2]| state.leaders.prefer(&domains.map(String::from), &state.map);
+    for domains in [["c", "x"], ["c", ""], ["c", "c"]] {
+        prefer(domains).unwrap_err();
     }
-    prefer(["c", "b"], 6).unwrap();
+    prefer(["c", "b"]).unwrap();
     move_third_node(&mut model, 80);
     assert_eq!(only_leader(&model, DEFAULT), node(3));
     model.kill(node(3));

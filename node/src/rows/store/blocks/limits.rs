@@ -20,14 +20,10 @@ pub struct Limits {
     pub step_disk_bytes: u64,
     /// Rewriting this many blocks is always cheaper than one more run.
     pub(super) dense_blocks: usize,
-    /// Whether the feature level allows [short blocks](super::short_block).
-    pub(super) has_short_blocks: bool,
     /// Compaction keeps the runs below this percentage of the base.
     pub(super) runs_percent: u64,
     /// Bytes that a step of a rewrite of the file copies.
     pub copied_bytes: usize,
-    /// The highest feature level whose forms are written.
-    pub level_max: u32,
     /// Whether decisions are arbitrary instead of economical, so that a few rows take every path.
     pub is_arbitrary: bool,
 }
@@ -43,10 +39,8 @@ impl Limits {
         step_blocks: 512,
         step_disk_bytes: 8 << 20,
         dense_blocks: 16,
-        has_short_blocks: false,
         runs_percent: 25,
         copied_bytes: 4 << 20,
-        level_max: u32::MAX,
         is_arbitrary: false,
     };
 
@@ -60,10 +54,8 @@ impl Limits {
         step_blocks: 3,
         step_disk_bytes: 128 << 10,
         dense_blocks: 1,
-        has_short_blocks: false,
         runs_percent: 300,
         copied_bytes: 2 << 10,
-        level_max: u32::MAX,
         is_arbitrary: true,
     };
 
@@ -74,10 +66,6 @@ impl Limits {
         if let Some(host) = shkv_net::platform::sim::here() {
             use shkv_net::platform::sim::Storage;
             return match *host.storage.lock() {
-                // One node keeps a plain expiry index, which must agree with the lazy ones.
-                Storage::Arbitrary if matches!(host.ip, std::net::IpAddr::V4(ip) if ip.octets()[3] == 1) => {
-                    Self { level_max: shkv_proto::Feature::Blocks.level(), ..Self::SMALL }
-                }
                 Storage::Arbitrary => Self::SMALL,
                 Storage::SmallBlocks => Self { is_arbitrary: false, ..Self::SMALL },
                 Storage::Usual => Self::USUAL,

@@ -11,10 +11,10 @@
 //! | `filters/SHARD/RUN` | the same | its [filter] |
 //! | `layouts` | the shard | its [`Layout`] |
 //!
-//! The base is run 0. The *plain* table `rows/SHARD` of earlier levels has one entry per row. It lies between the base
+//! The base is run 0. The *plain* table `rows/SHARD` of earlier releases has one entry per row. It lies between the base
 //! and the runs until steps have moved all its rows into the base.
 //!
-//! Since level 6 the expiry index of a shard is a second [`Tree`] of the same form. Its tables are
+//! The expiry index of a shard is a second [`Tree`] of the same form. Its tables are
 //! `blocks/expiries/SHARD/RUN`, `filters/expiries/SHARD/RUN`, `expiry layouts`, and the plain `expiries/SHARD`.
 
 pub mod block;

@@ -100,15 +100,14 @@ impl Packer {
     /// Returns the bytes of rows that fill the next block: as predicted, or as many as fit without compression.
     fn full_bytes(&self) -> usize {
         let uncompressed = self.pages * PAGE_BYTES - LEAF_HEAD_BYTES + short_block::SAVED_BYTES;
-        let certain = if self.limits.has_short_blocks { uncompressed } else { 0 };
-        (self.goal * self.pages).max(certain).min(self.rows_bytes_max())
+        (self.goal * self.pages).max(uncompressed).min(self.rows_bytes_max())
     }
 
     fn encode(&self, rows: PackedRows<'_>, last_key: &[u8]) -> Vec<u8> {
         let block = block::encode(rows, self.limits);
         let saves_page = leaf_bytes(rows.0.len() - ROW_HEAD_BYTES) < leaf_bytes(last_key.len() + block.len());
         let is_short = saves_page || (self.limits.is_arbitrary && rows.0.len().is_multiple_of(4));
-        (self.limits.has_short_blocks && is_short).then(|| short_block::encode(rows)).flatten().unwrap_or(block)
+        is_short.then(|| short_block::encode(rows)).flatten().unwrap_or(block)
     }
 
     /// Returns all blocks. Unless `is_end_of_run`, where rows are likely to be appended, the last two blocks share

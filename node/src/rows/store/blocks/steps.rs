@@ -18,7 +18,6 @@ use crate::rows::store::error::StoreError;
 use crate::rows::store::expiring_row::{ExpiringRow, expiry_of};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, Point, planted, reached};
-use shkv_proto::Feature;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 use std::sync::Arc;
@@ -47,7 +46,7 @@ impl Store {
     #[must_use]
     pub fn trees(&self) -> Vec<TreeState> {
         let layouts = self.layouts.lock();
-        let sizes = self.sizes.all().into_iter().filter(|(_, size)| size.rows > 0 && self.has(Feature::Blocks));
+        let sizes = self.sizes.all().into_iter().filter(|(_, size)| size.rows > 0);
         let plain = sizes.filter(|(shard, _)| !layouts.contains_key(&Tree::Rows(*shard)));
         let plain = plain.map(|(shard, size)| self.state_of(Tree::Rows(shard), &Layout::of_plain(size)));
         let unfinished = layouts.iter().filter(|(_, layout)| !layout.runs.is_empty() || layout.plain.is_some());
@@ -56,7 +55,8 @@ impl Store {
 
     fn state_of(&self, tree: Tree, layout: &Layout) -> TreeState {
         let runs = layout.runs_size();
-        let is_thinned = layout.plain.is_some_and(|plain| plain.rows <= THINNED_DIVISOR * layout.removed_plain_rows);
+        let is_plain_thinned =
+            layout.plain.is_some_and(|plain| plain.rows <= THINNED_DIVISOR * layout.removed_plain_rows);
         TreeState {
             tree,
             run_rows: runs.rows + runs.tombstones,
@@ -66,7 +66,7 @@ impl Store {
             idle_merge: layout.idle_merge(),
             lacks_exact_size: self.lacks_exact_size(tree, layout),
             has_plain: layout.plain.is_some(),
-            is_plain_thinned: is_thinned && self.has(Feature::ShortBlocks), // other blocks can take twice the space
+            is_plain_thinned,
         }
     }
 

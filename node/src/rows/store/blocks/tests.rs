@@ -12,7 +12,8 @@ use crate::rows::store::page_checksums::PAGE_BYTES;
 use crate::rows::store::sizes::ShardSize;
 use crate::rows::store::stored_row::encode_row;
 use crate::rows::store::tables::rows_named;
-use crate::rows::store::tests::{PLAIN_LEVEL, SHARD, meta};
+use crate::rows::store::testing::PlainTables;
+use crate::rows::store::tests::{SHARD, meta};
 use crate::rows::store::{Access, FlushedRows, RewriteProgress, ShardFlush, Store, disk_waits};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -20,7 +21,6 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use redb::ReadableTable;
-use shkv_proto::feature::level;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use shkv_proto::message::NEVER;
 use std::collections::BTreeMap;
@@ -45,12 +45,11 @@ struct Fixture {
     version: u64,
 }
 
-fn open(folder: &Path, cache_bytes: usize, limits: Limits, level: u32) -> Store {
+fn open(folder: &Path, cache_bytes: usize, limits: Limits) -> Store {
     let disk = LocalDisk(folder.to_owned());
     let (mut store, _) = Store::open(&disk, cache_bytes).unwrap();
     store.checksums().begin(&disk);
     store.limits = limits;
-    store.level = level;
     store
 }
 
@@ -76,9 +75,9 @@ fn expected(model: &Model) -> impl DoubleEndedIterator<Item = (Vec<u8>, Vec<u8>)
 }
 
 impl Fixture {
-    fn new(limits: Limits, may_use_blocks: bool) -> Self {
+    fn new(limits: Limits) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let store = open(folder.path(), CACHE_BYTES, limits, if may_use_blocks { level() } else { PLAIN_LEVEL });
+        let store = open(folder.path(), CACHE_BYTES, limits);
         store.create_replica(SHARD, &meta()).unwrap();
         Self { folder, store, model: Model::new(), version: 0 }
     }
@@ -120,6 +119,11 @@ impl Fixture {
         assert!(self.flush_for(writes, usize::MAX));
     }
 
+    /// Stores the model as an earlier release would have.
+    fn store_plain(&self, tables: PlainTables) {
+        self.store.store_plain(SHARD, meta().state.index, &Vec::from_iter(expected(&self.model)), tables).unwrap();
+    }
+
     /// Loses all transactions that are not durable.
     fn crash(self) -> Self {
         self.reopen(CACHE_BYTES)
@@ -127,10 +131,10 @@ impl Fixture {
 
     fn reopen(self, cache_bytes: usize) -> Self {
         let Self { folder, store, model, version } = self;
-        let Store { limits, level, .. } = store;
+        let limits = store.limits;
         store.current.file.set_read_only();
         drop(store);
-        Self { store: open(folder.path(), cache_bytes, limits, level), folder, model, version }
+        Self { store: open(folder.path(), cache_bytes, limits), folder, model, version }
     }
 
     /// Takes a step of the first tree that has any, or with `is_last` of the last one.
@@ -217,7 +221,7 @@ enum Action {
     Rewrite(usize),
     /// Receives the rows as a snapshot, in parts of this many rows.
     Snapshot(usize),
-    RaiseLevel,
+    StorePlain(PlainTables),
     SetLowDisk(bool),
     SetQuota(bool),
     Scan(Bound<Vec<u8>>, Bound<Vec<u8>>),
@@ -251,7 +255,7 @@ fn actions(expiry_weight: u32) -> impl Strategy<Value = Vec<Action>> {
         4 => Just(Action::ReturnPages),
         8 => (1_usize..8).prop_map(Action::Rewrite),
         1 => (1_usize..20).prop_map(Action::Snapshot),
-        8 => Just(Action::RaiseLevel),
+        4 => prop::sample::select(vec![PlainTables::RowsAndIndex, PlainTables::Index]).prop_map(Action::StorePlain),
         2 => prop::bool::weighted(0.2).prop_map(Action::SetLowDisk),
         1 => any::<bool>().prop_map(Action::SetQuota),
         10 => (bound(), bound()).prop_map(|(start, end)| Action::Scan(start, end)),
@@ -260,7 +264,7 @@ fn actions(expiry_weight: u32) -> impl Strategy<Value = Vec<Action>> {
 }
 
 fn run(actions: Vec<Action>) {
-    let mut fixture = Fixture::new(Limits { copied_bytes: 400, ..Limits::SMALL }, false);
+    let mut fixture = Fixture::new(Limits { copied_bytes: 400, ..Limits::SMALL });
     // A snapshot from before the last actions, which may belong to a replaced file.
     let mut earlier: Option<(FlushedRows, Model)> = None;
     for (number, action) in actions.into_iter().enumerate() {
@@ -285,7 +289,7 @@ fn run(actions: Vec<Action>) {
                 let store = &mut fixture.store;
                 if store.has_replaced_file() {
                     store.free_replaced_file();
-                } else if store.is_rewriting() || (store.level > PLAIN_LEVEL && store.begin_rewrite(disk)) {
+                } else if store.is_rewriting() || store.begin_rewrite(disk) {
                     let _ = (0..steps).any(|_| fixture.rewrite_step() == RewriteProgress::Complete);
                 }
             }
@@ -295,7 +299,7 @@ fn run(actions: Vec<Action>) {
                 rows.chunks(part).for_each(|rows| fixture.store.stage(SHARD, rows, false).unwrap());
                 fixture.store.install(SHARD, &meta(), &[]).unwrap();
             }
-            Action::RaiseLevel => fixture.store.raise_level(level().min(fixture.store.level + 1)),
+            Action::StorePlain(tables) => fixture.store_plain(tables),
             Action::SetLowDisk(is_low) => fixture.store.save_space(is_low),
             Action::SetQuota(has_quota) => {
                 fixture.store.sizes().require_exact(has_quota.then_some(SHARD).into_iter().collect());
@@ -325,7 +329,6 @@ fn run(actions: Vec<Action>) {
             assert_eq!(rows_in(&base, (Unbounded, Unbounded), false), expected(&model).collect::<Vec<_>>());
         }
     }
-    fixture.store.raise_level(level());
     fixture.compact_all();
     fixture.assert_rows();
     assert_eq!((fixture.layout().runs.len(), fixture.store.sizes().of(SHARD)), (0, fixture.exact_size()));
@@ -355,8 +358,15 @@ fn put(number: u32, rng: &mut SmallRng) -> Write {
 const ROWS: u32 = 30_000;
 
 fn loaded(may_use_blocks: bool, rng: &mut SmallRng) -> Fixture {
-    let mut fixture = Fixture::new(Limits { step_bytes: 32 << 10, ..Limits::USUAL }, may_use_blocks);
-    fixture.flush((0..ROWS).map(|number| put(number, rng)));
+    let mut fixture = Fixture::new(Limits { step_bytes: 32 << 10, ..Limits::USUAL });
+    let rows = (0..ROWS).map(|number| put(number, rng));
+    if may_use_blocks {
+        fixture.flush(rows);
+    } else {
+        fixture.version = 1;
+        fixture.model = rows.filter_map(|(key, row)| Some((key, (1, NEVER, row?.1)))).collect();
+        fixture.store_plain(PlainTables::RowsAndIndex);
+    }
     fixture
 }
 
@@ -416,7 +426,7 @@ fn idle_merge_leaves_one_run_and_the_same_base() {
 
 #[test]
 fn old_read_snapshot_pins_the_later_syncs() {
-    let fixture = Fixture::new(Limits::USUAL, true);
+    let fixture = Fixture::new(Limits::USUAL);
     let old = fixture.store.base(SHARD).unwrap();
     (0..4).for_each(|_| fixture.store.sync_steps().unwrap());
     let _new = fixture.store.base(SHARD).unwrap();
@@ -471,7 +481,6 @@ fn scattered_deletes_on_a_low_disk_need_little_space() {
         let rng = &mut SmallRng::seed_from_u64(8);
         let mut fixture = loaded(is_converted, rng);
         let before = disk_bytes(&fixture);
-        fixture.store.raise_level(level());
         fixture.store.limits.step_blocks = 16;
         fixture.store.save_space(true);
         fixture.flush((0..ROWS).step_by(4).map(|number| (put(number, rng).0, None)));
@@ -495,7 +504,7 @@ fn random_key(number: u64, bytes: usize) -> Vec<u8> {
 #[test]
 fn merge_in_small_steps_takes_no_space() {
     for key_bytes in [200, 1_100, KEY_BYTES_MAX] {
-        let mut fixture = Fixture::new(Limits::USUAL, true);
+        let mut fixture = Fixture::new(Limits::USUAL);
         fixture.store.save_space(true);
         for run in 0..4 {
             fixture.flush((run..480).step_by(4).map(|number| (random_key(number, key_bytes), Some((NEVER, vec![])))));
@@ -515,7 +524,7 @@ fn merge_in_small_steps_takes_no_space() {
 /// Returns the most bytes that a step and its commit write, after half of the rows of many runs were deleted.
 fn most_step_bytes(key_bytes: usize, step: &Step, space: StepSpace) -> u64 {
     let key = |number| random_key(number, key_bytes);
-    let mut fixture = Fixture::new(Limits::USUAL, true);
+    let mut fixture = Fixture::new(Limits::USUAL);
     fixture.store.save_space(true);
     let count = (512 << 10) / key_bytes as u64;
     for run in 0..7 {
@@ -557,10 +566,9 @@ fn step_changes_only_as_many_runs_as_fit() {
 
 #[test]
 fn conversion_needs_no_second_copy() {
-    let mut fixture = loaded(false, &mut SmallRng::seed_from_u64(4));
+    let fixture = loaded(false, &mut SmallRng::seed_from_u64(4));
     let before = disk_bytes(&fixture);
-    assert_eq!((fixture.store.trees(), fixture.store.usage().unwrap().used_bytes), (vec![], None));
-    fixture.store.raise_level(level());
+    assert_eq!(fixture.store.usage().unwrap().used_bytes, None);
     while fixture.compact_once() {
         fixture.store.sync().unwrap();
     }
@@ -584,7 +592,7 @@ fn rewrite_returns_the_space_of_deleted_rows() {
 #[test]
 fn rewrite_respects_links_and_permissions() {
     use std::os::unix::fs::PermissionsExt;
-    let mut fixture = Fixture::new(Limits::USUAL, true);
+    let mut fixture = Fixture::new(Limits::USUAL);
     let [rows, link] = ["rows.redb", "link"].map(|name| fixture.folder.path().join(name));
     std::fs::set_permissions(&rows, std::fs::Permissions::from_mode(0o600)).unwrap();
     std::fs::hard_link(&rows, &link).unwrap();

@@ -18,7 +18,7 @@ use crate::rows::store::transaction::{Table, Transaction, yield_every_few_rows};
 use crate::rows::store::unused_space::EXPIRY_BYTES;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
-use shkv_proto::{Feature, ShardId, codec};
+use shkv_proto::{ShardId, codec};
 use std::ops::Bound::Included;
 use std::ops::Range;
 
@@ -45,24 +45,11 @@ pub(super) struct TreeWriter<'a> {
     tree: Tree,
     pub(super) layout: Layout,
     limits: Limits,
-    /// The entries of the rows that were removed, if the tree has a lazy expiry index.
+    /// The entries of the rows that were removed, if the tree has an expiry index.
     pub(super) outdated: Option<Vec<ExpiringRow>>,
 }
 
 impl Store {
-    /// Returns whether a flush writes the rows of a shard as blocks.
-    #[must_use]
-    pub fn writes_blocks(&self, shard: ShardId) -> bool {
-        // With arbitrary limits the first rows stay plain, so that each shard is converted.
-        let starts_plain = self.limits.is_arbitrary && self.sizes.of(shard).rows == 0;
-        self.layouts.lock().contains_key(&Tree::Rows(shard)) || (self.has(Feature::Blocks) && !starts_plain)
-    }
-
-    /// Returns the limits for new blocks.
-    pub(in crate::rows::store) fn block_limits(&self) -> Limits {
-        Limits { has_short_blocks: self.has(Feature::ShortBlocks), ..self.limits }
-    }
-
     /// Returns what a flush of a tree aims at.
     pub(in crate::rows::store) fn flush_goal(&self, tree: Tree) -> FlushGoal {
         if self.saves_space() {
@@ -106,7 +93,7 @@ impl Store {
         work: impl FnOnce(&mut TreeWriter<'_>) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let index = if let Tree::Rows(shard) = tree { Some(Tree::Expiries(shard)) } else { None };
-        let outdated = (index.is_some() && self.has(Feature::ExpiryBlocks)).then(Vec::new);
+        let outdated = index.map(|_| Vec::new());
         #[cfg(debug_assertions)]
         let outdated = outdated.filter(|_| !planted(Bug::ExpiryStale));
         let mut writer = TreeWriter {
@@ -114,7 +101,7 @@ impl Store {
             versions: &self.versions,
             tree,
             layout: self.layout(tree)?,
-            limits: self.block_limits(),
+            limits: self.limits,
             outdated,
         };
         work(&mut writer)?;
@@ -206,7 +193,6 @@ impl Store {
     pub(in crate::rows::store) fn install_index(&self, txn: &Transaction, shard: ShardId) -> Result<(), StoreError> {
         let staged = Tree::StagedExpiries(shard);
         let tree = Tree::Expiries(shard);
-        txn.rename(&staged.plain_name(), &tree.plain_name())?;
         let Some(layout) = self.layouts.lock().remove(&staged) else { return Ok(()) };
         for (staged, name) in layout.table_names(staged).zip(layout.table_names(tree)) {
             txn.rename(&staged, &name)?;
@@ -216,7 +202,7 @@ impl Store {
 
     /// Returns the estimated disk space of all blocks; `None` while rows are in plain tables.
     pub(in crate::rows::store) fn blocks_disk_bytes(&self) -> Option<u64> {
-        let is_converted = self.has(Feature::Blocks) && self.trees().iter().all(|tree| !tree.has_plain);
+        let is_converted = self.trees().iter().all(|tree| !tree.has_plain);
         is_converted.then(|| self.layouts.lock().values().map(Layout::disk_bytes).sum())
     }
 }

@@ -10,7 +10,6 @@ use rand::RngExt;
 use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
 use shkv_net::platform;
-use shkv_proto::Feature;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,34 +20,25 @@ const DELETED: [&str; 2] = ["a", "b"];
 const KEYS_PER_PREFIX: usize = 48;
 /// On disk, these values are rounded up to 32 KiB.
 const VALUE_BYTES: Range<usize> = 17 << 10..24 << 10;
-/// The key that is never deleted, and its lease, which is shorter than the wait for space at a held level.
+/// The key that is never deleted, and its lease.
 const KEPT: &str = "kept";
 const LEASE: i64 = 7;
 const LEASE_TTL_S: i64 = 20;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Time within which puts must be accepted again. Without urgent ticks, events are trimmed after up to a minute.
 const FREED_WITHIN: Duration = Duration::from_secs(20);
-const FREED_AT_HELD_LEVEL_WITHIN: Duration = Duration::from_secs(150);
 
-/// The deletes must free space without a compaction by a client, and change nothing else. In one of three seeds the
-/// cluster is at the level before urgent ticks.
+/// The deletes must free space without a compaction by a client, and change nothing else.
 pub const ETCD_FULL_DISK: Scenario = Scenario {
     name: "etcd-full-disk",
     run: |seed, bug| {
         let configure = |run: &mut Run| {
             run.cluster.shards = 1;
             run.cluster.etcd_port = Some(PORT);
-            if is_level_held(run) {
-                run.sim.hosts.iter_mut().for_each(|machine| machine.level = Feature::UrgentTrims.level() - 1);
-            }
         };
         run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, delete_on_full_disks)
     },
 };
-
-fn is_level_held(run: &Run) -> bool {
-    (run.sim.seed - SWAPS_FROM).is_multiple_of(3)
-}
 
 fn delete_on_full_disks(run: &mut Run) {
     run.stop_delaying_reads();
@@ -66,14 +56,13 @@ fn delete_on_full_disks(run: &mut Run) {
     }
     run.run_for(2_000); // the nodes notice it
 
-    let within = if is_level_held(run) { FREED_AT_HELD_LEVEL_WITHIN } else { FREED_WITHIN };
-    let deleting = run.start_task(client.delete_and_check(revision, within));
+    let deleting = run.start_task(client.delete_and_check(revision));
     for _ in 0..2 {
         let pause_ms = run.sim.rng.random_range(0..800);
         run.run_for(pause_ms);
         inject_fault(run);
     }
-    run.run_until(within.as_millis() as u64, |_| deleting.lock().is_some());
+    run.run_until(FREED_WITHIN.as_millis() as u64, |_| deleting.lock().is_some());
     if let Some(Err(violation)) = run.finish_task("the deletes", &deleting) {
         run.violations.push(format!("etcd: {violation}"));
     }
@@ -121,7 +110,7 @@ impl EtcdClient {
         }
     }
 
-    async fn delete_and_check(self: Arc<Self>, revision: i64, within: Duration) -> Result<(), String> {
+    async fn delete_and_check(self: Arc<Self>, revision: i64) -> Result<(), String> {
         for prefix in DELETED {
             let range = json!({ "key": encode(&format!("{prefix}/")), "range_end": encode(&format!("{prefix}0")) });
             let response = self.call("kv/deleterange", &range).await;
@@ -130,10 +119,10 @@ impl EtcdClient {
             }
         }
 
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + FREED_WITHIN;
         while self.put("new", "new", 0).await.get("header").is_none() {
             if Instant::now() > deadline {
-                return Err(format!("puts are still refused {within:?} after the deletes"));
+                return Err(format!("puts are still refused {FREED_WITHIN:?} after the deletes"));
             }
             sleep(PAUSE).await;
         }

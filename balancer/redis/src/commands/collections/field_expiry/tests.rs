@@ -147,17 +147,6 @@ fn field_expiry_commands_follow_valkey() {
 }
 
 #[test]
-fn field_expiry_needs_feature_level_3() {
-    let mut rows = check_transcript("HSET h a 1 => 1");
-    rows.is_flat_only = true;
-    let mut run = |line| shown(&rows.run(&parsed(line).unwrap().unwrap()));
-    for line in ["HEXPIRE h 5 FIELDS 1 a", "HGETEX h EX 5 FIELDS 1 a", "HSETEX h EX 5 FIELDS 1 a 2"] {
-        assert!(run(line).contains("need feature level 3"), "{line}");
-    }
-    assert_eq!([run("HTTL h FIELDS 1 a"), run("HGETDEL h FIELDS 1 a")], ["[-1]", r#"["1"]"#]);
-}
-
-#[test]
 fn hash_is_flat_again_without_expiries() {
     let mut shard = Shard::default();
     shard.run("HSETEX h PX 5 FIELDS 2 a 1 b 2");
