@@ -15,8 +15,8 @@ use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
 use shkv_proto::message::RetryId;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, CountDone, EarlierRead, Failure, Get, GetDone, GetMany,
-    GetManyDone, GetManyRow, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Validate, ValidateDone,
-    Welcome, Write, WriteDone, WriteId,
+    GetManyDone, GetManyRow, GetWithExpiryDone, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Validate,
+    ValidateDone, Welcome, Write, WriteDone, WriteId,
 };
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -237,6 +237,12 @@ impl Fake {
                     consistency: get.consistency,
                 };
                 Ok((encoded(&done), row.map(|(_, value)| value).unwrap_or_default()))
+            }
+            Kind::GetWithExpiry => {
+                let get: Get<'_> = codec::decode_borrowed(&frame.head).unwrap();
+                let (version, value) = self.rows.lock().get(get.key).cloned().unzip();
+                let done = GetWithExpiryDone { version, revision: *self.revision.lock(), expires: None, now: 0 };
+                Ok((encoded(&done), value.unwrap_or_default()))
             }
             Kind::GetMany => {
                 let GetMany { keys, .. } = codec::decode_borrowed(&frame.head).unwrap();

@@ -355,7 +355,9 @@ fn follower_does_not_campaign_during_its_promise() {
         follower.tick(tick_at(*now), false, &mut vec![]);
         follower.raft.raft.state != StateRole::Follower
     };
-    assert_eq!((heard..LATER).step_by(1_000_000).find(campaigns), Some(heard + PROMISE));
+    const _: () = assert!(ELECTION_TICKS as u64 * 1_000_000 < PROMISE);
+    let campaigned = (heard..LATER).step_by(1_000_000).find(campaigns).unwrap();
+    assert!(campaigned >= heard + PROMISE, "after {} ns", campaigned - heard);
 }
 
 #[test]

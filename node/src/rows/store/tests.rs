@@ -325,6 +325,7 @@ fn dropped_tables_are_removed_stepwise_across_restart() {
     let store = open();
     assert_eq!((store.has_no_dropped_tables(), tables(&store).len()), (false, left + 2), "its blocks and filters");
     store.create_replica(SHARD, &ReplicaMeta { replica: ReplicaId(2), ..meta() }).unwrap();
+    store.sizes().require_exact([SHARD].into());
     flush(&store, (0..3).map(|key| (key, true)));
     let pieces =
         (0..10).take_while(|_| !store.has_no_dropped_tables()).map(|_| store.remove_dropped().unwrap()).count();
