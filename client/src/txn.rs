@@ -107,7 +107,6 @@ impl Txn {
 
     /// Creates a transaction from its operations. For the tools of the same release.
     #[doc(hidden)]
-    #[must_use]
     pub fn of(keyspace: Keyspace, ops: Vec<Op>) -> Self {
         let timeout = keyspace.inner().config.deadline;
         Self { keyspace, ops, timeout, has_misplaced_ttl: false }

@@ -1,6 +1,5 @@
 """Reads a range page by page."""
 
-
 from shkv._errors import Refused
 from shkv._keyspace import Bounds, Keyspace, Page
 from shkv._rows import Row
