@@ -13,10 +13,10 @@ use shkv_net::addr;
 use shkv_net::distance::PeerTime;
 use shkv_net::link::{CallError, Link};
 use shkv_net::platform::net::TcpListener;
-use shkv_net::session::{ConnectOptions, Session};
+use shkv_net::session::{ConnectOptions, Session, SessionError};
 use shkv_net::task::boxed;
 use shkv_proto::map::{NodeInfo, ShardInfo};
-use shkv_proto::message::{CreateReplica, MapDone, NodeOptions, NodeStatus, Role, Welcome};
+use shkv_proto::message::{CreateReplica, Failure, MapDone, NodeOptions, NodeStatus, RefusalCode, Role, Welcome};
 use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -78,6 +78,8 @@ pub(crate) enum Responder {
 pub(crate) enum ProbeError {
     /// A balancer that has no cluster either.
     NoCluster,
+    /// A member of a release that this one cannot run beside. Contains the message.
+    TooOld(String),
     /// Any other error.
     Other(String),
 }
@@ -86,7 +88,7 @@ impl std::fmt::Display for ProbeError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::NoCluster => f.write_str("a balancer without a cluster answers at this address"),
-            Self::Other(text) => f.write_str(text),
+            Self::TooOld(text) | Self::Other(text) => f.write_str(text),
         }
     }
 }
@@ -106,6 +108,8 @@ pub(crate) struct Search {
     configured: usize,
     /// Addresses in `unanswered` at which a balancer without a cluster answers.
     without_cluster: BTreeSet<String>,
+    /// The message about a member that is too old, if one has answered.
+    too_old: Option<String>,
     /// Number of nodes that a new cluster needs.
     nodes_min: usize,
     /// The node of this process. The cluster on its disk has precedence over all other clusters. A new cluster starts with this node only.
@@ -137,6 +141,7 @@ pub(crate) async fn find(
         configured: unanswered.len(),
         unanswered,
         without_cluster: BTreeSet::new(),
+        too_old: None,
         nodes_min: expect,
         own: None,
         answers,
@@ -174,6 +179,9 @@ pub(crate) async fn probe_until_found(addr: String, keyring: Option<Arc<Keyring>
     loop {
         let answer = match shkv_net::session::connect(&addr, &hello).await {
             Ok(session) => probe(&addr, session, keyring.clone()).await,
+            Err(SessionError::Refused(Failure::Refusal { code: RefusalCode::Version, text, .. })) => {
+                Err(ProbeError::TooOld(text))
+            }
             Err(error) => Err(ProbeError::Other(error.to_string())),
         };
         let done = answer.is_ok();
@@ -224,6 +232,7 @@ impl Search {
             configured: unanswered.len(),
             unanswered,
             without_cluster: BTreeSet::new(),
+            too_old: None,
             nodes_min: 0,
             own: Some(own),
             answers,
@@ -293,10 +302,12 @@ impl Search {
                     *reason = error.to_string();
                     match error {
                         ProbeError::NoCluster => self.without_cluster.insert(addr),
-                        ProbeError::Other(_) => self.without_cluster.remove(&addr),
+                        ProbeError::TooOld(_) | ProbeError::Other(_) => self.without_cluster.remove(&addr),
                     };
                 }
-                false
+                let ProbeError::TooOld(text) = error else { return false };
+                self.too_old = Some(text);
+                true
             }
         }
     }
@@ -304,10 +315,13 @@ impl Search {
     /// Returns the cluster that the nodes are in; `None` if they have no cluster.
     ///
     /// # Errors
-    /// No node has answered, or the nodes are in two clusters.
+    /// No node has answered, only too old ones are in a cluster, or the nodes are in two clusters.
     pub(crate) fn cluster(&self) -> Result<Option<ClusterId>, StartError> {
         if self.is_own_member() {
             return Ok(self.own().and_then(|own| own.cluster)); // regardless of the other nodes' clusters
+        }
+        if let Some(reason) = self.too_old.clone().filter(|_| !self.has_cluster()) {
+            return Err(StartError::BelowFloor { reason });
         }
         if self.found.is_empty() && self.reported_cluster.is_none() {
             return Err(StartError::NoNodes { missing: self.missing() });

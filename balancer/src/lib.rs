@@ -124,6 +124,12 @@ pub enum StartError {
         /// Error of the system.
         error: io::Error,
     },
+    /// The members run a release that this one cannot run beside.
+    #[error("{reason}")]
+    BelowFloor {
+        /// Names a member, and the remedy.
+        reason: String,
+    },
     /// No node answers.
     #[error("no node answers: {missing}; check the addresses, and that the nodes run")]
     NoNodes {

@@ -27,8 +27,8 @@ const PROBE_TIME: Duration = Duration::from_secs(3);
 enum Finding {
     /// A balancer reports this level.
     Level(u32),
-    /// A member runs another release, at an unknown level. Contains the message.
-    OtherRelease(String),
+    /// A member runs at an unknown level: it has another release, or another secret. Contains the message.
+    UnknownLevel(String),
 }
 
 /// Checks that no other member runs below the floor, if this node does. Connections that arrive meanwhile are refused.
@@ -44,14 +44,14 @@ pub async fn check(identity: &Identity, config: &NodeConfig, listener: &TcpListe
         probes.spawn(boxed(ask_balancer(addr.clone(), options)));
     }
     let mut cluster_level = None;
-    let mut other_release = None;
+    let mut unknown_level = None;
     let collect = async {
         loop {
             tokio::select! { // both arms are cancel-safe
                 biased;
                 Some(finding) = probes.join_next() => match finding.ok().flatten() {
                     Some(Finding::Level(level)) => cluster_level = cluster_level.max(Some(level)),
-                    Some(Finding::OtherRelease(text)) => other_release = Some(text),
+                    Some(Finding::UnknownLevel(text)) => unknown_level = Some(text),
                     None => {}
                 },
                 Ok((stream, _)) = listener.accept() => {
@@ -64,7 +64,7 @@ pub async fn check(identity: &Identity, config: &NodeConfig, listener: &TcpListe
     let _: Result<(), _> = tokio::time::timeout(PROBE_TIME, collect).await; // ends only by the timeout
 
     // If the cluster has the floor, this node was down when the level rose, and the releases of others do not matter.
-    let verdict = cluster_level.map_or_else(|| other_release.map_or(Ok(()), Err), check_floor);
+    let verdict = cluster_level.map_or_else(|| unknown_level.map_or(Ok(()), Err), check_floor);
     verdict.map_err(|reason| StartError::BelowFloor { data: config.data.clone(), reason })
 }
 
@@ -74,8 +74,12 @@ async fn ask_balancer(addr: String, options: ConnectOptions) -> Option<Finding> 
             request_level(&mut session).await.map(Finding::Level).or_else(|| earlier_release(&session.build_info))
         }
         Err(SessionError::Refused(Failure::Refusal { code: RefusalCode::Version, text, .. })) => {
-            Some(Finding::OtherRelease(text))
+            Some(Finding::UnknownLevel(text))
         }
+        Err(error) if error.is_about_access() => Some(Finding::UnknownLevel(format!(
+            "the member at {addr} may run an earlier release, and cannot be asked ({error}); give this node the secret \
+             of the others, or none if they have none"
+        ))),
         Err(_) => None,
     }
 }
@@ -92,5 +96,5 @@ async fn refuse_peer(stream: TcpStream, cluster: ClusterId, keyring: Option<Arc<
 
 fn earlier_release(member: &BuildInfo) -> Option<Finding> {
     let text = || format!("another member runs shkv {}; {BELOW_FLOOR_REMEDY}", member.build);
-    is_behind(member.level, level()).then(|| Finding::OtherRelease(text()))
+    is_behind(member.level, level()).then(|| Finding::UnknownLevel(text()))
 }

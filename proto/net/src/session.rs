@@ -57,6 +57,16 @@ pub enum SessionError {
 }
 
 impl SessionError {
+    /// Returns whether the two sides do not accept each other's credentials.
+    #[must_use]
+    pub fn is_about_access(&self) -> bool {
+        match self {
+            Self::Refused(failure) => matches!(failure, Failure::Refusal { code: RefusalCode::NotAllowed, .. }),
+            Self::Io(error) => error.kind() == io::ErrorKind::InvalidData, // TLS with a peer of another cluster
+            Self::Frame(_) | Self::Protocol(_) | Self::Slow(..) => false,
+        }
+    }
+
     /// Returns whether a retry may succeed without any change: the peer timed out or was busy.
     #[must_use]
     pub fn is_transient(&self) -> bool {

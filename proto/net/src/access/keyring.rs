@@ -203,12 +203,7 @@ impl Keyring {
     /// last entry. Only refused credentials are logged.
     #[must_use]
     pub fn should_log(&self, error: &SessionError) -> Option<u64> {
-        let is_refusal = match error {
-            SessionError::Refused(failure) => matches!(failure, Failure::Refusal { code: RefusalCode::NotAllowed, .. }),
-            SessionError::Io(error) => error.kind() == std::io::ErrorKind::InvalidData, // TLS with a peer of another cluster
-            SessionError::Frame(_) | SessionError::Protocol(_) | SessionError::Slow(..) => false,
-        };
-        if is_refusal { self.count_refusal() } else { None }
+        if error.is_about_access() { self.count_refusal() } else { None }
     }
 
     /// Counts a refused peer. If the refusal should be logged, returns the number of refusals that were suppressed since the last entry.
