@@ -7,6 +7,7 @@ use crate::connection::connect_with;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::Out;
 use crate::terminal::sizes;
+use crate::terminal::terminal_table::padded;
 use rand::RngExt;
 use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde_json::json;
@@ -257,7 +258,12 @@ fn list(format: Output, tokens: &[Access]) -> Result<Outcome, CliError> {
                     }
                     (None, None) => "until it is revoked".to_owned(),
                 };
-                out.line(&format!("{:<20} {:<16} {validity:<24} {}", token.name, token.id, token.rights.join(", ")))?;
+                out.line(&format!(
+                    "{} {:<16} {validity:<24} {}",
+                    padded(&token.name, 20),
+                    token.id,
+                    token.rights.join(", ")
+                ))?;
             }
         }
         Output::Json | Output::Jsonl => {

@@ -7,6 +7,7 @@ use crate::connection::connect_to_cluster;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{Out, after_write, print_result};
 use crate::terminal::sizes;
+use crate::terminal::terminal_table::padded;
 use serde_json::json;
 use shkv_client::{Client, Error, StatusLoads};
 use shkv_proto::KeyspaceId;
@@ -159,8 +160,9 @@ fn list(
                 }));
                 let api = api_column(if status.etcd.contains(&keyspace.id) { "etcd" } else { "-" });
                 out.line(&format!(
-                    "{:<24} {shards:>6} {:>8}{history}{quota}{api}{rule}",
-                    keyspace.name, keyspace.replicas
+                    "{} {shards:>6} {:>8}{history}{quota}{api}{rule}",
+                    padded(&keyspace.name, 24),
+                    keyspace.replicas
                 ))?;
             }
         }

@@ -19,6 +19,11 @@ pub fn table<const N: usize>(lines: &mut Vec<String>, rows: &[[String; N]], numb
     }));
 }
 
+/// Returns a text with spaces after it, up to a width.
+pub fn padded(text: &str, width: usize) -> String {
+    format!("{text}{}", " ".repeat(width.saturating_sub(text.width())))
+}
+
 /// Appends a line, which is wrapped after `separator` where it would exceed [`COLUMNS`]. Continuation lines are indented.
 pub fn wrap(lines: &mut Vec<String>, text: &str, separator: &str, indent: usize) {
     let mut line = String::new();
