@@ -46,7 +46,11 @@ pub fn check_is_text(sample: &[u8], format: Option<Format>) -> Result<(), String
     };
     let are_rows = sample.split_inclusive(|byte| *byte == b'\n').all(is_row);
     let first_line = sample.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    if sample.contains(&0) && (!are_rows || looks_binary(first_line) && format != Some(Format::Tsv)) {
+    // A short input may lack a zero byte by chance. Text in a single-byte encoding has none of these control bytes.
+    let is_binary = sample.contains(&0)
+        || sample.iter().any(|byte| (2..=8).contains(byte))
+            && str::from_utf8(sample).is_err_and(|error| error.error_len().is_some());
+    if is_binary && (!are_rows || looks_binary(first_line) && format != Some(Format::Tsv)) {
         return Err("the input is not text; unpack it or save it as UTF-8. Only gzip, and UTF-16 with a byte-order \
                     mark, are converted. For rows with zero bytes in their keys, use --format tsv"
             .into());

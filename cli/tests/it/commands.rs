@@ -226,7 +226,8 @@ async fn input_that_is_not_text_gets_one_refusal() {
     let rows = "key\tvalue\n".repeat(2_000);
     let utf16: Vec<u8> = rows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let utf32 = |bytes: fn(u32) -> [u8; 4]| "\u{feff}a\t1\n".chars().map(u32::from).flat_map(bytes).collect();
-    let inputs: [(&str, Vec<u8>); 9] = [
+    let inputs: [(&str, Vec<u8>); 10] = [
+        ("zlib", b"x\x9cK\xe44\xe4\x02\t\x01\x84\x07\xa6".into()),
         ("bzip2 -1", b"BZh11AY&SY\x1d\x10\x1c\x17\0\0\x01\xc9\0\x000 \0 \0 \0!\x9ah3M\x17<]\xc9\x14\xe1B@t@p\\".into()),
         // Its checksum has a tab, so it starts like a key of text.
         (
