@@ -622,6 +622,7 @@ mod tests {
             unanswered,
             configured: 3,
             without_cluster,
+            too_old: None,
             nodes_min: 3,
             own: None,
             answers,

@@ -3,8 +3,6 @@
 //! The raise is final. A node that is raised beside members of an earlier release is cut off from them, and cannot go
 //! back. So it first asks the balancers that it knows for the cluster's level, and notes which members connect to it.
 
-#![expect(clippy::disallowed_methods, reason = "starts tasks and a timer: for the probes")]
-
 use crate::disk::identity::Identity;
 use crate::service::join::request_level;
 use crate::{NodeConfig, StartError};
