@@ -31,14 +31,17 @@ use std::time::Duration;
 pub struct DeleteRange {
     keyspace: Keyspace,
     range: KeyRange,
-    has_empty_prefix: bool,
+    /// Set if a bound is empty, which is probably a mistake, and would delete all rows.
+    refusal: Option<&'static str>,
     timeout: Duration,
 }
 
 impl DeleteRange {
     pub(crate) fn new(keyspace: Keyspace, range: KeyRange) -> Self {
         let timeout = keyspace.inner().config.deadline;
-        Self { keyspace, range, has_empty_prefix: false, timeout }
+        let has_empty_end = range.end.as_ref().is_some_and(Vec::is_empty);
+        let refusal = has_empty_end.then_some("the end of the range is empty; to delete up to the last row, omit it");
+        Self { keyspace, range, refusal, timeout }
     }
 
     /// Deletes only keys that start with `prefix`. An empty prefix is refused, because every key starts with it.
@@ -50,7 +53,10 @@ impl DeleteRange {
     /// # }
     /// ```
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
-        self.has_empty_prefix |= prefix.as_ref().is_empty();
+        if prefix.as_ref().is_empty() {
+            self.refusal =
+                Some("the prefix is empty, and every key starts with it; to delete all rows, omit the prefix");
+        }
         self.range = self.range.and(KeyRange::prefix(prefix));
         self
     }
@@ -84,8 +90,8 @@ impl DeleteRange {
         let skips_pages =
             self.keyspace.hides_pages && hidden::are_skipped(&self.range.start, self.range.end.as_deref());
         let rows = self.keyspace.scan(self.range).keys_only().deadline(self.timeout).rows();
-        let Self { has_empty_prefix, timeout, .. } = self;
-        DeleteSteps { rows, has_empty_prefix, skips_pages, timeout, found: Vec::new(), removed: 0 }
+        let Self { refusal, timeout, .. } = self;
+        DeleteSteps { rows, refusal, skips_pages, timeout, found: Vec::new(), removed: 0 }
     }
 
     async fn send(self) -> Result<u64, Error> {
@@ -127,7 +133,7 @@ pub struct DeleteSteps {
     rows: Rows,
     /// Whether the range contains pages of Redis collections. Those that are unused are deleted after the last row, and not counted.
     skips_pages: bool,
-    has_empty_prefix: bool,
+    refusal: Option<&'static str>,
     timeout: Duration,
     /// The keys of the current step. After an error, some of them may be deleted already.
     found: Vec<Bytes>,
@@ -152,8 +158,7 @@ impl DeleteSteps {
     /// # }
     /// ```
     pub async fn next(&mut self) -> Result<Option<u64>, Error> {
-        if self.has_empty_prefix {
-            let text = "the prefix is empty, and every key starts with it; to delete all rows, omit the prefix";
+        if let Some(text) = self.refusal {
             return Err(Error::refused(RefusalCode::Malformed, text));
         }
         while self.found.len() < REMOVED_ROWS_MAX

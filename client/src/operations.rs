@@ -128,7 +128,7 @@ macro_rules! operations {
             /// # }
             /// ```
             pub fn scan(&self, range: impl Into<KeyRange>) -> Scan {
-                Scan::new($keyspace_of(self), range.into())
+                Scan::new($keyspace_of(self), KeyRange::to_read(range))
             }
 
             /// Acquires the lock with this name when awaited. It also excludes the Python package and `shkv lock`.
@@ -155,7 +155,7 @@ macro_rules! operations {
             /// # }
             /// ```
             pub fn watch(&self, range: impl Into<KeyRange>) -> Watch {
-                Watch::new($keyspace_of(self), range.into())
+                Watch::new($keyspace_of(self), KeyRange::to_read(range))
             }
 
             /// Counts the rows of a range when awaited.
@@ -167,7 +167,7 @@ macro_rules! operations {
             /// # }
             /// ```
             pub fn count(&self, range: impl Into<KeyRange>) -> Count {
-                Count::new($keyspace_of(self), range.into())
+                Count::new($keyspace_of(self), KeyRange::to_read(range))
             }
 
             /// Starts an atomic batch of puts and deletes, which is sent when awaited.

@@ -16,7 +16,8 @@ use std::ops::{Range, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToIncl
 pub struct KeyRange {
     /// The first key; empty means no lower bound.
     pub start: Vec<u8>,
-    /// The first key after the range; `None` means no upper bound.
+    /// The first key after the range; `None` means no upper bound. So does an empty key, except in a delete, which
+    /// refuses it.
     pub end: Option<Vec<u8>>,
 }
 
@@ -60,6 +61,12 @@ impl KeyRange {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    /// Converts the range of a read. No key precedes an empty end, so that stands for none, as in every interface.
+    pub(crate) fn to_read(range: impl Into<Self>) -> Self {
+        let Self { start, end } = range.into();
+        Self { start, end: end.filter(|end| !end.is_empty()) }
     }
 
     /// Reduces the range to the keys after `key` in the direction of the scan. Unlike `keys::bound_after` it reuses the

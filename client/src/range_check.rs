@@ -39,7 +39,7 @@ pub struct RangeCheck {
 impl RangeCheck {
     /// Creates the condition that a range has no rows.
     pub fn new(range: impl Into<KeyRange>) -> Self {
-        let KeyRange { start, end } = range.into();
+        let KeyRange { start, end } = KeyRange::to_read(range);
         let skips_pages = hidden::are_skipped(&start, end.as_deref());
         Self { start: start.into(), end: end.map(Bytes::from), skips_pages, rows: RowsDigest::default() }
     }

@@ -171,7 +171,7 @@ impl Transaction {
     /// # Errors
     /// Those of [`Transaction::scan`].
     pub async fn first(&self, range: impl Into<KeyRange>, limit: usize) -> Result<Vec<Row>, Error> {
-        self.read_range(range.into(), ScanOptions { limit, reverse: false, keys_only: false }).await
+        self.read_range(KeyRange::to_read(range), ScanOptions { limit, reverse: false, keys_only: false }).await
     }
 
     /// Like [`Transaction::first`], from the end of the range backwards.
@@ -179,7 +179,7 @@ impl Transaction {
     /// # Errors
     /// Those of [`Transaction::scan`].
     pub async fn last(&self, range: impl Into<KeyRange>, limit: usize) -> Result<Vec<Row>, Error> {
-        self.read_range(range.into(), ScanOptions { limit, reverse: true, keys_only: false }).await
+        self.read_range(KeyRange::to_read(range), ScanOptions { limit, reverse: true, keys_only: false }).await
     }
 
     /// Counts the rows of a range. They count as read.
@@ -188,7 +188,7 @@ impl Transaction {
     /// Those of [`Transaction::scan`].
     pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64, Error> {
         let options = ScanOptions { limit: usize::MAX, reverse: false, keys_only: true };
-        Ok(self.read_range(range.into(), options).await?.len() as u64)
+        Ok(self.read_range(KeyRange::to_read(range), options).await?.len() as u64)
     }
 
     async fn read_range(&self, range: KeyRange, options: ScanOptions) -> Result<Vec<Row>, Error> {

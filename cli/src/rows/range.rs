@@ -23,7 +23,7 @@ const PAGE_ROWS: usize = 2_000;
 pub fn range_of(bounds: &Bounds) -> KeyRange {
     let range = KeyRange {
         start: bounds.start.as_ref().map_or(Vec::new(), |start| start.as_bytes().to_vec()),
-        end: bounds.end.as_ref().map(|end| end.as_bytes().to_vec()),
+        end: bounds.end.as_ref().filter(|end| !end.is_empty()).map(|end| end.as_bytes().to_vec()),
     };
     match &bounds.prefix {
         Some(prefix) => range.and(KeyRange::prefix(prefix.as_bytes())),
@@ -84,7 +84,7 @@ pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
 async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Result<Outcome, CliError> {
     let client = source.client.clone();
     let mut range = range_of(&args.bounds);
-    if let Some(key) = &args.after {
+    if let Some(key) = args.after.as_ref().filter(|key| !key.is_empty()) {
         range = range_after(range, key.as_bytes(), args.reverse);
     }
     // JSON output includes the time to live, which only reads by key return. So the scan reads only keys, and their rows are read

@@ -154,6 +154,22 @@ async fn range_output_can_be_loaded() {
 }
 
 #[tokio::test]
+async fn empty_bound_is_no_bound() {
+    let shell = TestShell::new().await;
+    for key in ["a", "b"] {
+        shell.text(&["put", key, "1"]).await;
+    }
+    assert_eq!(shell.text(&["count", "", ""]).await, "2\n");
+    assert_eq!(shell.text(&["range", "b", "", "--keys-only"]).await, "b\n");
+    assert_eq!(shell.text(&["range", "--after", "", "--reverse", "--keys-only"]).await, "b\na\n");
+
+    let client = shkv_client::Client::connect([shell.addr.clone()]).await.expect("the server runs");
+    assert_eq!(client.count("b".."").await.expect("the rows are counted"), 1);
+    let refused = client.delete_range("a".."").await.expect_err("it would delete up to the last row");
+    assert_eq!(refused.code(), Some(shkv_client::RefusalCode::Malformed));
+}
+
+#[tokio::test]
 async fn load_resumes_at_malformed_line() {
     let directory = tempfile::tempdir().expect("a directory is created");
     let rows = directory.path().join("rows");

@@ -94,8 +94,8 @@ async fn list_resumes_from_cursor() {
     assert_eq!(all.json()["rows"][7]["value"], "v7");
     for reverse in [false, true] {
         let mut found_keys = Vec::new();
-        let mut path = format!("/v1/kv/default?prefix=k&limit=7&reverse={reverse}");
-        let first = path.clone();
+        let first = format!("/v1/kv/default?prefix=k&limit=7&reverse={reverse}");
+        let mut path = format!("{first}&cursor=&start=&end=");
         loop {
             let page = http.get(&path).await;
             found_keys.extend(keys(&page));
@@ -115,7 +115,18 @@ async fn list_resumes_from_cursor() {
     assert_eq!((&odd["rows"][0]["key_b64"], &odd["rows"][0]["value_b64"]), (&json!("/w=="), &json!("/g==")));
     let bare = http.get("/v1/kv/default?prefix=k01&keys_only").await.expect(200);
     assert_eq!(bare["rows"][0].get("value"), None);
-    for bad in ["limit=0", "limit=x", "reverse=2", "cursor=*", "prefx=k", "limit=1&limit=2", "prefix=%4"] {
+    for bad in [
+        "limit=0",
+        "limit=x",
+        "reverse=2",
+        "cursor=*",
+        "cursor=null",
+        "cursor=None",
+        "cursor=.1",
+        "prefx=k",
+        "limit=1&limit=2",
+        "prefix=%4",
+    ] {
         assert_eq!(http.get(&format!("/v1/kv/default?{bad}")).await.expect(400)["error"]["code"], "bad_request");
     }
     http.get("/v1/kv/nothing").await.expect(404);
@@ -141,6 +152,8 @@ async fn keys_parameter_reads_and_range_delete_removes() {
         http.get(&format!("/v1/kv/default?{bad}")).await.expect(400);
     }
 
+    let listed = http.get("/v1/kv/default?limit=1").await.expect(200);
+    let (_, keyspace) = listed["cursor"].as_str().unwrap().split_once('.').unwrap();
     let patient = [("shkv-deadline-ms", "50000")];
     let mut remove = async |query: &str| http.send("DELETE", &format!("/v1/kv/default{query}"), &patient, b"").await;
     for bad in
@@ -151,7 +164,8 @@ async fn keys_parameter_reads_and_range_delete_removes() {
     }
     assert_eq!(remove("?prefix=k&dry_run").await.expect(200)["would_remove"], 5_000);
     assert_eq!(remove("?start=k1&end=k2").await.expect(200), json!({"removed": 1_000, "cursor": null}));
-    let cursor = URL_SAFE_NO_PAD.encode("k4");
+    remove("?prefix=k&cursor=null").await.expect(400);
+    let cursor = format!("{}.{keyspace}", URL_SAFE_NO_PAD.encode("k4"));
     assert_eq!(remove(&format!("?prefix=k&cursor={cursor}")).await.expect(200)["removed"], 1_000);
     assert_eq!(remove("/?prefix=k").await.expect(200), json!({"removed": 3_000, "cursor": null}));
     assert_eq!(remove("?all").await.expect(200)["removed"], 1);

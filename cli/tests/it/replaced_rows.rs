@@ -137,10 +137,8 @@ async fn drop_and_restore_invalidate_versions_and_tokens() {
     run(&cluster, &["backup", backup]);
 
     let mut first = Remembered::read(&cluster).await;
-    // Nothing is replaced yet: a cursor is valid, also in the form of earlier releases.
+    // Nothing is replaced yet: a cursor is valid.
     assert_eq!(first.continue_list(&cluster, "GET").await, 200);
-    let released = format!("{LIST}?cursor={}", first.cursor.split_once('.').unwrap().0);
-    assert_eq!(Http::new(cluster.http()).get(&released).await.expect(200)["rows"][0]["key"], "x");
     run(&cluster, &["keyspace", "drop", "db1", "--yes"]);
     load(&mut redis, 1, "second");
     first.assert_invalid(&cluster, "second").await;

@@ -1,5 +1,5 @@
 //! Cursors of lists and range deletes: the next key in base64, a dot, and the id of the keyspace. The id shows that the name has got
-//! other rows since the cursor was issued. Cursors of earlier releases have no id.
+//! other rows since the cursor was issued. A word such as `null` is valid base64, but has no id.
 
 use crate::api::error::{ApiError, ApiResult};
 use crate::serve::extract::Query;
@@ -15,23 +15,20 @@ use shkv_proto::KeyspaceId;
 #[derive(Clone, Debug)]
 pub(super) struct Cursor {
     pub(super) key: Vec<u8>,
-    keyspace: Option<KeyspaceId>,
+    keyspace: KeyspaceId,
 }
 
 impl Cursor {
-    /// Parses the parameter `cursor`, and leaves it in the query.
+    /// Parses the parameter `cursor`, and leaves it in the query. An empty one is the same as none.
     pub(super) fn of(query: &Query) -> Result<Option<Self>, String> {
-        let Some(text) = query.0.get("cursor") else { return Ok(None) };
+        let Some(text) = query.0.get("cursor").filter(|text| !text.is_empty()) else { return Ok(None) };
         let cursor = std::str::from_utf8(text).ok().and_then(Self::parse);
         cursor.map(Some).ok_or_else(|| "invalid cursor: use one from an earlier response".to_owned())
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let (key, keyspace) = match text.split_once('.') {
-            Some((key, id)) => (key, Some(KeyspaceId(id.parse().ok()?))),
-            None => (text, None),
-        };
-        Some(Self { key: URL_SAFE_NO_PAD.decode(key).ok()?, keyspace })
+        let (key, id) = text.split_once('.').filter(|(key, _)| !key.is_empty())?;
+        Some(Self { key: URL_SAFE_NO_PAD.decode(key).ok()?, keyspace: KeyspaceId(id.parse().ok()?) })
     }
 
     /// Returns the text of a cursor that continues at `key`.
@@ -48,7 +45,7 @@ pub(super) async fn keyspace_for(
     options: &RequestOptions,
 ) -> ApiResult<KeyspaceId> {
     let keyspace = store.keyspace(name, options).await?;
-    let Some(issued_for) = cursor.and_then(|cursor| cursor.keyspace).filter(|id| *id != keyspace) else {
+    let Some(issued_for) = cursor.map(|cursor| cursor.keyspace).filter(|id| *id != keyspace) else {
         return Ok(keyspace);
     };
     store.catch_up(options).await?; // the cursor may come from a balancer with a newer map

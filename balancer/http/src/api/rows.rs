@@ -114,13 +114,13 @@ pub(crate) fn range_of(query: &mut Query, reverse: bool) -> Result<Scan, String>
         end = Some(end.map_or(bound.clone(), |end| end.min(bound)));
     }
     if let Some(Cursor { key: at, .. }) = Cursor::of(query)? {
-        query.take("cursor");
         if reverse {
             end = Some(end.map_or(at.clone(), |end| end.min(at)));
         } else {
             start = start.max(at);
         }
     }
+    query.take("cursor");
     if [Some(&start), end.as_ref()].into_iter().flatten().any(|bound| bound.len() > KEY_BYTES_MAX + 1) {
         return Err(format!("a bound is longer than the limit of keys, {KEY_BYTES_MAX} bytes"));
     }
@@ -490,11 +490,12 @@ mod tests {
         };
         assert_eq!(of(&[("prefix", "ab")]), Ok((b"ab".to_vec(), Some(b"ac".to_vec()), false)));
         assert_eq!(of(&[("start", "a"), ("dry_run", "")]), Ok((b"a".to_vec(), None, true)));
-        assert_eq!(of(&[("end", "b"), ("cursor", "YWI")]), Ok((b"ab".to_vec(), Some(b"b".to_vec()), false)));
+        assert_eq!(of(&[("end", "b"), ("cursor", "YWI.1")]), Ok((b"ab".to_vec(), Some(b"b".to_vec()), false)));
         assert_eq!(of(&[("all", "")]), Ok((vec![], None, false)));
         let wrong = [
             &[][..],
-            &[("cursor", "YWI")],
+            &[("cursor", "YWI.1")],
+            &[("prefix", "a"), ("cursor", "null")],
             &[("all", "false")],
             &[("prefix", "")],
             &[("start", "a"), ("end", "")],
