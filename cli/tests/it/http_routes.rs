@@ -75,6 +75,26 @@ async fn failed_condition_returns_current_version() {
     assert_eq!(http.get(path).await.text(), "2");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "waits: for the deadline of the request to pass")]
+async fn slow_reader_gets_the_whole_list() {
+    use std::io::{Read, Write};
+    let (_data, cluster) = cluster(&["--nodes", "1"]);
+    let client = cluster.client().await;
+    // More than the buffers of a connection hold.
+    for key in 0..40 {
+        client.put(format!("{key}"), "x".repeat(1 << 20)).await.unwrap();
+    }
+    let mut stream = std::net::TcpStream::connect(cluster.http()).unwrap();
+    write!(stream, "GET /v1/kv/default HTTP/1.0\r\nshkv-deadline-ms: 4000\r\n\r\n").unwrap();
+    stream.read_exact(&mut [0]).unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let list: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+    assert_eq!((list["rows"].as_array().map(Vec::len), &list["cursor"]), (Some(40), &Value::Null));
+}
+
 #[tokio::test]
 async fn list_resumes_from_cursor() {
     let (_data, cluster) = cluster(&["--nodes", "1"]);

@@ -8,9 +8,9 @@ use crate::api::kv::{check_length, parse_path};
 use crate::long_read::ResponseSnapshot;
 use crate::range_token;
 use crate::serve::extract::{CONSISTENCY, DEADLINE, Query};
-use crate::serve::response::{json_answer, json_bytes};
+use crate::serve::response::json_answer;
 use crate::serve::route::{Route, route};
-use crate::serve::stream::{self, ChunkSender};
+use crate::serve::stream;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -23,12 +23,12 @@ use shkv_client::connection::{ATOMIC_RANGE_BYTES_MAX, FirstRows, RequestOptions,
 use shkv_client::store::Store;
 use shkv_client::{KeyRange, RangeCheck, WrittenRow};
 use shkv_net::agreed_time;
-use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::keys::prefix_end;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, RANGE_ROWS_MAX};
 use shkv_proto::merge::Page;
 use shkv_proto::message::{Failure, Scan};
+use std::sync::Arc;
 
 /// Maximum number of rows that one request reads or writes concurrently.
 pub(crate) const CONCURRENT_ROWS_MAX: usize = 64;
@@ -202,7 +202,7 @@ async fn list(State(front): State<Front>, uri: Uri, options: RequestOptions) -> 
         let list = || async {
             let mut state = state.clone();
             state.scan.keyspace = keyspace_for(&front.store, &keyspace, cursor.clone(), &options).await?;
-            Ok(list_range(&front, state, options.clone()).await?)
+            Ok(list_range(&front, state, &options).await?)
         };
         return again_if_replaced(&front.store, &keyspace, list).await;
     }
@@ -346,7 +346,7 @@ async fn get_by_keys(
 
 // ---------------------------------------------------------------------------------------------- lists
 
-async fn list_range(front: &Front, state: ListState, mut options: RequestOptions) -> Result<Response, Failure> {
+async fn list_range(front: &Front, state: ListState, options: &RequestOptions) -> Result<Response, Failure> {
     if is_empty(&state.scan) {
         let mut list = json!({"rows": [], "cursor": null});
         if let Some(range) = range_for_check(&state, &[], None) {
@@ -354,63 +354,76 @@ async fn list_range(front: &Front, state: ListState, mut options: RequestOptions
         }
         return Ok(json_answer(StatusCode::OK, &list));
     }
-    // Reads the first page before the response starts, so that an error can still set the status.
-    let mut first = page(front, &state, &options).await?;
-    let mut snapshot = None;
-    if first.1.next.is_some() {
-        snapshot = ResponseSnapshot::take(&front.store, state.scan.keyspace, &options).await?;
-    }
-    if let Some(snapshot) = &snapshot {
-        drop(first); // returns its memory to the budget
-        options = options.at(snapshot.read);
-        first = Box::pin(page(front, &state, &options)).await?;
-    }
-    let (chunks, body) = stream::body();
-    let (tasks, front) = (front.store.process().tasks.clone(), front.clone());
-    tasks.spawn(boxed(async move {
-        write_list(&front, state, first, &options, &chunks).await;
-        drop(snapshot);
-    }));
-    Ok(json_bytes(StatusCode::OK, body))
+    stream::paged(front, StatusCode::OK, ListPages { store: front.store.clone(), state, snapshot: None }, options).await
 }
 
-/// Number of rows in a page of a list, and the start of the next page if the list continues.
-struct PageEnd {
-    rows: u64,
-    next: Option<Vec<u8>>,
+/// The remaining pages of a list.
+struct ListPages {
+    store: Store,
+    state: ListState,
+    snapshot: Option<Arc<ResponseSnapshot>>,
 }
 
-/// Reads a page of a list as JSON text, which counts against the memory budget for responses. The text of the last page closes the JSON.
-async fn page(front: &Front, state: &ListState, options: &RequestOptions) -> Result<(Bytes, PageEnd), Failure> {
+impl stream::Pages for ListPages {
+    type Error = Failure;
+
+    async fn page(&self, options: &RequestOptions) -> Result<(Bytes, Option<Self>), Failure> {
+        let Self { store, state, .. } = self;
+        let read_at = |snapshot: &ResponseSnapshot| options.clone().at(snapshot.read);
+        let mut snapshot = self.snapshot.clone();
+        let mut page = read_page(store, state, &snapshot.as_deref().map_or_else(|| options.clone(), read_at)).await?;
+        if page.1.is_some()
+            && !state.is_started
+            && let Some(taken) = ResponseSnapshot::take(store, state.scan.keyspace, options).await?
+        {
+            drop(page);
+            page = Box::pin(read_page(store, state, &read_at(&taken))).await?;
+            snapshot = Some(Arc::new(taken));
+        }
+        let (text, rest) = page;
+        Ok((text, rest.map(|state| Self { store: store.clone(), state, snapshot })))
+    }
+}
+
+/// Reads a page of a list as JSON text, and returns the state of the rest. The text of the last page closes the JSON.
+async fn read_page(
+    store: &Store,
+    state: &ListState,
+    options: &RequestOptions,
+) -> Result<(Bytes, Option<ListState>), Failure> {
     let scan = &Scan { rows_max: state.limit.min(PAGE_ROWS) as u32, ..state.scan.clone() };
-    let read = || async move {
-        let (rows, mut next, may_continue) = if state.is_started {
-            let Page { rows, next, .. } = front.store.scan(scan, None, options).await?;
-            (rows, next, true)
-        } else {
-            let rows_max = state.limit.min(RANGE_ROWS_MAX as u64) as usize;
-            let FirstRows { rows, next, bytes } = front.store.scan_atomic(scan, rows_max, options).await?;
-            // Only a list that is too large to be validated continues in the same response, from a snapshot.
-            let is_large = rows.len() >= RANGE_ROWS_MAX || bytes >= ATOMIC_RANGE_BYTES_MAX;
-            (rows, next, is_large && state.checked_in.is_none())
-        };
-        let range = range_for_check(state, &rows, next.as_ref());
-        let mut text = String::from(if state.is_started { "" } else { "{\"rows\":[" });
-        for (at, row) in rows.iter().enumerate() {
-            if state.has_rows || at > 0 {
-                text.push(',');
-            }
-            let value = (!scan.keys_only).then_some(&row.value[..]);
-            text.push_str(&Value::Object(row_json(&row.key, value, row.version)).to_string());
-        }
-        let rows = rows.len() as u64;
-        if next.is_none() || rows >= state.limit || !may_continue {
-            let cursor = next.take().map(|next| Cursor::text(scan.keyspace, &next));
-            text.push_str(&end_of_list(cursor.as_deref(), range.as_deref()));
-        }
-        Ok((text.into(), PageEnd { rows, next }))
+    let (rows, mut next, may_continue) = if state.is_started {
+        let Page { rows, next, .. } = store.scan(scan, None, options).await?;
+        (rows, next, true)
+    } else {
+        let rows_max = state.limit.min(RANGE_ROWS_MAX as u64) as usize;
+        let FirstRows { rows, next, bytes } = store.scan_atomic(scan, rows_max, options).await?;
+        // Only a list that is too large to be validated continues in the same response, from a snapshot.
+        let is_large = rows.len() >= RANGE_ROWS_MAX || bytes >= ATOMIC_RANGE_BYTES_MAX;
+        (rows, next, is_large && state.checked_in.is_none())
     };
-    front.response_budget.read_budgeted(options.deadline, read).await
+    let range = range_for_check(state, &rows, next.as_ref());
+    let mut text = String::from(if state.is_started { "" } else { "{\"rows\":[" });
+    for (at, row) in rows.iter().enumerate() {
+        if state.has_rows || at > 0 {
+            text.push(',');
+        }
+        let value = (!scan.keys_only).then_some(&row.value[..]);
+        text.push_str(&Value::Object(row_json(&row.key, value, row.version)).to_string());
+    }
+    let rows = rows.len() as u64;
+    if next.is_none() || rows >= state.limit || !may_continue {
+        let cursor = next.take().map(|next| Cursor::text(scan.keyspace, &next));
+        text.push_str(&end_of_list(cursor.as_deref(), range.as_deref()));
+    }
+    let rest = next.map(|next| ListState {
+        scan: state.scan.clone().resumed(next),
+        limit: state.limit - rows,
+        checked_in: None,
+        is_started: true,
+        has_rows: state.has_rows || rows > 0,
+    });
+    Ok((text.into(), rest))
 }
 
 /// Returns the text with which a transaction checks the rows of a list up to the cursor `next`, if the request has `check`.
@@ -427,36 +440,6 @@ fn range_for_check(state: &ListState, rows: &[shkv_client::Row], next: Option<&V
 fn end_of_list(cursor: Option<&str>, range: Option<&str>) -> String {
     let range = range.map(|range| format!(",\"range\":{}", json!(range))).unwrap_or_default();
     format!("],\"cursor\":{}{range}}}", json!(cursor))
-}
-
-/// Sends a list page by page until it is complete or the client disconnects. If a page cannot be read, the list ends early with a cursor,
-/// as if its limit had been reached.
-async fn write_list(
-    front: &Front,
-    mut state: ListState,
-    first: (Bytes, PageEnd),
-    options: &RequestOptions,
-    chunks: &ChunkSender,
-) {
-    let (mut text, mut page_end) = first;
-    while chunks.send(Ok(text)).await.is_ok() {
-        let Some(next) = page_end.next else { return };
-        state = ListState {
-            scan: state.scan.resumed(next.clone()),
-            limit: state.limit - page_end.rows,
-            checked_in: None,
-            is_started: true,
-            has_rows: state.has_rows || page_end.rows > 0,
-        };
-        (text, page_end) = match page(front, &state, options).await {
-            Ok(page) => page,
-            Err(failure) => {
-                tracing::debug!(%failure, "a list ends early");
-                let cursor = Cursor::text(state.scan.keyspace, &next);
-                (end_of_list(Some(&cursor), None).into(), PageEnd { rows: 0, next: None })
-            }
-        };
-    }
 }
 
 #[cfg(test)]
