@@ -194,7 +194,7 @@ pub struct Range {
     /// Maximum number of rows
     #[arg(long)]
     pub limit: Option<u64>,
-    /// Fail if the rows cannot all be read at one moment, instead of warning
+    /// Read a snapshot even with a --consistency other than linearizable
     #[arg(long)]
     pub snapshot: bool,
     #[command(flatten)]
@@ -211,7 +211,7 @@ pub struct Range {
 pub struct Count {
     #[command(flatten)]
     pub bounds: Bounds,
-    /// Fail if the rows cannot all be read at one moment, instead of warning
+    /// Read a snapshot even with a --consistency other than linearizable
     #[arg(long)]
     pub snapshot: bool,
     #[command(flatten)]

@@ -39,13 +39,9 @@ fn range_after(range: KeyRange, key: &[u8], reverse: bool) -> KeyRange {
 
 /// Runs the command `count [START [END]]`.
 pub async fn count(global: &Global, args: Count) -> Result<Outcome, CliError> {
-    let mut source = RowSource::open(global, &args.moment, SnapshotUse::of_range(args.snapshot, &args.bounds)?).await?;
-    let rows = loop {
-        match source.keyspace.count(range_of(&args.bounds)).consistency(global.consistency.into()).await {
-            Err(error) if source.falls_back(&error) => {}
-            rows => break with_cause(&source.client, global, None, rows).await,
-        }
-    };
+    let source = RowSource::open(global, &args.moment, SnapshotUse::of_range(args.snapshot, &args.bounds)?).await?;
+    let rows = source.keyspace.count(range_of(&args.bounds)).consistency(global.consistency.into()).await;
+    let rows = with_cause(&source.client, global, None, rows).await;
     let result =
         rows.and_then(|rows| print_result(global.output, &rows.to_string(), &source.annotated(json!({"rows": rows}))));
     if result.is_ok() {
@@ -76,12 +72,12 @@ fn hint_lone_start(global: &Global, command: &str, bounds: &Bounds) {
 pub async fn range(global: &Global, args: Range) -> Result<Outcome, CliError> {
     let mut source = RowSource::open(global, &args.moment, SnapshotUse::of_range(args.snapshot, &args.bounds)?).await?;
     source.bind().await?;
-    let result = print_range(global, args, &mut source).await;
+    let result = print_range(global, args, &source).await;
     source.close(global, result).await
 }
 
 /// Prints rows as they are received, without buffering all of them.
-async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Result<Outcome, CliError> {
+async fn print_range(global: &Global, args: Range, source: &RowSource) -> Result<Outcome, CliError> {
     let client = source.client.clone();
     let mut range = range_of(&args.bounds);
     if let Some(key) = args.after.as_ref().filter(|key| !key.is_empty()) {
@@ -92,22 +88,17 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
     let is_csv = global.output_option == OutputOption::Csv;
     let with_expiry = (global.output != Output::Text || is_csv) && !args.keys_only;
     let mut listed = args.check.then(|| ListedRange::new(range.clone(), &args));
-    // Starts the scan, or continues it after some rows.
-    let start_scan = |keyspace: &Keyspace, last_key: Option<&[u8]>, count: u64| {
-        let rest = last_key.map_or_else(|| range.clone(), |key| range_after(range.clone(), key, args.reverse));
-        let mut scan = keyspace.scan(rest).consistency(global.consistency.into());
-        if args.reverse {
-            scan = scan.reverse();
-        }
-        if args.keys_only || with_expiry {
-            scan = scan.keys_only();
-        }
-        if let Some(limit) = args.limit {
-            scan = scan.limit(limit - count);
-        }
-        scan.rows()
-    };
-    let mut rows = start_scan(&source.keyspace, None, 0);
+    let mut scan = source.keyspace.scan(range).consistency(global.consistency.into());
+    if args.reverse {
+        scan = scan.reverse();
+    }
+    if args.keys_only || with_expiry {
+        scan = scan.keys_only();
+    }
+    if let Some(limit) = args.limit {
+        scan = scan.limit(limit);
+    }
+    let mut rows = scan.rows();
     let mut last_key: Option<bytes::Bytes> = None;
     let mut spreadsheet = csv_format::SpreadsheetLimits::default();
     let mut out = Out::new();
@@ -126,11 +117,6 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
         let page = match page {
             Ok(Some(page)) => page,
             Ok(None) => break,
-            Err(error) if source.falls_back(&error) => {
-                rows = start_scan(&source.keyspace, last_key.as_deref(), count);
-                scanned = count;
-                continue;
-            }
             Err(error) => {
                 out.flush()?; // print the rows received so far; the JSON is then incomplete
                 return with_cause(&client, global, None, Err(error)).await;
@@ -140,11 +126,6 @@ async fn print_range(global: &Global, args: Range, source: &mut RowSource) -> Re
             let (row, expires_in_ms) = match whole_row(stored, &source.keyspace, global).await {
                 Ok(Some(row)) => row,
                 Ok(None) => continue,
-                Err(error) if source.falls_back(&error) => {
-                    rows = start_scan(&source.keyspace, last_key.as_deref(), count);
-                    scanned = count;
-                    break;
-                }
                 Err(error) => {
                     out.flush()?;
                     return with_cause(&client, global, None, Err(error)).await;

@@ -3,7 +3,7 @@
 use crate::args::{self, Bounds, Consistency, Global, Moment, Output};
 use crate::connection::{connect, connect_to_cluster, with_cause};
 use crate::terminal::log;
-use crate::terminal::outcome::{self, CliError, Outcome};
+use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::print_result;
 use serde_json::{Value, json};
 use shkv_client::connection::SNAPSHOT_ID_PREFIX;
@@ -21,10 +21,10 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(1);
 pub enum SnapshotUse {
     /// It reads the current rows.
     None,
-    /// It takes one if it can, unless its reads need not be linearizable.
-    Preferred,
-    /// It fails without one.
-    Required,
+    /// It takes one, unless its reads need not be linearizable.
+    IfLinearizable,
+    /// It takes one.
+    Always,
 }
 
 impl SnapshotUse {
@@ -38,7 +38,7 @@ impl SnapshotUse {
         {
             return Err(CliError::Usage("--snapshot takes no value; name a snapshot with --snapshot-id".into()));
         }
-        Ok(if is_required { Self::Required } else { Self::Preferred })
+        Ok(if is_required { Self::Always } else { Self::IfLinearizable })
     }
 }
 
@@ -50,16 +50,12 @@ pub struct RowSource {
     pub keyspace: Keyspace,
     /// Whether `keyspace` reads a snapshot.
     pub is_snapshot: bool,
-    /// The keyspace with its current rows, while the command may fall back to them.
-    fallback: Option<Keyspace>,
     /// The snapshot that the command has taken.
     own: Option<Snapshot>,
     /// The time of the rows, if they are from the past.
     as_of: Option<SystemTime>,
     /// The time of the snapshot, from which the times to live of its rows are counted.
     snapshot_time: Option<SystemTime>,
-    /// Why the rows are not from one moment.
-    warning: Option<String>,
 }
 
 impl RowSource {
@@ -70,11 +66,9 @@ impl RowSource {
             client,
             keyspace,
             is_snapshot: false,
-            fallback: None,
             own: None,
             as_of: None,
             snapshot_time: None,
-            warning: None,
         };
         if let Some(id) = &moment.snapshot_id {
             let client = connect_to_cluster(global).await?;
@@ -84,7 +78,7 @@ impl RowSource {
         }
         let (client, current) = connect(global).await?;
         let mut source = new(client, current.clone());
-        let is_required = snapshot_use == SnapshotUse::Required || moment.as_of.is_some();
+        let is_required = snapshot_use == SnapshotUse::Always || moment.as_of.is_some();
         if !is_required && (snapshot_use == SnapshotUse::None || global.consistency != Consistency::Linearizable) {
             return Ok(source);
         }
@@ -93,42 +87,20 @@ impl RowSource {
             Some(time) => snapshot.as_of(time).await,
             None => snapshot.await,
         };
-        match snapshot {
-            // Other refusals are those of the read, which explains them better.
-            Err(Error::Refused { code, .. }) if !is_required && code != RefusalCode::Conflict => {}
-            Err(error) if !is_required => source.warning = Some(error.to_string()),
-            snapshot => {
-                let snapshot = with_cause(&source.client, global, None, snapshot).await?;
-                source.keyspace = snapshot.as_keyspace().clone();
-                source.is_snapshot = true;
-                source.fallback = (!is_required).then_some(current);
-                source.as_of = moment.as_of.map(|_| snapshot.time());
-                // The local clock for a new snapshot, so that its difference from the nodes' clocks has no effect.
-                source.snapshot_time = source.as_of.or_else(|| Some(SystemTime::now()));
-                source.own = Some(snapshot);
-            }
-        }
+        let snapshot = with_cause(&source.client, global, None, snapshot).await?;
+        source.keyspace = snapshot.as_keyspace().clone();
+        source.is_snapshot = true;
+        source.as_of = moment.as_of.map(|_| snapshot.time());
+        // The local clock for a new snapshot, so that its difference from the nodes' clocks has no effect.
+        source.snapshot_time = source.as_of.or_else(|| Some(SystemTime::now()));
+        source.own = Some(snapshot);
         Ok(source)
     }
 
     /// Makes further reads fail after a swap, so that a listing never has rows of two keyspaces.
     pub async fn bind(&mut self) -> Result<(), Error> {
-        for keyspace in self.fallback.iter_mut().chain([&mut self.keyspace]) {
-            *keyspace = keyspace.bound().await?;
-        }
+        self.keyspace = self.keyspace.bound().await?;
         Ok(())
-    }
-
-    /// Switches to the current rows if `error` shows that the snapshot is lost, and the command may do without it. Returns whether it has.
-    pub fn falls_back(&mut self, error: &Error) -> bool {
-        let Some(current) = self.fallback.take_if(|_| error.code() == Some(RefusalCode::Forgotten)) else {
-            return false;
-        };
-        self.keyspace = current;
-        self.is_snapshot = false;
-        self.snapshot_time = None;
-        self.warning = Some(error.to_string());
-        true
     }
 
     /// Converts a time to live that was read to what is left of it now, at least 1 ms, so that loading an export revives no row.
@@ -153,10 +125,16 @@ impl RowSource {
 
     /// Releases the command's snapshot, reports which rows were read if that is not obvious, and returns `result`.
     pub async fn close(self, global: &Global, result: Result<Outcome, CliError>) -> Result<Outcome, CliError> {
-        if let (Ok(_), Some(reason)) = (&result, &self.warning) {
-            let text = format!("the rows are not all from one moment (--snapshot makes this an error): {reason}");
-            outcome::warn(global.output, &text);
-        }
+        let result = result.map_err(|error| match error {
+            // A repetition takes a new snapshot.
+            CliError::Client(Error::Refused { code: RefusalCode::Forgotten, text })
+                if self.own.is_some() && self.as_of.is_none() =>
+            {
+                let remedy = "repeat the command, or read rows of different moments with --consistency causal";
+                CliError::Client(Error::Unavailable { text: format!("the result is incomplete: {text}; {remedy}") })
+            }
+            error => error,
+        });
         if let (Ok(_), Some(time)) = (&result, self.as_of()) {
             report_time(global.output, &time);
         }

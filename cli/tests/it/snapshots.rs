@@ -33,6 +33,23 @@ async fn range_and_count_show_one_moment(cluster: &Cluster, client: &Client) -> 
     moving.await?
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn export_fails_if_it_loses_its_snapshot() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    // More than a pipe and the pages that are read ahead hold.
+    for key in 0..24 {
+        client.put(format!("{key}"), "x".repeat(1 << 20)).await.unwrap();
+    }
+    let mut export = cluster.command(&["range"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    export.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let [snapshot] = &client.snapshots(["default"]).await.unwrap()[..] else { panic!("the export has no snapshot") };
+    client.open_snapshot(&snapshot.id).await.unwrap().release().await.unwrap();
+    let output = export.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(3) && error.contains("the result is incomplete"), "{error}");
+}
+
 async fn id_reads_the_same_rows_everywhere(cluster: &Cluster, client: &Client) -> Result<(), Failed> {
     let other = client.create_keyspace("other").shards(2).await?;
     client.put("a", "old").ttl(Duration::from_secs(600)).await?;

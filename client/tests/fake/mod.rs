@@ -9,14 +9,15 @@ use shkv_net::outbox::Outbox;
 use shkv_net::session::{Session, accept};
 use shkv_proto::codec;
 use shkv_proto::frame::{Frame, Kind};
+use shkv_proto::ids::SnapshotId;
 use shkv_proto::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
 use shkv_proto::limits::Limits;
 use shkv_proto::map::{KeyspaceInfo, Map, NodeInfo, Part, ShardInfo};
 use shkv_proto::message::RetryId;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, Condition, Consistency, CountDone, EarlierRead, Failure, Get, GetDone, GetMany,
-    GetManyDone, GetManyRow, GetWithExpiryDone, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone, Validate,
-    ValidateDone, Welcome, Write, WriteDone, WriteId,
+    GetManyDone, GetManyRow, GetWithExpiryDone, MapDone, RefusalCode, Role, RowHead, RowRead, Scan, ScanDone,
+    TakeSnapshotDone, Validate, ValidateDone, Welcome, Write, WriteDone, WriteId,
 };
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -269,6 +270,11 @@ impl Fake {
                 let rows = self.matching(&scan, frame.header.shard).len() as u64;
                 Ok((encoded(&CountDone { rows, next: None }), Bytes::new()))
             }
+            // Its reads return the current rows.
+            Kind::TakeSnapshot => {
+                Ok((encoded(&TakeSnapshotDone { id: SnapshotId(1), unix_ms: 0, revisions: vec![] }), Bytes::new()))
+            }
+            Kind::KeepSnapshot => Ok((vec![], Bytes::new())),
             Kind::Validate => {
                 let Validate { shards, .. } = codec::decode_borrowed(&frame.head).unwrap();
                 let rows = self.rows.lock();
