@@ -3,6 +3,7 @@
 
 use crate::call::span_of;
 use crate::change_stream::{self as stream, Source};
+use crate::collections::whole::Root;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::range::KeyRange;
@@ -134,6 +135,9 @@ pub struct RowChange {
     pub key: Bytes,
     /// The new value; `None` if the row was removed. A removal can also be reported for a row that did not exist.
     pub value: Option<Bytes>,
+    /// Whether `value` is empty instead of the row's: that of a Redis collection which is too large or damaged, or
+    /// whose pages the client may not read.
+    pub is_value_omitted: bool,
     /// The row's version. It increases with each change of a key, also across removals.
     pub version: u64,
     /// The id of the batch or transaction that made the change. Its changes in the same shard are consecutive.
@@ -209,7 +213,10 @@ impl WatchEvents {
             stream::Event::Ready => WatchEvent::Ready,
             stream::Event::Reset => WatchEvent::Reset,
             stream::Event::Change(stream::Change { key, version, value, txn, .. }) => {
-                WatchEvent::Change(RowChange { key, version, value, txn: txn.map(|txn| txn.to_string()) })
+                let is_value_omitted = value.as_ref().and_then(Root::of).is_some();
+                let value = if is_value_omitted { Some(Bytes::new()) } else { value };
+                let txn = txn.map(|txn| txn.to_string());
+                WatchEvent::Change(RowChange { key, version, value, is_value_omitted, txn })
             }
         })
     }

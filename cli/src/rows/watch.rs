@@ -58,11 +58,15 @@ async fn next(events: &mut WatchEvents, out: &mut Out) -> Result<WatchEvent, Cli
     Ok(events.next().await?)
 }
 
+fn value_of(change: &RowChange) -> Option<&[u8]> {
+    change.value.as_deref().filter(|_| !change.is_value_omitted)
+}
+
 fn print(out: &mut Out, format: Output, event: &WatchEvent, token: Option<Token>) -> Result<(), CliError> {
     match (format, event) {
         (Output::Text, WatchEvent::Change(change)) => {
             out.bytes(if change.value.is_some() { b"put\t" } else { b"delete\t" })?;
-            out.row(&change.key, change.value.as_deref(), change.version)
+            out.row(&change.key, value_of(change), change.version)
         }
         (Output::Text, WatchEvent::Reset) => out.line("reset"),
         (Output::Text, _) => Ok(()),
@@ -81,7 +85,10 @@ fn print(out: &mut Out, format: Output, event: &WatchEvent, token: Option<Token>
 }
 
 fn change_json(change: &RowChange) -> Value {
-    let mut json = json!(row_json(&change.key, change.value.as_deref(), change.version));
+    let mut json = json!(row_json(&change.key, value_of(change), change.version));
+    if change.is_value_omitted {
+        json["value_omitted"] = json!(true);
+    }
     json["op"] = json!(if change.value.is_some() { "put" } else { "delete" });
     if let Some(txn) = &change.txn {
         json["txn"] = json!(txn);

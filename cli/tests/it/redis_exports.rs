@@ -243,6 +243,10 @@ async fn root_without_its_pages_is_refused() {
     assert_eq!(rows_of(client.scan(..)).await.len(), KEYS.len() + 1);
     let listed = cluster.command(&["range", "--output", "jsonl"]).output().unwrap();
     assert!(String::from_utf8_lossy(&listed.stderr).contains("has lost pages"), "{listed:?}");
+    let watched =
+        cluster.command(&["watch", "--key", "c:hash", "--initial", "--limit", "1", "--output", "json"]).output();
+    let event: serde_json::Value = serde_json::from_slice(&watched.unwrap().stdout).unwrap();
+    assert!(event["op"] == "put" && event["value_omitted"] == true && event["value_b64"].is_null(), "{event}");
     assert!(String::from_utf8_lossy(&listed.stdout).contains(r#""key":"moved""#));
 }
 

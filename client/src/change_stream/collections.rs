@@ -68,7 +68,7 @@ impl Collections {
                 *change = whole;
                 Ok(true)
             }
-            // A refusal would end the watch of all other keys, too, and again at each resumption. The root cannot be written anywhere.
+            // A refusal would end the watch of all other keys, too, and again at each resumption. Interfaces omit a root.
             Err(Failure::Refusal { code, .. }) => {
                 if code == RefusalCode::ValueTooLarge {
                     self.oversized.insert(root.tree, root.items() - root.items() / 10);

@@ -21,6 +21,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
+use shkv_client::collections::whole::Root;
 use shkv_client::connection::{Connection, RequestOptions};
 use shkv_net::access::AccessCheck;
 use shkv_net::task::boxed;
@@ -138,7 +139,11 @@ impl StreamFormat {
 }
 
 fn object_of(change: &Change) -> Map<String, Value> {
-    let mut object = row_json(&change.key, change.value.as_deref(), change.version);
+    let is_value_omitted = change.value.as_ref().and_then(Root::of).is_some();
+    let mut object = row_json(&change.key, change.value.as_deref().filter(|_| !is_value_omitted), change.version);
+    if is_value_omitted {
+        object.insert("value_omitted".into(), json!(true));
+    }
     object.insert("op".into(), json!(if change.value.is_some() { "put" } else { "delete" }));
     if let Some(txn) = change.txn {
         object.insert("txn".into(), json!(txn.to_string()));

@@ -32,7 +32,7 @@ class Event:
 
     `put` and `delete` report a row. `ready` means that all later changes will be reported, and follows the existing
     rows. After `reset`, discard the rows received so far: all of them are sent again. Another watch can continue
-    after `token`.
+    after `token`. A `put` has no `value` if its row is a Redis collection that is too large or damaged.
     """
 
     op: Literal["put", "delete", "ready", "reset"]
