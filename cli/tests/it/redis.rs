@@ -165,6 +165,14 @@ fn check_strings_counters_and_expiry(redis: &mut Redis) {
         INCRBY n 10 => 11
         INCRBYFLOAT n 0.5 => "11.5"
         INCR n => ERR value is not an integer or out of range
+        SET n 007 => OK
+        INCR n => ERR value is not an integer or out of range
+        SET n +1 => OK
+        DECR n => ERR value is not an integer or out of range
+        SET n -0 => OK
+        INCRBY n 2 => ERR value is not an integer or out of range
+        SET n 0 => OK
+        INCR n => 1
         SET n 12 => OK
         MSET b 1 c 2 => OK
         MGET b none c => ["1" nil "2"]

@@ -5,6 +5,7 @@
 //! commands are then evaluated by [`super::evaluate`], which returns Redis's error text.
 
 use super::command::{AfterGet, Command, RowCondition, Set, SetReply};
+use crate::resp::numbers::integer;
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::encoding::{CollectionType, MARK};
 use bytes::{Buf, Bytes, BytesMut};
@@ -13,6 +14,8 @@ use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure, Refusa
 
 /// Maximum number of commands in one request that return the row's value: a response has room for one value of maximum size.
 const READS_MAX: usize = 1;
+/// Starts of the values that a shard takes for integers, but Redis does not. `0` itself is evaluated, too.
+const LOOSE_INTEGER_PREFIXES: [&[u8]; 3] = [b"0", b"+", b"-0"];
 
 /// The operations of a `Change` request on one row.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -34,16 +37,18 @@ impl Changes {
             return None;
         }
         let (mut ops, mut values) = (Vec::new(), Vec::new());
-        if let Some(prefix) = refused_prefix(commands) {
+        for prefix in refused_prefixes(commands) {
             ops.push(ChangeOp::RefusePrefix { value_bytes: prefix.len() as u32 });
             values.push(prefix);
         }
+        let prefixes = ops.len();
         for command in commands {
             push_ops(command, &mut ops, &mut values)?;
         }
         // The shard checks the start of the value only before the first command.
         let may_start_mark = |value: &Bytes| value.starts_with(&MARK[..1]);
-        if (commands.iter().any(may_complete_mark) && values[1..].iter().any(may_start_mark))
+        if (commands.iter().any(may_complete_mark) && values[prefixes..].iter().any(may_start_mark))
+            || commands.iter().skip_while(|command| !may_store_loose_integer(command)).any(is_add)
             || ops.is_empty()
             || ops.len() > CHANGE_OPS_MAX
             || commands.iter().filter(|it| returns_value(it)).count() > READS_MAX
@@ -81,8 +86,26 @@ fn returns_value(command: &Command) -> bool {
     matches!(command, Command::Get { .. } | Command::Set(Set { returns: SetReply::OldValue, .. }))
 }
 
-/// Returns the start of the values to which the shard must not apply the commands.
-fn refused_prefix(commands: &[Command]) -> Option<Bytes> {
+fn is_add(command: &Command) -> bool {
+    matches!(command, Command::Add { .. })
+}
+
+/// Returns whether a command may leave a value that Redis does not take for an integer.
+fn may_store_loose_integer(command: &Command) -> bool {
+    match command {
+        Command::Set(Set { value, .. }) => integer(value).is_none(),
+        _ => matches!(command, Command::Append { .. }),
+    }
+}
+
+/// Returns the starts of the values to which the shard must not apply the commands.
+fn refused_prefixes(commands: &[Command]) -> impl Iterator<Item = Bytes> {
+    let of_integers = if commands.iter().any(is_add) { &LOOSE_INTEGER_PREFIXES[..] } else { &[] };
+    collection_prefix(commands).into_iter().chain(of_integers.iter().map(|prefix| Bytes::from_static(prefix)))
+}
+
+/// Returns the start of the collections to which the shard must not apply the commands.
+fn collection_prefix(commands: &[Command]) -> Option<Bytes> {
     if commands.iter().any(may_complete_mark) {
         return Some(Bytes::from_static(&MARK[..1]));
     }
@@ -161,7 +184,7 @@ fn push_ops(command: &Command, ops: &mut Vec<ChangeOp>, values: &mut Vec<Bytes>)
 
 /// Computes the replies from the results of the operations and the values that were read. Returns `None` if the response is incomplete.
 pub(crate) fn replies(commands: &[Command], results: &[i64], mut values: Bytes) -> Option<Vec<Reply>> {
-    let mut results = results.iter().skip(usize::from(refused_prefix(commands).is_some())).copied();
+    let mut results = results.iter().skip(refused_prefixes(commands).count()).copied();
     let mut read = |length: i64| match usize::try_from(length) {
         Err(_) => Some(Reply::Null),
         Ok(length) if length <= values.remaining() => {
@@ -244,7 +267,8 @@ mod tests {
                 length
             }
             ChangeOp::RefusePrefix { value_bytes } => {
-                assert!(values.split_to(value_bytes as usize).starts_with(&MARK));
+                let prefix = values.split_to(value_bytes as usize);
+                assert!(prefix.starts_with(&MARK) || LOOSE_INTEGER_PREFIXES.contains(&&prefix[..]));
                 0
             }
             ChangeOp::Splice { .. } => panic!("no command is translated to a splice"),
@@ -296,7 +320,11 @@ mod tests {
                     let mut row = before.clone();
                     let Some(changes) = Changes::from_commands(&both) else {
                         let needs_two_values = returns_value(first) && returns_value(second);
-                        assert!(needs_two_values || sets_absolute_expiry(first), "{first:?} {second:?}");
+                        let adds_to_text = may_store_loose_integer(first) && is_add(second);
+                        assert!(
+                            needs_two_values || adds_to_text || sets_absolute_expiry(first),
+                            "{first:?} {second:?}"
+                        );
                         continue;
                     };
                     let (results, read) = apply(&changes, &mut row);
