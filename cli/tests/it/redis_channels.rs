@@ -289,6 +289,6 @@ fn largest_value_is_stored_and_published_together() {
     publisher.send(&format!("*3\r\n$7\r\nPUBLISH\r\n$1\r\nr\r\n{bulk}"));
     publisher.check("=> QUEUED\n => QUEUED\n EXEC => [OK 1]");
     assert!(is_message(subscriber.read()));
-    publisher.check(r#"EVAL "return redis.call('PUBLISH', 'r', redis.call('GET', 'r'))" 0 => 0"#);
+    publisher.check(r#"EVAL "return redis.call('PUBLISH', 'r', redis.call('GET', 'r'))" 0 => 1"#);
     assert!(is_message(subscriber.read()));
 }

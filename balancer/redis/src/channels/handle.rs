@@ -12,6 +12,7 @@ use crate::COMMAND_BYTES_MAX;
 use crate::cluster::SlotSet;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::time_for_size;
+use crate::storage::listing::Subscribers;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
@@ -42,6 +43,12 @@ pub(crate) struct Channels {
     pub(super) unsent_events: Arc<Mutex<UnsentEvents>>,
     /// A permit for each byte of the pool that is not used.
     pub(crate) subscription_bytes: Arc<Semaphore>,
+}
+
+impl Subscribers for Mutex<Directory> {
+    fn receivers(&self, message: &Message) -> i64 {
+        self.lock().receivers(message)
+    }
 }
 
 impl Channels {
@@ -143,6 +150,12 @@ impl Channels {
             }
             ChannelQuery::Patterns => Reply::Int(subscribed(TopicKind::Pattern).count() as i64),
         })
+    }
+
+    /// Returns the subscriptions, with all that were confirmed before this call.
+    pub(crate) async fn subscribers(&self, options: &RequestOptions) -> Result<Arc<dyn Subscribers>, Failure> {
+        self.refresh(options).await?;
+        Ok(self.directory.clone())
     }
 
     /// Returns whether the last known setting `notify-keyspace-events` selects any event.

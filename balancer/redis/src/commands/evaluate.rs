@@ -38,7 +38,10 @@ fn run_nested(rows: &mut RowSet, words: &[Bytes], may_write: bool) -> Reply {
         Ok(command) if command.writes() && !may_write => {
             Reply::error("Write commands are not allowed from read-only scripts.")
         }
-        Ok(command) => rows.run(&command),
+        Ok(command) => match (rows.run(&command), &command) {
+            (Reply::Int(_), Command::Publish(message)) => Reply::Int(rows.receivers(message)),
+            (reply, _) => reply,
+        },
         Err(reply) => reply,
     }
 }

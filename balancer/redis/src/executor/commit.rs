@@ -394,6 +394,9 @@ impl<'a> Access<'a> {
         for (listing, reply) in rows.listings.iter_mut().filter(|(_, reply)| reply.is_none()) {
             *reply = Some(Box::pin(self.list(listing)).await?);
         }
+        if rows.needs_subscribers && rows.subscribers.is_none() {
+            rows.subscribers = Some(Box::pin(self.executor.channels.subscribers(&self.options)).await?);
+        }
         Box::pin(self.prefetch(rows)).await?;
         let missing = rows.pages.take_missing();
         let keys: Vec<Bytes> = missing.iter().map(|(version, tree)| page_key(*tree, version.number)).collect();

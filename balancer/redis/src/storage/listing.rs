@@ -1,7 +1,15 @@
 //! Lists of keys or channels that an evaluation can need besides its rows. Pure.
 
 use crate::resp::glob::Glob;
+use crate::storage::rows::Message;
 use bytes::Bytes;
+use std::fmt::Debug;
+
+/// The subscriptions of the cluster.
+pub(crate) trait Subscribers: Debug + Send + Sync {
+    /// Returns the number of clients that would receive a message.
+    fn receivers(&self, message: &Message) -> i64;
+}
 
 /// A command in a transaction whose reply does not come from its rows.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -10,7 +10,7 @@ use crate::storage::collections::contents::{Contents, OpResult};
 use crate::storage::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
 use crate::storage::collections::fields::Fields;
 use crate::storage::collections::scores::Sorted;
-use crate::storage::listing::Listing;
+use crate::storage::listing::{Listing, Subscribers};
 use bytes::Bytes;
 use shkv_proto::Kind;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
@@ -127,6 +127,9 @@ pub(crate) struct RowSet {
     pub(crate) pages: Pages,
     /// Listings that commands need, with their replies once they are loaded.
     pub(crate) listings: Vec<(Listing, Option<Reply>)>,
+    /// Whether a script has published a message, so that `subscribers` is needed.
+    pub(crate) needs_subscribers: bool,
+    pub(crate) subscribers: Option<Arc<dyn Subscribers>>,
     /// The client, whose rights to channels are checked.
     pub(crate) caller: shkv_proto::access::Caller,
     /// Messages to publish.
@@ -299,6 +302,13 @@ impl RowSet {
         }
         self.lacks_rows = true;
         Reply::error("the keys are not loaded")
+    }
+
+    /// Returns the number of receivers of a script's message. The script needs it before the message is sent.
+    pub(crate) fn receivers(&mut self, message: &Message) -> i64 {
+        self.needs_subscribers = true;
+        self.lacks_rows |= self.subscribers.is_none();
+        self.subscribers.as_ref().map_or(0, |subscribers| subscribers.receivers(message))
     }
 
     /// Returns the state of a row, and records that the results depend on it.
