@@ -165,6 +165,22 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
         redis.check_replies(&format!("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => {reply}"));
     }
 
+    // Both writes are in one commit, and the key is the last of many.
+    let keys = Vec::from_iter((0..40).map(|number| format!("k{number}"))).join(" ");
+    for writes in [
+        "MULTI => OK\nSET k39 1 => QUEUED\nDEL k39 => QUEUED\nEXEC => [OK 1]",
+        "MULTI => OK\nRPUSH k39 a => QUEUED\nLPOP k39 => QUEUED\nEXEC => [1 \"a\"]",
+        "MULTI => OK\nSET k39 1 => QUEUED\nRENAME k39 other => QUEUED\nEXEC => [OK OK]",
+        "EVAL redis.call('SET','k39',1);return(redis.call('DEL','k39')) 0 => 1",
+    ] {
+        redis.check_replies(&format!("WATCH {keys} => OK"));
+        other.check_replies(writes);
+        redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => none");
+    }
+    redis.check_replies(&format!("WATCH {keys} => OK"));
+    other.check_replies("DEL k39 => 0");
+    redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => [OK]");
+
     // The database is created after the WATCH, resharded after it, or both.
     let client = cluster.client().await;
     for (database, reshards) in [(9, false), (9, true), (10, true)] {
@@ -181,7 +197,7 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
     let args = ["balancer", "--nodes", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
     let balancer = Server::start(binary(), &args);
     let mut distant = Redis::connect_to(balancer.ready()["redis"].as_str().unwrap());
-    for (key, reply) in [("claim", "none"), ("claim", "none"), ("other", "[OK]")] {
+    for (key, reply) in [("other", "[OK]"), ("claim", "none"), ("claim", "none")] {
         distant.check_replies("SELECT 11 => OK\nWATCH claim => OK");
         other.check_replies(&format!("SELECT 11 => OK\nSET {key} 1 => OK\nDEL {key} => 1"));
         distant.check_replies(&format!("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => {reply}"));

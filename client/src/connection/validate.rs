@@ -80,6 +80,23 @@ impl Connection {
         revisions.iter().map(|(shard, _)| *shard).collect()
     }
 
+    /// Returns whether one of the keys that had no row in a shard at a revision may have been written since, even if its
+    /// row was deleted again.
+    pub async fn may_have_written(
+        &self,
+        keyspace: KeyspaceId,
+        absent: &[(ShardId, &[u8], u64)],
+        options: &RequestOptions,
+    ) -> Result<bool, Failure> {
+        let reads = absent.iter().enumerate().map(|(index, &(shard, key, revision))| ReadToValidate {
+            shard,
+            index,
+            read: EarlierRead::Key { key, version: None, revision },
+        });
+        let reads = Vec::from_iter(reads);
+        Ok(!self.changed_reads(keyspace, reads, options).await?.is_empty())
+    }
+
     /// Returns the indexes of the reads whose rows may have changed. If there are none, all reads had their results at one moment.
     ///
     /// If a shard cannot be reached, its reads count as changed: the next read

@@ -150,6 +150,8 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
             BatchOp::PutUntil { key, expiry, .. } => {
                 put_until(view, key, expiry.at(view.state.clock_ms), &value, || value.clone())?;
             }
+            // It stands for a row that a transaction has created and deleted, so it is recorded as a change.
+            BatchOp::Delete { key, condition: Condition::Absent } => drop(delete(view, key, false)?),
             BatchOp::Delete { key, .. } => removed += delete(view, key, count_deleted)?,
             BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
                 unreachable!("`edits::resolve` has replaced them by puts")

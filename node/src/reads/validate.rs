@@ -189,8 +189,8 @@ fn compare_in_memory(view: &View, reads: &[EarlierRead<'_>]) -> Result<Compared,
                 }
             }
             EarlierRead::Range { range, rows, revision } => {
-                let is_written =
-                    keys_written_after(view, revision).is_none_or(|mut keys| keys.any(|(_, key)| range.contains(key)));
+                let is_written = !can_search(view, revision)
+                    || view.history.keys_after(revision).any(|(_, key)| range.contains(key));
                 if is_written || view.state.locks.holder_in(range).is_some() {
                     found.changed.push(index);
                 } else if may_expire && rows > 0 {
@@ -200,23 +200,23 @@ fn compare_in_memory(view: &View, reads: &[EarlierRead<'_>]) -> Result<Compared,
         }
     }
     let Some(oldest) = missing.values().flatten().map(|(_, revision)| *revision).min() else { return Ok(found) };
-    let Some(written) = keys_written_after(view, oldest) else {
+    if !can_search(view, oldest) {
         found.changed.extend(missing.into_values().flatten().map(|(index, _)| index));
         return Ok(found);
-    };
-    for (written_at, key) in written {
+    }
+    // A row that had expired was missing already.
+    for (written_at, key) in view.history.keys_written_after(oldest) {
         let Some(reads) = missing.get_mut(key) else { continue };
         found.changed.extend(reads.extract_if(.., |(_, revision)| *revision < written_at).map(|(index, _)| index));
     }
     Ok(found)
 }
 
-/// Returns revision and key of each change after a revision; `None` if some are unknown, or if they are too many.
-fn keys_written_after(view: &View, revision: u64) -> Option<impl Iterator<Item = (u64, &[u8])>> {
+/// Returns whether all changes after a revision are known, and not too many.
+fn can_search(view: &View, revision: u64) -> bool {
     // A watch can also continue from the history on disk, which is not searched here.
     let first = view.watchable_after().max(view.history.first());
-    let is_known = revision >= first && view.revision.checked_sub(revision)? <= SEARCHED_REVISIONS_MAX;
-    is_known.then(|| view.history.keys_after(revision))
+    revision >= first && view.revision.checked_sub(revision).is_some_and(|later| later <= SEARCHED_REVISIONS_MAX)
 }
 
 /// Decides the undecided reads. Does not block writes while it waits for the disk.

@@ -230,6 +230,16 @@ impl ChangeHistory {
 
     /// Returns revision and key of the changes after the revision `after` that were not evicted.
     pub fn keys_after(&self, after: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        self.heads_after(after).map(|(head, key)| (head.revision, key))
+    }
+
+    /// Like [`ChangeHistory::keys_after`], without the removals of rows that had expired.
+    pub fn keys_written_after(&self, after: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        let written = self.heads_after(after).filter(|(head, _)| !(head.is_removed && head.expires));
+        written.map(|(head, key)| (head.revision, key))
+    }
+
+    fn heads_after(&self, after: u64) -> impl Iterator<Item = (&HistoryEntryHead, &[u8])> {
         let from = self.blocks.partition_point(|block| block.heads.last().is_none_or(|head| head.revision <= after));
         self.blocks.range(from..).flat_map(move |block| {
             (block.heads.partition_point(|head| head.revision <= after)..block.heads.len()).map(|at| {
@@ -237,7 +247,7 @@ impl ChangeHistory {
                 let start = at.checked_sub(1).map_or(0, |before| block.heads[before].end as usize);
                 let key_start =
                     start + usize::from(head.expires) * EXPIRY_BYTES + usize::from(head.has_txn) * TXN_BYTES;
-                (head.revision, &block.bytes[key_start..][..head.key_bytes as usize])
+                (head, &block.bytes[key_start..][..head.key_bytes as usize])
             })
         })
     }

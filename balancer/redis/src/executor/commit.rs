@@ -451,7 +451,10 @@ impl<'a> Access<'a> {
             Some(version) => Check::Version(version),
             None => Check::Absent,
         };
-        if let ([(key, state)], true) = (&states[..], hidden.is_empty()) {
+        // Only a batch records a row that was created and removed again, which WATCH must notice.
+        if let ([(key, state)], true) = (&states[..], hidden.is_empty())
+            && (state.row.is_some() || state.version.is_some())
+        {
             // A single value may exceed the size limit of a batch.
             let condition = match condition(state) {
                 Check::Version(version) => Condition::Version(version),
@@ -475,7 +478,6 @@ impl<'a> Access<'a> {
             let before = state.before.as_ref().filter(|_| state.is_read);
             ops.push(match state.row.clone() {
                 _ if !state.is_written => Op::Check { key, condition },
-                None if condition == Check::Absent => Op::Check { key, condition }, // created and removed again
                 None => Op::Delete { key, condition },
                 Some(Row { value, expires })
                     if let Some(patch) =

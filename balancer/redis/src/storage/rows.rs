@@ -378,6 +378,10 @@ impl RowSet {
         let state = self.read(key);
         let existed = state.row.take().is_some();
         state.is_written |= existed;
+        // After a write without a read, too: the commit must know whether there is a stored row to delete.
+        state.is_read = true;
+        let is_loaded = state.is_loaded;
+        self.lacks_rows |= !is_loaded;
         existed
     }
 

@@ -146,8 +146,11 @@ impl Reader {
                 }
                 if watched.iter().any(|watched| watched.version.is_none()) {
                     self.finish_earlier().await?;
-                    if watch::was_created(&server.store, &watched).await {
-                        return self.reply(Reply::NullArray).await;
+                    let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT.get());
+                    match Box::pin(watch::was_created(&server.store, &watched, &options)).await {
+                        Ok(false) => {}
+                        Ok(true) => return self.reply(Reply::NullArray).await,
+                        Err(failure) => return self.reply(Reply::from_failure(&failure)).await,
                     }
                 }
                 self.call.started = None; // it still waits for admission
