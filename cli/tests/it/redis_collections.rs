@@ -222,7 +222,8 @@ async fn key_expires_with_the_last_field_of_its_hash() {
         HSETEX small EX 600 FIELDS 2 a 1 b 2 => 1
         PERSIST small => 0
         EXPIREAT small 9000000000 NX => 1
-        MOVE small 1 => 1
+        COPY small small DB 1 => 1
+        DEL small => 1
         SELECT 1 => OK
         HPERSIST small FIELDS 1 a => [1]
         HPEXPIRE small 1 FIELDS 1 b => [1]

@@ -203,9 +203,9 @@ impl ClusterSession {
                 return if is_confirmed { self.start_listing(action) } else { Adapted::Unconfirmed(action) };
             }
             Action::Database(DatabaseCommand::Flush { all }) => *all = false,
-            Action::Database(
-                DatabaseCommand::Move { .. } | DatabaseCommand::Swap(_) | DatabaseCommand::Copy { database: 1.., .. },
-            ) => action = Action::Reply(Reply::error("other databases are not allowed in cluster mode")),
+            Action::Database(DatabaseCommand::Swap(_) | DatabaseCommand::Copy { database: 1.., .. }) => {
+                action = Action::Reply(Reply::error("other databases are not allowed in cluster mode"));
+            }
             Action::Config(Config::Get { fixed, for_cluster, .. }) => fixed.append(for_cluster),
             Action::Client(words)
                 if let [_, field, name] = &words[..]

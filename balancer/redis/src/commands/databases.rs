@@ -4,7 +4,6 @@ use super::command::Command;
 use super::flush;
 use super::keys;
 use crate::cluster::ListedSlots;
-use crate::connection::watch;
 use crate::executor::{Executor, Transaction};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
@@ -15,7 +14,6 @@ use crate::storage::rows::Row;
 use crate::{COMMAND_TIMEOUT, DATABASES};
 use bytes::Bytes;
 use shkv_client::connection::RequestOptions;
-use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +30,6 @@ pub(crate) enum DatabaseCommand {
     Flush { all: bool },
     /// COPY with the option `DB`. Not atomic: the source may change before the copy is written.
     Copy { from: Bytes, to: Bytes, database: usize, replaces: bool },
-    /// MOVE. Not atomic: the row is in both databases for a moment.
-    Move { key: Bytes, database: usize },
     /// SWAPDB.
     Swap([usize; 2]),
 }
@@ -52,8 +48,8 @@ impl DatabaseCommand {
             },
             ("COPY", [_, _, _, ..]) => copy(arguments)?,
             ("MOVE", [_, _]) => {
-                let rest = &mut Arguments::new(name, arguments);
-                Self::Move { key: rest.key()?, database: database_at(rest.integer()?)? }
+                let reason = "no transaction spans two databases; use COPY with DB and DEL, or RENAME within one";
+                return Err(Reply::error(format_args!("MOVE is not supported, because {reason}")));
             }
             ("SWAPDB", [first, second]) => {
                 let first = integer(first).ok_or_else(|| Reply::error("invalid first DB index"))?;
@@ -74,9 +70,7 @@ impl DatabaseCommand {
     /// Returns the timeout, which is long if the command reads or removes all keys.
     pub(crate) fn timeout(&self) -> Duration {
         match self {
-            Self::List(KeyListing::Scan { .. } | KeyListing::Random) | Self::Copy { .. } | Self::Move { .. } => {
-                COMMAND_TIMEOUT.get()
-            }
+            Self::List(KeyListing::Scan { .. } | KeyListing::Random) | Self::Copy { .. } => COMMAND_TIMEOUT.get(),
             Self::Swap(_) => crate::MAP_CHANGE_TIMEOUT.get(),
             Self::List(KeyListing::Keys { .. } | KeyListing::Size) | Self::Flush { .. } => LONG_COMMAND_TIMEOUT,
         }
@@ -106,8 +100,6 @@ impl DatabaseCommand {
                     execute(executor, Transaction::of(database, Command::Export { key: from }), options).await?;
                 import(executor, exported.unwrap_or(Reply::Null), (target, to), replaces, options).await
             }
-            Self::Move { database: target, .. } if database == target => Ok(same_objects()),
-            Self::Move { key, database: target } => move_row(executor, (database, key), target, options).await,
             Self::Swap(databases) => {
                 names::swap(&executor.store, databases, options).await?;
                 executor.poll_waiters_of(databases);
@@ -147,43 +139,6 @@ async fn import(
         }
         Reply::Null => Ok(Reply::from_bool(false)),
         error => Ok(error),
-    }
-}
-
-/// Copies a row to the database `target`, and then removes it if it is unchanged. After a failure it may be in both, but never in neither.
-async fn move_row(
-    executor: &Arc<Executor>,
-    (database, key): (usize, Bytes),
-    target: usize,
-    options: &RequestOptions,
-) -> Result<Reply, Failure> {
-    let store = &executor.store;
-    let resolved = names::resolve(store, database, options).await?;
-    let Some(keyspace) = resolved.keyspace else { return Ok(Reply::Int(0)) };
-    options.caller.check_key(resolved.routes.map(), keyspace, &key, true)?;
-    let watched = watch::read(store, database, vec![key.clone()], options).await?;
-    if watched.iter().all(|watched| watched.version.is_none()) {
-        return Ok(Reply::Int(0));
-    }
-    // Otherwise only the removal would be refused, after the copy. The check shows the client no rows.
-    let trusted = RequestOptions { caller: Caller::Trusted, ..options.clone() };
-    let has_one_shard = resolved.routes.map().shards_of(keyspace).nth(1).is_none();
-    if has_one_shard && store.is_etcd(keyspace, &trusted).await? {
-        return Ok(Reply::error("this is an etcd keyspace: only etcd clients can remove its keys; use COPY"));
-    }
-    let if_unchanged = |command| Transaction { database, commands: vec![command], watched: watched.clone() };
-    let Some(exported) = execute(executor, if_unchanged(Command::Export { key: key.clone() }), options).await? else {
-        return Err(Failure::Busy { retry_after_ms: 0, text: "the key was changed concurrently".into() });
-    };
-    let imported = import(executor, exported, (target, key.clone()), false, options).await?;
-    if imported != Reply::Int(1) {
-        return Ok(imported);
-    }
-    match execute(executor, if_unchanged(Command::Remove { keys: vec![key] }), options).await {
-        Ok(Some(_)) => Ok(imported),
-        Ok(None) => Ok(Reply::error("the key was copied, but not removed, because it was changed concurrently")),
-        Err(Failure::Refusal { text, .. }) => Ok(Reply::error(format!("the key was copied, but not removed: {text}"))),
-        Err(failure) => Err(Failure::unknown(format!("the key was copied, but may not have been removed: {failure}"))),
     }
 }
 

@@ -167,7 +167,7 @@ fn commands_for_other_keyspaces_say_what_they_did() {
     let mut redis = Redis::connect(&cluster);
     redis.check_replies("SELECT 2 => OK");
     let reply = execute(&mut redis, "MOVE name 3");
-    assert!(reply.starts_with("ERR this is an etcd keyspace"), "{reply}");
+    assert!(reply.starts_with("ERR MOVE is not supported"), "{reply}");
     assert_eq!(execute(&mut redis, "GET name"), r#""etcd""#);
     redis.check_replies("SELECT 3 => OK\nEXISTS name => 0\nSET name redis => OK\nSELECT 0 => OK\nSET name redis => OK");
     assert!(shkv(&cluster, &["keyspace", "history", "db2", "off"]).contains("keeps its revisions for an hour"));

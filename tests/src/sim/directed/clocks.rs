@@ -267,7 +267,7 @@ async fn check_refused_commands(Clients { keyspace, mut redis, .. }: Clients) ->
         vec![format!("EXPIREAT 0 {at}")],
         block(&["DEL 0".into(), "HSET 0 f v".into(), format!("HEXPIREAT 0 {at} FIELDS 1 f")]),
         block(&ttls),
-        vec!["MOVE 0 0".to_owned()],
+        vec!["COPY 0 0 DB 0".to_owned()],
     ] {
         if !matches!(send_pipeline(&mut redis, &lines).await, Reply::Failed(error) if error.contains("clock")) {
             return Err(format!("{lines:?} is not refused for the shard's clock").into());

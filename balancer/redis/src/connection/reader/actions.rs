@@ -177,9 +177,7 @@ impl Reader {
             writes: match command {
                 DatabaseCommand::List(_) => Writes::Nothing,
                 DatabaseCommand::Flush { all } => Writes::Flush((!all).then_some(database)),
-                DatabaseCommand::Copy { .. } | DatabaseCommand::Move { .. } | DatabaseCommand::Swap(_) => {
-                    Writes::TwoDatabases
-                }
+                DatabaseCommand::Copy { .. } | DatabaseCommand::Swap(_) => Writes::TwoDatabases,
             },
             may_follow: &|pending| pending.len() < PENDING_MAX && pending.allows(path) && !pending.has_repeatable(),
         };
