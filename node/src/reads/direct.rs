@@ -1,7 +1,7 @@
 //! Answers the reads of a balancer in this process on the caller's thread. They take the same steps as in a session,
 //! up to the first one that fails or waits.
 
-use super::{GetAttempt, etcd, get_at_once, get_many, validate};
+use super::{GetAttempt, get_at_once, get_many, validate};
 use crate::optimisation::Optimisation;
 use crate::shared::Shared;
 use bytes::Bytes;
@@ -74,9 +74,6 @@ impl DirectReads for OwnReads {
             Kind::GetMany if self.pace.admits(key_count(request)?, received_ns) => {
                 let done = get_many::read(shared, request, &mut count, &mut values).ok()?;
                 (!get_many::is_worth_loading(shared, request, &done)).then(|| response(request, &done, values))?
-            }
-            Kind::EtcdRead => {
-                etcd::read_one_key(shared, request).and_then(|(done, tail)| response(request, &done, tail))
             }
             Kind::Validate => {
                 let done = validate::begin(shared, request).ok()?;

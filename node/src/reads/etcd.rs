@@ -2,21 +2,22 @@
 //!
 //! A key's state and its value are read from the same moment of the shard. Events never change, so they are read one by
 //! one, and writes do not wait for the disk meanwhile. A missing event was trimmed.
+//!
+//! Clients of etcd are written for reads that need no clock, so a quorum confirms each read, whatever the read mode is.
 
 #![expect(clippy::disallowed_methods, reason = "starts tasks: for reads that wait; reads the clock: for deadlines")]
 
-use super::{ReadState, is_consistent, read_blocking, read_consistent};
+use super::{ReadState, read_after_quorum, read_blocking, read_consistent, read_row_blocking};
 use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, timeout_of};
 use crate::rows::etcd_state::Lease;
 use crate::rows::page::{PageLimits, PageReader};
-use crate::rows::store::{Access, StoreError, if_cached, readers};
+use crate::rows::store::{Access, StoreError, if_cached};
 use crate::rows::view_lock::ViewGuard;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
-use shkv_net::platform::is_simulated;
 use shkv_net::task::boxed;
 use shkv_proto::etcd::rows::{self, Event};
 use shkv_proto::etcd::{
@@ -72,60 +73,12 @@ impl From<StoreError> for ReadError {
     }
 }
 
-/// Handles an [`EtcdRead`]. Replies at once if that needs no wait; otherwise a separate task replies.
+/// Handles an [`EtcdRead`]. A separate task replies.
 pub fn serve(shared: &Arc<Shared>, frame: Frame, reply: Reply) {
-    let (replica_view, query) = match check(shared, &frame) {
-        Ok(checked) => checked,
-        Err(failure) => return reply.failed(&failure),
-    };
-    if frame.header.kind == Kind::EtcdRead && replica_view.term().is_some() && is_quick(&replica_view, query) {
-        serve_under_lease(shared, replica_view, frame, reply, &Access::MEMORY);
-    } else {
-        tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)));
+    match check(shared, &frame) {
+        Ok(replica_view) => drop(tokio::spawn(boxed(read_and_reply(shared.clone(), replica_view, frame, reply)))),
+        Err(failure) => reply.failed(&failure),
     }
-}
-
-/// Reads on this thread, and replies if the lease has covered the read. Otherwise another thread or task reads again.
-fn serve_under_lease(
-    shared: &Arc<Shared>,
-    replica_view: Arc<ReplicaView>,
-    frame: Frame,
-    reply: Reply,
-    access: &Access,
-) {
-    let query = checked_query(&frame);
-    match if_cached(read_under_lease(shared, &replica_view, query, access)) {
-        Err(error) => reply.failed(&read_failed(&error)),
-        Ok(Some(Some(found))) => respond(&replica_view, &frame, found, reply),
-        Ok(None) if is_of_one_key(query) && shared.read_mode.allows_leases() && !is_simulated() => {
-            let shared = shared.clone();
-            readers::submit(move || serve_under_lease(&shared, replica_view, frame, reply, &Access::DISK));
-        }
-        Ok(None | Some(None)) => drop(tokio::spawn(boxed(serve_slowly(shared.clone(), replica_view, frame, reply)))),
-    }
-}
-
-/// Returns the result of a query if the lease has covered the read.
-fn read_under_lease(
-    shared: &Shared,
-    replica_view: &ReplicaView,
-    query: EtcdQuery<'_>,
-    access: &Access,
-) -> Result<Option<Found>, StoreError> {
-    let term = replica_view.term();
-    let found = evaluate(shared, replica_view, query, access)?;
-    Ok(is_consistent(shared, replica_view, Consistency::Linearizable, term, 0).then_some(found))
-}
-
-/// Returns the head and the tail of the response to a read of one key, unless it fails or has to wait.
-pub(super) fn read_one_key(shared: &Shared, frame: &Frame) -> Option<(EtcdReadDone, Vec<u8>)> {
-    let (replica_view, query) = check(shared, frame).ok()?;
-    if !is_of_one_key(query) {
-        return None;
-    }
-    let found = read_under_lease(shared, &replica_view, query, &Access::MEMORY).ok()??;
-    replica_view.check_fence(frame.header.epoch).ok()?;
-    Some((found.done, found.values))
 }
 
 /// Returns whether a query reads the current state of one key.
@@ -137,7 +90,7 @@ fn checked_query(frame: &Frame) -> EtcdQuery<'_> {
     codec::decode_borrowed::<EtcdRead<'_>>(&frame.head).expect("`check` has decoded it").query
 }
 
-fn check<'a>(shared: &Shared, frame: &'a Frame) -> Result<(Arc<ReplicaView>, EtcdQuery<'a>), Failure> {
+fn check(shared: &Shared, frame: &Frame) -> Result<Arc<ReplicaView>, Failure> {
     let EtcdRead { keyspace, query } =
         codec::decode_borrowed(&frame.head).map_err(|error| Failure::malformed(&error))?;
     let fits = match query {
@@ -151,17 +104,10 @@ fn check<'a>(shared: &Shared, frame: &'a Frame) -> Result<(Arc<ReplicaView>, Etc
     let epoch = shared.epoch();
     let replica_view = shared.replica_view(frame.header.shard).ok_or(Failure::WrongShard { epoch })?;
     replica_view.check_serves(keyspace, epoch)?;
-    Ok((replica_view, query))
+    Ok(replica_view)
 }
 
-fn respond(replica_view: &ReplicaView, frame: &Frame, found: Found, reply: Reply) {
-    match replica_view.check_fence(frame.header.epoch) {
-        Ok(()) => reply.rows(&found.done, found.values.into()),
-        Err(failure) => reply.failed(&failure),
-    }
-}
-
-async fn serve_slowly(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, frame: Frame, mut reply: Reply) {
+async fn read_and_reply(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, frame: Frame, mut reply: Reply) {
     let deadline = deadline_of(&frame);
     let query = checked_query(&frame);
     if let (Kind::EtcdWatch, EtcdQuery::Events { from, .. }) = (frame.header.kind, query) {
@@ -177,14 +123,22 @@ async fn serve_slowly(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, frame
             {
                 return found.map_err(|error| read_failed(&error));
             }
-            read_blocking(move || evaluate(&shared, &replica_view, checked_query(&frame), &Access::DISK)).await
+            let read = move || evaluate(&shared, &replica_view, checked_query(&frame), &Access::DISK);
+            if is_of_one_key(query) { read_row_blocking(read).await } else { read_blocking(read).await }
         }
     };
     let state = |_: &Found| ReadState { revision: 0, is_locked: false, first_expiry: None };
     let longest = &mut reply.longest;
-    let consistency = if frame.tail == FROM_ANY_REPLICA { Consistency::Eventual } else { Consistency::Linearizable };
-    match read_consistent(&shared, &replica_view, consistency, deadline, longest, read, state).await {
-        Ok(found) => respond(&replica_view, &frame, found, reply),
+    let found = if frame.tail == FROM_ANY_REPLICA {
+        read().await
+    } else if frame.header.kind == Kind::EtcdWatch {
+        // Events never change, so a lease that is no longer valid only delays them.
+        read_consistent(&shared, &replica_view, Consistency::Linearizable, deadline, longest, read, state).await
+    } else {
+        read_after_quorum(&shared, &replica_view, longest, read).await
+    };
+    match found.and_then(|found| replica_view.check_fence(frame.header.epoch).map(|()| found)) {
+        Ok(found) => reply.rows(&found.done, found.values.into()),
         Err(failure) => reply.failed(&failure),
     }
 }

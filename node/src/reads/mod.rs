@@ -266,6 +266,20 @@ async fn advance_clock(
     }
 }
 
+/// Calls `read` once a quorum has confirmed that the replica leads. Its rows must neither expire nor be locked.
+async fn read_after_quorum<T, F: Future<Output = Result<T, Failure>>>(
+    shared: &Shared,
+    replica_view: &ReplicaView,
+    longest: &mut LongestWait,
+    read: impl FnOnce() -> F,
+) -> Result<T, Failure> {
+    let since = shared.clock.now();
+    read_index(shared, replica_view).await?;
+    longest.add(WaitReason::Lease, shared.clock.now().saturating_sub(since));
+    let result = read().await?;
+    if replica_view.is_retired() { Err(Failure::WrongShard { epoch: shared.epoch() }) } else { Ok(result) }
+}
+
 /// Calls `read` until its result satisfies `consistency`. A linearizable read waits for the lease, until no transaction locks its rows,
 /// and until the rows that had expired when it began are invisible. Records in `longest` what it waited for.
 ///

@@ -3,6 +3,7 @@
 mod backlog;
 mod common;
 mod costs;
+mod etcd_reads;
 mod floor;
 mod get_many;
 mod group;
