@@ -1,4 +1,6 @@
-//! The members that clients see: the ready balancers with a listener for their keyspace.
+//! The members that clients see: the balancers with a listener for their keyspace.
+//!
+//! As in etcd, a member is listed while it is down, because health checks ask each listed one.
 
 use crate::call::{Call, Peer};
 use crate::messages::{Member, MemberListResponse};
@@ -9,8 +11,10 @@ use hyper::HeaderMap;
 use hyper::header::HOST;
 use hyper::http::request::Parts;
 use shkv_net::addr;
+use shkv_net::directory::Directory;
 use shkv_net::distance::PeerTime;
-use shkv_proto::message::{Announcement, ListenerKind, ListenerTls};
+use shkv_proto::Map;
+use shkv_proto::message::{Announcement, Listener, ListenerKind, ListenerTls};
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
@@ -94,8 +98,23 @@ pub(crate) async fn list(call: &Call, peer: &Peer, head: &Parts) -> Result<Membe
         let client_urls: Vec<_> = addrs.iter().map(|addr| format!("{scheme}://{addr}")).collect();
         Member { id, name, peer_urls: client_urls.clone(), client_urls }
     };
-    let members = reach.members(&directory.own, &directory.others, named.or(reached.as_deref()));
+    let others = Vec::from_iter(directory.others.iter().cloned().chain(lost(&directory, routes.map())));
+    let members = reach.members(&directory.own, &others, named.or(reached.as_deref()));
     Ok(MemberListResponse { header: call.header(0), members: members.into_iter().map(describe).collect() })
+}
+
+/// Returns the members that are down or not ready, and whose nodes are in the map.
+fn lost<'a>(directory: &'a Directory, map: &'a Map) -> impl Iterator<Item = Announcement> + 'a {
+    let is_in_map = |member: &&Announcement| member.node.is_some_and(|node| map.node(node).is_some());
+    // This process has never learnt their listeners. The address of their node fails in the same way.
+    let unseen = directory.unseen_members.iter().filter_map(|node| map.node(*node)).map(|node| Announcement {
+        member: node.id.0,
+        node: Some(node.id),
+        tls: ListenerTls::Optional,
+        listeners: vec![Listener { kind: ListenerKind::Etcd, addr: node.addr.clone(), keyspace: None }],
+        ..Announcement::default()
+    });
+    directory.missing.iter().filter(is_in_map).cloned().chain(unseen)
 }
 
 /// Returns whether a client can connect to the authority that it has sent. In gRPC, one without a port is only a
@@ -151,7 +170,6 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shkv_proto::message::Listener;
 
     const PLAIN: Reach<'static> = Reach { keyspace: "etcd", is_default: true, is_tls: false, is_remote: true };
 

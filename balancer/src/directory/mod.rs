@@ -171,8 +171,9 @@ impl Rounds {
                     .nodes
                     .iter()
                     .filter(|it| own.node.is_some_and(|own| own != it.id) && !self.seen.has(it.id));
-                directory.unseen_members =
-                    self.cluster.health(|health, now| unseen.filter(|it| !health.is_live(it.id, now)).count());
+                directory.unseen_members = self
+                    .cluster
+                    .health(|health, now| unseen.map(|it| it.id).filter(|id| !health.is_live(*id, now)).collect());
                 directory.others = others;
                 self.selection.round_trip = distance::round_trip();
                 let leadership = has_sentinel.then(|| leadership(&self.cluster));

@@ -2,6 +2,7 @@
 
 use crate::platform::notify::{Notifier, Subscription};
 use parking_lot::RwLock;
+use shkv_proto::NodeId;
 use shkv_proto::message::Announcement;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,8 +19,8 @@ pub struct Directory {
     pub others: Vec<Announcement>,
     /// The last announcements of the balancers that were among `others`, and may return.
     pub missing: Vec<Announcement>,
-    /// The number of members that are down, and whose announcements this process has never received.
-    pub unseen_members: usize,
+    /// The members that are down, and whose announcements this process has never received.
+    pub unseen_members: Vec<NodeId>,
     /// The balancer that Sentinel names, or has named last.
     pub primary: Option<Announcement>,
     /// Whether the primary is known to be ready.

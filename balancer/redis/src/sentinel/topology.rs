@@ -86,7 +86,7 @@ impl Topology<'_> {
 
     /// Returns the number of Sentinels, including this one and unreachable ones.
     fn sentinel_count(&self) -> usize {
-        1 + self.other_sentinels().count() + self.directory.unseen_members
+        1 + self.other_sentinels().count() + self.directory.unseen_members.len()
     }
 
     /// Returns the number of ready Sentinels, including this one.

@@ -251,7 +251,7 @@ fn member_keeps_its_clients_after_a_pause() {
 }
 
 #[test]
-fn member_list_has_the_ready_listeners_of_the_keyspace() {
+fn member_list_has_the_listeners_of_the_keyspace() {
     let members = Members::start();
     let all = [0, 1, 2].map(|at| members.listener(at, "/etcd/0"));
     let listed = wait_for_members(&all[0], &all[0], &all);
@@ -266,7 +266,9 @@ fn member_list_has_the_ready_listeners_of_the_keyspace() {
     let own = members.listener(1, "/etcd/1");
     wait_for_members(&own, &own, std::slice::from_ref(&own));
     signal(members.running[2].pid(), "KILL");
-    wait_for_members(&all[0], &all[0], &all[..2]);
+    let replicas = || members.ask_sentinel(0, "SENTINEL SENTINELS mymaster");
+    wait_for_blocking("the loss is noticed", replicas, |reply| reply.contains("s_down"));
+    wait_for_members(&all[0], &all[0], &all);
 }
 
 #[test]
