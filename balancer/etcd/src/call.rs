@@ -284,6 +284,12 @@ impl EtcdShard {
         (page.0.error.is_none() && page.0.revision >= seen).then_some(page)
     }
 
+    /// Returns whether a leader answers promptly.
+    pub(crate) async fn has_leader(&self) -> bool {
+        let options = RequestOptions::within(TIMEOUT.get() / 4);
+        self.server.store.etcd_read(self.keyspace, EtcdQuery::Status, false, &options).await.is_ok()
+    }
+
     /// Returns the current revision.
     pub(crate) async fn revision(&self) -> Result<i64, Status> {
         Ok(self.read(EtcdQuery::Status).await?.0.revision)

@@ -73,7 +73,7 @@ impl Event {
 #[derive(Clone, Debug)]
 pub(crate) enum Update {
     Events(Arc<Batch>),
-    /// The shard has not answered within the timeout. The feed tries again.
+    /// The shard has not answered two requests in time. The feed tries again.
     NoLeader,
 }
 
@@ -126,7 +126,8 @@ async fn run(shard: &EtcdShard, sender: &broadcast::Sender<Update>) -> Result<()
             }
             Err(status) if status == Status::TIMED_OUT || status == Status::NO_LEADER => {
                 tokio::time::sleep(RETRY_PAUSE).await;
-                Some(Update::NoLeader)
+                // The timeout may have passed while this process was paused.
+                (!shard.has_leader().await).then_some(Update::NoLeader)
             }
             Err(status) => return Err(status),
         };

@@ -4,6 +4,7 @@
 
 mod departed;
 mod lost_member;
+mod pauses;
 pub(crate) mod slots;
 
 use crate::binaries::binary;
