@@ -38,8 +38,7 @@ pub async fn check(identity: &Identity, config: &NodeConfig, listener: &TcpListe
     let Some(cluster) = identity.cluster().filter(|_| is_behind(identity.level(), FLOOR)) else { return Ok(()) };
     let mut probes = JoinSet::new();
     for addr in &config.join {
-        let options = ConnectOptions::new(Some(cluster), Role::Node(identity.id()), config.keyring.clone());
-        probes.spawn(boxed(ask_balancer(addr.clone(), options)));
+        probes.spawn(boxed(probe(addr.clone(), cluster, Role::Node(identity.id()), config.keyring.clone())));
     }
     let mut cluster_level = None;
     let mut unknown_level = None;
@@ -66,19 +65,29 @@ pub async fn check(identity: &Identity, config: &NodeConfig, listener: &TcpListe
     verdict.map_err(|reason| StartError::BelowFloor { data: config.data.clone(), reason })
 }
 
-async fn ask_balancer(addr: String, options: ConnectOptions) -> Option<Finding> {
-    match session::connect(&addr, options).await {
-        Ok(mut session) => {
-            request_level(&mut session).await.map(Finding::Level).or_else(|| earlier_release(&session.build_info))
-        }
-        Err(SessionError::Refused(Failure::Refusal { code: RefusalCode::Version, text, .. })) => {
-            Some(Finding::UnknownLevel(text))
-        }
+async fn probe(addr: String, cluster: ClusterId, role: Role, keyring: Option<Arc<Keyring>>) -> Option<Finding> {
+    let has_secret = keyring.is_some();
+    match ask_balancer(&addr, ConnectOptions::new(Some(cluster), role, keyring)).await {
+        Ok(finding) => finding,
         Err(error) if error.is_about_access() => Some(Finding::UnknownLevel(format!(
             "the member at {addr} may run an earlier release, and cannot be asked ({error}); give this node the secret \
-             of the others, or none if they have none"
+             of the others"
         ))),
+        // A member without a secret closes a connection with TLS.
+        Err(_) if has_secret => ask_balancer(&addr, ConnectOptions::new(Some(cluster), role, None)).await.ok()?,
         Err(_) => None,
+    }
+}
+
+async fn ask_balancer(addr: &str, options: ConnectOptions) -> Result<Option<Finding>, SessionError> {
+    match session::connect(addr, options).await {
+        Ok(mut session) => {
+            Ok(request_level(&mut session).await.map(Finding::Level).or_else(|| earlier_release(&session.build_info)))
+        }
+        Err(SessionError::Refused(Failure::Refusal { code: RefusalCode::Version, text, .. })) => {
+            Ok(Some(Finding::UnknownLevel(text)))
+        }
+        Err(error) => Err(error),
     }
 }
 
