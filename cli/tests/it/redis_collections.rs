@@ -177,9 +177,12 @@ async fn watch_notices_a_key_that_was_created_and_deleted() {
         other.check_replies(writes);
         redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => none");
     }
-    redis.check_replies(&format!("WATCH {keys} => OK"));
-    other.check_replies("DEL k39 => 0");
-    redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => [OK]");
+    let read = "MULTI => OK\nGET k39 => QUEUED\nMSET z0 1 z1 1 z2 1 z3 1 => QUEUED\nEXEC => [nil OK]";
+    for no_write in ["DEL k39 => 0", &format!("DEL {keys} => 0"), read] {
+        redis.check_replies(&format!("WATCH {keys} => OK"));
+        other.check_replies(no_write);
+        redis.check_replies("MULTI => OK\nSET mine 1 => QUEUED\nEXEC => [OK]");
+    }
 
     // The database is created after the WATCH, resharded after it, or both.
     let client = cluster.client().await;

@@ -220,6 +220,7 @@ impl AppliedWrite<'_> {
         match value {
             _ if !is_changed => {}
             Some(value) => ops::put_until(self.view, key, expires, &value, || value.clone())?,
+            None if version.is_none() => ops::delete_created(self.view, key)?,
             None => drop(ops::delete(self.view, key, false)?),
         }
         let revision = self.view.revision;

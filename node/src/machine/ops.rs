@@ -150,8 +150,7 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
             BatchOp::PutUntil { key, expiry, .. } => {
                 put_until(view, key, expiry.at(view.state.clock_ms), &value, || value.clone())?;
             }
-            // It stands for a row that a transaction has created and deleted, so it is recorded as a change.
-            BatchOp::Delete { key, condition: Condition::Absent } => drop(delete(view, key, false)?),
+            BatchOp::Delete { key, condition: Condition::Absent } => delete_created(view, key)?,
             BatchOp::Delete { key, .. } => removed += delete(view, key, count_deleted)?,
             BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
                 unreachable!("`edits::resolve` has replaced them by puts")
@@ -207,6 +206,13 @@ fn check_key(key: &[u8]) -> Result<(), BadEntry> {
     if key.len() > KEY_BYTES_MAX {
         return Err(BadEntry::new(format!("a key is {} bytes; the limit is {KEY_BYTES_MAX}", key.len())));
     }
+    Ok(())
+}
+
+/// Records that a write has created a row and deleted it again, which a Redis `WATCH` must notice.
+pub fn delete_created(view: &mut View, key: &[u8]) -> Result<(), BadEntry> {
+    delete(view, key, false)?;
+    view.history.mark_created();
     Ok(())
 }
 

@@ -175,7 +175,8 @@ fn compare_in_memory(view: &View, reads: &[EarlierRead<'_>]) -> Result<Compared,
             EarlierRead::Key { key, version, revision } => {
                 let is_unwritten = view.revision == revision
                     || (view.flushed.max(view.state.version_min) <= revision && !view.has_in_memory(key));
-                if view.state.locks.holder(key).is_some() {
+                let locks = &view.state.locks;
+                if version.map_or_else(|| locks.may_be_stored(key), |_| locks.holder(key).is_some()) {
                     found.changed.push(index);
                 } else if version.is_none() && !is_unwritten {
                     missing.entry(key).or_default().push((index, revision));
@@ -204,8 +205,7 @@ fn compare_in_memory(view: &View, reads: &[EarlierRead<'_>]) -> Result<Compared,
         found.changed.extend(missing.into_values().flatten().map(|(index, _)| index));
         return Ok(found);
     }
-    // A row that had expired was missing already.
-    for (written_at, key) in view.history.keys_written_after(oldest) {
+    for (written_at, key) in view.history.keys_stored_after(oldest) {
         let Some(reads) = missing.get_mut(key) else { continue };
         found.changed.extend(reads.extract_if(.., |(_, revision)| *revision < written_at).map(|(index, _)| index));
     }

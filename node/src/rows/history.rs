@@ -73,6 +73,8 @@ struct HistoryEntryHead {
     end: u32,
     key_bytes: u16,
     is_removed: bool,
+    /// Whether the write that has removed the row had also created it.
+    was_created: bool,
     expires: bool,
     has_txn: bool,
 }
@@ -171,6 +173,14 @@ impl ChangeHistory {
         self.push(revision, key, value, expires);
     }
 
+    /// Records that the write of the last removal had created its row.
+    pub fn mark_created(&mut self) {
+        if let Some(head) = self.blocks.back_mut().and_then(|block| block.heads.last_mut()) {
+            debug_assert!(head.is_removed && head.revision == self.last, "the last change is not that removal");
+            head.was_created = true;
+        }
+    }
+
     /// Restarts the history at the revision at which the shard has taken over its keys from other shards.
     pub fn begin_serving(&mut self, revision: u64) {
         self.restart_at(revision);
@@ -222,6 +232,7 @@ impl ChangeHistory {
             end: block.bytes.len() as u32,
             key_bytes: key.len() as u16,
             is_removed: value.is_none(),
+            was_created: false,
             expires: is_expiring,
             has_txn: self.txn.is_some(),
         });
@@ -233,9 +244,9 @@ impl ChangeHistory {
         self.heads_after(after).map(|(head, key)| (head.revision, key))
     }
 
-    /// Like [`ChangeHistory::keys_after`], without the removals of rows that had expired.
-    pub fn keys_written_after(&self, after: u64) -> impl Iterator<Item = (u64, &[u8])> {
-        let written = self.heads_after(after).filter(|(head, _)| !(head.is_removed && head.expires));
+    /// Like [`ChangeHistory::keys_after`], for the changes that have stored a row, even if only within one write.
+    pub fn keys_stored_after(&self, after: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        let written = self.heads_after(after).filter(|(head, _)| !head.is_removed || head.was_created);
         written.map(|(head, key)| (head.revision, key))
     }
 

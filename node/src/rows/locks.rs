@@ -7,7 +7,7 @@ use crate::rows::memtable::Key;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
-use shkv_proto::message::{BatchOp, KeySpan, TxnId};
+use shkv_proto::message::{BatchOp, Condition, KeySpan, TxnId};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -38,7 +38,8 @@ pub struct PreparedPart {
 /// * At most [`LOCKED_KEYS_MAX`] keys are locked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Locks {
-    keys: BTreeMap<Key, TxnId>,
+    /// The holder of each exclusive lock, and whether it may store a row with the key.
+    keys: BTreeMap<Key, (TxnId, bool)>,
     /// The holders of each key's shared lock, in ascending order. No list is empty.
     shared_keys: BTreeMap<Key, Vec<TxnId>>,
     ranges: BTreeMap<TxnId, Vec<LockedRange>>,
@@ -68,7 +69,13 @@ impl Locks {
     /// Returns the transaction that has locked a key exclusively.
     #[must_use]
     pub fn holder(&self, key: &[u8]) -> Option<TxnId> {
-        if self.keys.is_empty() { None } else { self.keys.get(key).copied() }
+        if self.keys.is_empty() { None } else { self.keys.get(key).map(|(txn, _)| *txn) }
+    }
+
+    /// Returns whether a transaction has locked a key that it does more with than read, check or delete.
+    #[must_use]
+    pub fn may_be_stored(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some_and(|(_, stores)| *stores)
     }
 
     /// Returns a transaction that has locked a key of a range exclusively.
@@ -76,7 +83,7 @@ impl Locks {
     pub fn holder_in(&self, range: KeySpan<'_>) -> Option<TxnId> {
         range.parts().find_map(|(start, end)| {
             let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-            self.keys.range::<[u8], _>(bounds).next().map(|(_, txn)| *txn)
+            self.keys.range::<[u8], _>(bounds).next().map(|(_, (txn, _))| *txn)
         })
     }
 
@@ -163,7 +170,9 @@ impl Locks {
                     holders.insert(at, txn);
                 }
             } else {
-                self.keys.insert(Key::from_slice(op.key()), txn);
+                let is_delete = matches!(op, BatchOp::Delete { condition, .. } if *condition != Condition::Absent);
+                let (_, stores) = self.keys.entry(Key::from_slice(op.key())).or_insert((txn, false));
+                *stores |= op.is_write() && !is_delete;
             }
         }
         self.bytes += part.head.len() + part.tail.len();
