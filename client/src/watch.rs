@@ -213,7 +213,8 @@ impl WatchEvents {
             stream::Event::Ready => WatchEvent::Ready,
             stream::Event::Reset => WatchEvent::Reset,
             stream::Event::Change(stream::Change { key, version, value, txn, .. }) => {
-                let is_value_omitted = value.as_ref().and_then(Root::of).is_some();
+                // With its pages, a root is the value of its row.
+                let is_value_omitted = self.options.keyspace.hides_pages && value.as_ref().and_then(Root::of).is_some();
                 let value = if is_value_omitted { Some(Bytes::new()) } else { value };
                 let txn = txn.map(|txn| txn.to_string());
                 WatchEvent::Change(RowChange { key, version, value, is_value_omitted, txn })
