@@ -66,7 +66,7 @@ fn fill(redis: &mut Redis) {
 /// Changes of the keys of [`fill`].
 const CHANGES: &str = "DEL text; PERSIST session; RENAME tags list; HDEL hash 5; HSET hash 7 m7 8 x; PERSIST board;
     ZINCRBY board 0.5 m1; ZREM board m2; SREM set m3; LPOP queue; XADD log 2000 f x; XTRIM log MINID 5; XDEL log 20 900;
-    XACK log g 6; XCLAIM log g ivo 0 25; XACK jobs g 2; MOVE user 5";
+    XACK log g 6; XCLAIM log g ivo 0 25; XACK jobs g 2; COPY user user DB 5; DEL user";
 
 /// A `migrate` that keeps running, and is killed when this is dropped.
 pub(crate) struct Follower {
