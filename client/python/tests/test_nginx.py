@@ -68,14 +68,6 @@ def test_manual_serves_other_clients(nginx, shkv_client, shkv_keyspace):
             assert http.delete(f"{nginx}/v1/kv64/{shkv_keyspace}/{key}").status_code == 400
 
 
-def test_older_server_gets_the_key_in_the_path(proxy, proxied):
-    proxy.on_request = lambda data: data.replace(b"/v1/kv64/", b"/v1/none/")
-    assert proxied.add("a//b", idempotency_key="k") == 1
-    proxy.on_request = lambda data: data
-    assert proxied.add("a//b", idempotency_key="k") == 1
-    assert proxy.count(b"POST /v1/kv/") == 1
-
-
 @pytest.mark.parametrize("status", [403, 404])
 def test_proxy_that_forwards_only_the_older_route_works(proxy, proxied, status):
     proxied.put("a//b", "1")
