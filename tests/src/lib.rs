@@ -25,7 +25,9 @@ mod system;
 mod wait;
 
 pub use system::{IN_TERMINAL, is_alive, resident_bytes, unwritable};
-pub use wait::{TIMEOUT, wait_for, wait_for_blocking, wait_for_within, wait_until, wait_until_blocking};
+pub use wait::{
+    TIMEOUT, wait_for, wait_for_blocking, wait_for_blocking_within, wait_for_within, wait_until, wait_until_blocking,
+};
 
 use parking_lot::Mutex;
 use serde_json::Value;

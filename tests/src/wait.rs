@@ -58,7 +58,17 @@ pub async fn wait_until(event: &str, holds: impl AsyncFnMut() -> bool) {
 
 /// Like [`wait_for`], but blocks the thread.
 pub fn wait_for_blocking<T: Debug>(event: &str, read: impl FnMut() -> T, is_done: impl FnMut(&T) -> bool) -> T {
-    try_wait_for_blocking(TIMEOUT, read, is_done).unwrap_or_else(|last| time_out(event, TIMEOUT, &last))
+    wait_for_blocking_within(TIMEOUT, event, read, is_done)
+}
+
+/// Like [`wait_for_within`], but blocks the thread.
+pub fn wait_for_blocking_within<T: Debug>(
+    timeout: Duration,
+    event: &str,
+    read: impl FnMut() -> T,
+    is_done: impl FnMut(&T) -> bool,
+) -> T {
+    try_wait_for_blocking(timeout, read, is_done).unwrap_or_else(|last| time_out(event, timeout, &last))
 }
 
 /// Like [`wait_until`], but blocks the thread.

@@ -112,6 +112,7 @@ impl Selection {
         let candidates: Vec<&Announcement> = others.iter().chain([own]).filter(is_candidate).collect();
         let claimants = candidates.iter().copied().filter(|balancer| balancer.term > 0);
         let mut primary = claimants.max_by_key(|balancer| (balancer.term, balancer.process));
+        let former_term_max = self.term_max;
         self.term_max = self.term_max.max(primary.map_or(0, |primary| primary.term));
 
         let leads = |balancer: &Announcement| balancer.node.is_some_and(|node| leadership == Leadership::At(node));
@@ -155,7 +156,9 @@ impl Selection {
         }
         self.primary_node = primary?.node;
         let former = self.primary.replace(process);
-        if former != Some(process) && candidates.iter().any(|balancer| Some(balancer.process) == former) {
+        // Concurrent claims of a vacant role have the same term. The loser may lead, and must not wait for a minute.
+        let is_new_term = self.term_max > former_term_max;
+        if is_new_term && former != Some(process) && candidates.iter().any(|it| Some(it.process) == former) {
             self.handed_over_at = Some(now);
         }
         primary
@@ -275,5 +278,15 @@ mod tests {
         members.selections[1].term = 1;
         assert_eq!(members.run(1_000, Leadership::Spread(None)), [2]);
         assert_eq!(members.selections[0].term(), 0);
+    }
+
+    #[test]
+    fn leader_that_lost_a_concurrent_claim_follows_soon() {
+        let mut members = Members::new();
+        members.is_up[1] = false;
+        assert_eq!(members.run(200, Leadership::At(NodeId(1))), [1]);
+        members.is_up[1] = true;
+        members.selections[1].term = 1;
+        assert_eq!(members.run(11_000, Leadership::At(NodeId(1))), [2, 1]);
     }
 }

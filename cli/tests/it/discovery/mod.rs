@@ -10,7 +10,7 @@ pub(crate) mod slots;
 use crate::binaries::binary;
 use crate::redis::{Redis, execute};
 use serde_json::{Value, json};
-use shkv_tests::{Frozen, Server, TIMEOUT, free_addr, signal, wait_for_blocking};
+use shkv_tests::{Frozen, Server, TIMEOUT, free_addr, signal, wait_for_blocking, wait_for_blocking_within};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Output};
@@ -376,7 +376,9 @@ fn sentinel_follows_the_preferred_domain() {
     let wanted = (members.primary(&[0, 1, 2]) + 1) % 3;
     let domain = format!("zone{wanted}");
     assert_eq!(json_of(&format!("cluster leaders prefer {domain}"))["preferred_domains"], json!([domain]));
-    wait_for_blocking("Sentinel has followed", || members.primary(&[0, 1, 2]), |primary| *primary == wanted);
+    // It may just have followed the first leader, and does so only once a minute.
+    let primary = || members.primary(&[0, 1, 2]);
+    wait_for_blocking_within(TIMEOUT * 3, "Sentinel has followed", primary, |primary| *primary == wanted);
 
     assert_eq!(json_of("nodes")["round_trips"][2]["domains"], json!(["zone1", "zone2"]));
     assert!(String::from_utf8_lossy(&run("nodes").stdout).contains("ROUND TRIP"));
