@@ -184,7 +184,7 @@ impl Request {
             Deduplication::IdInEtcdWrite => {
                 codec::decode_borrowed(head).and_then(|write| codec::encode(&EtcdWrite { id, ..write }))
             }
-            Deduplication::Idempotent => return Ok(self.clone()),
+            Deduplication::Idempotent | Deduplication::NotRepeated => return Ok(self.clone()),
         };
         let mut request = self.clone();
         request.frame.head = head.map_err(|error| Failure::malformed(&error))?.into();

@@ -427,6 +427,8 @@ impl ProxyConnection {
             | Kind::ReplacingPrepare
             | Kind::MaintainingPrepare
             | Kind::Finish
+            | Kind::LockRange
+            | Kind::UnlockRange
             | Kind::Resolve
             | Kind::AppendEntries => {
                 let text = format!("balancers do not accept {:?}", header.kind);

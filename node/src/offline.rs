@@ -13,6 +13,7 @@ use crate::replica_view::ReplicaView;
 use crate::rows::shard_state::ShardState;
 use crate::rows::store::{ReplicaMeta, Store};
 use crate::rows::view::View;
+use crate::txn::clearing;
 use crate::{DataDirInfo, StartError, Tuning};
 use bytes::Bytes;
 use shkv_proto::codec;
@@ -193,12 +194,12 @@ impl OfflineCluster {
             let commit =
                 coordinator.is_some_and(|(_, coordinator)| coordinator.view.read().state.decisions.contains_key(&txn));
             let head = codec::encode(&Finish { txn, commit }).map_err(|error| error.to_string())?;
-            let mut entry = EntryBuilder::default();
-            entry.begin(0);
-            entry.add(WriteKind::Finish, &head, &[]);
-            let view = &mut self.shards[&shard].1.view.write();
-            machine::apply(&entry.finish(), EntryOrigin { shard, term: txn.term }, view, None)
-                .map_err(|error| error.to_string())?;
+            apply(&self.shards[&shard].1, WriteKind::Finish, &head)?;
+        }
+        for (_, replica_view) in self.shards.values() {
+            while let Some(head) = clearing::next_step(replica_view).map_err(|error| error.to_string())? {
+                apply(replica_view, WriteKind::ClearRows, &head)?;
+            }
         }
         Ok(())
     }
@@ -268,6 +269,15 @@ impl OfflineCluster {
         }
         Ok(())
     }
+}
+
+/// Applies a write whose result does not depend on the term, in memory.
+fn apply(replica_view: &ReplicaView, kind: WriteKind, head: &[u8]) -> Result<(), String> {
+    let mut entry = EntryBuilder::default();
+    entry.begin(0);
+    entry.add(kind, head, &[]);
+    let origin = EntryOrigin { shard: replica_view.shard, term: 0 };
+    machine::apply(&entry.finish(), origin, &mut replica_view.view.write(), None).map_err(|error| error.to_string())
 }
 
 impl std::fmt::Debug for OfflineCluster {

@@ -83,6 +83,8 @@ pub struct ReplicaView {
     pub unlocked: Notify,
     /// Whether a request waits for a lock.
     lock_resolution_requested: AtomicBool,
+    /// Whether a task deletes the rows of a shard that is being cleared.
+    has_clearing_task: AtomicBool,
     /// Notified when rows have changed, if there is a watcher.
     changed: Notify,
     /// Number of watchers.
@@ -134,6 +136,7 @@ impl ReplicaView {
             follower_bytes: AtomicU64::new(u64::MAX),
             unlocked: Notify::new(),
             lock_resolution_requested: AtomicBool::new(false),
+            has_clearing_task: AtomicBool::new(false),
             changed: Notify::new(),
             watched: AtomicUsize::new(0),
             row_numbers: Mutex::default(),
@@ -289,6 +292,16 @@ impl ReplicaView {
     /// Returns whether [`ReplicaView::request_lock_resolution`] was called, and resets the request.
     pub fn take_lock_resolution_request(&self) -> bool {
         self.lock_resolution_requested.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether the caller must start the task that clears the shard, because it is needed and does not run.
+    pub fn begin_clearing_task(&self) -> bool {
+        self.view.read().state.locks.clearing().is_some() && !self.has_clearing_task.swap(true, Ordering::AcqRel)
+    }
+
+    /// Records that this task has ended.
+    pub fn end_clearing_task(&self) {
+        self.has_clearing_task.store(false, Ordering::Release);
     }
 
     /// Publishes the end of the lease.

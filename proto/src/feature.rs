@@ -38,6 +38,8 @@ pub enum Feature {
     ClockResets,
     /// Backups get a snapshot of a keyspace that has its maximum number of them.
     ReservedSnapshots,
+    /// Batches can clear a keyspace, rely on the lock of a range, and check that a row has stayed missing.
+    Barriers,
 }
 
 impl Feature {
@@ -51,7 +53,7 @@ impl Feature {
             Self::LateRetries | Self::EtcdValuesOnce | Self::UrgentTrims => 5,
             Self::Slots => 6,
             Self::ClockResets => 7,
-            Self::ReservedSnapshots => 8,
+            Self::ReservedSnapshots | Self::Barriers => 8,
         }
     }
 

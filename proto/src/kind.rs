@@ -72,6 +72,8 @@ pub enum Deduplication {
     IdInEtcdWrite,
     /// Applying it again changes nothing.
     Idempotent,
+    /// It is not sent again once it may have been applied.
+    NotRepeated,
 }
 
 /// How soon a healthy node responds.
@@ -113,7 +115,7 @@ macro_rules! kinds {
             #[inline]
             const fn properties(self) -> Properties {
                 use Class::{Command, NotRequest, OneWay, Query, Read, Write};
-                use Deduplication::{IdInBatch, IdInChange, IdInEtcdWrite, IdInWrite, Idempotent};
+                use Deduplication::{IdInBatch, IdInChange, IdInEtcdWrite, IdInWrite, Idempotent, NotRepeated};
                 use Latency::{Prompt, Slow};
                 use NeededRight::{Admin, AdminToSet, ChangesRange, Key, Keys, Keyspace, Nothing, Ops, ScanRange};
                 use NeededRight::Snapshot;
@@ -251,6 +253,10 @@ kinds! {
     ReplacingBatch = 82: Members, Write(IdInBatch), Prompt;
     /// Like `Prepare`, for a part of a `ReplacingBatch`.
     ReplacingPrepare = 83: Nodes, Write(Idempotent), Slow;
+    /// Locks a range of a shard for a front end. A late repetition would hide that the lock had ended in between.
+    LockRange = 84: Members, Write(NotRepeated), Slow;
+    /// Releases that lock.
+    UnlockRange = 85: Members, Write(Idempotent), Slow;
     /// Takes a snapshot of keyspaces. It expires by itself, so it counts as no change.
     TakeSnapshot = 90: Anyone(Snapshot), Query, Slow;
     /// Renews or releases a snapshot.

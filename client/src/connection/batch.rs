@@ -9,7 +9,7 @@ use crate::txn::WrittenRow;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use shkv_proto::codec;
-use shkv_proto::message::{Batch, BatchDone, BatchOp, Expiry, Failure};
+use shkv_proto::message::{Batch, BatchDone, BatchOp, Expiry, Failure, KeySpan, TxnId};
 use shkv_proto::reason::Reason;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
@@ -36,6 +36,10 @@ pub enum Op {
     Patch { key: Bytes, patch: Bytes, condition: Check },
     /// Changes nothing; the batch is applied only if the range has the expected rows.
     CheckRange(RangeCheck),
+    /// See [`RangeLock::check`](super::RangeLock::check).
+    CheckLock { start: Bytes, end: Option<Bytes>, txn: TxnId },
+    /// Changes nothing; the batch is applied only if the key has had no row since this revision of its shard.
+    CheckAbsentSince { key: Bytes, revision: u64 },
 }
 
 impl Op {
@@ -49,7 +53,9 @@ impl Op {
             | Self::Add { key, .. }
             | Self::Append { key, .. }
             | Self::Patch { key, .. }
+            | Self::CheckAbsentSince { key, .. }
             | Self::Read { key } => key,
+            Self::CheckLock { start, .. } => start,
             Self::CheckRange(check) => &check.start,
         }
     }
@@ -69,9 +75,8 @@ impl Op {
         match self {
             Self::Put { value, .. } | Self::PutUntil { value, .. } | Self::Append { value, .. } => Some(value),
             Self::Patch { patch, .. } => Some(patch),
-            Self::Delete { .. } | Self::Check { .. } | Self::Read { .. } | Self::Add { .. } | Self::CheckRange(_) => {
-                None
-            }
+            Self::Delete { .. } | Self::Check { .. } | Self::Read { .. } | Self::Add { .. } => None,
+            Self::CheckRange(_) | Self::CheckLock { .. } | Self::CheckAbsentSince { .. } => None,
         }
     }
 
@@ -85,7 +90,8 @@ impl Op {
             | Self::Append { condition, .. }
             | Self::Patch { condition, .. }
             | Self::Check { condition, .. } => condition,
-            Self::Read { .. } | Self::CheckRange(_) => &Check::Always,
+            Self::CheckAbsentSince { .. } => &Check::Absent,
+            Self::Read { .. } | Self::CheckRange(_) | Self::CheckLock { .. } => &Check::Always,
         }
     }
 
@@ -114,6 +120,10 @@ impl Op {
                 BatchOp::Patch { key, value_bytes: patch.len() as u32, condition: condition.condition() }
             }
             Self::CheckRange(check) => BatchOp::CheckRange { range: check.span(hides_pages), rows: check.rows },
+            Self::CheckLock { start, end, txn } => {
+                BatchOp::CheckLock { range: KeySpan { start, end: end.as_deref(), skips_pages: false }, txn: *txn }
+            }
+            Self::CheckAbsentSince { key, revision } => BatchOp::CheckAbsentSince { key, revision: *revision },
         }
     }
 }
@@ -145,7 +155,8 @@ impl Connection {
             writes.try_for_each(|op| check_write(op.key(), op.value().unwrap_or(&Bytes::new())))?;
         }
         // The outcome of an idempotency key must be stored.
-        let only_reads = !ops.is_empty() && !ops.iter().any(Op::is_write) && options.request_key.is_none();
+        let needs_log = |op: &Op| op.is_write() || matches!(op, Op::CheckLock { .. } | Op::CheckAbsentSince { .. });
+        let only_reads = !ops.is_empty() && !ops.iter().any(needs_log) && options.request_key.is_none();
         let read = if only_reads { Box::pin(self.read_only(keyspace, ops, options)).await? } else { None };
         let mut outcome = match read {
             Some(outcome) => outcome,

@@ -15,6 +15,7 @@ mod network;
 mod past;
 mod point;
 mod range;
+mod range_lock;
 mod read_only;
 mod request;
 mod snapshot;
@@ -25,6 +26,7 @@ pub use batch::{BatchOutcome, Op, add_failure};
 pub use past::Past;
 pub use point::{ChangeOutcome, RowRead, StoredRow, WriteOutcome};
 pub use range::RemovedRows;
+pub use range_lock::RangeLock;
 pub use snapshot::{SNAPSHOT_ID_PREFIX, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease, SnapshotRead};
 
 pub(crate) use in_process::InProcess;

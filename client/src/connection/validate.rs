@@ -65,7 +65,7 @@ impl Connection {
         options: &RequestOptions,
     ) -> Vec<ShardId> {
         // With no rows to compare, a shard searches only its locks and its change buffer.
-        let range = KeySpan { start: &[], end: None, skips_pages: false };
+        let range = KeySpan::ALL;
         let reads = revisions.iter().enumerate().map(|(index, &(shard, revision))| ReadToValidate {
             shard,
             index,

@@ -165,6 +165,7 @@ fn effects(frame: &Frame, mut stored: impl FnMut(&[u8]) -> Stored) -> Option<Eff
         | WriteKind::ReshardClose
         | WriteKind::RoutedBy
         | WriteKind::Marks
+        | WriteKind::ClearRows
         | WriteKind::EtcdTick => return None,
     })
 }

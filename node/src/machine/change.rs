@@ -56,6 +56,7 @@ pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
         | WriteKind::Etcd
         | WriteKind::EtcdTick
         | WriteKind::ResetClock
+        | WriteKind::ClearRows
         | WriteKind::RoutedBy => false,
     }
 }

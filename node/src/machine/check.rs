@@ -2,7 +2,6 @@
 
 use super::write_kind::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
-use shkv_proto::KeyspaceId;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::etcd::{self, EtcdCommand, EtcdWrite, Keys, Step};
 use shkv_proto::limits::{
@@ -15,6 +14,7 @@ use shkv_proto::message::{
     Prepare, REVISION_JUMP_MAX, RefusalCode, Renumber, Restore, RetryId, Write,
 };
 use shkv_proto::reserved;
+use shkv_proto::{Feature, KeyspaceId};
 
 /// In batches of up to this many operations, duplicate keys are found without sorting.
 const FEW_OPS: usize = 12;
@@ -68,6 +68,9 @@ pub fn check(
             check_id(batch.id.as_ref())?;
             let limits = BatchLimits { ops_max: LARGE_BATCH_OPS_MAX, bytes_max: LARGE_BATCH_BYTES_MAX };
             check_ops(&batch.ops, head.len(), tail.len(), limits)?;
+            if matches!(batch.ops[0], BatchOp::LockRange { .. }) {
+                return Err(Failure::refusal(RefusalCode::Malformed, "a batch cannot lock a range"));
+            }
             if batch.ops.iter().any(|op| op.range().is_some()) {
                 return Ok(WriteScope::WithRanges(batch.keyspace));
             }
@@ -166,6 +169,7 @@ pub fn check(
         | WriteKind::EtcdTick
         | WriteKind::RoutedBy
         | WriteKind::Marks
+        | WriteKind::ClearRows
         | WriteKind::ForgetDecision
         | WriteKind::RecordFailure
         | WriteKind::Rules
@@ -193,10 +197,33 @@ pub fn scope_with_ranges(kind: WriteKind, head: &[u8], keyspace: KeyspaceId, par
     }
 }
 
-/// Returns whether a write takes shared locks.
+/// Checks that a write has only operations which all members of a cluster with this level can apply.
+///
+/// # Errors
+/// [`Failure::Busy`], because the sender may have learned of a higher level first.
+pub fn check_level(kind: WriteKind, head: &[u8], level: u32) -> Result<(), Failure> {
+    if Feature::Barriers.is_in(level) {
+        return Ok(());
+    }
+    let ops = match kind {
+        WriteKind::Batch => codec::decode_borrowed::<Batch<'_>>(head).map(|batch| batch.ops),
+        WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).map(|prepare| prepare.ops),
+        _ => return Ok(()),
+    };
+    let is_new = |op: &BatchOp<'_>| {
+        op.is_barrier() || matches!(op, BatchOp::CheckLock { .. } | BatchOp::CheckAbsentSince { .. })
+    };
+    if ops.is_ok_and(|ops| ops.iter().any(is_new)) {
+        let text = format!("the batch needs feature level {}; the cluster has {level}", Feature::Barriers.level());
+        return Err(Failure::Busy { retry_after_ms: 100, text });
+    }
+    Ok(())
+}
+
+/// Returns whether a write takes shared locks, other than behind a barrier.
 #[must_use]
 pub fn takes_shared_locks(kind: WriteKind, head: &[u8]) -> bool {
-    let is_shared = |op: &BatchOp<'_>| op.range().is_some() || op.is_shared_read();
+    let is_shared = |op: &BatchOp<'_>| matches!(op, BatchOp::CheckRange { .. }) || op.is_shared_read();
     kind == WriteKind::Prepare
         && codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| prepare.ops.iter().any(is_shared))
 }
@@ -267,6 +294,9 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
                 "shared reads cannot be combined with other operations",
             )));
         }
+        if op.is_barrier() && ops.len() > 1 {
+            return Err(item(Failure::refusal(RefusalCode::Malformed, "it must be the only operation")));
+        }
         if op.range().is_none() {
             check_key(op.key()).map_err(item)?;
         }
@@ -300,6 +330,7 @@ fn check_ranges(ops: &[BatchOp<'_>]) -> Result<(), Failure> {
     for op in ops {
         let (range, range_rows) = match *op {
             BatchOp::CheckRange { range, rows } => (range, rows.rows),
+            BatchOp::LockRange { range, .. } | BatchOp::CheckLock { range, .. } => (range, 0),
             BatchOp::ReadRange { range, rows_max, bytes_max, .. }
                 if rows_max > 0 && bytes_max as usize <= BATCH_BYTES_MAX =>
             {

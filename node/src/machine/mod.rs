@@ -3,6 +3,7 @@
 //! An entry is a format byte, the leader's log time in milliseconds (u64), and a sequence of writes, each encoded as in its request:
 //! `kind u8, head length u32, tail length u32, head, tail`. Numbers are little-endian.
 
+mod barriers;
 mod change;
 mod check;
 mod edits;
@@ -12,6 +13,7 @@ mod keyed;
 pub mod keys;
 mod marks;
 mod ops;
+mod outcomes;
 mod ranges;
 pub mod read_set;
 mod reshard;
@@ -21,10 +23,12 @@ mod tests;
 mod write_kind;
 
 pub use crate::rows::items::BadEntry;
+pub use barriers::ClearRows;
 pub use change::{Expire, depends_on_clock, expiries};
-pub use check::{WriteScope, check, check_key, scope_with_ranges, takes_shared_locks};
+pub use check::{WriteScope, check, check_key, check_level, scope_with_ranges, takes_shared_locks};
 pub use etcd::{URGENT_TICK, only_for_etcd, only_frees_events};
 pub use ops::check_read_bytes;
+pub use outcomes::{outcome_of, outcome_or_evicted, recorded_result};
 pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
 pub use restore::being_restored;
 pub use write_kind::WriteKind;
@@ -32,20 +36,20 @@ pub use write_kind::WriteKind;
 use crate::rows::items::{ITEM_FIXED_BYTES, read_items, write_item};
 use crate::rows::locks::PreparedPart;
 use crate::rows::shard_state::{DECISIONS_MAX, Decision, Rules};
-use crate::rows::view::{OwnedRow, View};
-use crate::rows::write_outcomes::{Outcome, WriteStatus};
+use crate::rows::view::View;
+use crate::rows::write_outcomes::Outcome;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::{BufMut, Bytes, BytesMut};
 use ops::ReadContext;
+use outcomes::{RetriedKind, repeat_outcome};
 use serde::{Deserialize, Serialize};
-use shkv_proto::ShardId;
-use shkv_proto::codec;
 use shkv_proto::message::OutcomeId;
 use shkv_proto::message::{
     Batch, BatchDone, BatchOp, ChangeDone, Failure, Finish, FinishDone, Prepare, PrepareDone, RefusalCode, RestoreDone,
     RetryId, RowRead, TxnId, Write, WriteDone,
 };
+use shkv_proto::{Feature, ShardId, codec};
 
 const FORMAT: u8 = 2;
 /// Bytes of an entry before the first write.
@@ -264,6 +268,7 @@ pub fn apply(
             WriteKind::Marks => step.change_marks(head),
             WriteKind::Etcd => step.etcd(head),
             WriteKind::EtcdTick => step.etcd_tick(head),
+            WriteKind::ClearRows => step.clear_rows(head),
         }?;
         view.check_invariants();
         if let Some(answers) = answers.as_deref_mut() {
@@ -299,11 +304,6 @@ struct Executed {
 
 type Answer = Result<Result<Done, NotDone>, BadEntry>;
 
-fn evicted() -> NotDone {
-    let text = "the write was sent before, but its outcome is no longer kept: it may have been applied";
-    Failure::refusal(RefusalCode::Forgotten, text).into()
-}
-
 fn too_many_transactions() -> NotDone {
     Failure::Busy { retry_after_ms: 50, text: "too many transactions are in progress in this shard".into() }.into()
 }
@@ -312,113 +312,7 @@ fn aborted(text: &str) -> NotDone {
     Failure::aborted(text).into()
 }
 
-/// The kind of a write with an id. A retry must be of the same kind.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum RetriedKind {
-    Write,
-    Batch,
-    Change,
-    Etcd,
-}
-
-/// Returns the result of a write that was applied before.
-fn repeat_outcome(outcome: Outcome, request: RetriedKind) -> Result<Done, NotDone> {
-    match (outcome, request) {
-        (Outcome::Write(done), RetriedKind::Write) => Ok(Done::Write(done)),
-        (Outcome::Batch(done, values), RetriedKind::Batch) => Ok(Done::Batch(done, values, false)),
-        (Outcome::Change(done, values), RetriedKind::Change) => Ok(Done::Change(done, values)),
-        (Outcome::Etcd(done), RetriedKind::Etcd) => Ok(Done::Etcd(done)),
-        (Outcome::Condition { operation, version }, _) => Err(Failure::Condition { operation, version }.into()),
-        (Outcome::Large, RetriedKind::Batch | RetriedKind::Change | RetriedKind::Etcd) => {
-            let text = "the write was applied before; its result was too large to be kept";
-            Err(Failure::refusal(RefusalCode::Forgotten, text).into())
-        }
-        (Outcome::Write(_) | Outcome::Batch(..) | Outcome::Large | Outcome::Change(..) | Outcome::Etcd(_), _) => {
-            let text = "another write was sent with the same client id and sequence";
-            Err(Failure::refusal(RefusalCode::Conflict, text).into())
-        }
-    }
-}
-
-/// Returns the result of a batch that was applied before; `None` if no outcome is recorded for `id`. `row` is that of
-/// its idempotency key.
-#[must_use]
-pub fn outcome_of(view: &View, id: &RetryId, row: Option<&OwnedRow>) -> Option<Result<Done, Failure>> {
-    let result = match id {
-        RetryId::Write(id) => repeat_outcome(view.state.outcomes.get(id)?.clone(), RetriedKind::Batch),
-        RetryId::Key(key) => keyed::earlier_result(row, *key, RetriedKind::Batch)?,
-    };
-    Some(result.map_err(into_failure))
-}
-
-/// Returns the result of a client's write that was applied before with a write id; `None` if none is recorded.
-#[must_use]
-pub fn recorded_result(view: &View, kind: WriteKind, id: RetryId) -> Option<Result<Done, Failure>> {
-    let RetryId::Write(id) = id else { return None };
-    let request = match kind {
-        WriteKind::Put | WriteKind::Delete => RetriedKind::Write,
-        WriteKind::Change => RetriedKind::Change,
-        WriteKind::Etcd => RetriedKind::Etcd,
-        _ => RetriedKind::Batch,
-    };
-    Some(repeat_outcome(view.state.outcomes.get(&id)?.clone(), request).map_err(into_failure))
-}
-
-/// Like [`outcome_of`], but returns an error if the batch may have been applied and its outcome evicted.
-#[must_use]
-pub fn outcome_or_evicted(view: &View, id: &RetryId, row: Option<&OwnedRow>) -> Option<Result<Done, Failure>> {
-    let may_be_evicted =
-        || matches!(id, RetryId::Write(id) if view.state.outcomes.may_have_evicted(id, view.state.log_time_ms));
-    outcome_of(view, id, row).or_else(|| may_be_evicted().then(|| Err(into_failure(evicted()))))
-}
-
-fn into_failure(not_done: NotDone) -> Failure {
-    match not_done {
-        NotDone::Failure(failure) => failure,
-        NotDone::Locked(_) => Failure::unknown("a recorded outcome cannot be a lock"),
-    }
-}
-
 impl AppliedWrite<'_> {
-    /// Returns the recorded result of a retried write, or an error if its outcome may have been evicted; `None` for a new write.
-    fn earlier_outcome(
-        &mut self,
-        id: Option<&RetryId>,
-        request: RetriedKind,
-    ) -> Result<Option<Result<Done, NotDone>>, BadEntry> {
-        let id = match id {
-            None => return Ok(None),
-            Some(RetryId::Key(key)) => return self.earlier_keyed_result(*key, request),
-            Some(RetryId::Write(id)) => id,
-        };
-        let shard_state = &mut self.view.state;
-        Ok(match shard_state.outcomes.check(id, shard_state.log_time_ms, shard_state.rules.retention()) {
-            WriteStatus::New => None,
-            WriteStatus::Outcome(outcome) => Some(repeat_outcome(outcome, request)),
-            WriteStatus::Evicted => Some(Err(evicted())),
-        })
-    }
-
-    /// Records the outcome of a write that has an id.
-    fn record(&mut self, id: Option<&RetryId>, outcome: impl FnOnce() -> Outcome) {
-        match id {
-            None => {}
-            Some(RetryId::Write(id)) => self.view.state.outcomes.record(id, outcome()),
-            Some(RetryId::Key(key)) => self.record_keyed(*key, Ok(outcome())),
-        }
-    }
-
-    /// Records that a condition did not hold, and any refusal of a write with an idempotency key. Other failures are not recorded, so that
-    /// a retry runs the write again.
-    fn record_refusal(&mut self, id: Option<&RetryId>, failure: Failure) -> NotDone {
-        if let Failure::Condition { operation, version } = failure {
-            self.record(id, || Outcome::Condition { operation, version });
-        } else if let (Failure::Refusal { .. }, Some(RetryId::Key(key))) = (&failure, id) {
-            self.record_keyed(*key, Err(failure.clone()));
-        }
-        failure.into()
-    }
-
     fn locked(&self, by: TxnId, kind: WriteKind, head: &[u8], tail: &[u8]) -> NotDone {
         let waits_for_readers =
             self.view.state.locks.has_shared() && !matches!(kind, WriteKind::Prepare | WriteKind::Decide);
@@ -428,10 +322,10 @@ impl AppliedWrite<'_> {
 
     /// Returns why a part of a transaction cannot proceed, if another transaction holds a conflicting lock.
     ///
-    /// Only shared reads wait, and only for exclusive locks, whose holders never wait. So there are no deadlocks.
+    /// Only shared reads wait, and only for locks of keys, whose holders never wait. So there are no deadlocks.
     fn conflict(&self, ops: &[BatchOp<'_>], kind: WriteKind, head: &[u8], tail: &[u8]) -> Option<NotDone> {
         let by = self.view.state.locks.blocker(ops)?;
-        Some(if ops.iter().all(BatchOp::is_shared_read) {
+        Some(if ops.iter().all(BatchOp::is_shared_read) && self.view.state.locks.holder_of_all().is_none() {
             self.locked(by, kind, head, tail)
         } else {
             Failure::locked().into()
@@ -524,6 +418,11 @@ impl AppliedWrite<'_> {
     fn prepare(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
         let Prepare { txn, keyspace, ops } = prepare;
+        if let [op] = ops[..]
+            && op.is_barrier()
+        {
+            return self.prepare_barrier(txn, op, head);
+        }
         if self.view.state.locks.is_held_by(&txn) {
             return Ok(Err(Failure::locked().into()));
         }
@@ -633,7 +532,12 @@ impl AppliedWrite<'_> {
 
     fn rules(&mut self, head: &[u8]) -> Answer {
         let rules = Rules::from_level(codec::decode(head).map_err(BadEntry::from)?)?;
-        self.view.state.rules = self.view.state.rules.max(rules);
+        let state = &mut self.view.state;
+        let has_removals = state.rules.have(Feature::Barriers);
+        state.rules = state.rules.max(rules);
+        if !has_removals {
+            state.forget_removals(self.view.revision);
+        }
         Ok(Ok(Done::Rules))
     }
 

@@ -1,9 +1,11 @@
 //! Operations on the rows of a shard. Deterministic: they have the same result on every replica.
 
-use super::ranges;
+use super::{barriers, ranges};
 use crate::rows::items::BadEntry;
 use crate::rows::range_rows::RangeRows;
 use crate::rows::view::View;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_proto::codec;
 use shkv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
@@ -18,8 +20,26 @@ pub fn check_conditions(view: &View, ops: &[BatchOp<'_>]) -> Result<Option<Failu
         if let Some(failure) = check_condition(view, operation, op.key(), op.condition())? {
             return Ok(Some(failure));
         }
+        let holds = match *op {
+            BatchOp::CheckLock { txn, .. } => view.state.locks.hold_ms(&txn).is_some(),
+            BatchOp::CheckAbsentSince { key, revision } => was_absent_since(view, key, revision)?,
+            _ => true,
+        };
+        if !holds {
+            return Ok(Some(Failure::Condition { operation, version: None }));
+        }
     }
     Ok(None)
+}
+
+/// Returns whether a key that has no row has certainly had none since a revision.
+fn was_absent_since(view: &View, key: &[u8], revision: u64) -> Result<bool, BadEntry> {
+    #[cfg(debug_assertions)]
+    if planted(Bug::RemovalsIgnored) {
+        return Ok(true);
+    }
+    let expired = view.head_with_expired(key).map_err(|error| BadEntry::new(error.to_string()))?;
+    Ok(view.state.removals.last(key) <= revision && expired.is_none_or(|row| row.version <= revision))
 }
 
 /// Returns an error if a condition does not hold. Reads the row only if there is a condition.
@@ -100,7 +120,11 @@ pub fn read_ops(
             | BatchOp::PutUntil { .. }
             | BatchOp::Patch { .. }
             | BatchOp::Delete { .. }
-            | BatchOp::Check { .. } => continue,
+            | BatchOp::Check { .. }
+            | BatchOp::Clear
+            | BatchOp::LockRange { .. }
+            | BatchOp::CheckLock { .. }
+            | BatchOp::CheckAbsentSince { .. } => continue,
         };
         let row = version.map(|version| RowRead { version, value_bytes: (values.len() - start) as u32 });
         rows.push(row);
@@ -155,7 +179,11 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
             BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
                 unreachable!("`edits::resolve` has replaced them by puts")
             }
+            BatchOp::Clear => barriers::begin_clearing(view),
             BatchOp::Check { .. }
+            | BatchOp::LockRange { .. }
+            | BatchOp::CheckLock { .. }
+            | BatchOp::CheckAbsentSince { .. }
             | BatchOp::Read { .. }
             | BatchOp::CheckRange { .. }
             | BatchOp::ReadShared { .. }

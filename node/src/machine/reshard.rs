@@ -139,6 +139,7 @@ impl AppliedWrite<'_> {
             view.revision = 1;
         }
         view.state.outcomes.finish_import(view.state.log_time_ms, target.evicted_ago_ms);
+        view.state.forget_removals(view.revision);
         view.history.begin_serving(view.revision);
         view.restart_logged_changes();
         view.opened_keyspace = Some(target.keyspace);

@@ -60,6 +60,8 @@ pub enum WriteKind {
     Close,
     /// Holds the shard's time, or lowers its clock while no expired row is stored. Since level 7.
     ResetClock,
+    /// Deletes rows of a shard that is being cleared. See [`ClearRows`](super::ClearRows). Since level 8.
+    ClearRows,
 }
 
 // A request that the table of kinds classifies as a write does not compile without its `WriteKind`, nor the reverse.
@@ -72,7 +74,7 @@ const _: () = {
 };
 
 impl WriteKind {
-    const ALL: [Self; 26] = [
+    const ALL: [Self; 27] = [
         Self::Put,
         Self::Delete,
         Self::Batch,
@@ -99,6 +101,7 @@ impl WriteKind {
         Self::EtcdTick,
         Self::Close,
         Self::ResetClock,
+        Self::ClearRows,
     ];
 
     /// Returns the kind of a request; `None` if it is not a write.
@@ -113,7 +116,8 @@ impl WriteKind {
             Kind::Prepare | Kind::FreeingPrepare | Kind::ReplacingPrepare | Kind::MaintainingPrepare => {
                 Some(Self::Prepare)
             }
-            Kind::Finish => Some(Self::Finish),
+            Kind::LockRange => Some(Self::Prepare),
+            Kind::Finish | Kind::UnlockRange => Some(Self::Finish),
             Kind::Change => Some(Self::Change),
             Kind::Advance => Some(Self::Advance),
             Kind::Restore => Some(Self::Restore),
@@ -153,6 +157,7 @@ impl WriteKind {
             Self::Etcd => Kind::EtcdWrite as u8,
             Self::EtcdTick => 151,
             Self::ResetClock => 152,
+            Self::ClearRows => 153,
             Self::Close => Kind::Close as u8,
         }
     }
@@ -175,6 +180,7 @@ impl WriteKind {
             Self::Rules | Self::Fence | Self::Close | Self::Restore | Self::Advance | Self::ResetClock => true,
             Self::ReshardBegin | Self::ReshardOpen | Self::ReshardClose => true,
             Self::Put | Self::Delete | Self::Batch | Self::Change | Self::FillRows | Self::ReshardCopy => false,
+            Self::ClearRows => false,
             Self::Prepare | Self::Finish | Self::Decide | Self::ForgetDecision | Self::RecordFailure => false,
             Self::Clock | Self::Expire | Self::RoutedBy | Self::Marks | Self::Etcd | Self::EtcdTick => false,
         }
@@ -189,7 +195,7 @@ impl WriteKind {
             Self::RoutedBy | Self::Marks | Self::Finish | Self::ForgetDecision | Self::Close | Self::ResetClock => true,
             Self::Put | Self::Delete | Self::Batch | Self::Change | Self::FillRows => false,
             Self::Fence => false, // keys keep their revisions, so a client's comparison could match a key of the other keyspace
-            Self::Prepare | Self::Decide | Self::RecordFailure => false,
+            Self::Prepare | Self::Decide | Self::RecordFailure | Self::ClearRows => false,
             Self::ReshardBegin | Self::ReshardCopy | Self::ReshardOpen | Self::ReshardClose => false,
         }
     }

@@ -17,6 +17,8 @@ pub enum RecoveryTask {
     ResolveLocks(ShardId, TxnId),
     /// A transaction was decided in an earlier term: deliver the decision to these other shards.
     SendDecision(TxnId, Vec<ShardId>),
+    /// A committed transaction clears a shard: delete its rows.
+    ClearRows(ShardId),
     /// A reshard target is not open yet: continue copying.
     ResumeReshard(ShardId),
     /// The next mark of a shard's history is due.

@@ -419,6 +419,9 @@ impl Shard {
         if self.replica_view.term().is_none() || !self.has_locks {
             return self.lock_watch.clear(round.now);
         }
+        if self.replica_view.begin_clearing_task() {
+            round.recovery_tasks.push(RecoveryTask::ClearRows(self.replica_view.shard));
+        }
         let resolve = |txn| round.recovery_tasks.push(RecoveryTask::ResolveLocks(self.replica_view.shard, txn));
         self.lock_watch.watch(&self.replica_view, !self.locked_writes.is_empty(), round.now, resolve);
     }

@@ -1,12 +1,14 @@
 //! Locks of a shard: which transaction has locked which keys, and the writes that it has prepared. Pure.
 //!
 //! Ranges and shared reads take shared locks, which delay only writes. All other operations lock their key exclusively, which also delays
-//! linearizable reads.
+//! linearizable reads. A shard can also have one [`Barrier`].
 
+use crate::rows::barrier::{Barrier, BarrierKind};
 use crate::rows::memtable::Key;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
+use shkv_proto::limits::KEY_BYTES_MAX;
 use shkv_proto::message::{BatchOp, Condition, KeySpan, TxnId};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,6 +20,9 @@ pub const LOCKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of locked ranges in a shard, because each write is compared with all of them. A prepare that would exceed it is refused
 /// as busy.
 const LOCKED_RANGES_MAX: usize = 1_000;
+
+/// A key after all others, and after all bounds.
+static LAST_KEY: [u8; KEY_BYTES_MAX + 2] = [u8::MAX; KEY_BYTES_MAX + 2];
 
 /// The writes that a transaction has prepared in this shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,6 +39,7 @@ pub struct PreparedPart {
 /// * `keys`, `shared_keys` and `ranges` have the locks of the operations in `prepared`. Between [`Locks::remove_prepared`] and
 ///   [`Locks::release`] they also have those that are still to be released.
 /// * No two transactions lock a key exclusively, and none writes a key on which another has a shared lock.
+/// * The barrier has a part in `prepared`, unless it is clearing the shard. Then `prepared` is empty.
 /// * `bytes` is the size of all prepared parts, and at most [`PREPARED_BYTES_MAX`].
 /// * At most [`LOCKED_KEYS_MAX`] keys are locked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -43,6 +49,7 @@ pub struct Locks {
     /// The holders of each key's shared lock, in ascending order. No list is empty.
     shared_keys: BTreeMap<Key, Vec<TxnId>>,
     ranges: BTreeMap<TxnId, Vec<LockedRange>>,
+    barrier: Option<Box<Barrier>>,
     prepared: BTreeMap<TxnId, PreparedPart>,
     bytes: usize,
 }
@@ -55,21 +62,70 @@ struct LockedRange {
 }
 
 impl Locks {
-    /// Returns whether no transaction has prepared writes here.
+    /// Returns whether nothing is locked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.prepared.is_empty()
+        self.prepared.is_empty() && self.barrier.is_none()
     }
 
-    /// Returns the prepared transactions in ascending order.
+    /// Returns the transactions that may be committed, but are not completely applied, in ascending order.
     pub fn txns(&self) -> impl Iterator<Item = TxnId> {
-        self.prepared.keys().copied()
+        let prepared = self.prepared.keys().copied().filter(|txn| self.hold_ms(txn).is_none());
+        prepared.chain(self.clearing().map(|(txn, _)| txn))
+    }
+
+    /// Returns the barrier.
+    #[must_use]
+    pub fn barrier(&self) -> Option<&Barrier> {
+        self.barrier.as_deref()
+    }
+
+    /// Returns the transaction that has locked all keys exclusively.
+    #[must_use]
+    pub fn holder_of_all(&self) -> Option<TxnId> {
+        self.barrier().filter(|barrier| barrier.is_exclusive()).map(|barrier| barrier.txn)
+    }
+
+    /// Returns how long a transaction may keep its [`BarrierKind::Range`]; `None` if it has none.
+    #[must_use]
+    pub fn hold_ms(&self, txn: &TxnId) -> Option<u32> {
+        match self.barrier()? {
+            Barrier { txn: owner, kind: BarrierKind::Range { hold_ms, .. } } if owner == txn => Some(*hold_ms),
+            _ => None,
+        }
+    }
+
+    /// Returns the committed transaction that clears the shard, and the key before which the rows are deleted.
+    #[must_use]
+    pub fn clearing(&self) -> Option<(TxnId, &[u8])> {
+        match self.barrier()? {
+            Barrier { txn, kind: BarrierKind::Clearing { next } } => Some((*txn, next)),
+            _ => None,
+        }
+    }
+
+    /// Records the key from which a transaction has yet to clear the shard. `None` ends its barrier.
+    pub fn set_clearing(&mut self, txn: TxnId, next: Option<&[u8]>) {
+        self.barrier = next.map(|next| Box::new(Barrier { txn, kind: BarrierKind::Clearing { next: next.to_vec() } }));
+    }
+
+    /// Returns a transaction that the owner of the barrier must wait for.
+    #[must_use]
+    pub fn before_barrier(&self) -> Option<TxnId> {
+        let barrier = self.barrier()?;
+        match barrier.is_exclusive() {
+            true => self.prepared.keys().copied().find(|txn| *txn != barrier.txn),
+            false => self.holder_in(barrier.range()),
+        }
     }
 
     /// Returns the transaction that has locked a key exclusively.
     #[must_use]
     pub fn holder(&self, key: &[u8]) -> Option<TxnId> {
-        if self.keys.is_empty() { None } else { self.keys.get(key).map(|(txn, _)| *txn) }
+        if self.keys.is_empty() {
+            return self.holder_of_all();
+        }
+        self.holder_of_all().or_else(|| self.keys.get(key).map(|(txn, _)| *txn))
     }
 
     /// Returns whether a transaction has locked a key that it does more with than read, check or delete.
@@ -81,10 +137,11 @@ impl Locks {
     /// Returns a transaction that has locked a key of a range exclusively.
     #[must_use]
     pub fn holder_in(&self, range: KeySpan<'_>) -> Option<TxnId> {
-        range.parts().find_map(|(start, end)| {
+        let holder_of_part = |(start, end): (&[u8], Option<&[u8]>)| {
             let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
             self.keys.range::<[u8], _>(bounds).next().map(|(_, (txn, _))| *txn)
-        })
+        };
+        self.holder_of_all().or_else(|| range.parts().find_map(holder_of_part))
     }
 
     /// Returns whether any transaction holds a shared lock.
@@ -99,6 +156,16 @@ impl Locks {
         if self.is_empty() {
             return None;
         }
+        self.barrier_at(key).or_else(|| self.locker_of(key))
+    }
+
+    /// Returns the owner of the barrier if that covers a key.
+    fn barrier_at(&self, key: &[u8]) -> Option<TxnId> {
+        self.barrier().filter(|barrier| barrier.range().contains(key)).map(|barrier| barrier.txn)
+    }
+
+    /// Like [`Locks::write_blocker`], for a transaction that passes a [`BarrierKind::Range`].
+    fn locker_of(&self, key: &[u8]) -> Option<TxnId> {
         let has_key =
             |range: &LockedRange| key >= &range.start[..] && range.end.as_ref().is_none_or(|end| key < &end[..]);
         self.holder(key)
@@ -112,17 +179,27 @@ impl Locks {
         if self.is_empty() {
             return None;
         }
+        let owner = ops.iter().find_map(|op| if let BatchOp::CheckLock { txn, .. } = op { Some(txn) } else { None });
+        if owner.is_some_and(|owner| self.hold_ms(owner).is_none()) {
+            return None; // its condition fails, which needs no wait
+        }
+        let passes = owner.is_some();
+        #[cfg(debug_assertions)]
+        let passes = passes || planted(Bug::BarrierIgnored);
         ops.iter().find_map(|op| match op.range() {
+            Some(_) if *op == BatchOp::Clear => self.barrier().map(|it| it.txn).or(self.holders().next().copied()),
             Some(range) => self.holder_in(range),
-            None if op.is_write() => self.write_blocker(op.key()),
+            // Even a check locks its key, so the owner of the barrier would have to wait for it.
+            None if !passes && !op.is_shared_read() && self.barrier_at(op.key()).is_some() => self.barrier_at(op.key()),
+            None if op.is_write() => self.locker_of(op.key()),
             None => self.holder(op.key()),
         })
     }
 
-    /// Returns whether a transaction has prepared writes here.
+    /// Returns whether a transaction has locks here.
     #[must_use]
     pub fn is_held_by(&self, txn: &TxnId) -> bool {
-        self.prepared.contains_key(txn)
+        self.prepared.contains_key(txn) || self.barrier().is_some_and(|barrier| barrier.txn == *txn)
     }
 
     /// Returns the transactions that have prepared writes here, in ascending order.
@@ -130,9 +207,12 @@ impl Locks {
         self.prepared.keys()
     }
 
-    /// Returns the first locked key of a range, in scan direction.
+    /// Returns the first locked key of a range, in scan direction; one before the range if all keys are locked.
     #[must_use]
     pub fn first_locked(&self, range: (Bound<&[u8]>, Bound<&[u8]>), reverse: bool) -> Option<&[u8]> {
+        if self.holder_of_all().is_some() {
+            return Some(if reverse { &LAST_KEY } else { &[] });
+        }
         if self.keys.is_empty() {
             return None;
         }
@@ -154,7 +234,9 @@ impl Locks {
     /// not have a part here.
     pub fn acquire(&mut self, txn: TxnId, ops: &[BatchOp<'_>], part: PreparedPart) {
         for op in ops {
-            if let Some(range) = op.range() {
+            if let Some(barrier) = Barrier::of(txn, op) {
+                self.barrier = Some(Box::new(barrier));
+            } else if let Some(range) = op.range() {
                 #[cfg(debug_assertions)]
                 if planted(Bug::RangeNotLocked) {
                     continue;
@@ -189,6 +271,7 @@ impl Locks {
     /// Releases the locks that a transaction has taken for these operations.
     pub fn release(&mut self, txn: TxnId, ops: &[BatchOp<'_>]) {
         self.ranges.remove(&txn);
+        self.barrier.take_if(|barrier| barrier.txn == txn);
         for op in ops.iter().filter(|op| op.range().is_none()) {
             if !op.is_shared_read() {
                 self.keys.remove(op.key());

@@ -2,6 +2,7 @@
 //! memory to redb.
 
 pub mod arena;
+pub mod barrier;
 pub mod change_log;
 pub mod changed_keys;
 pub mod chunk;
@@ -24,6 +25,7 @@ mod owned_row;
 pub mod page;
 pub mod past;
 pub mod range_rows;
+pub mod removals;
 pub mod reshard_target;
 pub mod shard_state;
 pub mod store;

@@ -5,6 +5,7 @@ use super::etcd_state::EtcdState;
 use super::items::{BadEntry, read_items, write_item};
 use super::locks::{Locks, PreparedPart};
 use super::marks::Marks;
+use super::removals::Removals;
 use super::reshard_target::ReshardTarget;
 use super::write_outcomes::{self, Retention, WriteOutcomes};
 #[cfg(debug_assertions)]
@@ -132,6 +133,8 @@ pub struct ShardState {
     pub closed_until: Epoch,
     /// Whether the shard is an unopened target or a closed source of a reshard that copies no rows. Since level 7.
     pub is_emptying: bool,
+    /// When rows were last removed. Since level 8.
+    pub removals: Removals,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -158,6 +161,10 @@ enum Record<'a> {
     /// 0 is not stored.
     ClosedUntil(Epoch),
     Emptying,
+    /// The transaction that clears the shard, and the key from which it continues.
+    Clearing(TxnId, #[serde(borrow)] &'a [u8]),
+    /// Not stored before the first removal.
+    Removals(Removals),
 }
 
 impl ShardState {
@@ -209,6 +216,12 @@ impl ShardState {
         if self.is_emptying {
             put(&Record::Emptying, b"");
         }
+        if let Some((txn, next)) = self.locks.clearing() {
+            put(&Record::Clearing(txn, next), b"");
+        }
+        if self.removals != Removals::default() {
+            put(&Record::Removals(self.removals.clone()), b"");
+        }
         result.map(|()| out)
     }
 
@@ -248,10 +261,19 @@ impl ShardState {
                 Record::Etcd(etcd) => state.etcd = Some(etcd),
                 Record::ClosedUntil(epoch) => state.closed_until = epoch,
                 Record::Emptying => state.is_emptying = true,
+                Record::Clearing(txn, next) => state.locks.set_clearing(txn, Some(next)),
+                Record::Removals(removals) => state.removals = removals,
             }
             Ok(())
         })?;
         Ok(state)
+    }
+
+    /// Records that rows with any keys may have been removed up to a revision, without a record.
+    pub fn forget_removals(&mut self, revision: u64) {
+        if self.rules.have(Feature::Barriers) {
+            self.removals = Removals::unknown_until(revision);
+        }
     }
 
     /// Returns the log time at which the leader of an etcd keyspace must propose an entry even without writes.

@@ -20,9 +20,9 @@ use crate::testing::faults::{Bug, disk_is_slow, planted};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
-use shkv_proto::KeyspaceId;
 use shkv_proto::message::NEVER;
 use shkv_proto::reserved::is_hidden;
+use shkv_proto::{Feature, KeyspaceId};
 use std::sync::Arc;
 
 impl OwnedRow {
@@ -132,6 +132,9 @@ impl View {
 
     /// Writes a tombstone.
     pub fn delete(&mut self, key: &[u8], version: u64) {
+        if self.state.rules.have(Feature::Barriers) {
+            self.state.removals.record(key, self.revision);
+        }
         self.active.delete(key, version);
         self.counts.get_mut().row_changed(key);
     }

@@ -278,6 +278,7 @@ impl Connection {
             _ => replica_view.check_owns_key(keyspace, key, epoch),
         };
         let scope = machine::check(kind, &frame.head, &frame.tail, check_key_owner).and_then(|scope| {
+            machine::check_level(kind, &frame.head, self.shared.levels.cluster())?;
             let WriteScope::WithRanges(keyspace) = scope else { return Ok(scope) };
             replica_view.check_serves(keyspace, epoch)?;
             Ok(machine::scope_with_ranges(kind, &frame.head, keyspace, &replica_view.part))
@@ -512,6 +513,8 @@ impl Connection {
             | Kind::ReplacingPrepare
             | Kind::MaintainingPrepare
             | Kind::Finish
+            | Kind::LockRange
+            | Kind::UnlockRange
             | Kind::Advance
             | Kind::Restore
             | Kind::FillRows

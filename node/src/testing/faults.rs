@@ -415,6 +415,12 @@ pub enum Bug {
     EmptyingEndsSnapshots = 470,
     /// Watches get no deletions for the rows of an emptied keyspace.
     EmptyingNotReported = 471,
+    /// A barrier counts as taken while earlier transactions still have locks.
+    BarrierNotDrained = 472,
+    /// Batches pass the lock of a range.
+    BarrierIgnored = 473,
+    /// A missing row counts as unchanged although a row with its key was removed.
+    RemovalsIgnored = 474,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -430,7 +436,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 120] = [
+    pub const ALL: [Self; 123] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -533,6 +539,9 @@ impl Bug {
         Self::DropNotClosed,
         Self::EmptyingEndsSnapshots,
         Self::EmptyingNotReported,
+        Self::BarrierNotDrained,
+        Self::BarrierIgnored,
+        Self::RemovalsIgnored,
         Self::EvictedClientsForgotten,
         Self::RemedyRefused,
         Self::MarginUnbounded,

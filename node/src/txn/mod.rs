@@ -16,6 +16,7 @@
 )]
 
 pub mod call;
+pub mod clearing;
 pub mod marking;
 mod partition;
 pub mod resolve;
@@ -487,6 +488,7 @@ pub fn recovery(
         RecoveryTask::SendDecision(txn, participants) => {
             drop(tokio::spawn(boxed(recover(shared.clone(), txn, participants))));
         }
+        RecoveryTask::ClearRows(shard) => drop(tokio::spawn(boxed(clearing::run(shared.clone(), shard)))),
         RecoveryTask::ResumeReshard(shard) => target::start(&shared, shard),
         RecoveryTask::RecordHistory(shard) => record_history(shared.clone(), shard),
     }

@@ -66,7 +66,7 @@ pub fn by_shard<'a>(
         };
         if let Some(range) = op.range() {
             coordinator = coordinator.or_else(|| coordinating_shard(routes, batch.keyspace, &batch.ops));
-            let compares = |shard| !op.has_result() && Some(shard) == coordinator;
+            let compares = |shard| matches!(op, BatchOp::CheckRange { .. }) && Some(shard) == coordinator;
             for shard in routes.map().shards_of(batch.keyspace).filter(|it| range.involves(&it.part) || compares(it.id))
             {
                 let part = parts.entry(shard.id).or_default();
@@ -103,9 +103,8 @@ pub fn gather_reads<'a>(
     let mut found: Vec<(u32, Option<RowRead>, Bytes)> = Vec::new();
     for (part, done, values) in responses {
         let (mut rows, mut values) = (done.rows.iter(), values.clone());
-        for (op, position) in
-            part.ops.iter().zip(&part.positions).filter(|(op, _)| op.has_result() || op.range().is_some())
-        {
+        let has_row = |op: &BatchOp<'_>| op.has_result() || matches!(op, BatchOp::CheckRange { .. });
+        for (op, position) in part.ops.iter().zip(&part.positions).filter(|(op, _)| has_row(op)) {
             let row = *rows.next().ok_or_else(invalid)?;
             let length = row.map_or(0, |row| row.value_bytes as usize);
             if length > values.len() {

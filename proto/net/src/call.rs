@@ -61,6 +61,7 @@ impl RetryKind {
         match kind.class() {
             Class::Read | Class::Query => Self::Read,
             Class::Write(Deduplication::Idempotent) => Self::IdempotentWrite,
+            Class::Write(Deduplication::NotRepeated) => Self::PlainWrite,
             Class::Write(_) if has_id => Self::IdempotentWrite,
             Class::Write(_) | Class::Command | Class::OneWay | Class::NotRequest => Self::PlainWrite,
         }

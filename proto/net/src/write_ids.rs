@@ -78,7 +78,7 @@ pub fn retry_id_of(frame: &Frame) -> Option<RetryId> {
         Deduplication::IdInBatch => codec::decode_borrowed::<Batch<'_>>(&frame.head).ok()?.id,
         Deduplication::IdInChange => codec::decode_borrowed::<Change<'_>>(&frame.head).ok()?.id,
         Deduplication::IdInEtcdWrite => codec::decode_borrowed::<EtcdWrite<'_>>(&frame.head).ok()?.id,
-        Deduplication::Idempotent => None,
+        Deduplication::Idempotent | Deduplication::NotRepeated => None,
     }
 }
 

@@ -6,7 +6,7 @@ use crate::frame::{Frame, Kind};
 use crate::ids::KeyspaceId;
 use crate::kind::{NeededRight, Senders};
 use crate::map::{Map, Part, ShardInfo};
-use crate::message::{Batch, Changes, CopyRows, Failure, GetMany, KeyPrefix, RefusalCode, Scan};
+use crate::message::{Batch, BatchOp, Changes, CopyRows, Failure, GetMany, KeyPrefix, RefusalCode, Scan};
 use crate::message::{EarlierRead, Validate};
 use crate::message::{KeepSnapshot, SnapshotPurpose, TakeSnapshot};
 use std::collections::BTreeMap;
@@ -79,6 +79,7 @@ impl Caller {
                 let batch: Batch<'_> = codec::decode_borrowed(&frame.head).map_err(malformed)?;
                 let map = map()?;
                 batch.ops.iter().try_for_each(|op| match op.range() {
+                    Some(_) if *op == BatchOp::Clear => self.check_clear(map, batch.keyspace),
                     Some(range) => self.check_range(map, batch.keyspace, range.start, range.end),
                     None => self.check_key(map, batch.keyspace, op.key(), op.is_write()),
                 })
@@ -178,6 +179,19 @@ impl Caller {
             return Ok(());
         }
         Err(self.refusal(&format!("read this whole range of keyspace {name}; use a prefix that its rights cover")))
+    }
+
+    /// Checks that the caller may remove all rows of a keyspace.
+    ///
+    /// # Errors
+    /// A refusal that lists the caller's rights.
+    pub fn check_clear(&self, map: &Map, keyspace: KeyspaceId) -> Result<(), Failure> {
+        let Self::Token(grant) = self else { return Ok(()) };
+        let name = self.name_of(map, keyspace)?;
+        if grant.rights.cover(name, b"", None, true) {
+            return Ok(());
+        }
+        Err(self.refusal(&format!("write all keys of keyspace {name}")))
     }
 
     /// Returns the map as the caller may see it. The boundaries of key ranges can be keys of rows, so a keyspace in

@@ -19,6 +19,9 @@ pub struct KeySpan<'a> {
 }
 
 impl<'a> KeySpan<'a> {
+    /// All keys.
+    pub const ALL: Self = Self { start: &[], end: None, skips_pages: false };
+
     /// Returns start and end of each contiguous part, in ascending order. No part is empty.
     pub fn parts(self) -> impl DoubleEndedIterator<Item = (&'a [u8], Option<&'a [u8]>)> {
         let parts = if self.skips_pages {

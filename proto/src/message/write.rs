@@ -189,6 +189,32 @@ pub enum BatchOp<'a> {
         #[serde(borrow)]
         condition: Condition<'a>,
     },
+    /// Removes all rows of the keyspace but [reserved](crate::reserved) ones. It is the only operation of its batch.
+    /// Since level 8, like the following ones.
+    Clear,
+    /// Keeps other transactions from changing a range. It is the only operation of a [`crate::Kind::LockRange`].
+    LockRange {
+        /// The range.
+        #[serde(borrow)]
+        range: KeySpan<'a>,
+        /// Time after which the shard may release the lock.
+        hold_ms: u32,
+    },
+    /// Checks that a range is still locked by a [`BatchOp::LockRange`], which the batch then passes.
+    CheckLock {
+        /// The range of the lock.
+        #[serde(borrow)]
+        range: KeySpan<'a>,
+        /// The owner of the lock.
+        txn: TxnId,
+    },
+    /// Checks that a key has had no row since a revision of its shard. It can also fail if another row was removed.
+    CheckAbsentSince {
+        /// The key.
+        key: &'a [u8],
+        /// The revision.
+        revision: u64,
+    },
 }
 
 impl<'a> BatchOp<'a> {
@@ -204,15 +230,27 @@ impl<'a> BatchOp<'a> {
             | Self::Add { key, .. }
             | Self::Append { key, .. }
             | Self::Patch { key, .. }
+            | Self::CheckAbsentSince { key, .. }
             | Self::ReadShared { key } => key,
-            Self::CheckRange { range, .. } | Self::ReadRange { range, .. } => range.start,
+            Self::CheckRange { range, .. }
+            | Self::ReadRange { range, .. }
+            | Self::LockRange { range, .. }
+            | Self::CheckLock { range, .. } => range.start,
+            Self::Clear => KeySpan::ALL.start,
         }
     }
 
     /// Returns the range; `None` if the operation is on one key.
     #[must_use]
     pub fn range(&self) -> Option<KeySpan<'a>> {
-        if let Self::CheckRange { range, .. } | Self::ReadRange { range, .. } = self { Some(*range) } else { None }
+        match self {
+            Self::CheckRange { range, .. }
+            | Self::ReadRange { range, .. }
+            | Self::LockRange { range, .. }
+            | Self::CheckLock { range, .. } => Some(*range),
+            Self::Clear => Some(KeySpan::ALL),
+            _ => None,
+        }
     }
 
     /// Returns the length of the operation's value in the tail; `None` if it has none.
@@ -229,7 +267,11 @@ impl<'a> BatchOp<'a> {
             | Self::Add { .. }
             | Self::CheckRange { .. }
             | Self::ReadShared { .. }
-            | Self::ReadRange { .. } => None,
+            | Self::ReadRange { .. }
+            | Self::Clear
+            | Self::LockRange { .. }
+            | Self::CheckLock { .. }
+            | Self::CheckAbsentSince { .. } => None,
         }
     }
 
@@ -244,9 +286,14 @@ impl<'a> BatchOp<'a> {
             | Self::Add { condition, .. }
             | Self::Append { condition, .. }
             | Self::Patch { condition, .. } => *condition,
-            Self::Read { .. } | Self::CheckRange { .. } | Self::ReadShared { .. } | Self::ReadRange { .. } => {
-                Condition::Always
-            }
+            Self::CheckAbsentSince { .. } => Condition::Absent,
+            Self::Read { .. }
+            | Self::CheckRange { .. }
+            | Self::ReadShared { .. }
+            | Self::ReadRange { .. }
+            | Self::Clear
+            | Self::LockRange { .. }
+            | Self::CheckLock { .. } => Condition::Always,
         }
     }
 
@@ -255,7 +302,8 @@ impl<'a> BatchOp<'a> {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::PutUntil { .. } | Self::Patch { .. } => (true, false),
             Self::Add { .. } | Self::Append { .. } => (true, true),
-            Self::Check { .. } | Self::CheckRange { .. } => (false, false),
+            Self::Check { .. } | Self::CheckRange { .. } | Self::CheckAbsentSince { .. } => (false, false),
+            Self::Clear | Self::LockRange { .. } | Self::CheckLock { .. } => (false, false),
             Self::Read { .. } | Self::ReadShared { .. } | Self::ReadRange { .. } => (false, true),
         }
     }
@@ -276,6 +324,12 @@ impl<'a> BatchOp<'a> {
     #[must_use]
     pub fn is_shared_read(&self) -> bool {
         matches!(self, Self::ReadShared { .. } | Self::ReadRange { .. })
+    }
+
+    /// Returns whether the operation locks its range at once, and then waits for earlier transactions.
+    #[must_use]
+    pub fn is_barrier(&self) -> bool {
+        matches!(self, Self::Clear | Self::LockRange { .. })
     }
 }
 

@@ -134,6 +134,7 @@ impl<'a> ReadSet<'a> {
             | WriteKind::Fence
             | WriteKind::Close
             | WriteKind::Marks
+            | WriteKind::ClearRows
             | WriteKind::RoutedBy => {}
         }
         Ok(None)
@@ -155,6 +156,8 @@ impl<'a> ReadSet<'a> {
                 BatchOp::Put { .. } | BatchOp::PutUntil { .. } | BatchOp::Delete { .. } | BatchOp::Check { .. } => {
                     self.add_condition(op.key(), op.condition());
                 }
+                BatchOp::CheckAbsentSince { key, .. } => self.add_row(key, RowPart::Head),
+                BatchOp::Clear | BatchOp::LockRange { .. } | BatchOp::CheckLock { .. } => {}
                 BatchOp::CheckRange { range, rows } => {
                     let rows = RangeRows { range, reverse: false, keys_only: true, rows_max: rows.rows as usize + 1 };
                     self.add_range(rows, |_, _| true);

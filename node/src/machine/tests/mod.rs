@@ -1,5 +1,6 @@
 //! Tests of the state machine: entries in, results out.
 
+mod barriers;
 mod changes;
 mod etcd;
 mod fence;

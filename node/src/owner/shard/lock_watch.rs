@@ -6,7 +6,7 @@ use crate::replica_view::ReplicaView;
 use crate::testing::faults::{Bug, planted};
 use shkv_net::distance::PeerTime;
 use shkv_proto::codec;
-use shkv_proto::message::{BatchOp, Failure, Prepare, TxnId};
+use shkv_proto::message::{Failure, Prepare, TxnId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -68,7 +68,9 @@ impl LockWatch {
         self.locks.retain(|txn, _| view.state.locks.is_held_by(txn));
         for txn in view.state.locks.holders() {
             let lock = self.locks.entry(*txn).or_insert(WatchedLock { since: now, requested_at: 0 });
-            if now - lock.since >= age_max && now - lock.requested_at >= RESOLVE_INTERVAL.min(age_max) {
+            // The lock of a range has no coordinator that could report progress. It is aborted when it is resolved.
+            let held = view.state.locks.hold_ms(txn).map_or(age_max, |hold_ms| u64::from(hold_ms) * 1_000_000);
+            if now - lock.since >= held && now - lock.requested_at >= RESOLVE_INTERVAL.min(age_max) {
                 lock.requested_at = now;
                 resolve(*txn);
             }
@@ -85,7 +87,7 @@ impl LockWatch {
         if kind == WriteKind::Prepare
             && self.awaited_until.is_some()
             && let Ok(Prepare { ops, .. }) = codec::decode_borrowed::<Prepare<'_>>(head)
-            && !ops.iter().all(BatchOp::is_shared_read)
+            && !ops.iter().all(|op| op.is_shared_read() || op.is_barrier())
             && replica_view.view.read().state.locks.blocker(&ops).is_some()
         {
             self.has_aborted = true;

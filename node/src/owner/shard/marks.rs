@@ -129,6 +129,9 @@ impl Shard {
         if state.is_closed || state.is_filling() {
             return Err(aborted("a shard is being resharded or restored"));
         }
+        if state.locks.holder_of_all().is_some() {
+            return Err(aborted("a shard is being cleared"));
+        }
         Ok(HoldDone {
             term: self.replica.term(),
             index: self.meta.state.index,

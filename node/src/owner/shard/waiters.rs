@@ -14,7 +14,9 @@ const LOCKED_TEXT: &str = "a transaction kept a key locked until the deadline";
 impl Shard {
     /// Checks that a write may be queued. No new shared locks are taken while a write waits for such locks: they could overlap forever.
     pub(super) fn admit(&mut self, job: &WriteJob) -> Result<(), Failure> {
-        if self.queued_bytes > QUEUED_BYTES_MAX {
+        // The queued writes may all be waiting for the lock that this one releases.
+        let releases = matches!(job.kind, machine::WriteKind::Finish | machine::WriteKind::ClearRows);
+        if self.queued_bytes > QUEUED_BYTES_MAX && !releases {
             return Err(Failure::Busy { retry_after_ms: 50, text: "too many writes wait for this shard".into() });
         }
         if job.kind == machine::WriteKind::Prepare
