@@ -66,6 +66,7 @@ mod redis_exports;
 mod redis_flush;
 mod redis_functions;
 mod redis_info;
+mod redis_isolation;
 mod redis_limits;
 mod redis_loads;
 mod redis_monitoring;

@@ -1,10 +1,12 @@
 //! Commands that cannot be part of a transaction, because they concern whole databases or two of them.
 
+#![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
+
 use super::command::Command;
 use super::flush;
 use super::keys;
 use crate::cluster::ListedSlots;
-use crate::executor::{Executor, Transaction};
+use crate::executor::{Committed, Executor, Transaction};
 use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
@@ -13,10 +15,14 @@ use crate::storage::names;
 use crate::storage::rows::Row;
 use crate::{COMMAND_TIMEOUT, DATABASES};
 use bytes::Bytes;
+use shkv_client::KeyRange;
 use shkv_client::connection::RequestOptions;
+use shkv_proto::Feature;
+use shkv_proto::keys::bound_after;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Timeout of FLUSHDB, FLUSHALL, KEYS and DBSIZE, and of counting keys for INFO.
 pub(crate) const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +34,7 @@ pub(crate) enum DatabaseCommand {
     List(KeyListing),
     /// FLUSHDB, FLUSHALL.
     Flush { all: bool },
-    /// COPY with the option `DB`. Not atomic: the source may change before the copy is written.
+    /// COPY with the option `DB`.
     Copy { from: Bytes, to: Bytes, database: usize, replaces: bool },
     /// SWAPDB.
     Swap([usize; 2]),
@@ -94,12 +100,18 @@ impl DatabaseCommand {
             Self::Flush { all } => {
                 flush::run(&executor.store, (!all).then_some(database), options).await.map(|()| Reply::OK)
             }
-            Self::Copy { from, to, database: target, .. } if (database, &from) == (target, &to) => Ok(same_objects()),
-            Self::Copy { from, to, database: target, replaces } => {
-                let exported =
-                    execute(executor, Transaction::of(database, Command::Export { key: from }), options).await?;
-                import(executor, exported.unwrap_or(Reply::Null), (target, to), replaces, options).await
+            Self::Copy { from, to, database: target, .. } if (database, &from) == (target, &to) => {
+                Ok(Reply::error("source and destination objects are the same"))
             }
+            Self::Copy { from, to, database: target, replaces } if database == target => {
+                execute(executor, Transaction::of(database, Command::Copy { from, to, replaces }), options).await
+            }
+            Self::Copy { from, to, database: target, replaces } => loop {
+                match Box::pin(copy_across(executor, (database, &from), (target, &to), replaces, options)).await {
+                    Err(Failure::Aborted { .. }) if Instant::now() < options.deadline => {}
+                    result => return result,
+                }
+            },
             Self::Swap(databases) => {
                 names::swap(&executor.store, databases, options).await?;
                 executor.poll_waiters_of(databases);
@@ -109,37 +121,59 @@ impl DatabaseCommand {
     }
 }
 
-fn same_objects() -> Reply {
-    Reply::error("source and destination objects are the same")
-}
-
-/// Executes a transaction of one command. Returns `None` if a watched row has changed.
+/// Executes a transaction of one command.
 async fn execute(
     executor: &Arc<Executor>,
     transaction: Transaction,
     options: &RequestOptions,
-) -> Result<Option<Reply>, Failure> {
-    Ok(executor.execute(transaction, options.clone()).await?.and_then(|mut committed| committed.replies.pop()))
+) -> Result<Reply, Failure> {
+    Ok(only_reply(executor.execute(transaction, options.clone()).await?))
 }
 
-/// Writes the row in the reply to [`Command::Export`] to a key of a database. Replies whether it has done so.
-async fn import(
+fn only_reply(committed: Option<Committed>) -> Reply {
+    committed.and_then(|mut committed| committed.replies.pop()).unwrap_or(Reply::Null)
+}
+
+/// Copies a key to another database. The source is locked until the copy is written, which makes that atomic.
+///
+/// # Errors
+/// [`Failure::Aborted`] if nothing was written, and a new attempt may succeed.
+async fn copy_across(
     executor: &Arc<Executor>,
-    exported: Reply,
-    (database, key): (usize, Bytes),
+    (database, from): (usize, &Bytes),
+    (target, to): (usize, &Bytes),
     replaces: bool,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
-    match exported {
+    let store = &executor.store;
+    let source = names::resolve(store, database, options).await?;
+    let Some(keyspace) = source.keyspace else { return Ok(Reply::from_bool(false)) };
+    options.caller.check_key(source.routes.map(), keyspace, from, false)?;
+    let guarded = source.guard(options.clone());
+    let range = KeyRange { start: from.to_vec(), end: Some(bound_after(from, false)) };
+    // Members of the previous release cannot lock it.
+    let lock = match Feature::Barriers.is_in(store.balancer().level()) {
+        true => Some(store.lock_range(keyspace, range, COMMAND_TIMEOUT.get(), &guarded).await?),
+        false => None,
+    };
+    // The writes in the key's queue wait for the lock.
+    let export = Transaction::of(database, Command::Export { key: from.clone() });
+    let import = match only_reply(executor.read_at_once(export, options.clone()).await?) {
         Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires), Reply::Int(lead_ms)] = &parts[..] => {
             let row = Row { value: value.clone(), expires: *expires as u64 };
-            let transaction =
-                Transaction::of(database, Command::Import { key, row, clock_lead_ms: *lead_ms, replaces });
-            Ok(execute(executor, transaction, options).await?.unwrap_or(Reply::Null))
+            Command::Import { key: to.clone(), row, clock_lead_ms: *lead_ms, replaces }
         }
-        Reply::Null => Ok(Reply::from_bool(false)),
-        error => Ok(error),
+        Reply::Null => return Ok(Reply::from_bool(false)),
+        error => return Ok(error),
+    };
+    let reply = execute(executor, Transaction::of(target, import), options).await?;
+    if let Some(lock) = lock.filter(|_| reply == Reply::from_bool(true))
+        && let Err(failure) =
+            store.batch(keyspace, &[lock.check()], &source.guard(RequestOptions::within(COMMAND_TIMEOUT.get()))).await
+    {
+        return Err(Failure::unknown(format!("the key was copied, but may have changed meanwhile: {failure}")));
     }
+    Ok(reply)
 }
 
 fn database_at(number: i64) -> Result<usize, Reply> {

@@ -78,7 +78,7 @@ impl RowSet {
             Command::Extra(command) => command.run(self)?,
             Command::Stream(command) => command.run(self)?,
             Command::Script(script) => script.run(self, run_nested),
-            Command::Listing(listing) => self.listing(listing),
+            Command::Listing(listing) => self.list(listing),
             Command::Publish(message) => {
                 message.check_rights(&self.caller)?;
                 self.message_bytes += message.channel.len() + message.payload.len();

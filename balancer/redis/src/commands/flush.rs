@@ -1,4 +1,4 @@
-//! FLUSHDB and FLUSHALL. A large database gets new, empty shards. The keys of a small one are deleted.
+//! FLUSHDB and FLUSHALL. A large database gets new, empty shards. Otherwise one transaction clears the shards.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
@@ -9,10 +9,10 @@ use futures_util::future::join_all;
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
 use shkv_net::platform;
-use shkv_proto::KeyspaceId;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
+use shkv_proto::{Feature, KeyspaceId};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
@@ -73,21 +73,25 @@ impl Flush<'_> {
 
     async fn empty(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
         let Self { store, options, .. } = self;
-        if self.may_write_all(keyspace) && self.is_large(keyspace).await? {
+        options.caller.check_clear(store.routes().map(), keyspace)?;
+        if self.is_large(keyspace).await? {
             match store.balancer().empty_keyspace(keyspace, options.deadline).await {
                 Err(Failure::Refusal { text, .. }) => {
-                    tracing::info!(%keyspace, "deletes the keys of a large Redis database in batches: {text}");
+                    tracing::info!(%keyspace, "deletes the keys of a large Redis database: {text}");
                 }
                 emptied => return emptied.map(|()| self.has_removed.store(true, Ordering::Relaxed)),
             }
         }
-        self.delete_keys(keyspace).await
-    }
-
-    fn may_write_all(&self, keyspace: KeyspaceId) -> bool {
-        let Caller::Token(grant) = &self.options.caller else { return self.options.caller.is_trusted() };
-        let routes = self.store.routes();
-        routes.map().keyspaces.iter().any(|info| info.id == keyspace && grant.rights.cover(&info.name, b"", None, true))
+        if !Feature::Barriers.is_in(store.balancer().level()) {
+            return common_result(join_all(visible(keyspace).map(|range| self.delete_range(range))).await);
+        }
+        // The pages of collections are left to the sweep.
+        store.clear(keyspace, options).await?;
+        self.has_removed.store(true, Ordering::Relaxed);
+        // This read waits for the deletions, so that the client's next command need not. They go on if it fails.
+        let first_key = Scan { keys_only: true, rows_max: 1, ..Scan::range(keyspace, vec![], None) };
+        drop(store.scan(&first_key, None, &RequestOptions::until(options.deadline)).await);
+        Ok(())
     }
 
     /// Returns whether a database has more than [`DELETED_KEYS_MAX`] keys. Reported sizes would miss the latest writes.
@@ -108,12 +112,7 @@ impl Flush<'_> {
         Ok(keys? > keys_max)
     }
 
-    /// Deletes the keys in batches. Pages are left to [`crate::executor::sweep`], because a collection may be created
-    /// concurrently.
-    async fn delete_keys(&self, keyspace: KeyspaceId) -> Result<(), Failure> {
-        common_result(join_all(visible(keyspace).map(|range| self.delete_range(range))).await)
-    }
-
+    /// Deletes keys in batches, as members of the previous release do.
     async fn delete_range(&self, mut range: Scan) -> Result<(), Failure> {
         loop {
             let removed = self.store.delete_range(range.clone(), self.options).await?;

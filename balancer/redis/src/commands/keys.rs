@@ -7,16 +7,17 @@ use crate::cluster::{ListedSlots, SlotSet};
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::encoding::CollectionType;
-use crate::storage::listing::KeyListing;
+use crate::storage::listing::{KeyListing, KeyPage};
 use crate::storage::names;
 use bytes::Bytes;
 use rand::RngExt;
-use shkv_client::connection::RequestOptions;
+use shkv_client::KeyRange;
+use shkv_client::connection::{RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotRead};
 use shkv_client::store::Store;
 use shkv_net::platform;
-use shkv_proto::limits::PAGE_ROWS_MAX;
+use shkv_proto::limits::{PAGE_ROWS_MAX, RANGE_ROWS_MAX};
 use shkv_proto::merge::Row;
-use shkv_proto::message::{Failure, RefusalCode, Scan};
+use shkv_proto::message::{Failure, RefusalCode, Scan, SnapshotPurpose};
 use shkv_proto::{KeyspaceId, ShardId, keys};
 
 /// Byte comparisons after which the task yields.
@@ -27,7 +28,16 @@ const KEYS_BYTES_MAX: usize = 64 << 20;
 const AHEAD_PAGES_MAX: u32 = 64;
 const AHEAD_ROWS_MAX: u32 = 2_000;
 /// Number of keys among which RANDOMKEY selects one.
-const RANDOM_KEY_ROWS: u32 = 1_000;
+pub(super) const RANDOM_KEY_ROWS: u32 = 1_000;
+
+/// The arguments of SCAN.
+#[derive(Clone, Copy)]
+pub(crate) struct PageRequest<'a> {
+    pub(crate) cursor: u64,
+    pub(crate) pattern: &'a Glob,
+    pub(crate) count: u32,
+    pub(crate) kind: Option<&'a [u8]>,
+}
 
 /// Executes a command that lists or counts the keys in `slots`.
 pub(crate) async fn list(
@@ -38,47 +48,65 @@ pub(crate) async fn list(
     slots: &ListedSlots,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
-    let prefix = match &listing {
-        KeyListing::Scan { pattern, .. } | KeyListing::Keys { pattern } => pattern.prefix(),
-        KeyListing::Random | KeyListing::Size => vec![],
-    };
-    let keyspace = names::confirm(store, (database, &prefix), options).await?;
+    let keyspace = names::confirm(store, (database, &listing.prefix()), options).await?;
     let scope = keyspace.map(|keyspace| Scope { store, keyspace, slots: &slots.at_start, options });
     Ok(match (listing, scope) {
-        (KeyListing::Scan { cursor, pattern, count, kind }, scope) => {
-            let from = match cursor {
-                0 => Position::first(Pass::first(&slots.at_start)),
-                cursor => cursors.position(cursor, store, database, options).await?,
-            };
-            let Some(scope) = scope else { return Ok(scan_reply(0, vec![])) };
-            let scope = Scope { slots: &from.pass.slots, ..scope };
-            let (mut keys, end) = scope.matching_page(&pattern, from.key.clone(), count, kind.as_deref()).await?;
-            let position = match end {
-                Some(end) => {
-                    let position = match from.stored_up_to(&end) {
-                        Some(position) => position,
-                        None => {
-                            let starts = scope.page_starts(&pattern, &from, end, count).await;
-                            cursors.store(starts, &from, store, database, options).await
-                        }
-                    };
-                    keys.retain(|key| key[..] < position.key[..]);
-                    position
-                }
-                None => {
-                    let Some(pass) = next_pass(&from.pass, cursor, slots).await else { return Ok(scan_reply(0, keys)) };
-                    cursors.store(vec![vec![]], &Position::first(pass), store, database, options).await
-                }
-            };
-            scan_reply(cursors.issue(position, &from, database, &options.caller), keys)
+        (KeyListing::Scan { cursor: 0, .. }, None) => scan_reply(0, vec![]),
+        (KeyListing::Scan { cursor, .. }, None) => {
+            cursors.position(cursor, store, database, options).await?;
+            scan_reply(0, vec![])
+        }
+        (KeyListing::Scan { cursor, pattern, count, kind }, Some(scope)) => {
+            let request = PageRequest { cursor, pattern: &pattern, count, kind: kind.as_deref() };
+            let page = scan(request, scope, cursors, database, slots).await?;
+            scan_reply(page.cursor, page.keys)
         }
         (KeyListing::Keys { .. }, None) => Reply::Array(vec![]),
-        (KeyListing::Keys { pattern }, Some(scope)) => bulks(scope.keys(&pattern).await?),
+        (KeyListing::Keys { pattern }, Some(scope)) => bulks(scope.keys_of_one_moment(&pattern).await?),
         (KeyListing::Random, None) => Reply::Null,
         (KeyListing::Random, Some(scope)) => scope.random().await?.map_or(Reply::Null, Reply::Bulk),
         (KeyListing::Size, None) => Reply::Int(0),
         (KeyListing::Size, Some(scope)) => Reply::Int(scope.count().await? as i64),
     })
+}
+
+/// Reads a page of SCAN.
+pub(crate) async fn scan(
+    PageRequest { cursor, pattern, count, kind }: PageRequest<'_>,
+    scope: Scope<'_>,
+    cursors: &Cursors,
+    database: usize,
+    slots: &ListedSlots,
+) -> Result<KeyPage, Failure> {
+    let Scope { store, options, .. } = scope;
+    let from = match cursor {
+        0 => Position::first(Pass::first(&slots.at_start)),
+        cursor => cursors.position(cursor, store, database, options).await?,
+    };
+    let scope = Scope { slots: &from.pass.slots, ..scope };
+    let (mut keys, end) = scope.matching_page(pattern, from.key.clone(), count, kind).await?;
+    let mut range = KeyRange { start: from.key.clone(), end: None };
+    let position = match end {
+        Some(end) => {
+            let position = match from.stored_up_to(&end) {
+                Some(position) => position,
+                None => {
+                    let starts = scope.page_starts(pattern, &from, end, count).await;
+                    cursors.store(starts, &from, store, database, options).await
+                }
+            };
+            keys.retain(|key| key[..] < position.key[..]);
+            range.end = Some(position.key.clone());
+            position
+        }
+        None => {
+            let Some(pass) = next_pass(&from.pass, cursor, slots).await else {
+                return Ok(KeyPage { keys, range, cursor: 0 });
+            };
+            cursors.store(vec![vec![]], &Position::first(pass), store, database, options).await
+        }
+    };
+    Ok(KeyPage { keys, range, cursor: cursors.issue(position, &from, database, &options.caller) })
 }
 
 /// Returns the pass that follows one that has ended in the page of `cursor`.
@@ -94,18 +122,39 @@ async fn next_pass(ended: &Pass, cursor: u64, slots: &ListedSlots) -> Option<Pas
     }
 }
 
-fn scan_reply(cursor: u64, keys: Vec<Bytes>) -> Reply {
+pub(super) fn scan_reply(cursor: u64, keys: Vec<Bytes>) -> Reply {
     Reply::Array(vec![Reply::Bulk(cursor.to_string().into()), bulks(keys)])
 }
 
-fn bulks(keys: Vec<Bytes>) -> Reply {
+pub(super) fn bulks(keys: Vec<Bytes>) -> Reply {
     Reply::Array(keys.into_iter().map(Reply::Bulk).collect())
 }
 
 /// Returns the ranges of the keys that are not hidden.
-pub(super) fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
+pub(crate) fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     let after = keys::prefix_end(HIDDEN_PREFIX).expect("the prefix has bytes other than 0xff");
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
+}
+
+/// Returns whether a value has the type that SCAN asks for, if any.
+pub(super) fn has_type(value: &Bytes, kind: Option<&[u8]>) -> bool {
+    kind.is_none_or(|kind| kind == CollectionType::of(value).map_or("string", CollectionType::name).as_bytes())
+}
+
+/// Returns the keys of those rows that match, and are not hidden.
+pub(crate) async fn matching(rows: Vec<Row>, pattern: &Glob, kind: Option<&[u8]>) -> Vec<Bytes> {
+    let (mut found, mut comparisons) = (Vec::new(), 0);
+    for Row { key, value, .. } in rows {
+        comparisons += key.len() * pattern.bytes();
+        if comparisons > YIELD_AFTER_COMPARISONS {
+            comparisons = 0;
+            tokio::task::yield_now().await; // lets other tasks run
+        }
+        if !key.starts_with(HIDDEN_PREFIX) && pattern.matches(&key) && has_type(&value, kind) {
+            found.push(Bytes::copy_from_slice(&key)); // a slice would keep the whole page in memory
+        }
+    }
+    found
 }
 
 impl Scope<'_> {
@@ -121,21 +170,8 @@ impl Scope<'_> {
         let end = if prefix.is_empty() { None } else { keys::prefix_end(&prefix) };
         let scan = Scan::range(self.keyspace, from.max(prefix), end.clone());
         let (rows, next) = self.page(&Scan { keys_only: kind.is_none(), rows_max: count, ..scan }).await?;
-        let (mut found, mut comparisons) = (Vec::new(), 0);
-        let is_kind = |value: &Bytes| {
-            kind.is_none_or(|kind| kind == CollectionType::of(value).map_or("string", CollectionType::name).as_bytes())
-        };
-        for Row { key, value, .. } in rows {
-            comparisons += key.len() * pattern.bytes();
-            if comparisons > YIELD_AFTER_COMPARISONS {
-                comparisons = 0;
-                tokio::task::yield_now().await; // lets other tasks run
-            }
-            let is_listed = !key.starts_with(HIDDEN_PREFIX) && self.has(&key);
-            if is_listed && pattern.matches(&key) && is_kind(&value) {
-                found.push(Bytes::copy_from_slice(&key)); // a slice would keep the whole page in memory
-            }
-        }
+        let mut found = matching(rows, pattern, kind).await;
+        found.retain(|key| self.has(key));
         let next = next.map(|next| {
             if next.starts_with(HIDDEN_PREFIX) { keys::prefix_end(HIDDEN_PREFIX).unwrap_or(next) } else { next }
         });
@@ -158,7 +194,33 @@ impl Scope<'_> {
         starts
     }
 
-    async fn keys(self, pattern: &Glob) -> Result<Vec<Bytes>, Failure> {
+    /// Returns the keys that match at one moment. Writers do not wait while many are read, because a snapshot has them.
+    async fn keys_of_one_moment(self, pattern: &Glob) -> Result<Vec<Bytes>, Failure> {
+        let Self { store, keyspace, options, .. } = self;
+        let KeyRange { start, end } = KeyRange::prefix(pattern.prefix());
+        let scan = Scan { keys_only: true, ..Scan::range(keyspace, start, end) };
+        let first =
+            store.scan_atomic(&scan, RANGE_ROWS_MAX, &RequestOptions { hides_pages: true, ..options.clone() }).await?;
+        if first.next.is_none() {
+            let mut keys = matching(first.rows, pattern, None).await;
+            keys.retain(|key| self.has(key));
+            return Ok(keys);
+        }
+        drop(first);
+        let keep_ms = SNAPSHOT_TTL_DEFAULT.as_millis() as u32;
+        let id = store.take_snapshot(&[keyspace], SnapshotPurpose::Read { keep_ms }, options).await?.id;
+        let _lease = store.lease_snapshot(id, vec![keyspace], keep_ms, options.caller.clone());
+        let options = &options.clone().at(SnapshotRead { id, keyspace });
+        match (Scope { options, ..self }).keys(pattern).await {
+            Err(Failure::Refusal { code: RefusalCode::Forgotten, text, .. }) => {
+                Err(Failure::Busy { retry_after_ms: 0, text })
+            }
+            keys => keys,
+        }
+    }
+
+    /// Returns the matching keys, which are read page by page.
+    pub(crate) async fn keys(self, pattern: &Glob) -> Result<Vec<Bytes>, Failure> {
         let (mut all, mut bytes, mut from) = (Vec::new(), 0, vec![]);
         loop {
             let (keys, next) = self.matching_page(pattern, from, PAGE_ROWS_MAX as u32, None).await?;
@@ -176,7 +238,7 @@ impl Scope<'_> {
     }
 
     /// Returns a random key of a random shard that has one.
-    async fn random(self) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn random(self) -> Result<Option<Bytes>, Failure> {
         let mut shards = self.shards();
         let mut reroutes = 0;
         'shards: loop {

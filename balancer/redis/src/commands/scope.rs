@@ -15,11 +15,11 @@ const REROUTES_MAX: usize = 3;
 
 /// The keys of a keyspace that are in some slots, and the options of requests for them.
 #[derive(Clone, Copy)]
-pub(super) struct Scope<'a> {
-    pub(super) store: &'a Store,
-    pub(super) keyspace: KeyspaceId,
-    pub(super) slots: &'a SlotSet,
-    pub(super) options: &'a RequestOptions,
+pub(crate) struct Scope<'a> {
+    pub(crate) store: &'a Store,
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) slots: &'a SlotSet,
+    pub(crate) options: &'a RequestOptions,
 }
 
 /// A shard that has keys of a scope.
@@ -76,7 +76,7 @@ impl Scope<'_> {
     }
 
     /// Counts its keys that are not hidden.
-    pub(super) async fn count(self) -> Result<u64, Failure> {
+    pub(crate) async fn count(self) -> Result<u64, Failure> {
         let mut shards = self.shards();
         let mut reroutes = 0;
         loop {

@@ -1,5 +1,4 @@
-//! WATCH. The commit of a transaction checks the versions of the watched rows. An absent row has no version, so its
-//! shard is asked whether it was written.
+//! WATCH. The executor checks the versions that are read here, and the revisions at which rows were missing.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
@@ -34,20 +33,4 @@ pub(crate) async fn read(
             read => return read.map(|()| watched),
         }
     }
-}
-
-/// Returns whether a row that was absent may have been written since. So it may if its shard no longer has all changes
-/// since then, or was replaced. All keys are of one database.
-pub(crate) async fn was_created(store: &Store, watched: &[Watched], options: &RequestOptions) -> Result<bool, Failure> {
-    let Some(first) = watched.first() else { return Ok(false) };
-    let resolved = names::resolve(store, first.database, options).await?;
-    let Some(keyspace) = resolved.keyspace else { return Ok(watched.iter().any(|it| it.read_at.is_some())) };
-    let mut absent = Vec::new();
-    for Watched { key, read_at, .. } in watched.iter().filter(|watched| watched.version.is_none()) {
-        // Without a read, the database was created after the WATCH.
-        let at_start = || resolved.routes.shard_of(keyspace, key).map(|shard| (keyspace, shard.id, 0));
-        let Some((_, shard, revision)) = read_at.or_else(at_start) else { return Ok(true) };
-        absent.push((shard, &key[..], revision));
-    }
-    store.may_have_written(keyspace, &absent, options).await
 }

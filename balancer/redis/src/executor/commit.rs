@@ -1,5 +1,6 @@
 //! The requests of a round: reads of rows and pages, and the conditional write of the results.
 
+mod isolation;
 mod prefetch;
 mod read_limit;
 
@@ -10,22 +11,19 @@ use super::memory::Reservation;
 use super::shard_clocks::ShardClocks;
 use super::shared_commits::can_share;
 use super::transaction::{Committed, Request};
-use crate::channels::ChannelCommand;
-use crate::cluster::ListedSlots;
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row, to_expiry};
-use crate::commands::keys;
 use crate::resp::reply::Reply;
 use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
 use crate::storage::encoding::CollectionType;
-use crate::storage::listing::Listing;
 use crate::storage::loader::Needed;
 use crate::storage::names::{self, Resolved};
 use crate::storage::rows::{Row, RowSet, RowState};
 use crate::storage::tree::page::page_key;
 use crate::storage::tree::{PAGE_BYTES, Page};
 use bytes::Bytes;
+use isolation::Isolation;
 use read_limit::ReadSizes;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
@@ -37,6 +35,7 @@ use shkv_proto::limits::{BATCH_BYTES_MAX, CHANGE_OPS_MAX};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -73,6 +72,7 @@ pub(super) struct Access<'a> {
     pub(super) clocks: ShardClocks,
     /// Whether the next read must return the rows of one moment, because no commit will check them.
     pub(super) reads_atomically: bool,
+    pub(super) isolation: Isolation,
 }
 
 impl<'a> Access<'a> {
@@ -100,6 +100,7 @@ impl<'a> Access<'a> {
             read_sizes: ReadSizes::default(),
             clocks: ShardClocks::default(),
             reads_atomically: false,
+            isolation: Isolation::default(),
         })
     }
 
@@ -319,7 +320,8 @@ impl<'a> Access<'a> {
                 rows.local_ms = local_ms; // otherwise a slow read looks like a clock that is ahead
                 self.clocks.record(now, &boot_times);
             }
-            let revision = read.as_ref().map(|read| read.revision).filter(|_| rows.footprint.is_some());
+            let revision =
+                read.as_ref().filter(|read| read.row.is_none() || rows.footprint.is_some()).map(|read| read.revision);
             rows.load(key.clone(), read.and_then(stored_row));
             if let Some(revision) = revision {
                 rows.states.entry(key.clone()).and_modify(|state| state.revision = revision);
@@ -373,26 +375,12 @@ impl<'a> Access<'a> {
         Ok(())
     }
 
-    async fn list(&self, listing: &Listing) -> Result<Reply, Failure> {
-        let Executor { store, cursors, channels, .. } = self.executor;
-        match listing {
-            Listing::Keys(listing) => {
-                keys::list(listing.clone(), store, cursors, self.database, &ListedSlots::all(), &self.options).await
-            }
-            Listing::Channels(words) => match ChannelCommand::parse("PUBSUB", words) {
-                Ok(Some(ChannelCommand::Query(query))) => channels.query(&query, None, &self.options).await,
-                Ok(_) => unreachable!("PUBSUB is a query"),
-                Err(reply) => Ok(reply),
-            },
-        }
-    }
-
     /// Loads the rows, pages and listings that an evaluation has missed.
     pub(super) async fn load_missing(&mut self, rows: &mut RowSet) -> Result<Loaded, Failure> {
         let missing = rows.states.iter().filter(|(_, state)| state.is_read && !state.is_loaded);
         self.read(&missing.map(|(key, _)| key.clone()).collect::<Vec<_>>(), rows).await?;
-        for (listing, reply) in rows.listings.iter_mut().filter(|(_, reply)| reply.is_none()) {
-            *reply = Some(Box::pin(self.list(listing)).await?);
+        for (listing, listed) in rows.listings.iter_mut().filter(|(_, listed)| listed.is_none()) {
+            *listed = Some(Arc::new(Box::pin(self.list(listing)).await?));
         }
         if rows.needs_subscribers && rows.subscribers.is_none() {
             rows.subscribers = Some(Box::pin(self.executor.channels.subscribers(&self.options)).await?);
@@ -452,7 +440,8 @@ impl<'a> Access<'a> {
             None => Check::Absent,
         };
         // Only a batch records a row that was created and removed again, which WATCH must notice.
-        if let ([(key, state)], true) = (&states[..], hidden.is_empty())
+        let checks = self.isolation.ops(rows, is_written);
+        if let ([(key, state)], true) = (&states[..], hidden.is_empty() && checks.is_empty())
             && (state.row.is_some() || state.version.is_some())
         {
             // A single value may exceed the size limit of a batch.
@@ -504,6 +493,7 @@ impl<'a> Access<'a> {
         ops.extend(deletes.drain(..deletes.len().min(DELETED_PAGES_MAX)));
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
+        ops.extend(checks);
         let mut done = self.send_batch(keyspace, &ops, time_min).await;
         if let Err(failure) = &done
             && let Some(batch_kind) = self.exemption(failure, rows, &hidden)
@@ -511,9 +501,10 @@ impl<'a> Access<'a> {
             let options = RequestOptions { batch_kind, ..self.trusted() };
             done = Box::pin(store.batch(keyspace, &ops, &options)).await.map(|_| None);
         }
-        if let Err(Failure::Condition { operation, .. }) = done
-            && ops.get(operation as usize).is_some_and(|op| is_page_row(op.key()))
-        {
+        let failed =
+            if let Err(Failure::Condition { operation, .. }) = done { ops.get(operation as usize) } else { None };
+        self.isolation.end(failed);
+        if failed.is_some_and(|op| is_page_row(op.key())) {
             Box::pin(self.check_roots_changed(rows)).await?;
         }
         let version = done.map_err(|failure| match failure {
@@ -547,7 +538,10 @@ impl<'a> Access<'a> {
         time_min: Duration,
     ) -> Result<Option<u64>, Failure> {
         let Executor { store, shared_commits, .. } = self.executor;
-        let shard_of = |op: &Op| self.resolved.routes.shard_of(keyspace, op.key()).map(|shard| shard.id);
+        let shard_of = |op: &Op| match op {
+            Op::CheckRange(_) | Op::CheckLock { .. } => None,
+            _ => self.resolved.routes.shard_of(keyspace, op.key()).map(|shard| shard.id),
+        };
         let only_shard =
             ops.first().and_then(shard_of).filter(|first| ops.iter().all(|op| shard_of(op) == Some(*first)));
         // Redis has no versions, so the revisions of further shards are not worth a wait.
@@ -555,7 +549,9 @@ impl<'a> Access<'a> {
         // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
         let is_small_transaction = only_shard.is_none() && can_share(ops) && ops.iter().any(Op::is_write);
         let batch_kind = if ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
-        let mut options = RequestOptions { batch_kind, yields_to_locks: is_small_transaction, ..self.trusted() };
+        // A checked range has changed by the time that a lock in it is released.
+        let yields_to_locks = is_small_transaction || ops.iter().any(|op| matches!(op, Op::CheckRange(_)));
+        let mut options = RequestOptions { batch_kind, yields_to_locks, ..self.trusted() };
         if is_small_transaction {
             if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &options)).await {
                 return result.map(|()| None);

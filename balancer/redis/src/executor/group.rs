@@ -11,7 +11,7 @@ use super::deadline::Deadline;
 use super::evaluation::{Evaluated, evaluate};
 use super::heavy::Heavy;
 use super::queues::Batch;
-use super::transaction::{Committed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
+use super::transaction::{Committed, LockNeed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
 use super::{Executor, reply_gate, stopping};
 use crate::COMMAND_TIMEOUT;
@@ -286,6 +286,9 @@ impl Group {
         };
         if result.is_err() {
             self.share_extra_time(count, access.deadline());
+            if let Some(need) = access.isolation.need.take() {
+                LockNeed::add(&mut self.requests[0].lock_need, need).count_failure();
+            }
         }
         result.map_err(|error| access.memory.lacking().map_or(error, RoundError::Repeat))
     }
@@ -337,6 +340,9 @@ impl Group {
         {
             Box::pin(access.touch(&key)).await;
         }
+        if let Some(prefix) = requests[0].lock_need.as_ref().and_then(LockNeed::due) {
+            Box::pin(access.lock(prefix)).await?;
+        }
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(agreed_time::now_ms(), 0, pages);
         rows.database = database;
@@ -359,6 +365,12 @@ impl Group {
         // The likely keys may be the reason for a failure, although this call does not need them.
         let forget = |_: &Failure| script.into_iter().for_each(|it| executor.used_keys.record(database, it, [].iter()));
         access.read_with_likely(&keys, likely, &mut rows).await.inspect_err(forget)?;
+        for (index, Transaction { watched, .. }) in requests.iter().map(|request| &request.transaction).enumerate() {
+            if watched.iter().any(|it| it.version.is_none()) && Box::pin(access.was_created(watched)).await? {
+                self.finish(index, Ok(None));
+                return Ok(());
+            }
+        }
 
         let mut outcomes = match evaluate(requests, access, &mut rows).await? {
             Evaluated::Complete(outcomes) => outcomes,
@@ -388,9 +400,20 @@ impl Group {
             && requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot()))
             || rows.states.iter().any(|(key, state)| state.is_read && keys.binary_search(key).is_err());
         let observer = only_writer(&requests[..outcomes.len()]);
+        for (request, _) in requests.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_some()) {
+            access.keep_missing(&request.transaction.watched);
+        }
         let mut version = None;
-        if is_written || (needs_snapshot && rows.states.values().filter(|state| state.is_read).count() > 1) {
-            if self.hold(&rows)? && is_written && executor.turns.must_wait(&self.keys, self.due()) {
+        if is_written
+            || access.isolation.needs_commit()
+            || (needs_snapshot && rows.states.values().filter(|state| state.is_read).count() > 1)
+        {
+            // The batches that hold its other keys may be waiting for the lock.
+            if !access.isolation.is_locked()
+                && self.hold(&rows)?
+                && is_written
+                && executor.turns.must_wait(&self.keys, self.due())
+            {
                 return Err(RoundError::Repeat(0));
             }
             observer.iter().for_each(|observer| observer.before_commit(database, &rows));

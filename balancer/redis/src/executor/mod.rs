@@ -152,8 +152,22 @@ impl Executor {
 
     /// Queues one transaction and waits for its outcome.
     pub(crate) async fn execute(self: &Arc<Self>, transaction: Transaction, options: RequestOptions) -> Outcome {
+        self.await_outcome(transaction, options, Self::submit).await
+    }
+
+    /// Like [`Executor::execute`], for a read that does not wait for queued writes.
+    pub(crate) async fn read_at_once(self: &Arc<Self>, transaction: Transaction, options: RequestOptions) -> Outcome {
+        self.await_outcome(transaction, options, Self::submit_reads).await
+    }
+
+    async fn await_outcome(
+        self: &Arc<Self>,
+        transaction: Transaction,
+        options: RequestOptions,
+        submit: fn(&Arc<Self>, Vec<Request>),
+    ) -> Outcome {
         let (sender, receiver) = oneshot::channel();
-        self.submit(vec![Request::new(transaction, options, move |outcome| drop(sender.send(outcome)))]);
+        submit(self, vec![Request::new(transaction, options, move |outcome| drop(sender.send(outcome)))]);
         receiver.await.unwrap_or_else(|_| Err(Failure::unknown("the balancer is shutting down")))
     }
 

@@ -60,7 +60,8 @@ pub(super) type SharedOutcome = Option<Result<(), Failure>>;
 /// Returns whether operations are small enough to share a two-phase commit.
 pub(super) fn can_share(ops: &[Op]) -> bool {
     let bytes = |op: &Op| op.key().len() + op.value().map_or(0, |value| value.len());
-    ops.len() <= ROUND_OPS_MAX && ops.iter().map(bytes).sum::<usize>() <= ROUND_BYTES_MAX
+    let has_range = ops.iter().any(|op| matches!(op, Op::CheckRange(_) | Op::CheckLock { .. }));
+    !has_range && ops.len() <= ROUND_OPS_MAX && ops.iter().map(bytes).sum::<usize>() <= ROUND_BYTES_MAX
 }
 
 impl SharedCommits {

@@ -1,8 +1,10 @@
 //! Lists of keys or channels that an evaluation can need besides its rows. Pure.
 
 use crate::resp::glob::Glob;
+use crate::resp::reply::Reply;
 use crate::storage::rows::Message;
 use bytes::Bytes;
+use shkv_client::KeyRange;
 use std::fmt::Debug;
 
 /// The subscriptions of the cluster.
@@ -15,6 +17,10 @@ pub(crate) trait Subscribers: Debug + Send + Sync {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Listing {
     Keys(KeyListing),
+    /// One of the stored keys that RANDOMKEY may return. Each call has its own seed.
+    Candidate {
+        seed: u64,
+    },
     /// PUBSUB, with its arguments.
     Channels(Vec<Bytes>),
 }
@@ -30,4 +36,31 @@ pub(crate) enum KeyListing {
     Random,
     /// DBSIZE.
     Size,
+}
+
+impl KeyListing {
+    /// Returns the prefix of all keys that it can find.
+    pub(crate) fn prefix(&self) -> Vec<u8> {
+        match self {
+            Self::Scan { pattern, .. } | Self::Keys { pattern } => pattern.prefix(),
+            Self::Random | Self::Size => vec![],
+        }
+    }
+}
+
+/// The result of a listing, without the writes of its transaction.
+#[derive(Debug)]
+pub(crate) enum Listed {
+    /// That of KEYS or SCAN.
+    Keys(KeyPage),
+    Reply(Reply),
+}
+
+/// All matching keys of a range.
+#[derive(Debug)]
+pub(crate) struct KeyPage {
+    pub(crate) keys: Vec<Bytes>,
+    pub(crate) range: KeyRange,
+    /// The cursor of SCAN for the next range; 0 if there is none.
+    pub(crate) cursor: u64,
 }

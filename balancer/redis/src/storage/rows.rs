@@ -10,7 +10,7 @@ use crate::storage::collections::contents::{Contents, OpResult};
 use crate::storage::collections::expiring::{HashFields, first_field_expiry, stored_row, visible_row};
 use crate::storage::collections::fields::Fields;
 use crate::storage::collections::scores::Sorted;
-use crate::storage::listing::{Listing, Subscribers};
+use crate::storage::listing::{Listed, Listing, Subscribers};
 use bytes::Bytes;
 use shkv_proto::Kind;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
@@ -125,8 +125,8 @@ pub(crate) struct RowSet {
     pub(crate) states: BTreeMap<Bytes, RowState>,
     /// The pages of large collections.
     pub(crate) pages: Pages,
-    /// Listings that commands need, with their replies once they are loaded.
-    pub(crate) listings: Vec<(Listing, Option<Reply>)>,
+    /// Listings that commands need, with their results once they are loaded.
+    pub(crate) listings: Vec<(Listing, Option<Arc<Listed>>)>,
     /// Whether a script has published a message, so that `subscribers` is needed.
     pub(crate) needs_subscribers: bool,
     pub(crate) subscribers: Option<Arc<dyn Subscribers>>,
@@ -227,7 +227,7 @@ impl RowSet {
             state.collection_bytes = 0;
         }
         self.pages.reset();
-        self.listings.retain(|(_, reply)| reply.is_some());
+        self.listings.retain(|(_, listed)| listed.is_some());
         self.messages.clear();
         self.message_bytes = 0;
         self.decoded.clear();
@@ -293,15 +293,23 @@ impl RowSet {
         self.seed.wrapping_add(self.seeds_drawn)
     }
 
-    /// Returns the reply to KEYS, PUBSUB or a similar command. It is not isolated: the commit does not check it.
-    pub(crate) fn listing(&mut self, listing: &Listing) -> Reply {
+    /// Returns the result of a listing, if it is loaded.
+    pub(crate) fn listed(&mut self, listing: &Listing) -> Option<Arc<Listed>> {
         match self.listings.iter().find(|(other, _)| other == listing) {
-            Some((_, Some(reply))) => return reply.clone(),
+            Some((_, Some(listed))) => return Some(listed.clone()),
             Some((_, None)) => {}
             None => self.listings.push((listing.clone(), None)),
         }
         self.lacks_rows = true;
-        Reply::error("the keys are not loaded")
+        None
+    }
+
+    /// Returns whether a key had a row before the commands, even if they have overwritten it since.
+    pub(crate) fn was_stored(&mut self, key: &Bytes) -> bool {
+        let state = self.states.entry(key.clone()).or_default();
+        state.is_read = true;
+        self.lacks_rows |= !state.is_loaded;
+        state.before.is_some()
     }
 
     /// Returns the number of receivers of a script's message. The script needs it before the message is sent.

@@ -24,6 +24,11 @@ fn flush_keeps_snapshots_and_hides_no_change() {
 }
 
 #[test]
+fn flush_tears_no_transaction() {
+    assert_directed_valid(directed::FLUSHES_BESIDE_TRANSACTIONS, 1);
+}
+
+#[test]
 fn late_attempt_of_an_evicted_write_is_not_applied() {
     assert_directed_valid(directed::LATE_ATTEMPTS, 1);
 }

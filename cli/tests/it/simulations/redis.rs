@@ -109,3 +109,13 @@ fn subscriptions_end_with_their_member() {
 fn ten_members_send_little_and_survive_one() {
     assert_eq!((directed::SIZE.run)(10, None).violations, [""; 0]);
 }
+
+#[test]
+fn scripts_that_list_keys_are_isolated_and_do_not_starve() {
+    assert_directed_valid(directed::LISTING_SCRIPTS, 2);
+}
+
+#[test]
+fn watch_notices_a_key_that_comes_and_goes_during_exec() {
+    assert_directed_valid(directed::WATCHED_LOCK, 1);
+}

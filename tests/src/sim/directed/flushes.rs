@@ -25,7 +25,7 @@ pub const FLUSHES: Scenario = Scenario { name: "flushes", run: |seed, bug| run_f
 pub const FLUSHES_AND_THE_PAST: Scenario =
     Scenario { name: "flushes-and-the-past", run: |seed, bug| run_flushes(seed, bug, flush_and_read_the_past) };
 
-/// A snapshot makes `FLUSHDB` delete in batches, and all nodes are cut off after the first one.
+/// A snapshot makes `FLUSHDB` delete in steps, and all nodes restart after the first one. The others follow.
 pub const HALF_A_FLUSH: Scenario =
     Scenario { name: "half-a-flush", run: |seed, bug| run_flushes(seed, bug, interrupt_deletion) };
 
@@ -33,7 +33,7 @@ const KEYSPACE: &str = "db5";
 const KEYS: usize = 24;
 /// Number of keys that have a client which reads them all the time.
 const READERS: usize = 6;
-/// Number of keys that take several batches.
+/// Number of keys that take several steps.
 const MANY_KEYS: usize = 4_100;
 /// Time that a flush takes on the links of its scenario, in milliseconds.
 const FLUSH_MS: u64 = 900;
@@ -55,13 +55,13 @@ enum Fault {
 
 /// The addresses of the balancers.
 #[derive(Clone)]
-struct Addrs {
+pub(super) struct Addrs {
     native: Vec<String>,
     redis: Vec<String>,
 }
 
 impl Addrs {
-    async fn keyspace(&self) -> Keyspace {
+    pub(super) async fn keyspace(&self) -> Keyspace {
         loop {
             if let Ok(keyspace) = workload::connect(&self.native).await.keyspace(KEYSPACE).await {
                 return keyspace;
@@ -70,7 +70,13 @@ impl Addrs {
         }
     }
 
-    async fn send(&self, balancer: usize, line: &str) -> Reply {
+    pub(super) async fn connect(&self, balancer: usize) -> Connection {
+        let mut redis = connect(&self.redis[balancer]).await;
+        send_pipeline_within(&mut redis, &["SELECT 5".into()], REPLY_TIMEOUT).await;
+        redis
+    }
+
+    pub(super) async fn send(&self, balancer: usize, line: &str) -> Reply {
         let mut redis: Connection = connect(&self.redis[balancer]).await;
         match send_pipeline_within(&mut redis, &["SELECT 5".into()], REPLY_TIMEOUT).await {
             Reply::Values(_) => send_pipeline_within(&mut redis, &[line.into()], REPLY_TIMEOUT).await,
@@ -79,7 +85,7 @@ impl Addrs {
     }
 
     /// Repeats a command until it succeeds.
-    async fn execute(&self, line: &str) -> Vec<String> {
+    pub(super) async fn execute(&self, line: &str) -> Vec<String> {
         loop {
             if let Reply::Values(values) = self.send(1, line).await {
                 return values;
@@ -88,12 +94,12 @@ impl Addrs {
         }
     }
 
-    async fn fill(&self, keys: usize) {
+    pub(super) async fn fill(&self, keys: usize) {
         self.execute(&(0..keys).fold("MSET".to_owned(), |line, n| line + &format!(" key/{n} 1"))).await;
     }
 }
 
-fn run_flushes(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
+pub(super) fn run_flushes(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedReport {
     let configure = |run: &mut Run| {
         run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES;
         run.cluster.replace_after = Duration::from_secs(600);
@@ -101,7 +107,7 @@ fn run_flushes(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedRepor
     run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, scenario)
 }
 
-fn create_database(run: &mut Run, shards: u32) -> Addrs {
+pub(super) fn create_database(run: &mut Run, shards: u32) -> Addrs {
     let addrs = Addrs { native: run.cluster.addrs(&run.sim), redis: run.cluster.redis_addrs(&run.sim) };
     let native = addrs.native.clone();
     run.run_clients("the creation of a database", async move {
@@ -254,21 +260,28 @@ fn flush_and_read_the_past(run: &mut Run) {
 
 fn interrupt_deletion(run: &mut Run) {
     let addrs = create_database(run, 1);
-    let balancer = run.sim.hosts[run.cluster.balancers[0]].ip;
-    let nodes = Vec::from_iter(NODES.map(|node| run.node_ip(node)));
-    let net = run.sim.net.clone();
-    nodes.iter().for_each(|node| net.set_link(balancer, *node, delay(100..101)));
-    let reply = run.start_task(async move {
+    run.delay_nodes(&(20..21));
+    let has_begun = Arc::new(AtomicBool::new(false));
+    let signal = has_begun.clone();
+    let result = run.start_task(async move {
         addrs.fill(MANY_KEYS).await;
-        let _snapshot = addrs.keyspace().await.snapshot().await;
-        let cut_after_first_batch = async {
-            while addrs.execute("EXISTS key/0").await == ["1"] {}
-            nodes.iter().for_each(|node| net.cut(balancer, *node));
+        let keyspace = addrs.keyspace().await;
+        let _snapshot = keyspace.snapshot().await?;
+        let mut events = keyspace.watch(..).events();
+        next_event(&mut events).await?;
+        let await_first_deletion = async {
+            while !matches!(next_event(&mut events).await, Ok(WatchEvent::Change(_)) | Err(_)) {}
+            signal.store(true, Ordering::Relaxed);
         };
-        join(addrs.send(0, "FLUSHDB"), cut_after_first_batch).await.0
+        join(addrs.send(0, "FLUSHDB"), await_first_deletion).await;
+        match &addrs.execute("DBSIZE").await[0][..] {
+            "0" => ClientResult::Ok(()),
+            keys => Err(format!("a flush has stopped halfway, with {keys} keys").into()),
+        }
     });
-    run.run_until(REPLY_TIMEOUT.as_millis() as u64, |_| reply.lock().is_some());
-    if !matches!(*reply.lock(), Some(Reply::Unknown)) {
-        run.violations.push("a flush that has stopped halfway does not report an unknown outcome".into());
+    run.wait_for("a key is deleted", |_| has_begun.load(Ordering::Relaxed) || result.lock().is_some());
+    NODES.for_each(|node| restart(run, node, ConnectionLoss::Reset));
+    if let Some(Err(violation)) = run.finish_task("an interrupted flush", &result) {
+        run.violations.push(violation.to_string());
     }
 }

@@ -15,6 +15,7 @@ mod full_disks;
 mod growth;
 mod idempotency;
 mod in_flight;
+mod isolation;
 mod jobs;
 mod late_attempts;
 mod leaders;
@@ -59,6 +60,7 @@ pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS, NEEDED_FULL_FOLLOWER};
 pub use growth::{SIZE, SLOTS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use in_flight::{ENTRIES_IN_FLIGHT, OVERWRITTEN_ENTRIES};
+pub use isolation::{FLUSHES_BESIDE_TRANSACTIONS, LISTING_SCRIPTS, WATCHED_LOCK};
 pub use jobs::{KILLED_RESTORES, LATE_CLOSES};
 pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{
@@ -89,7 +91,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 85] = [
+pub const ALL: [Scenario; 88] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -152,6 +154,9 @@ pub const ALL: [Scenario; 85] = [
     FLUSHES,
     FLUSHES_AND_THE_PAST,
     HALF_A_FLUSH,
+    FLUSHES_BESIDE_TRANSACTIONS,
+    LISTING_SCRIPTS,
+    WATCHED_LOCK,
     LATE_ATTEMPTS,
     QUOTAS,
     SWAP_BEFORE_RESTORE,

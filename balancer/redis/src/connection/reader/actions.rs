@@ -144,15 +144,6 @@ impl Reader {
                         "keys that are watched, and the commands between MULTI and EXEC, must be in one database";
                     return self.reply(Reply::error(text)).await;
                 }
-                if watched.iter().any(|watched| watched.version.is_none()) {
-                    self.finish_earlier().await?;
-                    let options = connection.request_options(&self.caller(), COMMAND_TIMEOUT.get());
-                    match Box::pin(watch::was_created(&server.store, &watched, &options)).await {
-                        Ok(false) => {}
-                        Ok(true) => return self.reply(Reply::NullArray).await,
-                        Err(failure) => return self.reply(Reply::from_failure(&failure)).await,
-                    }
-                }
                 self.call.started = None; // it still waits for admission
                 self.add(Entry::Exec(Transaction { database: self.session.database, commands, watched })).await?;
             }

@@ -1,0 +1,200 @@
+//! Isolates transactions that depend on keys which do not exist: by a listing, or by `WATCH` of a missing key.
+//!
+//! Their commit checks the listed ranges and the missing keys. If the ranges are too large for that, or writers keep
+//! changing them, the round first locks all keys with their common prefix. Writers then wait, as they do in Redis.
+
+use super::Access;
+use crate::COMMAND_TIMEOUT;
+use crate::channels::ChannelCommand;
+use crate::cluster::ListedSlots;
+use crate::commands::keys::{self, matching, visible};
+use crate::commands::scope::Scope;
+use crate::executor::transaction::{LockNeed, Watched};
+use crate::resp::glob::Glob;
+use crate::resp::reply::Reply;
+use crate::storage::listing::{KeyListing, KeyPage, Listed, Listing};
+use crate::storage::rows::RowSet;
+use bytes::Bytes;
+use shkv_client::connection::{Op, RangeLock};
+use shkv_client::{KeyRange, RangeCheck};
+use shkv_proto::Feature;
+use shkv_proto::limits::{BATCH_RANGES_MAX, RANGE_ROWS_MAX};
+use shkv_proto::message::{Failure, Scan};
+
+/// What the commit of a round checks besides its rows.
+#[derive(Debug, Default)]
+pub(in crate::executor) struct Isolation {
+    /// The prefix of the keys that the round has locked before it has read any.
+    locked_prefix: Option<Vec<u8>>,
+    /// That lock. There is none while members of the previous release run, so large listings are not checked then.
+    lock: Option<RangeLock>,
+    ranges: Vec<RangeCheck>,
+    /// The watched keys that are missing and not locked.
+    missing: Vec<Bytes>,
+    /// What the next round must lock if this one fails.
+    pub(in crate::executor) need: Option<LockNeed>,
+}
+
+impl Isolation {
+    pub(in crate::executor) fn is_locked(&self) -> bool {
+        self.lock.is_some()
+    }
+
+    /// Returns whether the round needs a commit even if it writes nothing.
+    pub(in crate::executor) fn needs_commit(&self) -> bool {
+        self.is_locked() || !self.ranges.is_empty()
+    }
+
+    /// Returns the operations that the commit needs besides those on its rows.
+    pub(super) fn ops(&self, rows: &RowSet, is_written: bool) -> Vec<Op> {
+        // Without writes, the round takes effect when it has searched the changes of the missing keys.
+        let missing = self.missing.iter().filter(|_| is_written).filter_map(|key| {
+            Some(Op::CheckAbsentSince { key: key.clone(), revision: rows.states.get(key)?.revision })
+        });
+        missing
+            .chain(self.ranges.iter().cloned().map(Op::CheckRange))
+            .chain(self.lock.iter().map(RangeLock::check))
+            .collect()
+    }
+
+    /// Releases the lock after the commit, whose operation `failed` may have had a condition that does not hold.
+    pub(super) fn end(&mut self, failed: Option<&Op>) {
+        self.lock = None;
+        if let Some(Op::CheckAbsentSince { key, .. }) = failed {
+            LockNeed::add(&mut self.need, LockNeed::after_conflict(key));
+        }
+    }
+
+    fn covers(&self, prefix: &[u8]) -> bool {
+        self.locked_prefix.as_ref().is_some_and(|locked| prefix.starts_with(locked))
+    }
+}
+
+impl Access<'_> {
+    /// Locks the keys with a prefix until the end of the round.
+    pub(in crate::executor) async fn lock(&mut self, prefix: &[u8]) -> Result<(), Failure> {
+        let Some(keyspace) = self.resolved.keyspace else { return Ok(()) };
+        self.isolation.locked_prefix = Some(prefix.to_vec());
+        if self.has_barriers() {
+            let hold = COMMAND_TIMEOUT.get() + self.deadline.extra_time();
+            let locking = self.executor.store.lock_range(keyspace, KeyRange::prefix(prefix), hold, &self.options);
+            self.isolation.lock = Some(locking.await?);
+        }
+        Ok(())
+    }
+
+    fn has_barriers(&self) -> bool {
+        Feature::Barriers.is_in(self.executor.store.balancer().level())
+    }
+
+    /// Returns whether a watched row that was missing may have been written before the round has read it. So it may if
+    /// its shard no longer has all changes since then, or was replaced. The commit checks the time after that read.
+    pub(in crate::executor) async fn was_created(&mut self, watched: &[Watched]) -> Result<bool, Failure> {
+        let Some(keyspace) = self.resolved.keyspace else { return Ok(watched.iter().any(|it| it.read_at.is_some())) };
+        let mut missing = Vec::new();
+        for Watched { key, read_at, .. } in watched.iter().filter(|watched| watched.version.is_none()) {
+            // Without a read, the database was created after the WATCH.
+            let at_start = || self.resolved.routes.shard_of(keyspace, key).map(|shard| (keyspace, shard.id, 0));
+            let Some((_, shard, revision)) = read_at.or_else(at_start) else { return Ok(true) };
+            missing.push((shard, &key[..], revision));
+        }
+        self.executor.store.may_have_written(keyspace, &missing, &self.options).await
+    }
+
+    /// Makes the commit check that the missing ones of these keys have had no row since the round has read them.
+    pub(in crate::executor) fn keep_missing(&mut self, watched: &[Watched]) {
+        for Watched { key, .. } in watched.iter().filter(|watched| watched.version.is_none()) {
+            if self.has_barriers() && !self.isolation.covers(key) {
+                self.isolation.missing.push(key.clone());
+            }
+        }
+    }
+
+    /// Reads a listing.
+    ///
+    /// # Errors
+    /// [`Failure::Aborted`] if the round must start again with a lock.
+    pub(super) async fn list(&mut self, listing: &Listing) -> Result<Listed, Failure> {
+        let listing = match listing {
+            Listing::Keys(listing) => listing,
+            Listing::Candidate { .. } => &KeyListing::Random,
+            Listing::Channels(words) => {
+                return Ok(Listed::Reply(match ChannelCommand::parse("PUBSUB", words) {
+                    Ok(Some(ChannelCommand::Query(query))) => {
+                        self.executor.channels.query(&query, None, &self.options).await?
+                    }
+                    Ok(_) => unreachable!("PUBSUB is a query"),
+                    Err(reply) => reply,
+                }));
+            }
+        };
+        let prefix = listing.prefix();
+        let range = KeyRange::prefix(&prefix);
+        let options = self.options.clone();
+        let slots = ListedSlots::all();
+        let store = &self.executor.store;
+        let scope =
+            self.resolved.keyspace.map(|keyspace| Scope { store, keyspace, slots: &slots.at_start, options: &options });
+        if let Some(Scope { keyspace, .. }) = scope {
+            options.caller.check_range(self.resolved.routes.map(), keyspace, &range.start, range.end.as_deref())?;
+        }
+        let is_locked = self.isolation.covers(&prefix);
+        let page = |keys| Listed::Keys(KeyPage { keys, range: range.clone(), cursor: 0 });
+        if *listing != KeyListing::Random {
+            LockNeed::add(&mut self.isolation.need, LockNeed::after_conflict(&prefix));
+        }
+        Ok(match (listing, scope) {
+            (KeyListing::Random, None) => Listed::Reply(Reply::Null),
+            (KeyListing::Random, Some(scope)) => Listed::Reply(scope.random().await?.map_or(Reply::Null, Reply::Bulk)),
+            // The commit creates the database, as another one may have done by then.
+            (_, None) => {
+                self.isolation.ranges = vec![RangeCheck::new(..)];
+                if *listing == KeyListing::Size { Listed::Reply(Reply::Int(0)) } else { page(vec![]) }
+            }
+            (KeyListing::Keys { pattern }, Some(scope)) if is_locked => page(scope.keys(pattern).await?),
+            (KeyListing::Size, Some(scope)) if is_locked => Listed::Reply(Reply::Int(scope.count().await? as i64)),
+            (KeyListing::Scan { cursor, pattern, count, kind }, Some(scope)) if is_locked => {
+                let scan = keys::PageRequest { cursor: *cursor, pattern, count: *count, kind: kind.as_deref() };
+                Listed::Keys(keys::scan(scan, scope, &self.executor.cursors, self.database, &slots).await?)
+            }
+            (KeyListing::Keys { pattern }, Some(scope))
+                if let Some(keys) = self.checked_keys(scope, &range, pattern).await? =>
+            {
+                page(keys)
+            }
+            (KeyListing::Keys { .. } | KeyListing::Scan { .. } | KeyListing::Size, Some(_)) => {
+                LockNeed::add(&mut self.isolation.need, LockNeed::at_once(&prefix));
+                return Err(Failure::aborted("the listing needs a lock"));
+            }
+        })
+    }
+
+    /// Returns the matching keys of a range, which the commit then checks. Returns `None` if it cannot check that many.
+    async fn checked_keys(
+        &mut self,
+        Scope { store, keyspace, options, .. }: Scope<'_>,
+        range: &KeyRange,
+        pattern: &Glob,
+    ) -> Result<Option<Vec<Bytes>>, Failure> {
+        let checks = &mut self.isolation.ranges;
+        let mut keys = Vec::new();
+        let parts = visible(keyspace).map(|Scan { start, end, .. }| KeyRange { start, end }.and(range.clone()));
+        for part in parts.into_iter().filter(|part| !part.is_empty()) {
+            let rows_max = RANGE_ROWS_MAX - checks.iter().map(RangeCheck::rows).sum::<usize>();
+            let mut check = RangeCheck::new(part.clone());
+            let mut rest = Some(Scan { keys_only: true, ..Scan::range(keyspace, part.start, part.end) });
+            while let Some(scan) = rest {
+                let page = store.scan(&scan, None, options).await?;
+                page.rows.iter().for_each(|row| check.add(row));
+                // The lock is a range of the commit, too.
+                if check.rows() > rows_max || checks.len() + 1 >= BATCH_RANGES_MAX {
+                    return Ok(None);
+                }
+                keys.extend(matching(page.rows, pattern, None).await);
+                rest = page.next.map(|next| scan.resumed(next));
+            }
+            checks.push(check);
+        }
+        Ok(Some(keys))
+    }
+}
