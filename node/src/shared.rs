@@ -116,6 +116,9 @@ pub struct Shared {
     pub txns: Mutex<BTreeSet<TxnId>>,
     /// The number of the next transaction.
     txn_numbers: AtomicU64,
+    /// Permits for the transactions that wait for locks in other shards. Their prepares must leave credit on each link
+    /// for the requests that release those locks.
+    pub waiting_txns: tokio::sync::Semaphore,
     /// Number of frames received, except Raft messages of other nodes.
     client_frames: AtomicU64,
     /// The number of those frames that came from clients without a balancer.
@@ -191,6 +194,7 @@ impl Shared {
             snapshot_queues: SnapshotQueues::default(),
             txns: Mutex::default(),
             txn_numbers: AtomicU64::new(1),
+            waiting_txns: tokio::sync::Semaphore::new(shkv_proto::limits::CREDIT_REQUESTS as usize / 2),
             client_frames: AtomicU64::new(0),
             direct_requests: AtomicU64::new(0),
             #[cfg(debug_assertions)]

@@ -40,6 +40,8 @@ pub enum Feature {
     ReservedSnapshots,
     /// Batches can clear a keyspace, rely on the lock of a range, and check that a row has stayed missing.
     Barriers,
+    /// Transactions over several shards wait for locks, and only in descending order of the shards.
+    LockQueues,
 }
 
 impl Feature {
@@ -53,7 +55,7 @@ impl Feature {
             Self::LateRetries | Self::EtcdValuesOnce | Self::UrgentTrims => 5,
             Self::Slots => 6,
             Self::ClockResets => 7,
-            Self::ReservedSnapshots | Self::Barriers => 8,
+            Self::ReservedSnapshots | Self::Barriers | Self::LockQueues => 8,
         }
     }
 

@@ -192,7 +192,7 @@ kinds! {
     /// End of a snapshot stream.
     SnapshotEnd = 51: Nodes, Command, Slow;
     /// First phase of a transaction over several shards: checks conditions and locks keys.
-    Prepare = 52: Nodes, Write(Idempotent), Slow;
+    Prepare = 52: Nodes, Write(Idempotent), Prompt;
     /// Second phase: applies or drops the prepared writes.
     Finish = 53: Nodes, Write(Idempotent), Slow;
     /// Queries the decision about a transaction.
@@ -242,9 +242,9 @@ kinds! {
     /// Like `DecideBatch`, for a batch that a front end has found to maintain what exists.
     MaintainingBatch = 77: Members, Write(IdInBatch), Prompt;
     /// Like `Prepare`, for a part of a `FreeingBatch`.
-    FreeingPrepare = 78: Nodes, Write(Idempotent), Slow;
+    FreeingPrepare = 78: Nodes, Write(Idempotent), Prompt;
     /// Like `Prepare`, for a part of a `MaintainingBatch`.
-    MaintainingPrepare = 79: Nodes, Write(Idempotent), Slow;
+    MaintainingPrepare = 79: Nodes, Write(Idempotent), Prompt;
     /// Checks that rows are unchanged since they were read.
     Validate = 80: Anyone(NeededRight::EarlierReads), Query, Prompt;
     /// Reads the clock of a shard, or sets it back to the time of day. Repeating it has no further effect.
@@ -252,7 +252,7 @@ kinds! {
     /// Like `FreeingBatch`, for a batch that renews or replaces rows. Its new versions need space on the disk.
     ReplacingBatch = 82: Members, Write(IdInBatch), Prompt;
     /// Like `Prepare`, for a part of a `ReplacingBatch`.
-    ReplacingPrepare = 83: Nodes, Write(Idempotent), Slow;
+    ReplacingPrepare = 83: Nodes, Write(Idempotent), Prompt;
     /// Locks a range of a shard for a front end. A late repetition would hide that the lock had ended in between.
     LockRange = 84: Members, Write(NotRepeated), Slow;
     /// Releases that lock.

@@ -1,7 +1,5 @@
 //! Listings, flushes and copies beside the writes of their own transaction, and of other clients.
 
-#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
-
 use super::redis::{Redis, StopOnDrop, execute};
 use crate::binaries::binary;
 use shkv_tests::Cluster;
@@ -30,7 +28,7 @@ fn beside(cluster: &Cluster, line: impl Fn(usize) -> String + Sync, test: impl F
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| {
-            (1..).take_while(|_| !stop.load(Ordering::Relaxed)).for_each(|n| drop(execute(&mut redis, &line(n))))
+            (1..).take_while(|_| !stop.load(Ordering::Relaxed)).for_each(|n| drop(execute(&mut redis, &line(n))));
         });
         test();
     });

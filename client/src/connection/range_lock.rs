@@ -4,7 +4,6 @@ use super::{Connection, Op, Request, RequestOptions, RequestTarget, Response};
 use crate::range::KeyRange;
 use crate::store::Store;
 use bytes::Bytes;
-use futures_util::future::join_all;
 use rand::RngExt;
 use shkv_net::platform;
 use shkv_net::task::boxed;
@@ -33,6 +32,8 @@ impl Store {
     /// Waits until no other transaction writes a range, and keeps it so for up to `hold`. Reads are not delayed. The
     /// cluster must have [`Feature::Barriers`](shkv_proto::Feature::Barriers), and the caller must check the rights.
     ///
+    /// The caller must use no other keys of the keyspace: a transaction that has locked them may wait for this lock.
+    ///
     /// # Errors
     /// [`Failure::Aborted`] if a new attempt may succeed at once.
     pub async fn lock_range(
@@ -43,18 +44,19 @@ impl Store {
         options: &RequestOptions,
     ) -> Result<RangeLock, Failure> {
         let routes = self.routes();
-        let mut shards = routes.map().shards_of(keyspace);
-        let lowest = shards.next().ok_or_else(|| Failure::aborted("the keyspace was dropped"))?.id;
+        let shards = Vec::from_iter(routes.map().shards_of(keyspace));
+        let lowest = shards.first().ok_or_else(|| Failure::aborted("the keyspace was dropped"))?.id;
         // No coordinator has the term 0, so the lock is aborted when a shard resolves it.
-        let txn = TxnId { shard: lowest, term: 0, number: platform::rng().random() };
-        let mut lock = RangeLock { store: self.clone(), keyspace, range, txn, hold, shards: vec![lowest] };
+        let txn = TxnId { shard: lowest, term: 0, number: platform::rng().random::<u64>() | TxnId::WAITS };
+        let mut lock = RangeLock { store: self.clone(), keyspace, range, txn, hold, shards: vec![] };
         let options = RequestOptions { resolved_at: options.resolved_at, ..RequestOptions::until(options.deadline) };
-        // A shard has one such lock at a time. All callers wait at the lowest shard, so they cannot block each other.
-        lock.acquire(lowest, &options).await?;
-        let others = Vec::from_iter(shards.filter(|shard| lock.span().involves(&shard.part)).map(|shard| shard.id));
-        lock.shards.extend(&others);
-        let acquired = join_all(others.into_iter().map(|shard| lock.acquire(shard, &options))).await;
-        acquired.into_iter().collect::<Result<(), _>>().map(|()| lock)
+        for shard in shards.into_iter().rev() {
+            if lock.span().involves(&shard.part) {
+                lock.shards.push(shard.id);
+                lock.acquire(shard.id, &options).await?;
+            }
+        }
+        Ok(lock)
     }
 }
 

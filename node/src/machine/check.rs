@@ -1,5 +1,6 @@
 //! Validation of writes before they are proposed. A write that passes cannot make its log entry invalid. Pure.
 
+use super::Decide;
 use super::write_kind::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
 use shkv_proto::codec::{self, CodecError};
@@ -10,8 +11,8 @@ use shkv_proto::limits::{
 };
 use shkv_proto::map::Part;
 use shkv_proto::message::{
-    Advance, Batch, BatchOp, Change, ChangeOp, Close, Condition, Expiry, Failure, Fence, Finish, MOMENT_BYTES_MAX,
-    Prepare, REVISION_JUMP_MAX, RefusalCode, Renumber, Restore, RetryId, Write,
+    Advance, Batch, BatchOp, Change, ChangeOp, Close, Condition, Expiry, Failure, Fence, Finish, KeyPrefix,
+    MOMENT_BYTES_MAX, Prepare, REVISION_JUMP_MAX, RefusalCode, Renumber, Restore, RetryId, Write,
 };
 use shkv_proto::reserved;
 use shkv_proto::{Feature, KeyspaceId};
@@ -205,27 +206,28 @@ pub fn check_level(kind: WriteKind, head: &[u8], level: u32) -> Result<(), Failu
     if Feature::Barriers.is_in(level) {
         return Ok(());
     }
-    let ops = match kind {
-        WriteKind::Batch => codec::decode_borrowed::<Batch<'_>>(head).map(|batch| batch.ops),
-        WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).map(|prepare| prepare.ops),
-        _ => return Ok(()),
-    };
     let is_new = |op: &BatchOp<'_>| {
         op.is_barrier() || matches!(op, BatchOp::CheckLock { .. } | BatchOp::CheckAbsentSince { .. })
     };
-    if ops.is_ok_and(|ops| ops.iter().any(is_new)) {
+    if locked_ops(kind, head).iter().any(is_new) {
         let text = format!("the batch needs feature level {}; the cluster has {level}", Feature::Barriers.level());
         return Err(Failure::Busy { retry_after_ms: 100, text });
     }
     Ok(())
 }
 
-/// Returns whether a write takes shared locks, other than behind a barrier.
+/// Returns the operations by which a valid write meets locks. That of a single row counts as a delete.
 #[must_use]
-pub fn takes_shared_locks(kind: WriteKind, head: &[u8]) -> bool {
-    let is_shared = |op: &BatchOp<'_>| matches!(op, BatchOp::CheckRange { .. }) || op.is_shared_read();
-    kind == WriteKind::Prepare
-        && codec::decode_borrowed::<Prepare<'_>>(head).is_ok_and(|prepare| prepare.ops.iter().any(is_shared))
+pub fn locked_ops(kind: WriteKind, head: &[u8]) -> Vec<BatchOp<'_>> {
+    let ops = match kind {
+        WriteKind::Batch => codec::decode_borrowed::<Batch<'_>>(head).map(|batch| batch.ops),
+        WriteKind::Prepare => codec::decode_borrowed::<Prepare<'_>>(head).map(|prepare| prepare.ops),
+        WriteKind::Decide => codec::decode_borrowed::<Decide<'_>>(head).map(|decide| decide.ops),
+        WriteKind::Put | WriteKind::Delete | WriteKind::Change => codec::decode_borrowed_prefix::<KeyPrefix<'_>>(head)
+            .map(|(KeyPrefix { key, .. }, _)| vec![BatchOp::Delete { key, condition: Condition::Always }]),
+        _ => Ok(vec![]),
+    };
+    ops.unwrap_or_default()
 }
 
 /// Returns whether a command is within the limits. Front ends check them first, and name the one that is exceeded.

@@ -3,9 +3,9 @@
 //! An entry is a format byte, the leader's log time in milliseconds (u64), and a sequence of writes, each encoded as in its request:
 //! `kind u8, head length u32, tail length u32, head, tail`. Numbers are little-endian.
 
-mod barriers;
 mod change;
 mod check;
+mod clearing;
 mod edits;
 mod etcd;
 mod fence;
@@ -23,13 +23,13 @@ mod tests;
 mod write_kind;
 
 pub use crate::rows::items::BadEntry;
-pub use barriers::ClearRows;
 pub use change::{Expire, depends_on_clock, expiries};
-pub use check::{WriteScope, check, check_key, check_level, scope_with_ranges, takes_shared_locks};
+pub use check::{WriteScope, check, check_key, check_level, locked_ops, scope_with_ranges};
+pub use clearing::ClearRows;
 pub use etcd::{URGENT_TICK, only_for_etcd, only_frees_events};
 pub use ops::check_read_bytes;
 pub use outcomes::{outcome_of, outcome_or_evicted, recorded_result};
-pub use reshard::{ReshardPage, ReshardStart, not_serving_yet};
+pub use reshard::{ReshardPage, ReshardStart, moved, not_serving_yet};
 pub use restore::being_restored;
 pub use write_kind::WriteKind;
 
@@ -178,8 +178,6 @@ pub enum NotDone {
 pub struct Locked {
     /// The transaction that holds the lock.
     pub by: TxnId,
-    /// Whether the shard had shared locks, and the write is not part of a transaction over several shards. New shared locks could starve it.
-    pub waits_for_readers: bool,
     /// Kind of the write.
     pub kind: WriteKind,
     /// Its head.
@@ -232,7 +230,7 @@ pub fn apply(
                 Ok(Ok(Done::Internal))
             }
             WriteKind::Close => step.close(head, tail), // a shard can be discarded in any state
-            _ if step.view.state.is_closed && !kind.allowed_after_close() => Ok(Err(reshard::moved().into())),
+            _ if step.view.state.is_closed && !kind.allowed_after_close() => Ok(Err(moved().into())),
             _ if step.view.state.reshard_target.is_some() && !kind.allowed_before_open() => {
                 Ok(Err(not_serving_yet().into()))
             }
@@ -314,22 +312,8 @@ fn aborted(text: &str) -> NotDone {
 
 impl AppliedWrite<'_> {
     fn locked(&self, by: TxnId, kind: WriteKind, head: &[u8], tail: &[u8]) -> NotDone {
-        let waits_for_readers =
-            self.view.state.locks.has_shared() && !matches!(kind, WriteKind::Prepare | WriteKind::Decide);
         let [head, tail] = [head, tail].map(|part| self.data.slice_ref(part));
-        NotDone::Locked(Box::new(Locked { by, waits_for_readers, kind, head, tail }))
-    }
-
-    /// Returns why a part of a transaction cannot proceed, if another transaction holds a conflicting lock.
-    ///
-    /// Only shared reads wait, and only for locks of keys, whose holders never wait. So there are no deadlocks.
-    fn conflict(&self, ops: &[BatchOp<'_>], kind: WriteKind, head: &[u8], tail: &[u8]) -> Option<NotDone> {
-        let by = self.view.state.locks.blocker(ops)?;
-        Some(if ops.iter().all(BatchOp::is_shared_read) && self.view.state.locks.holder_of_all().is_none() {
-            self.locked(by, kind, head, tail)
-        } else {
-            Failure::locked().into()
-        })
+        NotDone::Locked(Box::new(Locked { by, kind, head, tail }))
     }
 
     /// Checks all conditions of a batch, or of its part in the deciding shard, and then applies it as the transaction `txn`.
@@ -418,16 +402,11 @@ impl AppliedWrite<'_> {
     fn prepare(&mut self, head: &[u8], tail: &[u8]) -> Answer {
         let prepare: Prepare<'_> = codec::decode_borrowed(head).map_err(BadEntry::from)?;
         let Prepare { txn, keyspace, ops } = prepare;
-        if let [op] = ops[..]
-            && op.is_barrier()
-        {
-            return self.prepare_barrier(txn, op, head);
-        }
         if self.view.state.locks.is_held_by(&txn) {
             return Ok(Err(Failure::locked().into()));
         }
-        if let Some(conflict) = self.conflict(&ops, WriteKind::Prepare, head, tail) {
-            return Ok(Err(conflict));
+        if let Some(by) = self.view.state.locks.blocker(&ops) {
+            return Ok(Err(self.locked(by, WriteKind::Prepare, head, tail)));
         }
         if !self.view.state.locks.has_room(&ops, head.len() + tail.len()) {
             return Ok(Err(too_many_transactions()));
@@ -498,8 +477,8 @@ impl AppliedWrite<'_> {
         if let Some(earlier) = self.earlier_outcome(id.as_ref(), RetriedKind::Batch)? {
             return Ok(earlier);
         }
-        if let Some(conflict) = self.conflict(&ops, WriteKind::Decide, head, tail) {
-            return Ok(Err(conflict));
+        if let Some(by) = self.view.state.locks.blocker(&ops) {
+            return Ok(Err(self.locked(by, WriteKind::Decide, head, tail)));
         }
         if self.view.state.decisions.len() >= DECISIONS_MAX {
             return Ok(Err(too_many_transactions()));

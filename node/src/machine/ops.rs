@@ -1,6 +1,6 @@
 //! Operations on the rows of a shard. Deterministic: they have the same result on every replica.
 
-use super::{barriers, ranges};
+use super::{clearing, ranges};
 use crate::rows::items::BadEntry;
 use crate::rows::range_rows::RangeRows;
 use crate::rows::view::View;
@@ -179,7 +179,7 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
             BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
                 unreachable!("`edits::resolve` has replaced them by puts")
             }
-            BatchOp::Clear => barriers::begin_clearing(view),
+            BatchOp::Clear => clearing::begin_clearing(view),
             BatchOp::Check { .. }
             | BatchOp::LockRange { .. }
             | BatchOp::CheckLock { .. }

@@ -6,7 +6,8 @@ use crate::machine::{Done, WriteKind};
 use crate::reply::Reply;
 use crate::rows::flusher::FlusherEvent;
 use bytes::Bytes;
-use shkv_proto::message::{ChangeReplicas, Failure, HoldDone, NewMarks, RaftMessage, ReplicaStatus};
+use shkv_proto::codec;
+use shkv_proto::message::{ChangeReplicas, Failure, HoldDone, NewMarks, RaftMessage, ReplicaStatus, TxnId};
 use shkv_proto::{Epoch, NodeId, ReplicaId, ShardId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -15,6 +16,9 @@ pub const MAILBOX_MESSAGES_MAX: usize = 4096;
 
 /// Receives the result of a balancer's request.
 pub type ResultSender = oneshot::Sender<Result<(), Failure>>;
+
+/// The place of a request in a shard's queue for locks, once it may proceed. Dropping it leaves the queue.
+pub type Turn = std::sync::Arc<u64>;
 
 /// The status of an owner.
 pub struct OwnerStatus {
@@ -34,6 +38,10 @@ pub enum Message {
     Writes(Vec<(ShardId, WriteJob)>),
     /// A linearizable read that waits until it may access this replica's rows.
     Read(ShardId, ReplicaId, ReadBarrier),
+    /// A linearizable read that waits until no transaction locks its keys.
+    AwaitTurn(ShardId, Box<super::Footprint>, oneshot::Sender<Result<Turn, Failure>>),
+    /// Such a read has dropped its turn.
+    TurnEnded(ShardId),
     /// A [read](super::disk_reads) of this shard has ended.
     DiskRead(ShardId),
     /// A request of a snapshot's coordinator.
@@ -119,6 +127,18 @@ pub struct WriteJob {
     pub waiter: Waiter,
 }
 
+impl WriteJob {
+    /// Creates a write that has arrived at `now`. A prepare waits for locks only if its transaction allows it, and then
+    /// not to its deadline: in a long queue, every prepare would get its locks just when it is too late to use them.
+    pub fn new(kind: WriteKind, head: Bytes, tail: Bytes, mut waiter: Waiter, now: u64) -> Self {
+        if kind == WriteKind::Prepare {
+            let waits = codec::decode_prefix::<TxnId>(&head).is_ok_and(|(txn, _)| txn.waits());
+            waiter.waits_until = if waits { waiter.deadline - waiter.deadline.saturating_sub(now) / 4 } else { 0 };
+        }
+        Self { kind, head, tail, waiter }
+    }
+}
+
 /// Receiver of the response to a write.
 #[derive(Debug)]
 pub enum Caller {
@@ -135,6 +155,10 @@ pub struct Waiter {
     pub caller: Option<Caller>,
     /// Deadline in nanoseconds of the node's clock.
     pub deadline: u64,
+    /// The time until which the write waits for locks; 0 if it fails at once.
+    pub waits_until: u64,
+    /// Its turn, if it has waited for locks.
+    pub turn: Option<Turn>,
     /// When the write was last proposed, and whether it was blocked by a lock before.
     pub proposed: Option<(u64, bool)>,
     /// The epoch in the header of the client's request, if any.
@@ -144,17 +168,17 @@ pub struct Waiter {
 impl Waiter {
     /// Creates a waiter for a client or another node.
     pub fn remote(reply: Reply, deadline: u64, routed_by: Epoch) -> Self {
-        Self { caller: Some(Caller::Remote(reply)), deadline, proposed: None, routed_by }
+        Self { caller: Some(Caller::Remote(reply)), deadline, waits_until: deadline, routed_by, ..Self::none() }
     }
 
     /// Creates a waiter for a task of this process.
     pub fn local(caller: oneshot::Sender<Result<Done, Failure>>, deadline: u64, routed_by: Epoch) -> Self {
-        Self { caller: Some(Caller::Local(caller)), deadline, proposed: None, routed_by }
+        Self { caller: Some(Caller::Local(caller)), deadline, waits_until: deadline, routed_by, ..Self::none() }
     }
 
     /// Creates a waiter that ignores the response.
     pub fn none() -> Self {
-        Self { caller: None, deadline: u64::MAX, proposed: None, routed_by: Epoch::NONE }
+        Self { caller: None, deadline: u64::MAX, waits_until: 0, turn: None, proposed: None, routed_by: Epoch::NONE }
     }
 
     /// Sends the response, unless one was sent before.

@@ -15,6 +15,7 @@ mod election_timeout;
 mod expiry;
 mod flush;
 mod flushed_expiries;
+mod footprint;
 mod full_followers;
 mod idle;
 pub mod message;
@@ -35,8 +36,9 @@ mod throttle;
 mod tick_state;
 mod ticks;
 
+pub use footprint::Footprint;
 pub use message::{
-    HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, ResultSender, Waiter, WriteJob, send_blocking,
+    HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, ResultSender, Turn, Waiter, WriteJob, send_blocking,
 };
 pub use reads::{PendingReads, ReadBarrier};
 pub use round::{RecoveryTask, Round};
@@ -304,6 +306,18 @@ impl Owner {
                     None => drop(barrier.send(Err(Failure::WrongShard { epoch: self.shared.epoch() }))),
                 }
                 self.mark_dirty(shard.0);
+            }
+            Message::AwaitTurn(id, footprint, reader) => {
+                if let Some(shard) = self.shards.get_mut(id.0) {
+                    shard.await_turn(*footprint, reader);
+                    shard.mark_dirty(id.0, &mut self.dirty);
+                }
+            }
+            Message::TurnEnded(id) => {
+                if let Some(shard) = self.shards.get_mut(id.0) {
+                    shard.end_turn();
+                    shard.mark_dirty(id.0, &mut self.dirty);
+                }
             }
             Message::Hold(id, request) => {
                 // Without a replica the request is dropped, which fails it.

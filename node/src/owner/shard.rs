@@ -6,6 +6,7 @@ mod copies;
 mod etcd;
 mod fetching;
 mod history_release;
+mod lock_queue;
 mod lock_watch;
 mod log_output;
 mod marks;
@@ -33,7 +34,7 @@ use bytes::Bytes;
 use fetching::{Fetching, Readiness};
 use shkv_net::distance;
 use shkv_proto::limits::REPLICAS_MAX;
-use shkv_proto::message::{Failure, TxnId};
+use shkv_proto::message::Failure;
 use shkv_proto::{NodeId, ReplicaId};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -49,14 +50,6 @@ const LEARNED_NODES_MAX: usize = 2 * REPLICAS_MAX as usize;
 /// A newer lease is published when less than this remains of the published one. Longer than the heartbeat interval, so that every heartbeat
 /// renews the lease.
 const LEASE_RENEWAL_MARGIN: Duration = Duration::from_millis(LEASE.as_millis() as u64 * 9 / 10);
-
-/// A write that waits until a transaction releases a lock.
-#[derive(Debug)]
-struct LockedWrite {
-    by: TxnId,
-    waits_for_readers: bool,
-    job: WriteJob,
-}
 
 /// An offer of the leadership to another replica.
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +75,7 @@ struct InFlightEntry {
 /// A shard as driven by its owner.
 ///
 /// # Invariants
-/// * `queued_bytes` is the size of all writes in `queue` and `locked_writes`.
+/// * `queued_bytes` is the size of all writes in `queue`.
 /// * The entries in flight have one term and ascending indexes.
 /// * Entries are applied in order without gaps: the next one follows `meta.state.index`.
 /// * `flushed` never exceeds the applied index.
@@ -148,8 +141,7 @@ pub struct Shard {
     in_flight: VecDeque<InFlightEntry>,
     /// Whether the last proposed entry must be applied before the next one is built.
     has_barrier: bool,
-    /// Writes that wait for a lock. Their bytes count as queued.
-    locked_writes: Vec<LockedWrite>,
+    lock_queue: lock_queue::LockQueue,
     lock_watch: lock_watch::LockWatch,
     /// The rules by which the next entry is applied.
     rules: Rules,
@@ -224,7 +216,7 @@ impl Shard {
             queued_bytes: 0,
             in_flight: VecDeque::new(),
             has_barrier: false,
-            locked_writes: Vec::new(),
+            lock_queue: lock_queue::LockQueue::default(),
             lock_watch: lock_watch::LockWatch::default(),
             rules,
             shard_clock,
@@ -342,6 +334,7 @@ impl Shard {
         let applied_end = round.applied_bytes + round.applied_bytes_max;
         loop {
             let budget_bytes = u64::try_from(round.table_growth_max.saturating_sub(round.table_growth)).ok();
+            self.grant_turns();
             if self.replica.leads() && !self.is_held(round.now) {
                 self.release_history(round);
                 self.read_expiries(round)?;
@@ -405,8 +398,7 @@ impl Shard {
 
     #[cfg(debug_assertions)]
     fn check_invariants(&self) {
-        let has_queued = !self.queue.is_empty() || !self.locked_writes.is_empty();
-        debug_assert!(has_queued || self.queued_bytes == 0, "only queued writes are counted");
+        debug_assert!(!self.queue.is_empty() || self.queued_bytes == 0, "only queued writes are counted");
         debug_assert!(
             self.in_flight.iter().is_sorted_by(|a, b| a.entry.term == b.entry.term),
             "entries in flight have one term"
@@ -417,13 +409,13 @@ impl Shard {
     /// Requests the resolution of transactions that have held locks for too long.
     fn watch_locks(&mut self, round: &mut Round) {
         if self.replica_view.term().is_none() || !self.has_locks {
-            return self.lock_watch.clear(round.now);
+            return self.lock_watch.clear();
         }
         if self.replica_view.begin_clearing_task() {
             round.recovery_tasks.push(RecoveryTask::ClearRows(self.replica_view.shard));
         }
         let resolve = |txn| round.recovery_tasks.push(RecoveryTask::ResolveLocks(self.replica_view.shard, txn));
-        self.lock_watch.watch(&self.replica_view, !self.locked_writes.is_empty(), round.now, resolve);
+        self.lock_watch.watch(&self.replica_view, !self.lock_queue.is_empty(), round.now, resolve);
     }
 
     /// Records that a follower has received a message that was sent at `stamp` in `term`. Ignores responses of other terms: they do not
@@ -487,7 +479,7 @@ impl Shard {
 
     /// Returns whether any write is queued, in flight or waiting for a lock.
     pub fn is_busy(&self) -> bool {
-        !self.queue.is_empty() || !self.in_flight.is_empty() || !self.locked_writes.is_empty()
+        !self.queue.is_empty() || !self.in_flight.is_empty() || !self.lock_queue.is_empty()
     }
 
     /// Queues a write, or responds with a failure.
@@ -499,8 +491,7 @@ impl Shard {
             return job.waiter.failed(&failure);
         }
         self.expiry.record_write(job.kind, &job.head, self.shard_clock);
-        self.queued_bytes += job.head.len() + job.tail.len();
-        self.queue.push_back(job);
+        self.queue_in_turn(job);
     }
 
     /// Returns the log time in milliseconds. It never advances faster than the node's clock. Therefore a retried write may look too
@@ -629,16 +620,14 @@ impl Shard {
                         }
                         waiter.answer(Ok(done));
                     }
-                    Err(NotDone::Failure(failure)) => {
-                        if matches!(failure, Failure::Aborted { .. }) {
-                            self.lock_watch.has_aborted = true;
-                        }
-                        waiter.answer(Err(failure));
+                    Err(NotDone::Failure(failure)) => waiter.answer(Err(failure)),
+                    Err(NotDone::Locked(locked)) => {
+                        let machine::Locked { kind, head, tail, .. } = *locked;
+                        self.wait_for_locks(WriteJob { kind, head, tail, waiter });
                     }
-                    Err(NotDone::Locked(locked)) => self.wait_for_lock(*locked, waiter),
                 }
             }
-            self.requeue_unlocked();
+            self.lock_queue.has_changed = true;
             self.fetching.record_applied(entry.index);
         }
         round.results = answers;

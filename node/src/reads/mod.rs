@@ -24,12 +24,14 @@ mod resharded;
 pub mod scan;
 pub mod scrub;
 mod steps;
+mod turns;
 pub mod validate;
 
 pub use steps::{read_blocking, read_index, read_row_blocking};
 
 use crate::machine::WriteKind;
 use crate::optimisation::Optimisation;
+use crate::owner::Footprint;
 use crate::replica_view::{Lookup, ReplicaView, next_expiry, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::{LongestWait, WaitReason};
@@ -42,6 +44,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
+use shkv_proto::keys;
 use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetWithExpiryDone, NEVER};
 use shkv_proto::{Epoch, Frame, Kind, SnapshotId};
 use std::pin::pin;
@@ -176,12 +179,13 @@ async fn get_slow(
             read_row_blocking(move || replica_view.get(&key)).await
         }
     };
-    let state = |lookup: &Lookup| ReadState {
-        revision: lookup.revision,
-        is_locked: lookup.is_locked,
-        first_expiry: lookup.found.as_ref().map(|row| next_expiry(row.expires, &row.value, lookup.clock_ms)),
+    let state = |lookup: &Lookup| {
+        let first_expiry = lookup.found.as_ref().map(|row| next_expiry(row.expires, &row.value, lookup.clock_ms));
+        let locked = lookup.is_locked.then(|| Footprint::of_read(&key, Some(&keys::bound_after(&key, false))));
+        (ReadState { revision: lookup.revision, is_locked: false, first_expiry }, locked)
     };
-    let read = read_consistent(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
+    let read =
+        turns::read_unlocked(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
     match read.await.and_then(|lookup| replica_view.check_fence(options.routed_by).map(|()| lookup)) {
         Ok(lookup) => {
             let done =
@@ -237,7 +241,7 @@ fn is_covered_by_lease(shared: &Shared, replica_view: &ReplicaView, term: Option
 pub struct ReadState {
     /// The shard's revision when the rows were read.
     pub revision: u64,
-    /// Whether a transaction had locked one of the rows.
+    /// Whether the result waits for transactions to end. Reads of rows use [`turns`] instead, so that they cannot starve.
     pub is_locked: bool,
     /// The earliest expiry time of the rows, if there are any.
     pub first_expiry: Option<u64>,

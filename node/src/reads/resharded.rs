@@ -49,7 +49,7 @@ pub fn page(
         for shard in shards {
             let (shared, head) = (shared.clone(), head.clone());
             requests.spawn(boxed(async move {
-                call::leader_raw::<ScanDone>(&shared, shard, Kind::Scan, head, Bytes::new(), deadline).await
+                call::leader_raw::<ScanDone>(&shared, shard, Kind::Scan, head, Bytes::new(), deadline.into()).await
             }));
         }
         let (mut rows, mut nexts) = (Vec::new(), Vec::new());

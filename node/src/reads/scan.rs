@@ -1,7 +1,9 @@
 //! Scans of one shard, and scans merged over several. Small pages are read on the connection's thread, as
 //! gets are; larger ones on a thread that may block on the disk.
 
-use super::{ReadState, is_consistent, past, read_blocking, read_consistent, resharded};
+use super::turns::read_unlocked;
+use super::{ReadState, is_consistent, past, read_blocking, resharded};
+use crate::owner::Footprint;
 use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, head_of};
 use crate::request_stats::LongestWait;
@@ -105,7 +107,10 @@ async fn closed_page(
     let limits = limits_of(&scan);
     let scan = Arc::new(scan);
     let read = || read_page(replica_view.clone(), scan.clone(), limits);
-    read_consistent(shared, &replica_view, scan.consistency, context.deadline, longest, read, state_of).await
+    read_unlocked(shared, &replica_view, scan.consistency, context.deadline, longest, read, |page| {
+        state_of(page, &scan)
+    })
+    .await
 }
 
 /// Handles a [`Scan`] of several shards: the one in the header and those in `scan.other_shards`. Replies with one merged page.
@@ -116,8 +121,14 @@ pub fn merged_scan(shared: &Shared, shard: ShardId, scan: &Scan, reply: Reply) {
     }
 }
 
-fn state_of(page: &Page) -> ReadState {
-    ReadState { revision: page.revisions[0], is_locked: page.is_locked, first_expiry: page.first_expiry }
+/// Returns the state of a page, and the keys that it covers if one of them is locked.
+fn state_of(page: &Page, scan: &Scan) -> (ReadState, Option<Footprint>) {
+    let locked = page.is_locked.then(|| match &page.next {
+        None => Footprint::of_read(&scan.start, scan.end.as_deref()),
+        Some(next) if scan.reverse => Footprint::of_read(next, scan.end.as_deref()),
+        Some(next) => Footprint::of_read(&scan.start, Some(next)),
+    });
+    (ReadState { revision: page.revisions[0], is_locked: false, first_expiry: page.first_expiry }, locked)
 }
 
 fn limits_of(scan: &Scan) -> PageLimits {
@@ -270,7 +281,8 @@ pub(super) async fn page(
     let consistency = scan.consistency;
     let scan = Arc::new(scan);
     let read = || read_page(replica_view.clone(), scan.clone(), limits);
-    let result = read_consistent(shared, &replica_view, consistency, deadline, longest, read, state_of).await;
+    let result =
+        read_unlocked(shared, &replica_view, consistency, deadline, longest, read, |page| state_of(page, &scan)).await;
     if matches!(result, Err(Failure::WrongShard { .. })) && resharded::is_resharded(shared, &replica_view, &scan, epoch)
     {
         return resharded::page(shared.clone(), replica_view, Arc::unwrap_or_clone(scan), limits, deadline).await;

@@ -300,7 +300,8 @@ impl Copier {
         let head = encode(previous)?;
         let tail = if self.is_emptying { EMPTYING } else { FROM_LEADER };
         let deadline = Instant::now() + REQUEST_TIME_MAX;
-        let response = call::leader_raw(shared, source, Kind::FetchRows, head.clone(), tail.into(), deadline).await;
+        let response =
+            call::leader_raw(shared, source, Kind::FetchRows, head.clone(), tail.into(), deadline.into()).await;
         if !matches!(response, Err(Failure::Refusal { code: RefusalCode::Forgotten, .. })) {
             return Ok(FetchedPage { page: response?, requested: previous.clone(), is_from_leader: true });
         }
@@ -326,7 +327,7 @@ impl Copier {
         let (restart, deadline) =
             (CopyProgress { is_recopy: true, ..CopyProgress::default() }, Instant::now() + REQUEST_TIME_MAX);
         let response =
-            call::leader_raw(shared, source, Kind::FetchRows, encode(&restart)?, tail.into(), deadline).await;
+            call::leader_raw(shared, source, Kind::FetchRows, encode(&restart)?, tail.into(), deadline.into()).await;
         Ok(FetchedPage { page: response?, requested: restart, is_from_leader: true })
     }
 

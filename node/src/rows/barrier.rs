@@ -1,7 +1,4 @@
-//! The lock of a shard that is taken although transactions hold keys within it. Pure.
-//!
-//! Beside busy writers, a lock on many keys would never find them all free. A barrier stops new transactions at once,
-//! and its owner proceeds when the earlier ones have finished. Those never wait for a barrier, so there is no deadlock.
+//! The lock that keeps all other transactions out of a range, whichever keys they use. A shard has at most one. Pure.
 
 use shkv_proto::message::{BatchOp, KeySpan, TxnId};
 

@@ -61,6 +61,12 @@ struct LockedRange {
     end: Option<Key>,
 }
 
+impl LockedRange {
+    fn span(&self) -> KeySpan<'_> {
+        KeySpan { start: &self.start, end: self.end.as_deref(), skips_pages: false }
+    }
+}
+
 impl Locks {
     /// Returns whether nothing is locked.
     #[must_use]
@@ -109,16 +115,6 @@ impl Locks {
         self.barrier = next.map(|next| Box::new(Barrier { txn, kind: BarrierKind::Clearing { next: next.to_vec() } }));
     }
 
-    /// Returns a transaction that the owner of the barrier must wait for.
-    #[must_use]
-    pub fn before_barrier(&self) -> Option<TxnId> {
-        let barrier = self.barrier()?;
-        match barrier.is_exclusive() {
-            true => self.prepared.keys().copied().find(|txn| *txn != barrier.txn),
-            false => self.holder_in(barrier.range()),
-        }
-    }
-
     /// Returns the transaction that has locked a key exclusively.
     #[must_use]
     pub fn holder(&self, key: &[u8]) -> Option<TxnId> {
@@ -144,10 +140,16 @@ impl Locks {
         self.holder_of_all().or_else(|| range.parts().find_map(holder_of_part))
     }
 
-    /// Returns whether any transaction holds a shared lock.
-    #[must_use]
-    pub fn has_shared(&self) -> bool {
-        !self.shared_keys.is_empty() || !self.ranges.is_empty()
+    /// Returns a transaction that has any lock within a range.
+    fn locker_in(&self, range: KeySpan<'_>) -> Option<TxnId> {
+        let shared_key = || {
+            let (key, holders) =
+                self.shared_keys.range::<[u8], _>((Bound::Included(range.start), Bound::Unbounded)).next()?;
+            holders.first().copied().filter(|_| range.contains(key))
+        };
+        let overlaps = |locked: &LockedRange| locked.span().overlaps(range);
+        let shared_range = || self.ranges.iter().find(|(_, ranges)| ranges.iter().any(overlaps)).map(|(txn, _)| *txn);
+        self.holder_in(range).or_else(shared_key).or_else(shared_range)
     }
 
     /// Returns a transaction whose lock, exclusive or shared, keeps a key from being written.
@@ -156,18 +158,13 @@ impl Locks {
         if self.is_empty() {
             return None;
         }
-        self.barrier_at(key).or_else(|| self.locker_of(key))
-    }
-
-    /// Returns the owner of the barrier if that covers a key.
-    fn barrier_at(&self, key: &[u8]) -> Option<TxnId> {
-        self.barrier().filter(|barrier| barrier.range().contains(key)).map(|barrier| barrier.txn)
+        let barrier = self.barrier().filter(|barrier| barrier.range().contains(key));
+        barrier.map(|barrier| barrier.txn).or_else(|| self.locker_of(key))
     }
 
     /// Like [`Locks::write_blocker`], for a transaction that passes a [`BarrierKind::Range`].
     fn locker_of(&self, key: &[u8]) -> Option<TxnId> {
-        let has_key =
-            |range: &LockedRange| key >= &range.start[..] && range.end.as_ref().is_none_or(|end| key < &end[..]);
+        let has_key = |range: &LockedRange| range.span().contains(key);
         self.holder(key)
             .or_else(|| self.shared_keys.get(key)?.first().copied())
             .or_else(|| self.ranges.iter().find(|(_, ranges)| ranges.iter().any(has_key)).map(|(txn, _)| *txn))
@@ -186,11 +183,15 @@ impl Locks {
         let passes = owner.is_some();
         #[cfg(debug_assertions)]
         let passes = passes || planted(Bug::BarrierIgnored);
+        let barrier = self.barrier().filter(|_| !passes);
         ops.iter().find_map(|op| match op.range() {
-            Some(_) if *op == BatchOp::Clear => self.barrier().map(|it| it.txn).or(self.holders().next().copied()),
-            Some(range) => self.holder_in(range),
-            // Even a check locks its key, so the owner of the barrier would have to wait for it.
-            None if !passes && !op.is_shared_read() && self.barrier_at(op.key()).is_some() => self.barrier_at(op.key()),
+            #[cfg(debug_assertions)]
+            Some(_) if *op == BatchOp::Clear && planted(Bug::ClearIgnoresLocks) => self.barrier().map(|it| it.txn),
+            Some(range) if op.is_barrier() => self.barrier().map(|it| it.txn).or_else(|| self.locker_in(range)),
+            Some(range) => {
+                barrier.filter(|it| it.range().overlaps(range)).map(|it| it.txn).or_else(|| self.holder_in(range))
+            }
+            None if let Some(barrier) = barrier.filter(|it| it.range().contains(op.key())) => Some(barrier.txn),
             None if op.is_write() => self.locker_of(op.key()),
             None => self.holder(op.key()),
         })
@@ -297,7 +298,8 @@ impl Locks {
             self.keys.len()
         );
         debug_assert!(!self.prepared.is_empty() || self.bytes == 0, "{} bytes but no prepared part", self.bytes);
-        debug_assert!(!self.prepared.is_empty() || !self.has_shared(), "no transaction holds the shared locks");
+        let has_shared = !self.shared_keys.is_empty() || !self.ranges.is_empty();
+        debug_assert!(!self.prepared.is_empty() || !has_shared, "no transaction holds the shared locks");
         debug_assert!(self.bytes <= PREPARED_BYTES_MAX, "{} bytes are prepared", self.bytes);
         debug_assert!(self.keys.len() <= LOCKED_KEYS_MAX, "{} keys are locked", self.keys.len());
     }

@@ -311,7 +311,7 @@ impl Connection {
         }
         let deadline = self.batch_received_at + timeout_of(&frame).as_nanos() as u64;
         let waiter = Waiter::remote(reply.deferred(), deadline, frame.header.epoch);
-        let job = WriteJob { kind, head: frame.head, tail: frame.tail, waiter };
+        let job = WriteJob::new(kind, frame.head, frame.tail, waiter, self.batch_received_at);
         let owner = self.shared.owner_of(replica_view.shard);
         if self.writes.len() <= owner {
             self.writes.resize_with(owner + 1, Vec::new);

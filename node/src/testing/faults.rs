@@ -305,8 +305,8 @@ pub enum Bug {
     WritesIgnoreFence,
     /// Rows keep their versions when their keyspace is swapped.
     SwapKeepsVersions,
-    /// A transaction may take over the locks of another one although requests wait for them.
-    LocksTakenOver,
+    /// A prepare does not wait for earlier requests that wait for its keys.
+    WaiterOvertaken,
     /// Rows that a reshard has copied before a swap get their old versions back.
     RenumberingNotInherited,
     /// A shard continues to write while a snapshot is taken.
@@ -415,12 +415,14 @@ pub enum Bug {
     EmptyingEndsSnapshots = 470,
     /// Watches get no deletions for the rows of an emptied keyspace.
     EmptyingNotReported = 471,
-    /// A barrier counts as taken while earlier transactions still have locks.
-    BarrierNotDrained = 472,
+    /// A shard is cleared while other transactions have locks in it.
+    ClearIgnoresLocks = 472,
     /// Batches pass the lock of a range.
     BarrierIgnored = 473,
     /// A missing row counts as unchanged although a row with its key was removed.
     RemovalsIgnored = 474,
+    /// A transaction that may wait prepares all its shards at once.
+    WaitsInAnyOrder = 475,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -436,7 +438,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 123] = [
+    pub const ALL: [Self; 124] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -524,7 +526,8 @@ impl Bug {
         Self::ReadsIgnoreFence,
         Self::WritesIgnoreFence,
         Self::SwapKeepsVersions,
-        Self::LocksTakenOver,
+        Self::WaiterOvertaken,
+        Self::WaitsInAnyOrder,
         Self::RenumberingNotInherited,
         Self::LevelAlone,
         Self::EarlierRemoved,
@@ -539,7 +542,7 @@ impl Bug {
         Self::DropNotClosed,
         Self::EmptyingEndsSnapshots,
         Self::EmptyingNotReported,
-        Self::BarrierNotDrained,
+        Self::ClearIgnoresLocks,
         Self::BarrierIgnored,
         Self::RemovalsIgnored,
         Self::EvictedClientsForgotten,

@@ -34,7 +34,22 @@ pub async fn leader<T: serde::de::DeserializeOwned>(
     deadline: Instant,
 ) -> Result<(T, Bytes), Failure> {
     let head = codec::encode(head).map_err(|error| Failure::malformed(&error))?;
-    leader_raw(shared, shard, kind, head.into(), tail, deadline).await
+    leader_raw(shared, shard, kind, head.into(), tail, deadline.into()).await
+}
+
+/// The time limits of a request that may wait long at the leader, but must not wait long for one.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadlines {
+    /// No further attempt starts after it.
+    pub retries: Instant,
+    /// The deadline of each attempt.
+    pub response: Instant,
+}
+
+impl From<Instant> for Deadlines {
+    fn from(deadline: Instant) -> Self {
+        Self { retries: deadline, response: deadline }
+    }
 }
 
 /// Sends a request whose head is already encoded. See [`leader`].
@@ -47,7 +62,7 @@ pub async fn leader_raw<T: serde::de::DeserializeOwned>(
     kind: Kind,
     head: Bytes,
     tail: Bytes,
-    deadline: Instant,
+    deadlines: Deadlines,
 ) -> Result<(T, Bytes), Failure> {
     let epoch_at_start = shared.epoch();
     let attempt = |next: Attempt| {
@@ -60,7 +75,7 @@ pub async fn leader_raw<T: serde::de::DeserializeOwned>(
                     routes.note_not_leader(shard, node, hint);
                 }
             };
-            let error = match call_once(shared, node, frame, deadline).await {
+            let error = match call_once(shared, node, frame, deadlines.response).await {
                 Ok(response) => {
                     if let (Some(routes), Some(node)) = (shared.routes(), node) {
                         routes.note_leader(shard, node);
@@ -92,7 +107,7 @@ pub async fn leader_raw<T: serde::de::DeserializeOwned>(
         }
     };
     // `RetryKind::Read` is used for writes, too: `attempt` returns a final error if the request may have been carried out.
-    let response = call(RetryKind::Read, Span::until(deadline), attempt).await?;
+    let response = call(RetryKind::Read, Span::until(deadlines.retries), attempt).await?;
     let head = codec::decode(&response.head).map_err(|error| Failure::unknown(error.to_string()))?;
     Ok((head, response.tail))
 }
@@ -217,26 +232,38 @@ pub async fn propose(
     tail: Bytes,
     deadline: Option<Instant>,
 ) -> Result<Done, Failure> {
-    propose_routed(shared, (shard, Epoch::NONE), kind, head, tail, deadline).await
+    let until = deadline.map_or(u64::MAX, |deadline| on_node_clock(shared, deadline));
+    let job = |sender| WriteJob::new(kind, head, tail, Waiter::local(sender, until, Epoch::NONE), shared.clock.now());
+    submit(shared, shard, job).await
 }
 
-/// Like [`propose`], for a client's request with the given epoch in its header.
+/// Proposes the decision of a client's request, which had `routed_by` in its header. It waits for locks until
+/// `waits_until`, if at all. Once it is proposed, the call waits until its outcome is certain.
 ///
 /// # Errors
 /// The same as [`propose`].
-pub async fn propose_routed(
+pub async fn decide(
     shared: &Shared,
     (shard, routed_by): (ShardId, Epoch),
-    kind: WriteKind,
     head: Bytes,
     tail: Bytes,
-    deadline: Option<Instant>,
+    waits_until: Option<Instant>,
+) -> Result<Done, Failure> {
+    let waits_until = waits_until.map_or(0, |until| on_node_clock(shared, until));
+    let waiter = |sender| Waiter { waits_until, ..Waiter::local(sender, u64::MAX, routed_by) };
+    submit(shared, shard, |sender| WriteJob { kind: WriteKind::Decide, head, tail, waiter: waiter(sender) }).await
+}
+
+fn on_node_clock(shared: &Shared, time: Instant) -> u64 {
+    shared.clock.now() + time.saturating_duration_since(Instant::now()).as_nanos() as u64
+}
+
+async fn submit(
+    shared: &Shared,
+    shard: ShardId,
+    job: impl FnOnce(oneshot::Sender<Result<Done, Failure>>) -> WriteJob,
 ) -> Result<Done, Failure> {
     let (sender, outcome) = oneshot::channel();
-    let until = deadline.map_or(u64::MAX, |deadline| {
-        shared.clock.now() + deadline.saturating_duration_since(Instant::now()).as_nanos() as u64
-    });
-    let job = WriteJob { kind, head, tail, waiter: Waiter::local(sender, until, routed_by) };
-    shared.send(shared.owner_of(shard), Message::Writes(vec![(shard, job)])).await;
+    shared.send(shared.owner_of(shard), Message::Writes(vec![(shard, job(sender))])).await;
     outcome.await.unwrap_or_else(|_| Err(Failure::unknown("the node is stopping")))
 }

@@ -1,6 +1,6 @@
 //! Two-phase commit of batches that write to several shards.
 //!
-//! The leader of the batch's lowest-numbered shard is the coordinator; the other shards are participants. They prepare in parallel:
+//! The leader of the batch's lowest-numbered shard is the coordinator; the other shards are participants. They [prepare](prepare):
 //! each checks its conditions, locks its keys and logs its part. One entry in the log of the coordinator's shard then decides the
 //! transaction and applies that shard's own part. Afterwards the participants finish: they apply their parts and release the locks
 //! (Aguilera et al., Sinfonia, SOSP 2007, section 4; Gray and Lamport, "Consensus on transaction commit", 2006, for why the
@@ -19,6 +19,7 @@ pub mod call;
 pub mod clearing;
 pub mod marking;
 mod partition;
+mod prepare;
 pub mod resolve;
 pub mod retried;
 
@@ -33,13 +34,14 @@ use crate::shared::Shared;
 use crate::testing::txn_points::Step;
 use bytes::Bytes;
 use partition::{GatheredReads, ShardBatch};
+use prepare::{Prepared, Prepares};
 use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::message::RefusalCode;
 use shkv_proto::message::RetryId;
-use shkv_proto::message::{Batch, BatchDone, Failure, Finish, FinishDone, Prepare, PrepareDone, TxnId};
-use shkv_proto::{Epoch, Frame, Kind, ShardId};
+use shkv_proto::message::{Batch, BatchDone, Failure, Finish, FinishDone, TxnId};
+use shkv_proto::{Epoch, Feature, Frame, Kind, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +49,6 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Maximum time for the participants to prepare. Their keys stay locked during this time.
-const PREPARE_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(2), 8);
 /// Maximum time for which the reply to the client waits for the participants to finish, so that it can include their revisions.
 const FINISH_TIME_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 5);
 /// Timeout of one request to a participant to finish.
@@ -118,15 +118,15 @@ async fn coordinate(
     if let Some(outcome) = retried::outcome(shared, batch.id, parts.keys().copied(), deadline - REPLY_MARGIN).await {
         return outcome;
     }
-    let txn = TxnId { shard: replica_view.shard, term, number: shared.txn_number() };
-    let participants = parts.keys().copied().collect();
-    let coordinator = Arc::new(Coordinator::new(shared.clone(), replica_view.clone(), term, txn, participants));
-    coordinator.register();
-    shared.steps.reach(Step::BeforePrepare).await;
-    let decision = match coordinator.prepare(frame.header.kind.prepare_kind(), &batch, &parts, deadline).await {
+    let prepares =
+        Prepares { kind: frame.header.kind.prepare_kind(), keyspace: batch.keyspace, parts: &parts, deadline };
+    let (coordinator, prepared) = prepares.run(shared, replica_view, term).await;
+    let coordinator = Arc::new(coordinator);
+    let txn = coordinator.txn;
+    let decision = match prepared {
         Ok(prepared) => {
             shared.steps.reach(Step::BeforeDecide).await;
-            coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared).await
+            coordinator.decide((&batch, frame.header.epoch), &own_part, &parts, prepared, deadline).await
         }
         Err(failure) => Err(failure),
     };
@@ -223,9 +223,6 @@ async fn local_outcome(replica_view: &ReplicaView, batch: &Batch<'_>, deadline: 
     }
 }
 
-/// Each participant's response to its prepare, with the values that it has read.
-type Prepared = BTreeMap<ShardId, (PrepareDone, Bytes)>;
-
 /// The result of finishing one participant.
 enum Finished {
     /// The shard has applied its part. The number is its revision afterwards.
@@ -239,7 +236,8 @@ enum Finished {
 /// The coordinator of one transaction. It runs on the leader of the deciding shard.
 ///
 /// # Invariants
-/// * The deciding shard, `txn.shard`, has the lowest id of the batch's shards. `participants` are the others, in ascending order.
+/// * The deciding shard, `txn.shard`, has the lowest id of the batch's shards. `participants` are the others, in ascending order;
+///   after a failed prepare, only those that may have locks.
 /// * The transaction is in [`Shared::txns`] from before its first prepare until its decision is in the view or can no longer be made.
 /// * A decision is proposed only after every participant has prepared.
 /// * Participants commit only after the decision was applied. The deciding shard keeps the decision until every participant has finished.
@@ -279,49 +277,6 @@ impl Coordinator {
         debug_assert!(is_new, "{txn:?} is registered twice");
     }
 
-    /// Makes all participants prepare. If several fail, returns the failure that is most useful to the client; see [`precedence`].
-    async fn prepare(
-        &self,
-        kind: Kind,
-        batch: &Batch<'_>,
-        parts: &BTreeMap<ShardId, ShardBatch<'_>>,
-        deadline: Instant,
-    ) -> Result<Prepared, Failure> {
-        let deadline = (deadline - REPLY_MARGIN).min(Instant::now() + PREPARE_TIME_MAX.get());
-        let mut requests = JoinSet::new();
-        for (shard, part) in parts {
-            let head = codec::encode(&Prepare { txn: self.txn, keyspace: batch.keyspace, ops: part.ops.clone() });
-            let head = Bytes::from(head.map_err(|error| Failure::malformed(&error))?);
-            let (shared, shard, values) = (self.shared.clone(), *shard, part.values.clone().freeze());
-            requests.spawn(boxed(async move {
-                let response = call::leader_raw::<PrepareDone>(&shared, shard, kind, head, values, deadline);
-                (shard, response.await)
-            }));
-        }
-        let mut prepared = Prepared::new();
-        let mut failed: Option<Failure> = None;
-        while let Some(response) = requests.join_next().await {
-            match response {
-                Ok((shard, Ok(response))) => drop(prepared.insert(shard, response)),
-                Ok((shard, Err(failure))) => {
-                    let failure = match (parts.get(&shard), failure) {
-                        // The outcome of the batch is still certain: it is not committed unless this participant has prepared.
-                        (_, Failure::Unknown { text }) => Failure::aborted(format!("shard {shard}: {text}")),
-                        (_, Failure::NotLeader { .. }) => Failure::aborted(format!("shard {shard} has no leader")),
-                        (Some(part), failure) => part.failure_in_batch(failure),
-                        (None, failure) => failure,
-                    };
-                    failed = Some(match failed {
-                        Some(before) if precedence(&before) <= precedence(&failure) => before,
-                        _ => failure,
-                    });
-                }
-                Err(error) => failed = Some(Failure::aborted(error.to_string())),
-            }
-        }
-        failed.map_or(Ok(prepared), Err)
-    }
-
     /// Proposes the decision together with the deciding shard's part. Returns the result, the values that the batch has read, and a flag
     /// that is `false` if the result comes from an earlier transaction of the same batch.
     async fn decide(
@@ -330,6 +285,7 @@ impl Coordinator {
         own_part: &ShardBatch<'_>,
         parts: &BTreeMap<ShardId, ShardBatch<'_>>,
         prepared: Prepared,
+        deadline: Instant,
     ) -> Result<(Box<BatchDone>, Bytes, bool), Failure> {
         debug_assert!(prepared.keys().eq(&self.participants), "{:?} decides without all participants", self.txn);
         let removed = prepared.values().map(|(done, _)| done.removed).sum();
@@ -350,7 +306,8 @@ impl Coordinator {
         let mut values = own_part.values.clone();
         values.extend_from_slice(&read_values);
         let route = (self.txn.shard, routed_by);
-        let deciding = call::propose_routed(&self.shared, route, WriteKind::Decide, head.into(), values.freeze(), None);
+        let waits_until = Feature::LockQueues.is_in(self.shared.levels.cluster()).then(|| deadline - REPLY_MARGIN);
+        let deciding = call::decide(&self.shared, route, head.into(), values.freeze(), waits_until);
         let mut deciding = std::pin::pin!(deciding);
         // Polls the future once, which sends the proposal to the shard's owner before the step is reached.
         let result = tokio::select! { // both arms are cancel-safe: the future of the proposal is kept and awaited below
@@ -460,18 +417,6 @@ async fn wait_finished(tasks: &mut JoinSet<Finished>, revisions: &mut Vec<(Shard
         }
     }
     true
-}
-
-/// Returns the sort key of a failure. If several participants fail, the client gets the failure with the lowest key: permanent
-/// failures come first, and conditions are in the order of the batch.
-fn precedence(failure: &Failure) -> (u8, u32) {
-    match failure {
-        Failure::Refusal { .. } => (0, 0),
-        Failure::Condition { operation, .. } => (1, *operation),
-        Failure::WrongShard { .. } => (2, 0),
-        Failure::Aborted { .. } => (3, 0),
-        Failure::Busy { .. } | Failure::NotLeader { .. } | Failure::Behind { .. } | Failure::Unknown { .. } => (4, 0),
-    }
 }
 
 /// Returns the callback by which the owners report unfinished transactions and reshards. It starts a task for each.

@@ -39,6 +39,12 @@ impl<'a> KeySpan<'a> {
         self.parts().any(|(start, end)| key >= start && end.is_none_or(|end| key < end))
     }
 
+    /// Returns whether a key can be in both ranges, or in their excluded pages.
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.end.is_none_or(|end| other.start < end) && other.end.is_none_or(|end| self.start < end)
+    }
+
     /// Returns whether a shard with this part takes part in an operation on the range. Even an empty range has such a shard.
     #[must_use]
     pub fn involves(self, part: &Part) -> bool {

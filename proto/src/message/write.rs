@@ -326,7 +326,7 @@ impl<'a> BatchOp<'a> {
         matches!(self, Self::ReadShared { .. } | Self::ReadRange { .. })
     }
 
-    /// Returns whether the operation locks its range at once, and then waits for earlier transactions.
+    /// Returns whether the operation keeps all other transactions out of its range.
     #[must_use]
     pub fn is_barrier(&self) -> bool {
         matches!(self, Self::Clear | Self::LockRange { .. })
@@ -392,8 +392,20 @@ pub struct TxnId {
     pub shard: ShardId,
     /// Term of the coordinator. The transaction cannot commit in a later term.
     pub term: u64,
-    /// Counter of the coordinator.
+    /// Counter of the coordinator. Its highest bit is [`TxnId::WAITS`].
     pub number: u64,
+}
+
+impl TxnId {
+    /// The bit of the number with which a transaction promises to prepare its shards one by one, from the highest.
+    /// Since level 8.
+    pub const WAITS: u64 = 1 << 63;
+
+    /// Returns whether its prepares wait for locks, instead of failing.
+    #[must_use]
+    pub fn waits(self) -> bool {
+        self.number & Self::WAITS != 0
+    }
 }
 
 impl std::fmt::Display for TxnId {

@@ -295,10 +295,10 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         }
         Bug::EmptyingEndsSnapshots => aimed(directed::FLUSHES_AND_THE_PAST, &["and its snapshot have"]).long(),
         Bug::EmptyingNotReported => aimed(directed::FLUSHES, &["the watch lacks deletions"]).long(),
-        Bug::BarrierNotDrained => aimed(directed::FLUSHES_BESIDE_TRANSACTIONS, &["a transaction is torn"]).long(),
+        Bug::ClearIgnoresLocks => aimed(directed::FLUSHES_BESIDE_TRANSACTIONS, &["a transaction is torn"]).long(),
         Bug::BarrierIgnored => aimed(directed::LISTING_SCRIPTS, &["have listed the same keys"]).long(),
         Bug::RemovalsIgnored => aimed(directed::WATCHED_LOCK, &["WATCH has missed a lock"]).long(),
-        Bug::LocksTakenOver => aimed(directed::BUSY_LOCKS, &["a command is starved"]),
+        Bug::WaiterOvertaken | Bug::WaitsInAnyOrder => aimed(directed::HOT_KEYS, &["is starved"]).long(),
         Bug::ReadsIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::WritesIgnoreFence => aimed(directed::SWAPS, &[NOT_LINEARIZABLE]),
         Bug::SwapKeepsVersions => aimed(directed::SWAP_OF_EQUALS, &["identifies two rows"]),

@@ -24,6 +24,7 @@ use crate::storage::tree::page::page_key;
 use crate::storage::tree::{PAGE_BYTES, Page};
 use bytes::Bytes;
 use isolation::Isolation;
+pub(super) use isolation::OPTIMISTIC_ROUNDS;
 use read_limit::ReadSizes;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;

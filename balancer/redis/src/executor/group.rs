@@ -5,13 +5,13 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: backs off after conflicts")]
 
-use super::commit::Access;
+use super::commit::{Access, OPTIMISTIC_ROUNDS};
 use super::contention::Contention;
 use super::deadline::Deadline;
 use super::evaluation::{Evaluated, evaluate};
 use super::heavy::Heavy;
 use super::queues::Batch;
-use super::transaction::{Committed, LockNeed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
+use super::transaction::{Committed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
 use super::{Executor, reply_gate, stopping};
 use crate::COMMAND_TIMEOUT;
@@ -286,9 +286,7 @@ impl Group {
         };
         if result.is_err() {
             self.share_extra_time(count, access.deadline());
-            if let Some(need) = access.isolation.need.take() {
-                LockNeed::add(&mut self.requests[0].lock_need, need).count_failure();
-            }
+            self.requests[0].unlocked_failures += access.isolation.failures;
         }
         result.map_err(|error| access.memory.lacking().map_or(error, RoundError::Repeat))
     }
@@ -340,8 +338,8 @@ impl Group {
         {
             Box::pin(access.touch(&key)).await;
         }
-        if let Some(prefix) = requests[0].lock_need.as_ref().and_then(LockNeed::due) {
-            Box::pin(access.lock(prefix)).await?;
+        if requests[0].unlocked_failures >= OPTIMISTIC_ROUNDS {
+            Box::pin(access.lock()).await?;
         }
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(agreed_time::now_ms(), 0, pages);

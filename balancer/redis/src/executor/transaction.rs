@@ -109,46 +109,6 @@ pub(crate) fn key_id(database: usize, key: &[u8]) -> u64 {
 /// The ticket of a request that has not been queued. It is later than all others.
 pub(super) const NO_TICKET: u64 = u64::MAX;
 
-/// Number of failed rounds after which the next one takes a lock.
-const OPTIMISTIC_ROUNDS: u32 = 3;
-
-/// The keys that the rounds of a request have depended on as a whole, and may have to lock.
-#[derive(Clone, Debug)]
-pub(super) struct LockNeed {
-    /// Their common prefix.
-    prefix: Vec<u8>,
-    failed_rounds: u32,
-}
-
-impl LockNeed {
-    /// Returns the need of a round that the commit can check.
-    pub(super) fn after_conflict(prefix: &[u8]) -> Self {
-        Self { prefix: prefix.to_vec(), failed_rounds: 0 }
-    }
-
-    /// Returns the need of a round that cannot succeed without the lock.
-    pub(super) fn at_once(prefix: &[u8]) -> Self {
-        Self { prefix: prefix.to_vec(), failed_rounds: OPTIMISTIC_ROUNDS }
-    }
-
-    /// Extends `need` so that it includes `other`.
-    pub(super) fn add(need: &mut Option<Self>, other: Self) -> &mut Self {
-        let Some(need) = need else { return need.insert(other) };
-        need.prefix.truncate(need.prefix.iter().zip(&other.prefix).take_while(|(a, b)| a == b).count());
-        need.failed_rounds = need.failed_rounds.max(other.failed_rounds);
-        need
-    }
-
-    pub(super) fn count_failure(&mut self) {
-        self.failed_rounds += 1;
-    }
-
-    /// Returns the prefix if the next round must lock it.
-    pub(super) fn due(&self) -> Option<&[u8]> {
-        (self.failed_rounds >= OPTIMISTIC_ROUNDS).then_some(&self.prefix)
-    }
-}
-
 /// A transaction that waits for its execution.
 pub(crate) struct Request {
     pub(super) transaction: Transaction,
@@ -164,7 +124,8 @@ pub(crate) struct Request {
     /// Whether it need not be atomic if it removes too much for one transaction.
     pub(super) allows_parts: bool,
     pub(super) parts: Option<Box<Parts>>,
-    pub(super) lock_need: Option<LockNeed>,
+    /// Number of its failed rounds that a lock of the database might have saved.
+    pub(super) unlocked_failures: u32,
     /// Ids of the queues in which the request waits, sorted and distinct.
     pub(super) keys: Vec<u64>,
     /// Whether it is the attempt of a blocked client.
@@ -200,7 +161,7 @@ impl Request {
             connection: None,
             allows_parts: false,
             parts: None,
-            lock_need: None,
+            unlocked_failures: 0,
             keys,
             is_attempt: false,
             needs_footprint: false,

@@ -131,3 +131,8 @@ fn deletes_free_full_disks_in_all_circumstances() {
 fn leader_with_space_does_not_use_up_the_disk_of_a_follower_that_it_needs() {
     assert_directed_valid(directed::NEEDED_FULL_FOLLOWER, 4);
 }
+
+#[test]
+fn transactions_on_hot_keys_get_their_turn() {
+    assert_directed_valid(directed::HOT_KEYS, 2);
+}

@@ -41,14 +41,14 @@ fn range_lock_stops_writers_until_it_ends() {
     let own_write = [put(b"b", b""), BatchOp::CheckLock { range: RANGE, txn: txn(2) }];
     prepare(&mut view, 1, put(b"a", b"")).expect("nothing is locked");
     assert_eq!(waits_for(prepare(&mut view, 2, lock)), Some(1));
-    assert!(is_aborted(&prepare(&mut view, 3, put(b"b", b""))), "a later transaction does not overtake it");
     finish(&mut view, 1, true);
     prepare(&mut view, 2, lock).expect("the earlier transaction has finished");
     restart(&mut view);
 
     assert_eq!(waits_for(run(&mut view, &[put(b"b", b"")])), Some(2));
     assert_eq!(waits_for(prepare(&mut view, 4, lock)), Some(2));
-    assert!(is_aborted(&prepare(&mut view, 5, BatchOp::Clear)));
+    assert_eq!(waits_for(prepare(&mut view, 5, BatchOp::Clear)), Some(2));
+    assert_eq!(waits_for(prepare(&mut view, 6, BatchOp::ReadShared { key: b"b" })), Some(2));
     assert_eq!(view.state.locks.holder(b"b"), None, "reads pass");
     run(&mut view, &[put(b"c", b"")]).expect("the key is outside of the range");
     run(&mut view, &own_write).expect("the owner passes");
@@ -63,7 +63,6 @@ fn clear_locks_the_shard_until_its_last_step() {
     run(&mut view, &[put(b"a", b"")]).expect("nothing is locked");
     prepare(&mut view, 1, put(b"b", b"")).expect("nothing is locked");
     assert_eq!(waits_for(prepare(&mut view, 2, BatchOp::Clear)), Some(1));
-    assert!(is_aborted(&prepare(&mut view, 3, BatchOp::ReadShared { key: b"z" })), "a wait could be a deadlock");
     finish(&mut view, 1, true);
     prepare(&mut view, 2, BatchOp::Clear).expect("the earlier transaction has finished");
     finish(&mut view, 2, true);

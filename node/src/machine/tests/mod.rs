@@ -404,10 +404,8 @@ fn prepared_keys_stay_locked_until_finish() {
         b"1",
     );
     assert!(matches!(locked, Err(NotDone::Locked(_))), "{locked:?}");
-    assert!(
-        is_aborted(&apply_one(&mut view, WriteKind::Prepare, prepare(txn(2), vec![put(b"a", b"2")]), b"2")),
-        "a prepare does not wait for locks"
-    );
+    let locked = apply_one(&mut view, WriteKind::Prepare, prepare(txn(2), vec![put(b"a", b"2")]), b"2");
+    assert!(matches!(locked, Err(NotDone::Locked(_))), "{locked:?}");
     assert_eq!(view.revision, 1);
     assert_eq!(revision(apply_one(&mut view, WriteKind::Finish, finish(txn(1), true), b"")), 3);
     assert_eq!(get(&view, b"a"), Some((2, b"new".to_vec())));

@@ -188,7 +188,7 @@ impl World {
             vec![BatchOp::Put { key: &key, value_bytes: 8, condition: Condition::Value(&before) }, put(&marker, b"m")];
         let vote = match self.apply(shard, WriteKind::Prepare, prepare(txn, ops), &[&after[..], b"m"].concat()) {
             Ok(Done::Prepare(..)) => Vote::Yes,
-            Err(NotDone::Failure(_)) => Vote::No,
+            Err(_) => Vote::No,
             other => panic!("{other:?}"),
         };
         self.attempts[attempt].votes.insert(shard, vote);
@@ -223,7 +223,7 @@ impl World {
                         self.committed += 1;
                         self.attempts[attempt].phase = Phase::Finishing;
                     }
-                    Ok(Done::Batch(_, _, false)) | Err(NotDone::Failure(_)) => self.abort(attempt),
+                    Ok(Done::Batch(_, _, false)) | Err(_) => self.abort(attempt),
                     other => panic!("{other:?}"),
                 }
             }

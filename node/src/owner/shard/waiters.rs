@@ -1,44 +1,100 @@
 //! Responds to the clients that wait for writes of a shard.
 
-use super::{LockedWrite, QUEUED_BYTES_MAX, Shard, Waiters};
+use super::lock_queue::still_locked;
+use super::{QUEUED_BYTES_MAX, Shard, Waiters};
 use crate::log::{EntryId, LogEntry};
-use crate::machine::{self, Locked};
-use crate::owner::{Waiter, WriteJob};
+use crate::machine::{self, WriteKind};
+use crate::owner::{Footprint, Turn, WriteJob};
 #[cfg(debug_assertions)]
 use crate::testing::faults;
-use shkv_proto::message::Failure;
-
-/// Text of the failure if a lock was not released before the deadline.
-const LOCKED_TEXT: &str = "a transaction kept a key locked until the deadline";
+use shkv_proto::codec;
+use shkv_proto::message::{BatchOp, Failure, Finish};
+use tokio::sync::oneshot;
 
 impl Shard {
-    /// Checks that a write may be queued. No new shared locks are taken while a write waits for such locks: they could overlap forever.
+    /// Checks that a write may be queued.
     pub(super) fn admit(&mut self, job: &WriteJob) -> Result<(), Failure> {
-        // The queued writes may all be waiting for the lock that this one releases.
-        let releases = matches!(job.kind, machine::WriteKind::Finish | machine::WriteKind::ClearRows);
-        if self.queued_bytes > QUEUED_BYTES_MAX && !releases {
+        // The others may all be waiting for a lock that this write releases, or that its transaction must use first.
+        let is_awaited = || match job.kind {
+            WriteKind::Finish | WriteKind::ClearRows => true,
+            kind => machine::locked_ops(kind, &job.head).iter().any(|op| matches!(op, BatchOp::CheckLock { .. })),
+        };
+        if self.queued_bytes + self.lock_queue.bytes() > QUEUED_BYTES_MAX && !is_awaited() {
             return Err(Failure::Busy { retry_after_ms: 50, text: "too many writes wait for this shard".into() });
         }
-        if job.kind == machine::WriteKind::Prepare
-            && self.locked_writes.iter().any(|locked_write| locked_write.waits_for_readers)
-            && machine::takes_shared_locks(job.kind, &job.head)
-        {
-            return Err(Failure::aborted("a write waits for the shared locks of other transactions"));
-        }
-        self.check_expiries(job.kind, &job.head)?;
-        self.lock_watch.admit(&self.replica_view, job.kind, &job.head)
+        self.check_expiries(job.kind, &job.head)
     }
 
-    /// Responds with `NotLeader` to the writes that are queued or wait for a lock. They have certainly not been applied.
+    /// Queues an admitted write for the next entry, unless it must wait behind others that need its keys.
+    pub(super) fn queue_in_turn(&mut self, job: WriteJob) {
+        let mut finishing = None;
+        if !self.lock_queue.is_empty() {
+            match job.kind {
+                WriteKind::Prepare if self.lock_queue.is_overtaken_by(&job.head) => return self.wait_for_locks(job),
+                WriteKind::Finish => finishing = codec::decode::<Finish>(&job.head).ok(),
+                _ => {}
+            }
+        }
+        self.push(job);
+        // The next transaction takes the locks in the entry that releases them, which saves it a commit.
+        if let Some(Finish { txn, .. }) = finishing {
+            let granted = self.lock_queue.grant(&self.replica_view.view.read().state.locks, Some(txn));
+            granted.into_iter().for_each(|job| self.push(job));
+        }
+    }
+
+    fn push(&mut self, job: WriteJob) {
+        self.queued_bytes += job.head.len() + job.tail.len();
+        self.queue.push_back(job);
+    }
+
+    /// Keeps a write that has met a lock until its turn, if it may wait.
+    pub(super) fn wait_for_locks(&mut self, mut job: WriteJob) {
+        self.replica_view.request_lock_resolution();
+        match job.waiter.waits_until {
+            0 => job.waiter.failed(&still_locked(job.kind)),
+            _ => self.lock_queue.add_write(job),
+        }
+    }
+
+    /// Keeps a read that has met a lock until its turn.
+    pub fn await_turn(&mut self, footprint: Footprint, reader: oneshot::Sender<Result<Turn, Failure>>) {
+        self.lock_queue.add_read(footprint, reader);
+    }
+
+    /// Records that a read has dropped its turn.
+    pub fn end_turn(&mut self) {
+        self.lock_queue.has_changed = true;
+    }
+
+    /// Lets the requests proceed whose locks were released. Their writes go first, in their original order.
+    pub(super) fn grant_turns(&mut self) {
+        if self.lock_queue.is_empty() || !self.lock_queue.has_changed {
+            return;
+        }
+        // New locks would keep the shard from closing.
+        if self.replica_view.is_retired() {
+            return self.lock_queue.fail(&machine::moved());
+        }
+        let granted = self.lock_queue.grant(&self.replica_view.view.read().state.locks, None);
+        // Earlier turns stay before them, and so do marks, which must directly follow the hold of their snapshot.
+        let keeps_place = |job: &WriteJob| job.waiter.turn.is_some() || job.kind == WriteKind::Marks;
+        let first = self.queue.iter().rposition(keeps_place).map_or(0, |last| last + 1);
+        for (at, job) in (first..).zip(granted) {
+            self.queued_bytes += job.head.len() + job.tail.len();
+            self.queue.insert(at, job);
+        }
+    }
+
+    /// Responds with `NotLeader` to the requests that are queued or wait for a lock. They have certainly not been applied.
     pub(super) fn reject_queue(&mut self) {
-        if self.queue.is_empty() && self.locked_writes.is_empty() {
+        if self.queue.is_empty() && self.lock_queue.is_empty() {
             return;
         }
         let failure = self.not_leader();
         self.queued_bytes = 0;
-        for mut job in self.queue.drain(..).chain(self.locked_writes.drain(..).map(|locked_write| locked_write.job)) {
-            job.waiter.failed(&failure);
-        }
+        self.queue.drain(..).for_each(|mut job| job.waiter.failed(&failure));
+        self.lock_queue.fail(&failure);
     }
 
     /// Responds to writes whose deadline has passed. A write that was proposed may still be applied.
@@ -60,41 +116,7 @@ impl Shard {
             }
             is_waiting
         });
-        self.locked_writes.retain_mut(|LockedWrite { job, .. }| {
-            let is_waiting = job.waiter.deadline > now;
-            if !is_waiting {
-                *queued_bytes -= job.head.len() + job.tail.len();
-                job.waiter.failed(&Failure::Busy { retry_after_ms: 50, text: LOCKED_TEXT.into() });
-            }
-            is_waiting
-        });
-    }
-
-    /// Keeps a write that was blocked by a lock until the lock is released. Drops it if no caller waits for the response.
-    pub(super) fn wait_for_lock(&mut self, locked: Locked, waiter: Waiter) {
-        let Locked { by, waits_for_readers, kind, head, tail } = locked;
-        if waiter.caller.is_some() {
-            self.replica_view.request_lock_resolution();
-            self.queued_bytes += head.len() + tail.len();
-            self.locked_writes.push(LockedWrite { by, waits_for_readers, job: WriteJob { kind, head, tail, waiter } });
-        }
-    }
-
-    /// Moves writes whose lock was released to the front of the queue, in their original order.
-    pub(super) fn requeue_unlocked(&mut self) {
-        if self.locked_writes.is_empty() {
-            return;
-        }
-        let view = self.replica_view.view.read();
-        let locks = &view.state.locks;
-        let must_wait =
-            |write: &LockedWrite| locks.is_held_by(&write.by) || (write.waits_for_readers && locks.has_shared());
-        let (locked, unlocked) = self.locked_writes.drain(..).partition(must_wait);
-        self.locked_writes = locked;
-        let unlocked: Vec<LockedWrite> = unlocked;
-        for locked_write in unlocked.into_iter().rev() {
-            self.queue.push_front(locked_write.job);
-        }
+        self.lock_queue.expire(now);
     }
 
     /// Responds to all waiters, because the replica is deleted. Writes in flight fail with an unknown outcome, all other requests with
@@ -102,9 +124,8 @@ impl Shard {
     pub fn close(&mut self, failure: &Failure) {
         self.replica_view.set_lease(0);
         self.replica_view.set_active_member(false);
-        for mut job in self.queue.drain(..).chain(self.locked_writes.drain(..).map(|locked_write| locked_write.job)) {
-            job.waiter.failed(failure);
-        }
+        self.queue.drain(..).for_each(|mut job| job.waiter.failed(failure));
+        self.lock_queue.fail(failure);
         self.fail_in_flight("the replica was deleted");
         self.reads.fail(failure);
         if let Some(change) = self.pending_change.take() {

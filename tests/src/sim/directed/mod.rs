@@ -5,6 +5,7 @@ mod caches;
 mod clients;
 mod clock_holds;
 mod clocks;
+mod contention;
 mod endless_writes;
 mod etcd;
 mod expiry;
@@ -50,6 +51,7 @@ pub use clocks::{
     CLOCK_RESETS, FAST_LEADER_CLOCKS, FIELDS_IN_A_JUMP, ISOLATED_WRONG_CLOCK, ONE_WRONG_CLOCK, SHARD_CLOCK_AHEAD,
     TIED_CLOCKS,
 };
+pub use contention::{HOT_KEYS, HOT_KEYS_UNDER_FAULTS};
 pub use endless_writes::{BACKUP_UNDER_ENDLESS_WRITES, RESHARD_TO_OTHER_NODES, RESHARD_UNDER_ENDLESS_WRITES};
 pub use etcd::{ETCD, ETCD_FULL_DISK};
 pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
@@ -91,7 +93,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 88] = [
+pub const ALL: [Scenario; 90] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -138,6 +140,8 @@ pub const ALL: [Scenario; 88] = [
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,
     BUSY_LOCKS,
+    HOT_KEYS,
+    HOT_KEYS_UNDER_FAULTS,
     BURST,
     THROTTLED_WRITES,
     COLD_READS,

@@ -1,7 +1,7 @@
 //! Isolates transactions that depend on keys which do not exist: by a listing, or by `WATCH` of a missing key.
 //!
 //! Their commit checks the listed ranges and the missing keys. If the ranges are too large for that, or writers keep
-//! changing them, the round first locks all keys with their common prefix. Writers then wait, as they do in Redis.
+//! changing them, the round first locks the database. Writers then wait, as they do in Redis.
 
 use super::Access;
 use crate::COMMAND_TIMEOUT;
@@ -9,7 +9,7 @@ use crate::channels::ChannelCommand;
 use crate::cluster::ListedSlots;
 use crate::commands::keys::{self, matching, visible};
 use crate::commands::scope::Scope;
-use crate::executor::transaction::{LockNeed, Watched};
+use crate::executor::transaction::Watched;
 use crate::resp::glob::Glob;
 use crate::resp::reply::Reply;
 use crate::storage::listing::{KeyListing, KeyPage, Listed, Listing};
@@ -21,18 +21,21 @@ use shkv_proto::Feature;
 use shkv_proto::limits::{BATCH_RANGES_MAX, RANGE_ROWS_MAX};
 use shkv_proto::message::{Failure, Scan};
 
+/// Number of failed rounds after which the next one locks the database.
+pub(in crate::executor) const OPTIMISTIC_ROUNDS: u32 = 3;
+
 /// What the commit of a round checks besides its rows.
 #[derive(Debug, Default)]
 pub(in crate::executor) struct Isolation {
-    /// The prefix of the keys that the round has locked before it has read any.
-    locked_prefix: Option<Vec<u8>>,
+    /// Whether the round has asked for the lock of the database, before it has read anything.
+    needs_no_checks: bool,
     /// That lock. There is none while members of the previous release run, so large listings are not checked then.
     lock: Option<RangeLock>,
     ranges: Vec<RangeCheck>,
-    /// The watched keys that are missing and not locked.
+    /// The watched keys that are missing.
     missing: Vec<Bytes>,
-    /// What the next round must lock if this one fails.
-    pub(in crate::executor) need: Option<LockNeed>,
+    /// As how many of [`OPTIMISTIC_ROUNDS`] this one counts if it fails.
+    pub(in crate::executor) failures: u32,
 }
 
 impl Isolation {
@@ -60,25 +63,22 @@ impl Isolation {
     /// Releases the lock after the commit, whose operation `failed` may have had a condition that does not hold.
     pub(super) fn end(&mut self, failed: Option<&Op>) {
         self.lock = None;
-        if let Some(Op::CheckAbsentSince { key, .. }) = failed {
-            LockNeed::add(&mut self.need, LockNeed::after_conflict(key));
+        if matches!(failed, Some(Op::CheckAbsentSince { .. })) {
+            self.failures = 1;
         }
-    }
-
-    fn covers(&self, prefix: &[u8]) -> bool {
-        self.locked_prefix.as_ref().is_some_and(|locked| prefix.starts_with(locked))
     }
 }
 
 impl Access<'_> {
-    /// Locks the keys with a prefix until the end of the round.
-    pub(in crate::executor) async fn lock(&mut self, prefix: &[u8]) -> Result<(), Failure> {
+    /// Locks the database until the end of the round.
+    pub(in crate::executor) async fn lock(&mut self) -> Result<(), Failure> {
         let Some(keyspace) = self.resolved.keyspace else { return Ok(()) };
-        self.isolation.locked_prefix = Some(prefix.to_vec());
+        self.isolation.needs_no_checks = true;
         if self.has_barriers() {
             let hold = COMMAND_TIMEOUT.get() + self.deadline.extra_time();
-            let locking = self.executor.store.lock_range(keyspace, KeyRange::prefix(prefix), hold, &self.options);
+            let locking = self.executor.store.lock_range(keyspace, KeyRange::default(), hold, &self.options);
             self.isolation.lock = Some(locking.await?);
+            self.reads_atomically = false; // its shared locks would wait for this one
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ impl Access<'_> {
     /// Makes the commit check that the missing ones of these keys have had no row since the round has read them.
     pub(in crate::executor) fn keep_missing(&mut self, watched: &[Watched]) {
         for Watched { key, .. } in watched.iter().filter(|watched| watched.version.is_none()) {
-            if self.has_barriers() && !self.isolation.covers(key) {
+            if self.has_barriers() && !self.isolation.needs_no_checks {
                 self.isolation.missing.push(key.clone());
             }
         }
@@ -128,8 +128,7 @@ impl Access<'_> {
                 }));
             }
         };
-        let prefix = listing.prefix();
-        let range = KeyRange::prefix(&prefix);
+        let range = KeyRange::prefix(listing.prefix());
         let options = self.options.clone();
         let slots = ListedSlots::all();
         let store = &self.executor.store;
@@ -138,10 +137,10 @@ impl Access<'_> {
         if let Some(Scope { keyspace, .. }) = scope {
             options.caller.check_range(self.resolved.routes.map(), keyspace, &range.start, range.end.as_deref())?;
         }
-        let is_locked = self.isolation.covers(&prefix);
+        let is_locked = self.isolation.needs_no_checks;
         let page = |keys| Listed::Keys(KeyPage { keys, range: range.clone(), cursor: 0 });
         if *listing != KeyListing::Random {
-            LockNeed::add(&mut self.isolation.need, LockNeed::after_conflict(&prefix));
+            self.isolation.failures = 1;
         }
         Ok(match (listing, scope) {
             (KeyListing::Random, None) => Listed::Reply(Reply::Null),
@@ -163,7 +162,7 @@ impl Access<'_> {
                 page(keys)
             }
             (KeyListing::Keys { .. } | KeyListing::Scan { .. } | KeyListing::Size, Some(_)) => {
-                LockNeed::add(&mut self.isolation.need, LockNeed::at_once(&prefix));
+                self.isolation.failures = OPTIMISTIC_ROUNDS;
                 return Err(Failure::aborted("the listing needs a lock"));
             }
         })
@@ -186,8 +185,7 @@ impl Access<'_> {
             while let Some(scan) = rest {
                 let page = store.scan(&scan, None, options).await?;
                 page.rows.iter().for_each(|row| check.add(row));
-                // The lock is a range of the commit, too.
-                if check.rows() > rows_max || checks.len() + 1 >= BATCH_RANGES_MAX {
+                if check.rows() > rows_max || checks.len() >= BATCH_RANGES_MAX {
                     return Ok(None);
                 }
                 keys.extend(matching(page.rows, pattern, None).await);
