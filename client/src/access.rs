@@ -130,6 +130,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn record_access(&self, token: &AccessToken) -> Result<(), Error> {
         let grant = token.claims().ok_or_else(|| Error::refused(RefusalCode::Malformed, "not an access token"))?;
         self.record_grant(&grant, &AccessSigner { secret: token.secret_id() }).await

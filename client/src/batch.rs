@@ -25,7 +25,7 @@ use std::time::Duration;
 #[derive(Debug)]
 #[must_use = "a batch is sent when it is awaited"]
 pub struct Batch {
-    txn: Txn,
+    pub(crate) txn: Txn,
 }
 
 impl Batch {

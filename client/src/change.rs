@@ -85,7 +85,7 @@ impl ExpiringRow {
 #[derive(Debug)]
 #[must_use = "changes are sent when they are awaited"]
 pub struct Change {
-    keyspace: Keyspace,
+    pub(crate) keyspace: Keyspace,
     key: Bytes,
     ops: Vec<ChangeOp>,
     tail: BytesMut,

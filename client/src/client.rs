@@ -224,6 +224,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn status_and_clocks(&self) -> Result<(StatusDone, BTreeMap<NodeId, i64>), Error> {
         let (status, tail) = self.status_and_tail().await?;
         Ok((status, tail.clocks.ahead_ms.into_iter().collect()))

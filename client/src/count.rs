@@ -48,7 +48,7 @@ impl Count {
     /// # }
     /// ```
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
-        self.range = self.range.and(KeyRange::prefix(prefix));
+        self.range = KeyRange::to_read(self.range.and(KeyRange::prefix(prefix)));
         self
     }
 

@@ -40,7 +40,8 @@ impl DeleteRange {
     pub(crate) fn new(keyspace: Keyspace, range: KeyRange) -> Self {
         let timeout = keyspace.inner().config.deadline;
         let has_empty_end = range.end.as_ref().is_some_and(Vec::is_empty);
-        let refusal = has_empty_end.then_some("the end of the range is empty; to delete up to the last row, omit it");
+        let refusal = has_empty_end
+            .then_some("the prefix or the end of the range is empty; to delete up to the last row, omit it");
         Self { keyspace, range, refusal, timeout }
     }
 

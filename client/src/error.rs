@@ -28,10 +28,7 @@ pub enum Error {
         text: String,
     },
     /// Not executed: a condition of the write does not hold.
-    #[error(
-        "operation {operation}: the condition does not hold, {}",
-        version.map_or("the key has no row".to_owned(), |version| format!("the row has version {version}"))
-    )]
+    #[error("{}", condition_text(*operation, *version))]
     Condition {
         /// Index of the operation in a batch, starting at 0.
         operation: u32,
@@ -52,7 +49,30 @@ pub enum Error {
     },
 }
 
+/// The `operation` of the condition that a lock is free.
+const LOCK_OPERATION: u32 = u32::MAX;
+
+fn condition_text(operation: u32, version: Option<u64>) -> String {
+    match (operation, version) {
+        (LOCK_OPERATION, _) => "the lock is busy: another client still holds it after the wait".into(),
+        (_, Some(version)) => {
+            format!("operation {operation}: the condition does not hold, the row has version {version}")
+        }
+        (_, None) => format!("operation {operation}: the condition does not hold, the key has no row"),
+    }
+}
+
 impl Error {
+    pub(crate) fn lock_busy(version: Option<u64>) -> Self {
+        Self::Condition { operation: LOCK_OPERATION, version }
+    }
+
+    /// Returns whether another client still held a lock at the end of the [wait](crate::Lock::wait).
+    #[must_use]
+    pub fn is_lock_busy(&self) -> bool {
+        matches!(self, Self::Condition { operation: LOCK_OPERATION, .. })
+    }
+
     pub(crate) fn refused(code: RefusalCode, text: impl Into<String>) -> Self {
         Self::Refused { code, text: text.into() }
     }

@@ -31,6 +31,8 @@ pub struct Keyspace {
     pub(crate) hides_pages: bool,
     /// The snapshot that reads use.
     snapshot: Option<Arc<OpenSnapshot>>,
+    /// Set only in the copy that a single write owns.
+    pub(crate) idempotency_key: Option<Arc<[u8]>>,
 }
 
 /// How a [`Keyspace`] finds its rows.
@@ -46,7 +48,7 @@ pub(crate) enum Binding {
 
 impl Keyspace {
     pub(crate) fn new(inner: Arc<Inner>, binding: Binding) -> Self {
-        Self { inner, binding, hides_pages: true, snapshot: None }
+        Self { inner, binding, hides_pages: true, snapshot: None, idempotency_key: None }
     }
 
     /// Returns a keyspace of the same client whose reads use a snapshot.
@@ -104,6 +106,7 @@ impl Keyspace {
         let options = RequestOptions {
             hides_pages: self.hides_pages,
             resolved_at: self.resolved_at(),
+            idempotency_key: self.idempotency_key.clone(),
             ..RequestOptions::within(timeout)
         };
         match self.snapshot_read() {

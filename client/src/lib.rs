@@ -7,7 +7,8 @@
 //! [`Error::Unavailable`]), or its outcome is unknown ([`Error::Unknown`]).
 //!
 //! All writes are idempotent: each has an id, so the client retries until the deadline, and the write is applied once. Its outcome is
-//! unknown only if no response arrives before the deadline, or an attempt gets none and its retry is refused.
+//! unknown only if no response arrives before the deadline, or an attempt gets none and its retry is refused. With an
+//! [idempotency key](Put::idempotency_key), your program can then repeat the call.
 //!
 //! * Conditional writes: [`Put::if_version`] and similar methods
 //! * Atomic writes to several rows, in any shards: [`Client::batch`], and with conditions and reads [`Client::txn`]
@@ -36,6 +37,8 @@
 //! # }
 //! ```
 
+mod operations; // first, so that the documentation of `Client` starts with these methods
+
 mod access;
 #[doc(hidden)]
 pub mod backup;
@@ -57,12 +60,12 @@ mod create;
 mod delete_range;
 mod error;
 mod get_many;
+mod idempotency;
 mod inner;
 mod keyspace;
 mod leaders;
 mod lock;
 mod operate;
-mod operations;
 mod partitions;
 mod point;
 mod quota;

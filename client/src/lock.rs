@@ -37,7 +37,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request for a lock; see [`crate::Client::lock`]. When awaited, it waits until the lock is free, and returns a [`LockGuard`].
-#[derive(Debug)]
+///
+/// If the wait is cancelled, a lock that the cluster has granted meanwhile is released.
+#[derive(Clone, Debug)]
 #[must_use = "a lock is acquired when it is awaited"]
 pub struct Lock {
     keyspace: Keyspace,
@@ -70,7 +72,8 @@ impl Lock {
         Self { ttl: ttl.min(TIME_MAX), ..self }
     }
 
-    /// Limits the wait for another holder. Afterwards the call returns [`Error::Condition`].
+    /// Limits the wait for another holder. Afterwards the call returns an [`Error::Condition`] for which
+    /// [`Error::is_lock_busy`] is true.
     pub fn wait(self, wait: Duration) -> Self {
         Self { wait: wait.min(TIME_MAX), ..self }
     }
@@ -83,14 +86,10 @@ impl Lock {
         let mut bound = Self { keyspace: self.keyspace.bound().await?, key: self.key.clone(), ..self };
         let mut has_waited = false;
         loop {
-            match bound.try_acquire(&holder).await {
-                Ok((fencing_token, held_until)) => {
-                    let (sender, held_until) = watch::channel(held_until);
-                    let (release, released) = oneshot::channel();
-                    let key = self.key.clone();
-                    let renewals = tokio::spawn(boxed(bound.hold(holder.clone(), sender, released)));
-                    return Ok(LockGuard { fencing_token, key, holder, held_until, release, renewals });
-                }
+            // The task of a caller that has given up drops its guard.
+            let attempt = tokio::spawn(boxed(bound.clone().try_acquire(holder.clone()))).await;
+            match attempt.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() })) {
+                Ok(guard) => return Ok(guard),
                 Err(error) if !has_waited && self.keyspace.has_other_rows(bound.keyspace.resolved_at(), &error) => {
                     bound.keyspace = self.keyspace.bound().await?;
                 }
@@ -98,13 +97,30 @@ impl Lock {
                     has_waited = true;
                     timeout_at(wait_until, bound.wait_until_free()).await.unwrap_or(Ok(()))?;
                 }
+                Err(Error::Condition { version, .. }) => return Err(Error::lock_busy(version)),
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Returns the fencing token, and the time until which the lock is held.
-    async fn try_acquire(&self, holder: &Bytes) -> Result<(u64, Duration), Error> {
+    async fn try_acquire(self, holder: Bytes) -> Result<LockGuard, Error> {
+        let (fencing_token, held_until) = match self.create(&holder).await {
+            Err(error @ (Error::Unknown { .. } | Error::Unavailable { .. })) => {
+                // The row may exist, and nobody would hold it. If this fails too, it expires.
+                tokio::spawn(self.keyspace.delete(&self.key).check(Check::Value(holder)).into_future());
+                return Err(error);
+            }
+            created => created?,
+        };
+        let (sender, held_until) = watch::channel(held_until);
+        let (release, released) = oneshot::channel();
+        let key = self.key.clone();
+        let renewals = tokio::spawn(boxed(self.hold(holder.clone(), sender, released)));
+        Ok(LockGuard { fencing_token, key, holder, held_until, release, renewals })
+    }
+
+    /// Creates the row. Returns the fencing token, and the time until which the lock is held.
+    async fn create(&self, holder: &Bytes) -> Result<(u64, Duration), Error> {
         let mut sent_at = boot_time();
         let written = self.keyspace.put(&self.key, holder.clone()).if_absent().ttl(self.ttl).await?;
         // After a slow response, too little of the time to live may be left.
@@ -198,6 +214,7 @@ impl LockGuard {
     }
 
     /// Returns a key and a condition for [`crate::Txn::check`]. A transaction with them commits only while the lock is held.
+    /// See also [`crate::Transaction::require`].
     #[must_use]
     pub fn condition(&self) -> (Bytes, Check) {
         (self.key.clone(), Check::Value(self.holder.clone()))

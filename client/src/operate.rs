@@ -85,6 +85,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn admin_with_fewer_copies(&self, command: &Admin) -> Result<AdminDone, Error> {
         self.call_balancer_with(Kind::Admin, command, &AdminOptions { fewer_copies: true }).await.map(|(done, _)| done)
     }

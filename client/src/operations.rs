@@ -48,6 +48,21 @@ macro_rules! operations {
                 Get::new($keyspace_of(self), key.as_ref())
             }
 
+            /// Reads rows in order, page by page.
+            ///
+            /// ```no_run
+            #[doc = concat!("# async fn example(", $example, ") -> Result<(), shkv_client::Error> {")]
+            /// let mut rows = kv.scan("a".."c").reverse().limit(10).rows();
+            /// while let Some(row) = rows.next().await? {
+            ///     println!("{:?} = {:?}", row.key, row.value);
+            /// }
+            /// # Ok(())
+            /// # }
+            /// ```
+            pub fn scan(&self, range: impl Into<KeyRange>) -> Scan {
+                Scan::new($keyspace_of(self), KeyRange::to_read(range))
+            }
+
             /// Reads several rows atomically when awaited. Returns a result for each key, in the same order.
             ///
             /// ```no_run
@@ -114,21 +129,6 @@ macro_rules! operations {
             /// ```
             pub fn delete_range(&self, range: impl Into<KeyRange>) -> DeleteRange {
                 DeleteRange::new($keyspace_of(self), range.into())
-            }
-
-            /// Reads rows in order, page by page.
-            ///
-            /// ```no_run
-            #[doc = concat!("# async fn example(", $example, ") -> Result<(), shkv_client::Error> {")]
-            /// let mut rows = kv.scan("a".."c").reverse().limit(10).rows();
-            /// while let Some(row) = rows.next().await? {
-            ///     println!("{:?} = {:?}", row.key, row.value);
-            /// }
-            /// # Ok(())
-            /// # }
-            /// ```
-            pub fn scan(&self, range: impl Into<KeyRange>) -> Scan {
-                Scan::new($keyspace_of(self), KeyRange::to_read(range))
             }
 
             /// Acquires the lock with this name when awaited. It also excludes the Python package and `shkv lock`.
@@ -202,9 +202,12 @@ macro_rules! operations {
             ///
             /// If another client has changed what the function has read, the function runs again, until the client's deadline. So it must
             /// have no other effects. An attempt that is repeated may have seen rows of different moments, so it must not panic at them.
+            /// After two conflicts, a function without writes reads a snapshot, so writers do not keep it from ending.
+            ///
+            /// At the deadline the function is cancelled. A commit that has started by then gets at least half a second.
             ///
             /// # Errors
-            /// The function's error, after which nothing is written; [`Error::Unavailable`] if all attempts had conflicts; otherwise the
+            /// The function's error, after which nothing is written; [`Error::Unavailable`] at the deadline; otherwise the
             /// errors of [`Txn::commit`], except [`Error::Condition`].
             ///
             /// ```no_run
@@ -247,6 +250,41 @@ macro_rules! operations {
             where
                 F: Future<Output = Result<T, Error>>,
             {
+                self.try_transact_within(timeout, function).await
+            }
+
+            /// Like [`Self::transact`], for a function with its own type of errors.
+            ///
+            /// # Errors
+            /// The same as [`Self::transact`].
+            ///
+            /// ```no_run
+            #[doc = concat!("# async fn example(", $example, ") -> Result<(), Box<dyn std::error::Error>> {")]
+            /// kv.try_transact(|txn| async move {
+            ///     let seat = txn.get("free/7").await?.ok_or("the seat is taken")?;
+            ///     txn.delete(&seat.key);
+            ///     Ok::<_, Box<dyn std::error::Error>>(())
+            /// })
+            /// .await?;
+            /// # Ok(())
+            /// # }
+            /// ```
+            pub async fn try_transact<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
+                &self,
+                function: impl FnMut(Transaction) -> F,
+            ) -> Result<T, E> {
+                self.try_transact_within($keyspace_of(self).inner().config.deadline, function).await
+            }
+
+            /// Like [`Self::transact_within`], for a function with its own type of errors.
+            ///
+            /// # Errors
+            /// The same as [`Self::transact`].
+            pub async fn try_transact_within<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
+                &self,
+                timeout: std::time::Duration,
+                function: impl FnMut(Transaction) -> F,
+            ) -> Result<T, E> {
                 crate::transact::run($keyspace_of(self), timeout, function).await
             }
         }

@@ -171,7 +171,7 @@ impl IntoFuture for Get {
 #[derive(Debug)]
 #[must_use = "a put is sent when it is awaited"]
 pub struct Put {
-    keyspace: Keyspace,
+    pub(crate) keyspace: Keyspace,
     key: Bytes,
     value: Bytes,
     check: Check,
@@ -244,7 +244,7 @@ impl IntoFuture for Put {
 #[derive(Debug)]
 #[must_use = "a delete is sent when it is awaited"]
 pub struct Delete {
-    keyspace: Keyspace,
+    pub(crate) keyspace: Keyspace,
     key: Bytes,
     check: Check,
     timeout: Duration,

@@ -22,7 +22,8 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Returns the range of all keys that start with `prefix`.
+    /// Returns the range of all keys that start with `prefix`. That of an empty prefix has an empty end, so a delete
+    /// refuses it.
     ///
     /// ```
     /// let range = shkv_client::KeyRange::prefix([7, 255]);
@@ -30,7 +31,7 @@ impl KeyRange {
     /// ```
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         let prefix = prefix.as_ref();
-        Self { start: prefix.to_vec(), end: keys::prefix_end(prefix) }
+        Self { start: prefix.to_vec(), end: if prefix.is_empty() { Some(vec![]) } else { keys::prefix_end(prefix) } }
     }
 
     /// Returns the intersection of two ranges.
@@ -43,10 +44,7 @@ impl KeyRange {
     /// ```
     #[must_use]
     pub fn and(self, other: Self) -> Self {
-        let end = match (self.end, other.end) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
+        let end = self.end.into_iter().chain(other.end).min_by(|a, b| (a.is_empty(), a).cmp(&(b.is_empty(), b)));
         Self { start: self.start.max(other.start), end }
     }
 
@@ -60,11 +58,12 @@ impl KeyRange {
     /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.end.as_ref().is_some_and(|end| *end <= self.start)
+        self.end.as_ref().is_some_and(|end| !end.is_empty() && *end <= self.start)
     }
 
     /// Converts the range of a read. No key precedes an empty end, so that stands for none, as in every interface.
-    pub(crate) fn to_read(range: impl Into<Self>) -> Self {
+    #[doc(hidden)]
+    pub fn to_read(range: impl Into<Self>) -> Self {
         let Self { start, end } = range.into();
         Self { start, end: end.filter(|end| !end.is_empty()) }
     }
@@ -124,7 +123,14 @@ mod tests {
     #[test]
     fn prefix_of_highest_bytes_has_no_upper_bound() {
         assert_eq!(KeyRange::prefix([255, 255]), KeyRange { start: vec![255, 255], end: None });
-        assert_eq!(KeyRange::prefix(""), KeyRange::default());
+    }
+
+    #[test]
+    fn empty_end_is_no_bound() {
+        assert_eq!(KeyRange::to_read(KeyRange::prefix("")), KeyRange::default());
+        assert_eq!(KeyRange::prefix("").and(("a".."c").into()), KeyRange::from("a".."c"));
+        assert_eq!(KeyRange::prefix("").and(("a"..).into()), KeyRange::from("a"..""));
+        assert!(!KeyRange::prefix("").is_empty());
     }
 
     #[test]

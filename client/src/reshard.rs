@@ -197,6 +197,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn loads(&self) -> Result<StatusLoads, Error> {
         let (_, tail) = self.status_and_tail().await?;
         Ok(tail.loads)
@@ -216,6 +217,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn notices(&self) -> Result<StatusNotices, Error> {
         let (_, tail) = self.status_and_tail().await?;
         Ok(tail.notices)
@@ -234,6 +236,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn status_and_problems(&self) -> Result<(StatusDone, Option<Vec<Problem>>), Error> {
         let (status, tail) = self.status_and_tail().await?;
         Ok((status, tail.problems.map(|problems| problems.all)))
@@ -250,6 +253,7 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(hidden)]
     pub async fn warnings(&self) -> Result<Vec<Problem>, Error> {
         Ok(self.status_and_tail().await?.1.warnings.all)
     }

@@ -17,6 +17,7 @@ use crate::keyspace::Keyspace;
 use crate::range::KeyRange;
 use crate::token::Consistency;
 use bytes::Bytes;
+use futures_util::stream::{BoxStream, StreamExt, try_unfold};
 use shkv_net::call::Span;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
@@ -46,7 +47,7 @@ const PAGE_BYTES_MIN: usize = 64 << 10;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "a scan is started by rows()"]
+#[must_use = "a scan is started by rows() or stream()"]
 pub struct Scan {
     keyspace: Keyspace,
     range: KeyRange,
@@ -82,7 +83,7 @@ impl Scan {
     /// # }
     /// ```
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
-        self.range = self.range.and(KeyRange::prefix(prefix));
+        self.range = KeyRange::to_read(self.range.and(KeyRange::prefix(prefix)));
         self
     }
 
@@ -186,6 +187,22 @@ impl Scan {
             root: None,
             fetches: JoinSet::new(),
         }
+    }
+
+    /// Like [`Scan::rows`], as a `futures::Stream`. It ends after an error.
+    ///
+    /// ```no_run
+    /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
+    /// use futures_util::TryStreamExt;
+    ///
+    /// let keys: Vec<_> = client.scan(..).prefix("city/").stream().map_ok(|row| row.key).try_collect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn stream(self) -> BoxStream<'static, Result<Row, Error>> {
+        let next = |mut rows: Box<Rows>| async move { Ok(rows.next().await?.map(|row| (row, rows))) };
+        try_unfold(Box::new(self.rows()), next).fuse().boxed()
     }
 }
 

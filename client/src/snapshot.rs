@@ -1,5 +1,7 @@
 //! Snapshots: the rows of keyspaces at one moment.
 
+#![expect(clippy::disallowed_methods, reason = "starts a task: to release a snapshot whose caller has given up")]
+
 use crate::client::Client;
 use crate::connection::{OpenSnapshot, RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease};
 use crate::count::Count;
@@ -9,6 +11,7 @@ use crate::keyspace::Keyspace;
 use crate::point::{Call, Get};
 use crate::range::KeyRange;
 use crate::scan::Scan;
+use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{NodeHistory, SnapshotPurpose, TakeSnapshotDone, check_history, check_snapshot_ttl};
 use shkv_proto::{KeyspaceId, NodeId};
@@ -110,9 +113,10 @@ impl Snapshot {
     /// # Errors
     /// [`Error::Refused`] or [`Error::Unavailable`]. The snapshot then expires.
     pub async fn release(self) -> Result<(), Error> {
-        self.open.lease.iter().for_each(SnapshotLease::detach);
         let (handle, options) = (&self.open.handle, RequestOptions::within(self.rows.inner().config.deadline));
-        Ok(self.rows.connection().keep_snapshot(handle.id, &handle.keyspace_ids(), 0, &options).await?)
+        let released = self.rows.connection().keep_snapshot(handle.id, &handle.keyspace_ids(), 0, &options).await;
+        self.open.lease.iter().for_each(SnapshotLease::detach); // not earlier: if the call is cancelled, the lease releases it
+        Ok(released?)
     }
 
     /// Returns a keyspace whose reads use the snapshot. Not a stable API.
@@ -229,7 +233,11 @@ impl IntoFuture for NewSnapshot {
     type IntoFuture = Call<Snapshot>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.take())
+        Box::pin(async move {
+            // The task of a caller that has given up drops its snapshot.
+            let taken = tokio::spawn(boxed(self.take())).await;
+            taken.unwrap_or_else(|error| Err(Error::unavailable(error.to_string())))
+        })
     }
 }
 

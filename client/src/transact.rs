@@ -9,11 +9,13 @@ use crate::check::Check;
 use crate::connection::Op;
 use crate::error::Error;
 use crate::keyspace::Keyspace;
+use crate::lock::LockGuard;
 use crate::range::KeyRange;
 use crate::range_check::RangeCheck;
+use crate::snapshot::Snapshot;
 use crate::txn::Txn;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use shkv_net::platform::jitter;
 use shkv_proto::keys::bound_after;
 use shkv_proto::limits::RANGE_ROWS_MAX;
@@ -23,7 +25,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Pause after the first conflict; it doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
@@ -31,11 +33,16 @@ const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// Minimum timeout of a commit. A commit that starts just before the deadline would otherwise have an unknown outcome.
 const COMMIT_TIME_MIN: Duration = Duration::from_millis(500);
+/// Number of conflicts after which a function without writes reads a snapshot. Taking one delays writers.
+const READ_CONFLICTS_MAX: u32 = 2;
+const HAS_ENDED: &str = "the transaction has ended; use it only until its function returns";
 
 /// One attempt at a transaction; see [`crate::Client::transact`]. Clones refer to the same attempt.
 ///
 /// Reads see the writes of the transaction; a row that it has written has the version 0. Other clients see the writes only after the
 /// commit. A transaction can use 10,000 keys, and read 100 ranges with 10,000 rows in all.
+///
+/// After its function has returned, reads and writes are refused; the writes that return no `Result` panic.
 ///
 /// ```no_run
 /// # async fn example(client: shkv_client::Client) -> Result<(), shkv_client::Error> {
@@ -56,6 +63,7 @@ const COMMIT_TIME_MIN: Duration = Duration::from_millis(500);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Transaction {
+    /// The keyspace of the reads, which may be a snapshot.
     keyspace: Keyspace,
     deadline: Instant,
     state: Arc<Mutex<TransactionState>>,
@@ -67,6 +75,11 @@ struct TransactionState {
     reads: BTreeMap<Bytes, Option<Row>>,
     ranges: Vec<RangeCheck>,
     writes: BTreeMap<Bytes, PendingWrite>,
+    /// The conditions of the required locks.
+    locks: BTreeMap<Bytes, Check>,
+    /// The last error of a request.
+    read_error: Option<Error>,
+    has_ended: bool,
 }
 
 /// All writes of a transaction to one key, combined.
@@ -131,6 +144,30 @@ impl Transaction {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
+    fn running(&self) -> Result<MutexGuard<'_, TransactionState>, Error> {
+        Some(self.state.lock())
+            .filter(|state| !state.has_ended)
+            .ok_or_else(|| Error::refused(RefusalCode::Malformed, HAS_ENDED))
+    }
+
+    fn note_read_error(&self, error: &Error) {
+        self.state.lock().read_error = Some(error.clone());
+    }
+
+    /// Ends the attempt, and returns what it has read and written.
+    fn end(&self) -> TransactionState {
+        std::mem::replace(&mut self.state.lock(), TransactionState { has_ended: true, ..TransactionState::default() })
+    }
+
+    /// Commits only while this lock of the same keyspace is held. Otherwise the call returns [`Error::Refused`] with
+    /// [`RefusalCode::Conflict`].
+    ///
+    /// # Panics
+    /// If the transaction has ended.
+    pub fn require(&self, lock: &LockGuard) {
+        self.running().expect(HAS_ENDED).locks.extend([lock.condition()]);
+    }
+
     /// Reads a row.
     ///
     /// # Errors
@@ -146,12 +183,13 @@ impl Transaction {
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Result<Vec<Option<Row>>, Error> {
         let keys: Vec<Bytes> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         let unread: Vec<Bytes> = {
-            let state = self.state.lock();
+            let state = self.running()?;
             let is_replaced = |key| matches!(state.writes.get(key), Some(PendingWrite::Put(..) | PendingWrite::Delete));
             keys.iter().filter(|key| !state.reads.contains_key(*key) && !is_replaced(*key)).cloned().collect()
         };
-        let rows = self.keyspace.get_many(unread.clone()).not_atomic().deadline(self.time_left()).await?;
-        let mut state = self.state.lock();
+        let rows = self.keyspace.get_many(unread.clone()).not_atomic().deadline(self.time_left()).await;
+        let rows = rows.inspect_err(|error| self.note_read_error(error))?;
+        let mut state = self.running()?;
         for (key, row) in unread.into_iter().zip(rows) {
             state.reads.entry(key).or_insert(row);
         }
@@ -198,20 +236,16 @@ impl Transaction {
         }
         let bounds =
             (Bound::Included(&range.start[..]), range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-        let writes: BTreeMap<Bytes, PendingWrite> = self
-            .state
-            .lock()
-            .writes
-            .range::<[u8], _>(bounds)
-            .map(|(key, write)| (key.clone(), write.clone()))
-            .collect();
+        let writes: BTreeMap<Bytes, PendingWrite> =
+            self.running()?.writes.range::<[u8], _>(bounds).map(|(key, write)| (key.clone(), write.clone())).collect();
         // Each write hides at most one stored row, so this many stored rows contain those of the result.
         let stored = self
             .stored_rows(
                 &range,
                 ScanOptions { limit: limit.saturating_add(writes.len()).min(RANGE_ROWS_MAX + 1), ..options },
             )
-            .await?;
+            .await
+            .inspect_err(|error| self.note_read_error(error))?;
         let mut merged: BTreeMap<&Bytes, Option<&Row>> = writes.keys().map(|key| (key, None)).collect();
         merged.extend(stored.iter().map(|row| (&row.key, Some(row))));
         let (mut check, mut rows) = (RangeCheck::new(range), Vec::new());
@@ -228,7 +262,7 @@ impl Transaction {
                 break;
             }
         }
-        let mut state = self.state.lock();
+        let mut state = self.running()?;
         if !state.ranges.contains(&check) {
             if state.ranges.iter().map(RangeCheck::rows).sum::<usize>() + check.rows() > RANGE_ROWS_MAX {
                 let text = format!("the ranges of a transaction may have {RANGE_ROWS_MAX} rows in all; read fewer");
@@ -255,7 +289,7 @@ impl Transaction {
     }
 
     fn write(&self, key: &[u8], write: PendingWrite) {
-        self.state.lock().writes.insert(Bytes::copy_from_slice(key), write);
+        self.running().expect(HAS_ENDED).writes.insert(Bytes::copy_from_slice(key), write);
     }
 
     /// Writes a row.
@@ -290,7 +324,7 @@ impl Transaction {
     }
 
     fn edit(&self, key: &[u8], edit: PendingWrite) -> Result<(), Error> {
-        let mut state = self.state.lock();
+        let mut state = self.running()?;
         let write = match state.writes.get(key) {
             Some(earlier) => earlier.then(&edit)?,
             None => edit,
@@ -298,13 +332,16 @@ impl Transaction {
         state.writes.insert(Bytes::copy_from_slice(key), write);
         Ok(())
     }
+}
 
-    /// Checks the reads, and applies the writes if `applies_writes` is set.
-    async fn commit(&self, applies_writes: bool) -> Result<(), Error> {
-        let TransactionState { mut reads, ranges, writes } = std::mem::take(&mut *self.state.lock());
+impl TransactionState {
+    /// Checks the locks and the reads, and applies the writes.
+    async fn commit(self, keyspace: &Keyspace, deadline: Instant) -> Result<(), Error> {
+        let Self { mut reads, ranges, writes, locks, .. } = self;
         let unchanged = |row: Option<Row>| row.map_or(Check::Absent, |row| Check::Version(row.version));
-        let mut ops = Vec::new();
-        for (key, write) in writes.into_iter().filter(|_| applies_writes) {
+        let mut ops = Vec::from_iter(locks.into_iter().map(|(key, condition)| Op::Check { key, condition }));
+        let lock_count = ops.len();
+        for (key, write) in writes {
             let condition = reads.remove(&key).map_or(Check::Always, unchanged);
             ops.push(match write {
                 PendingWrite::Put(value, Expiry::Never) => Op::Put { key, value, condition },
@@ -320,45 +357,69 @@ impl Transaction {
         ops.extend(reads.into_iter().map(|(key, row)| Op::Check { key, condition: unchanged(row) }));
         ops.extend(ranges.into_iter().map(Op::CheckRange));
         let writes = ops.iter().any(Op::is_write);
-        match Txn::of(self.keyspace.clone(), ops).deadline(self.time_left().max(COMMIT_TIME_MIN)).commit().await {
+        let Some(time_left) = deadline.checked_duration_since(Instant::now()) else { return Err(too_late()) };
+        match Txn::of(keyspace.clone(), ops).deadline(time_left.max(COMMIT_TIME_MIN)).commit().await {
             Err(Error::Unknown { text }) if !writes => Err(Error::unavailable(text)),
+            Err(Error::Condition { operation, .. }) if (operation as usize) < lock_count => {
+                Err(Error::refused(RefusalCode::Conflict, "a required lock was lost, or is of another keyspace"))
+            }
             result => result.map(drop),
         }
     }
 }
 
+fn too_late() -> Error {
+    Error::unavailable("the function of the transaction has not returned before the timeout")
+}
+
 /// Runs a function as a transaction until it commits, fails for another reason than a conflict, or `timeout` has passed.
-pub(crate) async fn run<T, F>(
+pub(crate) async fn run<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
     keyspace: Keyspace,
     timeout: Duration,
     mut function: impl FnMut(Transaction) -> F,
-) -> Result<T, Error>
-where
-    F: Future<Output = Result<T, Error>>,
-{
+) -> Result<T, E> {
     let deadline = span_of(timeout).deadline;
-    let (mut backoff, mut attempts) = (BACKOFF_MIN, 0);
+    let (mut backoff, mut attempts, mut read_conflicts) = (BACKOFF_MIN, 0, 0);
     loop {
         attempts += 1;
-        let txn = Transaction { keyspace: keyspace.bound().await?, deadline, state: Arc::default() };
-        let result = function(txn.clone()).await;
-        if matches!(result, Err(Error::Unavailable { .. } | Error::Unknown { .. })) {
+        let bound = keyspace.bound().await?;
+        let mut snapshot = None;
+        if read_conflicts >= READ_CONFLICTS_MAX {
+            // Without a snapshot, the reads are checked as before.
+            snapshot = bound.snapshot().deadline(deadline.saturating_duration_since(Instant::now()) / 2).await.ok();
+        }
+        let rows = snapshot.as_ref().map_or(&bound, Snapshot::as_keyspace).clone();
+        let txn = Transaction { keyspace: rows, deadline, state: Arc::default() };
+        let result = timeout_at(deadline, function(txn.clone())).await;
+        let mut state = txn.end();
+        let result = result.map_err(|_| too_late())?;
+        let read_error = state.read_error.take().filter(|_| result.is_err());
+        if matches!(read_error, Some(Error::Unavailable { .. })) {
             return result;
         }
         // The function may have failed only because it has seen rows of different moments, so its reads are checked in that case, too.
-        let is_swapped = |error| keyspace.has_other_rows(txn.keyspace.resolved_at(), error);
-        let committed = Box::pin(txn.commit(result.is_ok())).await;
-        match committed {
-            _ if result.as_ref().err().into_iter().chain(committed.as_ref().err()).any(is_swapped) => {}
+        if result.is_err() {
+            state.writes.clear();
+        }
+        read_conflicts = if state.writes.is_empty() { read_conflicts + 1 } else { 0 };
+        if snapshot.is_some() && state.writes.is_empty() {
+            state = TransactionState { locks: state.locks, ..TransactionState::default() };
+        }
+        let are_rows_gone = |error: &Error| {
+            keyspace.has_other_rows(bound.resolved_at(), error) || error.code() == Some(RefusalCode::Forgotten)
+        };
+        match Box::pin(state.commit(&bound, deadline)).await {
+            _ if read_error.as_ref().is_some_and(are_rows_gone) => {}
             Ok(()) => return result,
             Err(Error::Condition { .. }) => {}
-            Err(error) => return result.and(Err(error)),
+            Err(error) if keyspace.has_other_rows(bound.resolved_at(), &error) => {}
+            Err(error) => return result.and(Err(error.into())),
         }
         let pause = jitter(backoff);
         if Instant::now() + pause >= deadline {
-            return Err(Error::unavailable(format!(
-                "other clients have changed rows that the transaction has read, in all {attempts} attempts"
-            )));
+            let text =
+                format!("other clients have changed rows that the transaction has read, in all {attempts} attempts");
+            return Err(Error::unavailable(text).into());
         }
         tokio::time::sleep(pause).await;
         backoff = BACKOFF_MAX.min(backoff * 2);

@@ -42,7 +42,7 @@ use std::time::Duration;
 #[derive(Debug)]
 #[must_use = "a transaction is sent when it is committed"]
 pub struct Txn {
-    keyspace: Keyspace,
+    pub(crate) keyspace: Keyspace,
     ops: Vec<Op>,
     timeout: Duration,
     /// Whether a time to live was set on an operation other than a put.

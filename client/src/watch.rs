@@ -9,6 +9,7 @@ use crate::keyspace::Keyspace;
 use crate::range::KeyRange;
 use crate::token::Token;
 use bytes::Bytes;
+use futures_util::stream::{BoxStream, StreamExt, unfold};
 use shkv_proto::changes_page::ChangesPage;
 use shkv_proto::merge::Page;
 use shkv_proto::message::{Changes, Failure, RefusalCode, Scan};
@@ -53,7 +54,7 @@ impl Watch {
     /// # }
     /// ```
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
-        self.range = self.range.and(KeyRange::prefix(prefix));
+        self.range = KeyRange::to_read(self.range.and(KeyRange::prefix(prefix)));
         self
     }
 
@@ -98,6 +99,19 @@ impl Watch {
     #[must_use]
     pub fn events(self) -> WatchEvents {
         WatchEvents { options: self, running: None, has_events: false }
+    }
+
+    /// Like [`Watch::events`], as a `futures::Stream`. It ends after an [`Error::Refused`], and continues after other
+    /// errors. To resume a watch later, use [`WatchEvents`], which has a token.
+    #[must_use]
+    pub fn stream(self) -> BoxStream<'static, Result<WatchEvent, Error>> {
+        let next = |events: Option<Box<WatchEvents>>| async move {
+            let mut events = events?;
+            let event = events.next().await;
+            let has_ended = matches!(event, Err(Error::Refused { .. }));
+            Some((event, (!has_ended).then_some(events)))
+        };
+        unfold(Some(Box::new(self.events())), next).fuse().boxed()
     }
 }
 

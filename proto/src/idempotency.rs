@@ -8,11 +8,13 @@ use crate::reason::Reason;
 
 /// Time for which the records of a key are stored, in milliseconds.
 pub const RETENTION_MS: u64 = 30 * 60 * 1_000;
+/// Maximum length of a key.
+pub const KEY_BYTES_MAX: usize = 255;
 
 /// The idempotency key of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestKey {
-    /// Hash of the key and of the access token that it belongs to.
+    /// Hash of the key and of the access token or the rows that it belongs to.
     pub hash: u64,
     /// Hash of the request. A repetition has the same one.
     pub fingerprint: u64,

@@ -26,7 +26,7 @@ pub fn range_of(bounds: &Bounds) -> KeyRange {
         end: bounds.end.as_ref().filter(|end| !end.is_empty()).map(|end| end.as_bytes().to_vec()),
     };
     match &bounds.prefix {
-        Some(prefix) => range.and(KeyRange::prefix(prefix.as_bytes())),
+        Some(prefix) => KeyRange::to_read(range.and(KeyRange::prefix(prefix.as_bytes()))),
         None => range,
     }
 }

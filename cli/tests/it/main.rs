@@ -34,6 +34,7 @@ mod http_rules;
 mod imports;
 mod input_output;
 #[cfg(target_os = "linux")] // other systems refuse `shkv lock`
+mod library;
 mod lock_jobs;
 mod machine_failures;
 mod manifest;

@@ -120,12 +120,10 @@ impl Hub {
             let text = format!("this process watches {WATCHED_SHARDS_MAX} shards already, which is the limit");
             return Err(Failure::refusal(RefusalCode::BatchLimits, text));
         }
-        let feed = feeds.entry(key).or_insert_with(|| {
-            let topics = Mutex::new(Topics { at, requested: None, all: vec![] });
-            let feed = Arc::new(Feed { topics, changed: Notify::new() });
-            tokio::spawn(boxed(run(self.clone(), source.clone(), key, feed.clone())));
-            feed
-        });
+        let is_new = !feeds.contains_key(&key);
+        let new_feed =
+            || Feed { topics: Mutex::new(Topics { at, requested: None, all: vec![] }), changed: Notify::new() };
+        let feed = feeds.entry(key).or_insert_with(|| Arc::new(new_feed())).clone();
         let mut topics = feed.topics.lock();
         let at = topics.at;
         let pages = match topics.all.iter().find(|topic| topic.span == *span) {
@@ -139,8 +137,11 @@ impl Hub {
         if topics.requested.as_ref().is_some_and(|requested| !requested.covers(span)) {
             feed.changed.notify_one();
         }
-        drop(topics);
-        Ok((Reader { pages: Some(pages), feed: feed.clone() }, at))
+        drop((topics, feeds)); // a runtime that is ending drops a new task at once
+        if is_new {
+            tokio::spawn(boxed(run(RunningFeed { hub: self.clone(), key, feed: feed.clone() }, source.clone())));
+        }
+        Ok((Reader { pages: Some(pages), feed }, at))
     }
 
     /// Returns the range and the starting revision of a feed's next request. If the feed has no readers left, removes it and returns
@@ -158,18 +159,30 @@ impl Hub {
         };
         Some((requested, topics.at))
     }
+}
 
-    /// Removes a feed. Its readers then query the shard themselves, and so find out why the feed has ended.
-    fn end(&self, key: ShardKey, feed: &Feed) {
-        let mut feeds = self.feeds.lock();
-        feed.topics.lock().all.clear();
-        feeds.remove(&key);
+/// Removes a feed when its task ends, also with the runtime. Its readers then query the shard themselves, and so find
+/// out why the feed has ended.
+struct RunningFeed {
+    hub: Arc<Hub>,
+    key: ShardKey,
+    feed: Arc<Feed>,
+}
+
+impl Drop for RunningFeed {
+    fn drop(&mut self) {
+        let mut feeds = self.hub.feeds.lock();
+        self.feed.topics.lock().all.clear();
+        if feeds.get(&self.key).is_some_and(|feed| Arc::ptr_eq(feed, &self.feed)) {
+            feeds.remove(&self.key);
+        }
     }
 }
 
-async fn run<S: Source>(hub: Arc<Hub>, source: S, key: ShardKey, feed: Arc<Feed>) {
-    let (keyspace, shard) = key;
-    while let Some((Span { start, end }, at)) = hub.plan(key, &feed) {
+async fn run<S: Source>(running: RunningFeed, source: S) {
+    let RunningFeed { hub, key: key @ (keyspace, shard), feed } = &running;
+    let (keyspace, shard) = (*keyspace, *shard);
+    while let Some((Span { start, end }, at)) = hub.plan(*key, feed) {
         let began = Instant::now();
         let consistency = Consistency::Linearizable;
         let request = Changes { keyspace, start, end, after: Some(at), wait: true, bytes_max: 0, consistency };
@@ -185,12 +198,12 @@ async fn run<S: Source>(hub: Arc<Hub>, source: S, key: ShardKey, feed: Arc<Feed>
         };
         let page = match answer {
             Ok(page) => page,
-            Err(Failure::Refusal { .. }) => return hub.end(key, &feed), // readers query the shard, and get the refusal
+            Err(Failure::Refusal { .. }) => return, // readers query the shard, and get the refusal
             Err(failure) => {
                 source.refresh().await;
                 let span = Span::default();
                 if !source.shards(keyspace, &span).is_ok_and(|shards| shards.contains(&shard)) {
-                    return hub.end(key, &feed);
+                    return;
                 }
                 feed.report_retry(&failure);
                 tokio::time::sleep(PAUSE).await;
@@ -205,7 +218,7 @@ async fn run<S: Source>(hub: Arc<Hub>, source: S, key: ShardKey, feed: Arc<Feed>
             feed.send(&page.changes, page.upto);
         }
         if is_over {
-            return hub.end(key, &feed); // readers query the shard, and learn that it has ended
+            return; // readers query the shard, and learn that it has ended
         }
         let interval_min = if has_changes { CHANGES_INTERVAL_MIN } else { IDLE_INTERVAL_MIN };
         tokio::time::sleep(interval_min.saturating_sub(began.elapsed())).await;

@@ -156,7 +156,7 @@ impl Connection {
         }
         // The outcome of an idempotency key must be stored.
         let needs_log = |op: &Op| op.is_write() || matches!(op, Op::CheckLock { .. } | Op::CheckAbsentSince { .. });
-        let only_reads = !ops.is_empty() && !ops.iter().any(needs_log) && options.request_key.is_none();
+        let only_reads = !ops.is_empty() && !ops.iter().any(needs_log) && !options.has_key();
         let read = if only_reads { Box::pin(self.read_only(keyspace, ops, options)).await? } else { None };
         let mut outcome = match read {
             Some(outcome) => outcome,
@@ -186,7 +186,7 @@ impl Connection {
         let text = "the transaction was committed, but the response does not match its reads";
         let mut rows = rows_of(&head, tail).filter(|rows| rows.len() >= reads).ok_or_else(|| Failure::unknown(text))?;
         let mut write_shards: Vec<_> = rows.drain(reads..).flatten().map(|row| ShardId(row.version as u32)).collect();
-        if let (Some(_), [], [(only, _)]) = (options.request_key, &write_shards[..], &head.revisions[..]) {
+        if let (true, [], [(only, _)]) = (options.has_key(), &write_shards[..], &head.revisions[..]) {
             write_shards = vec![*only; ops.iter().filter(|op| op.is_write()).count()];
         }
         Ok(BatchOutcome { removed: head.removed, revisions: head.revisions, rows, write_shards })

@@ -94,6 +94,8 @@ pub struct RequestOptions {
     /// Replaces the write id, so that the shard also recognizes a repetition of the call. The call must send a single write. Only for
     /// front ends.
     pub request_key: Option<RequestKey>,
+    /// The key from which a client derives [`Self::request_key`].
+    pub idempotency_key: Option<Arc<[u8]>>,
 }
 
 impl RequestOptions {
@@ -118,7 +120,13 @@ impl RequestOptions {
             hides_pages: false,
             snapshot: None,
             request_key: None,
+            idempotency_key: None,
         }
+    }
+
+    /// Returns whether the shard must store the outcome for a repetition of the call.
+    fn has_key(&self) -> bool {
+        self.request_key.is_some() || self.idempotency_key.is_some()
     }
 
     /// Sets the consistency of reads.
@@ -168,7 +176,11 @@ impl Connection {
             Transport::InProcess(local) => &local.write_ids,
         };
         let is_write = request.kind.is_write();
-        let keyed_id = options.request_key.filter(|_| is_write).map(RetryId::Key);
+        let keyed_id = match &options.idempotency_key {
+            _ if !is_write => None,
+            Some(key) => Some(RetryId::Key(crate::idempotency::request_key(key, request)?)),
+            None => options.request_key.map(RetryId::Key),
+        };
         let ticket = (is_write && keyed_id.is_none()).then(|| write_ids.begin());
         let kind = RetryKind::of(request.kind, is_write);
         let (span, decode) = (Span::until(options.deadline), &decode);

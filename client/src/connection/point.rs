@@ -200,7 +200,7 @@ impl Connection {
     ) -> Result<WriteOutcome, Failure> {
         // A change reads the old row at each replica, and a batch does not. But an idempotency key may have the outcome of
         // a change, from an earlier release.
-        if condition == Condition::Always && options.request_key.is_none() && value.len() <= GROUP_BYTES_MAX {
+        if condition == Condition::Always && !options.has_key() && value.len() <= GROUP_BYTES_MAX {
             let key = Bytes::copy_from_slice(key);
             let put = [Op::PutUntil { key, value: value.clone(), condition: Check::Always, expiry }];
             return match self.batch(keyspace, &put, options).await?.revisions[..] {

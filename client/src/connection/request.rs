@@ -74,7 +74,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the frame of an attempt. Its header names no shard yet.
-    pub(super) fn frame(&self, consistency: message::Consistency, id: Option<RetryId>) -> Result<Frame, Failure> {
+    pub(crate) fn frame(&self, consistency: message::Consistency, id: Option<RetryId>) -> Result<Frame, Failure> {
         let too_large = |text| Failure::refusal(RefusalCode::BatchLimits, text);
         let head = (self.head)(consistency, id).map_err(|error| match self.kind {
             Kind::Batch | Kind::DecideBatch | Kind::FreeingBatch | Kind::ReplacingBatch | Kind::MaintainingBatch => {

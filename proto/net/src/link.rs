@@ -67,6 +67,26 @@ struct LinkShared {
     phases: Notifier,
     retry_now: Notify,
     sweep: Notify,
+    /// Set while no task connects the link, because its runtime has ended.
+    unstarted: Mutex<Option<Arc<Opening>>>,
+}
+
+/// What the task of a link needs.
+struct Opening {
+    options: ConnectOptions,
+    accept: Accept,
+    stop: CancellationToken,
+}
+
+/// Marks a link as down when its task ends, also with the runtime, which only drops it.
+struct TaskEnd(Arc<LinkShared>, Arc<Opening>);
+
+impl Drop for TaskEnd {
+    fn drop(&mut self) {
+        let Self(shared, opening) = self;
+        shared.disconnect("the link was closed", false);
+        *shared.unstarted.lock() = Some(opening.clone());
+    }
 }
 
 struct LinkState {
@@ -127,14 +147,15 @@ impl std::fmt::Debug for Link {
 }
 
 /// Decides whether to keep a connection, based on the peer's handshake.
-type Accept = Box<dyn Fn(&Welcome, &BuildInfo) -> Result<(), String> + Send>;
+type Accept = Box<dyn Fn(&Welcome, &BuildInfo) -> Result<(), String> + Send + Sync>;
 
 impl Link {
-    /// Starts to connect to `addr`, in a task of the current runtime. `accept` can reject the peer.
+    /// Starts to connect to `addr`, in a task of the current runtime. If that ends, the next caller's runtime takes over.
+    /// `accept` can reject the peer.
     pub fn open(
         addr: impl Into<String>,
         options: impl Into<ConnectOptions>,
-        accept: impl Fn(&Welcome) -> Result<(), String> + Send + 'static,
+        accept: impl Fn(&Welcome) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
         Self::open_to(addr, options, PeerSilence::default(), move |welcome, _| accept(welcome))
     }
@@ -144,7 +165,7 @@ impl Link {
         addr: impl Into<String>,
         options: impl Into<ConnectOptions>,
         silence: PeerSilence,
-        accept: impl Fn(&Welcome, &BuildInfo) -> Result<(), String> + Send + 'static,
+        accept: impl Fn(&Welcome, &BuildInfo) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
         Self::begin(addr.into(), options.into(), silence, Box::new(accept))
     }
@@ -152,6 +173,7 @@ impl Link {
     /// Not generic, so that the connection code is compiled once in this crate and not again in every crate that opens a link.
     #[inline(never)]
     fn begin(addr: String, options: ConnectOptions, peer_silence: PeerSilence, accept: Accept) -> Self {
+        let stop = CancellationToken::new();
         let shared = Arc::new(LinkShared {
             addr,
             up: AtomicBool::new(false),
@@ -173,17 +195,22 @@ impl Link {
             phases: Notifier::default(),
             retry_now: Notify::new(),
             sweep: Notify::new(),
+            unstarted: Mutex::new(Some(Arc::new(Opening { options, accept, stop: stop.clone() }))),
         });
-        let stop = CancellationToken::new();
-        let task = {
-            let (shared, stop) = (shared.clone(), stop.clone());
-            async move {
-                stop.run_until_cancelled(shared.keep_connected(options, accept)).await;
-                shared.disconnect("the link was closed", false);
-            }
-        };
-        tokio::spawn(boxed(task));
-        Self { shared, _close: Arc::new(stop.drop_guard()) }
+        let link = Self { shared, _close: Arc::new(stop.drop_guard()) };
+        link.start();
+        link
+    }
+
+    /// Starts the task that connects the link, unless it is running.
+    fn start(&self) {
+        let Some(opening) = self.shared.unstarted.lock().take() else { return };
+        self.shared.state.lock().phase = Phase::Connecting;
+        let end = TaskEnd(self.shared.clone(), opening);
+        tokio::spawn(boxed(async move {
+            let TaskEnd(shared, opening) = &end;
+            opening.stop.run_until_cancelled(shared.keep_connected(&opening.options, &opening.accept)).await;
+        }));
     }
 
     /// Reports each request that succeeds after the link has given up on it as progress of its shard.
@@ -260,6 +287,7 @@ impl Link {
         let mut phases = self.shared.phases.subscribe();
         let mut last = None;
         loop {
+            self.start();
             match &self.shared.state.lock().phase {
                 Phase::Up { welcome, .. } => return Ok(welcome.clone()),
                 Phase::Down { error, is_transient } if *is_transient && retries => last = Some(error.clone()),
@@ -469,16 +497,12 @@ impl LinkShared {
         }
     }
 
-    async fn keep_connected(
-        &self,
-        options: ConnectOptions,
-        accept: impl Fn(&Welcome, &BuildInfo) -> Result<(), String>,
-    ) {
+    async fn keep_connected(&self, options: &ConnectOptions, accept: &Accept) {
         let mut backoff = BACKOFF_MIN;
         loop {
             self.enter(Phase::Connecting);
             let mut is_transient = false;
-            let opened = session::connect(&self.addr, &options).await;
+            let opened = session::connect(&self.addr, options).await;
             {
                 let mut state = self.state.lock();
                 let since = state.refusal.take().map_or_else(Instant::now, |(_, since)| since);

@@ -197,7 +197,7 @@ impl Scope<'_> {
     /// Returns the keys that match at one moment. Writers do not wait while many are read, because a snapshot has them.
     async fn keys_of_one_moment(self, pattern: &Glob) -> Result<Vec<Bytes>, Failure> {
         let Self { store, keyspace, options, .. } = self;
-        let KeyRange { start, end } = KeyRange::prefix(pattern.prefix());
+        let KeyRange { start, end } = KeyRange::to_read(KeyRange::prefix(pattern.prefix()));
         let scan = Scan { keys_only: true, ..Scan::range(keyspace, start, end) };
         let first =
             store.scan_atomic(&scan, RANGE_ROWS_MAX, &RequestOptions { hides_pages: true, ..options.clone() }).await?;

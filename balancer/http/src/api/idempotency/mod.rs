@@ -36,14 +36,12 @@ use shkv_net::cork::corked;
 use shkv_proto::KeyspaceId;
 use shkv_proto::access::{Caller, Rights};
 use shkv_proto::hashing::key_hash;
-use shkv_proto::idempotency::{self, RETENTION_MS, RequestKey};
+use shkv_proto::idempotency::{self, KEY_BYTES_MAX, RETENTION_MS, RequestKey};
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Expiry, Failure};
 use shkv_proto::reserved::HiddenRow;
 use std::collections::BTreeMap;
 
-/// Maximum length of a key.
-const KEY_BYTES_MAX: usize = 255;
 /// Sets the expiry of a hidden row.
 const RETAIN: ChangeOp = ChangeOp::Expire { expiry: Expiry::After { ms: RETENTION_MS }, only: ExpireIf::Always };
 

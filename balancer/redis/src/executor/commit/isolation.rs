@@ -128,7 +128,7 @@ impl Access<'_> {
                 }));
             }
         };
-        let range = KeyRange::prefix(listing.prefix());
+        let range = KeyRange::to_read(KeyRange::prefix(listing.prefix()));
         let options = self.options.clone();
         let slots = ListedSlots::all();
         let store = &self.executor.store;
