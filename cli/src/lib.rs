@@ -109,7 +109,7 @@ async fn dispatch(cli: Cli) -> Result<Outcome, CliError> {
         Command::Append(args) => atomic_ops::append(global, args).await,
         Command::Expire(args) => atomic_ops::expire(global, args).await,
         Command::Lock(args) => lock::run(global, args).await,
-        Command::Txn => txn::run(global).await,
+        Command::Txn(once) => txn::run(global, &once).await,
         Command::Range(args) => range::range(global, args).await,
         Command::Count(args) => range::count(global, args).await,
         Command::Snapshot(args) => snapshot::run(global, args).await,

@@ -180,7 +180,7 @@ pub enum Command {
     Lock(Lock),
     /// Check, read and write several rows atomically, with operations as JSON on standard input
     #[command(after_help = TXN_HELP)]
-    Txn,
+    Txn(Once),
     /// Read rows in key order
     #[command(aliases = ["scan", "ls"])]
     Range(Range),
@@ -446,7 +446,7 @@ mod tests {
             Command::Del(del) => del,
             other => panic!("not del: {other:?}"),
         };
-        assert_eq!(del("shkv del k --if-present").key, Some("k".into()));
+        assert_eq!(del("shkv del k --if-present").keys, ["k"]);
         let many = del("shkv del --start a --end c --prefix b --dry-run").many;
         assert_eq!((many.start, many.end, many.prefix), (Some("a".into()), Some("c".into()), Some("b".into())));
         assert!(del("shkv del --all").many.all);

@@ -31,7 +31,24 @@ pub struct Put {
     #[arg(long, value_name = "TIME", value_parser = timeout)]
     pub ttl: Option<Duration>,
     #[command(flatten)]
+    pub once: Once,
+    #[command(flatten)]
     pub condition: Condition,
+}
+
+/// Makes a write safe to repeat.
+#[derive(Debug, Args)]
+pub struct Once {
+    /// A repetition of the command with the same KEY takes no further effect, for 30 minutes
+    #[arg(long, value_name = "KEY")]
+    pub idempotency_key: Option<String>,
+}
+
+impl Once {
+    /// Gives a write the key by `with_key`, if there is one.
+    pub fn apply<W>(&self, write: W, with_key: fn(W, String) -> W) -> W {
+        self.idempotency_key.clone().into_iter().fold(write, with_key)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -45,6 +62,8 @@ pub struct Incr {
     /// Remove the row after this time, unless it has an expiry already
     #[arg(long, value_name = "TIME", value_parser = timeout)]
     pub ttl: Option<Duration>,
+    #[command(flatten)]
+    pub once: Once,
 }
 
 #[derive(Debug, Args)]
@@ -54,6 +73,8 @@ pub struct Append {
     pub key: OsString,
     /// Bytes to append to the value, or `-` to read them from standard input
     pub value: OsString,
+    #[command(flatten)]
+    pub once: Once,
 }
 
 #[derive(Debug, Args)]
@@ -106,32 +127,39 @@ fn ttl_or_never(text: &str) -> Result<Ttl, String> {
 
 #[derive(Debug, Args)]
 pub struct Del {
-    /// Key; write `--` before one that starts with a dash
-    #[arg(allow_negative_numbers = true, required_unless_present = "Many", conflicts_with = "Many")]
-    pub key: Option<OsString>,
+    /// Keys; write `--` before one that starts with a dash. Up to 10,000 are deleted atomically
+    #[arg(
+        allow_negative_numbers = true,
+        required_unless_present = "Many",
+        conflicts_with = "Many",
+        value_name = "KEY"
+    )]
+    pub keys: Vec<OsString>,
     #[command(flatten)]
     pub many: Many,
     /// Only count these rows
-    #[arg(long, requires = "Many", conflicts_with = "key")]
+    #[arg(long, requires = "Many", conflicts_with = "keys")]
     pub dry_run: bool,
+    #[command(flatten)]
+    pub once: Once,
     #[command(flatten)]
     pub condition: Condition,
 }
 
 /// Selects many rows to delete.
 #[derive(Debug, Clone, Default, Args)]
-#[group(id = "Many", multiple = true, conflicts_with = "Condition")]
+#[group(id = "Many", multiple = true, conflicts_with_all = ["Condition", "idempotency_key"])]
 pub struct Many {
-    /// Instead of one row, all rows whose keys start with this
+    /// Instead of keys, all rows whose keys start with this
     #[arg(long, allow_negative_numbers = true)]
     pub prefix: Option<OsString>,
-    /// Instead of one row, all rows from this key on
+    /// Instead of keys, all rows from this key on
     #[arg(long, allow_negative_numbers = true, value_name = "KEY")]
     pub start: Option<OsString>,
-    /// Instead of one row, all rows before this key
+    /// Instead of keys, all rows before this key
     #[arg(long, allow_negative_numbers = true, value_name = "KEY")]
     pub end: Option<OsString>,
-    /// Instead of one row, all rows of the keyspace
+    /// Instead of keys, all rows of the keyspace
     #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
     pub all: bool,
 }

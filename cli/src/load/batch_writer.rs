@@ -125,30 +125,41 @@ impl BatchWriter {
         self.resumable_until.filter(|until| until.offset < self.acked_position.offset).unwrap_or(self.acked_position)
     }
 
-    /// Loads all lines. If a line is malformed, first loads all rows before it.
-    pub async fn write_all(&mut self, input: &mut Input) -> Result<(), CliError> {
+    /// Loads all lines. If a line is malformed, or `stop` ends, first loads all rows before it.
+    pub async fn write_all(&mut self, input: &mut Input, stop: impl Future<Output = ()>) -> Result<(), CliError> {
+        let mut stop = std::pin::pin!(stop);
         let mut position = input.start;
-        let error = loop {
-            let line = input.lines.next().and_then(|line| line.map(|row| self.check(row)).transpose());
-            if self.export.is_used() {
-                self.resumable_until.get_or_insert(position);
+        let error = 'input: loop {
+            let lines = tokio::select! { // the input is not used after its read was cancelled
+                biased;
+                () = &mut stop => break Some((CliError::Failed as fn(_) -> _, "stopped by a signal".to_owned())),
+                lines = input.next_lines() => lines,
+                Err(error) = self.write_collected() => return Err(error),
+            };
+            if lines.is_empty() {
+                break None;
             }
-            match line {
-                Ok(None) => break None,
-                Ok(Some(Some(row))) => self.add(row, input.lines.at()).await?,
-                Ok(Some(None)) => {}
-                Err(error) => break Some(error),
+            for line in lines {
+                let line = line.and_then(|(row, end)| Ok((self.check(row)?, end)));
+                if self.export.is_used() {
+                    self.resumable_until.get_or_insert(position);
+                }
+                let (row, end) = match line {
+                    Ok(line) => line,
+                    Err(error) => break 'input Some((CliError::Usage, error)),
+                };
+                if let Some(row) = row {
+                    self.add(row, end).await?;
+                }
+                position = end;
             }
-            position = input.lines.at();
             if self.progress_written.elapsed() > PROGRESS_EVERY {
                 self.progress_written = Instant::now();
                 input.save_progress(self.resume_position());
             }
         };
         self.send().await?;
-        while !self.in_flight.is_empty() {
-            self.wait_for_batch().await?;
-        }
+        self.write_collected().await?;
         self.acked_position = position;
         if error.is_none() {
             self.report_incomplete(input);
@@ -157,7 +168,18 @@ impl BatchWriter {
             0 => format!("line {}: {error}", position.lines + 1),
             rows => format!("line {}: {error}; the {rows} rows before it are loaded", position.lines + 1),
         };
-        error.map_or(Ok(()), |error| Err(CliError::Usage(error_text(error))))
+        error.map_or(Ok(()), |(kind, error)| Err(kind(error_text(error))))
+    }
+
+    /// Waits for the batches in flight, and then writes the collected rows, however few. Cancel-safe.
+    async fn write_collected(&mut self) -> Result<(), CliError> {
+        while !self.in_flight.is_empty() || !self.next_batch.rows.is_empty() {
+            if self.in_flight.is_empty() {
+                self.send().await?; // does not wait
+            }
+            self.wait_for_batch().await?;
+        }
+        Ok(())
     }
 
     /// Reports the collections of which the input has only some rows.

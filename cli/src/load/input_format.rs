@@ -2,7 +2,7 @@
 
 use crate::args::{Format, Load, Table};
 use crate::load::sources::{ConvertedLines, Warnings, csv, csv_export, etcd, json_array, json_records, redis};
-use crate::load::text_input::looks_binary;
+use crate::load::text_input::{MARK_BYTES_MAX, looks_binary};
 use crate::rows::csv_format;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::fmt;
@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader, Read};
 /// Number of bytes from which no more are read to recognise the format.
 const HEAD_BYTES_MAX: u64 = 64 << 10;
 /// Number of bytes at the start that show whether an input is text.
-pub const SAMPLE_BYTES: usize = 8 << 10;
+const SAMPLE_BYTES: usize = 8 << 10;
 /// The fields that show that an object is a single row.
 const ROW_FIELDS: [&str; 4] = ["key", "key_b64", "value", "value_b64"];
 
@@ -32,7 +32,25 @@ pub enum InputFormat {
     JsonArray,
 }
 
-/// Checks that an input is text, by its first [`SAMPLE_BYTES`] after decoding.
+/// Reads the start of an input, and returns how many of these bytes are its sample: [`SAMPLE_BYTES`], or the whole lines
+/// that a pipe has at once, because it may pause after them.
+pub fn read_sample(reader: &mut impl BufRead, is_pipe: bool) -> io::Result<(Vec<u8>, usize)> {
+    let mut start = Vec::new();
+    loop {
+        let available = reader.fill_buf()?;
+        let bytes = available.len().min(SAMPLE_BYTES - start.len());
+        start.extend_from_slice(&available[..bytes]);
+        reader.consume(bytes);
+        let sample_bytes = match start.iter().rposition(|byte| *byte == b'\n') {
+            _ if bytes == 0 || start.len() == SAMPLE_BYTES => start.len(),
+            Some(end) if is_pipe && end >= MARK_BYTES_MAX as usize => end + 1,
+            Some(_) | None => continue,
+        };
+        return Ok((start, sample_bytes));
+    }
+}
+
+/// Checks that an input is text, by its [sample](read_sample) after decoding.
 ///
 /// Text has no zero bytes, except in lines of key, tab and value, as `range` prints them. An archive of such lines
 /// differs from them only by its first key, which may [look binary](looks_binary) only if `format` is given.
@@ -119,19 +137,23 @@ impl InputFormat {
     pub fn lines(
         self,
         text: Box<dyn BufRead + Send>,
+        is_pipe: bool,
         table: Table,
         warnings: Warnings,
     ) -> io::Result<Box<dyn BufRead + Send>> {
         if self == Self::Lines {
             return Ok(text);
         }
-        let converted = ConvertedLines::new(move |out| match self {
-            Self::Lines => Ok(()),
-            Self::CsvExport(delimiter) => csv_export::write(text, delimiter, &table, out, &warnings),
-            Self::Csv => csv::write(text, &table, out),
-            Self::JsonRecords => json_records::write(text, &table, out),
-            Self::EtcdDump => etcd::write(text, out, &warnings),
-            Self::JsonArray => json_array::write(text, out, &warnings),
+        let converted = ConvertedLines::new(move |out| {
+            out.flushes_lines = is_pipe;
+            match self {
+                Self::Lines => Ok(()),
+                Self::CsvExport(delimiter) => csv_export::write(text, delimiter, &table, out, &warnings),
+                Self::Csv => csv::write(text, &table, out),
+                Self::JsonRecords => json_records::write(text, &table, out),
+                Self::EtcdDump => etcd::write(text, out, &warnings),
+                Self::JsonArray => json_array::write(text, out, &warnings),
+            }
         });
         Ok(Box::new(BufReader::new(converted?)))
     }

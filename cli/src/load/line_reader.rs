@@ -2,10 +2,10 @@
 //! except for the reader.
 
 use crate::args::{Format, LineEnds};
-use crate::load::text_input::is_unmarked_utf16;
+use crate::load::text_input::{READ_BYTES, is_unmarked_utf16};
 use crate::rows::row_format::{self, IgnoredFields, Row};
 use crate::terminal::sizes;
-use std::io::{BufRead, Read};
+use std::io::{BufRead, BufReader, Read};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum length of a line: the largest Redis collection that `range` prints, in base64, and a margin.
@@ -22,9 +22,12 @@ pub struct LinePosition {
     pub hash: u64,
 }
 
+/// The row of a line, unless that is blank, and the position after it; or what is wrong with the line.
+pub type Line = Result<(Option<Row>, LinePosition), String>;
+
 /// Parser of the lines of a text.
 pub struct RowReader {
-    reader: Box<dyn BufRead + Send>,
+    reader: BufReader<Box<dyn BufRead + Send>>,
     line: Vec<u8>,
     at: LinePosition,
     format: Option<Format>,
@@ -43,7 +46,7 @@ impl RowReader {
         let ends_are_given = ends.is_some();
         let (line, at) = (Vec::new(), LinePosition::default());
         Self {
-            reader,
+            reader: BufReader::with_capacity(READ_BYTES, reader),
             line,
             at,
             format,
@@ -53,6 +56,16 @@ impl RowReader {
             warning: None,
             ignored_fields: IgnoredFields::default(),
         }
+    }
+
+    /// Returns this parser, and leaves one without input that has the warnings so far.
+    pub fn take_input(&mut self) -> Self {
+        let Self { at, format, ends, ends_are_given, has_started, .. } = *self;
+        let (warning, ignored_fields) = (self.warning.clone(), self.ignored_fields.clone());
+        let reader = BufReader::with_capacity(0, Box::new(std::io::empty()) as Box<dyn BufRead + Send>);
+        let rest =
+            Self { reader, line: vec![], at, format, ends, ends_are_given, has_started, warning, ignored_fields };
+        std::mem::replace(self, rest)
     }
 
     /// Returns the position after the last valid line.
@@ -82,11 +95,22 @@ impl RowReader {
         Ok(())
     }
 
+    /// Returns the next line, and those after it that need no further wait for input; none at the end. An error is last.
+    pub fn next_lines(&mut self) -> Vec<Line> {
+        let mut lines = Vec::new();
+        while lines.last().is_none_or(|last: &Line| last.is_ok() && self.reader.buffer().contains(&b'\n'))
+            && let Some(row) = self.next().transpose()
+        {
+            lines.push(row.map(|row| (row, self.at)));
+        }
+        lines
+    }
+
     /// Returns the row of the next line, `Some(None)` for a blank line, or `None` at the end.
     ///
     /// # Errors
     /// Describes what is wrong with the line, and how to fix it.
-    pub fn next(&mut self) -> Result<Option<Option<Row>>, String> {
+    fn next(&mut self) -> Result<Option<Option<Row>>, String> {
         if !self.read()? {
             return Ok(None);
         }

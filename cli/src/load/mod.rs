@@ -1,6 +1,6 @@
 //! `load`: opens the input, resumes an earlier load, and reports the result.
 
-#![expect(clippy::disallowed_methods, reason = "opens the file and reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "opens the file, reads a pipe in a thread, and reads the clock")]
 
 pub mod batch_writer;
 mod input_format;
@@ -17,21 +17,23 @@ use crate::args::{Format, Global, Load, Output};
 use crate::connection::{connect, with_cause};
 use crate::load::batch_writer::BatchWriter;
 use crate::load::input_format::InputFormat;
-use crate::load::line_reader::{LinePosition, RowReader};
+use crate::load::line_reader::{Line, LinePosition, RowReader};
 use crate::load::load_progress::{Identity, Progress, with_suffix};
 use crate::load::row_writes::Destination;
 use crate::load::sources::{ConvertedLines, Warnings, redis, resp};
+use crate::server::process::Signals;
 use crate::terminal::outcome::{self, CliError, Outcome};
 use crate::terminal::output::{after_write, print_result};
 use crate::terminal::{sizes, waiting};
 use serde_json::json;
-use shkv_client::{Client, KeyRange, Keyspace};
+use shkv_client::{Client, Keyspace};
 use shkv_server::REDIS_DATABASES;
 use std::fs::File;
 use std::io::{self, BufRead, Cursor, Read};
 use std::path::PathBuf;
 use std::time::Instant;
 use text_input::TextEncoding;
+use tokio::sync::Notify;
 
 /// Runs the command `load FILE`.
 pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
@@ -60,7 +62,7 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     warnings_of_target.iter().for_each(|warning| outcome::warn(global.output, warning));
     let destination = Destination { keyspace, timeout: global.timeout, if_absent: args.if_absent };
     let mut writer = BatchWriter::new(client.clone(), destination, global, &input);
-    let result = writer.write_all(&mut input).await;
+    let result = write_until_stopped(&mut writer, &mut input).await;
     let resume_position = writer.resume_position();
     let repeated_keys = std::mem::take(&mut writer.repeated_keys);
     let written = writer.written;
@@ -79,6 +81,9 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
         Ok(()) => {}
         Err(CliError::Usage(reason)) if rows > 0 && input.can_resume() => {
             return Err(CliError::Usage(format!("{reason}; correct it, and continue with --resume")));
+        }
+        Err(CliError::Failed(reason)) if rows > 0 && input.can_resume() => {
+            return Err(CliError::Failed(format!("{reason}; continue with --resume")));
         }
         Err(CliError::Client(error)) => return with_cause(&client, global, None, Err(error)).await,
         Err(failure) => return Err(failure),
@@ -113,6 +118,25 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     }
 }
 
+/// Loads the input. After a signal, only the rows that were read are written; a second one ends that, too.
+async fn write_until_stopped(writer: &mut BatchWriter, input: &mut Input) -> Result<(), CliError> {
+    if waiting::IS_IN_PROMPT.try_with(|()| ()).is_ok() {
+        return writer.write_all(input, std::future::pending()).await; // handlers would stay for the whole session
+    }
+    let mut signals = Signals::new()?;
+    let stop = Notify::new();
+    let second_signal = async {
+        signals.next().await;
+        stop.notify_one();
+        signals.next().await;
+    };
+    tokio::select! { // batches that are cancelled are not counted as loaded
+        biased;
+        () = second_signal => Err(CliError::Unavailable("stopped by a second signal".into())),
+        result = writer.write_all(input, stop.notified()) => result,
+    }
+}
+
 /// Returns the reasons why the keyspace will not be a copy of the Redis database at `address`.
 async fn check_import_target(address: &str, keyspace: &Keyspace, name: &str) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -124,7 +148,7 @@ async fn check_import_target(address: &str, keyspace: &Keyspace, name: &str) -> 
              `shkv migrate from` copies each database into its own"
         ));
     }
-    if let Ok(Some(_)) = keyspace.scan(KeyRange::prefix("")).keys_only().limit(1).rows().next().await {
+    if let Ok(Some(_)) = keyspace.scan(..).keys_only().limit(1).rows().next().await {
         warnings.push(format!(
             "keyspace {name} is not empty, and rows that are not in Redis remain; \
              `shkv migrate from --replace` removes them"
@@ -216,20 +240,20 @@ impl Input {
             None => None,
         };
         let (mut reader, encoding) = text_input::decoded(source).map_err(error)?;
-        let mut sample = Vec::new();
-        reader.by_ref().take(input_format::SAMPLE_BYTES as u64).read_to_end(&mut sample).map_err(error)?;
+        let is_pipe = bytes.is_none();
+        let (sample, sample_bytes) = input_format::read_sample(&mut reader, is_pipe).map_err(error)?;
         // Rows that an earlier load has accepted are checked by their hash instead.
         let saved = progress.as_ref().filter(|_| args.resume).map(|progress| Progress::read(&progress.path));
         let saved = saved.transpose().map_err(CliError::Usage)?.flatten();
         if saved.as_ref().is_none_or(|saved| saved.offset == 0) {
-            input_format::check_is_text(&sample, args.format).map_err(CliError::Usage)?;
+            input_format::check_is_text(&sample[..sample_bytes], args.format).map_err(CliError::Usage)?;
         }
         let mut reader = Cursor::new(sample).chain(reader);
         let head = input_format::read_head(&mut reader).map_err(error)?;
         let format = InputFormat::of(&head, args);
         let reader: Box<dyn BufRead + Send> = Box::new(Cursor::new(head).chain(reader));
         let is_converted = format != InputFormat::Lines;
-        let reader = format.lines(reader, args.table.clone(), warnings.clone()).map_err(error)?;
+        let reader = format.lines(reader, is_pipe, args.table.clone(), warnings.clone()).map_err(error)?;
         let lines = match is_converted {
             true => RowReader::new(reader, Some(Format::Jsonl), None),
             false => RowReader::new(reader, args.format, args.line_ends),
@@ -246,6 +270,21 @@ impl Input {
             input.write_progress(input.start).map_err(CliError::Failed)?; // with --progress, fail now if the file cannot be written
         }
         Ok(input)
+    }
+
+    /// Returns further lines; none at the end. If the wait for a pipe is cancelled, the input ends.
+    async fn next_lines(&mut self) -> Vec<Line> {
+        if self.progress.is_some() {
+            return self.lines.next_lines(); // a file does not pause
+        }
+        let mut reader = self.lines.take_input();
+        match tokio::task::spawn_blocking(move || (reader.next_lines(), reader)).await {
+            Ok((lines, reader)) => {
+                self.lines = reader;
+                lines
+            }
+            Err(error) => vec![Err(error.to_string())],
+        }
     }
 
     /// Skips the lines that an earlier load has written, after checking that they have not changed.

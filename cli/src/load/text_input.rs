@@ -6,9 +6,9 @@ use flate2::read::MultiGzDecoder;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 
 /// Length of the longest byte-order mark.
-const MARK_BYTES_MAX: u64 = 3;
+pub const MARK_BYTES_MAX: u64 = 3;
 /// Size of the read buffer.
-const READ_BYTES: usize = 1 << 20;
+pub const READ_BYTES: usize = 1 << 20;
 /// Maximum size of the text that is decoded from UTF-16 at a time.
 const DECODED_BYTES_MAX: usize = 64 << 10;
 

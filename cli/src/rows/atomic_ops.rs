@@ -28,7 +28,7 @@ async fn apply(
 /// Runs the command `incr KEY [BY]`.
 pub async fn incr(global: &Global, args: Incr) -> Result<Outcome, CliError> {
     let add = |change: Change| {
-        let added = change.add(args.by);
+        let added = args.once.apply(change, Change::idempotency_key).add(args.by);
         match args.ttl {
             Some(ttl) => added.expire_new_after(ttl),
             None => added,
@@ -43,7 +43,8 @@ pub async fn incr(global: &Global, args: Incr) -> Result<Outcome, CliError> {
 /// Runs the command `append KEY VALUE|-`.
 pub async fn append(global: &Global, args: Append) -> Result<Outcome, CliError> {
     let value = read_value(&args.value).await?;
-    let (changed, token) = apply(global, &args.key, |change| change.append(value)).await?;
+    let append = |change| args.once.apply(change, Change::idempotency_key).append(value);
+    let (changed, token) = apply(global, &args.key, append).await?;
     let bytes = changed.told.first().copied().unwrap_or_default();
     let text = format!("{bytes} bytes");
     after_write(

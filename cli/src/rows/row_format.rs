@@ -70,7 +70,7 @@ struct RowInput<'a> {
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// The names of the fields that a load has ignored, up to [`IGNORED_NAMES_MAX`].
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct IgnoredFields(BTreeSet<String>);
 
 impl IgnoredFields {

@@ -1,6 +1,6 @@
 //! The commands `put`, `get` and `del` for single rows.
 
-use crate::args::{Condition, Del, Get, Global, Output, Put};
+use crate::args::{Condition, Del, Get, Global, Once, Output, Put};
 use crate::connection::{connect, with_cause};
 use crate::rows::atomic_ops;
 use crate::rows::delete_many;
@@ -11,8 +11,9 @@ use crate::terminal::outcome::{CliError, Outcome};
 use crate::terminal::output::{Out, after_write, hint, is_terminal, print_result, report_missing};
 use crate::terminal::waiting;
 use serde_json::{Value, json};
-use shkv_client::Check;
+use shkv_client::{Batch, Check, Delete};
 use shkv_proto::limits::VALUE_BYTES_MAX;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -43,7 +44,8 @@ pub async fn put(global: &Global, args: Put) -> Result<Outcome, CliError> {
     let value = read_value(&args.value).await?;
     let (client, keyspace) = connect(global).await?;
     let key = args.key.as_bytes();
-    let put = keyspace.put(key, value).check(args.condition.check());
+    let put =
+        args.once.apply(keyspace.put(key, value), shkv_client::Put::idempotency_key).check(args.condition.check());
     let written = match args.ttl {
         Some(ttl) => put.ttl(ttl).await,
         None => put.await,
@@ -54,15 +56,34 @@ pub async fn put(global: &Global, args: Put) -> Result<Outcome, CliError> {
     after_write(&text, print_result(global.output, &text, &json))
 }
 
-/// Runs the command `del KEY`.
+/// Runs the command `del KEY…`.
 pub async fn del(global: &Global, args: Del) -> Result<Outcome, CliError> {
-    let Some(key) = &args.key else { return delete_many::run(global, args.many, args.dry_run).await };
+    let check = args.condition.check();
+    let key = match &args.keys[..] {
+        [] => return delete_many::run(global, args.many, args.dry_run).await,
+        [only] => only.as_bytes(),
+        keys if check == Check::Always => return del_several(global, keys, &args.once).await,
+        _ => return Err(CliError::Usage("a condition needs a single key; for several, use `shkv txn`".into())),
+    };
     let (client, keyspace) = connect(global).await?;
-    let key = key.as_bytes();
-    let written = keyspace.delete(key).check(args.condition.check()).await;
+    let written = args.once.apply(keyspace.delete(key), Delete::idempotency_key).check(check).await;
     let written = with_cause(&client, global, Some(key), written).await?;
     let json = json!({"removed": written.removed, "version": written.version, "token": client.token().to_string()});
     let text = format!("removed {}", written.removed);
+    after_write(&text, print_result(global.output, &text, &json))
+}
+
+async fn del_several(global: &Global, keys: &[OsString], once: &Once) -> Result<Outcome, CliError> {
+    let (client, keyspace) = connect(global).await?;
+    let keys = Vec::from_iter(BTreeSet::from_iter(keys));
+    let mut removed = 0;
+    for keys in keys.chunks(client.limits().batch_ops_max as usize) {
+        let batch = keys.iter().fold(keyspace.batch(), |batch, key| batch.delete(key.as_bytes()));
+        let done = with_cause(&client, global, None, once.apply(batch, Batch::idempotency_key).await).await;
+        removed += done.map_err(|error| if removed > 0 { error.after_effect() } else { error })?.removed;
+    }
+    let text = format!("removed {removed}");
+    let json = json!({"removed": removed, "token": client.token().to_string()});
     after_write(&text, print_result(global.output, &text, &json))
 }
 

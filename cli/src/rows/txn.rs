@@ -1,6 +1,6 @@
 //! `txn`: parses the operations of a transaction, commits it, and prints its results.
 
-use crate::args::{Global, Output};
+use crate::args::{Global, Once, Output};
 use crate::connection::{connect, with_cause};
 use crate::load::text_input;
 use crate::rows::row_format::{lookup_json, row_json};
@@ -18,7 +18,7 @@ use std::io::Read;
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Runs the command `txn`.
-pub async fn run(global: &Global) -> Result<Outcome, CliError> {
+pub async fn run(global: &Global, once: &Once) -> Result<Outcome, CliError> {
     let mut input = Vec::new();
     text_input::decoded(crate::terminal::waiting::standard_input("the operations as JSON (see `txn --help`)").await?)
         .and_then(|(text, _)| text.take(INPUT_BYTES_MAX + 1).read_to_end(&mut input))
@@ -29,12 +29,15 @@ pub async fn run(global: &Global) -> Result<Outcome, CliError> {
     let ops = parse(&input, &global.keyspace).map_err(CliError::Usage)?;
     let (client, keyspace) = connect(global).await?;
     let reads = Vec::from_iter(ops.iter().filter(|op| matches!(op, Op::Read { .. })).map(Op::key));
-    let (done, written) = match Txn::of(keyspace, ops.clone()).commit_with_writes().await {
-        Err(Error::Condition { operation, .. }) if matches!(ops.get(operation as usize), Some(Op::CheckRange(_))) => {
-            return Err(CliError::RangeChanged(operation));
-        }
-        result => with_cause(&client, global, None, result).await?,
-    };
+    let (done, written) =
+        match once.apply(Txn::of(keyspace, ops.clone()), Txn::idempotency_key).commit_with_writes().await {
+            Err(Error::Condition { operation, .. })
+                if matches!(ops.get(operation as usize), Some(Op::CheckRange(_))) =>
+            {
+                return Err(CliError::RangeChanged(operation));
+            }
+            result => with_cause(&client, global, None, result).await?,
+        };
     let text = summary(&ops, done.removed.into(), done.rows.iter().flatten().count());
     let printed = print(global.output, &text, &done, &reads, &written, &client.token());
     if written.is_empty() { printed } else { after_write(&text, printed) }

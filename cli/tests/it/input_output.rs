@@ -5,8 +5,10 @@
 use crate::backup::{run, run_json, run_refused, start};
 use crate::binaries::binary;
 use shkv_client::Error;
-use shkv_tests::Cluster;
+use shkv_tests::{Cluster, signal, wait_until};
+use std::io::Write;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 /// Loads a text into the emptied keyspace. Returns the exit code, the messages, and the rows afterwards.
@@ -17,6 +19,50 @@ fn load(cluster: &Cluster, folder: &Path, text: &str) -> (Option<i32>, String, S
     let output = run(cluster, &["load", file.to_str().unwrap()]);
     let messages = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.code(), messages, String::from_utf8(run(cluster, &["range"]).stdout).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn load_writes_the_rows_of_a_pipe_that_pauses() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "2"]);
+    let client = cluster.client().await;
+    for (name, options, lines) in [
+        ("TERM", &[][..], ["a\t1\n", "b\t2\nc\tincomplete"]),
+        ("INT", &["--key", "id"], ["id,n\na,1\n", "b,2\nc,incomplete"]),
+        ("TERM", &["--key", "id"], ["{\"id\":\"a\"}\n", "{\"id\":\"b\"}\n{\"id\""]),
+    ] {
+        run_json(&cluster, &["del", "--all"]);
+        let mut command = cluster.command(&[&["load", "-"], options].concat());
+        let mut load = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut pipe = load.stdin.take().unwrap();
+        for (rows, text) in (1..).zip(lines) {
+            pipe.write_all(text.as_bytes()).unwrap();
+            wait_until(&format!("{text:?} is loaded"), async || client.count(..).await.unwrap() == rows).await;
+        }
+        signal(load.id(), name);
+        let output = load.wait_with_output().unwrap();
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && message.contains("signal; the 2 rows before it are loaded"), "{message}");
+        assert_eq!(client.count(..).await.unwrap(), 2);
+    }
+}
+
+#[test]
+fn commands_take_several_keys_and_idempotency_keys() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "2"]);
+    let once = |args: &[&str]| run_json(&cluster, &[args, &["--idempotency-key", "job-7"]].concat());
+    let version = once(&["put", "a", "1"])["version"].clone();
+    for _ in 0..2 {
+        assert_eq!(once(&["incr", "b"])["value"], 1);
+        assert_eq!(once(&["append", "c", "x"])["bytes"], 1);
+        assert_eq!(once(&["put", "a", "1"])["version"], version);
+    }
+    assert!(run_refused(&cluster, &["del", "a", "b", "--if-present"]).contains("single key"));
+    for _ in 0..2 {
+        assert_eq!(once(&["del", "a", "b", "a", "missing"])["removed"], 2);
+    }
+    let many = Vec::from_iter((0..12_000).map(|number| format!("b{number}")));
+    let args = Vec::from_iter(["del", "c"].into_iter().chain(many.iter().map(String::as_str)));
+    assert_eq!(run_json(&cluster, &args)["removed"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,7 +25,25 @@ use std::thread::JoinHandle;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Output of a conversion: lines of rows.
-pub type Out = BufWriter<PipeWriter>;
+pub struct Out {
+    pipe: BufWriter<PipeWriter>,
+    /// Whether each line is passed on at once, because the input may pause after it.
+    pub flushes_lines: bool,
+}
+
+impl Write for Out {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.pipe.write_all(bytes)?;
+        if self.flushes_lines && bytes.ends_with(b"\n") {
+            self.flush()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.pipe.flush()
+    }
+}
 
 /// Maximum number of omitted rows that are reported individually.
 const OMITTED_REPORTED_MAX: u64 = 1_000;
@@ -76,7 +94,7 @@ impl ConvertedLines {
     pub fn new(write: impl FnOnce(&mut Out) -> Result<(), String> + Send + 'static) -> io::Result<Self> {
         let (lines, out) = io::pipe()?;
         let thread = std::thread::Builder::new().name("source".into()).spawn(move || {
-            let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
+            let mut out = Out { pipe: BufWriter::with_capacity(BUFFER_BYTES, out), flushes_lines: false };
             write(&mut out).and_then(|()| out.flush().map_err(|error| error.to_string()))
         })?;
         Ok(Self { lines, thread: Some(thread) })
