@@ -17,6 +17,7 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 use shkv_client::collections::display::ShownItems;
 use shkv_client::connection::{ATOMIC_RANGE_BYTES_MAX, FirstRows, RequestOptions, RowRead, StoredRow};
@@ -64,26 +65,41 @@ pub(super) const ROUTES: &[Route] = &[
         .response(r#"{"removed":2000,"would_remove?":0,"cursor":null}"#),
 ];
 
-/// Returns a row as JSON. Keys and values that are not UTF-8 are encoded in base64. `value` is `None` if only keys were requested.
-pub(crate) fn row_json(key: &[u8], value: Option<&[u8]>, version: u64) -> Map<String, Value> {
-    let mut object = Map::new();
-    for (name, bytes) in [("key", Some(key)), ("value", value)] {
-        match bytes.map(|bytes| (bytes, std::str::from_utf8(bytes))) {
-            Some((_, Ok(text))) => object.insert(name.to_owned(), json!(text)),
-            Some((bytes, Err(_))) => object.insert(format!("{name}_b64"), json!(STANDARD.encode(bytes))),
-            None => None,
-        };
-    }
-    object.insert("version".into(), json!(version));
-    object
+/// A row as JSON. Keys and values that are not UTF-8 are encoded in base64.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct RowJson<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_b64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    length: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sum: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_b64: Option<String>,
+    version: Option<u64>,
 }
 
-/// Returns the result of a transaction's write as JSON.
-pub(super) fn written_json(row: &WrittenRow) -> Map<String, Value> {
-    let mut object = row_json(&row.key, None, 0);
-    object.insert("version".into(), json!(row.version));
-    object.extend(row.sum.map(|sum| ("sum".to_owned(), json!(sum))));
-    object.extend(row.length.map(|length| ("length".to_owned(), json!(length))));
+impl<'a> RowJson<'a> {
+    /// `value` is `None` if only keys were requested.
+    pub(crate) fn new(key: &'a [u8], value: Option<&'a [u8]>, version: u64) -> Self {
+        let encode = |bytes| str::from_utf8(bytes).map_or_else(|_| (None, Some(STANDARD.encode(bytes))), |text| (Some(text), None));
+        let ((key, key_b64), (value, value_b64)) = (encode(key), value.map(encode).unwrap_or_default());
+        Self { key, key_b64, value, value_b64, version: Some(version), ..Self::default() }
+    }
+
+    /// Returns the result of a transaction's write.
+    pub(super) fn written(row: &'a WrittenRow) -> Self {
+        Self { version: row.version, sum: row.sum, length: row.length, ..Self::new(&row.key, None, 0) }
+    }
+}
+
+/// Returns a row as an object that can get further fields.
+pub(crate) fn row_json(key: &[u8], value: Option<&[u8]>, version: u64) -> Map<String, Value> {
+    let Value::Object(object) = json!(RowJson::new(key, value, version)) else { unreachable!("a struct is an object") };
     object
 }
 
@@ -403,18 +419,18 @@ async fn read_page(
         (rows, next, is_large && state.checked_in.is_none())
     };
     let range = range_for_check(state, &rows, next.as_ref());
-    let mut text = String::from(if state.is_started { "" } else { "{\"rows\":[" });
+    let mut text = Vec::from(if state.is_started { "" } else { "{\"rows\":[" });
     for (at, row) in rows.iter().enumerate() {
         if state.has_rows || at > 0 {
-            text.push(',');
+            text.push(b',');
         }
         let value = (!scan.keys_only).then_some(&row.value[..]);
-        text.push_str(&Value::Object(row_json(&row.key, value, row.version)).to_string());
+        serde_json::to_writer(&mut text, &RowJson::new(&row.key, value, row.version)).expect("a row has a JSON form");
     }
     let rows = rows.len() as u64;
     if next.is_none() || rows >= state.limit || !may_continue {
         let cursor = next.take().map(|next| Cursor::text(scan.keyspace, &next));
-        text.push_str(&end_of_list(cursor.as_deref(), range.as_deref()));
+        text.extend(end_of_list(cursor.as_deref(), range.as_deref()).into_bytes());
     }
     let rest = next.map(|next| ListState {
         scan: state.scan.clone().resumed(next),

@@ -84,14 +84,14 @@ fn write_outcome<'a>(
         if at > 0 {
             text.push(",")?;
         }
-        text.json(&row.map(|row| rows::row_json(key, Some(&row.value), row.version)))?;
+        text.json(&row.as_ref().map(|row| rows::RowJson::new(key, Some(&row.value), row.version)))?;
     }
     text.push("],\"written\":[")?;
     for (at, row) in written.iter().enumerate() {
         if at > 0 {
             text.push(",")?;
         }
-        text.json(&rows::written_json(row))?;
+        text.json(&rows::RowJson::written(row))?;
     }
     text.push("]}")?;
     Ok(text)

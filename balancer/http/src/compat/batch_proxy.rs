@@ -15,19 +15,22 @@ use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use shkv_client::connection::{RequestOptions, add_failure};
+use shkv_client::Check;
+use shkv_client::connection::{Op, RequestOptions, add_failure};
 use shkv_client::store::Store;
-use shkv_net::task::boxed;
 use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, REPLICAS_MAX};
 use shkv_proto::merge::Page;
-use shkv_proto::message::{Condition, Failure, Scan};
+use shkv_proto::message::{Failure, Scan};
 use shkv_proto::{KeyspaceId, ShardId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tokio::task::JoinSet;
 
+/// Number of rows, and their bytes, at which a batch of `/set` is full.
+const BATCH_ROWS: usize = 1_000;
+const BATCH_BYTES: usize = 256 << 10;
 /// The keyspace of the rows.
 const KEYSPACE: &str = "items";
 /// Its number of shards when it is created.
@@ -101,14 +104,18 @@ impl RequestedKey {
 }
 
 impl Item {
-    /// Returns the item as the key or value of a row: a letter for the encoding, then the data. Returns `None` if the encoding is unknown.
+    /// Returns the letter for the encoding; `None` if that is unknown.
+    fn letter(&self) -> Option<u8> {
+        match self.encoding.as_str() {
+            "string" => Some(b's'),
+            "binary" => Some(b'b'),
+            _ => None,
+        }
+    }
+
+    /// Returns the item as the key or value of a row: its letter, then the data.
     fn stored(&self) -> Option<Vec<u8>> {
-        let letter = match self.encoding.as_str() {
-            "string" => b's',
-            "binary" => b'b',
-            _ => return None,
-        };
-        Some([&[letter], self.data.as_bytes()].concat())
+        Some([&[self.letter()?], self.data.as_bytes()].concat())
     }
 
     fn of(stored: &[u8]) -> Option<Self> {
@@ -162,33 +169,9 @@ async fn set(
         Ok(keyspace) => keyspace,
         Err(failure) => return ErrorFormat::Batch.failure(&failure),
     };
-    let mut added: BTreeMap<Vec<u8>, bool> = BTreeMap::new();
-    let mut result = Ok(());
-    let mut writing = JoinSet::new();
-    let mut rows = rows.into_iter();
-    loop {
-        while writing.len() < CONCURRENT_ROWS_MAX
-            && let Some((key, value)) = rows.next()
-        {
-            let (store, options) = (front.store.clone(), options.clone());
-            writing.spawn(boxed(async move {
-                let done = store.put(keyspace, &key, value, Condition::Always, &options).await;
-                (key, done)
-            }));
-        }
-        match writing.join_next().await {
-            None => break,
-            Some(Ok((key, done))) => {
-                added.insert(key, done.is_ok());
-                if let Err(failure) = done {
-                    add_failure(&mut result, failure);
-                }
-            }
-            Some(Err(error)) => add_failure(&mut result, Failure::unknown(error.to_string())),
-        }
-    }
+    let (failed_keys, result) = put_all(&front.store, keyspace, rows, &options).await;
     let is_added = |pair: &Pair| {
-        pair.value.stored().is_some() && pair.key.stored().and_then(|key| added.get(&key).copied()).unwrap_or(false)
+        pair.value.letter().is_some() && pair.key.stored().is_some_and(|key| key.len() <= KEY_BYTES_MAX && !failed_keys.contains(&key[..]))
     };
     let failed: Vec<&Item> = pairs.iter().filter(|pair| !is_added(pair)).map(|pair| &pair.key).collect();
     let count = pairs.len() - failed.len();
@@ -200,6 +183,47 @@ async fn set(
     match front.dialects.set {
         SetShape::Object => json_answer(status, &report),
         SetShape::Array => json_answer(status, &[report]),
+    }
+}
+
+/// Writes as many rows as possible, in batches of one shard. Returns the keys of the others, and why they have failed.
+async fn put_all(
+    store: &Store,
+    keyspace: KeyspaceId,
+    rows: BTreeMap<Vec<u8>, Bytes>,
+    options: &RequestOptions,
+) -> (BTreeSet<Bytes>, Result<(), Failure>) {
+    let routes = store.routes();
+    let mut open: BTreeMap<Option<ShardId>, (Vec<Op>, usize)> = BTreeMap::new();
+    let mut unsent = Vec::new();
+    for (key, value) in rows {
+        let (ops, bytes) = open.entry(routes.shard_of(keyspace, &key).map(|shard| shard.id)).or_default();
+        *bytes += key.len() + value.len();
+        ops.push(Op::Put { key: key.into(), value, condition: Check::Always });
+        if ops.len() >= BATCH_ROWS || *bytes >= BATCH_BYTES {
+            unsent.push(std::mem::take(ops));
+            *bytes = 0;
+        }
+    }
+    unsent.extend(open.into_values().map(|(ops, _)| ops).filter(|ops| !ops.is_empty()));
+    let (mut failed_keys, mut result) = (BTreeSet::new(), Ok(()));
+    let mut writing = FuturesUnordered::new();
+    loop {
+        while writing.len() < CONCURRENT_ROWS_MAX
+            && let Some(ops) = unsent.pop()
+        {
+            writing.push(async move { (store.batch(keyspace, &ops, options).await, ops) });
+        }
+        match writing.next().await {
+            None => return (failed_keys, result),
+            Some((Ok(_), _)) => {}
+            // The refusal may concern only some of the rows.
+            Some((Err(Failure::Refusal { .. }), ops)) if ops.len() > 1 => unsent.extend(ops.into_iter().map(|op| vec![op])),
+            Some((Err(failure), ops)) => {
+                failed_keys.extend(ops.iter().map(|op| op.key().clone()));
+                add_failure(&mut result, failure);
+            }
+        }
     }
 }
 

@@ -36,8 +36,8 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tower_http::compression::CompressionLayer;
 use tower_http::compression::predicate::{NotForContentType, Predicate as _, SizeAbove};
+use tower_http::compression::{CompressionLayer, CompressionLevel};
 use tower_http::decompression::RequestDecompressionLayer;
 
 /// The header with the id of a request, which is also in the access log. Generated if the client sends none.
@@ -122,7 +122,8 @@ impl HttpService {
     ) -> Self {
         let (inner, budget) = (dispatch.clone(), response_budget.clone());
         let is_compressible = GZIP.and(NOT_EVENTS).and(NOT_LINES);
-        let compression = CompressionLayer::new().compress_when(is_compressible.clone());
+        let compression =
+            CompressionLayer::new().quality(CompressionLevel::Fastest).compress_when(is_compressible.clone());
         // Acquires memory before compression, because the size of a compressed response is unknown in advance.
         let admitting = move |request: Request<Body>| async move {
             let (route, method) = (*Route::of(request.extensions()), request.method().clone());
