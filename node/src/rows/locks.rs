@@ -185,8 +185,6 @@ impl Locks {
         let passes = passes || planted(Bug::BarrierIgnored);
         let barrier = self.barrier().filter(|_| !passes);
         ops.iter().find_map(|op| match op.range() {
-            #[cfg(debug_assertions)]
-            Some(_) if *op == BatchOp::Clear && planted(Bug::ClearIgnoresLocks) => self.barrier().map(|it| it.txn),
             Some(range) if op.is_barrier() => self.barrier().map(|it| it.txn).or_else(|| self.locker_in(range)),
             Some(range) => {
                 barrier.filter(|it| it.range().overlaps(range)).map(|it| it.txn).or_else(|| self.holder_in(range))

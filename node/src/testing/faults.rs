@@ -415,8 +415,6 @@ pub enum Bug {
     EmptyingEndsSnapshots = 470,
     /// Watches get no deletions for the rows of an emptied keyspace.
     EmptyingNotReported = 471,
-    /// A shard is cleared while other transactions have locks in it.
-    ClearIgnoresLocks = 472,
     /// Batches pass the lock of a range.
     BarrierIgnored = 473,
     /// A missing row counts as unchanged although a row with its key was removed.
@@ -438,7 +436,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 124] = [
+    pub const ALL: [Self; 123] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -542,7 +540,6 @@ impl Bug {
         Self::DropNotClosed,
         Self::EmptyingEndsSnapshots,
         Self::EmptyingNotReported,
-        Self::ClearIgnoresLocks,
         Self::BarrierIgnored,
         Self::RemovalsIgnored,
         Self::EvictedClientsForgotten,

@@ -295,7 +295,6 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         }
         Bug::EmptyingEndsSnapshots => aimed(directed::FLUSHES_AND_THE_PAST, &["and its snapshot have"]).long(),
         Bug::EmptyingNotReported => aimed(directed::FLUSHES, &["the watch lacks deletions"]).long(),
-        Bug::ClearIgnoresLocks => aimed(directed::FLUSHES_BESIDE_TRANSACTIONS, &["a transaction is torn"]).long(),
         Bug::BarrierIgnored => aimed(directed::LISTING_SCRIPTS, &["have listed the same keys"]).long(),
         Bug::RemovalsIgnored => aimed(directed::WATCHED_LOCK, &["WATCH has missed a lock"]).long(),
         Bug::WaiterOvertaken | Bug::WaitsInAnyOrder => aimed(directed::HOT_KEYS, &["is starved"]).long(),

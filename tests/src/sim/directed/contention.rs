@@ -22,8 +22,8 @@ pub const HOT_KEYS_UNDER_FAULTS: Scenario =
     Scenario { name: "hot-keys-under-faults", run: |seed, bug| run_hot_keys(seed, bug, share_counters_under_faults) };
 
 const KEYSPACE: &str = "hot";
-const COUNTERS: usize = 6;
-const SMALL_CLIENTS: usize = 12;
+const COUNTERS: usize = 16;
+const SMALL_CLIENTS: usize = 32;
 /// Number of further rows in a large transaction.
 const LARGE_ROWS: usize = 40;
 const LARGE_CALLS: usize = 5;

@@ -32,7 +32,7 @@ const FLUSHES: usize = 6;
 const SCRIPT_CLIENTS: usize = 4;
 const SCRIPT_CALLS: usize = 8;
 const NUMBERING_SCRIPT: &str = "EVAL return(redis.call('SET',ARGV[1],#redis.call('KEYS','n:*'))) 0";
-const WATCHES: usize = 40;
+const WATCHES: usize = 90;
 
 async fn pause(ms_max: u64) {
     let ms = platform::rng().random_range(0..ms_max);
