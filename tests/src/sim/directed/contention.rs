@@ -139,7 +139,7 @@ fn run_clients(run: &mut Run, has_faults: bool) {
     run.stop_delaying_reads();
     run.stop_usual_clients();
     let addrs = run.cluster.addrs(&run.sim);
-    let shards = run.sim.rng.random_range(2..5);
+    let shards = run.sim.rng.random_range(3..6);
     let created = run.start_task(async move {
         let keyspace = workload::connect(&addrs).await.create_keyspace(KEYSPACE).shards(shards).await?;
         keyspace.count(..).await.map(|_| keyspace) // all shards have leaders
