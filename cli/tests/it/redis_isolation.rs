@@ -75,6 +75,40 @@ fn listings_see_the_earlier_writes_of_their_transaction() {
 }
 
 #[test]
+fn script_continues_the_scan_of_another_that_has_read_ahead() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(&folder);
+    let mut redis = Redis::connect(&cluster);
+    fill(&mut redis, "key", 1_500);
+    let script = "local cursor = ARGV[1]
+        for _ = 1, ARGV[2] do
+            local page = redis.call('SCAN', cursor)
+            cursor = page[1]
+            for _, key in ipairs(page[2]) do redis.call('INCR', key) end
+            if cursor == '0' then break end
+        end
+        return cursor";
+    let cursor = redis.command(&["EVAL", script, "0", "0", "3"]);
+    assert_eq!(redis.command(&["EVAL", script, "0", cursor.trim_matches('"'), "1000"]), "\"0\"");
+    let keys = String::from_iter((0..1_500).map(|number| format!(" key{number}")));
+    assert_eq!(execute(&mut redis, &format!("MGET{keys}")).matches("\"2\"").count(), 1_500);
+}
+
+#[test]
+fn watch_notices_a_field_that_gets_the_same_value() {
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(&folder);
+    let mut redis = Redis::connect(&cluster);
+    for fields in [1, 5_000] {
+        let pairs = String::from_iter((0..fields).map(|field| format!(" f{field} 1")));
+        execute(&mut redis, &format!("HSET h{pairs}"));
+        redis.check_replies("WATCH h => OK\n HSET h f0 1 => 0\n MULTI => OK\n SET k 1 => QUEUED");
+        execute(&mut redis, "EXEC");
+        redis.check_replies("EXISTS k => 0");
+    }
+}
+
+#[test]
 fn script_deletes_a_prefix_of_any_size_beside_writers() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(&folder);

@@ -86,7 +86,9 @@ pub(crate) struct RowJson<'a> {
 impl<'a> RowJson<'a> {
     /// `value` is `None` if only keys were requested.
     pub(crate) fn new(key: &'a [u8], value: Option<&'a [u8]>, version: u64) -> Self {
-        let encode = |bytes| str::from_utf8(bytes).map_or_else(|_| (None, Some(STANDARD.encode(bytes))), |text| (Some(text), None));
+        let encode = |bytes| {
+            str::from_utf8(bytes).map_or_else(|_| (None, Some(STANDARD.encode(bytes))), |text| (Some(text), None))
+        };
         let ((key, key_b64), (value, value_b64)) = (encode(key), value.map(encode).unwrap_or_default());
         Self { key, key_b64, value, value_b64, version: Some(version), ..Self::default() }
     }

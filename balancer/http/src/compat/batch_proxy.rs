@@ -171,7 +171,8 @@ async fn set(
     };
     let (failed_keys, result) = put_all(&front.store, keyspace, rows, &options).await;
     let is_added = |pair: &Pair| {
-        pair.value.letter().is_some() && pair.key.stored().is_some_and(|key| key.len() <= KEY_BYTES_MAX && !failed_keys.contains(&key[..]))
+        pair.value.letter().is_some()
+            && pair.key.stored().is_some_and(|key| key.len() <= KEY_BYTES_MAX && !failed_keys.contains(&key[..]))
     };
     let failed: Vec<&Item> = pairs.iter().filter(|pair| !is_added(pair)).map(|pair| &pair.key).collect();
     let count = pairs.len() - failed.len();
@@ -218,7 +219,9 @@ async fn put_all(
             None => return (failed_keys, result),
             Some((Ok(_), _)) => {}
             // The refusal may concern only some of the rows.
-            Some((Err(Failure::Refusal { .. }), ops)) if ops.len() > 1 => unsent.extend(ops.into_iter().map(|op| vec![op])),
+            Some((Err(Failure::Refusal { .. }), ops)) if ops.len() > 1 => {
+                unsent.extend(ops.into_iter().map(|op| vec![op]));
+            }
             Some((Err(failure), ops)) => {
                 failed_keys.extend(ops.iter().map(|op| op.key().clone()));
                 add_failure(&mut result, failure);

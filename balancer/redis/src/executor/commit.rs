@@ -36,7 +36,6 @@ use shkv_proto::limits::{BATCH_BYTES_MAX, CHANGE_OPS_MAX};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -380,8 +379,8 @@ impl<'a> Access<'a> {
     pub(super) async fn load_missing(&mut self, rows: &mut RowSet) -> Result<Loaded, Failure> {
         let missing = rows.states.iter().filter(|(_, state)| state.is_read && !state.is_loaded);
         self.read(&missing.map(|(key, _)| key.clone()).collect::<Vec<_>>(), rows).await?;
-        for (listing, listed) in rows.listings.iter_mut().filter(|(_, listed)| listed.is_none()) {
-            *listed = Some(Arc::new(Box::pin(self.list(listing)).await?));
+        if rows.listings.iter().any(|(_, listed)| listed.is_none()) {
+            Box::pin(self.load_listings(rows)).await?;
         }
         if rows.needs_subscribers && rows.subscribers.is_none() {
             rows.subscribers = Some(Box::pin(self.executor.channels.subscribers(&self.options)).await?);

@@ -46,6 +46,16 @@ impl KeyListing {
             Self::Random | Self::Size => vec![],
         }
     }
+
+    /// Returns the SCAN that continues this one, whose result is `listed`.
+    pub(crate) fn after(&self, listed: &Listed) -> Option<Self> {
+        let (Self::Scan { pattern, count, kind, .. }, Listed::Keys(KeyPage { cursor: cursor @ 1.., .. })) =
+            (self, listed)
+        else {
+            return None;
+        };
+        Some(Self::Scan { cursor: *cursor, pattern: pattern.clone(), count: *count, kind: kind.clone() })
+    }
 }
 
 /// The result of a listing, without the writes of its transaction.

@@ -99,9 +99,7 @@ impl HashOp {
             Self::Set { fields, is_counted } => {
                 let before = tree::all(fields.iter().map(|(name, value)| hash.set(name, lasting(value))))?;
                 let added = before.iter().filter(|field| field.is_none()).count();
-                let is_changed =
-                    before.into_iter().zip(fields).any(|(field, (_, value))| field != Some(lasting(value)));
-                OpResult::changed(if *is_counted { Reply::Int(added as i64) } else { Reply::OK }, is_changed)
+                OpResult::changed(if *is_counted { Reply::Int(added as i64) } else { Reply::OK }, true)
             }
             Self::SetNew { name, value } => {
                 OpResult::count((hash.get(name)?.is_none() && hash.set(name, lasting(value))?.is_none()).into())

@@ -20,9 +20,13 @@ use shkv_client::{KeyRange, RangeCheck};
 use shkv_proto::Feature;
 use shkv_proto::limits::{BATCH_RANGES_MAX, RANGE_ROWS_MAX};
 use shkv_proto::message::{Failure, Scan};
+use std::sync::Arc;
 
 /// Number of failed rounds after which the next one locks the database.
 pub(in crate::executor) const OPTIMISTIC_ROUNDS: u32 = 3;
+/// Number of pages of SCAN that are read ahead for each one that a script has used, and the most keys at a time.
+const SCAN_GROWTH: usize = 64;
+const SCAN_AHEAD_KEYS_MAX: usize = 100_000;
 
 /// What the commit of a round checks besides its rows.
 #[derive(Debug, Default)]
@@ -110,11 +114,36 @@ impl Access<'_> {
         }
     }
 
-    /// Reads a listing.
+    /// Reads the listings that an evaluation has missed. For a script that loops over SCAN it also reads further pages,
+    /// because each miss costs an evaluation from the start.
     ///
     /// # Errors
     /// [`Failure::Aborted`] if the round must start again with a lock.
-    pub(super) async fn list(&mut self, listing: &Listing) -> Result<Listed, Failure> {
+    pub(super) async fn load_listings(&mut self, rows: &mut RowSet) -> Result<(), Failure> {
+        let is_page = |listed: &Listed| matches!(listed, Listed::Keys(page) if page.cursor != 0);
+        let pages = rows.listings.iter().filter_map(|(_, listed)| listed.as_deref()).filter(|it| is_page(it)).count();
+        for (listing, listed) in rows.listings.iter_mut().filter(|(_, listed)| listed.is_none()) {
+            *listed = Some(Arc::new(self.list(listing).await?));
+        }
+        let mut keys = 0;
+        for _ in 0..pages * SCAN_GROWTH {
+            let Some((Listing::Keys(scan @ KeyListing::Scan { cursor: 1.., count, .. }), Some(listed))) =
+                rows.listings.last()
+            else {
+                break;
+            };
+            keys += *count as usize;
+            let Some(next) = scan.after(listed).filter(|_| keys < SCAN_AHEAD_KEYS_MAX).map(Listing::Keys) else {
+                break;
+            };
+            self.allow_size(rows.states.len() + keys, 0);
+            let listed = self.list(&next).await?;
+            rows.listings.push((next, Some(Arc::new(listed))));
+        }
+        Ok(())
+    }
+
+    async fn list(&mut self, listing: &Listing) -> Result<Listed, Failure> {
         let listing = match listing {
             Listing::Keys(listing) => listing,
             Listing::Candidate { .. } => &KeyListing::Random,
