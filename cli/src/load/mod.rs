@@ -31,7 +31,7 @@ use shkv_server::REDIS_DATABASES;
 use std::fs::File;
 use std::io::{self, BufRead, Cursor, Read};
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use text_input::TextEncoding;
 use tokio::sync::Notify;
 
@@ -62,7 +62,7 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     warnings_of_target.iter().for_each(|warning| outcome::warn(global.output, warning));
     let destination = Destination { keyspace, timeout: global.timeout, if_absent: args.if_absent };
     let mut writer = BatchWriter::new(client.clone(), destination, global, &input);
-    let result = write_until_stopped(&mut writer, &mut input).await;
+    let result = write_until_stopped(&mut writer, &mut input, global.timeout).await;
     let resume_position = writer.resume_position();
     let repeated_keys = std::mem::take(&mut writer.repeated_keys);
     let written = writer.written;
@@ -118,21 +118,21 @@ pub async fn run(global: &Global, args: Load) -> Result<Outcome, CliError> {
     }
 }
 
-/// Loads the input. After a signal, only the rows that were read are written; a second one ends that, too.
-async fn write_until_stopped(writer: &mut BatchWriter, input: &mut Input) -> Result<(), CliError> {
+/// Loads the input. After a signal, only the rows that were read are written, until `timeout` or a second signal.
+async fn write_until_stopped(writer: &mut BatchWriter, input: &mut Input, timeout: Duration) -> Result<(), CliError> {
     if waiting::IS_IN_PROMPT.try_with(|()| ()).is_ok() {
         return writer.write_all(input, std::future::pending()).await; // handlers would stay for the whole session
     }
     let mut signals = Signals::new()?;
     let stop = Notify::new();
-    let second_signal = async {
+    let abandon = async {
         signals.next().await;
         stop.notify_one();
-        signals.next().await;
+        let _ = tokio::time::timeout(timeout, signals.next()).await; // either ends the load
     };
     tokio::select! { // batches that are cancelled are not counted as loaded
         biased;
-        () = second_signal => Err(CliError::Unavailable("stopped by a second signal".into())),
+        () = abandon => Err(CliError::Unavailable("after a signal, not all rows that were read were written in time".into())),
         result = writer.write_all(input, stop.notified()) => result,
     }
 }

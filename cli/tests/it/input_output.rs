@@ -46,6 +46,22 @@ async fn load_writes_the_rows_of_a_pipe_that_pauses() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn signal_ends_a_load_without_a_cluster() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let client = cluster.client().await;
+    let mut load = cluster.command(&["load", "-", "--timeout", "1s"]).stdin(Stdio::piped()).spawn().unwrap();
+    let mut pipe = load.stdin.take().unwrap();
+    pipe.write_all(b"a\t1\n").unwrap();
+    wait_until("the row is loaded", async || client.count(..).await.unwrap() == 1).await;
+    drop(cluster);
+    // More than a pipe holds, so the load has read some of it.
+    pipe.write_all("b\t2\n".repeat(50_000).as_bytes()).unwrap();
+    signal(load.id(), "TERM");
+    wait_until("the load has ended", async || load.try_wait().unwrap().is_some()).await;
+    assert_eq!(load.wait().unwrap().code(), Some(4));
+}
+
 #[test]
 fn commands_take_several_keys_and_idempotency_keys() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "2"]);
