@@ -1,6 +1,6 @@
 //! Sends one attempt at a request over a link, and limits its time.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock and starts timers: for deadlines")]
 
 use shkv_net::call::Span;
 use shkv_net::link::{CallError, Link, LinkError, done_or_failure};
@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum time for which an attempt waits for a connection, so that there is time left for another node.
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
@@ -36,12 +36,12 @@ pub(crate) async fn attempt(link: &Link, frame: Frame, now: Instant, until: Inst
 /// The future of a response. It is kept small, because it is moved several times.
 pub(crate) enum PendingResponse<'a> {
     Sent(oneshot::Receiver<Result<Frame, LinkError>>),
-    /// Waits until the link is connected and flow control allows another request.
+    /// Waits until the link is connected and flow control allows another request, or has its own timer.
     Waiting(Pin<Box<dyn Future<Output = Result<Frame, LinkError>> + Send + 'a>>),
 }
 
 pub(crate) fn send(link: &Link, mut frame: Frame, now: Instant, until: Instant) -> PendingResponse<'_> {
-    if link.is_up() {
+    if link.is_up() && link.runs_here() {
         match link.try_send(frame, now, until) {
             Ok(answer) => return PendingResponse::Sent(answer),
             Err(unsent) => frame = unsent,
@@ -49,7 +49,8 @@ pub(crate) fn send(link: &Link, mut frame: Frame, now: Instant, until: Instant) 
     }
     PendingResponse::Waiting(Box::pin(async move {
         link.connected(until.min(Instant::now() + CONNECT_TIME_MAX)).await?;
-        link.send(frame, until).await.await.unwrap_or_else(|_| Err(closed()))
+        let answer = timeout_at(until, link.send(frame, until).await).await.map_err(|_| LinkError::Expired)?;
+        answer.unwrap_or_else(|_| Err(closed()))
     }))
 }
 

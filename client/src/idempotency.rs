@@ -11,7 +11,7 @@ macro_rules! with_key {
     ($type:ty, $example:literal, $($keyspace:ident).+) => {
         impl $type {
             /// Makes a repetition of the call take no further effect, and return the first result, also
-            /// [`Error::Condition`](crate::Error::Condition). Any client can repeat it, for 30 minutes.
+            /// [`Error::Condition`](crate::Error::Condition). Any process can repeat it, for 30 minutes.
             ///
             /// The key has 1 to 255 bytes, and belongs to the rows that the call names. A different write of the same
             /// rows with the same key is refused; a write of other rows is independent of it.

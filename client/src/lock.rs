@@ -86,7 +86,7 @@ impl Lock {
         let mut bound = Self { keyspace: self.keyspace.bound().await?, key: self.key.clone(), ..self };
         let mut has_waited = false;
         loop {
-            // The task of a caller that has given up drops its guard.
+            // If the call is cancelled, the task drops its guard.
             let attempt = tokio::spawn(boxed(bound.clone().try_acquire(holder.clone()))).await;
             match attempt.unwrap_or_else(|error| Err(Error::Unknown { text: error.to_string() })) {
                 Ok(guard) => return Ok(guard),
@@ -106,7 +106,7 @@ impl Lock {
     async fn try_acquire(self, holder: Bytes) -> Result<LockGuard, Error> {
         let (fencing_token, held_until) = match self.create(&holder).await {
             Err(error @ (Error::Unknown { .. } | Error::Unavailable { .. })) => {
-                // The row may exist, and nobody would hold it. If this fails too, it expires.
+                // The row may exist, without a holder. If this fails too, it expires.
                 tokio::spawn(self.keyspace.delete(&self.key).check(Check::Value(holder)).into_future());
                 return Err(error);
             }

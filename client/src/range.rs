@@ -22,7 +22,7 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Returns the range of all keys that start with `prefix`. That of an empty prefix has an empty end, so a delete
+    /// Returns the range of all keys that start with `prefix`. An empty prefix gives an empty end, so a delete
     /// refuses it.
     ///
     /// ```

@@ -1,6 +1,6 @@
 //! Snapshots: the rows of keyspaces at one moment.
 
-#![expect(clippy::disallowed_methods, reason = "starts a task: to release a snapshot whose caller has given up")]
+#![expect(clippy::disallowed_methods, reason = "starts a task: to release the snapshot of a cancelled call")]
 
 use crate::client::Client;
 use crate::connection::{OpenSnapshot, RequestOptions, SNAPSHOT_TTL_DEFAULT, SnapshotHandle, SnapshotLease};
@@ -234,7 +234,7 @@ impl IntoFuture for NewSnapshot {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            // The task of a caller that has given up drops its snapshot.
+            // If the call is cancelled, the task drops its snapshot.
             let taken = tokio::spawn(boxed(self.take())).await;
             taken.unwrap_or_else(|error| Err(Error::unavailable(error.to_string())))
         })

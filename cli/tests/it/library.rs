@@ -1,6 +1,10 @@
 //! What the Rust library promises about deadlines, cancellation, transactions and repetitions.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "sleeps: to pass a deadline, and to let a cancelled request arrive first"
+)]
 
 use crate::backup::start;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
@@ -36,6 +40,16 @@ fn client_outlives_its_runtime() {
         let read = Runtime::new().unwrap().block_on(async { timeout(TIMEOUT, calls).await });
         assert_eq!(read.unwrap().as_deref(), Some(round));
     }
+}
+
+#[test]
+fn call_returns_while_the_runtime_of_its_client_is_idle() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let client = idle.block_on(cluster.client());
+    idle.block_on(client.put("k", "v").into_future()).unwrap();
+    let call = async { timeout(TIMEOUT, client.put("k", "w").deadline(SOON)).await };
+    assert!(matches!(Runtime::new().unwrap().block_on(call), Ok(Err(Error::Unknown { .. }))));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "performs I/O: connects; also starts tasks and reads the clock")]
 
+mod task;
+
 use crate::cork::is_corked;
 use crate::direct::{self, DirectReads};
 use crate::distance;
@@ -35,6 +37,7 @@ use shkv_proto::message::{BuildInfo, Failure, Role, Welcome};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use task::{Opening, Task};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -67,26 +70,7 @@ struct LinkShared {
     phases: Notifier,
     retry_now: Notify,
     sweep: Notify,
-    /// Set while no task connects the link, because its runtime has ended.
-    unstarted: Mutex<Option<Arc<Opening>>>,
-}
-
-/// What the task of a link needs.
-struct Opening {
-    options: ConnectOptions,
-    accept: Accept,
-    stop: CancellationToken,
-}
-
-/// Marks a link as down when its task ends, also with the runtime, which only drops it.
-struct TaskEnd(Arc<LinkShared>, Arc<Opening>);
-
-impl Drop for TaskEnd {
-    fn drop(&mut self) {
-        let Self(shared, opening) = self;
-        shared.disconnect("the link was closed", false);
-        *shared.unstarted.lock() = Some(opening.clone());
-    }
+    task: Mutex<Task>,
 }
 
 struct LinkState {
@@ -195,22 +179,11 @@ impl Link {
             phases: Notifier::default(),
             retry_now: Notify::new(),
             sweep: Notify::new(),
-            unstarted: Mutex::new(Some(Arc::new(Opening { options, accept, stop: stop.clone() }))),
+            task: Mutex::new(Task::Unstarted(Arc::new(Opening { options, accept, stop: stop.clone() }))),
         });
         let link = Self { shared, _close: Arc::new(stop.drop_guard()) };
         link.start();
         link
-    }
-
-    /// Starts the task that connects the link, unless it is running.
-    fn start(&self) {
-        let Some(opening) = self.shared.unstarted.lock().take() else { return };
-        self.shared.state.lock().phase = Phase::Connecting;
-        let end = TaskEnd(self.shared.clone(), opening);
-        tokio::spawn(boxed(async move {
-            let TaskEnd(shared, opening) = &end;
-            opening.stop.run_until_cancelled(shared.keep_connected(&opening.options, &opening.accept)).await;
-        }));
     }
 
     /// Reports each request that succeeds after the link has given up on it as progress of its shard.
