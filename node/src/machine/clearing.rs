@@ -3,11 +3,12 @@
 //! A shard can have any number of rows, and an entry must be small. So a committed `Clear` only locks the
 //! shard. Its leaders then list the rows and delete them in further entries, the last of which ends the lock.
 
-use super::{Answer, AppliedWrite, BadEntry, Done, aborted, ops};
+use super::ops;
+use crate::rows::items::BadEntry;
 use crate::rows::view::View;
 use serde::{Deserialize, Serialize};
+use shkv_proto::codec;
 use shkv_proto::message::TxnId;
-use shkv_proto::{ShardId, codec};
 
 /// Head of a [`WriteKind::ClearRows`](super::WriteKind::ClearRows).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -24,25 +25,15 @@ pub struct ClearRows<'a> {
     pub next: Option<&'a [u8]>,
 }
 
-/// Applies a committed `Clear`.
-pub(super) fn begin_clearing(view: &mut View) {
-    view.revision += 1;
-    view.history.skip(view.revision);
-    // A batch of one shard has no id of a transaction, and no other one has this revision.
-    let txn = view.history.txn().unwrap_or(TxnId { shard: ShardId::SYSTEM, term: 0, number: view.revision });
-    view.state.locks.set_clearing(txn, Some(&[]));
-}
-
-impl AppliedWrite<'_> {
-    pub(super) fn clear_rows(&mut self, head: &[u8]) -> Answer {
-        let ClearRows { txn, start, keys, next } = codec::decode_borrowed(head).map_err(BadEntry::from)?;
-        if self.view.state.locks.clearing() != Some((txn, start)) {
-            return Ok(Err(aborted("the rows were deleted already")));
-        }
-        for key in keys {
-            ops::delete(self.view, key, false)?;
-        }
-        self.view.state.locks.set_clearing(txn, next);
-        Ok(Ok(Done::Internal))
+/// Applies a step. Returns `false` if it was applied before.
+pub(super) fn clear_rows(view: &mut View, head: &[u8]) -> Result<bool, BadEntry> {
+    let ClearRows { txn, start, keys, next } = codec::decode_borrowed(head)?;
+    if view.state.locks.clearing() != Some((txn, start)) {
+        return Ok(false);
     }
+    for key in keys {
+        ops::delete(view, key, false)?;
+    }
+    view.state.locks.set_clearing(txn, next);
+    Ok(true)
 }

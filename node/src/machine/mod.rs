@@ -266,7 +266,9 @@ pub fn apply(
             WriteKind::Marks => step.change_marks(head),
             WriteKind::Etcd => step.etcd(head),
             WriteKind::EtcdTick => step.etcd_tick(head),
-            WriteKind::ClearRows => step.clear_rows(head),
+            WriteKind::ClearRows => clearing::clear_rows(step.view, head).map(|is_next| {
+                if is_next { Ok(Done::Internal) } else { Err(aborted("the rows were deleted already")) }
+            }),
         }?;
         view.check_invariants();
         if let Some(answers) = answers.as_deref_mut() {

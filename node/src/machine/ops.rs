@@ -1,15 +1,15 @@
 //! Operations on the rows of a shard. Deterministic: they have the same result on every replica.
 
-use super::{clearing, ranges};
+use super::ranges;
 use crate::rows::items::BadEntry;
 use crate::rows::range_rows::RangeRows;
 use crate::rows::view::View;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
 use bytes::{BufMut, Bytes, BytesMut};
-use shkv_proto::codec;
 use shkv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX};
-use shkv_proto::message::{BatchOp, Condition, Failure, NEVER, RefusalCode, RowRead};
+use shkv_proto::message::{BatchOp, Condition, Failure, NEVER, RefusalCode, RowRead, TxnId};
+use shkv_proto::{ShardId, codec};
 
 /// The rows that a batch has read, in order, and their concatenated values.
 pub type Reads = (Vec<Option<RowRead>>, BytesMut);
@@ -179,7 +179,7 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
             BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
                 unreachable!("`edits::resolve` has replaced them by puts")
             }
-            BatchOp::Clear => clearing::begin_clearing(view),
+            BatchOp::Clear => begin_clearing(view),
             BatchOp::Check { .. }
             | BatchOp::LockRange { .. }
             | BatchOp::CheckLock { .. }
@@ -260,4 +260,13 @@ pub fn delete(view: &mut View, key: &[u8], count_deleted: bool) -> Result<u32, B
         false => view.record_change(key, None, NEVER),
     }
     Ok(u32::from(existed))
+}
+
+/// Applies a committed `Clear`.
+fn begin_clearing(view: &mut View) {
+    view.revision += 1;
+    view.history.skip(view.revision);
+    // A batch of one shard has no id of a transaction, and no other one has this revision.
+    let txn = view.history.txn().unwrap_or(TxnId { shard: ShardId::SYSTEM, term: 0, number: view.revision });
+    view.state.locks.set_clearing(txn, Some(&[]));
 }

@@ -76,7 +76,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use throttle::WriteThrottle;
 use tick_state::TickState;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 /// Maximum number of messages in one round.
 const ROUND_MAX: usize = 512;
@@ -213,7 +213,7 @@ impl Owner {
         let mut election_steps = tokio::time::interval(ELECTION_STEP);
         election_steps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut messages = Vec::with_capacity(ROUND_MAX);
-        let mut stopping: Option<Stopping> = None;
+        let mut stopping: Option<stopping::Stopping> = None;
         loop {
             tokio::select! { // every branch is cancel-safe: recv_many and tick take nothing when another branch completes first
                 biased;
@@ -242,7 +242,7 @@ impl Owner {
             for message in messages.drain(..) {
                 if let Message::Stop(done) = message {
                     self.transfer_all_leaderships();
-                    stopping = Some(Stopping { done, began: self.shared.clock.now(), flushed_before: None });
+                    stopping = Some(stopping::Stopping::new(done, self.shared.clock.now()));
                 } else {
                     self.handle(message);
                 }
@@ -697,13 +697,4 @@ impl Owner {
             });
         }
     }
-}
-
-/// A stop in progress.
-struct Stopping {
-    done: oneshot::Sender<()>,
-    began: u64,
-    /// The value of [`Owner::applied_bytes`] when the owner stopped waiting for leadership transfers and writes. Entries that were applied
-    /// until then are flushed before the owner stops.
-    flushed_before: Option<u64>,
 }

@@ -1,15 +1,31 @@
 //! The orderly stop of an owner.
 
-use super::{Owner, Shard, Stopping};
+use super::{Owner, Shard};
 use crate::replica::ELECTION_TIME;
 use shkv_net::distance::PeerTime;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// How long a stopping node waits for its leadership transfers. Raft aborts a transfer after this time, for example because the
 /// other node is stopping as well.
 const TRANSFER_TIME_MAX: PeerTime = PeerTime::new(ELECTION_TIME, 4);
 /// How long a stopping node waits for writes in progress.
 const DRAIN_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1500), 6);
+
+/// A stop in progress.
+pub(super) struct Stopping {
+    done: oneshot::Sender<()>,
+    began: u64,
+    /// The value of [`Owner::applied_bytes`] when the owner stopped waiting for leadership transfers and writes. Entries that were applied
+    /// until then are flushed before the owner stops.
+    flushed_before: Option<u64>,
+}
+
+impl Stopping {
+    pub(super) fn new(done: oneshot::Sender<()>, began: u64) -> Self {
+        Self { done, began, flushed_before: None }
+    }
+}
 
 impl Owner {
     pub(super) fn transfer_all_leaderships(&mut self) {

@@ -184,8 +184,7 @@ async fn get_slow(
         let locked = lookup.is_locked.then(|| Footprint::of_read(&key, Some(&keys::bound_after(&key, false))));
         (ReadState { revision: lookup.revision, is_locked: false, first_expiry }, locked)
     };
-    let read =
-        turns::read_unlocked(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
+    let read = read_unlocked(&shared, &replica_view, options.consistency, deadline, &mut reply.longest, read, state);
     match read.await.and_then(|lookup| replica_view.check_fence(options.routed_by).map(|()| lookup)) {
         Ok(lookup) => {
             let done =
@@ -282,6 +281,28 @@ async fn read_after_quorum<T, F: Future<Output = Result<T, Failure>>>(
     longest.add(WaitReason::Lease, shared.clock.now().saturating_sub(since));
     let result = read().await?;
     if replica_view.is_retired() { Err(Failure::WrongShard { epoch: shared.epoch() }) } else { Ok(result) }
+}
+
+/// Like [`read_consistent`]. `state` also returns the keys of a result if a transaction has locked one of them.
+async fn read_unlocked<T, F: Future<Output = Result<T, Failure>>>(
+    shared: &Shared,
+    replica_view: &ReplicaView,
+    consistency: Consistency,
+    deadline: Instant,
+    longest: &mut LongestWait,
+    mut read: impl FnMut() -> F,
+    state: impl Fn(&T) -> (ReadState, Option<Footprint>),
+) -> Result<T, Failure> {
+    let mut turn = turns::ReadTurn::none(shared, replica_view);
+    loop {
+        let result =
+            read_consistent(shared, replica_view, consistency, deadline, longest, &mut read, |it| state(it).0).await?;
+        let Some(footprint) = state(&result).1.filter(|_| consistency == Consistency::Linearizable) else {
+            return Ok(result);
+        };
+        drop(result); // thousands of reads may wait at once, each with a large value
+        turn.wait(footprint, deadline, longest).await?;
+    }
 }
 
 /// Calls `read` until its result satisfies `consistency`. A linearizable read waits for the lease, until no transaction locks its rows,

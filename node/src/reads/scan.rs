@@ -1,8 +1,7 @@
 //! Scans of one shard, and scans merged over several. Small pages are read on the connection's thread, as
 //! gets are; larger ones on a thread that may block on the disk.
 
-use super::turns::read_unlocked;
-use super::{ReadState, is_consistent, past, read_blocking, resharded};
+use super::{ReadState, is_consistent, past, read_blocking, read_unlocked, resharded};
 use crate::owner::Footprint;
 use crate::replica_view::{ReplicaView, read_failed};
 use crate::reply::{Reply, deadline_of, head_of};

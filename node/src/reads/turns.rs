@@ -1,16 +1,15 @@
 //! Linearizable reads of rows that a transaction has locked. They wait in the leader's queue for locks.
 
-use super::{ReadState, read_consistent};
 use crate::owner::{Footprint, Message, Turn};
 use crate::replica_view::ReplicaView;
 use crate::request_stats::{LongestWait, WaitReason};
 use crate::shared::Shared;
-use shkv_proto::message::{Consistency, Failure};
+use shkv_proto::message::Failure;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 /// The turn of a read. No transaction locks its keys until it is dropped.
-struct ReadTurn<'a> {
+pub(super) struct ReadTurn<'a> {
     shared: &'a Shared,
     replica_view: &'a ReplicaView,
     turn: Option<Turn>,
@@ -26,27 +25,20 @@ impl Drop for ReadTurn<'_> {
     }
 }
 
-/// Like [`read_consistent`]. `state` also returns the keys of a result if a transaction has locked one of them.
-///
-/// # Errors
-/// Those of [`read_consistent`].
-pub async fn read_unlocked<T, F: Future<Output = Result<T, Failure>>>(
-    shared: &Shared,
-    replica_view: &ReplicaView,
-    consistency: Consistency,
-    deadline: Instant,
-    longest: &mut LongestWait,
-    mut read: impl FnMut() -> F,
-    state: impl Fn(&T) -> (ReadState, Option<Footprint>),
-) -> Result<T, Failure> {
-    let mut own = ReadTurn { shared, replica_view, turn: None };
-    loop {
-        let result =
-            read_consistent(shared, replica_view, consistency, deadline, longest, &mut read, |it| state(it).0).await?;
-        let Some(footprint) = state(&result).1.filter(|_| consistency == Consistency::Linearizable) else {
-            return Ok(result);
-        };
-        drop(result); // thousands of reads may wait at once, each with a large value
+impl<'a> ReadTurn<'a> {
+    /// Returns the state of a read that has not waited yet.
+    pub(super) fn none(shared: &'a Shared, replica_view: &'a ReplicaView) -> Self {
+        Self { shared, replica_view, turn: None }
+    }
+
+    /// Waits until these keys are free.
+    pub(super) async fn wait(
+        &mut self,
+        footprint: Footprint,
+        deadline: Instant,
+        longest: &mut LongestWait,
+    ) -> Result<(), Failure> {
+        let Self { shared, replica_view, .. } = *self;
         let since = shared.clock.now();
         let (sender, receiver) = oneshot::channel();
         let shard = replica_view.shard;
@@ -55,6 +47,7 @@ pub async fn read_unlocked<T, F: Future<Output = Result<T, Failure>>>(
         let turn = timeout_at(deadline, receiver).await;
         longest.add(WaitReason::Lock, shared.clock.now().saturating_sub(since));
         let turn = turn.map_err(|_| busy("a row was still locked by a transaction at the deadline"))?;
-        own.turn = Some(turn.map_err(|_| busy("the replica has stopped"))??);
+        self.turn = Some(turn.map_err(|_| busy("the replica has stopped"))??);
+        Ok(())
     }
 }

@@ -35,6 +35,7 @@ use crate::testing::txn_points::Step;
 use bytes::Bytes;
 use partition::{GatheredReads, ShardBatch};
 use prepare::{Prepared, Prepares};
+use retried::BatchOutcome;
 use shkv_net::distance::PeerTime;
 use shkv_net::task::boxed;
 use shkv_proto::codec;
@@ -59,9 +60,6 @@ const REPLY_MARGIN: Duration = Duration::from_millis(20);
 const FINISH_BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Maximum backoff between two attempts to finish.
 const FINISH_BACKOFF_MAX: Duration = Duration::from_secs(1);
-
-/// The outcome of a batch: its result and the values that it has read, or its failure.
-type BatchOutcome = Result<(Box<BatchDone>, Bytes), Failure>;
 
 /// Runs a batch over several shards and sends the reply. `replica_view` is the replica of the batch's lowest-numbered shard.
 ///

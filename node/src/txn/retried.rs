@@ -2,7 +2,7 @@
 //! in one of the target shards, but not necessarily in the batch's new coordinator, its lowest-numbered shard. So all shards of the batch
 //! are queried.
 
-use super::{BatchOutcome, call};
+use super::call;
 use crate::machine::{self, Done};
 use crate::reads::read_row_blocking;
 use crate::replica_view::{ReplicaView, read_failed};
@@ -17,6 +17,9 @@ use shkv_proto::{Kind, ShardId};
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+
+/// The outcome of a batch: its result and the values that it has read, or its failure.
+pub(super) type BatchOutcome = Result<(Box<BatchDone>, Bytes), Failure>;
 
 /// Returns the outcome of a batch if one of the given shards has recorded it. `None` if the batch is not a retry, or no shard has a record
 /// of it. Returns a failure if a shard cannot be reached, because that shard may have the record.
