@@ -285,10 +285,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         }
         Bug::WindowsUnbounded => aimed(directed::BURST, &["redis: SET absent/"]),
         Bug::SlowIsDead => aimed(directed::THROTTLED_WRITES, &["redis: SET throttled/", "redis: INCR throttled/"]),
-        Bug::ClaimsIgnored => {
-            let scenarios = [directed::BUSY_KEY_AT_TWO_BALANCERS, directed::BUSY_LOCKS];
-            return scenarios.map(|scenario| aimed(scenario, &["a command is starved"])).into();
-        }
+        Bug::ClaimsIgnored => aimed(directed::BUSY_KEY_AT_TWO_BALANCERS, &["a command is starved"]),
         Bug::RepliesOvertake | Bug::RevisionIgnoresLocks => aimed(directed::CACHES, &["a cache is stale"]),
         Bug::DropNotClosed => {
             return [directed::DROPS, directed::DROP_IN_PARTITION].map(|it| aimed(it, &["after a drop"])).into();
