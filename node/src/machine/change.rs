@@ -1,5 +1,6 @@
 //! Changes of a row that depend on its value, and expiry of rows. Pure: time is the shard clock, which log entries advance.
 
+use super::edits::{sum_of, too_large};
 use super::{Answer, AppliedWrite, BadEntry, Done, RetriedKind, WriteKind, ops};
 use crate::rows::clock_hold::ClockChange;
 use crate::rows::view::{OwnedRow, RowHead};
@@ -160,29 +161,6 @@ impl RowChange {
             }
         }
     }
-}
-
-/// Adds to a value that is an integer. A missing value counts as 0.
-pub(super) fn sum_of(value: Option<&[u8]>, by: i64) -> Result<i64, Failure> {
-    value.map_or(Ok(0), number)?.checked_add(by).ok_or_else(|| {
-        let text = format!("the sum would be beyond {} or {}; nothing was added", i64::MIN, i64::MAX);
-        Failure::refusal(RefusalCode::Conflict, text)
-    })
-}
-
-pub(super) fn too_large(length: usize) -> Failure {
-    let text = format!("the value would be {length} bytes; the limit is {VALUE_BYTES_MAX}");
-    Failure::refusal(RefusalCode::ValueTooLarge, text)
-}
-
-/// Parses a value as an integer.
-fn number(value: &[u8]) -> Result<i64, Failure> {
-    let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| {
-        let shown = value[..value.len().min(40)].escape_ascii();
-        let text = format!("the value \"{shown}\" is not an integer from {} to {}", i64::MIN, i64::MAX);
-        Failure::refusal(RefusalCode::Conflict, text)
-    })
 }
 
 impl AppliedWrite<'_> {

@@ -1,6 +1,6 @@
 //! Validation of writes before they are proposed. A write that passes cannot make its log entry invalid. Pure.
 
-use super::Decide;
+use super::decide::Decide;
 use super::write_kind::WriteKind;
 use crate::rows::locks::{LOCKED_KEYS_MAX, PREPARED_BYTES_MAX};
 use shkv_proto::codec::{self, CodecError};

@@ -3,8 +3,7 @@
 //! They are replaced by puts before anything is written or locked. So a prepared transaction cannot fail later, and writes the values
 //! that it has reported, even if a row expires in between.
 
-use super::BadEntry;
-use super::change::{sum_of, too_large};
+use crate::rows::items::BadEntry;
 use crate::rows::view::{OwnedRow, View};
 use bytes::{BufMut, Bytes, BytesMut};
 use shkv_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
@@ -104,4 +103,27 @@ fn edit(op: &BatchOp<'_>, before: Option<&[u8]>, operand: &[u8], out: &mut Bytes
 /// Adds the key to a refusal. The index of the operation would be that in this shard's part of the batch.
 fn with_key(failure: Failure, key: &[u8]) -> Failure {
     failure.map_refusal_text(|text| format!("key \"{}\": {text}", key[..key.len().min(SHOWN_BYTES_MAX)].escape_ascii()))
+}
+
+/// Adds to a value that is an integer. A missing value counts as 0.
+pub(super) fn sum_of(value: Option<&[u8]>, by: i64) -> Result<i64, Failure> {
+    value.map_or(Ok(0), number)?.checked_add(by).ok_or_else(|| {
+        let text = format!("the sum would be beyond {} or {}; nothing was added", i64::MIN, i64::MAX);
+        Failure::refusal(RefusalCode::Conflict, text)
+    })
+}
+
+pub(super) fn too_large(length: usize) -> Failure {
+    let text = format!("the value would be {length} bytes; the limit is {VALUE_BYTES_MAX}");
+    Failure::refusal(RefusalCode::ValueTooLarge, text)
+}
+
+/// Parses a value as an integer.
+fn number(value: &[u8]) -> Result<i64, Failure> {
+    let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+    number.ok_or_else(|| {
+        let shown = value[..value.len().min(40)].escape_ascii();
+        let text = format!("the value \"{shown}\" is not an integer from {} to {}", i64::MIN, i64::MAX);
+        Failure::refusal(RefusalCode::Conflict, text)
+    })
 }

@@ -6,6 +6,7 @@
 mod change;
 mod check;
 mod clearing;
+mod decide;
 mod edits;
 mod etcd;
 mod fence;
@@ -26,6 +27,7 @@ pub use crate::rows::items::BadEntry;
 pub use change::{Expire, depends_on_clock, expiries};
 pub use check::{WriteScope, check, check_key, check_level, locked_ops, scope_with_ranges};
 pub use clearing::ClearRows;
+pub use decide::Decide;
 pub use etcd::{URGENT_TICK, only_for_etcd, only_frees_events};
 pub use ops::check_read_bytes;
 pub use outcomes::{outcome_of, outcome_or_evicted, recorded_result};
@@ -58,24 +60,6 @@ pub const ENTRY_FIXED_BYTES: usize = 9;
 const SMALL_ENTRY_BYTES: usize = 256;
 /// Small entries share a buffer of this many bytes. The buffer is freed when all of them are applied.
 const ENTRIES_BYTES: usize = 16 << 10;
-
-/// Head of a [`WriteKind::Decide`]. The tail has the values of the puts, then the values that the batch has read from other shards.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Decide<'a> {
-    /// The transaction.
-    pub txn: TxnId,
-    /// The operations on the coordinator's shard. A checked range expects the rows that the other participants do not have.
-    #[serde(borrow)]
-    pub ops: Vec<BatchOp<'a>>,
-    /// Write id of the batch.
-    pub id: Option<RetryId>,
-    /// The other participants, all of which have prepared.
-    pub others: Vec<ShardId>,
-    /// Number of rows that the other participants will delete.
-    pub removed: u32,
-    /// The batch's reads in order: the row that another participant has read, or `None` for a read of the coordinator's shard.
-    pub reads: Vec<Option<Option<RowRead>>>,
-}
 
 /// Head of a [`WriteKind::ForgetDecision`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -35,14 +35,14 @@ mod stopping;
 mod throttle;
 mod tick_state;
 mod ticks;
+mod write_job;
 
 pub use footprint::Footprint;
-pub use message::{
-    HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, ResultSender, Turn, Waiter, WriteJob, send_blocking,
-};
+pub use message::{HoldRequest, MAILBOX_MESSAGES_MAX, Message, OwnerStatus, ResultSender, send_blocking};
 pub use reads::{PendingReads, ReadBarrier};
 pub use round::{RecoveryTask, Round};
 pub use shard::Shard;
+pub use write_job::{Turn, Waiter, WriteJob};
 
 use crate::by_shard::ByShard;
 use crate::log::records::RecordBatch;
@@ -213,7 +213,7 @@ impl Owner {
         let mut election_steps = tokio::time::interval(ELECTION_STEP);
         election_steps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut messages = Vec::with_capacity(ROUND_MAX);
-        let mut stopping: Option<stopping::Stopping> = None;
+        let mut stopping = None;
         loop {
             tokio::select! { // every branch is cancel-safe: recv_many and tick take nothing when another branch completes first
                 biased;
@@ -242,7 +242,7 @@ impl Owner {
             for message in messages.drain(..) {
                 if let Message::Stop(done) = message {
                     self.transfer_all_leaderships();
-                    stopping = Some(stopping::Stopping::new(done, self.shared.clock.now()));
+                    stopping = Some(self.begin_stop(done));
                 } else {
                     self.handle(message);
                 }

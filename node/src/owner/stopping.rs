@@ -21,13 +21,11 @@ pub(super) struct Stopping {
     flushed_before: Option<u64>,
 }
 
-impl Stopping {
-    pub(super) fn new(done: oneshot::Sender<()>, began: u64) -> Self {
-        Self { done, began, flushed_before: None }
-    }
-}
-
 impl Owner {
+    pub(super) fn begin_stop(&self, done: oneshot::Sender<()>) -> Stopping {
+        Stopping { done, began: self.shared.clock.now(), flushed_before: None }
+    }
+
     pub(super) fn transfer_all_leaderships(&mut self) {
         for (number, shard) in self.shards.iter_mut() {
             if shard.replica.leads()

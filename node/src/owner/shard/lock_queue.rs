@@ -7,7 +7,8 @@
 //! place. There is no deadlock, because a transaction that may wait holds locks only in higher shards.
 
 use crate::machine::{self, WriteKind};
-use crate::owner::{Footprint, Turn, WriteJob};
+use crate::owner::footprint::Footprint;
+use crate::owner::write_job::{Turn, WriteJob};
 use crate::rows::locks::Locks;
 #[cfg(debug_assertions)]
 use crate::testing::faults::{Bug, planted};
