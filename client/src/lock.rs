@@ -38,7 +38,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request for a lock; see [`crate::Client::lock`]. When awaited, it waits until the lock is free, and returns a [`LockGuard`].
 ///
-/// If the wait is cancelled, a lock that the cluster has granted meanwhile is released.
+/// If the wait is cancelled, a lock that the cluster has already granted is released.
 #[derive(Clone, Debug)]
 #[must_use = "a lock is acquired when it is awaited"]
 pub struct Lock {

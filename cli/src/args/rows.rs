@@ -45,7 +45,7 @@ pub struct Once {
 }
 
 impl Once {
-    /// Gives a write the key by `with_key`, if there is one.
+    /// Gives a write the key by `with_key`, if present.
     pub fn apply<W>(&self, write: W, with_key: fn(W, String) -> W) -> W {
         self.idempotency_key.clone().into_iter().fold(write, with_key)
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The lock of a range. Dropping it releases the range.
 ///
-/// A shard ends the lock by itself after its time, in case this process has failed. So results that depend on it count
+/// A shard ends the lock automatically after its time, in case this process has failed. So results that depend on it count
 /// only if a batch with [`RangeLock::check`] succeeds afterwards.
 #[derive(Debug)]
 pub struct RangeLock {

@@ -216,7 +216,7 @@ pub fn check_level(kind: WriteKind, head: &[u8], level: u32) -> Result<(), Failu
     Ok(())
 }
 
-/// Returns the operations by which a valid write meets locks. That of a single row counts as a delete.
+/// Returns the operations by which a valid write meets locks. A write of one row counts as a delete.
 #[must_use]
 pub fn locked_ops(kind: WriteKind, head: &[u8]) -> Vec<BatchOp<'_>> {
     let ops = match kind {

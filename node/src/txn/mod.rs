@@ -235,7 +235,7 @@ enum Finished {
 ///
 /// # Invariants
 /// * The deciding shard, `txn.shard`, has the lowest id of the batch's shards. `participants` are the others, in ascending order;
-///   after a failed prepare, only those that may have locks.
+///   after a failed prepare, only the shards that may have locks.
 /// * The transaction is in [`Shared::txns`] from before its first prepare until its decision is in the view or can no longer be made.
 /// * A decision is proposed only after every participant has prepared.
 /// * Participants commit only after the decision was applied. The deciding shard keeps the decision until every participant has finished.

@@ -44,7 +44,7 @@ pub(super) struct Prepares<'a> {
 
 impl Prepares<'_> {
     /// Registers a transaction of the leader of `replica_view` in `term`, and makes all participants prepare it. After a
-    /// failure it is still registered, and its participants are those that may have locks.
+    /// failure it is still registered, and its participants are the shards that may have locks.
     pub(super) async fn run(
         &self,
         shared: &Arc<Shared>,

@@ -171,7 +171,7 @@ async fn copy_across(
         && let Err(failure) =
             store.batch(keyspace, &[lock.check()], &source.guard(RequestOptions::within(COMMAND_TIMEOUT.get()))).await
     {
-        return Err(Failure::unknown(format!("the key was copied, but may have changed meanwhile: {failure}")));
+        return Err(Failure::unknown(format!("the key was copied, but may have changed concurrently: {failure}")));
     }
     Ok(reply)
 }

@@ -88,7 +88,7 @@ impl Flush<'_> {
         // The pages of collections are left to the sweep.
         store.clear(keyspace, options).await?;
         self.has_removed.store(true, Ordering::Relaxed);
-        // This read waits for the deletions, so that the client's next command need not. They go on if it fails.
+        // This read waits for the deletions, so that the client's next command need not. They continue if it fails.
         let first_key = Scan { keys_only: true, rows_max: 1, ..Scan::range(keyspace, vec![], None) };
         drop(store.scan(&first_key, None, &RequestOptions::until(options.deadline)).await);
         Ok(())

@@ -136,7 +136,7 @@ pub(crate) fn visible(keyspace: KeyspaceId) -> [Scan; 2] {
     [Scan::range(keyspace, vec![], Some(HIDDEN_PREFIX.to_vec())), Scan::range(keyspace, after, None)]
 }
 
-/// Returns whether a value has the type that SCAN asks for, if any.
+/// Returns whether a value has the type that SCAN requests, if any.
 pub(super) fn has_type(value: &Bytes, kind: Option<&[u8]>) -> bool {
     kind.is_none_or(|kind| kind == CollectionType::of(value).map_or("string", CollectionType::name).as_bytes())
 }

@@ -46,7 +46,7 @@ impl RowSet {
         keys
     }
 
-    /// Returns the number of keys that the commands so far have created, less those that they have removed.
+    /// Returns the number of keys that the commands so far have created, less the keys that they have removed.
     fn added_keys(&mut self) -> i64 {
         let written = self.states.iter().filter(|(_, state)| state.is_written);
         let written = Vec::from_iter(written.map(|(key, state)| (key.clone(), state.row.is_some())));

@@ -61,7 +61,7 @@ impl KeyListing {
 /// The result of a listing, without the writes of its transaction.
 #[derive(Debug)]
 pub(crate) enum Listed {
-    /// That of KEYS or SCAN.
+    /// The result of KEYS or SCAN.
     Keys(KeyPage),
     Reply(Reply),
 }
@@ -71,6 +71,6 @@ pub(crate) enum Listed {
 pub(crate) struct KeyPage {
     pub(crate) keys: Vec<Bytes>,
     pub(crate) range: KeyRange,
-    /// The cursor of SCAN for the next range; 0 if there is none.
+    /// The cursor of SCAN for the next range; 0 after the last one.
     pub(crate) cursor: u64,
 }

@@ -55,7 +55,7 @@ enum RequestKind {
 enum State {
     WaitingRead(oneshot::Sender<Result<Turn, Failure>>),
     WaitingWrite(WriteJob),
-    /// It is reading, or on its way through the log.
+    /// It is reading, or being committed.
     Granted(Weak<u64>),
 }
 

@@ -31,9 +31,9 @@ const SCAN_AHEAD_KEYS_MAX: usize = 100_000;
 /// What the commit of a round checks besides its rows.
 #[derive(Debug, Default)]
 pub(in crate::executor) struct Isolation {
-    /// Whether the round has asked for the lock of the database, before it has read anything.
+    /// Whether the round has requested the lock of the database, before it has read anything.
     needs_no_checks: bool,
-    /// That lock. There is none while members of the previous release run, so large listings are not checked then.
+    /// That lock. It is absent while members of the previous release run, so large listings are not checked then.
     lock: Option<RangeLock>,
     ranges: Vec<RangeCheck>,
     /// The watched keys that are missing.
